@@ -9,12 +9,13 @@ hold into records and errors. What differs, a `Backend` provides.
 from __future__ import annotations
 
 import abc
+import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, suppress
 from copy import copy
 from datetime import datetime
 from types import TracebackType
-from typing import NamedTuple, Self, assert_never, overload
+from typing import NamedTuple, Protocol, Self, assert_never, overload
 
 from corfu.client.chain_reader import Value
 from corfu.client.packing import Submitted, chunks
@@ -490,7 +491,7 @@ class Log:
             if end > backend.known.tail:
                 return await backend.edges(deadline)
             # All of it was granted: it can be read without a majority's word of the tail.
-            return backend.known
+            return Edges(backend.known.trim_mark, backend.known.tail)
 
     async def _follow(self, start: Place | Edge, on_lost: OnLost) -> AsyncGenerator[Batch, None]:
         self._enter()
@@ -502,7 +503,7 @@ class Log:
         else:
             begin = offset_of(start)
             await self._check_granted(begin)
-        values = self._backend.follow(begin)
+        values = self._backend.scan(begin, None, self._timeout_s)
         async with aclosing(self._batches(values, start, on_lost)) as batches:
             async for batch in batches:
                 self._count_read(batch)
@@ -611,6 +612,18 @@ class Edges(NamedTuple):
     tail: Offset
 
 
+class KnownEdges(Protocol):
+    """The edges as far as they are known without asking: they may have risen since."""
+
+    @property
+    def trim_mark(self) -> Offset:
+        """Every offset below it is trimmed."""
+
+    @property
+    def tail(self) -> Offset:
+        """Every offset below it is granted."""
+
+
 class Backend(abc.ABC):
     """Entries and values by their offsets, as `Log` asks for them.
 
@@ -618,6 +631,7 @@ class Backend(abc.ABC):
     waits ends with an error of `corfu.errors` at its deadline, and when the log is closed.
     """
 
+    known: KnownEdges
     cache: ValueCache
     """Final values that were read or appended lately."""
 
@@ -625,15 +639,6 @@ class Backend(abc.ABC):
     @abc.abstractmethod
     def appends(self) -> Appends:
         """What was appended since the log was opened, and how that went."""
-
-    @property
-    @abc.abstractmethod
-    def known(self) -> Edges:
-        """The edges as far as they are known without asking: they may have risen since."""
-
-    @abc.abstractmethod
-    async def edges(self, deadline: float, *, linearizable: bool = True) -> Edges:
-        """Return the edges, the tail confirmed after the call; else perhaps of a moment ago."""
 
     @abc.abstractmethod
     async def append(self, records: tuple[bytes, ...], deadline: float) -> tuple[Position, ...]:
@@ -648,28 +653,14 @@ class Backend(abc.ABC):
         """Wait until what is queued and under way is less than it may be."""
 
     @abc.abstractmethod
-    async def read(self, offset: Offset, deadline: float) -> Value:
-        """Return what an offset holds; raises UnwrittenError at or above the tail."""
-
-    @abc.abstractmethod
     def scan(
-        self, start: Offset, end: Offset, timeout_s: float
+        self, start: Offset, end: Offset | None, timeout_s: float
     ) -> AsyncGenerator[list[Value], None]:
-        """Yield what the offsets of `[start, end)`, below the tail, hold, in order."""
+        """Yield what the offsets of `[start, end)`, below the tail, hold, in order.
 
-    @abc.abstractmethod
-    def follow(self, start: Offset) -> AsyncGenerator[list[Value], None]:
-        """Yield what the offsets from `start` on hold, in order, for ever.
-
-        An empty list says nothing: `Log` looks whether it is still open, and comes again.
+        Without an end it follows the log for ever. An empty list then says nothing: `Log` looks
+        whether it is still open, and comes again.
         """
-
-    async def fill(self, offset: Offset, deadline: float) -> State:
-        """Settle an offset below the tail, and return what it holds from now on.
-
-        By itself it is read: right where nothing is ever left unwritten.
-        """
-        return (await self.read(offset, deadline)).state
 
     @abc.abstractmethod
     async def trim(self, end: Offset, deadline: float) -> Offset:
@@ -678,6 +669,24 @@ class Backend(abc.ABC):
     @abc.abstractmethod
     async def close(self, timeout_s: float) -> None:
         """Bring appends to their end, for so long; then end all that waits, and free all."""
+
+    # A log that others write, too, has to ask them. For any other these follow from the above.
+
+    async def edges(self, deadline: float, *, linearizable: bool = True) -> Edges:
+        """Return the edges, the tail confirmed after the call; else perhaps of a moment ago."""
+        return Edges(self.known.trim_mark, self.known.tail)
+
+    async def read(self, offset: Offset, deadline: float) -> Value:
+        """Return what an offset holds; raises UnwrittenError at or above the tail."""
+        if offset >= self.known.tail:
+            raise UnwrittenError(offset)
+        left = deadline - asyncio.get_running_loop().time()
+        (values,) = [each async for each in self.scan(offset, Offset(offset + 1), left)]
+        return values[0]
+
+    async def fill(self, offset: Offset, deadline: float) -> State:
+        """Settle an offset below the tail, and return what it holds from now on."""
+        return (await self.read(offset, deadline)).state
 
 
 __all__ = ["EARLIEST", "LATEST", "Edge", "Log", "LogStats", "OnLost", "Place", "checked_offset"]

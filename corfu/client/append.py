@@ -329,7 +329,7 @@ class Appender:
             busy = self._queue or (self._settings.ordered and self._entries)
             plain.client.open = plain.known and not busy and not self._closing
             plain.client.set_elsewhere(*self._counted)
-            plain.client.saw(self._cluster.tail_seen)
+            plain.client.saw(self._cluster.tail)
 
     @property
     def _counted(self) -> tuple[int, int]:

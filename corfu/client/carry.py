@@ -150,7 +150,7 @@ class Carrier:
         """
         endpoint, cluster = self._endpoint, self._cluster
         # One that has left already is asked for again by the same request.
-        by = entry.carriage or Carriage(endpoint.new_request(), cluster.layout, cluster.tail_seen)
+        by = entry.carriage or Carriage(endpoint.new_request(), cluster.layout, cluster.tail)
         entry.carriage = None
         message = self._tokens.carry(entry, by)
         answers = _Answers(entry, by.layout, endpoint.now)

@@ -244,7 +244,7 @@ class Cluster:
         self.codec = EntryCodec(settings.compression, native)
         self.rng = rng
         self.trim_mark = Offset(0)
-        self.tail_seen = Offset(0)
+        self.tail = Offset(0)
         """Every offset below was granted: proves "below the tail", never "at or above"."""
         self.watch: Callable[[], None] = lambda: None
         """Is called whenever another layout or another leader is known."""
@@ -309,7 +309,7 @@ class Cluster:
 
     def saw(self, offset: Offset) -> None:
         """Note that `offset` was granted."""
-        self.tail_seen = max(self.tail_seen, Offset(offset + 1))
+        self.tail = max(self.tail, Offset(offset + 1))
 
     async def open(self, timeout_s: float) -> None:
         """Get a first layout.
@@ -593,7 +593,7 @@ class Cluster:
         self._greet()
         self._leader = reply.leader
         # Everything below T was granted or will never be: it is below the tail.
-        self.tail_seen = max(self.tail_seen, layout.first_offset)
+        self.tail = max(self.tail, layout.first_offset)
         self.watch()
 
     async def _ask_tail(self) -> TailIs | None:
@@ -617,7 +617,7 @@ class Cluster:
         return None
 
     def _learn_tail(self, reply: TailIs) -> None:
-        self.tail_seen = max(self.tail_seen, reply.tail)
+        self.tail = max(self.tail, reply.tail)
         self.trim_mark = max(self.trim_mark, reply.trim_mark)
         self.learn_write_times(reply.write_p99_us, reply.lost_permille)
 
@@ -648,9 +648,9 @@ async def heard_tail(cluster: Cluster, deadline: float) -> Offset:
         answers = await asyncio.gather(*(_ask(cluster, to, budget_s) for to in cluster.replicas))
         told = [answer for answer in answers if answer is not None]
         if told:
-            cluster.tail_seen = max(cluster.tail_seen, *map(_reached, told))
+            cluster.tail = max(cluster.tail, *map(_reached, told))
             cluster.trim_mark = max(cluster.trim_mark, *(answer.trim_mark for answer in told))
-            return cluster.tail_seen
+            return cluster.tail
         await cluster.endpoint.sleep(backoff.next_s())
     raise UnavailableError("tail: no replica answered in time")
 

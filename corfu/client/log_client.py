@@ -47,7 +47,7 @@ class ClusterBackend(Backend):
         retransmissions: Callable[[], int],
     ) -> None:
         """Take what appends to a cluster; the rest is as `LogClient` has it."""
-        self.cluster = cluster
+        self.known = self.cluster = cluster
         self.appender = appender
         self.cache = ValueCache(cluster.settings.cache_bytes)
         self.reader = Reader(cluster, self._spawn, self.cache)
@@ -84,11 +84,6 @@ class ClusterBackend(Backend):
             task.cancel()
 
     @property
-    def known(self) -> Edges:
-        """See `Backend`."""
-        return Edges(self.cluster.trim_mark, self.cluster.tail_seen)
-
-    @property
     def appends(self) -> Appends:
         """See `Backend`."""
         return replace(self.appender.appends, retransmissions=self._retransmissions())
@@ -117,14 +112,12 @@ class ClusterBackend(Backend):
         return await self._run(self.reader.read_offset(offset, deadline))
 
     def scan(
-        self, start: Offset, end: Offset, timeout_s: float
+        self, start: Offset, end: Offset | None, timeout_s: float
     ) -> AsyncGenerator[list[Value], None]:
         """See `Backend`."""
+        if end is None:
+            return self._each(follow(self.cluster, self.reader, start))
         return self._each(self.reader.windows(start, end, timeout_s))
-
-    def follow(self, start: Offset) -> AsyncGenerator[list[Value], None]:
-        """See `Backend`."""
-        return self._each(follow(self.cluster, self.reader, start))
 
     async def fill(self, offset: Offset, deadline: float) -> State:
         """See `Backend`."""

@@ -265,7 +265,7 @@ class Reader:
             return found.values[offset]
         # A tail seen before proves that an offset is below the tail, never that it is not: for
         # that it must be confirmed in a round begun after the read began.
-        if not found.damaged and offset >= self._cluster.tail_seen:
+        if not found.damaged and offset >= self._cluster.tail:
             tail = await self._cluster.confirmed_tail(deadline)
             if offset >= tail.tail:
                 raise UnwrittenError(offset)
@@ -556,7 +556,7 @@ async def follow(
     while True:
         layout = cluster.layout
         end = layout.segment_of(at).end
-        known = cluster.tail_seen if end is None else end
+        known = cluster.tail if end is None else end
         if end is not None or known - at > _BEHIND_OFFSETS:
             async with aclosing(reader.windows(at, known, None)) as windows:
                 async for values in windows:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
-from contextlib import aclosing
 
 from corfu.client.chain_reader import Value, data_value
 from corfu.client.packing import Call, Queue, Submitted
@@ -17,7 +16,6 @@ from corfu.errors import (
     ConflictError,
     NotAppendedError,
     UnavailableError,
-    UnwrittenError,
     WireError,
 )
 from corfu.journal.format import JournalFullError
@@ -62,8 +60,8 @@ class LocalBackend(Backend):
         self._batch: list[tuple[Offset, int, list[Call]]] = []
         self._trims: list[tuple[Offset, asyncio.Future[None]]] = []
         self._trims_in_commit: list[tuple[Offset, asyncio.Future[None]]] = []
-        self._edges = Edges(store.trim_mark, store.next)
-        """What is durable of them."""
+        self.known: Edges = Edges(store.trim_mark, store.next)
+        """The edges as far as they are durable."""
         self._grown: asyncio.Future[None] = loop.create_future()
         self._turn_handle: asyncio.Handle | None = None
         self._retry: asyncio.TimerHandle | None = None
@@ -144,15 +142,6 @@ class LocalBackend(Backend):
             bytes_under_way=self._queue.packed + sum(call.packed for call in calls),
         )
 
-    @property
-    def known(self) -> Edges:
-        """See `Backend`."""
-        return self._edges
-
-    async def edges(self, deadline: float, *, linearizable: bool = True) -> Edges:
-        """See `Backend`. Nobody else appends or trims, so they are always known."""
-        return self._edges
-
     # Appending.
 
     async def append(self, records: tuple[bytes, ...], deadline: float) -> tuple[Position, ...]:
@@ -195,8 +184,8 @@ class LocalBackend(Backend):
 
     async def trim(self, end: Offset, deadline: float) -> Offset:
         """See `Backend`. Journal files that hold nothing above the mark are freed."""
-        if end <= self._edges.trim_mark:
-            return self._edges.trim_mark
+        if end <= self.known.trim_mark:
+            return self.known.trim_mark
         future: asyncio.Future[None] = self._loop.create_future()
         self._trims.append((end, future))
         self._schedule()
@@ -205,7 +194,7 @@ class LocalBackend(Backend):
                 await future
         except TimeoutError:
             raise UnavailableError("trim: the disk did not answer in time", "unknown") from None
-        return self._edges.trim_mark
+        return self.known.trim_mark
 
     # Committing. Entries are appended to the journal only when no commit is on its way, so when
     # the journal is neither committing nor dirty all of the batch is durable.
@@ -235,7 +224,7 @@ class LocalBackend(Backend):
     def _finish_batch(self) -> None:
         self._store.committed()
         batch, self._batch = self._batch, []
-        mark, tail = self._edges
+        mark, tail = self.known
         for offset, timestamp_us, calls in batch:
             records = tuple(record for call in calls for record in call.records)
             size = ENTRY_HEAD_BYTES + sum(map(packed_bytes, records))
@@ -253,7 +242,7 @@ class LocalBackend(Backend):
             mark = self._store.trim_mark
             _end_trims(trims)
         if batch or trims:
-            self._edges = Edges(mark, tail)
+            self.known = Edges(mark, tail)
             self._wake()
 
     def _look_after_files(self) -> None:
@@ -282,8 +271,8 @@ class LocalBackend(Backend):
 
     def _next_batch(self) -> None:
         trims, self._trims = self._trims, []
-        mark = max((end for end, _ in trims), default=self._edges.trim_mark)
-        if mark <= self._edges.trim_mark:
+        mark = max((end for end, _ in trims), default=self.known.trim_mark)
+        if mark <= self.known.trim_mark:
             # A trim before has given up as much.
             _end_trims(trims)
             trims = []
@@ -335,51 +324,31 @@ class LocalBackend(Backend):
 
     # Reading.
 
-    async def read(self, offset: Offset, deadline: float) -> Value:
-        """See `Backend`."""
-        mark, tail = self._edges
-        if offset < mark:
-            return Value(offset, State.TRIMMED)
-        if offset >= tail:
-            raise UnwrittenError(offset)
-        cells = self._store.run(offset, Offset(offset + 1), _READ_BYTES)
-        return (await self._load(offset, cells, deadline - self._loop.time()))[0]
-
     async def scan(
-        self, start: Offset, end: Offset, timeout_s: float
+        self, start: Offset, end: Offset | None, timeout_s: float
     ) -> AsyncGenerator[list[Value], None]:
         """See `Backend`."""
         at = start
-        while at < end:
-            mark = self._edges.trim_mark
+        while end is None or at < end:
+            mark, tail = self.known
+            if at >= tail:
+                await asyncio.shield(self._grown)
+                yield []
+                continue
             if at < mark:
                 # Perhaps trimmed while it was scanned: whoever reads on has fallen behind.
                 yield [Value(at, State.TRIMMED)]
                 at = mark
                 continue
-            cells = self._store.run(at, end, _READ_BYTES)
+            cells = self._store.run(at, tail if end is None else end, _READ_BYTES)
             values = await self._load(at, cells, timeout_s)
             at = Offset(at + len(cells))
             yield values
 
-    async def follow(self, start: Offset) -> AsyncGenerator[list[Value], None]:
-        """See `Backend`."""
-        at = start
-        while True:
-            tail = self._edges.tail
-            if at >= tail:
-                await asyncio.shield(self._grown)
-                yield []
-                continue
-            async with aclosing(self.scan(at, tail, _TIMEOUT_S)) as scan:
-                async for values in scan:
-                    at = Offset(values[-1].offset + 1)
-                    yield values
-
     async def _load(self, start: Offset, cells: list[int], timeout_s: float) -> list[Value]:
         """Return the values of a run of `LocalStore`, by one read of the disk at most."""
         offsets = range(start, start + len(cells))
-        known = self.cache.among(offsets, self._edges.trim_mark)
+        known = self.cache.among(offsets, self.known.trim_mark)
         if len(known) == len(offsets):
             return list(known.values())
         place = self._store.place(cells)
@@ -392,7 +361,7 @@ class LocalBackend(Backend):
             raise UnavailableError("read: the disk did not answer in time") from None
         values: list[Value] = []
         for offset, cell in zip(map(Offset, offsets), cells, strict=True):
-            if offset < self._edges.trim_mark:
+            if offset < self.known.trim_mark:
                 # Trimmed meanwhile, and its file perhaps in other use.
                 values.append(Value(offset, State.TRIMMED))
                 continue
