@@ -30,10 +30,18 @@ from corfu.messages import (
 )
 from corfu.types import Address, Ballot, Incarnation, ReplicaId, RequestId, Slot
 
-from .effects import NoMember, PendingEffects, TermBegins
 from .election import ROUNDS_PER_SLOT, Election, PaxosTerm
 from .machine import is_listed
-from .member import WITH_BALLOT, Learning, Member, Phase, Voting
+from .member import (
+    WITH_BALLOT,
+    Learning,
+    Member,
+    NoMember,
+    PendingEffects,
+    Phase,
+    TermBegins,
+    Voting,
+)
 from .roles import AppliedSlot, Attempt, Done, VoteMemory
 from .settings import SequencerSettings
 from .state import Command, ReplicaState, decode

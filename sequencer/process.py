@@ -20,9 +20,10 @@ from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import open_endpoint
 from corfu.types import Address, Ballot, Epoch, Incarnation, ReplicaId, Slot
 
-from .bootstrap import Bootstrap
 from .context import Shell, TermContext
-from .effects import (
+from .leader import LeaderTerm
+from .machine import member_of
+from .member import (
     Alarm,
     GoalAsked,
     MemberElsewhere,
@@ -34,12 +35,10 @@ from .effects import (
     TrimAsked,
     UnitsChanged,
 )
-from .leader import LeaderTerm
-from .machine import member_of
 from .replica import ReplicaCore
 from .roles import VoteMemory
 from .settings import SequencerSettings
-from .state import MoveReplica, ReplicaState, first_state
+from .state import Bootstrap, MoveReplica, ReplicaState, first_state
 from .storage import (
     ExpelledError,
     ReplicaIdentity,

@@ -75,18 +75,18 @@ from corfu.types import (
 )
 
 from . import tokens
-from .effects import (
+from .group import PaxosGroup
+from .machine import member_of
+from .member import (
     GoalAsked,
     MemberElsewhere,
     PendingEffects,
+    Phase,
     StateChanged,
     TermEnded,
     TrimAsked,
     UnitsChanged,
 )
-from .group import PaxosGroup
-from .machine import member_of
-from .member import Phase
 from .planning import NO_OUTAGE, Outage, find_outage, rebuilds
 from .roles import Done
 from .settings import SequencerSettings

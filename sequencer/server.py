@@ -38,10 +38,9 @@ from corfu.runtime.standard_streams import LogLines, complain, occupy_standard_s
 from corfu.runtime.udp import bind_udp, source_towards
 from corfu.types import Address, ClusterId, Incarnation, ReplicaId, SyncMode, UnitId
 
-from .bootstrap import Bootstrap, bootstrap_of, decode_bootstrap, encode_bootstrap
 from .process import ReplicaProcess, format_joining, format_replica
 from .settings import SequencerSettings
-from .state import ReplicaState
+from .state import Bootstrap, ReplicaState, bootstrap_of, decode_bootstrap, encode_bootstrap
 from .storage import IDENTITY_NAME, ExpelledError, ReplicaIdentity, read_identity, read_snapshot
 
 # The command line of `corfu-sequencer`: what it takes, and how its words are read.

@@ -16,7 +16,7 @@ from corfu.layout import Replica, Unit
 from corfu.messages import Probe, Probed, UnitStatus, UnitView
 from corfu.types import Address, Epoch, Incarnation, Offset, ReplicaId, RequestId, UnitId
 
-from .effects import PendingEffects
+from .member import PendingEffects
 from .settings import SequencerSettings
 from .state import ReplicaState
 

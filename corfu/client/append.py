@@ -21,8 +21,15 @@ from corfu.client.packing import (
     Submitted,
 )
 from corfu.client.plain import Compiled, HandedOver, Load, Plain, may_be_plain
-from corfu.client.settle import Asked, TokenFetcher, Trouble, Writer, ask_fill
-from corfu.client.spread import SPREAD_BYTES_MAX, Ways
+from corfu.client.settle import (
+    SPREAD_BYTES_MAX,
+    Asked,
+    TokenFetcher,
+    Trouble,
+    Ways,
+    Writer,
+    ask_fill,
+)
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.entry import EntryIds, contents_of
 from corfu.errors import AppendError, AppendUnknownError, NotAppendedError

@@ -1,7 +1,7 @@
 """Carried entries: a small one goes to the leader with the question for its offset.
 
 The leader sends it on to all units of the chain, and those answer the client: one and a half round
-trips. From there on it is a spread write (`corfu.client.spread`), which the client goes on with
+trips. From there on it is a spread write (`corfu.client.settle`), which the client goes on with
 itself where something was lost.
 
 Until the leader has answered, an entry may stand at offsets that its client does not know. So the
@@ -16,8 +16,7 @@ from collections.abc import Callable, Iterator
 
 from corfu.client.cluster import Cluster
 from corfu.client.packing import Carriage, GrantedToken, OutgoingEntry
-from corfu.client.settle import TokenFetcher, Trouble, describe, held_in
-from corfu.client.spread import Ways
+from corfu.client.settle import TokenFetcher, Trouble, Ways, describe, held_in
 from corfu.errors import AppendUnknownError, UnavailableError
 from corfu.layout import Layout, Unit
 from corfu.messages import (

@@ -16,39 +16,46 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import enum
+import math
 from collections import deque
-from collections.abc import Callable, Coroutine
-from typing import TypeVar, assert_never
+from collections.abc import Callable, Coroutine, Sequence
+from typing import NamedTuple, TypeVar, assert_never
 
 from msgspec import Struct
 
-from corfu.client.cluster import Cluster, Spawn
+from corfu.client.cluster import Cluster, Endpoint, Spawn
 from corfu.client.packing import Carriage, GrantedToken, OutgoingEntry
-from corfu.client.spread import Ways, spread
 from corfu.config import BURST_BYTES_MAX
 from corfu.errors import AppendUnknownError, NotAppendedError, UnavailableError
 from corfu.layout import Layout, Unit
 from corfu.messages import (
+    WAY_CARRIES,
+    WAY_OFFERS,
     AlreadyWritten,
     Carry,
     Fill,
     Filled,
     GetToken,
+    GetWays,
     Grant,
     HeldOffset,
     Message,
     NotWritten,
+    Offer,
     Reason,
     Refused,
     Rejected,
     Rejection,
+    Spread,
+    Stored,
+    WaysAre,
     Write,
     Written,
     WrongEpoch,
 )
 from corfu.ports import UnansweredError
 from corfu.runtime.program import lasting_task
-from corfu.types import JUNK_ID, Digest, Epoch, Offset, RequestId, State, Token
+from corfu.types import JUNK_ID, Address, Digest, Epoch, Offset, RequestId, State, Token, UnitId
 
 # Getting tokens: several entries to a request, and none for an entry that may still grow.
 
@@ -651,3 +658,173 @@ def _comes_back(reply: Message, epoch: Epoch) -> bool:
             return reason is Reason.BUSY
         case _:
             return False
+
+
+# Spread writes: an entry goes to all units of its chain at once, which saves a round trip.
+#
+# That pays where a trip takes longer than sending the entry several times. So it is for small
+# entries of a program that waits for each, and for units that are far away. Which they are, and
+# whether they take such entries, they are asked once an epoch: no process takes another's place
+# within one.
+
+SPREAD_BYTES_MAX = 8 << 10
+"""Two more copies of a larger entry may take as long as the trip that they save: 1.3 ms, where a
+client sends 100 Mbit/s."""
+
+_TIMES = 8
+"""So often a unit is asked that seems to be far away: it may only have been busy."""
+
+
+class Ways:
+    """What is known, in the newest epoch, of who takes spread writes and how far away he is."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        spawn: Spawn,
+        learnt: Callable[[], None],
+    ) -> None:
+        """Know nothing yet.
+
+        Args:
+            cluster: What is known of it.
+            spawn: Starts a background task.
+            learnt: Is called whenever more is known.
+        """
+        self.pay = False
+        """Whether any unit is so far away that spread writes pay."""
+        self._cluster = cluster
+        self._spawn = spawn
+        self._learnt = learnt
+        self._least_s = cluster.settings.spread_path_s
+        self._epoch = Epoch(0)
+        self._asked: set[int] = set()
+        """Chains of the open segment, by their numbers."""
+        self._trips: dict[UnitId, float] = {}
+        """How long one takes, in seconds, to each unit that takes offers."""
+        self._carries = False
+        """Whether the leader sends entries on, and is far away."""
+
+    def learn(self, offset: Offset) -> None:
+        """Ask the units of the chain that a new offset belongs to, if they were not asked yet."""
+        layout = self._cluster.layout
+        if layout.epoch != self._epoch:
+            self._epoch, self.pay, self._carries = layout.epoch, False, False
+            self._asked.clear()
+            self._trips.clear()
+        chains = layout.open_segment.chains
+        # There are none while no unit is left to make one of.
+        number = offset % max(1, len(chains))
+        if not chains or number in self._asked or math.isinf(self._least_s):
+            return
+        if not self._asked and self._cluster.leader is not None:
+            self._spawn(self._ask_leader(self._cluster.leader, layout.epoch))
+        self._asked.add(number)
+        if len(chains[number]) > 1:
+            for id_ in chains[number]:
+                self._spawn(self._ask_unit(layout.unit(id_), layout.epoch))
+
+    def suit(self, entry: OutgoingEntry, granted: GrantedToken, chain: Sequence[Unit]) -> bool:
+        """Tell whether an entry is to be spread over this chain, that of its token."""
+        if granted.token.epoch != self._epoch or len(entry.body) > SPREAD_BYTES_MAX:
+            return False
+        trips = [self._trips.get(unit.id) for unit in chain]
+        # Whoever does not answer takes none of it, and one such unit is enough.
+        known = [trip for trip in trips if trip is not None]
+        return len(known) == len(trips) > 1 and max(known) > self._least_s
+
+    def carry(self, entry: OutgoingEntry) -> bool:
+        """Tell whether an entry is to go to the leader, which sends it on."""
+        return len(entry.body) <= SPREAD_BYTES_MAX and self.carries
+
+    @property
+    def carries(self) -> bool:
+        """Whether small entries are to go to the leader. For which chain is not known before."""
+        if not self._carries or not self.pay:
+            return False
+        layout = self._cluster.layout
+        return (
+            layout.epoch == self._epoch
+            and self._cluster.leader is not None
+            and all(id_ in self._trips for chain in layout.open_segment.chains for id_ in chain)
+        )
+
+    @property
+    def longest_s(self) -> float:
+        """How long a trip takes to the unit that is farthest away."""
+        return max(self._trips.values(), default=0.0)
+
+    async def _ask_unit(self, unit: Unit, epoch: Epoch) -> None:
+        trip_s = await self._trip(unit.address, WAY_OFFERS)
+        if trip_s is not None and epoch == self._epoch:
+            self._trips[unit.id] = trip_s
+            self.pay = self.pay or trip_s > self._least_s
+            self._learnt()
+
+    async def _ask_leader(self, leader: Address, epoch: Epoch) -> None:
+        trip_s = await self._trip(leader, WAY_CARRIES)
+        if trip_s is not None and trip_s > self._least_s and epoch == self._epoch:
+            # All units answer the client then, also those to which it does not write.
+            self._cluster.greet_all()
+            self._carries = True
+            self._learnt()
+
+    async def _trip(self, to: Address, way: int) -> float | None:
+        """Return how long a trip takes to a process that takes entries in this way, or None."""
+        endpoint, budget_s = self._cluster.endpoint, self._cluster.settings.unit_budget_s
+        trip_s = math.inf
+        for _ in range(_TIMES):
+            began = endpoint.now()
+            try:
+                reply = await endpoint.ask(to, GetWays(endpoint.new_request()), budget_s)
+            except UnansweredError:
+                return None
+            if not isinstance(reply, WaysAre) or not reply.ways & way:
+                return None
+            trip_s = min(trip_s, endpoint.now() - began)
+            if trip_s <= self._least_s:
+                break
+        return trip_s
+
+
+class Lacking(NamedTuple):
+    """A unit that has not said that it has an entry, and what it said instead, if anything."""
+
+    unit: UnitId
+    answer: Message | None
+
+
+async def spread(
+    endpoint: Endpoint,
+    entry: OutgoingEntry,
+    granted: GrantedToken,
+    chain: Sequence[Unit],
+    budget_s: float,
+) -> Lacking | None:
+    """Send an entry to all units of its token's chain; None if each of them has it on disk.
+
+    Then it is appended. Rule `stored-by-all`: by all units of the token's own layout, in its epoch.
+    Anything else settles nothing.
+    """
+    token, new_request = granted.token, endpoint.new_request
+    fields = (token.epoch, token.offset, entry.id, granted.window_end, entry.body)
+    messages = [Spread(new_request(), *fields), *(Offer(new_request(), *fields) for _ in chain[1:])]
+
+    async def ask(unit: Unit, message: Message) -> Lacking | None:
+        try:
+            answer = await endpoint.ask(unit.address, message, budget_s)
+        except UnansweredError:
+            return Lacking(unit.id, None)
+        stored = Stored(message.request, token.epoch, token.offset, entry.id, unit.id)
+        return None if answer == stored else Lacking(unit.id, answer)
+
+    loop = asyncio.get_running_loop()
+    asks = [lasting_task(loop, ask(*each)) for each in zip(chain, messages, strict=True)]
+    try:
+        for first in asyncio.as_completed(asks):
+            if (lacking := await first) is not None:
+                return lacking
+        return None
+    finally:
+        for each in asks:
+            each.cancel()

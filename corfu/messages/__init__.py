@@ -3,14 +3,13 @@
 Requests are imperatives, replies participles or nouns. Every message begins with the id of the
 request it is or answers; a reply's id equals its request's. `data` holds what clients and units
 exchange per entry, `units` what the sequencer tells units, `sequencer` what clients and tools ask
-the sequencer, `paxos` what replicas tell each other. All that these files define is offered here.
+the sequencer and what replicas tell each other. All that these files define is offered here.
 """
 
 from corfu.messages.data import *
 from corfu.messages.kinds import NUMBERED
 from corfu.messages.kinds import REPLIES as REPLIES
 from corfu.messages.kinds import Message as Message
-from corfu.messages.paxos import *
 from corfu.messages.sequencer import *
 from corfu.messages.units import *
 

@@ -15,10 +15,9 @@ from typing import NamedTuple
 from corfu.journal.format import JournalRecord, JournalSettings
 from corfu.messages import Heartbeat, HeartbeatAck, OpenSlot, PaxosMessage, Promise, UnitView
 from corfu.ports import Effect, Send, Tell
-from corfu.sequencer.effects import Alarm, NoMember, PendingEffects
 from corfu.sequencer.election import Election, PaxosTerm
 from corfu.sequencer.group import PaxosGroup
-from corfu.sequencer.member import WITH_BALLOT, Learning, Member
+from corfu.sequencer.member import WITH_BALLOT, Alarm, Learning, Member, NoMember, PendingEffects
 from corfu.sequencer.roles import Acceptor, Attempt, Learner, Proposal, VoteMemory
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state import Applied, ReplicaState, ReserveOffsets, first_state

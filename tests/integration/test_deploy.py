@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 import yaml
 
-from corfu.sequencer.bootstrap import encode_bootstrap
+from corfu.sequencer.state import encode_bootstrap
 from corfu.tools.cli.local_cluster import free_base_port, new_bootstrap
 from corfu.types import Address, SyncMode
 from tests.integration.running import DEADLINE_S, ROOT, corfu

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corfu.client import spread as client_spread
+from corfu.client import settle
 from corfu.client.cluster import ClientSettings
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.tokens import CarryDesk
@@ -78,7 +78,7 @@ BUGS = (
         broken="An append counts as done when the head has stored it.",
         edits=(
             edit(
-                client_spread,
+                settle,
                 "spread",
                 ("asyncio.as_completed(asks)", "asyncio.as_completed(asks[: planted(1)])"),
             ),

@@ -15,7 +15,6 @@ import corfu.labels
 import corfu.layout
 import corfu.link.transfer
 import corfu.messages
-import corfu.sequencer.bootstrap
 import corfu.sequencer.state
 import corfu.sequencer.storage
 import corfu.storage_units.index
@@ -48,7 +47,6 @@ MODULES = (
     corfu.journal.format,
     corfu.link.transfer,
     corfu.messages,
-    corfu.sequencer.bootstrap,
     corfu.sequencer.storage,
     corfu.sequencer.state,
     corfu.storage_units.recovery,

@@ -14,7 +14,6 @@ import corfu.journal.format
 import corfu.layout
 import corfu.link.transfer
 import corfu.messages
-import corfu.sequencer.bootstrap
 import corfu.sequencer.state
 import corfu.sequencer.storage
 import corfu.storage_units.index
@@ -287,4 +286,4 @@ def test_snapshot_example_agrees() -> None:
 
 def test_bootstrap_example_agrees() -> None:
     (text,) = re.findall(r"^```json\n(.*?)^```$", DOCUMENT, re.MULTILINE | re.DOTALL)
-    assert corfu.sequencer.bootstrap.decode_bootstrap(text) == NAMES["bootstrap"]
+    assert corfu.sequencer.state.decode_bootstrap(text) == NAMES["bootstrap"]

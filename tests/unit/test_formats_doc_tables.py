@@ -19,7 +19,6 @@ import corfu.journal.format
 import corfu.layout
 import corfu.link.transfer
 import corfu.messages
-import corfu.sequencer.bootstrap
 import corfu.sequencer.state
 import corfu.sequencer.storage
 import corfu.storage_units.index

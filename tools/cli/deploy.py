@@ -24,9 +24,9 @@ import msgspec
 from corfu.addresses import is_name, parse_address
 from corfu.errors import UsageError
 from corfu.runtime.serving import formatting
-from corfu.sequencer.bootstrap import Bootstrap, decode_bootstrap, encode_bootstrap
 from corfu.sequencer.process import format_replica
 from corfu.sequencer.settings import SequencerSettings
+from corfu.sequencer.state import Bootstrap, decode_bootstrap, encode_bootstrap
 from corfu.storage_units.process import format_unit
 from corfu.storage_units.settings import JOURNAL_MB, UnitSettings
 from corfu.types import Address, Incarnation, ReplicaId, SyncMode, UnitId

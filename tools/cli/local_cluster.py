@@ -35,9 +35,9 @@ from corfu.config import parse_settings
 from corfu.errors import UnavailableError
 from corfu.layout import Replica, Unit
 from corfu.runtime.disk import FileDisk
-from corfu.sequencer.bootstrap import Bootstrap
 from corfu.sequencer.process import format_replica
 from corfu.sequencer.settings import SequencerSettings
+from corfu.sequencer.state import Bootstrap
 from corfu.storage_units.process import format_unit
 from corfu.storage_units.recovery import read_identity
 from corfu.storage_units.settings import JOURNAL_MB, UnitSettings

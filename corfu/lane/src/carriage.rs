@@ -7,7 +7,7 @@ use crate::data_messages::{OFFSET_MAX, STORED};
 use crate::frame::{Fields, Head};
 use crate::packing::Entry;
 
-/// Longer entries are written by their client (`corfu/client/spread.py`).
+/// Longer entries are written by their client (`corfu/client/settle.py`).
 const ENTRY_BYTES_MAX: usize = 8 << 10;
 
 /// So often in a row all units may keep silent, as in `corfu/client/carry.py`.

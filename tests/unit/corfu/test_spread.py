@@ -8,7 +8,7 @@ import math
 import pytest
 
 from corfu.client.log_client import LogClient
-from corfu.client.spread import _TIMES
+from corfu.client.settle import _TIMES
 from corfu.layout import Segment
 from corfu.messages import (
     AlreadyWritten,

@@ -19,12 +19,11 @@ from corfu.layout import Leader, Replica, Unit
 from corfu.messages import GetToken, Grant, Message, Probe, Probed
 from corfu.ports import Effect, Send, Tell
 from corfu.runtime.disk import execute_all
-from corfu.sequencer.bootstrap import Bootstrap
-from corfu.sequencer.effects import Alarm, NoMember, TermBegins
+from corfu.sequencer.member import Alarm, NoMember, TermBegins
 from corfu.sequencer.process import format_joining, format_replica
 from corfu.sequencer.replica import ReplicaCore as Core
 from corfu.sequencer.settings import SequencerSettings
-from corfu.sequencer.state import ActivateLayout, Applied, ProposeLayout, SealedUnit
+from corfu.sequencer.state import ActivateLayout, Applied, Bootstrap, ProposeLayout, SealedUnit
 from corfu.sequencer.storage import ReplicaIdentity, read_identity, restore, snapshot_operations
 from corfu.tools.lab.sim.disk import SimDisk
 from corfu.types import (

@@ -8,10 +8,9 @@ from pathlib import Path
 import pytest
 
 from corfu.errors import CorruptionError, UsageError
-from corfu.sequencer.bootstrap import decode_bootstrap, encode_bootstrap
 from corfu.sequencer.process import format_replica
 from corfu.sequencer.server import main
-from corfu.sequencer.state import first_state
+from corfu.sequencer.state import decode_bootstrap, encode_bootstrap, first_state
 from corfu.sequencer.storage import (
     IDENTITY_NAME,
     SNAPSHOT_NAME,

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from corfu.layout import Unit
 from corfu.messages import Probe
 from corfu.ports import Send
-from corfu.sequencer.effects import PendingEffects
+from corfu.sequencer.member import PendingEffects
 from corfu.sequencer.state import first_state
 from corfu.sequencer.views import ANSWER_S, NEWCOMERS_MAX, Newcomers
 from corfu.types import Address, RequestId, UnitId

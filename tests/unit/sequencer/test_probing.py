@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from corfu.messages import Probe
 from corfu.ports import Send
-from corfu.sequencer.effects import PendingEffects
+from corfu.sequencer.member import PendingEffects
 from corfu.sequencer.state import first_state
 from corfu.sequencer.views import Probing, UnitViews, Whereabouts
 from corfu.types import Address, ReplicaId, RequestId, UnitId

@@ -29,8 +29,7 @@ from corfu.messages import (
 )
 from corfu.ports import Effect, Persist, Send, Tell
 from corfu.runtime.disk import execute_all
-from corfu.sequencer.effects import Alarm
-from corfu.sequencer.member import Phase
+from corfu.sequencer.member import Alarm, Phase
 from corfu.sequencer.process import format_replica
 from corfu.sequencer.replica import ReplicaCore
 from corfu.sequencer.roles import VoteMemory

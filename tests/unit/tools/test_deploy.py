@@ -10,7 +10,7 @@ import yaml
 
 from corfu.errors import UsageError
 from corfu.sequencer import server as sequencer
-from corfu.sequencer.bootstrap import decode_bootstrap
+from corfu.sequencer.state import decode_bootstrap
 from corfu.storage_units import server as storage
 from corfu.tools.cli.deploy import (
     format_server,

@@ -23,11 +23,10 @@ from corfu.lane import native
 from corfu.layout import Replica, Unit
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import open_endpoint
-from corfu.sequencer.bootstrap import Bootstrap
 from corfu.sequencer.process import ReplicaProcess, format_joining, format_replica
 from corfu.sequencer.replica import ReplicaCore
 from corfu.sequencer.settings import SequencerSettings
-from corfu.sequencer.state import ReplicaState
+from corfu.sequencer.state import Bootstrap, ReplicaState
 from corfu.sequencer.storage import ExpelledError, ReplicaIdentity
 from corfu.storage_units.process import UnitProcess, format_unit
 from corfu.storage_units.settings import UnitSettings
