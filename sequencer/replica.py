@@ -6,6 +6,7 @@ trimming, closing) the process has its `LeaderTerm` do, which it is told of as a
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Callable
 from types import ModuleType
@@ -62,6 +63,7 @@ from corfu.messages import (
     members_of,
 )
 from corfu.ports import Effect
+from corfu.timers import Timers
 from corfu.types import (
     Address,
     Ballot,
@@ -178,6 +180,7 @@ class ReplicaCore:
             settings, self.views, self.whereabouts, self._out, self._group.new_request, now
         )
         self._newcomers = Newcomers(self._out, self._group.new_request)
+        self._add_timers()
         self._handlers: dict[type[Message], Handler] = {
             GetToken: self._on_get_token,
             Carry: self._on_get_token,
@@ -192,7 +195,7 @@ class ReplicaCore:
             WritesTook: self._on_writes_took,
             SetGoal: self._on_set_goal,
             Probed: self._on_probed,
-            **dict.fromkeys(members_of(PaxosMessage), self._group.handle),
+            **dict.fromkeys(members_of(PaxosMessage), self._on_paxos),
             Heartbeat: self._on_heartbeat,
         }
 
@@ -208,13 +211,7 @@ class ReplicaCore:
 
     def tick(self, now: float) -> list[Effect]:
         """Do what is due."""
-        self._group.tick(now)
-        self._look_at_units(lambda: self._probe(now), now)
-        if self._desk is not None and not self._paused:
-            self._answer(self._desk.serve(now))
-            self._reserve(now)
-        for seeker in self._seekers.take(now):
-            self._not_leader(seeker.message.request, seeker.sender)
+        self.timers.run_due(now)
         return self._out.drain()
 
     def counts(self, now: float) -> dict[str, int]:
@@ -229,13 +226,7 @@ class ReplicaCore:
     @property
     def deadline(self) -> float | None:
         """When `tick` is wanted."""
-        group = self._group
-        deadline = min(group.deadline, self._probing.deadline(every=self._probes_every))
-        seeking = self._seekers.deadline
-        if seeking is not None:
-            deadline = min(deadline, seeking)
-        waiting = None if self._desk is None else self._desk.deadline
-        return deadline if waiting is None or self._paused else min(deadline, waiting)
+        return self.timers.deadline
 
     def plain(self) -> PlainRole | None:
         """Return what answers plain token requests by itself; None: no request is plain now."""
@@ -287,6 +278,7 @@ class ReplicaCore:
     def propose(self, command: Command, done: Done, now: float) -> list[Effect]:
         """Propose a command; `done` hears its applied outcome, None if that stays unknown."""
         self._group.propose(command, done, now)
+        self._group_changed()
         return self._out.drain()
 
     def begin_granting(self, now: float) -> list[Effect]:
@@ -317,8 +309,10 @@ class ReplicaCore:
                 self._answer(self._desk.ask(request, sender, now, paused=False))
         for seeker in self._seekers.take():
             self._handlers[type(seeker.message)](seeker.message, seeker.sender, now)
+        self._seekers_timer.move()
         # The followers hear of the new layout now, not at the next heartbeat.
         self._group.send_heartbeat(now)
+        self._group_changed()
         return self._out.drain()
 
     def made_epoch(self, epoch: Epoch, reason: str) -> None:
@@ -333,11 +327,13 @@ class ReplicaCore:
     def step_down(self, now: float, rest_s: float) -> list[Effect]:
         """Stop leading, and let others try first for `rest_s` seconds."""
         self._group.step_down(now, rest_s=rest_s)
+        self._group_changed()
         return self._out.drain()
 
     def snapshot_saved(self, slot: Slot, now: float) -> list[Effect]:
         """Note that the snapshot as of `slot` is durable."""
         self._group.snapshot_saved(slot, now)
+        self._group_changed()
         return self._out.drain()
 
     # What the group tells.
@@ -400,23 +396,70 @@ class ReplicaCore:
     def _probes_every(self) -> int:
         return _QUIET_EVERY if self._group.follows_quiet_leader else 1
 
+    # Timers.
+
+    def _add_timers(self) -> None:
+        timers = self.timers = Timers()
+        self._group_timer = timers.add(self._group.tick, lambda: self._group.deadline)
+        # Early: probes leave with a heartbeat, so that an idle cluster wakes once for both.
+        self._probes_timer = timers.add(
+            self._probe, lambda: self._probing.deadline(every=self._probes_every), early=True
+        )
+        # Early: a window that could not be proposed is tried again with each heartbeat.
+        self._desk_timer = timers.add(self._serve_waiting, self._desk_deadline, early=True)
+        self._seekers_timer = timers.add(self._dismiss_seekers, lambda: self._seekers.deadline)
+
+    def _group_changed(self) -> None:
+        """Move the group's timer, and those that depend on who leads and on what is chosen."""
+        self._group_timer.move()
+        self._probes_timer.move()
+        self._desk_timer.move()
+
+    def _probes_changed(self) -> None:
+        self._probes_timer.move()
+        # A leader that waits for a unit sends its heartbeat sooner.
+        self._group_timer.move()
+
     def _probe(self, now: float) -> None:
-        self._probing.tick(self.state, now, every=self._probes_every)
+        every = self._probes_every
+        self._look_at_units(lambda: self._probing.tick(self.state, now, every=every), now)
+        self._probes_changed()
+
+    def _desk_deadline(self) -> float | None:
+        waiting = None if self._desk is None else self._desk.deadline
+        return None if waiting is None or self._paused else waiting
+
+    def _serve_waiting(self, now: float) -> None:
+        if self._desk is not None and not self._paused:
+            self._answer(self._desk.serve(now))
+            self._reserve(now)
+
+    def _dismiss_seekers(self, until: float) -> None:
+        for seeker in self._seekers.take(until):
+            self._not_leader(seeker.message.request, seeker.sender)
+
+    # What other replicas and probed units say.
+
+    def _on_paxos(self, message: PaxosMessage, sender: Address, now: float) -> None:
+        self._group.handle(message, sender, now)
+        self._group_changed()
 
     def _on_heartbeat(self, message: Heartbeat, sender: Address, now: float) -> None:
-        self._group.handle(message, sender, now)
+        self._on_paxos(message, sender, now)
         if not self._group.lacks_leader(now):
-            for seeker in self._seekers.take():
-                self._not_leader(seeker.message.request, seeker.sender)
+            self._dismiss_seekers(math.inf)
+            self._seekers_timer.move()
         # The leader probes now, too: units are woken once for both.
-        self._look_at_units(lambda: self._probe(now), now)
+        self._probe(now)
 
     def _on_probed(self, message: Probed, sender: Address, now: float) -> None:
         newcomer = self._newcomers.answered(message, sender)
         if newcomer is None:
             self._look_at_units(lambda: self._probing.answered(message, now), now)
+            self._probes_changed()
         elif self._group.leads:
             self._group.propose(RegisterUnit(newcomer), lambda outcome: None, now)
+            self._group_changed()
 
     def _look_at_units(self, look: Callable[[], None], now: float) -> None:
         news = self.views.news
@@ -458,6 +501,7 @@ class ReplicaCore:
         elif self._carrying is not None:
             self._answer(self._carrying.ask(message, sender, now, paused=paused))
         if not paused:
+            self._desk_timer.set(desk.deadline)
             self._reserve(now)
 
     @property
@@ -483,6 +527,7 @@ class ReplicaCore:
                 self._answer(desk.reserved(until if accepted else None, now))
 
         self._group.propose(ReserveOffsets(epoch, ballot, until), done, now)
+        self._group_changed()
 
     def _on_get_tail(self, message: GetTail, sender: Address, now: float) -> None:
         if self._desk is None:
@@ -493,6 +538,7 @@ class ReplicaCore:
             self._reject(message.request, sender, Rejection.BUSY, "too many wait")
         elif self._group.heartbeat_round == self._group.confirmed_round:
             self._group.send_heartbeat(now)
+            self._group_changed()
 
     def _send_tail(self, request: RequestId, to: Address, now: float) -> None:
         desk = self._desk
@@ -600,6 +646,7 @@ class ReplicaCore:
         """Tell who leads, or a little later if nobody does just now."""
         if not self._group.lacks_leader(now) or not self._seekers.add(message, sender, now):
             self._not_leader(message.request, sender)
+        self._seekers_timer.move()
 
     def _not_leader(self, request: RequestId, to: Address) -> None:
         leader = self._group.leader

@@ -30,6 +30,7 @@ from corfu.messages import (
     WrongEpoch,
 )
 from corfu.ports import Effect, Fetch, Send
+from corfu.timers import Timers
 from corfu.types import Address, Digest, EntryId, Epoch, Incarnation, Offset, RequestId, State
 
 from .index import JUNK_NAME, SERIAL_AT, STATE_MASK, EntryName, HeldEntry, cell_place, entry_digest
@@ -361,18 +362,20 @@ class Copies:
     and then asks again for what still lacks. What came is kept either way.
     """
 
-    def __init__(self, store: Store, settings: UnitSettings, session: Incarnation) -> None:
+    def __init__(
+        self, store: Store, settings: UnitSettings, session: Incarnation, timers: Timers
+    ) -> None:
         self._store = store
         self._settings = settings
         self._session = session
         self._sequence = 0
         self.asked: dict[RequestId, _Copying] = {}
         """By the request for their values."""
+        self._timer = timers.add(self._expire, self._deadline)
 
-    @property
-    def deadline(self) -> float:
-        """When the first of them is given up; there is one."""
-        return min([copying.expires for copying in self.asked.values()])
+    def _deadline(self) -> float | None:
+        """Return when the first of them is given up."""
+        return min([copying.expires for copying in self.asked.values()], default=None)
 
     def new_request(self) -> RequestId:
         """Return a request id of this unit's own."""
@@ -423,6 +426,7 @@ class Copies:
     def received(self, message: Entries, sender: Address, now: float) -> list[Effect]:
         """Take the answer of a Copy; store what is sound and wanted."""
         copying = self.asked.pop(message.request, None)
+        self._timer.move()
         if copying is None or copying.epoch != message.epoch or copying.source != sender:
             return []
         before = len(copying.wanted)
@@ -450,8 +454,9 @@ class Copies:
     def sealed(self) -> None:
         """Drop all: what an old epoch admitted is not completed in a new one."""
         self.asked.clear()
+        self._timer.move()
 
-    def expire(self, now: float) -> None:
+    def _expire(self, now: float) -> None:
         """Drop those that waited too long."""
         for request in [r for r, copying in self.asked.items() if copying.expires <= now]:
             del self.asked[request]
@@ -479,5 +484,6 @@ class Copies:
     def _ask(self, copying: _Copying) -> list[Effect]:
         request = self.new_request()
         self.asked[request] = copying
+        self._timer.move()
         offsets = tuple(sorted(copying.wanted)[:HELD_MAX])
         return [Send(copying.source, Copy(request, copying.epoch, offsets[0], offsets))]

@@ -36,6 +36,7 @@ from corfu.messages import (
     WrongEpoch,
 )
 from corfu.ports import Effect, Send
+from corfu.timers import Timers
 from corfu.types import (
     OFFSET_MAX,
     Address,
@@ -578,18 +579,21 @@ class Neighbours:
     """
 
     def __init__(
-        self, standing: Standing, interval_s: float, new_request: Callable[[], RequestId]
+        self,
+        standing: Standing,
+        interval_s: float,
+        new_request: Callable[[], RequestId],
+        timers: Timers,
     ) -> None:
         self._standing = standing
         self._interval_s = interval_s
         self._new_request = new_request
         self._next: dict[UnitId, _Neighbour] = {}
-        self.deadline = math.inf
-        """When to ping next."""
         self._all_at = math.inf
         """When to ping all of them next."""
         self._pinged_at = 0.0
         self._resting = False
+        self._timer = timers.add(self._tick, self._deadline)
 
     def installed(self, now: float) -> None:
         """Take the next units from a layout just installed; known ones keep their silence."""
@@ -606,12 +610,10 @@ class Neighbours:
                 known = _Neighbour(unit.address, now)
             self._next[unit.id] = known
         self._all_at = now if self._next else math.inf
-        self._look_ahead()
+        self._timer.move()
 
-    def tick(self, now: float) -> list[Effect]:
+    def _tick(self, now: float) -> list[Effect]:
         """Ping whom it is time for."""
-        if now < self.deadline:
-            return []
         if now >= self._all_at:
             return self._ping_all(now)
         return self._ping([each for each in self._next.values() if now >= each.again_at], now)
@@ -627,7 +629,7 @@ class Neighbours:
             return
         self._resting = resting
         self._all_at = min(self._all_at, self._pinged_at + self._pause_s)
-        self._look_ahead()
+        self._timer.move()
 
     @property
     def _pause_s(self) -> float:
@@ -647,12 +649,12 @@ class Neighbours:
                 each.asked = now
                 each.again_at += each.usual_s
             each.unanswered += 1
-        self._look_ahead()
+        self._timer.move()
         own = self._standing.unit
         return [Send(each.address, Ping(self._new_request(), own), ordered=False) for each in units]
 
-    def _look_ahead(self) -> None:
-        self.deadline = min([self._all_at, *[each.again_at for each in self._next.values()]])
+    def _deadline(self) -> float:
+        return min([self._all_at, *[each.again_at for each in self._next.values()]])
 
     def pong(self, message: Pong, sender: Address, now: float) -> None:
         """Note an answer."""
@@ -664,7 +666,7 @@ class Neighbours:
             known.heard = now
             known.unanswered = 0
             known.again_at = math.inf
-            self._look_ahead()
+            self._timer.move()
 
     def silent(self, now: float) -> tuple[SilentUnit, ...]:
         """Return the next units that do not answer."""

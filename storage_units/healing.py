@@ -16,6 +16,7 @@ from collections.abc import Mapping
 from corfu.journal.format import journal_name
 from corfu.messages import Fill, Scrub, ScrubIs
 from corfu.ports import Effect, Send
+from corfu.timers import Timers
 from corfu.types import Address, Offset, RequestId, State
 
 from .context import Copies, UnitContext, Wanted
@@ -55,7 +56,7 @@ _LISTED_MAX = 1000
 class Scrubbing:
     """The pass under way, and what the passes found."""
 
-    def __init__(self, context: UnitContext) -> None:
+    def __init__(self, context: UnitContext, timers: Timers) -> None:
         self._context = context
         self._running = False
         self._asked = False
@@ -69,21 +70,19 @@ class Scrubbing:
         self._renewed: dict[int, FileLog] = {}
         self._opened: set[int] = set()
         self._waiting = False
-        self.deadline = math.inf
+        self._timer = timers.add(self._tick)
         """When the next step is due: never while one is under way, or before the first epoch."""
 
     def installed(self, now: float) -> None:
         """Note that an epoch begins: from the first one on, passes are made."""
-        if self.deadline == math.inf and not self._waiting:
-            self.deadline = now + min(_FIRST_AFTER_S, self._context.settings.scrub_rest_s)
+        if self._timer.at == math.inf and not self._waiting:
+            self._timer.set(now + min(_FIRST_AFTER_S, self._context.settings.scrub_rest_s))
 
-    def tick(self, now: float) -> list[Effect]:
-        """Begin a pass, or take its next step, if it is time."""
-        if now < self.deadline:
-            return []
+    def _tick(self, now: float) -> list[Effect]:
+        """Begin a pass, or take its next step."""
         if self._context.loads.full:
             # Requests come first.
-            self.deadline = now + _BUSY_S
+            self._timer.set(now + _BUSY_S)
             return []
         if not self._running:
             self._begin(asked=False)
@@ -97,8 +96,8 @@ class Scrubbing:
             self._asked_by = message.request
             self._begin(asked=True)
             if not self._waiting:
-                self.deadline = now
-                effects = self.tick(now)
+                self._timer.set(now)
+                effects = self._tick(now)
         return [*effects, Send(sender, self._report(message), ordered=False)]
 
     def _report(self, message: Scrub) -> ScrubIs:
@@ -144,7 +143,7 @@ class Scrubbing:
         self._renewed = {}
         self._running = self._asked = False
         self._passes += 1
-        self.deadline = now + self._context.settings.scrub_rest_s
+        self._timer.set(now + self._context.settings.scrub_rest_s)
         return []
 
     def _step(self, now: float) -> list[Effect]:
@@ -165,7 +164,7 @@ class Scrubbing:
         rate = settings.scrub_asked_bytes_s if self._asked else settings.scrub_bytes_s
         self._waiting = False
         self._bytes_done += size
-        self.deadline = now + (size + records * _RECORD_COST_BYTES) / rate
+        self._timer.set(now + (size + records * _RECORD_COST_BYTES) / rate)
 
     # Index files.
 
@@ -178,7 +177,8 @@ class Scrubbing:
             self._take_index(serial, data)
             return []
 
-        self._waiting, self.deadline = True, math.inf
+        self._waiting = True
+        self._timer.set(None)
         return self._context.loads.read_file(index_name(serial), length, then)
 
     def _take_index(self, serial: int, data: bytes | None) -> None:
@@ -241,7 +241,8 @@ class Scrubbing:
                 self._take_damage(offset, cells[offset])
             return []
 
-        self._waiting, self.deadline = True, math.inf
+        self._waiting = True
+        self._timer.set(None)
         return self._context.loads.start(offsets, then, keep_names=False, fresh=self._is_new)
 
     def _is_new(self, serial: int) -> bool:
@@ -349,7 +350,7 @@ _ROUND_S_MAX = 30.0
 class Mending:
     """Goes over what is damaged, in rounds."""
 
-    def __init__(self, context: UnitContext, copies: Copies) -> None:
+    def __init__(self, context: UnitContext, copies: Copies, timers: Timers) -> None:
         self._context = context
         self._copies = copies
         self._queue: deque[Offset] = deque()
@@ -358,10 +359,11 @@ class Mending:
         self._round_began = -math.inf
         self._pause_s = _ROUND_S_MIN
         self._seen = (0, 0)
+        self.timer = timers.add(self._tick, self._deadline, early=True)
+        """Moved by the unit, for any event may find damage or heal it."""
 
-    @property
-    def deadline(self) -> float:
-        """When to go on: never if nothing is damaged, or nothing served."""
+    def _deadline(self) -> float:
+        """Return when to go on: never if nothing is damaged, or nothing served."""
         if not self._is_needed():
             return math.inf
         named = self._context.store.suspicion.named
@@ -383,7 +385,7 @@ class Mending:
         self._asked.clear()
         self._pause_s, self._round_began = _ROUND_S_MIN, -math.inf
 
-    def tick(self, now: float) -> list[Effect]:
+    def _tick(self, now: float) -> list[Effect]:
         """Ask for what is damaged, as much as may be under way."""
         if not self._is_needed():
             self._queue.clear()

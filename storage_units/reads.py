@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from corfu.config import ENTRY_BYTES_MAX, HELD_MAX, PART_BYTES_MAX
 from corfu.messages import Copy, Entries, Entry, Read, Reason, WrongEpoch
 from corfu.ports import Effect, Send
+from corfu.timers import Timers
 from corfu.types import JUNK_ID, OFFSET_MAX, Address, Digest, Epoch, Offset, State
 
 from .context import UnitContext
@@ -49,8 +50,10 @@ def _follows(message: Read) -> bool:
 class Reads:
     """Answers from what is held; changes nothing."""
 
-    def __init__(self, context: UnitContext, parked: ParkedReads) -> None:
+    def __init__(self, context: UnitContext, parked: ParkedReads, timers: Timers) -> None:
         self._context = context
+        # The compiled path parks only Reads that end no sooner than this is due.
+        self._timer = timers.add(self._expire, lambda: parked.deadline)
         self.parked = parked
         """Reads held until a value comes."""
 
@@ -76,6 +79,7 @@ class Reads:
         parked = ParkedRead(message, sender, until)
         if self._may_park(message, found):
             self.parked.put(parked)
+            self._timer.move()
             return []
         return self._answer_and_hold(parked, message, found, now)
 
@@ -131,12 +135,13 @@ class Reads:
         if goes_on:
             rest = replace(message, bytes_max=left)
             self.parked.put(ParkedRead(rest, parked.sender, until, answered=True))
+            self._timer.move()
             asked, found = replace(asked, end=up_to), replace(found, end=up_to)
         else:
             asked = replace(asked, end=message.end)
         return self._answer(asked, found, parked.sender, now)
 
-    def expire(self, now: float) -> list[Effect]:
+    def _expire(self, now: float) -> list[Effect]:
         """Answer the held Reads whose time is over: nothing yet, which is only a hint.
 
         Or no more: one that got parts of its answer hears by an empty one that it was the last.
@@ -161,9 +166,11 @@ class Reads:
 
         Else it would wait for ever at a unit that may have left the chain.
         """
+        held = self.parked.take_all()
+        self._timer.move()
         return [
             Send(parked.sender, WrongEpoch(parked.message.request, epoch, parked.message.offset))
-            for parked in self.parked.take_all()
+            for parked in held
         ]
 
     def copy(self, message: Copy, sender: Address, now: float) -> list[Effect]:

@@ -7,7 +7,6 @@ that tell of it are ordered, so the driver sends them when the journal has commi
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Sequence
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
@@ -46,6 +45,7 @@ from corfu.messages import (
     WrongEpoch,
 )
 from corfu.ports import DiskOperation, Effect, Persist, Send, Sync, WriteAt
+from corfu.timers import Timers
 from corfu.types import OFFSET_MAX, Address, Incarnation, Offset, Range
 
 from . import memory
@@ -99,19 +99,24 @@ class StorageUnit:
         self._context = context
         self._store = store
         self._loads = loads
-        self._copies = Copies(store, settings, session)
+        timers = self.timers = Timers()
+        self._copies = Copies(store, settings, session, timers)
+        self._step_at = 0.0
+        self._step_timer = timers.add(self._step, self._step_deadline, early=True)
+        self._damaged = bool(store.suspicion.named)
+        """Whether anything was known to be damaged after the last event."""
         parts = native or memory
         self._notices = Notices(context, self._copies, parts.Confirmations(), parts.EarlyNotices())
         self._writes = Writes(context, self._notices)
         self._fills = Fills(context, self._copies, self._notices)
-        self._reads = Reads(context, parts.ParkedReads())
+        self._reads = Reads(context, parts.ParkedReads(), timers)
         self._plain = (
             None
             if native is None
             else PlainCase(native, context, self._notices, self._reads, session)
         )
         self._neighbours = Neighbours(
-            store.standing, settings.ping_interval_s, self._copies.new_request
+            store.standing, settings.ping_interval_s, self._copies.new_request, timers
         )
         self._control = Control(
             context,
@@ -122,10 +127,9 @@ class StorageUnit:
         )
         self._repair = Repair(context, self._control, self._copies)
         self._rebuilds = Rebuilds(context, self._copies)
-        self._mending = Mending(context, self._copies)
-        self._scrubbing = Scrubbing(context)
+        self._mending = Mending(context, self._copies, timers)
+        self._scrubbing = Scrubbing(context, timers)
         self._takers = self._table()
-        self._step_at = 0.0
         self._commits_at_rest = -1
         self.resting = False
         """Whether nothing was stored between the last two calls of `maintain`."""
@@ -156,17 +160,7 @@ class StorageUnit:
     @property
     def deadline(self) -> float | None:
         """When `tick` is due; None if nothing waits for time."""
-        due, parked = min(self._neighbours.deadline, self._scrubbing.deadline), self._reads.parked
-        if parked.deadline is not None:
-            due = min(due, parked.deadline)
-        # There is seldom more, and this is asked after each event.
-        if self._copies.asked:
-            due = min(due, self._copies.deadline)
-        if self._store.suspicion.named:
-            due = min(due, self._mending.deadline)
-        if self._store.reclaiming or self._store.gaps.goes_on:
-            due = min(due, self._step_at)
-        return None if due == math.inf else due
+        return self.timers.deadline
 
     @property
     def role(self) -> PlainRole | None:
@@ -218,15 +212,7 @@ class StorageUnit:
     def tick(self, now: float) -> list[Effect]:
         """Do what is due."""
         self._begin()
-        self._copies.expire(now)
-        if self._store.reclaiming or self._store.gaps.goes_on:
-            if self._store.reclaiming:
-                self._store.reclaim()
-            self._store.gaps.step()
-            self._step_at = now + _STEP_PAUSE_S
-        effects = [*self._neighbours.tick(now), *self._reads.expire(now)]
-        effects += [*self._mending.tick(now), *self._scrubbing.tick(now)]
-        return self._finish(effects, now)
+        return self._finish(self.timers.run_due(now), now)
 
     def durable(self, now: float) -> list[Effect]:
         """Do what waits for a commit; to be called after each one."""
@@ -263,6 +249,17 @@ class StorageUnit:
         """Note how the work of `next_index` ended; a failure costs the next start some time."""
         self._store.index_done(serial, error)
 
+    def _step_deadline(self) -> float | None:
+        return self._step_at if self._store.reclaiming or self._store.gaps.goes_on else None
+
+    def _step(self, now: float) -> None:
+        """Go on forgetting what was trimmed, and searching for gaps."""
+        if self._step_deadline() is not None:
+            if self._store.reclaiming:
+                self._store.reclaim()
+            self._store.gaps.step()
+            self._step_at = now + _STEP_PAUSE_S
+
     def _begin(self) -> None:
         """Note what has happened since the last event."""
         if self._plain is not None:
@@ -278,6 +275,11 @@ class StorageUnit:
         if self._store.fresh:
             effects += self._reads.wake(now)
             self._store.fresh.clear()
+        if suspicion.named or self._damaged:
+            self._damaged = bool(suspicion.named)
+            self._mending.timer.move()
+            # A search for gaps pauses while too much is damaged.
+            self._step_timer.move()
         if self._store.appended:
             self._store.appended = False
             return [Persist(), *effects]
@@ -343,6 +345,11 @@ class StorageUnit:
         # Whoever settles what is damaged asks, settles and asks again, until nothing is left: an
         # answer in between must not look as if all of it were found.
         self._store.gaps.step()
+        effects = self._obey(message, sender, now)
+        self._step_timer.move()
+        return effects
+
+    def _obey(self, message: ControlRequest, sender: Address, now: float) -> list[Effect]:
         match message:
             case Probe():
                 self.probed_at = now

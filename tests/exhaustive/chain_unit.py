@@ -26,6 +26,7 @@ from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.store import Store
 from corfu.storage_units.unit import StorageUnit
 from corfu.storage_units.writes import Notices
+from corfu.timers import Timer, Timers
 from corfu.types import Address, Epoch, Incarnation, Offset, RequestId, State, SyncMode
 from tests.unit.corfu.fake_disk import FakeDisk
 from tests.unit.storage_units.unit_bench import CLUSTER, LEADER, WINDOW_END, unit_value
@@ -335,12 +336,14 @@ _CANONICAL = Canonical(
             kind: (lambda part: None)
             for kind in (
                 *(Control, Journal, Mending, Neighbours, OffsetIndex, Rebuilds, Repair),
-                *(Scrubbing, UnitSettings),
+                *(Scrubbing, Timer, Timers, UnitSettings),
             )
         },
     },
     left_out={
         UnitContext: frozenset({"log", "said_sender"}),
-        StorageUnit: frozenset({"_commits_at_rest", "_step_at", "_takers", "probed_at"}),
+        StorageUnit: frozenset(
+            {"_commits_at_rest", "_damaged", "_step_at", "_takers", "probed_at"}
+        ),
     },
 )

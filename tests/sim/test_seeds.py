@@ -18,6 +18,7 @@ from msgspec import structs
 
 from corfu.sequencer import epochs
 from corfu.storage_units.healing import Scrubbing
+from corfu.timers import Timer
 from corfu.tools.lab.sim.disk import DiskLatency
 from corfu.tools.lab.sim.loop import VirtualLoop
 from corfu.tools.lab.sim.options import Options, draw, draw_first
@@ -130,6 +131,14 @@ def test_simulate_clients_go_on_when_a_minority_stops(seed: int) -> None:
     report = simulate(seed, options)
     assert report.problem is None
     assert report.faults["minority stops"] == 1
+
+
+@pytest.mark.parametrize("name", ["PaxosGroup.tick", "Neighbours._tick"])
+def test_simulate_timer_that_is_not_moved_is_found_out(monkeypatch, name):
+    move = Timer.move
+    monkeypatch.setattr(Timer, "move", lambda timer: timer.run.__qualname__ == name or move(timer))
+    report = simulate(0, Options(kinds=("late",), fault_gap_s=5.0, seconds=1.0))
+    assert f"timer of {name} not moved" in str(report.problem)
 
 
 @pytest.mark.long

@@ -300,6 +300,7 @@ class Pump:
     def _arm(self, node: Node) -> None:
         core = node.core
         assert core is not None
+        core.timers.check()
         deadline = core.deadline
         if deadline is None or (node.tick_at is not None and node.tick_at <= deadline):
             return

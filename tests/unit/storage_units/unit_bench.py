@@ -192,6 +192,7 @@ class Bench:
 
     def run(self, effects: Sequence[Effect]) -> list[Send]:
         sends: list[Send] = []
+        self.unit.timers.check()
         queue = list(effects)
         while queue:
             effect = queue.pop(0)

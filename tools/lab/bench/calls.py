@@ -45,6 +45,7 @@ def count_calls(appends: int, sync: SyncMode) -> Calls:
         unit_journal_bytes=64 << 20, datagram_bytes_max=32 << 10, window_offsets_min=4096,
     )  # fmt: skip
     world = World(1, options)
+    world.checks_timers = False
     calls: Calls = Counter()
 
     def count(frame: FrameType, event: str, _: object) -> None:

@@ -63,6 +63,8 @@ class World:
         count = options.chains * options.units_per_chain + options.spares
         self.units = [self._unit_host(n) for n in range(1, count + 1)]
         self._clients = 0
+        self.checks_timers = True
+        """Whether a timer that was not moved ends the run; off where work is counted."""
         self.client_addresses: list[Address] = []
         self._format()
 
@@ -447,6 +449,13 @@ class Host:
         """Whether the process is stopped, as by SIGSTOP."""
         return self.group is not None and self.group.paused
 
+    def _check_timers(self) -> None:
+        process = self.process
+        if isinstance(process, ReplicaProcess) or (
+            isinstance(process, UnitProcess) and process.serves
+        ):
+            process.core.timers.checked = self.world.checks_timers
+
     def start(self) -> None:
         """Start the process; does nothing if one runs. A crash in its recovery is a kill."""
         if self.process is not None:
@@ -462,6 +471,7 @@ class Host:
         try:
             self.process = self.group.run(self.build, self, self.datagrams, self.worker)
             self.group.run(self.process.start)
+            self._check_timers()
         except Crashed:
             world.note(self.name, "crashed while it started")
             self.kill()
