@@ -12,7 +12,7 @@ from typing import Literal
 
 import pytest
 
-from corfu.tools.lab.bench.peers.base import (
+from corfu.tools.lab.bench.peers import (
     CONTENDERS,
     READ_RECORDS,
     Measured,

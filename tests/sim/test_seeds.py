@@ -22,8 +22,7 @@ from corfu.timers import Timer
 from corfu.tools.lab.sim.disk import DiskLatency
 from corfu.tools.lab.sim.loop import VirtualLoop
 from corfu.tools.lab.sim.options import Options, draw, draw_first
-from corfu.tools.lab.sim.seed import simulate
-from corfu.tools.lab.sim.shrink import shrink
+from corfu.tools.lab.sim.seed import shrink, simulate
 from tests.size import sized
 
 STUCK_ONCE: dict[int, tuple[float, float, float, bool]] = {

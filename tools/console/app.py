@@ -36,10 +36,9 @@ from corfu.tools.cli.failure import CommandError
 from corfu.tools.cli.reading import last_place, place_before, time_text
 from corfu.tools.cli.records import parse_place, parse_time
 
+from .cluster import Deeds, Watcher, Wish
 from .command import HERE
-from .deeds import Deeds, Wish
 from .metrics import CONTENT_TYPE, exposition
-from .watching import Watcher
 
 # Who may see the console, and who may change something through it.
 

@@ -21,8 +21,14 @@ from corfu.tools.cli.processes import dying_with_us
 from corfu.tools.lab.history.checker import CheckOptions, check
 from corfu.tools.lab.history.files import decode_history
 from corfu.tools.lab.history.operations import Append, FinalLog, Operation, Outcome
-from corfu.tools.lab.workload.final_read import compare_units, read_whole
-from corfu.tools.lab.workload.workload import Recorder, Workload, WorkloadOptions, make_record
+from corfu.tools.lab.workload.workload import (
+    Recorder,
+    Workload,
+    WorkloadOptions,
+    compare_units,
+    make_record,
+    read_whole,
+)
 from tests.integration.appending import GOES_ON_S
 from tests.integration.redundancy import status_of
 from tests.integration.running import DEADLINE_S

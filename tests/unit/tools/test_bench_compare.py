@@ -30,7 +30,7 @@ from corfu.tools.lab.bench.compare import (
     work_table,
     works_of,
 )
-from corfu.tools.lab.bench.peers.base import (
+from corfu.tools.lab.bench.peers import (
     CONTENDERS,
     Contender,
     Filling,

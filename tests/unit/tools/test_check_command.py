@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from corfu.tools.cli.main import main
-from corfu.tools.lab.history.check_command import summary_of
+from corfu.tools.lab.history.check_command import made_history, summary_of
 from corfu.tools.lab.history.checker import CheckOptions, check
 from corfu.tools.lab.history.files import (
     HistoryFormatError,
@@ -19,7 +19,6 @@ from corfu.tools.lab.history.files import (
     Recording,
     encode_history,
 )
-from corfu.tools.lab.history.made_history import made_history
 from corfu.tools.lab.history.operations import (
     Append,
     FinalLog,

@@ -9,8 +9,7 @@ from urllib.parse import quote
 import pytest
 
 from corfu.tools.console.app import application
-from corfu.tools.console.deeds import Deeds
-from corfu.tools.console.watching import Watcher
+from corfu.tools.console.cluster import Deeds, Watcher
 
 HOST = "log.example:9780"
 JSON = "application/json"

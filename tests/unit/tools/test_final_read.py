@@ -13,8 +13,7 @@ from corfu.client.log_client import LogClient
 from corfu.runtime.driver import Driver
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World
-from corfu.tools.lab.workload.final_read import FinalLogError, compare_units, read_whole
-from corfu.tools.lab.workload.workload import make_record
+from corfu.tools.lab.workload.workload import FinalLogError, compare_units, make_record, read_whole
 from corfu.types import Offset
 
 

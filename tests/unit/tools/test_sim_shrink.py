@@ -16,8 +16,7 @@ from corfu.tools.lab.sim.options import (
     override_texts,
     parse_overrides,
 )
-from corfu.tools.lab.sim.seed import SeedReport
-from corfu.tools.lab.sim.shrink import shrink
+from corfu.tools.lab.sim.seed import SeedReport, shrink
 from tests.size import some
 
 

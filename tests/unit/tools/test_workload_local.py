@@ -14,12 +14,12 @@ import corfu
 from corfu.tools.lab.history.check_command import KINDS, kind_of
 from corfu.tools.lab.history.checker import check
 from corfu.tools.lab.history.operations import Append, Operation, Outcome
-from corfu.tools.lab.workload.final_read import read_whole
 from corfu.tools.lab.workload.workload import (
     FollowerStalledError,
     Recorder,
     Workload,
     WorkloadOptions,
+    read_whole,
 )
 
 BUSY = WorkloadOptions(

@@ -27,7 +27,7 @@ from corfu.types import SyncMode
 
 from .bench_command import compared_sync_option, listed, record_sizes
 from .figures import count_text, duration_text, latency_json
-from .peers.base import (
+from .peers import (
     CONTENDERS,
     OURS,
     PEERS,

@@ -23,7 +23,7 @@ from corfu.types import SyncMode
 
 from .bench_command import compared_sync_option, listed, record_sizes
 from .figures import count_text, duration_text, machine
-from .peers.base import CONTENDERS, Host, Missing, PeerError, PeerJob, PeerServers, Setup, Work
+from .peers import CONTENDERS, Host, Missing, PeerError, PeerJob, PeerServers, Setup, Work
 from .peers.processes import client_process, keep_logs
 from .wire import TUN, Distance
 

@@ -35,7 +35,7 @@ from corfu.tools.lab.history.check_command import judge_files
 from corfu.tools.lab.history.files import encode_history
 from corfu.tools.lab.history.operations import FinalLog, Operation
 from corfu.tools.lab.workload.clients import Clients, Load
-from corfu.tools.lab.workload.final_read import FinalLogError, compare_units, read_whole
+from corfu.tools.lab.workload.workload import FinalLogError, compare_units, read_whole
 from corfu.types import SyncMode
 
 from .faults import (

@@ -24,9 +24,8 @@ from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.processes import interrupts_held, pool_worker
 
 from .options import Options, OverrideError, apply_overrides, draw, override_texts, parse_overrides
-from .seed import SeedReport
+from .seed import SeedReport, Shrunk, shrink
 from .seed import simulate as run_seed
-from .shrink import Shrunk, shrink
 
 
 @dataclass(slots=True)

@@ -38,8 +38,7 @@ from corfu.tools.lab.history.operations import FinalLog, Operation
 from corfu.types import Offset
 
 from .clients import Clients, Load
-from .final_read import FinalLogError, read_whole
-from .workload import WorkloadOptions
+from .workload import FinalLogError, WorkloadOptions, read_whole
 
 EPILOG = f"""\
 \b

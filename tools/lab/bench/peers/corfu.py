@@ -27,7 +27,7 @@ from corfu.tools.cli.local_cluster import (
 from corfu.tools.cli.processes import Process, Program, Role, stop_all
 from corfu.types import Address, SyncMode
 
-from .base import HERE, TIMEOUT_S, Host, PeerClient, PeerError, PeerMeter, Records, Setup
+from . import HERE, TIMEOUT_S, Host, PeerClient, PeerError, PeerMeter, Records, Setup
 
 SEQUENCERS = 3
 REPLICAS = 3

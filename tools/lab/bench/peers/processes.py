@@ -23,7 +23,7 @@ from pathlib import Path
 from corfu.runtime.serving import new_loop
 from corfu.tools.cli.processes import dying_with_us, ending, last_line
 
-from .base import (
+from . import (
     CONTENDERS,
     READ_RECORDS,
     TIMEOUT_S,
