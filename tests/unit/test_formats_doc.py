@@ -1,4 +1,4 @@
-"""The examples of docs/formats.md are what the code reads and writes, in both directions."""
+"""The golden vectors and the examples of docs/formats.md are what the code reads and writes."""
 
 from __future__ import annotations
 
