@@ -696,7 +696,9 @@ class Ways:
         self._cluster = cluster
         self._spawn = spawn
         self._learnt = learnt
-        self._least_s = cluster.settings.spread_path_s
+        # uvloop's clock counts whole milliseconds, so a trip of 1.4 ms often reads as 1 ms: the
+        # threshold itself must count as far. Of shorter trips in a row one soon reads as 0.
+        self._least_s = 0.999 * cluster.settings.spread_path_s
         self._epoch = Epoch(0)
         self._asked: set[int] = set()
         """Chains of the open segment, by their numbers."""

@@ -98,6 +98,22 @@ def test_entry_keeps_the_chain_where_spreading_it_does_not_pay(case: str) -> Non
     run(test, spread_path_s=path_s, gather_s=0.0)
 
 
+@pytest.mark.parametrize(("ticks", "spread"), [(0.5, False), (1.1, True), (1.4, True), (1.9, True)])
+def test_distance_is_judged_right_by_a_clock_as_coarse_as_the_threshold(ticks, spread):
+    # uvloop's clock counts whole milliseconds, and one millisecond is the default threshold.
+    tick_s = TRIP_S / ticks
+
+    async def test(cluster, log):
+        exact = cluster.now
+        cluster.now = lambda: exact() // tick_s * tick_s
+        await ready(cluster, log)
+        await log.append(b"a")
+        await log.append(b"b")
+        assert {name for name, _ in sent(cluster)} == ({"Spread", "Offer"} if spread else {"Write"})
+
+    run(test, spread_path_s=tick_s)
+
+
 async def _later(log: LogClient, record: bytes) -> Position:
     await asyncio.sleep(TRIP_S / 2)
     return await log.append(record)
