@@ -67,6 +67,33 @@ class MissingCodecError(UsageError):
         self.dictionary_id = dictionary_id
 
 
+class UnknownStreamError(UsageError):
+    """No stream has this `name`; `nearest` is the name most like it, None if none is."""
+
+    def __init__(self, name: str, nearest: str | None) -> None:
+        hint = f"append to it first, or run: corfu stream create {name}"
+        if nearest is not None:
+            hint = f"did you mean {nearest!r}?"
+        super().__init__(f"there is no stream {name!r}: {hint}")
+        self.name = name
+        self.nearest = nearest
+
+
+class LimitError(UsageError):
+    """A log has at most `most` of `what`: "streams", "groups" or "runs"."""
+
+    def __init__(self, what: str, most: int) -> None:
+        hints = {
+            "streams": "use fewer streams, and tell records apart by their keys",
+            "groups": "remove one that is not needed (corfu group rm)",
+            "runs": "stop some members, or remove a group (corfu group rm)",
+        }
+        hint = f": {hints[what]}" if what in hints else ""
+        super().__init__(f"a log can have at most {most:,} {what}{hint}")
+        self.what = what
+        self.most = most
+
+
 class LogStateError(CorfuError):
     """A definite answer about an offset; asking again gives no value."""
 
@@ -135,6 +162,18 @@ class UnavailableError(CorfuError):
     def __init__(self, text: str, outcome: Outcome = "not_applied") -> None:
         super().__init__(text)
         self.outcome = outcome
+
+
+class OldReplicaError(UnavailableError):
+    """Streams, groups and retention are refused until the `replicas` named are upgraded."""
+
+    def __init__(self, replicas: tuple[str, ...]) -> None:
+        runs, them = ("runs", "it") if len(replicas) == 1 else ("run", "them")
+        super().__init__(
+            f"{' and '.join(replicas)} {runs} a version without streams, groups and retention: "
+            f"upgrade {them} to use these"
+        )
+        self.replicas = replicas
 
 
 class ConflictError(CorfuError):

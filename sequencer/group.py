@@ -158,8 +158,7 @@ class PaxosGroup:
             Nack: self._on_nack,
             Heartbeat: self._on_heartbeat,
             HeartbeatAck: self._on_heartbeat_ack,
-            Catchup: lambda message, now: self._learning.on_catchup(message),
-            Chosen: self._learning.on_chosen,
+            Catchup: self._learning.on_catchup,
             TakeOver: self._on_take_over,
             Expelled: self._on_expelled,
         }
@@ -185,6 +184,11 @@ class PaxosGroup:
     def state(self) -> ReplicaState:
         """The applied state."""
         return self._member.learner.state
+
+    @property
+    def learning(self) -> Learning:
+        """What offers and fetches images."""
+        return self._learning
 
     @property
     def applied(self) -> Slot:
@@ -318,6 +322,8 @@ class PaxosGroup:
         # What was installed, or learnt in doubt, stands in no journal as this replica's votes:
         # only a snapshot makes it lasting.
         urgent = member.installed > member.acceptor.snapshot or not member.acceptor.votes
+        # And only a snapshot keeps old versions out of a folder whose directory is open.
+        urgent |= member.learner.directory.opened_at > member.acceptor.snapshot
         if behind >= member.settings.snapshot_slots or (behind and urgent):
             return member.applied, member.state
         return None
@@ -367,7 +373,11 @@ class PaxosGroup:
         self.heard_at[message.replica] = now
         self._hosts[message.replica] = sender.host
         self._member.heard_from(message.replica, sender)
-        if self._is_sane(message):
+        if not self._is_sane(message):
+            return
+        if isinstance(message, Chosen):
+            self._learning.on_chosen(message, sender, now)
+        else:
             self._handlers[type(message)](message, now)
 
     def _alarm_bootstrap(self, message: PaxosMessage, sender: Address) -> None:
@@ -416,7 +426,7 @@ class PaxosGroup:
             and self._learning.was_asked_for(message)
             and self._is_sane(message)
         ):
-            self._learning.on_chosen(message, now)
+            self._learning.on_chosen(message, sender, now)
 
     def _on_expelled(self, message: Expelled, now: float) -> None:
         # A member says so only of what it has applied, so it is chosen: there is no way back.
@@ -456,6 +466,12 @@ class PaxosGroup:
         if message.ballot < promised:
             if member.may_vote:
                 member.nack(message.replica, message.ballot)
+            return
+        if message.chosen_until < member.learner.directory.opened_at:
+            # A leader of an old version would never catch up, and keep all others from leading.
+            # It is not followed, nor by the others once they know as much.
+            for other in member.others:
+                self._learning.tell_applied(other.id, message.request)
             return
         if message.ballot > promised:
             if not member.has_room(0):

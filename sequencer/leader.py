@@ -15,6 +15,8 @@ from typing import Any
 
 from corfu.layout import Goal, GoalKind, GoalRecord, GoalStatus, Layout, Leader, Replica, Unit
 from corfu.messages import (
+    DirectoryIs,
+    GetDirectory,
     GetStatus,
     GoalIs,
     Rejected,
@@ -573,6 +575,11 @@ class MemberChange:
             return f"replica {new.id} does not answer at {new.address}"
         if (answer.replica, answer.incarnation) != (new.id, new.incarnation):
             return f"another replica answers at {new.address}"
+        if context.core.directory.is_open:
+            ask = GetDirectory(context.shell.new_request())
+            answer = await context.ask(new.address, ask, context.settings.seal_s)
+            if not isinstance(answer, DirectoryIs):
+                return f"replica {new.id} runs a version without streams: upgrade it first"
         return None
 
     def _say(self, text: str) -> None:

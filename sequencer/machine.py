@@ -33,7 +33,6 @@ from .state import (
     AddGoal,
     Applied,
     CloseUntil,
-    Command,
     DeclareLost,
     EndGoal,
     Intent,
@@ -49,6 +48,7 @@ from .state import (
     ReplicaState,
     ReserveOffsets,
     SealedFor,
+    StateCommand,
     past_layouts,
     rejected,
 )
@@ -643,7 +643,7 @@ REGISTERED_MAX = 1_000
 """Most units known besides those of the layout."""
 
 
-def apply(state: ReplicaState, command: Command) -> tuple[ReplicaState, Applied]:  # noqa: C901 - one case each
+def apply(state: ReplicaState, command: StateCommand) -> tuple[ReplicaState, Applied]:  # noqa: C901 - one case each
     """Return the state after `command`, and whether it was accepted."""
     match command:
         case Noop():

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from corfu import schema
+from corfu.config import PART_BYTES_MAX
 from corfu.errors import WireError
 from corfu.layout import Replica
 from corfu.messages import (
@@ -16,7 +17,9 @@ from corfu.messages import (
     Accepted,
     Catchup,
     Chosen,
+    GetImage,
     Heartbeat,
+    ImagePart,
     Message,
     Nack,
     PaxosMessage,
@@ -28,9 +31,10 @@ from corfu.messages import (
 from corfu.ports import Effect, Persist, Send, Tell
 from corfu.types import Address, Ballot, Incarnation, ReplicaId, RequestId, Slot
 
+from .directory import Directory
 from .roles import AcceptedRecord, PromisedRecord, majority
 from .settings import SequencerSettings
-from .state import ReplicaState
+from .state import ReplicaState, decode_image, encode_image, opens_directory
 from .storage import ReplicaIdentity, Restored
 
 if TYPE_CHECKING:
@@ -197,7 +201,7 @@ class Member:
                 if member.id == replica and member.address == sender:
                     self._found.pop(member.incarnation, None)
 
-    def send_to(self, address: Address, message: PaxosMessage) -> None:
+    def send_to(self, address: Address, message: Message) -> None:
         """Send to a replica that is no member, as far as is known here."""
         self._out.send(address, message, ordered=False)
 
@@ -238,6 +242,28 @@ class Member:
 
 _LONG_AGO = -1e9
 
+IMAGE_S = 2.0
+"""An image counts as under way for so long after its last part, at both ends."""
+
+
+class _Offered(Struct):
+    """An image that others fetch. The directory goes on changing meanwhile; this does not."""
+
+    slot: Slot
+    data: bytes
+    used_at: float
+
+
+class _Fetched(Struct):
+    """An image that this replica fetches, one part after the other."""
+
+    source: Address
+    offer: Chosen
+    request: RequestId
+    data: bytearray
+    heard_at: float
+    asked_at: float
+
 
 class Learning:
     """Feeds the learner."""
@@ -247,6 +273,8 @@ class Learning:
         self._group = group
         self._asked_at = _LONG_AGO
         self._asked: RequestId | None = None
+        self._offered: _Offered | None = None
+        self._fetched: _Fetched | None = None
         self.chosen_until = Slot(0)
         """Highest slot up to which a leader said that all is chosen."""
 
@@ -286,6 +314,11 @@ class Learning:
     def catch_up_from(self, source: Address, now: float) -> None:
         """Ask the replica at an address, which need not be a member as far as is known here."""
         member = self._member
+        fetched = self._fetching(now)
+        if fetched is not None:
+            if now - fetched.asked_at >= member.settings.election_s_min:
+                self._ask_for_part(fetched, now)
+            return
         if now - self._asked_at < member.settings.heartbeat_s:
             return
         self._asked_at = now
@@ -297,17 +330,18 @@ class Learning:
         """Tell if this is the answer to the last question."""
         return message.request == self._asked
 
-    def on_catchup(self, message: Catchup) -> None:
+    def on_catchup(self, message: Catchup, now: float) -> None:
         """Send a member what it lacks, or a first part of it."""
         member = self._member
-        missed = member.learner.missed(message.from_slot, member.settings.catchup_bytes_max)
+        values = member.learner.missed(message.from_slot, member.settings.catchup_bytes_max)
+        slot, state = self.offer(message.from_slot, now) if values is None else (Slot(0), b"")
         reply = Chosen(
             message.request,
             member.id,
             member.incarnation,
-            missed.snapshot_slot,
-            missed.snapshot,
-            missed.values,
+            slot,
+            state,
+            values or (),
             member.applied,
         )
         # What is chosen stays chosen: it need not wait for this replica's disk.
@@ -319,19 +353,20 @@ class Learning:
         told = Chosen(request, member.id, member.incarnation, Slot(0), b"", (), member.applied)
         member.send(to, told, ordered=False)
 
-    def on_chosen(self, message: Chosen, now: float) -> None:
+    def on_chosen(self, message: Chosen, sender: Address, now: float) -> None:
         """Take in what another member sent."""
         member = self._member
         before = member.applied
         if message.snapshot_slot > member.applied:
+            if not message.snapshot:
+                self._fetch(message, sender, now)
+                return
             try:
                 state = schema.unpack(ReplicaState, message.snapshot)
             except WireError as error:
                 member.alarm(f"replica {message.replica} sent no state: {error}")
                 return
-            member.learner.install(message.snapshot_slot, state)
-            member.installed = message.snapshot_slot
-            self._group.applied_slots([], now)
+            self._install(message.snapshot_slot, state, Directory(), now)
         for chosen in message.values:
             if chosen.slot > member.applied:
                 self.learn(chosen.slot, chosen.value, now)
@@ -340,6 +375,73 @@ class Learning:
             self._asked_at = _LONG_AGO
             self.catch_up(message.replica, now)
         self._group.caught_up(message.replica, message.chosen_until, now)
+
+    def _install(self, slot: Slot, state: ReplicaState, directory: Directory, now: float) -> None:
+        self._member.learner.install(slot, state, directory)
+        self._member.installed = slot
+        self._group.applied_slots([], now)
+
+    def offer(self, at_least: Slot, now: float) -> tuple[Slot, bytes]:
+        """Return a slot and the packed state as of it; b"" if an image is to be fetched instead."""
+        learner, offered = self._member.learner, self._offered
+        if not learner.directory.is_open:
+            return learner.applied, schema.pack(learner.state)
+        # Who comes while another one fetches gets the same: else each would undo the other's work.
+        if offered is None or offered.slot < at_least or now - offered.used_at > IMAGE_S:
+            data = encode_image(learner.applied, learner.state, learner.directory)
+            offered = self._offered = _Offered(learner.applied, data, now)
+        return offered.slot, b""
+
+    def on_get_image(self, message: GetImage, sender: Address, now: float) -> None:
+        """Send a part of the image that was offered."""
+        member, offered, at = self._member, self._offered, message.at
+        if offered is not None and offered.slot == message.slot:
+            offered.used_at = now
+            data = offered.data[at : at + min(member.settings.catchup_bytes_max, PART_BYTES_MAX)]
+            member.send_to(sender, ImagePart(message.request, at, len(offered.data), data))
+
+    def _fetching(self, now: float) -> _Fetched | None:
+        """Return the image that is under way, unless its source is silent or it is of no use."""
+        fetched = self._fetched
+        if fetched is not None and (
+            now - fetched.heard_at > IMAGE_S or fetched.offer.snapshot_slot <= self._member.applied
+        ):
+            self._fetched = None
+        return self._fetched
+
+    def _fetch(self, offer: Chosen, source: Address, now: float) -> None:
+        if self._fetching(now) is None:
+            self._fetched = _Fetched(source, offer, self._member.request(), bytearray(), now, now)
+            self._ask_for_part(self._fetched, now)
+
+    def _ask_for_part(self, fetched: _Fetched, now: float) -> None:
+        fetched.asked_at = now
+        ask = GetImage(fetched.request, fetched.offer.snapshot_slot, len(fetched.data))
+        self._member.send_to(fetched.source, ask)
+
+    def on_image_part(self, message: ImagePart, now: float) -> None:
+        """Take the next part of an image; install it once it is whole."""
+        member, fetched = self._member, self._fetching(now)
+        if fetched is None or (message.request, message.at) != (fetched.request, len(fetched.data)):
+            return
+        fetched.data += message.data
+        fetched.heard_at = now
+        if message.data and len(fetched.data) < message.total:
+            # The link tells messages in fragments apart by their request ids.
+            fetched.request = member.request()
+            self._ask_for_part(fetched, now)
+            return
+        self._fetched, offer = None, fetched.offer
+        try:
+            slot, state, directory = decode_image(bytes(fetched.data))
+        except WireError as error:
+            member.alarm(f"replica {offer.replica} sent no directory: {error}")
+            return
+        if slot > member.applied:
+            self._install(slot, state, directory, now)
+        # For what was chosen meanwhile.
+        self._asked_at = _LONG_AGO
+        self.catch_up_from(fetched.source, now)
 
 
 # The acceptor's answers: Promise, Accepted, Nack.
@@ -372,9 +474,19 @@ class Voting:
                 return
             self._group.met_higher(message.ballot, now)
             member.raise_promise(message.ballot)
-        if message.replica != member.id:
+        if message.replica != member.id and not self._may_be_too_old(message):
             member.timeout_at = now + member.random_timeout()
         member.send(message.replica, self._promise(message, doubt=False))
+
+    def _may_be_too_old(self, message: Prepare) -> bool:
+        """Tell if a candidate has yet to apply the opening of the directory.
+
+        One of an old version never will, and asks on and on: nobody puts off an election for it.
+        """
+        member = self._member
+        return message.from_slot <= member.learner.directory.opened_at or any(
+            opens_directory(vote.value) for vote in member.acceptor.open_slots(message.from_slot)
+        )
 
     def _promise(self, message: Prepare, *, doubt: bool) -> Promise:
         member = self._member
@@ -401,7 +513,7 @@ class Voting:
         if message.slot <= acceptor.snapshot:
             # Chosen long ago; the vote for it is forgotten and must not be given again.
             ask = Catchup(message.request, message.replica, message.incarnation, message.slot)
-            self._learning.on_catchup(ask)
+            self._learning.on_catchup(ask, now)
             return
         known = member.learner.value(message.slot)
         if known is not None and known != message.value:

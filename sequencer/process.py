@@ -21,6 +21,7 @@ from corfu.runtime.endpoint import open_endpoint
 from corfu.types import Address, Ballot, Epoch, Incarnation, ReplicaId, Slot
 
 from .context import Shell, TermContext
+from .directory import Directory
 from .leader import LeaderTerm
 from .machine import member_of
 from .member import (
@@ -90,12 +91,13 @@ def format_joining(
     identity: ReplicaIdentity,
     slot: Slot,
     state: ReplicaState,
+    directory: Directory,
     settings: SequencerSettings,
 ) -> None:
     """Make an empty folder that of a replica which is to take the place of a member.
 
-    `state` is what a member has applied at `slot`. The identity's incarnation must be new: it is
-    what tells this folder from all that ever voted.
+    `state` and `directory` are a member's as of `slot`. The identity's incarnation must be new: it
+    is what tells this folder from all that ever voted.
 
     Raises:
         UsageError: The id is, or was, a member's.
@@ -104,7 +106,7 @@ def format_joining(
     """
     if identity.replica in {member.id for member in (*state.replicas, *state.removed)}:
         raise UsageError(f"replica id {identity.replica} was used before: choose a new one")
-    format_folder(disk, identity, slot, state, settings.journal, VoteMemory.JOINING)
+    format_folder(disk, identity, slot, state, settings.journal, VoteMemory.JOINING, directory)
 
 
 class ReplicaProcess:
@@ -335,7 +337,8 @@ class ReplicaProcess:
                 await driver.sleep(_SNAPSHOT_GATHER_S)
                 continue
             slot, state = wanted
-            error = await self._written(snapshot_operations(slot, state))
+            operations = core.directory_operations() + snapshot_operations(slot, state)
+            error = await self._written(operations)
             if error is None:
                 # Only now: the votes up to the slot are needed until the snapshot is durable.
                 driver.run(core.snapshot_saved(slot, driver.now()))

@@ -12,7 +12,6 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, get_args
 
-from corfu import schema
 from corfu.addresses import is_unspecified
 from corfu.journal.planner import Journal
 from corfu.layout import Unit
@@ -23,6 +22,7 @@ from corfu.messages import (
     EpochTime,
     GetHistory,
     GetHoles,
+    GetImage,
     GetLayout,
     GetReasons,
     GetState,
@@ -34,6 +34,7 @@ from corfu.messages import (
     Heartbeat,
     HistoryIs,
     HolesAre,
+    ImagePart,
     LayoutIs,
     Message,
     Moved,
@@ -62,7 +63,7 @@ from corfu.messages import (
     WritesTook,
     members_of,
 )
-from corfu.ports import Effect
+from corfu.ports import DiskOperation, Effect
 from corfu.timers import Timers
 from corfu.types import (
     Address,
@@ -77,6 +78,8 @@ from corfu.types import (
 )
 
 from . import tokens
+from .directory import Directory
+from .directory_desk import DirectoryDesk
 from .group import PaxosGroup
 from .machine import member_of
 from .member import (
@@ -90,10 +93,11 @@ from .member import (
     UnitsChanged,
 )
 from .planning import NO_OUTAGE, Outage, find_outage, rebuilds
+from .retention import Ages
 from .roles import Done
 from .settings import SequencerSettings
 from .state import HISTORY_MAX, Applied, Command, RegisterUnit, ReplicaState, ReserveOffsets
-from .storage import Past, ReplicaIdentity, Restored
+from .storage import Past, ReplicaIdentity, Restored, directory_operations
 from .tokens import (
     Answer,
     CarryDesk,
@@ -180,8 +184,13 @@ class ReplicaCore:
             settings, self.views, self.whereabouts, self._out, self._group.new_request, now
         )
         self._newcomers = Newcomers(self._out, self._group.new_request)
+        self.directory_desk = DirectoryDesk(self, self._out, settings.waiting_max)
+        self.ages = Ages(self.directory, now)
         self._add_timers()
-        self._handlers: dict[type[Message], Handler] = {
+        self._handlers = self._table()
+
+    def _table(self) -> dict[type[Message], Handler]:
+        return {
             GetToken: self._on_get_token,
             Carry: self._on_get_token,
             GetWays: self._on_get_ways,
@@ -197,6 +206,9 @@ class ReplicaCore:
             Probed: self._on_probed,
             **dict.fromkeys(members_of(PaxosMessage), self._on_paxos),
             Heartbeat: self._on_heartbeat,
+            GetImage: self._group.learning.on_get_image,
+            ImagePart: self._on_image_part,
+            **self.directory_desk.handlers,
         }
 
     # The driver's side.
@@ -251,6 +263,11 @@ class ReplicaCore:
         return self._learner.state
 
     @property
+    def directory(self) -> Directory:
+        """The applied directory; another object once an image was installed."""
+        return self._learner.directory
+
+    @property
     def ballot(self) -> Ballot:
         """The ballot it leads with, else the promised one."""
         return self._group.ballot
@@ -278,7 +295,7 @@ class ReplicaCore:
     def propose(self, command: Command, done: Done, now: float) -> list[Effect]:
         """Propose a command; `done` hears its applied outcome, None if that stays unknown."""
         self._group.propose(command, done, now)
-        self._group_changed()
+        self.group_changed()
         return self._out.drain()
 
     def begin_granting(self, now: float) -> list[Effect]:
@@ -312,7 +329,7 @@ class ReplicaCore:
         self._seekers_timer.move()
         # The followers hear of the new layout now, not at the next heartbeat.
         self._group.send_heartbeat(now)
-        self._group_changed()
+        self.group_changed()
         return self._out.drain()
 
     def made_epoch(self, epoch: Epoch, reason: str) -> None:
@@ -327,13 +344,17 @@ class ReplicaCore:
     def step_down(self, now: float, rest_s: float) -> list[Effect]:
         """Stop leading, and let others try first for `rest_s` seconds."""
         self._group.step_down(now, rest_s=rest_s)
-        self._group_changed()
+        self.group_changed()
         return self._out.drain()
+
+    def directory_operations(self) -> tuple[DiskOperation, ...]:
+        """Return what must be done before a snapshot as of now is written."""
+        return directory_operations(self.identity, self._learner, self._group.snapshot)
 
     def snapshot_saved(self, slot: Slot, now: float) -> list[Effect]:
         """Note that the snapshot as of `slot` is durable."""
         self._group.snapshot_saved(slot, now)
-        self._group_changed()
+        self.group_changed()
         return self._out.drain()
 
     # What the group tells.
@@ -341,16 +362,17 @@ class ReplicaCore:
     def deposed(self) -> None:
         """Grant no more, and send who waits elsewhere."""
         self._out.notify(TermEnded())
+        self.directory_desk.deposed()
         if self._desk is not None:
             for request, sender in self._desk.waiting():
-                self._not_leader(request.request, sender)
+                self.not_leader(request.request, sender)
             self._desk.close()
             self._issued_before += self._desk.issued
             self._desk = self._carrying = None
         # A later term of this replica cannot tell what others granted meanwhile.
         self._times = self._twins.GrantTimes()
         for waiting in self._tails.clear():
-            self._not_leader(waiting.request, waiting.sender)
+            self.not_leader(waiting.request, waiting.sender)
 
     def applied(self, now: float) -> None:
         """Hold the desk to the state."""
@@ -358,6 +380,7 @@ class ReplicaCore:
         self.epoch_times.look(
             active.epoch, now, own=self.leads and active.leader.ballot == self.ballot
         )
+        self._count_time(now)
         self._times.forget_below(self.state.closed_until)
         if desk is not None and self.state.active.epoch != desk.epoch:
             # Its epoch is over: units are sealed against its tokens. Who waits is told when the
@@ -370,6 +393,7 @@ class ReplicaCore:
 
     def confirmed(self, now: float) -> None:
         """Answer who waits for the tail, as far as a majority has confirmed the leader."""
+        self.directory_desk.confirmed(now)
         if self._desk is None:
             return
         for waiting in self._tails.confirmed(self._group.confirmed_round):
@@ -409,7 +433,7 @@ class ReplicaCore:
         self._desk_timer = timers.add(self._serve_waiting, self._desk_deadline, early=True)
         self._seekers_timer = timers.add(self._dismiss_seekers, lambda: self._seekers.deadline)
 
-    def _group_changed(self) -> None:
+    def group_changed(self) -> None:
         """Move the group's timer, and those that depend on who leads and on what is chosen."""
         self._group_timer.move()
         self._probes_timer.move()
@@ -420,7 +444,12 @@ class ReplicaCore:
         # A leader that waits for a unit sends its heartbeat sooner.
         self._group_timer.move()
 
+    def _count_time(self, now: float) -> None:
+        self.ages.look(self.directory, self.tail or self.state.closed_until, now)
+
     def _probe(self, now: float) -> None:
+        # Here, since this is done with each heartbeat, by who sends it and who gets it.
+        self._count_time(now)
         every = self._probes_every
         self._look_at_units(lambda: self._probing.tick(self.state, now, every=every), now)
         self._probes_changed()
@@ -436,13 +465,13 @@ class ReplicaCore:
 
     def _dismiss_seekers(self, until: float) -> None:
         for seeker in self._seekers.take(until):
-            self._not_leader(seeker.message.request, seeker.sender)
+            self.not_leader(seeker.message.request, seeker.sender)
 
     # What other replicas and probed units say.
 
     def _on_paxos(self, message: PaxosMessage, sender: Address, now: float) -> None:
         self._group.handle(message, sender, now)
-        self._group_changed()
+        self.group_changed()
 
     def _on_heartbeat(self, message: Heartbeat, sender: Address, now: float) -> None:
         self._on_paxos(message, sender, now)
@@ -452,6 +481,10 @@ class ReplicaCore:
         # The leader probes now, too: units are woken once for both.
         self._probe(now)
 
+    def _on_image_part(self, message: ImagePart, _sender: Address, now: float) -> None:
+        self._group.learning.on_image_part(message, now)
+        self.group_changed()
+
     def _on_probed(self, message: Probed, sender: Address, now: float) -> None:
         newcomer = self._newcomers.answered(message, sender)
         if newcomer is None:
@@ -459,7 +492,7 @@ class ReplicaCore:
             self._probes_changed()
         elif self._group.leads:
             self._group.propose(RegisterUnit(newcomer), lambda outcome: None, now)
-            self._group_changed()
+            self.group_changed()
 
     def _look_at_units(self, look: Callable[[], None], now: float) -> None:
         news = self.views.news
@@ -493,7 +526,7 @@ class ReplicaCore:
                 f"no chain has {short} units: start units that are down again, or add spares "
                 "(corfu-storage format, then start)"
             )
-            self._reject(message.request, sender, Rejection.NO_CHAINS, text)
+            self.reject(message.request, sender, Rejection.NO_CHAINS, text)
             return
         paused = self._paused
         if isinstance(message, GetToken):
@@ -527,7 +560,7 @@ class ReplicaCore:
                 self._answer(desk.reserved(until if accepted else None, now))
 
         self._group.propose(ReserveOffsets(epoch, ballot, until), done, now)
-        self._group_changed()
+        self.group_changed()
 
     def _on_get_tail(self, message: GetTail, sender: Address, now: float) -> None:
         if self._desk is None:
@@ -535,10 +568,10 @@ class ReplicaCore:
         elif not message.linearizable:
             self._send_tail(message.request, sender, now)
         elif not self._tails.add(message.request, sender, self._group.heartbeat_round):
-            self._reject(message.request, sender, Rejection.BUSY, "too many wait")
+            self.reject(message.request, sender, Rejection.BUSY, "too many wait")
         elif self._group.heartbeat_round == self._group.confirmed_round:
             self._group.send_heartbeat(now)
-            self._group_changed()
+            self.group_changed()
 
     def _send_tail(self, request: RequestId, to: Address, now: float) -> None:
         desk = self._desk
@@ -552,7 +585,7 @@ class ReplicaCore:
     def _on_get_holes(self, message: GetHoles, sender: Address, now: float) -> None:
         desk, closed = self._desk, self.state.closed_until
         if desk is None:
-            self._not_leader(message.request, sender)
+            self.not_leader(message.request, sender)
             return
         # Between an activation and the first grant closed_until may pass the old desk's tail.
         samples = tuple(TailSample(*each) for each in self._times.samples(now))
@@ -574,7 +607,7 @@ class ReplicaCore:
                 f"nobody finds unit {unit.id} at {unit.address}: start it with "
                 "--advertise HOST:PORT, where others reach it"
             )
-            self._reject(message.request, sender, Rejection.MALFORMED, text)
+            self.reject(message.request, sender, Rejection.MALFORMED, text)
             return
         self._out.send(sender, reply, ordered=False)
         if self._group.leads and not known:
@@ -590,7 +623,7 @@ class ReplicaCore:
 
     def _on_trim(self, message: Trim, sender: Address, _now: float) -> None:
         if self._desk is None:
-            self._not_leader(message.request, sender)
+            self.not_leader(message.request, sender)
         else:
             self._out.notify(TrimAsked(message, sender))
 
@@ -612,15 +645,16 @@ class ReplicaCore:
             case GetReasons():
                 return ReasonsAre(message.request, self.epoch_times.reasons)
             case GetState():
-                return state_is(message, self.state, self._group.applied)
+                slot, state = self._group.learning.offer(Slot(0), now)
+                return StateIs(message.request, self.state.cluster, slot, state)
 
     def _on_transfer(self, message: Transfer, sender: Address, now: float) -> None:
         if self._desk is None:
-            self._not_leader(message.request, sender)
+            self.not_leader(message.request, sender)
             return
         if message.to not in {member.id for member in self.state.replicas}:
             text = f"replica {message.to} is no member"
-            self._reject(message.request, sender, Rejection.MALFORMED, text)
+            self.reject(message.request, sender, Rejection.MALFORMED, text)
             return
         self._group.hand_over(message.to, now)
         epoch = self.state.active.epoch
@@ -632,7 +666,7 @@ class ReplicaCore:
         if self._group.leads:
             self._out.notify(GoalAsked(message, sender))
         else:
-            self._not_leader(message.request, sender)
+            self.not_leader(message.request, sender)
 
     def _leader_address(self) -> Address | None:
         for member in self.state.replicas:
@@ -645,16 +679,18 @@ class ReplicaCore:
     ) -> None:
         """Tell who leads, or a little later if nobody does just now."""
         if not self._group.lacks_leader(now) or not self._seekers.add(message, sender, now):
-            self._not_leader(message.request, sender)
+            self.not_leader(message.request, sender)
         self._seekers_timer.move()
 
-    def _not_leader(self, request: RequestId, to: Address) -> None:
+    def not_leader(self, request: RequestId, to: Address) -> None:
+        """Answer a request with whom to ask instead."""
         leader = self._group.leader
         # A leader that does not grant yet is none that clients could use.
         address = self._leader_address() if leader != self._group.id else None
         self._out.send(to, NotLeader(request, self.state.active.epoch, address), ordered=False)
 
-    def _reject(self, request: RequestId, to: Address, reason: Rejection, text: str) -> None:
+    def reject(self, request: RequestId, to: Address, reason: Rejection, text: str) -> None:
+        """Answer that nothing was done, and why."""
         reply = Rejected(request, self.state.active.epoch, reason, text)
         self._out.send(to, reply, ordered=False)
 
@@ -791,11 +827,6 @@ def registered(message: Register, state: ReplicaState, *, elsewhere: bool) -> Re
         None if gone is None else gone.bound,
         tuple(replica.address for replica in state.replicas),
     )
-
-
-def state_is(message: GetState, state: ReplicaState, applied: Slot) -> StateIs:
-    """Return the whole state, as of slot `applied`."""
-    return StateIs(message.request, state.cluster, applied, schema.pack(state))
 
 
 # When epochs became active, for people who look back. Pure; decides nothing.

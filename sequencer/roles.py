@@ -12,13 +12,13 @@ from collections.abc import Callable, Mapping
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from corfu import schema
 from corfu.layout import Replica
 from corfu.messages import ChosenValue, OpenSlot, Promise
 from corfu.types import NO_BALLOT, Ballot, ReplicaId, RequestId, Slot
 
+from .directory import Directory, DirectoryCommand
 from .machine import apply
-from .state import Applied, ReplicaState, changes_members, decode
+from .state import ACCEPTED, Applied, ReplicaState, changes_members, decode
 
 
 class VoteMemory(enum.Enum):
@@ -152,22 +152,16 @@ class AppliedSlot(Struct, frozen=True):
     outcome: Applied
 
 
-class Missed(Struct, frozen=True):
-    """What a replica that is behind lacks: a state if older values are gone, then values."""
-
-    snapshot_slot: Slot
-    snapshot: bytes
-    values: tuple[ChosenValue, ...]
-
-
 class Learner:
     """Applies chosen values. `applied`: every slot up to it is known chosen and applied."""
 
-    def __init__(self, state: ReplicaState, applied: Slot, keep_slots: int) -> None:
+    def __init__(
+        self, state: ReplicaState, directory: Directory, applied: Slot, keep_slots: int
+    ) -> None:
         self.state = state
+        self.directory = directory
         self.applied = applied
-        self.digest_slot = applied
-        self.digest = state.digest()
+        self._take_digest()
         self._keep_slots = keep_slots
         self._kept: dict[Slot, bytes] = {}
         self._waiting: dict[Slot, bytes] = {}
@@ -190,23 +184,35 @@ class Learner:
         while (following := Slot(self.applied + 1)) in self._waiting:
             chosen = self._waiting.pop(following)
             members = self.state.replicas
-            self.state, outcome = apply(self.state, decode(chosen))
+            outcome = self._apply(following, chosen)
             self.applied = following
             self._forget_unless(members)
             self._kept[following] = chosen
             self._kept.pop(Slot(following - self._keep_slots), None)
             if following % DIGEST_SLOTS == 0:
-                self.digest_slot, self.digest = following, self.state.digest()
+                self._take_digest()
             done.append(AppliedSlot(following, chosen, outcome))
         return done
 
-    def install(self, slot: Slot, state: ReplicaState) -> None:
-        """Take over the state as of `slot`, which is above what is applied."""
+    def _apply(self, slot: Slot, value: bytes) -> Applied:
+        command = decode(value)
+        if isinstance(command, DirectoryCommand):
+            refusal = self.directory.execute(slot, command)
+            return ACCEPTED if refusal is None else Applied(accepted=False, reason=refusal)
+        self.state, outcome = apply(self.state, command)
+        return outcome
+
+    def _take_digest(self) -> None:
+        self.digest_slot, self.digest = self.applied, self.state.digest() ^ self.directory.digest
+
+    def install(self, slot: Slot, state: ReplicaState, directory: Directory) -> None:
+        """Take over state and directory as of `slot`, which is above what is applied."""
         assert slot > self.applied
         members = self.state.replicas
         self.state = state
         self.applied = slot
-        self.digest_slot, self.digest = slot, state.digest()
+        self.directory = directory
+        self._take_digest()
         self._kept.clear()
         self._waiting = {s: v for s, v in self._waiting.items() if s > slot}
         self._forget_unless(members)
@@ -221,12 +227,12 @@ class Learner:
         if self.state.replicas != members:
             self._waiting.clear()
 
-    def missed(self, from_slot: Slot, bytes_max: int) -> Missed:
-        """Return what a replica lacks that has applied all below `from_slot`; a part of it."""
+    def missed(self, from_slot: Slot, bytes_max: int) -> tuple[ChosenValue, ...] | None:
+        """Return the first of the values from `from_slot` on; None if they are kept no more."""
         if from_slot > self.applied:
-            return Missed(Slot(0), b"", ())
+            return ()
         if from_slot not in self._kept:
-            return Missed(self.applied, schema.pack(self.state), ())
+            return None
         values: list[ChosenValue] = []
         size = 0
         for slot in range(from_slot, self.applied + 1):
@@ -235,7 +241,7 @@ class Learner:
             if values and size > bytes_max:
                 break
             values.append(ChosenValue(Slot(slot), value))
-        return Missed(Slot(0), b"", tuple(values))
+        return tuple(values)
 
 
 # The proposer's books: one attempt to lead, and the values proposed under its ballot.

@@ -21,7 +21,7 @@ from corfu.config import parse_settings
 from corfu.errors import CorfuError, CorruptionError, UsageError, WireError
 from corfu.lane import native
 from corfu.layout import Unit
-from corfu.messages import GetState, StateIs
+from corfu.messages import GetImage, GetState, ImagePart, StateIs
 from corfu.ports import Disk, UnansweredError
 from corfu.runtime.disk import FileDisk, ThreadDiskWorker
 from corfu.runtime.endpoint import asking_driver
@@ -36,11 +36,19 @@ from corfu.runtime.serving import (
 )
 from corfu.runtime.standard_streams import LogLines, complain, occupy_standard_streams, run_logged
 from corfu.runtime.udp import bind_udp, source_towards
-from corfu.types import Address, ClusterId, Incarnation, ReplicaId, SyncMode, UnitId
+from corfu.types import Address, ClusterId, Incarnation, ReplicaId, Slot, SyncMode, UnitId
 
+from .directory import Directory
 from .process import ReplicaProcess, format_joining, format_replica
 from .settings import SequencerSettings
-from .state import Bootstrap, ReplicaState, bootstrap_of, decode_bootstrap, encode_bootstrap
+from .state import (
+    Bootstrap,
+    ReplicaState,
+    bootstrap_of,
+    decode_bootstrap,
+    decode_image,
+    encode_bootstrap,
+)
 from .storage import IDENTITY_NAME, ExpelledError, ReplicaIdentity, read_identity, read_snapshot
 
 # The command line of `corfu-sequencer`: what it takes, and how its words are read.
@@ -352,28 +360,32 @@ def _format(options: argparse.Namespace) -> int:
 
 def _format_joining(options: argparse.Namespace) -> int:
     folder: Path = options.folder
-    found = asyncio.run(_newest_state(options.join))
+    try:
+        found = asyncio.run(_newest_state(options.join))
+    except WireError as error:
+        raise UsageError(f"the cluster runs another version: {error}") from error
+    except UnansweredError:
+        return _complain("a replica stopped sending its directory: try again", STATUS_REFUSED)
     if found is None:
         where = ", ".join(map(str, options.join))
         return _complain(f"no replica answers at {where}", STATUS_REFUSED)
-    try:
-        state = schema.unpack(ReplicaState, found.state)
-    except WireError as error:
-        raise UsageError(f"the cluster runs another version: {error}") from error
+    slot, state, directory = found
     # Never given twice: it is what tells this folder from all that ever voted.
     incarnation = Incarnation(secrets.token_bytes(16))
-    identity = ReplicaIdentity(found.cluster, options.id, incarnation)
+    identity = ReplicaIdentity(state.cluster, options.id, incarnation)
     with formatting(folder, _in_use()) as disk:
-        format_joining(disk, identity, found.slot, state, SequencerSettings())
+        format_joining(disk, identity, slot, state, directory, SequencerSettings())
     say(
-        f"formatted {folder}: replica {options.id} of cluster {found.cluster.hex()}, which is to "
+        f"formatted {folder}: replica {options.id} of cluster {state.cluster.hex()}, which is to "
         "take the place of another (start it, then corfu sequencer replace)"
     )
     return STATUS_CLEAN
 
 
-async def _newest_state(replicas: tuple[Address, ...]) -> StateIs | None:
-    """Return the newest state that a replica has applied; None if none answers."""
+async def _newest_state(
+    replicas: tuple[Address, ...],
+) -> tuple[Slot, ReplicaState, Directory] | None:
+    """Return the newest that a replica has applied; None if none answers."""
     async with asking_driver(replicas) as driver:
 
         async def ask(to: Address) -> StateIs | None:
@@ -384,8 +396,20 @@ async def _newest_state(replicas: tuple[Address, ...]) -> StateIs | None:
             return answer if isinstance(answer, StateIs) else None
 
         answers = await asyncio.gather(*(ask(to) for to in replicas))
-    known = [answer for answer in answers if answer is not None]
-    return max(known, key=lambda answer: answer.slot, default=None)
+        known = [(each, to) for each, to in zip(answers, replicas, strict=True) if each is not None]
+        if not known:
+            return None
+        newest, source = max(known, key=lambda each: each[0].slot)
+        if newest.state:
+            return newest.slot, schema.unpack(ReplicaState, newest.state), Directory()
+        driver.link.cluster = newest.cluster
+        image = b""
+        while True:
+            wanted = GetImage(driver.new_request(), newest.slot, len(image))
+            part = await driver.ask(source, wanted, _ASK_S)
+            if not isinstance(part, ImagePart) or not part.data:
+                return decode_image(image)
+            image += part.data
 
 
 def _incarnation(bootstrap: Bootstrap, id_: ReplicaId) -> Incarnation:

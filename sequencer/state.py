@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import struct
 from collections.abc import Iterable
 from hashlib import blake2b
 from typing import Any, cast
@@ -26,9 +27,13 @@ from corfu.types import (
     Offset,
     Range,
     ReplicaId,
+    Slot,
     SyncMode,
     UnitId,
 )
+
+from .directory import CreateStreams, Directory, DirectoryCommand, OpenDirectory
+from .retention import ChangeRetention, StateTail
 
 HISTORY_MAX = 64
 """Most past layouts that are kept."""
@@ -353,7 +358,7 @@ class MoveReplica(Struct, frozen=True):
     address: Address
 
 
-Command = (
+StateCommand = (
     Noop
     | ReserveOffsets
     | ProposeLayout
@@ -368,6 +373,7 @@ Command = (
     | ReplaceReplica
     | MoveReplica
 )
+Command = StateCommand | DirectoryCommand
 
 KINDS: dict[int, type[Command]] = {
     0: Noop,
@@ -383,6 +389,10 @@ KINDS: dict[int, type[Command]] = {
     10: EndGoal,
     11: ReplaceReplica,
     12: MoveReplica,
+    13: OpenDirectory,
+    14: CreateStreams,
+    15: StateTail,
+    16: ChangeRetention,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}
 
@@ -399,6 +409,11 @@ def changes_members(value: bytes) -> bool:
     return bool(value) and value[0] in _OF_MEMBERS
 
 
+def opens_directory(value: bytes) -> bool:
+    """Tell whether a Paxos value is the first one that old replicas do not know."""
+    return bool(value) and value[0] == KIND_OF[OpenDirectory]
+
+
 def decode(value: bytes) -> Command:
     """Return the command of a Paxos value.
 
@@ -409,6 +424,38 @@ def decode(value: bytes) -> Command:
     if kind is None:
         raise WireError(f"no command of kind {value[:1].hex() or 'nothing'}")
     return schema.unpack(kind, value[1:])
+
+
+# The image: state and directory as of one slot, as a file has them and as they are sent.
+#
+# Once the directory is open the state never travels without it: who took the one without the
+# other would go on with other streams than the rest.
+
+_IMAGE_MAGIC, _IMAGE_VERSION = b"CORFUDIR", 1
+_IMAGE_HEAD = struct.Struct("<8sHQ")
+_IMAGE_BODY = struct.Struct("<QI")
+
+
+def encode_image(slot: Slot, state: ReplicaState, directory: Directory) -> bytes:
+    """Return the image, with one digest over all three."""
+    packed = schema.pack(state)
+    body = _IMAGE_BODY.pack(slot, len(packed)) + packed + directory.pack()
+    return _IMAGE_HEAD.pack(_IMAGE_MAGIC, _IMAGE_VERSION, xxhash.xxh3_64_intdigest(body)) + body
+
+
+def decode_image(data: bytes) -> tuple[Slot, ReplicaState, Directory]:
+    """Return what an image holds; raises WireError."""
+    state_at = _IMAGE_HEAD.size + _IMAGE_BODY.size
+    if len(data) < state_at or not data.startswith(_IMAGE_MAGIC):
+        raise WireError("byte 0 on: not a directory")
+    _, version, digest = _IMAGE_HEAD.unpack_from(data)
+    if version != _IMAGE_VERSION:
+        raise WireError(f"format version {version}; this program knows {_IMAGE_VERSION}")
+    if digest != xxhash.xxh3_64_intdigest(data[_IMAGE_HEAD.size :]):
+        raise WireError(f"damaged: bytes {_IMAGE_HEAD.size} to {len(data)} fail their digest")
+    slot, state_bytes = _IMAGE_BODY.unpack_from(data, _IMAGE_HEAD.size)
+    state = schema.unpack(ReplicaState, data[state_at : state_at + state_bytes])
+    return Slot(slot), state, Directory.unpack(data[state_at + state_bytes :])
 
 
 # The bootstrap: what all replicas of a new cluster are formatted with, and its JSON form.

@@ -2,6 +2,9 @@
 
 The snapshot is one checksummed file, replaced atomically: state and applied slot can never
 disagree. Journal files are given back only once a snapshot covers all votes in them.
+
+Once the directory is open, each snapshot begins with the file `directory`, which repeats slot and
+state: so one rename takes all three forward, and that file is the one that counts.
 """
 
 from __future__ import annotations
@@ -25,18 +28,21 @@ from corfu.journal.format import (
 )
 from corfu.journal.planner import Journal, replace_file
 from corfu.journal.recovery import Recovered, create, recover
-from corfu.ports import Disk, DiskOperation
+from corfu.ports import Disk, DiskOperation, SyncFolder
 from corfu.runtime.disk import execute_all
 from corfu.types import NO_BALLOT, Ballot, ClusterId, Epoch, Incarnation, ReplicaId, Slot
 
+from .directory import Directory
 from .roles import AcceptedRecord, Acceptor, Learner, PromisedRecord, VoteMemory
 from .settings import SequencerSettings
-from .state import ReplicaState
+from .state import ReplicaState, decode_image, encode_image
 
 # Who a replica is: the identity file of its folder.
 
 IDENTITY_NAME = "identity"
 FORMAT_VERSION = 1
+WITH_DIRECTORY_VERSION = 2
+"""Of a folder that has a directory: programs that would go on without it refuse to start."""
 
 _MAGIC = b"CORFUSEQ"
 _HEADER = struct.Struct("<8sHQ")
@@ -50,17 +56,17 @@ class ExpelledError(CorfuError):
 
 
 class ReplicaIdentity(Struct, frozen=True):
-    """Whose folder it is; written once, by `format`, and never changed."""
+    """Whose folder it is; given by `format`, and never changed."""
 
     cluster: ClusterId
     replica: ReplicaId
     incarnation: Incarnation
 
 
-def encode_identity(identity: ReplicaIdentity) -> bytes:
+def encode_identity(identity: ReplicaIdentity, version: int = FORMAT_VERSION) -> bytes:
     """Return the identity file."""
     body = schema.pack(identity)
-    return _HEADER.pack(_MAGIC, FORMAT_VERSION, xxhash.xxh3_64_intdigest(body)) + body
+    return _HEADER.pack(_MAGIC, version, xxhash.xxh3_64_intdigest(body)) + body
 
 
 def read_identity(disk: Disk) -> ReplicaIdentity:
@@ -76,9 +82,10 @@ def read_identity(disk: Disk) -> ReplicaIdentity:
     if len(data) < _HEADER.size or not data.startswith(_MAGIC):
         raise CorruptionError(IDENTITY_NAME, "byte 0 on: not the identity of a sequencer replica")
     _, version, digest = _HEADER.unpack_from(data)
-    if version != FORMAT_VERSION:
+    if version not in (FORMAT_VERSION, WITH_DIRECTORY_VERSION):
         raise CorruptionError(
-            IDENTITY_NAME, f"format version {version}; this program knows {FORMAT_VERSION}"
+            IDENTITY_NAME,
+            f"format version {version}; this program knows up to {WITH_DIRECTORY_VERSION}",
         )
     body = data[_HEADER.size :]
     if digest != xxhash.xxh3_64_intdigest(body):
@@ -95,6 +102,7 @@ OWNER_REPLICA = 2
 """Owner kind of a replica's journal; storage units have 1."""
 
 SNAPSHOT_NAME = "snapshot"
+DIRECTORY_NAME = "directory"
 
 
 class _Kind(enum.IntEnum):
@@ -162,6 +170,28 @@ def read_snapshot(disk: Disk) -> tuple[Slot, ReplicaState]:
         return Slot(slot), schema.unpack(ReplicaState, body)
     except WireError as error:
         raise CorruptionError(SNAPSHOT_NAME, str(error)) from error
+
+
+def _read_applied(disk: Disk, identity: ReplicaIdentity) -> tuple[Slot, ReplicaState, Directory]:
+    """Return slot, state and directory; completes a snapshot that a crash has cut short."""
+    snapshot, state = read_snapshot(disk)
+    if state.cluster != identity.cluster:
+        raise CorruptionError(SNAPSHOT_NAME, f"of another cluster, {state.cluster.hex()}")
+    if DIRECTORY_NAME not in disk.names():
+        if _HEADER.unpack(disk.read(IDENTITY_NAME, 0, _HEADER.size))[1] == WITH_DIRECTORY_VERSION:
+            raise CorruptionError(DIRECTORY_NAME, "missing; this replica must be replaced")
+        return snapshot, state, Directory()
+    data = disk.read(DIRECTORY_NAME, 0, disk.size(DIRECTORY_NAME))
+    try:
+        slot, state, directory = decode_image(data)
+    except WireError as error:
+        raise CorruptionError(DIRECTORY_NAME, f"{error}; this replica must be replaced") from error
+    if slot < snapshot or state.cluster != identity.cluster:
+        raise CorruptionError(DIRECTORY_NAME, "not this snapshot's; this replica must be replaced")
+    if slot > snapshot:
+        rest = _keep_old_versions_out(identity) + snapshot_operations(slot, state)
+        execute_all(disk, (SyncFolder(), *rest))
+    return slot, state, directory
 
 
 def journal_identity(identity: ReplicaIdentity) -> JournalIdentity:
@@ -292,6 +322,7 @@ def format_folder(
     state: ReplicaState,
     settings: JournalSettings,
     made: VoteMemory,
+    directory: Directory | None = None,
 ) -> None:
     """Make an empty folder a replica's: the state as of `slot`, an empty journal, the identity.
 
@@ -304,13 +335,17 @@ def format_folder(
     if IDENTITY_NAME in disk.names():
         raise CorruptionError(IDENTITY_NAME, "this folder was formatted before")
     execute_all(disk, replace_file(SNAPSHOT_NAME, encode_snapshot(slot, state)))
+    version = FORMAT_VERSION
+    if directory is not None and directory.is_open:
+        execute_all(disk, replace_file(DIRECTORY_NAME, encode_image(slot, state, directory)))
+        version = WITH_DIRECTORY_VERSION
     replayed = _Replayed(made=made)
     try:
         create(disk, journal_identity(identity), settings, replayed.opening)
     except JournalError as error:
         raise CorruptionError("journal", str(error)) from error
     # Last: a folder without it was never formatted, whatever a crash left in it.
-    execute_all(disk, replace_file(IDENTITY_NAME, encode_identity(identity)))
+    execute_all(disk, replace_file(IDENTITY_NAME, encode_identity(identity, version)))
 
 
 def restore(disk: Disk, identity: ReplicaIdentity, settings: SequencerSettings) -> Restored:
@@ -321,9 +356,7 @@ def restore(disk: Disk, identity: ReplicaIdentity, settings: SequencerSettings) 
             may be gone, so this replica votes no more and must be replaced as a new member.
         OSError: From the disk.
     """
-    snapshot, state = read_snapshot(disk)
-    if state.cluster != identity.cluster:
-        raise CorruptionError(SNAPSHOT_NAME, f"of another cluster, {state.cluster.hex()}")
+    snapshot, state, directory = _read_applied(disk, identity)
     replayed = _Replayed()
     recovered = _recover(disk, identity, settings.journal, replayed)
     doubt = VoteMemory.NONE
@@ -338,7 +371,7 @@ def restore(disk: Disk, identity: ReplicaIdentity, settings: SequencerSettings) 
     accepted = {slot: vote for slot, vote in replayed.accepted.items() if slot > snapshot}
     acceptor = Acceptor(replayed.promised, accepted, snapshot, doubt)
     replayed.acceptor = acceptor
-    learner = Learner(state, snapshot, keep_slots=2 * settings.snapshot_slots)
+    learner = Learner(state, directory, snapshot, keep_slots=2 * settings.snapshot_slots)
     slot = Slot(snapshot + 1)
     while (value := replayed.chosen_value(slot)) is not None:
         learner.learn(slot, value)
@@ -374,6 +407,21 @@ def _recover(
 def snapshot_operations(slot: Slot, state: ReplicaState) -> tuple[DiskOperation, ...]:
     """Return what replaces the snapshot file; once done the votes up to `slot` may go."""
     return replace_file(SNAPSHOT_NAME, encode_snapshot(slot, state))
+
+
+def directory_operations(
+    identity: ReplicaIdentity, learner: Learner, snapshot: Slot
+) -> tuple[DiskOperation, ...]:
+    """Return what must go before `snapshot_operations`; the last snapshot was as of `snapshot`."""
+    directory = learner.directory
+    if not directory.is_open:
+        return ()
+    own = replace_file(DIRECTORY_NAME, encode_image(learner.applied, learner.state, directory))
+    return own + _keep_old_versions_out(identity) if snapshot < directory.opened_at else own
+
+
+def _keep_old_versions_out(identity: ReplicaIdentity) -> tuple[DiskOperation, ...]:
+    return replace_file(IDENTITY_NAME, encode_identity(identity, WITH_DIRECTORY_VERSION))
 
 
 # When epochs became active, and why they were made: for people who look back. Nothing depends on

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from corfu.client.append import Appender
 from corfu.client.chain_reader import Value
 from corfu.client.cluster import ClientSettings, Cluster, Endpoint, heard_tail
+from corfu.client.directory import DirectoryClient
 from corfu.client.packing import Submitted
 from corfu.client.plain import Compiled
 from corfu.client.read import Reader, ValueCache, follow
@@ -49,6 +50,7 @@ class ClusterBackend(Backend):
         """Take what appends to a cluster; the rest is as `LogClient` has it."""
         self.known = self.cluster = cluster
         self.appender = appender
+        self.directory = DirectoryClient(cluster)
         self.cache = ValueCache(cluster.settings.cache_bytes)
         self.reader = Reader(cluster, self._spawn, self.cache)
         self._endpoint = cluster.endpoint

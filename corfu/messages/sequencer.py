@@ -219,7 +219,10 @@ class GetState(SequencerMessage, frozen=True):
 
 @numbered(87, reply=True)
 class StateIs(SequencerMessage, frozen=True):
-    """The state as of `slot`, encoded as in a snapshot, and whose it is."""
+    """The state as of `slot`, encoded as in a snapshot, and whose it is.
+
+    Once the directory is open it is b"", and both are fetched with `GetImage`.
+    """
 
     cluster: ClusterId
     slot: Slot
@@ -633,7 +636,8 @@ class ChosenValue(Struct, frozen=True):
 class Chosen(PaxosMessage, frozen=True):
     """Answer to `Catchup`: chosen values in slot order, after a snapshot if older ones are gone.
 
-    `snapshot` is the encoded state as of `snapshot_slot` (b"" if none is needed).
+    `snapshot` is the encoded state as of `snapshot_slot` (0 if none is needed). Once the
+    directory is open it is b"" all the same, and both are fetched with `GetImage`.
     """
 
     snapshot_slot: Slot

@@ -388,7 +388,7 @@ _CANONICAL = Canonical(
         Attempt: frozenset({"asked_at"}),
         Proposal: frozenset({"sent_at"}),
         Learning: frozenset({"_asked_at", "_asked"}),
-        Learner: frozenset({"digest", "digest_slot"}),
+        Learner: frozenset({"digest", "digest_slot", "directory"}),
         PaxosTerm: frozenset(
             {
                 "heartbeat_round",

@@ -228,10 +228,10 @@ BUGS = (
                 ReplicaProcess,
                 "_save_snapshots",
                 (
-                    "error = await self._written(snapshot_operations(slot, state))",
+                    "error = await self._written(operations)",
                     "driver.run(core.snapshot_saved(planted(slot), driver.now()))\n"
                     "        await driver.sleep(0.2)\n"
-                    "        error = await self._written(snapshot_operations(slot, state))",
+                    "        error = await self._written(operations)",
                 ),
             ),
         ),

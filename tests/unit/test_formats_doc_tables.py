@@ -28,7 +28,7 @@ import corfu.types
 from corfu import codec, config, schema
 from corfu.messages import KINDS
 from corfu.schema import field_names, is_struct
-from corfu.sequencer import state, storage
+from corfu.sequencer import directory, state, storage
 from tests.unit.formats_document import DATA_MESSAGES, DOCUMENT, rows_of
 
 U64 = struct.Struct("<Q")
@@ -47,6 +47,8 @@ LAYOUTS: dict[str, tuple[struct.Struct, ...]] = {
     "Identity of a unit": (corfu.storage_units.recovery._HEADER,),
     "Identity of a replica": (corfu.sequencer.storage._HEADER,),
     "Snapshot": (storage._SNAPSHOT,),
+    "Directory": (state._IMAGE_HEAD, state._IMAGE_BODY),
+    "Row of the directory": (directory._ROW,),
     "Identity of an embedded log": (corfu.embedded.opening._IDENTITY,),
 }
 
@@ -224,6 +226,7 @@ def test_files_of_a_folder_have_the_names_of_the_code() -> None:
         f"`{corfu.storage_units.index.index_name(1)}`",
         f"`{corfu.sequencer.storage.IDENTITY_NAME}`",
         f"`{storage.SNAPSHOT_NAME}`",
+        f"`{storage.DIRECTORY_NAME}`",
         f"`{storage.PAST_NAME}`",
         "`lock`",
         "`NAME.tmp`",

@@ -47,7 +47,17 @@ CLUSTER = ClusterId(b"testtest")
 REQUEST = RequestId(Incarnation(b"c" * 16), 7)
 ID = EntryId(b"e" * 16)
 MUTATIONS = some(200_000)
-ENDLESS = ("Write", "Forward", "Spread", "Offer", "Carry", "Deliver", "Accept", "StateIs")
+ENDLESS = (
+    "ImagePart",
+    "Write",
+    "Forward",
+    "Spread",
+    "Offer",
+    "Carry",
+    "Deliver",
+    "Accept",
+    "StateIs",
+)
 """Whose last field is bytes up to the end: the frame says how many."""
 
 

@@ -21,6 +21,8 @@ SAMPLES: dict[object, object] = {
     int: 7,
     float: 0.25,
     str: "words",
+    str | None: "word",
+    tuple[str, ...]: ("one", "two"),
     bytes: b"cluster1",
     Address: Address("10.0.0.1", 9700),
     list[str]: ["one", "two"],

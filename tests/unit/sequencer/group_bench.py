@@ -138,7 +138,9 @@ class Pump:
         node = self.nodes[number] = Node(number, SimDisk())
         core = self.core(source)
         identity = ReplicaIdentity(CLUSTER, ReplicaId(number), incarnation(number))
-        format_joining(node.disk, identity, core.group.applied, core.state, self.settings)
+        format_joining(
+            node.disk, identity, core.group.applied, core.state, core.directory, self.settings
+        )
         self.start(number)
         return Replica(identity.replica, identity.incarnation, replica_address(number))
 
@@ -319,7 +321,9 @@ class Pump:
             wanted = core.group.snapshot_wanted()
             if wanted is not None:
                 slot, state = wanted
-                execute_all(node.disk, snapshot_operations(slot, state))
+                execute_all(
+                    node.disk, core.directory_operations() + snapshot_operations(slot, state)
+                )
                 self._run(node, core.snapshot_saved(slot, self.now))
             self._after(node, 0.02, poll)
 

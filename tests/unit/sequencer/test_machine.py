@@ -11,7 +11,10 @@ from corfu import schema
 from corfu.config import WINDOW_OFFSETS_MAX
 from corfu.errors import WireError
 from corfu.layout import Goal, GoalKind, Layout, Leader, Replica, Unit, problems
+from corfu.messages import Retention
+from corfu.sequencer.directory import CreateStreams, OpenDirectory
 from corfu.sequencer.machine import apply
+from corfu.sequencer.retention import ChangeRetention, StateTail
 from corfu.sequencer.state import (
     KINDS,
     ActivateLayout,
@@ -500,6 +503,10 @@ def test_command_of_every_kind_survives_its_encoding() -> None:
         EndGoal(GoalId(bytes(16)), done=True, detail=""),
         ReplaceReplica(ReplicaId(3), incarnation(3), member(4)),
         MoveReplica(ReplicaId(3), incarnation(3), replica_address(9)),
+        OpenDirectory(1),
+        CreateStreams(("clicks",)),
+        StateTail(0, 60_000, Offset(1000), Offset(7)),
+        ChangeRetention(Retention(1, 3600, 0)),
     ]
     assert {type(command) for command in commands} == set(KINDS.values())
     for command in commands:

@@ -270,7 +270,14 @@ class World:
         group = source.group
         incarnation = Incarnation(self.entropy(16))
         identity = ReplicaIdentity(self.cluster, ReplicaId(self._replica_ids), incarnation)
-        format_joining(host.disk, identity, group.applied, group.state, self._sequencer_settings())
+        format_joining(
+            host.disk,
+            identity,
+            group.applied,
+            group.state,
+            group.core.directory,
+            self._sequencer_settings(),
+        )
         self.joining.append(host)
         host.start()
         return Replica(identity.replica, incarnation, host.address)

@@ -1,0 +1,166 @@
+"""How old the log is at each offset, and how much of it is to be kept.
+
+Pure. Age is counted on the cluster's own clock: milliseconds that a replica has seen pass, added up
+in the directory. It may stand still and never jumps, so an entry is at least as old as is said.
+"""
+
+from __future__ import annotations
+
+import struct
+from bisect import bisect_right
+from collections import deque
+from operator import itemgetter
+
+from corfu.messages import Retention
+from corfu.types import Offset
+
+from .directory import Directory, DirectoryCommand, Kind
+
+SAMPLES_MAX = 1024
+"""With more, old ones are thinned out: over a year, an age comes out at most 3 % too low."""
+
+STEP_S_MAX = 2.0
+"""Most time counted between two looks at the clock. A replica looks with each heartbeat: after a
+longer pause it has slept, or its clock has jumped."""
+
+_RECENT_S, _RECENT_MAX = 0.5, 1200
+"""How often a replica notes the tail in its own memory, and how many such notes it keeps."""
+
+_SAMPLE = struct.Struct("<QQ")
+_RETENTION = struct.Struct("<QQQ")
+_CLOCK, _SAMPLES, _KEEP = b"clock", b"samples", b"keep"
+
+Sample = tuple[int, Offset]
+"""A time on the cluster's clock, and an offset below which all was written by then."""
+
+
+def stated_ms(directory: Directory) -> int:
+    """Return the cluster's clock, as it was last stated."""
+    return directory.number(Kind.RETENTION, _CLOCK)
+
+
+def samples_of(directory: Directory) -> list[Sample]:
+    """Return the samples; they ascend in time and in offset."""
+    return list(_SAMPLE.iter_unpack(directory.get(Kind.RETENTION, _SAMPLES) or b""))
+
+
+def retention_of(directory: Directory) -> Retention:
+    """Return what is to be kept."""
+    return Retention(
+        *_RETENTION.unpack(directory.get(Kind.RETENTION, _KEEP) or bytes(_RETENTION.size))
+    )
+
+
+class ChangeRetention(DirectoryCommand, frozen=True):
+    """Put the next revision in the place of the present one: a late command undoes no later one."""
+
+    retention: Retention
+
+    def apply(self, directory: Directory) -> str | None:
+        """See `DirectoryCommand`."""
+        new, present = self.retention, retention_of(directory)
+        if new != present and new.revision != present.revision + 1:
+            return "somebody else has just changed the retention: see corfu retention show"
+        directory.put(
+            Kind.RETENTION, _KEEP, _RETENTION.pack(new.revision, new.time_s, new.size_bytes)
+        )
+        return None
+
+
+class StateTail(DirectoryCommand, frozen=True):
+    """The clock has gone on from `before_ms` to `now_ms`, and all below `tail` is written.
+
+    Samples up to `trim_mark` are needed no more.
+    """
+
+    before_ms: int
+    now_ms: int
+    tail: Offset
+    trim_mark: Offset
+
+    def apply(self, directory: Directory) -> str | None:
+        """See `DirectoryCommand`."""
+        # Else the same time would be counted twice, by two leaders.
+        if not stated_ms(directory) == self.before_ms < self.now_ms:
+            return f"the clock stands at {stated_ms(directory)}"
+        samples = [each for each in samples_of(directory) if each[1] > self.trim_mark]
+        if self.tail > (samples[-1][1] if samples else self.trim_mark):
+            samples.append((self.now_ms, self.tail))
+        if len(samples) > SAMPLES_MAX:
+            del samples[self._least_missed(samples)]
+        directory.put_number(Kind.RETENTION, _CLOCK, self.now_ms)
+        directory.put(Kind.RETENTION, _SAMPLES, b"".join(_SAMPLE.pack(*each) for each in samples))
+        return None
+
+    def _least_missed(self, samples: list[Sample]) -> int:
+        """Return the sample that leaves the shortest gap, for its age.
+
+        Its entries then count as written at the next one: younger, never older.
+        """
+
+        def gap(at: int) -> int:
+            before_ms, after_ms = samples[at - 1][0], samples[at + 1][0]
+            return (after_ms - before_ms << 32) // (self.now_ms - after_ms + 1)
+
+        return min(range(1, len(samples) - 1), key=gap)
+
+
+class Ages:
+    """One replica's reading of the cluster's clock.
+
+    It counts on from when it applied the last statement, which was made before that. Followers
+    do so too, so that a failover loses next to no time.
+    """
+
+    def __init__(self, directory: Directory, now: float) -> None:
+        self._looked_at = now
+        self._awake_s = 0.0
+        self._applied_s = 0.0
+        self._stated_ms = stated_ms(directory)
+        self._samples = samples_of(directory)
+        self._recent: deque[tuple[float, Offset]] = deque(maxlen=_RECENT_MAX)
+
+    def look(self, directory: Directory, tail: Offset, now: float) -> None:
+        """Count the time since the last look, and note an offset that the tail has reached."""
+        self._awake_s += min(max(now - self._looked_at, 0.0), STEP_S_MAX)
+        self._looked_at = now
+        if stated_ms(directory) != self._stated_ms:
+            self._stated_ms, self._applied_s = stated_ms(directory), self._awake_s
+            self._samples = samples_of(directory)
+        noted_s, noted = self._recent[-1] if self._recent else (-_RECENT_S, 0)
+        if tail > noted and self._awake_s - noted_s >= _RECENT_S:
+            self._recent.append((self._awake_s, tail))
+
+    @property
+    def unstated_s(self) -> float:
+        """How long ago the clock was stated, at least."""
+        return self._awake_s - self._applied_s
+
+    @property
+    def stated_tail(self) -> Offset:
+        """The offset of the newest sample; 0 if there is none."""
+        return self._samples[-1][1] if self._samples else Offset(0)
+
+    @property
+    def _now_ms(self) -> int:
+        return self._stated_ms + int(self.unstated_s * 1000)
+
+    def statement(self, tail: Offset, trim_mark: Offset) -> StateTail:
+        """Return the command that says that all below `tail` is written by now."""
+        return StateTail(self._stated_ms, self._now_ms, tail, trim_mark)
+
+    def older_than(self, age_s: int) -> Offset:
+        """Return an offset below which all was written at least so long ago."""
+        at = bisect_right(self._samples, self._now_ms - age_s * 1000, key=itemgetter(0))
+        return self._samples[at - 1][1] if at else Offset(0)
+
+    def stated_age_s(self, offset: Offset) -> float:
+        """Return how old an entry is by the samples, which alone retention goes by."""
+        at = bisect_right(self._samples, offset, key=itemgetter(1))
+        return (self._now_ms - self._samples[at][0]) / 1000 if at < len(self._samples) else 0.0
+
+    def age_s(self, offset: Offset) -> float:
+        """Return how long ago, at least, the tail passed an offset; 0 if it has not."""
+        at = bisect_right(self._recent, offset, key=itemgetter(1))
+        noted_s = self._awake_s - self._recent[at][0] if at < len(self._recent) else 0.0
+        return max(noted_s, self.stated_age_s(offset))

@@ -1,0 +1,183 @@
+"""Streams get their ids, and keep them, in whole clusters whose replicas fail and lag."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from dataclasses import replace
+
+import pytest
+from msgspec import structs
+
+from corfu.errors import (
+    LimitError,
+    OldReplicaError,
+    UnavailableError,
+    UnknownStreamError,
+    UsageError,
+)
+from corfu.layout import Goal, GoalKind
+from corfu.messages import STREAMS_MAX, FindStreams, GetDirectory
+from corfu.sequencer.directory import Kind
+from corfu.tools.cli.goals import set_goal
+from corfu.tools.lab.sim.options import CALM, Options
+from corfu.tools.lab.sim.world import World
+from corfu.types import GoalId
+from tests.size import sized
+
+OPTIONS = Options(replicas=3, chains=1, units_per_chain=1, spares=0, snapshot_slots=4)
+
+
+class Scene(World):
+    """A world that a test acts in."""
+
+    def __init__(self, seed=1, **options):
+        super().__init__(seed, replace(OPTIONS, **options))
+
+    def play(self, story):
+        async def whole():
+            self.start()
+            await story(self)
+
+        try:
+            self.loop.run(whole())
+        finally:
+            self.loop.close()
+        self.check()
+
+    async def log(self):
+        return await self.client()[0].open(timeout=20)
+
+    async def directory(self):
+        return (await self.log())._backend.directory
+
+    def within(self, seconds=20):
+        return self.loop.time() + seconds
+
+    @property
+    def leader(self):
+        running = [host for host in self.replicas if host.running]
+        return max(running, key=lambda host: (host.process.core.leads, host.process.core.ballot))
+
+    @property
+    def follower(self):
+        return next(host for host in self.replicas if host.running and host is not self.leader)
+
+    def agreed(self):
+        """Return the directory, which all replicas must have alike."""
+        found = [host.process.core.directory for host in self.replicas]
+        assert len({(each.digest, each.pack()) for each in found}) == 1
+        return found[0]
+
+
+@pytest.mark.parametrize("replicas", [1, 3])
+def test_stream_that_many_create_at_once_has_one_id(replicas):
+    async def story(world):
+        clients = [await world.directory() for _ in range(3)]
+        calls = [
+            each.stream_ids(["a", "b", "a"], world.within(), create=True) for each in clients * 50
+        ]
+        assert set(await asyncio.gather(*calls)) == {(1, 2, 1)}
+        assert await (await world.directory()).streams(world.within()) == {"a": 1, "b": 2}
+
+    Scene(replicas=replicas).play(story)
+
+
+def test_unknown_stream_is_an_error_with_the_nearest_name_and_opens_nothing():
+    async def story(world):
+        writer, reader = await world.directory(), await world.directory()
+        with pytest.raises(UnknownStreamError, match="corfu stream create clicks"):
+            await reader.stream_ids(["clicks"], world.within(), create=False)
+        bad = FindStreams(writer._cluster.endpoint.new_request(), ("a b",), True)
+        with pytest.raises(UsageError, match="cannot be named 'a b'"):
+            await writer.ask(bad, world.within(), "create")
+        assert world.agreed().pack() == b""
+        await writer.stream_ids(["orders", "clicks"], world.within(), create=True)
+        with pytest.raises(UnknownStreamError, match="did you mean 'clicks'"):
+            await reader.stream_ids(["orders", "CLIKS"], world.within(), create=False)
+
+    Scene().play(story)
+
+
+@pytest.mark.rule("all-know-the-directory")
+def test_first_stream_needs_every_replica_and_later_ones_a_majority():
+    async def story(world):
+        client, away = await world.directory(), world.follower
+        away.kill()
+        with pytest.raises(UnavailableError, match=f"no answer from replica . at {away.address}"):
+            await client.stream_ids(["a"], world.within(2), create=True)
+        away.start()
+        del away.process.core._handlers[GetDirectory]
+        calls = [client.stream_ids(["a"], world.within(3), create=True) for _ in range(20)]
+        for error in await asyncio.gather(*calls, return_exceptions=True):
+            assert isinstance(error, OldReplicaError)
+            assert f"{away.address} runs a version without streams" in str(error)
+        assert not world.agreed().is_open
+        away.kill()
+        away.start()
+        assert await client.stream_ids(["a"], world.within(), create=True) == (1,)
+        world.leader.kill()
+        assert await client.stream_ids(["b"], world.within(), create=True) == (2,)
+
+    Scene().play(story)
+
+
+@pytest.mark.rule("state-travels-with-directory")
+@pytest.mark.more
+def test_full_directory_refuses_more_and_reaches_a_lagging_replica_despite_loss():
+    names = [f"{n:0150}" for n in range(STREAMS_MAX)]
+
+    async def story(world):
+        client, away = await world.directory(), world.follower
+        await client.stream_ids(names[:1], world.within(), create=True)
+        away.kill()
+        ids = await client.stream_ids(names, world.within(), create=True)
+        with pytest.raises(LimitError, match="at most 10,000 streams"):
+            await client.stream_ids(["more"], world.within(), create=True)
+        listed = await (await world.directory()).streams(world.within())
+        assert listed == dict(zip(names, ids, strict=True))
+        world.network.settings = replace(CALM, loss=0.02)
+        away.start()
+        await asyncio.sleep(10)
+        assert len(world.agreed().entries(Kind.STREAM)) == STREAMS_MAX
+
+    Scene(replica_journal_bytes=1 << 20, datagram_bytes_max=1200).play(story)
+
+
+@pytest.mark.rule("state-travels-with-directory")
+@pytest.mark.parametrize("seed", range(sized(2, 6, 200)))
+def test_ids_outlast_power_cuts_lagging_and_the_replacement_of_a_replica(seed):
+    rng = random.Random(seed)
+
+    async def story(world):
+        client = await world.directory()
+
+        async def create(count):
+            for _ in range(count):
+                await client.stream_ids([f"s{len(client.known)}"], world.within(60), create=True)
+
+        await create(1)
+        for _ in range(4):
+            creating = asyncio.ensure_future(create(rng.choice((2, 15))))
+            await asyncio.sleep(rng.uniform(0, 0.06))
+            away = rng.sample(world.replicas, rng.choice((1, 1, 3)))
+            for host in away:
+                host.cut_power()
+            await asyncio.wait([creating], timeout=2)
+            for host in away:
+                host.start()
+            await creating
+        await asyncio.sleep(2)
+        new = world.join_replica(world.leader.process.core)
+        await create(12)
+        goal = Goal(GoalId(world.entropy(16)), GoalKind.REPLACE_REPLICA, (), new, 1)
+        assert (await set_goal(client._cluster, goal, 8.0)).accepted
+        await asyncio.sleep(6)
+        world.promote()
+        assert [host.name for host in world.replicas] == ["replica2", "replica3", "replica4"]
+        directory = world.agreed()
+        assert {name: directory.stream_id(name) for name in client.known} == client.known
+        assert list(client.known.values()) == list(range(1, len(client.known) + 1))
+
+    sequencer = structs.replace(OPTIONS.sequencer, catchup_bytes_max=300)
+    Scene(seed, sequencer=sequencer).play(story)
