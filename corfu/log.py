@@ -33,6 +33,7 @@ from corfu.errors import (
     UnwrittenError,
     UsageError,
 )
+from corfu.filters import Filter
 from corfu.places import (
     EARLIEST,
     LATEST,
@@ -654,12 +655,15 @@ class Backend(abc.ABC):
 
     @abc.abstractmethod
     def scan(
-        self, start: Offset, end: Offset | None, timeout_s: float
+        self, start: Offset, end: Offset | None, timeout_s: float, only: Filter | None = None
     ) -> AsyncGenerator[list[Value], None]:
         """Yield what the offsets of `[start, end)`, below the tail, hold, in order.
 
         Without an end it follows the log for ever. An empty list then says nothing: `Log` looks
         whether it is still open, and comes again.
+
+        With `only` it may leave out junk, unwanted entries, and all trimmed offsets but the first.
+        The last value of a list tells how far it has looked: if need be, it is one without records.
         """
 
     @abc.abstractmethod

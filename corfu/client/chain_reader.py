@@ -18,7 +18,7 @@ from corfu.client.cluster import Cluster, Spawn
 from corfu.client.settle import Trouble, ask_fill, describe, without_chain
 from corfu.compression import EntryCodec, Missing
 from corfu.config import PART_BYTES_MAX
-from corfu.entry import plain_bytes, timestamp_us_of
+from corfu.entry import headers_of, plain_bytes, timestamp_us_of
 from corfu.errors import ConflictError, WireError
 from corfu.layout import Layout, Segment, Unit
 from corfu.messages import Copy, Entries, Entry, Fill, Filled, Message, NotWritten, Read
@@ -88,7 +88,8 @@ class Value(NamedTuple):
     `size` is how many bytes of memory to count for it: those of the entry as it was before it
     was compressed, about. `timestamp_us` is what its client's clock said when it was packed.
     `missing` says what this process lacks to tell the records; the value is DATA all the same, and
-    only who wants the records meets an error. A tuple: one is made for every offset read.
+    only who wants the records meets an error. `headers` are the entry's, for `corfu.labels`.
+    A tuple: one is made for every offset read.
     """
 
     offset: Offset
@@ -97,6 +98,7 @@ class Value(NamedTuple):
     size: int = 0
     timestamp_us: int = 0
     missing: Missing | None = None
+    headers: bytes = b""
 
 
 def data_value(offset: Offset, entry: bytes, codec: EntryCodec) -> Value:
@@ -106,11 +108,12 @@ def data_value(offset: Offset, entry: bytes, codec: EntryCodec) -> Value:
         WireError: They are no entry.
     """
     body = codec.decode(entry)
+    headers = headers_of(entry)
     if isinstance(body, Missing):
-        return Value(offset, State.DATA, (), len(entry), timestamp_us_of(entry), body)
+        return Value(offset, State.DATA, (), len(entry), timestamp_us_of(entry), body, headers)
     # Not the length of `entry`: what is kept in memory is what it expands to.
     size = plain_bytes(entry)
-    return Value(offset, State.DATA, body.records, size, body.timestamp_us)
+    return Value(offset, State.DATA, body.records, size, body.timestamp_us, None, headers)
 
 
 _FILLS_AT_ONCE = 32

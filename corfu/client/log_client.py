@@ -22,6 +22,7 @@ from corfu.client.read import Reader, ValueCache, follow
 from corfu.client.settle import Trouble, ask_fill
 from corfu.entry import EntryIds, new_client_id
 from corfu.errors import UnavailableError, UsageError
+from corfu.filters import Filter
 from corfu.log import Backend, Edges, Log
 from corfu.messages import HeldOffset, Rejected, Trim, TrimReached
 from corfu.places import checked_offset, span_times, trim_end
@@ -114,7 +115,7 @@ class ClusterBackend(Backend):
         return await self._run(self.reader.read_offset(offset, deadline))
 
     def scan(
-        self, start: Offset, end: Offset | None, timeout_s: float
+        self, start: Offset, end: Offset | None, timeout_s: float, only: Filter | None = None
     ) -> AsyncGenerator[list[Value], None]:
         """See `Backend`."""
         if end is None:

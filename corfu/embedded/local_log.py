@@ -18,6 +18,7 @@ from corfu.errors import (
     UnavailableError,
     WireError,
 )
+from corfu.filters import Filter
 from corfu.journal.format import JournalFullError
 from corfu.log import Backend, Edges, Log
 from corfu.ports import DiskWorker
@@ -325,7 +326,7 @@ class LocalBackend(Backend):
     # Reading.
 
     async def scan(
-        self, start: Offset, end: Offset | None, timeout_s: float
+        self, start: Offset, end: Offset | None, timeout_s: float, only: Filter | None = None
     ) -> AsyncGenerator[list[Value], None]:
         """See `Backend`."""
         at = start
