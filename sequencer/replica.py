@@ -81,6 +81,7 @@ from . import tokens
 from .directory import Directory
 from .directory_desk import DirectoryDesk
 from .group import PaxosGroup
+from .group_desk import GroupDesk
 from .machine import member_of
 from .member import (
     GoalAsked,
@@ -187,6 +188,7 @@ class ReplicaCore:
         self.directory_desk = DirectoryDesk(self, self._out, settings.waiting_max)
         self.ages = Ages(self.directory, now)
         self._add_timers()
+        self._group_desk = GroupDesk(self, settings)
         self._handlers = self._table()
 
     def _table(self) -> dict[type[Message], Handler]:
@@ -209,6 +211,7 @@ class ReplicaCore:
             GetImage: self._group.learning.on_get_image,
             ImagePart: self._on_image_part,
             **self.directory_desk.handlers,
+            **self._group_desk.handlers,
         }
 
     # The driver's side.
@@ -363,6 +366,7 @@ class ReplicaCore:
         """Grant no more, and send who waits elsewhere."""
         self._out.notify(TermEnded())
         self.directory_desk.deposed()
+        self._group_desk.deposed()
         if self._desk is not None:
             for request, sender in self._desk.waiting():
                 self.not_leader(request.request, sender)
@@ -393,6 +397,7 @@ class ReplicaCore:
 
     def confirmed(self, now: float) -> None:
         """Answer who waits for the tail, as far as a majority has confirmed the leader."""
+        self._group_desk.awake(now)
         self.directory_desk.confirmed(now)
         if self._desk is None:
             return

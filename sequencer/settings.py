@@ -104,6 +104,10 @@ class SequencerSettings(Struct, frozen=True, kw_only=True):
     """So a window holds what is granted in `STEADY_S`, if that is no more than this: to fill what
     an epoch has left of one is work for each unit."""
 
+    member_dead_s: float = 10.0
+    """A member of a group that is silent for so long loses its slots; its lease is 0.7 of this.
+    Must be the same at all replicas: a new leader waits out the leases of the one before."""
+
     carries: bool = True
     """Sends small entries on that clients ask a token for (docs/protocol.md)."""
 
@@ -149,5 +153,7 @@ class SequencerSettings(Struct, frozen=True, kw_only=True):
             raise ValueError("rebuild_share must be in (0, 1], rebuild_bytes_s above 0")
         if self.snapshot_slots < 1 or self.window_offsets_min < 1:
             raise ValueError("snapshot_slots and window_offsets_min must be at least 1")
+        if not 0.1 <= self.member_dead_s <= 3600:
+            raise ValueError("member_dead_s must be in [0.1, 3600]")
         if self.clients_max < 1 or self.answers_max < 1:
             raise ValueError("clients_max and answers_max must be at least 1")

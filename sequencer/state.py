@@ -34,6 +34,7 @@ from corfu.types import (
 
 from .directory import CreateStreams, Directory, DirectoryCommand, OpenDirectory
 from .retention import ChangeRetention, StateTail
+from .runs import ChangeRuns, CreateGroup, DeleteGroup, ResetRuns
 
 HISTORY_MAX = 64
 """Most past layouts that are kept."""
@@ -393,6 +394,10 @@ KINDS: dict[int, type[Command]] = {
     14: CreateStreams,
     15: StateTail,
     16: ChangeRetention,
+    20: CreateGroup,
+    21: ChangeRuns,
+    22: ResetRuns,
+    23: DeleteGroup,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}
 

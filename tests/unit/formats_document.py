@@ -22,6 +22,7 @@ import corfu.storage_units.recovery
 import corfu.storage_units.standing
 import corfu.types
 from corfu.sequencer import state
+from corfu.sequencer.runs import Statement
 
 DATA_MESSAGES = {
     *corfu.messages.members_of(corfu.messages.DataMessage),
@@ -59,7 +60,7 @@ MODULES = (
 
 
 def _namespace() -> dict[str, Any]:
-    names: dict[str, Any] = {"commands": state}
+    names: dict[str, Any] = {"commands": state, "Statement": Statement}
     for module in MODULES:
         names |= vars(module)
     exec(BLOCKS["python", "names"], names)

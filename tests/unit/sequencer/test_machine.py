@@ -11,10 +11,11 @@ from corfu import schema
 from corfu.config import WINDOW_OFFSETS_MAX
 from corfu.errors import WireError
 from corfu.layout import Goal, GoalKind, Layout, Leader, Replica, Unit, problems
-from corfu.messages import Retention
+from corfu.messages import Retention, SlotRun
 from corfu.sequencer.directory import CreateStreams, OpenDirectory
 from corfu.sequencer.machine import apply
 from corfu.sequencer.retention import ChangeRetention, StateTail
+from corfu.sequencer.runs import ChangeRuns, CreateGroup, DeleteGroup, ResetRuns, Statement
 from corfu.sequencer.state import (
     KINDS,
     ActivateLayout,
@@ -39,7 +40,7 @@ from corfu.sequencer.state import (
     encode,
     first_state,
 )
-from corfu.types import Address, Ballot, Epoch, GoalId, Offset, Range, ReplicaId, UnitId
+from corfu.types import Address, Ballot, Epoch, GoalId, Offset, Position, Range, ReplicaId, UnitId
 from tests.size import some
 from tests.unit.sequencer.group_bench import bootstrap, incarnation, replica_address
 
@@ -507,6 +508,10 @@ def test_command_of_every_kind_survives_its_encoding() -> None:
         CreateStreams(("clicks",)),
         StateTail(0, 60_000, Offset(1000), Offset(7)),
         ChangeRetention(Retention(1, 3600, 0)),
+        CreateGroup("workers", (1, 2), Position(7, 0)),
+        ChangeRuns(Ballot(3, 1), (Statement.of(3, 5, 6, [SlotRun(0, 512, 1, Position(9, 2))]),)),
+        ResetRuns(3, SlotRun(0, 1024, 2, Position(7, 0)), False, 99),
+        DeleteGroup("workers", 3),
     ]
     assert {type(command) for command in commands} == set(KINDS.values())
     for command in commands:

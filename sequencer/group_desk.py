@@ -1,0 +1,265 @@
+"""What a leader answers about groups of readers: open, list, show, reset, remove.
+
+Pure; a part of `ReplicaCore`. The words of members go on to the term's `Sharing`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from heapq import nsmallest
+from typing import TYPE_CHECKING, Any
+
+from corfu.messages import (
+    GROUP_STREAMS_MAX,
+    GetGroup,
+    GroupDone,
+    GroupIs,
+    GroupMessage,
+    GroupRefusal,
+    GroupRefused,
+    GroupsAre,
+    GroupSummary,
+    ListGroups,
+    MemberStatus,
+    Message,
+    OpenGroup,
+    RemoveGroup,
+    ResetGroup,
+    RunStatus,
+    Word,
+    name_problem,
+)
+from corfu.types import Address, Offset, Position, StreamId
+
+from . import runs
+from .directory import DirectoryCommand, Kind
+from .runs import CreateGroup, DeleteGroup, ResetRuns, find_group
+from .settings import SequencerSettings
+from .sharing import NO_SLOTS, LiveGroup, Sharing
+from .state import Applied
+
+if TYPE_CHECKING:
+    from .replica import Handler, ReplicaCore
+
+_LISTED_MAX = 200
+"""An answer to `ListGroups` ends once it names so many groups and streams: tokens wait for it."""
+
+_REFUSALS = {
+    runs.NO_GROUP: GroupRefusal.NO_GROUP,
+    runs.OLD_FENCE: GroupRefusal.OLD_FENCE,
+    runs.HAS_MEMBERS: GroupRefusal.HAS_MEMBERS,
+    runs.TOO_MANY_RUNS: GroupRefusal.TOO_MANY_RUNS,
+    runs.TOO_MANY_GROUPS: GroupRefusal.TOO_MANY_GROUPS,
+}
+
+
+class GroupDesk:
+    """Takes all requests about groups. Each is answered after a majority round."""
+
+    def __init__(self, core: ReplicaCore, settings: SequencerSettings) -> None:
+        self._core = core
+        self._desk = core.directory_desk
+        self._settings = settings
+        self._timer = core.timers.add(self._tick)
+        self._term: Sharing | None = None
+        self._stream_names: dict[int, str] = {}
+        self._requests: dict[type[Message], Callable[[Any, Address], None]] = {
+            OpenGroup: self._open,
+            ListGroups: self._list,
+            GetGroup: self._show,
+            ResetGroup: self._reset,
+            RemoveGroup: self._remove,
+        }
+        self.handlers: dict[type[Message], Handler] = dict.fromkeys(
+            (Word, *self._requests), self._on_request
+        )
+
+    # What the core tells.
+
+    def awake(self, now: float) -> None:
+        """Note that this replica leads at this time."""
+        if self._term is None:
+            self._term = Sharing(self._core, self._settings, self._timer, now)
+        self._term.pass_time(now)
+
+    def deposed(self) -> None:
+        """Forget all members."""
+        if self._term is not None:
+            self._term.end()
+            self._term = None
+
+    @property
+    def _sharing(self) -> Sharing:
+        assert self._term is not None
+        return self._term
+
+    def _tick(self, now: float) -> None:
+        self._sharing.tick(now)
+
+    # Requests.
+
+    def _on_request(self, message: GroupMessage, sender: Address, now: float) -> None:
+        # A group needs a stream, so the directory is open before there is anything to change.
+        if not self._desk.admits(message, sender, changes=False):
+            return
+        self.awake(now)
+        refusal = None
+        if problem := name_problem(getattr(message, "name", "any"), "group"):
+            refusal = GroupRefusal.MALFORMED, problem
+        elif isinstance(message, Word) and not (refusal := self._sharing.hear(message, sender)):
+            return
+
+        def confirmed(leads: bool) -> None:
+            if not leads:
+                self._desk.come_back(message, sender)
+            elif refusal is not None:
+                self._refuse(message, sender, *refusal)
+            else:
+                self._requests[type(message)](message, sender)
+
+        self._desk.confirm(confirmed, now)
+
+    def _refuse(self, message: Message, sender: Address, reason: GroupRefusal, text: str) -> None:
+        self._desk.send(sender, GroupRefused(message.request, reason, text))
+
+    def _decide(
+        self, command: DirectoryCommand, message: Message, sender: Address, then: Callable[[], None]
+    ) -> None:
+        def done(outcome: Applied | None) -> None:
+            if outcome is None:
+                self._desk.come_back(message, sender)
+            elif outcome.accepted:
+                then()
+            else:
+                reason = _REFUSALS.get(outcome.reason, GroupRefusal.MALFORMED)
+                self._refuse(message, sender, reason, outcome.reason)
+
+        self._desk.propose(command, done, self._sharing.now)
+
+    def _open(self, message: OpenGroup, sender: Address) -> None:
+        directory, names = self._core.directory, tuple(sorted(set(message.streams)))
+        problem = next(filter(None, map(name_problem, names)), None)
+        if problem or not 0 < len(names) <= GROUP_STREAMS_MAX:
+            text = problem or f"a group reads 1 to {GROUP_STREAMS_MAX} streams, not {len(names)}"
+            self._refuse(message, sender, GroupRefusal.MALFORMED, text)
+        elif (found := find_group(directory, message.name)) is None:
+            self._create(message, sender, names)
+        elif (own := self._names(found[1])) != names:
+            text = (
+                f"group {message.name!r} reads {list(own)}, not {list(names)}: name the same "
+                "streams, or another group"
+            )
+            self._refuse(message, sender, GroupRefusal.OTHER_STREAMS, text)
+        else:
+            self._desk.send(sender, GroupDone(message.request, found[0]))
+
+    def _create(self, message: OpenGroup, sender: Address, names: tuple[str, ...]) -> None:
+        ids = [self._core.directory.stream_id(name) for name in names]
+        if None in ids:
+            text = f"there is no stream {names[ids.index(None)]!r}"
+            self._refuse(message, sender, GroupRefusal.NO_STREAM, text)
+            return
+        start = message.start or Position(self._core.state.trim_mark, 0)
+        command = CreateGroup(message.name, tuple(filter(None, ids)), start)
+        # Somebody else may make it first, with other streams.
+        self._decide(command, message, sender, lambda: self._open(message, sender))
+
+    def _reset(self, message: ResetGroup, sender: Address) -> None:
+        def then() -> None:
+            self._desk.send(sender, GroupDone(message.request, message.group))
+            if (group := self._sharing.group(message.group)) is not None:
+                reset = (run.member for run in group.table.runs if run.fence > message.to.fence)
+                for owner in dict.fromkeys(reset):
+                    self._sharing.call(group.members.get(owner))
+
+        if self._sharing.group(message.group) is None:
+            self._refuse(message, sender, GroupRefusal.NO_GROUP, runs.NO_GROUP)
+            return
+        command = ResetRuns(message.group, message.to, message.forward_only, message.nonce)
+        self._decide(command, message, sender, then)
+
+    def _remove(self, message: RemoveGroup, sender: Address) -> None:
+        def then() -> None:
+            self._sharing.group(message.group)  # which forgets it
+            self._desk.send(sender, GroupDone(message.request, message.group))
+
+        if (group := self._sharing.group(message.group)) is None:
+            then()
+        elif any(owner not in group.members for owner in filter(None, group.owned)):
+            # Its slots are just being taken from a member that is gone.
+            self._desk.come_back(message, sender)
+        else:
+            self._decide(DeleteGroup(message.name, message.group), message, sender, then)
+
+    # What people are told.
+
+    def _list(self, message: ListGroups, sender: Address) -> None:
+        after = message.after.encode()
+        later = [name for name in self._core.directory.entries(Kind.GROUP) if name > after]
+        page: list[GroupSummary] = []
+        named = 0
+        for name in nsmallest(_LISTED_MAX, later):
+            page.append(self._look_at(name.decode())[1])
+            named += 1 + len(page[-1].streams)
+            if named >= _LISTED_MAX:
+                break
+        more, trim_mark = len(page) < len(later), self._core.state.trim_mark
+        self._desk.send(sender, GroupsAre(message.request, tuple(page), more, trim_mark))
+
+    def _show(self, message: GetGroup, sender: Address) -> None:
+        if find_group(self._core.directory, message.name) is None:
+            text = f"there is no group {message.name!r}"
+            self._refuse(message, sender, GroupRefusal.NO_GROUP, text)
+            return
+        group, summary = self._look_at(message.name)
+        told = GroupIs(
+            message.request,
+            summary,
+            group.table.fence,
+            tuple(RunStatus(r.told(), r.member, *self._lag(r.cursor)) for r in group.table.runs),
+            tuple(sorted(self._members(group), key=lambda each: each.stretch)),
+            self._core.state.trim_mark,
+            self._tail,
+        )
+        self._desk.send(sender, told)
+
+    def _look_at(self, name: str) -> tuple[LiveGroup, GroupSummary]:
+        found = find_group(self._core.directory, name)
+        assert found is not None
+        group = self._sharing.group(found[0])
+        assert group is not None
+        cursor, members = min(run.cursor for run in group.table.runs), self._members(group)
+        longest_ms = max((held.for_ms for each in members for held in each.in_hand), default=0)
+        return group, GroupSummary(
+            name, group.id, self._names(found[1]), len(members), len(group.table.runs), cursor,
+            *self._lag(cursor), longest_ms,
+        )  # fmt: skip
+
+    def _members(self, group: LiveGroup) -> list[MemberStatus]:
+        found = []
+        for id_, member in group.members.items():
+            stretch = group.stretches.of(id_)
+            if stretch != NO_SLOTS or id_ in group.owned:
+                word = None if member.last is None else member.last[0]
+                label, in_hand = ("", ()) if word is None else (word.label, word.in_hand)
+                silent_ms = round((self._sharing.awake_s - member.heard_s) * 1000)
+                found.append(MemberStatus(id_, label, stretch, silent_ms, in_hand))
+        return found
+
+    @property
+    def _tail(self) -> Offset:
+        """The tail; before this leader grants, where its epoch will begin."""
+        tail = self._core.tail
+        return self._core.state.reserved_until if tail is None else tail
+
+    def _lag(self, cursor: Position) -> tuple[int, int]:
+        """Return how far a cursor is behind the tail, in offsets and in milliseconds."""
+        offsets = max(0, self._tail - cursor.offset)
+        return offsets, round(self._core.ages.age_s(cursor.offset) * 1000) if offsets else 0
+
+    def _names(self, streams: Iterable[StreamId]) -> tuple[str, ...]:
+        directory = self._core.directory
+        names = directory.entries(Kind.STREAM)
+        if len(names) != len(self._stream_names):
+            self._stream_names = {directory.number(Kind.STREAM, n): n.decode() for n in names}
+        return tuple(sorted(self._stream_names.get(id_, str(id_)) for id_ in streams))

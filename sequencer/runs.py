@@ -1,0 +1,342 @@
+"""Groups as the replicas keep them: runs with member, fence and cursor, and what changes them.
+
+Pure. Every change of a run is a compare-and-set on its fence, slot by slot, so one that comes late
+or again changes nothing. The bytes are in docs/formats.md.
+"""
+
+from __future__ import annotations
+
+import struct
+from bisect import bisect_right
+from collections.abc import Callable, Iterable
+from functools import partial
+from operator import attrgetter
+from typing import NamedTuple
+
+from msgspec import Struct
+
+from corfu.errors import LimitError
+from corfu.messages import (
+    GROUP_SLOTS,
+    GROUP_STREAMS_MAX,
+    GROUPS_MAX,
+    NOBODY,
+    RUNS_MAX,
+    GroupId,
+    MemberId,
+    SlotRun,
+    name_problem,
+)
+from corfu.types import OFFSET_MAX, Ballot, Position, ReplicaId, StreamId
+
+from .directory import Directory, DirectoryCommand, Kind
+
+_U32_END = 1 << 32
+
+_HEAD = struct.Struct("<QQ")
+_OWNED = struct.Struct("<HHQQQI")
+STATED = struct.Struct("<HHQQI")
+"""A run in a command: first, end, fence, and the cursor's offset and index."""
+
+_RUN_COUNT, _FENCE_FLOOR, _ROUND, _REPLICA = b"runs", b"fence", b"round", b"replica"
+
+NO_GROUP = "the group has been removed"
+OLD_FENCE = "the group's slots have changed hands meanwhile: try again"
+HAS_MEMBERS = "the group has members: stop them first"
+TOO_MANY_RUNS = str(LimitError("runs", RUNS_MAX))
+TOO_MANY_GROUPS = str(LimitError("groups", GROUPS_MAX))
+MALFORMED = "no group has such slots, streams or cursors"
+
+
+class OwnedRun(NamedTuple):
+    """A run as it is stored."""
+
+    first: int
+    end: int
+    member: MemberId
+    fence: int
+    cursor: Position
+
+    def told(self) -> SlotRun:
+        """Return it as messages have it."""
+        return SlotRun(self.first, self.end, self.fence, self.cursor)
+
+
+def are_sound(runs: Iterable[SlotRun]) -> bool:
+    """Tell if runs ascend without overlap, within the slots, with cursors that can be stored."""
+    reached = 0
+    for first, end, _, (offset, index) in runs:
+        if not reached <= first < end <= GROUP_SLOTS or offset > OFFSET_MAX or index >= _U32_END:
+            return False
+        reached = end
+    return True
+
+
+def find_group(directory: Directory, name: str) -> tuple[GroupId, tuple[StreamId, ...]] | None:
+    """Return the id and the streams of a group; None if there is none of this name."""
+    row = directory.get(Kind.GROUP, name.encode())
+    if row is None:
+        return None
+    group, *streams = struct.unpack(f"<{len(row) // 4}I", row)
+    return group, tuple(streams)
+
+
+def packed_runs(directory: Directory, group: GroupId) -> bytes | None:
+    """Return what `RunTable.unpack` takes; None if there is no such group."""
+    return directory.get(Kind.RUN, _key(group)) if group < _U32_END else None
+
+
+def _key(group: GroupId) -> bytes:
+    return group.to_bytes(4, "little")
+
+
+def room_for_runs(directory: Directory) -> int:
+    """Return how many more runs there may be; hand-overs, never refused, can bring it below 0."""
+    return RUNS_MAX - directory.number(Kind.OWN, _RUN_COUNT)
+
+
+def _count_runs(directory: Directory, more: int) -> None:
+    if more:
+        directory.put_number(Kind.OWN, _RUN_COUNT, directory.number(Kind.OWN, _RUN_COUNT) + more)
+
+
+def leasing_ballot(directory: Directory) -> Ballot:
+    """Return the highest ballot of any `ChangeRuns` that was applied."""
+    replica = ReplicaId(directory.number(Kind.OWN, _REPLICA))
+    return Ballot(directory.number(Kind.OWN, _ROUND), replica)
+
+
+_FIRST = attrgetter("first")
+
+
+class RunTable(Struct):
+    """The runs of one group: ascending, without a gap, no two neighbours alike."""
+
+    fence: int
+    """The highest that it has given out."""
+    nonce: int
+    """Of its last reset."""
+    runs: list[OwnedRun]
+
+    @classmethod
+    def unpack(cls, row: bytes) -> RunTable:
+        """Return what `store` has put into the directory."""
+        fence, nonce = _HEAD.unpack_from(row)
+        runs = [
+            OwnedRun(first, end, member, own, Position(offset, index))
+            for first, end, member, own, offset, index in _OWNED.iter_unpack(row[_HEAD.size :])
+        ]
+        return cls(fence, nonce, runs)
+
+    @classmethod
+    def load(cls, directory: Directory, group: GroupId) -> RunTable | None:
+        """Return the runs of a group; None if there is no such group."""
+        row = packed_runs(directory, group)
+        return None if row is None else cls.unpack(row)
+
+    def store(self, directory: Directory, group: GroupId) -> None:
+        """Put it into the directory, and keep the count of all runs."""
+        before = packed_runs(directory, group)
+        had = 0 if before is None else (len(before) - _HEAD.size) // _OWNED.size
+        _count_runs(directory, len(self.runs) - had)
+        rows = [_OWNED.pack(*run[:4], *run.cursor) for run in self.runs]
+        directory.put(Kind.RUN, _key(group), _HEAD.pack(self.fence, self.nonce) + b"".join(rows))
+
+    def change(self, first: int, end: int, changed: Callable[[OwnedRun], OwnedRun]) -> None:
+        """Change the slots `[first, end)`: split runs at both ends, join those that are alike."""
+        runs = self.runs
+        low = max(0, bisect_right(runs, first, key=_FIRST) - 2)
+        high = bisect_right(runs, end, key=_FIRST)
+        pieces: list[OwnedRun] = []
+        for run in runs[low:high]:
+            if run.end <= first or end <= run.first:
+                _extend(pieces, run)
+                continue
+            inside = run
+            if run.first < first:
+                _extend(pieces, run._replace(end=first))
+                inside = run._replace(first=first)
+            if end < run.end:
+                _extend(pieces, changed(inside._replace(end=end)))
+                _extend(pieces, run._replace(first=end))
+            else:
+                _extend(pieces, changed(inside))
+        runs[low:high] = pieces
+
+
+def _extend(runs: list[OwnedRun], run: OwnedRun) -> None:
+    if runs and runs[-1][2:] == run[2:]:
+        runs[-1] = runs[-1]._replace(end=run.end)
+    else:
+        runs.append(run)
+
+
+class Statement(Struct, frozen=True):
+    """Cursors of one member's slots, packed as `STATED`; with an `heir` the slots go to it."""
+
+    group: GroupId
+    member: MemberId
+    heir: MemberId | None
+    runs: bytes
+
+    @classmethod
+    def of(
+        cls, group: GroupId, member: MemberId, heir: MemberId | None, runs: Iterable[SlotRun]
+    ) -> Statement:
+        """Make one of sound runs."""
+        packed = [STATED.pack(first, end, fence, *cursor) for first, end, fence, cursor in runs]
+        return cls(group, member, heir, b"".join(packed))
+
+    def stated(self) -> list[SlotRun]:
+        """Return its runs; none if they are not sound."""
+        if len(self.runs) % STATED.size:
+            return []
+        runs = [
+            SlotRun(first, end, fence, Position(offset, index))
+            for first, end, fence, offset, index in STATED.iter_unpack(self.runs)
+        ]
+        return runs if are_sound(runs) else []
+
+    def holds(self, stated: SlotRun, run: OwnedRun) -> bool:
+        """Tell if what is stated of a run counts (rule `fence-decides`).
+
+        A group's fences come from one counter, and an answer tells a member all its runs. So who
+        knows a fence has seen every change of its slots up to that one: it may state runs that
+        have met under the highest of their fences, and so make them one.
+        """
+        return run.member == self.member and run.fence <= stated.fence
+
+    def apply_to(self, table: RunTable) -> None:
+        """Change the slots for which it holds."""
+        highest = table.fence
+
+        def changed(stated: SlotRun, run: OwnedRun) -> OwnedRun:
+            if not self.holds(stated, run):
+                return run
+            cursor = max(run.cursor, stated.cursor)
+            if self.heir is None:
+                return OwnedRun(run.first, run.end, run.member, stated.fence, cursor)
+            table.fence = highest + 1
+            return OwnedRun(run.first, run.end, self.heir, table.fence, cursor)
+
+        for stated in self.stated():
+            if stated.fence <= highest:
+                table.change(stated.first, stated.end, partial(changed, stated))
+
+
+class ChangeRuns(DirectoryCommand, frozen=True):
+    """Move cursors on and hand slots over, in any number of groups, for the leader of `ballot`."""
+
+    ballot: Ballot
+    statements: tuple[Statement, ...]
+
+    def apply(self, directory: Directory) -> str | None:
+        """See `DirectoryCommand`."""
+        leasing = leasing_ballot(directory)
+        if self.ballot < leasing:
+            # A vote that its next leader never saw can be found, and chosen, by the one after. It
+            # must not take slots from a member whose lease has been renewed in between.
+            return "a later leader has given leases"
+        if self.ballot > leasing:
+            directory.put_number(Kind.OWN, _ROUND, self.ballot.round)
+            directory.put_number(Kind.OWN, _REPLICA, self.ballot.replica)
+        room = room_for_runs(directory)
+        tables: dict[GroupId, RunTable] = {}
+        for statement in self.statements:
+            table = tables.get(statement.group) or RunTable.load(directory, statement.group)
+            if table is None:
+                continue
+            tables[statement.group] = table
+            before = list(table.runs)
+            statement.apply_to(table)
+            # Cursors are stated again; slots that were let go of would stand still.
+            if statement.heir is None and len(table.runs) - len(before) > max(0, room):
+                table.runs = before
+            room -= len(table.runs) - len(before)
+        for group, table in tables.items():
+            table.store(directory, group)
+        return None
+
+
+class CreateGroup(DirectoryCommand, frozen=True):
+    """Make a group, as one run of nobody's, unless there is one of this name."""
+
+    name: str
+    streams: tuple[StreamId, ...]
+    start: Position
+
+    def apply(self, directory: Directory) -> str | None:
+        """See `DirectoryCommand`."""
+        if find_group(directory, self.name) is not None:
+            return None
+        # Above those of all removed groups: a sink may still know the fences of one of this name.
+        fence = directory.number(Kind.OWN, _FENCE_FLOOR)
+        run = OwnedRun(0, GROUP_SLOTS, NOBODY, fence, self.start)
+        fit = 0 < len(self.streams) <= GROUP_STREAMS_MAX and max(self.streams) < _U32_END
+        if not (fit and are_sound([run.told()])):
+            return MALFORMED
+        if refusal := name_problem(self.name, "group") or directory.full(Kind.GROUP):
+            return refusal
+        if room_for_runs(directory) < 1:
+            return TOO_MANY_RUNS
+        group = GroupId(directory.new_id())
+        row = struct.pack(f"<{1 + len(self.streams)}I", group, *self.streams)
+        directory.put(Kind.GROUP, self.name.encode(), row)
+        RunTable(fence, 0, [run]).store(directory, group)
+        return None
+
+
+class ResetRuns(DirectoryCommand, frozen=True):
+    """What `ResetGroup` asks for: the one command by which a cursor can fall."""
+
+    group: GroupId
+    to: SlotRun
+    forward_only: bool
+    nonce: int
+
+    def apply(self, directory: Directory) -> str | None:
+        """See `DirectoryCommand`."""
+        table, to = RunTable.load(directory, self.group), self.to
+        if table is None:
+            return NO_GROUP
+        if not (self.nonce and are_sound([to])):
+            return MALFORMED
+        if table.nonce == self.nonce:
+            return None
+        if any(r.fence > to.fence for r in table.runs if r.first < to.end and to.first < r.end):
+            return OLD_FENCE
+
+        def changed(run: OwnedRun) -> OwnedRun:
+            if self.forward_only and run.cursor >= to.cursor:
+                return run
+            # The member stays: it may hand out records until it hears of this, so nobody else may.
+            return run._replace(fence=table.fence, cursor=to.cursor)
+
+        before = len(table.runs)
+        table.fence, table.nonce = table.fence + 1, self.nonce
+        table.change(to.first, to.end, changed)
+        if len(table.runs) - before > max(0, room_for_runs(directory)):
+            return TOO_MANY_RUNS
+        table.store(directory, self.group)
+        return None
+
+
+class DeleteGroup(DirectoryCommand, frozen=True):
+    """Forget a group, unless a member owns any of its slots."""
+
+    name: str
+    group: GroupId
+
+    def apply(self, directory: Directory) -> str | None:
+        """See `DirectoryCommand`."""
+        found, table = find_group(directory, self.name), RunTable.load(directory, self.group)
+        if found is None or table is None or found[0] != self.group:
+            return None
+        if any(run.member != NOBODY for run in table.runs):
+            return HAS_MEMBERS
+        floor = max(table.fence, directory.number(Kind.OWN, _FENCE_FLOOR))
+        directory.put_number(Kind.OWN, _FENCE_FLOOR, floor)
+        _count_runs(directory, -len(table.runs))
+        directory.remove(Kind.GROUP, self.name.encode())
+        directory.remove(Kind.RUN, _key(self.group))
+        return None

@@ -1,0 +1,152 @@
+"""The commands of groups, on a directory alone."""
+
+import random
+
+import pytest
+
+from corfu.messages import GROUPS_MAX, NOBODY, SlotRun
+from corfu.sequencer import runs
+from corfu.sequencer.directory import Directory, Kind
+from corfu.sequencer.runs import (
+    ChangeRuns,
+    CreateGroup,
+    DeleteGroup,
+    ResetRuns,
+    RunTable,
+    Statement,
+)
+from corfu.types import Ballot, Position
+
+A, B = 11, 12
+
+
+def run(first, end, fence, offset):
+    return SlotRun(first, end, fence, Position(offset, 0))
+
+
+def state(directory, member, heir, *stated, round_=1):
+    return ChangeRuns(Ballot(round_, 1), (Statement.of(1, member, heir, stated),)).apply(directory)
+
+
+def stored(directory, group=1):
+    return [(*each[:4], each.cursor.offset) for each in RunTable.load(directory, group).runs]
+
+
+@pytest.fixture
+def directory():
+    """Group 1, all of it A's under fence 1."""
+    made = Directory()
+    assert CreateGroup("g", (7,), Position(0, 0)).apply(made) is None
+    state(made, NOBODY, A, run(0, 1024, 0, 0))
+    return made
+
+
+def test_rows_have_the_documented_bytes(directory):
+    state(directory, A, None, SlotRun(0, 1024, 1, Position(9, 2)))
+    assert directory.get(Kind.GROUP, b"g") == bytes.fromhex("01000000 07000000")
+    assert directory.get(Kind.RUN, b"\1\0\0\0") == bytes.fromhex(
+        "0100000000000000 0000000000000000"
+        "0000 0004 0b00000000000000 0100000000000000 0900000000000000 02000000"
+    )
+
+
+@pytest.mark.rule("fence-decides")
+def test_slots_that_came_back_ignore_the_old_fence_and_merge_under_the_new(directory):
+    state(directory, A, B, run(512, 1024, 1, 5))
+    state(directory, B, A, run(512, 1024, 2, 6))
+    state(directory, A, B, run(512, 1024, 1, 5))
+    state(directory, A, None, run(0, 1024, 1, 9))
+    assert stored(directory) == [(0, 512, A, 1, 9), (512, 1024, A, 3, 6)]
+    state(directory, A, None, run(0, 1024, 3, 9))
+    assert stored(directory) == [(0, 1024, A, 3, 9)]
+
+
+@pytest.mark.rule("cursors-only-rise")
+def test_reset_happens_once_and_is_not_undone(directory):
+    state(directory, A, None, run(0, 1024, 1, 50))
+    reset = ResetRuns(1, run(0, 1024, 1, 3), False, 77)
+    assert reset.apply(directory) is None
+    state(directory, A, None, run(0, 1024, 1, 60))
+    assert stored(directory) == [(0, 1024, A, 2, 3)]
+    state(directory, A, None, run(0, 1024, 2, 8))
+    state(directory, A, None, run(0, 1024, 2, 4))
+    assert reset.apply(directory) is None
+    assert ResetRuns(1, run(0, 1024, 1, 3), False, 78).apply(directory) == runs.OLD_FENCE
+    assert ResetRuns(1, run(5, 6, 2, 7), True, 79).apply(directory) is None
+    assert stored(directory) == [(0, 1024, A, 2, 8)]
+
+
+@pytest.mark.rule("leases-void-old-commands")
+def test_command_of_an_earlier_leader_takes_nothing(directory):
+    ChangeRuns(Ballot(2, 1), ()).apply(directory)
+    assert state(directory, A, B, run(0, 1024, 1, 0), round_=1) is not None
+    assert stored(directory) == [(0, 1024, A, 1, 0)]
+
+
+def test_group_made_again_has_another_id_and_no_lower_fence(directory):
+    assert DeleteGroup("g", 1).apply(directory) == runs.HAS_MEMBERS
+    state(directory, A, NOBODY, run(0, 1024, 1, 5))
+    assert DeleteGroup("g", 1).apply(directory) is None
+    assert runs.room_for_runs(directory) == runs.RUNS_MAX
+    CreateGroup("g", (7,), Position(0, 0)).apply(directory)
+    DeleteGroup("g", 1).apply(directory)
+    assert stored(directory, 2) == [(0, 1024, NOBODY, 2, 0)]
+
+
+def test_limit_of_groups_has_its_own_error():
+    directory = Directory()
+    told = [CreateGroup(f"g{n}", (7,), Position(0, 0)).apply(directory) for n in range(10_001)]
+    assert told == [None] * GROUPS_MAX + [runs.TOO_MANY_GROUPS]
+
+
+def test_limit_of_runs_stops_splits_and_no_hand_over(directory, monkeypatch):
+    monkeypatch.setattr(runs, "RUNS_MAX", 1)
+    assert CreateGroup("h", (7,), Position(0, 0)).apply(directory) == runs.TOO_MANY_RUNS
+    assert ResetRuns(1, run(5, 6, 1, 7), True, 1).apply(directory) == runs.TOO_MANY_RUNS
+    state(directory, A, None, run(0, 10, 1, 9))
+    state(directory, A, B, run(512, 1024, 1, 5))
+    state(directory, A, None, run(0, 512, 1, 7))
+    assert stored(directory) == [(0, 512, A, 1, 7), (512, 1024, B, 2, 5)]
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        CreateGroup("h", (), Position(0, 0)),
+        CreateGroup("h", (2**32,), Position(0, 0)),
+        CreateGroup("h", (7,), Position(0, 2**32)),
+        CreateGroup("h h", (7,), Position(0, 0)),
+        ResetRuns(2**40, run(0, 1, 1, 0), False, 1),
+        ResetRuns(1, run(0, 1025, 1, 0), False, 1),
+        ChangeRuns(Ballot(1, 1), (Statement(1, A, B, b"short"),)),
+        ChangeRuns(Ballot(1, 1), (Statement.of(1, A, B, [run(9, 2, 1, 0)]),)),
+        ChangeRuns(Ballot(1, 1), (Statement.of(1, A, B, [run(0, 2, 1, 2**63)]),)),
+    ],
+)
+def test_senseless_command_changes_nothing(directory, command):
+    before = directory.pack()
+    command.apply(directory)
+    assert directory.pack() == before
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_random_statements_agree_with_a_list_of_all_slots(directory, seed):
+    rng, slots, highest = random.Random(seed), [(A, 1, 0)] * 1024, 1
+    for step in range(400):
+        member, heir = rng.choice((A, B)), rng.choice((None, None, A, B))
+        borders = sorted(rng.sample(range(0, 1025, 32), 4))
+        stated = [
+            run(*ends, max(0, highest + rng.randint(-3, 1)), step // 20 + rng.randrange(2))
+            for ends in (borders[:2], borders[rng.choice((1, 2)) :][:2])
+        ]
+        state(directory, member, heir, *stated)
+        for first, end, fence, (offset, _) in stated:
+            for slot in range(first, end):
+                owner, own, cursor = slots[slot]
+                if owner == member and own <= fence <= highest:
+                    slots[slot] = heir or owner, highest + 1 if heir else fence, max(cursor, offset)
+        highest = max(each[1] for each in slots)
+        found = stored(directory)
+        assert [each[2:] for each in found for _ in range(each[0], each[1])] == slots
+        assert len(found) == 1 + sum(slots[n] != slots[n + 1] for n in range(1023))
+        assert runs.room_for_runs(directory) == runs.RUNS_MAX - len(found)
