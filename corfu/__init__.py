@@ -35,7 +35,9 @@ if TYPE_CHECKING:
         UnwrittenError,
         UsageError,
     )
+    from corfu.labels import NewRecord
     from corfu.log import EARLIEST, LATEST, Edge, Log, LogStats, Place
+    from corfu.streams import Stream, StreamRecord
     from corfu.types import Position, Record, State
 
 __all__ = [
@@ -57,12 +59,15 @@ __all__ = [
     "LogStats",
     "LostError",
     "MissingCodecError",
+    "NewRecord",
     "NotAppendedError",
     "OldReplicaError",
     "Place",
     "Position",
     "Record",
     "State",
+    "Stream",
+    "StreamRecord",
     "TrimmedError",
     "UnavailableError",
     "UnknownStreamError",
@@ -103,6 +108,9 @@ _HOMES = {
     "Log": "corfu.log",
     "LogStats": "corfu.log",
     "Place": "corfu.log",
+    "NewRecord": "corfu.labels",
+    "Stream": "corfu.streams",
+    "StreamRecord": "corfu.streams",
     "Position": "corfu.types",
     "Record": "corfu.types",
     "State": "corfu.types",

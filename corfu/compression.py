@@ -135,6 +135,7 @@ class EntryCodec:
             UsageError: The library that `compression` needs is not installed, or a dictionary is
                 none.
         """
+        self.native = native
         self._decode: Callable[[bytes], EntryBody] = (
             decode_entry if native is None else native.decode_entry
         )
@@ -179,11 +180,15 @@ class EntryCodec:
         headers, count = headers_of(data), record_count_of(data)
         if not headers:
             return (Label(),) * count
-        summary, packed = summary_of(headers), columns_of(headers)
-        columns = bytes(packed.data) if packed.codec == CODEC_NONE else self._expanded(packed)
+        summary, columns = summary_of(headers), self.columns(headers)
         if isinstance(columns, Missing):
             return columns
         return decode_labels(summary, columns, count)
+
+    def columns(self, headers: bytes) -> bytes | Missing:
+        """Return the columns of headers whose beginning is sound, expanded; raises WireError."""
+        packed = columns_of(headers)
+        return bytes(packed.data) if packed.codec == CODEC_NONE else self._expanded(packed)
 
     def _expanded(self, packed: Compressed) -> bytes | Missing:
         expand = self._expand.get((packed.codec, packed.dictionary))

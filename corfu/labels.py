@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import enum
 import struct
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import accumulate, chain, groupby, pairwise, repeat
 from operator import attrgetter
 from typing import NamedTuple
@@ -62,7 +62,20 @@ class _Column(enum.IntEnum):
     NULLS = 6
 
 
-class Label(Struct, frozen=True):
+_LABELLED, _KEYED, _HEADED, _TIMED = 1, 2, 4, 8
+_WIDTHS = [
+    6 * bool(columns & _KEYED) + 4 * bool(columns & _HEADED) + 8 * bool(columns & _TIMED)
+    for columns in range(16)
+]
+"""Bytes for every record of an entry, once any of them has a key, headers or a time."""
+
+_FIXED_BYTES = _PLAIN.size + 1 + len(_Column) * _COLUMN.size + 2
+"""The beginning, the codec, the heads of all columns, and one slot for all records."""
+
+Headers = tuple[tuple[str, bytes | None], ...]
+
+
+class Label(Struct, frozen=True, gc=False):
     """What is said of one record.
 
     Attributes:
@@ -77,9 +90,42 @@ class Label(Struct, frozen=True):
     stream: StreamId = NO_STREAM
     slot: int = 0
     key: bytes | None = None
-    headers: tuple[tuple[str, bytes | None], ...] = ()
+    headers: Headers = ()
     time_us: int | None = None
     is_null: bool = False
+
+
+class NewRecord(Struct, frozen=True, gc=False):
+    """A record for a stream, checked and not yet appended. `Stream.record` makes it.
+
+    Attributes:
+        stream: The name of its stream.
+        data: None: it is null.
+        key: What it is about.
+        headers: Names and values, in order.
+        time_us: Microseconds since 1970; None: when its entry is packed.
+        columns: Which columns it needs; see `frame_bytes`.
+        label_bytes: What it takes in them, beside what every record does.
+    """
+
+    stream: str
+    data: bytes | None
+    key: bytes | None
+    headers: Headers
+    time_us: int | None
+    columns: int
+    label_bytes: int
+
+
+class Columns(NamedTuple):
+    """The labels of an entry, column by column; `times` is None where all have the entry's."""
+
+    runs: tuple[tuple[StreamId, int], ...]
+    slots: Sequence[int]
+    keys: Sequence[bytes | None]
+    headers: Sequence[Headers]
+    times: Sequence[int] | None
+    nulls: frozenset[int]
 
 
 class Summary(NamedTuple):
@@ -102,14 +148,61 @@ def slot_of(key: bytes) -> int:
     return xxhash.xxh3_64_intdigest(key) % SLOTS
 
 
+def new_record(
+    stream: str, data: bytes | None, key: bytes | None, headers: Headers, time_us: int | None
+) -> NewRecord:
+    """Return a record together with the room that its label needs."""
+    columns, size = _LABELLED, 4 if data is None else 0
+    if key is not None:
+        columns |= _KEYED
+        size += len(key)
+    if headers:
+        columns |= _HEADED
+        size += sum([6 + len(name.encode()) + len(value or b"") for name, value in headers])
+    if time_us is not None:
+        columns |= _TIMED
+    return NewRecord(stream, data, key, headers, time_us, columns, size)
+
+
+def frame_bytes(columns: int, count: int, runs: int) -> int:
+    """Return how long an entry's headers are at most, without the `label_bytes` of its records.
+
+    Args:
+        columns: Those of all its records, joined by `|`; 0: none is of a stream.
+        count: How many records it has.
+        runs: How many runs, at most.
+    """
+    return _FIXED_BYTES + _WIDTHS[columns] * count + _RUN.size * runs if columns else 0
+
+
+def labels_of(
+    records: Sequence[bytes | NewRecord], ids: Mapping[str, StreamId], slot: int, now_us: int
+) -> list[Label]:
+    """Return the labels of an entry's records; `slot` and `now_us` are for those that have none."""
+    is_timed = any(isinstance(each, NewRecord) and each.time_us is not None for each in records)
+    time_us = now_us if is_timed else None
+    bare = Label(slot=slot, time_us=time_us)
+    return [
+        Label(
+            ids[each.stream],
+            slot if each.key is None else slot_of(each.key),
+            each.key,
+            each.headers,
+            time_us if each.time_us is None else each.time_us,
+            each.data is None,
+        )
+        if isinstance(each, NewRecord)
+        else bare
+        for each in records
+    ]
+
+
 def encode_headers(labels: Sequence[Label], pack: Pack | None = None) -> bytes:
     """Return the headers of the entry whose records have these labels, in their order."""
-    runs = [
-        (stream, sum(1 for _ in same)) for stream, same in groupby(labels, attrgetter("stream"))
-    ]
+    runs = [(stream, len([*same])) for stream, same in groupby(labels, attrgetter("stream"))]
     listed = runs if len(runs) <= RUNS_MAX else []
     length = _PLAIN.size + _RUN.size * len(listed)
-    plain = _PLAIN.pack(_FORM, len(listed), length, _slot_groups(label.slot for label in labels))
+    plain = _PLAIN.pack(_FORM, len(listed), length, _slot_groups([each.slot for each in labels]))
     columns = b"".join(
         _COLUMN.pack(number, len(data)) + data for number, data in _columns(labels, runs) if data
     )
@@ -124,7 +217,7 @@ def _columns(
     """Return all columns; an empty one says nothing, and is left out."""
     count = len(labels)
     keys = [label.key for label in labels]
-    headers = [b"".join(chain.from_iterable(map(_header, label.headers))) for label in labels]
+    headers = [b"".join(map(_header, label.headers)) if label.headers else b"" for label in labels]
     times = [label.time_us for label in labels]
     slots = [label.slot for label in labels]
     nulls = [number for number, label in enumerate(labels) if label.is_null]
@@ -142,16 +235,16 @@ def _columns(
     ]
 
 
-def _header(header: tuple[str, bytes | None]) -> tuple[bytes, ...]:
+def _header(header: tuple[str, bytes | None]) -> bytes:
     name, value = header
     said = name.encode()
     length = _NULL if value is None else len(value)
-    return struct.pack(">H", len(said)), said, struct.pack(">I", length), value or b""
+    return b"".join((len(said).to_bytes(2), said, length.to_bytes(4), value or b""))
 
 
 def _pack_values(values: Sequence[bytes | None]) -> bytes:
     lengths = [_NULL if value is None else len(value) for value in values]
-    return struct.pack(f">{len(values)}I", *lengths) + b"".join(value or b"" for value in values)
+    return struct.pack(f">{len(values)}I", *lengths) + b"".join(filter(None, values))
 
 
 def _slot_groups(slots: Iterable[int]) -> int:
@@ -190,6 +283,14 @@ def columns_of(headers: bytes) -> Compressed:
 
 
 def decode_labels(summary: Summary, columns: bytes, count: int) -> tuple[Label, ...]:
+    """Return what `decode_columns` does, record by record."""
+    runs, slots, keys, headers, times, nulls = decode_columns(summary, columns, count)
+    streams = chain.from_iterable(repeat(stream, records) for stream, records in runs)
+    rows = zip(streams, slots, keys, headers, times or repeat(None, count), strict=True)
+    return tuple(Label(*row, number in nulls) for number, row in enumerate(rows))
+
+
+def decode_columns(summary: Summary, columns: bytes, count: int) -> Columns:
     """Return the labels of an entry's records, in their order.
 
     Args:
@@ -219,14 +320,11 @@ def decode_labels(summary: Summary, columns: bytes, count: int) -> tuple[Label, 
         raise WireError("slots of an entry that are not those of its headers' beginning")
     nulls = _nulls(found.get(_Column.NULLS, b""), count)
     keys = _values(found[_Column.KEYS], count) if _Column.KEYS in found else [None] * count
-    said = _values(found[_Column.HEADERS], count) if _Column.HEADERS in found else [b""] * count
-    times: Sequence[int | None] = [None] * count
-    if _Column.TIMES in found:
-        times = _numbers("q", found[_Column.TIMES], count)
-    streams = chain.from_iterable(repeat(stream, records) for stream, records in runs)
-    headers = [_headers(each) for each in said]
-    rows = zip(streams, slots, keys, headers, times, strict=True)
-    return tuple(Label(*row, number in nulls) for number, row in enumerate(rows))
+    headers: list[Headers] = [()] * count
+    if _Column.HEADERS in found:
+        headers = [_headers(each) for each in _values(found[_Column.HEADERS], count)]
+    times = _numbers("q", found[_Column.TIMES], count) if _Column.TIMES in found else None
+    return Columns(runs, slots, keys, headers, times, nulls)
 
 
 def _runs(data: bytes) -> tuple[tuple[StreamId, int], ...]:
@@ -270,7 +368,7 @@ def _nulls(data: bytes, count: int) -> frozenset[int]:
     return frozenset(numbers)
 
 
-def _headers(data: bytes | None) -> tuple[tuple[str, bytes | None], ...]:
+def _headers(data: bytes | None) -> Headers:
     if data is None:
         raise WireError("headers of a record that are null")
     headers: list[tuple[str, bytes | None]] = []

@@ -10,16 +10,18 @@ from __future__ import annotations
 
 import abc
 import asyncio
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Sequence
 from contextlib import aclosing, suppress
 from copy import copy
 from datetime import datetime
 from types import TracebackType
-from typing import NamedTuple, Protocol, Self, assert_never, overload
+from typing import NamedTuple, Protocol, Self, TypeVar, assert_never, overload
 
 from corfu.client.chain_reader import Value
-from corfu.client.packing import Submitted, chunks
+from corfu.client.directory import checked_name
+from corfu.client.packing import AnyRecord, Submitted, chunks
 from corfu.client.read import ValueCache
+from corfu.compression import EntryCodec
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.entry import ENTRY_HEAD_BYTES, Batch, ClientId, Part
 from corfu.errors import (
@@ -28,12 +30,14 @@ from corfu.errors import (
     JunkError,
     LostError,
     MissingCodecError,
+    OldReplicaError,
     TrimmedError,
     UnavailableError,
     UnwrittenError,
     UsageError,
 )
-from corfu.filters import Filter
+from corfu.filters import ALL_SLOTS, Filter, slot_bits
+from corfu.labels import NewRecord
 from corfu.places import (
     EARLIEST,
     LATEST,
@@ -55,7 +59,10 @@ from corfu.places import (
     trim_end,
 )
 from corfu.stats import Appends, LogStats, Tally, stats_of
-from corfu.types import Offset, Position, Record, State
+from corfu.streams import Picker, Stream, StreamBatch, StreamRecord, checked_streams
+from corfu.types import Offset, Position, Record, State, StreamId
+
+T = TypeVar("T")
 
 OTHER_LOOP = (
     "this log was opened in another event loop: open one in each (each asyncio.run() makes a new "
@@ -110,9 +117,23 @@ class Log:
         self._pid = pid
         self._own_pid = pid()
         self._here = here
+        self._streams: dict[str, Stream] = {}
         self._closed = False
         self._broken: CorfuError | None = None
         """What every call raises from now on, if something else than `close` has ended the log."""
+
+    def stream(self, name: str) -> Stream:
+        """Return a named part of the log, to append to and to read. Nobody is asked yet.
+
+        A name has 1 to 249 letters, digits, dots, underscores and hyphens.
+        """
+        self._check()
+        if not isinstance(name, str) or name not in self._streams:
+            self._streams[name] = self._new_stream(checked_name(name))
+        return self._streams[name]
+
+    def _new_stream(self, name: str) -> Stream:
+        return Stream(self, name)
 
     async def append(self, data: bytes, *, timeout: float | None = None) -> Position:
         """Append one record; return its position once it is durable on every unit of its chain.
@@ -128,12 +149,16 @@ class Log:
         return (await self._backend.append(records, self._deadline(timeout)))[0]
 
     async def append_many(
-        self, records: list[bytes] | tuple[bytes, ...], *, timeout: float | None = None
+        self, records: Sequence[bytes | NewRecord], *, timeout: float | None = None
     ) -> list[Position]:
         """Append records in order; all or none of them, if they fit one entry (1 MiB).
 
         More than that go entry by entry, in order: an error then carries in `appended` the
         positions of the records before the entry that failed.
+
+        A record is data, or what `Stream.record` returns; an entry holds 64 KB of their keys and
+        headers. Records of several streams are always appended all or none: if they do not fit
+        one entry, that is a UsageError.
 
         Raises:
             NotAppendedError: The rest is certainly not in the log.
@@ -141,9 +166,17 @@ class Log:
         """
         deadline = self._deadline(timeout)
         # All are checked before the first is packed: a bad one fails the call, nobody else.
-        checked = checked_records(records)
+        return await self._append_all(checked_records(records), deadline)
+
+    async def _append_all(self, records: tuple[AnyRecord, ...], deadline: float) -> list[Position]:
+        parts = chunks(records, ENTRY_BYTES_MAX)
+        if len(parts) > 1 and len({getattr(each, "stream", None) for each in records}) > 1:
+            raise UsageError(
+                f"records of several streams go into one entry, and only {len(parts[0]):,} of "
+                f"these {len(records):,} fit one (1 MiB; 64 KB of keys and headers): append fewer"
+            )
         appended: list[Position] = []
-        for part in chunks(checked, ENTRY_BYTES_MAX):
+        for part in parts:
             try:
                 appended += await self._backend.append(part, deadline)
             except AppendError as error:
@@ -206,14 +239,37 @@ class Log:
         self._read.add(self._now(), 1, 1, len(data))
         return Record(place, data, time=value.timestamp_us / 1e6)
 
+    @overload
+    def scan(
+        self,
+        start: Place | Edge = ...,
+        end: Place | Edge | None = ...,
+        *,
+        streams: None = None,
+        on_lost: OnLost = ...,
+        timeout: float | None = ...,
+    ) -> AsyncGenerator[Record, None]: ...
+
+    @overload
+    def scan(
+        self,
+        start: Place | Edge = ...,
+        end: Place | Edge | None = ...,
+        *,
+        streams: Iterable[str],
+        on_lost: OnLost = ...,
+        timeout: float | None = ...,
+    ) -> AsyncGenerator[StreamRecord, None]: ...
+
     def scan(
         self,
         start: Place | Edge = EARLIEST,
         end: Place | Edge | None = None,
         *,
+        streams: Iterable[str] | None = None,
         on_lost: OnLost = "raise",
         timeout: float | None = None,
-    ) -> AsyncGenerator[Record, None]:
+    ) -> AsyncGenerator[Record | StreamRecord, None]:
         """Iterate over the records in `[start, end)`, in order; junk is stepped over.
 
         Ends at `end` or at the tail confirmed when the scan began, whichever comes first. While no
@@ -224,10 +280,13 @@ class Log:
         Args:
             start: Where to begin.
             end: Where to stop; None or LATEST: at the tail.
+            streams: Names: only the records of these, each as a `StreamRecord`. None: all records
+                of the log, each as a `Record`.
             on_lost: "skip" steps over offsets of which no sound copy is left.
             timeout: Seconds that the next records may take each time.
 
         Raises:
+            UnknownStreamError: One of the streams was never created.
             TrimmedError: A record of the range was trimmed before it was read (what EARLIEST
                 never saw does not count).
             UnwrittenError: `start` is above the tail, and no place to stop is given: it is of
@@ -236,43 +295,107 @@ class Log:
             MissingCodecError: An entry is compressed, and a library or dictionary for that is
                 missing.
         """
-        return _one_by_one(self.scan_batches(start, end, on_lost=on_lost, timeout=timeout))
+        if streams is None:
+            return _one_by_one(self.scan_batches(start, end, on_lost=on_lost, timeout=timeout))
+        return _one_by_one(
+            self.scan_batches(start, end, streams=streams, on_lost=on_lost, timeout=timeout)
+        )
+
+    @overload
+    def scan_batches(
+        self,
+        start: Place | Edge = ...,
+        end: Place | Edge | None = ...,
+        *,
+        streams: None = None,
+        on_lost: OnLost = ...,
+        timeout: float | None = ...,
+    ) -> AsyncGenerator[Batch, None]: ...
+
+    @overload
+    def scan_batches(
+        self,
+        start: Place | Edge = ...,
+        end: Place | Edge | None = ...,
+        *,
+        streams: Iterable[str],
+        on_lost: OnLost = ...,
+        timeout: float | None = ...,
+    ) -> AsyncGenerator[list[StreamRecord], None]: ...
 
     def scan_batches(
         self,
         start: Place | Edge = EARLIEST,
         end: Place | Edge | None = None,
         *,
+        streams: Iterable[str] | None = None,
         on_lost: OnLost = "raise",
         timeout: float | None = None,
-    ) -> AsyncGenerator[Batch, None]:
+    ) -> AsyncGenerator[Batch | list[StreamRecord], None]:
         """Like `scan`, in batches of the records that came together: less work for each."""
         self._check()
         check_start(start)
         if end is not None:
             check_start(end)
         check_on_lost(on_lost)
-        return self._scan(start, end, on_lost, self._patience(timeout))
+        timeout_s = self._patience(timeout)
+        if streams is None:
+            return self._scan(start, end, on_lost, timeout_s)
+        names = checked_streams(streams)
+        return _with_records(
+            self._read_streams(names, start, end, follow=False, on_lost=on_lost, timeout=timeout_s)
+        )
+
+    @overload
+    def follow(
+        self, start: Place | Edge = ..., *, streams: None = None, on_lost: OnLost = ...
+    ) -> AsyncGenerator[Record, None]: ...
+
+    @overload
+    def follow(
+        self, start: Place | Edge = ..., *, streams: Iterable[str], on_lost: OnLost = ...
+    ) -> AsyncGenerator[StreamRecord, None]: ...
 
     def follow(
-        self, start: Place | Edge = LATEST, *, on_lost: OnLost = "raise"
-    ) -> AsyncGenerator[Record, None]:
+        self,
+        start: Place | Edge = LATEST,
+        *,
+        streams: Iterable[str] | None = None,
+        on_lost: OnLost = "raise",
+    ) -> AsyncGenerator[Record | StreamRecord, None]:
         """Iterate over the records from `start` on, in order, waiting for new ones, for ever.
 
         Ends when it is cancelled, or with UsageError when the log is closed. While the cluster
         cannot be reached it waits. Errors are those of `scan`, and UnwrittenError if `start` is
         above the tail: what is appended below it would be missed.
         """
-        return _one_by_one(self.follow_batches(start, on_lost=on_lost))
+        return _one_by_one(self.follow_batches(start, streams=streams, on_lost=on_lost))
+
+    @overload
+    def follow_batches(
+        self, start: Place | Edge = ..., *, streams: None = None, on_lost: OnLost = ...
+    ) -> AsyncGenerator[Batch, None]: ...
+
+    @overload
+    def follow_batches(
+        self, start: Place | Edge = ..., *, streams: Iterable[str], on_lost: OnLost = ...
+    ) -> AsyncGenerator[list[StreamRecord], None]: ...
 
     def follow_batches(
-        self, start: Place | Edge = LATEST, *, on_lost: OnLost = "raise"
-    ) -> AsyncGenerator[Batch, None]:
+        self,
+        start: Place | Edge = LATEST,
+        *,
+        streams: Iterable[str] | None = None,
+        on_lost: OnLost = "raise",
+    ) -> AsyncGenerator[Batch | list[StreamRecord], None]:
         """Like `follow`, in batches of the records that came together."""
         self._check()
         check_start(start)
         check_on_lost(on_lost)
-        return self._follow(start, on_lost)
+        if streams is None:
+            return self._follow(start, on_lost)
+        names = checked_streams(streams)
+        return _with_records(self._read_streams(names, start, follow=True, on_lost=on_lost))
 
     async def seek(self, time: float | datetime, *, timeout: float | None = None) -> Offset:
         """Return where the log crosses a time: the first entry there that is not older.
@@ -458,15 +581,7 @@ class Log:
         self, start: Place | Edge, end: Place | Edge | None, on_lost: OnLost, timeout_s: float
     ) -> AsyncGenerator[Batch, None]:
         self._enter()
-        wanted = None if end is None or isinstance(end, Edge) else end_of(end)
-        trim_mark, tail = await self._edges_for(wanted, timeout_s)
-        begin = begin_of(start, trim_mark, tail)
-        if begin > tail and not isinstance(start, Edge) and end in (None, LATEST):
-            # Nothing would look as if nothing had been appended since.
-            raise UnwrittenError(begin, f"the tail is {tail}")
-        stop = tail if wanted is None else min(tail, wanted)
-        if end is EARLIEST:
-            stop = trim_mark
+        begin, stop = await self._scan_range(start, end, timeout_s)
         if begin >= stop:
             return
         values = self._backend.scan(begin, stop, timeout_s)
@@ -476,6 +591,20 @@ class Log:
                 if kept:
                     self._count_read(kept)
                     yield kept
+
+    async def _scan_range(
+        self, start: Place | Edge, end: Place | Edge | None, timeout_s: float
+    ) -> tuple[Offset, Offset]:
+        """Return the offset at which a scan begins, and that before which it stops."""
+        wanted = None if end is None or isinstance(end, Edge) else end_of(end)
+        trim_mark, tail = await self._edges_for(wanted, timeout_s)
+        begin = begin_of(start, trim_mark, tail)
+        if begin > tail and not isinstance(start, Edge) and end in (None, LATEST):
+            # Nothing would look as if nothing had been appended since.
+            raise UnwrittenError(begin, f"the tail is {tail}")
+        if end is EARLIEST:
+            return begin, trim_mark
+        return begin, tail if wanted is None else min(tail, wanted)
 
     async def _edges_for(self, end: Offset | None, timeout_s: float) -> Edges:
         """Return the edges for a scan to `end`, None: to the tail."""
@@ -496,19 +625,75 @@ class Log:
 
     async def _follow(self, start: Place | Edge, on_lost: OnLost) -> AsyncGenerator[Batch, None]:
         self._enter()
-        begin = Offset(0)
-        if isinstance(start, Edge):
-            # Where the log begins is known without anybody's word of the tail.
-            end = Offset(0) if start is EARLIEST else None
-            begin = begin_of(start, *await self._edges_for(end, self._timeout_s))
-        else:
-            begin = offset_of(start)
-            await self._check_granted(begin)
+        begin = await self._follow_begin(start)
         values = self._backend.scan(begin, None, self._timeout_s)
         async with aclosing(self._batches(values, start, on_lost)) as batches:
             async for batch in batches:
                 self._count_read(batch)
                 yield batch
+
+    async def _follow_begin(self, start: Place | Edge) -> Offset:
+        if isinstance(start, Edge):
+            # Where the log begins is known without anybody's word of the tail.
+            end = Offset(0) if start is EARLIEST else None
+            return begin_of(start, *await self._edges_for(end, self._timeout_s))
+        await self._check_granted(offset_of(start))
+        return offset_of(start)
+
+    async def _read_streams(
+        self,
+        names: Sequence[str],
+        start: Place | Edge,
+        end: Place | Edge | None = None,
+        *,
+        follow: bool,
+        slots: Collection[int] | None = None,
+        on_lost: OnLost = "raise",
+        timeout: float | None = None,
+    ) -> AsyncGenerator[StreamBatch, None]:
+        """Scan or follow streams, or some slots of them; also tell how far nothing was found."""
+        self._enter()
+        timeout_s, stop = self._patience(timeout), None
+        if follow:
+            begin = await self._follow_begin(start)
+        else:
+            begin, stop = await self._scan_range(start, end, timeout_s)
+        wanted = dict(zip(await self._ids_of(names, timeout_s, waits=follow), names, strict=True))
+        if stop is not None and begin >= stop:
+            return
+        only = Filter(frozenset(wanted), ALL_SLOTS if slots is None else slot_bits(slots))
+        values = self._backend.scan(begin, stop, timeout_s, only)
+        pick = Picker(wanted, slots, start, end, self._backend.codec)
+        may_skip_trimmed = start is EARLIEST
+        async with aclosing(values):
+            while (found := await self._next(values)) is not None:
+                for value in found:
+                    try:
+                        if value.state is State.DATA:
+                            may_skip_trimmed = False
+                        elif not _stepped_over(value.state, on_lost, may_skip_trimmed):
+                            self._require_data(value)
+                        pick.take(value)
+                    except CorfuError:
+                        # What comes before the bad offset is good, and comes first.
+                        if value is not found[0]:
+                            yield pick.batch(self._read, self._now())
+                        raise
+                if found:
+                    yield pick.batch(self._read, self._now())
+
+    async def _ids_of(
+        self, names: Sequence[str], timeout_s: float, *, waits: bool
+    ) -> tuple[StreamId, ...]:
+        """Return the ids of streams that are there; who `waits` goes on while nobody answers."""
+        while True:
+            try:
+                return await self._backend.stream_ids(
+                    names, self._deadline(timeout_s), create=False
+                )
+            except UnavailableError as error:
+                if not waits or isinstance(error, OldReplicaError) or self._broken:
+                    raise
 
     def _count_read(self, batch: Batch) -> None:
         self._read.add(self._now(), batch.entries, len(batch), batch.bytes)
@@ -577,7 +762,7 @@ async def close_with_loop(log: Log) -> None:
 
 
 def _from(first: int, value: Value) -> Part:
-    packed = value.size - ENTRY_HEAD_BYTES
+    packed = value.size - ENTRY_HEAD_BYTES - len(value.headers)
     part = Part(value.offset, 0, value.records, value.timestamp_us, packed)
     return part.only(first) if first else part
 
@@ -594,9 +779,16 @@ def _stepped_over(state: State, on_lost: OnLost, may_skip_trimmed: bool) -> bool
             return False
 
 
-async def _one_by_one(
-    batches: AsyncGenerator[Batch, None],
-) -> AsyncGenerator[Record, None]:
+async def _with_records(
+    batches: AsyncGenerator[StreamBatch, None],
+) -> AsyncGenerator[list[StreamRecord], None]:
+    async with aclosing(batches):
+        async for batch in batches:
+            if batch.records:
+                yield batch.records
+
+
+async def _one_by_one(batches: AsyncGenerator[Iterable[T], None]) -> AsyncGenerator[T, None]:
     async with aclosing(batches):
         async for batch in batches:
             for record in batch:
@@ -633,6 +825,7 @@ class Backend(abc.ABC):
     """
 
     known: KnownEdges
+    codec: EntryCodec
     cache: ValueCache
     """Final values that were read or appended lately."""
 
@@ -642,11 +835,17 @@ class Backend(abc.ABC):
         """What was appended since the log was opened, and how that went."""
 
     @abc.abstractmethod
-    async def append(self, records: tuple[bytes, ...], deadline: float) -> tuple[Position, ...]:
+    async def stream_ids(
+        self, names: Sequence[str], deadline: float, *, create: bool
+    ) -> tuple[StreamId, ...]:
+        """Return the ids of streams; one that is not there is created, or an UnknownStreamError."""
+
+    @abc.abstractmethod
+    async def append(self, records: tuple[AnyRecord, ...], deadline: float) -> tuple[Position, ...]:
         """Append records that fit one entry, as one entry; see `Log.append`."""
 
     @abc.abstractmethod
-    def submit(self, record: bytes, deadline: float) -> Submitted:
+    def submit(self, record: AnyRecord, deadline: float) -> Submitted:
         """Queue a record for an entry; see `Log.submit`."""
 
     @abc.abstractmethod

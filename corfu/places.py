@@ -13,6 +13,7 @@ from typing import Literal
 from corfu.client.chain_reader import Value
 from corfu.entry import RECORD_BYTES_MAX
 from corfu.errors import UsageError
+from corfu.labels import NewRecord
 from corfu.types import OFFSET_MAX, Offset, Position, State
 
 Place = Position | int
@@ -102,13 +103,15 @@ def checked_record(data: bytes) -> bytes:
     return data
 
 
-def checked_records(records: Iterable[bytes]) -> tuple[bytes, ...]:
+def checked_records(records: Iterable[bytes | NewRecord]) -> tuple[bytes | NewRecord, ...]:
     """Return several records as `checked_record` does; raises UsageError if it is only one."""
     if isinstance(records, str | bytes | bytearray | memoryview) or not isinstance(
         records, Iterable
     ):
         raise UsageError(f"several records are given as a list, not as {type(records).__name__}")
-    return tuple(map(checked_record, records))
+    return tuple(
+        [each if isinstance(each, NewRecord) else checked_record(each) for each in records]
+    )
 
 
 def check_start(start: Place | Edge) -> None:

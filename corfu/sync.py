@@ -19,7 +19,15 @@ import atexit
 import concurrent.futures
 import os
 import threading
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    Awaitable,
+    Callable,
+    Coroutine,
+    Generator,
+    Iterable,
+    Sequence,
+)
 from datetime import datetime
 from types import TracebackType
 from typing import Generic, Self, TypeVar, overload
@@ -31,9 +39,11 @@ from corfu.compression import CodecName, Compression
 from corfu.config import LinkSettings
 from corfu.entry import Batch
 from corfu.errors import UsageError
+from corfu.labels import NewRecord
 from corfu.log import EARLIEST, LATEST, Edge, Log, LogStats, OnLost, Place
 from corfu.runtime.opening import Dictionary, Tracing
 from corfu.runtime.program import say, wind_up
+from corfu.streams import GivenHeaders, Stream, StreamRecord
 from corfu.types import Offset, Position, Record, State
 
 # What `submit` of the log without an event loop returns.
@@ -123,12 +133,17 @@ class SyncLog:
             raise
         _open_logs.add(self)
 
+    def stream(self, name: str) -> SyncStream:
+        """See `Log.stream`."""
+        self._check()
+        return SyncStream(self, self._log.stream(name))
+
     def append(self, data: bytes, *, timeout: float | None = None) -> Position:
         """See `Log.append`."""
         return self._call(self._log.append(data, timeout=timeout))
 
     def append_many(
-        self, records: list[bytes] | tuple[bytes, ...], *, timeout: float | None = None
+        self, records: Sequence[bytes | NewRecord], *, timeout: float | None = None
     ) -> list[Position]:
         """See `Log.append_many`."""
         return self._call(self._log.append_many(records, timeout=timeout))
@@ -142,10 +157,12 @@ class SyncLog:
         future for its failure, the log's first one is said on the standard error.
         """
         self._check()
+        return self._begin(self._log.append(data, timeout=timeout))
+
+    def _begin(self, appending: Coroutine[object, object, Position]) -> SubmittedFuture:
         future = SubmittedFuture(self._overlook)
         self._submitted.add(future)
         future.add_done_callback(self._submitted.discard)
-        appending = self._log.append(data, timeout=timeout)
         self._loop.call_soon_threadsafe(future.begin, self._loop, appending)
         return future
 
@@ -165,41 +182,122 @@ class SyncLog:
             return self._call(self._log.read(place, timeout=timeout))
         return self._call(self._log.read(place, timeout=timeout))
 
+    @overload
+    def scan(
+        self,
+        start: Place | Edge = ...,
+        end: Place | Edge | None = ...,
+        *,
+        streams: None = None,
+        on_lost: OnLost = ...,
+        timeout: float | None = ...,
+    ) -> Generator[Record, None, None]: ...
+
+    @overload
+    def scan(
+        self,
+        start: Place | Edge = ...,
+        end: Place | Edge | None = ...,
+        *,
+        streams: Iterable[str],
+        on_lost: OnLost = ...,
+        timeout: float | None = ...,
+    ) -> Generator[StreamRecord, None, None]: ...
+
     def scan(
         self,
         start: Place | Edge = EARLIEST,
         end: Place | Edge | None = None,
         *,
+        streams: Iterable[str] | None = None,
         on_lost: OnLost = "raise",
         timeout: float | None = None,
-    ) -> Generator[Record, None, None]:
+    ) -> Generator[Record | StreamRecord, None, None]:
         """See `Log.scan`."""
-        return _one_by_one(self.scan_batches(start, end, on_lost=on_lost, timeout=timeout))
+        if streams is None:
+            return _one_by_one(self.scan_batches(start, end, on_lost=on_lost, timeout=timeout))
+        return _one_by_one(
+            self.scan_batches(start, end, streams=streams, on_lost=on_lost, timeout=timeout)
+        )
+
+    @overload
+    def scan_batches(
+        self,
+        start: Place | Edge = ...,
+        end: Place | Edge | None = ...,
+        *,
+        streams: None = None,
+        on_lost: OnLost = ...,
+        timeout: float | None = ...,
+    ) -> Generator[Batch, None, None]: ...
+
+    @overload
+    def scan_batches(
+        self,
+        start: Place | Edge = ...,
+        end: Place | Edge | None = ...,
+        *,
+        streams: Iterable[str],
+        on_lost: OnLost = ...,
+        timeout: float | None = ...,
+    ) -> Generator[list[StreamRecord], None, None]: ...
 
     def scan_batches(
         self,
         start: Place | Edge = EARLIEST,
         end: Place | Edge | None = None,
         *,
+        streams: Iterable[str] | None = None,
         on_lost: OnLost = "raise",
         timeout: float | None = None,
-    ) -> Generator[Batch, None, None]:
+    ) -> Generator[Batch | list[StreamRecord], None, None]:
         """See `Log.scan_batches`."""
         self._check()
-        return self._iterate(self._log.scan_batches(start, end, on_lost=on_lost, timeout=timeout))
+        scan = self._log.scan_batches
+        if streams is None:
+            return self._iterate(scan(start, end, on_lost=on_lost, timeout=timeout))
+        return self._iterate(scan(start, end, streams=streams, on_lost=on_lost, timeout=timeout))
+
+    @overload
+    def follow(
+        self, start: Place | Edge = ..., *, streams: None = None, on_lost: OnLost = ...
+    ) -> Generator[Record, None, None]: ...
+
+    @overload
+    def follow(
+        self, start: Place | Edge = ..., *, streams: Iterable[str], on_lost: OnLost = ...
+    ) -> Generator[StreamRecord, None, None]: ...
 
     def follow(
-        self, start: Place | Edge = LATEST, *, on_lost: OnLost = "raise"
-    ) -> Generator[Record, None, None]:
+        self,
+        start: Place | Edge = LATEST,
+        *,
+        streams: Iterable[str] | None = None,
+        on_lost: OnLost = "raise",
+    ) -> Generator[Record | StreamRecord, None, None]:
         """See `Log.follow`. Where LATEST is, the first `next` decides."""
-        return _one_by_one(self.follow_batches(start, on_lost=on_lost))
+        return _one_by_one(self.follow_batches(start, streams=streams, on_lost=on_lost))
+
+    @overload
+    def follow_batches(
+        self, start: Place | Edge = ..., *, streams: None = None, on_lost: OnLost = ...
+    ) -> Generator[Batch, None, None]: ...
+
+    @overload
+    def follow_batches(
+        self, start: Place | Edge = ..., *, streams: Iterable[str], on_lost: OnLost = ...
+    ) -> Generator[list[StreamRecord], None, None]: ...
 
     def follow_batches(
-        self, start: Place | Edge = LATEST, *, on_lost: OnLost = "raise"
-    ) -> Generator[Batch, None, None]:
+        self,
+        start: Place | Edge = LATEST,
+        *,
+        streams: Iterable[str] | None = None,
+        on_lost: OnLost = "raise",
+    ) -> Generator[Batch | list[StreamRecord], None, None]:
         """See `Log.follow_batches`."""
         self._check()
-        return self._iterate(self._log.follow_batches(start, on_lost=on_lost))
+        return self._iterate(self._log.follow_batches(start, streams=streams, on_lost=on_lost))
 
     def seek(self, time: float | datetime, *, timeout: float | None = None) -> Offset:
         """See `Log.seek`."""
@@ -320,7 +418,7 @@ class SyncLog:
             self._stay()
             raise
 
-    def _iterate(self, batches: AsyncGenerator[Batch, None]) -> Generator[Batch, None, None]:
+    def _iterate(self, batches: AsyncGenerator[T, None]) -> Generator[T, None, None]:
         cursor = _Cursor(batches)
         try:
             while (batch := self._call(cursor.next())) is not None:
@@ -342,6 +440,112 @@ class SyncLog:
     def _stop(self, budget_s: float | None = None) -> None:
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(budget_s)
+
+
+class SyncStream:
+    """A stream whose methods block; see `corfu.Stream`. Made by `SyncLog.stream`."""
+
+    def __init__(self, log: SyncLog, stream: Stream) -> None:
+        self._log = log
+        self._stream = stream
+
+    def __repr__(self) -> str:
+        return f"<SyncStream {self.name!r}>"
+
+    @property
+    def name(self) -> str:
+        """See `Stream.name`."""
+        return self._stream.name
+
+    def create(self, *, timeout: float | None = None) -> None:
+        """See `Stream.create`."""
+        self._log._call(self._stream.create(timeout=timeout))
+
+    def record(
+        self,
+        data: bytes | None,
+        *,
+        key: bytes | None = None,
+        headers: GivenHeaders = None,
+        time: float | datetime | None = None,
+    ) -> NewRecord:
+        """See `Stream.record`."""
+        return self._stream.record(data, key=key, headers=headers, time=time)
+
+    def append(
+        self,
+        data: bytes | None,
+        *,
+        key: bytes | None = None,
+        headers: GivenHeaders = None,
+        time: float | datetime | None = None,
+        timeout: float | None = None,
+    ) -> Position:
+        """See `Stream.append`."""
+        return self._log._call(
+            self._stream.append(data, key=key, headers=headers, time=time, timeout=timeout)
+        )
+
+    def append_many(
+        self, records: Sequence[bytes | NewRecord], *, timeout: float | None = None
+    ) -> list[Position]:
+        """See `Stream.append_many`."""
+        return self._log._call(self._stream.append_many(records, timeout=timeout))
+
+    def submit(
+        self,
+        data: bytes | None,
+        *,
+        key: bytes | None = None,
+        headers: GivenHeaders = None,
+        time: float | datetime | None = None,
+        timeout: float | None = None,
+    ) -> concurrent.futures.Future[Position]:
+        """See `Stream.submit` and `SyncLog.submit`."""
+        self._log._check()
+        # Copied in the caller's thread, who may change its headers or its buffer right afterwards.
+        own = self._stream.record(data, key=key, headers=headers, time=time)
+        return self._log._begin(
+            self._stream.append(
+                own.data, key=own.key, headers=own.headers, time=time, timeout=timeout
+            )
+        )
+
+    def scan(
+        self,
+        start: Place | Edge = EARLIEST,
+        end: Place | Edge | None = None,
+        *,
+        on_lost: OnLost = "raise",
+        timeout: float | None = None,
+    ) -> Generator[StreamRecord, None, None]:
+        """See `Stream.scan`."""
+        return _one_by_one(self.scan_batches(start, end, on_lost=on_lost, timeout=timeout))
+
+    def scan_batches(
+        self,
+        start: Place | Edge = EARLIEST,
+        end: Place | Edge | None = None,
+        *,
+        on_lost: OnLost = "raise",
+        timeout: float | None = None,
+    ) -> Generator[list[StreamRecord], None, None]:
+        """See `Stream.scan_batches`."""
+        return self._log.scan_batches(
+            start, end, streams=[self.name], on_lost=on_lost, timeout=timeout
+        )
+
+    def follow(
+        self, start: Place | Edge = LATEST, *, on_lost: OnLost = "raise"
+    ) -> Generator[StreamRecord, None, None]:
+        """See `Stream.follow`. Where LATEST is, the first `next` decides."""
+        return _one_by_one(self.follow_batches(start, on_lost=on_lost))
+
+    def follow_batches(
+        self, start: Place | Edge = LATEST, *, on_lost: OnLost = "raise"
+    ) -> Generator[list[StreamRecord], None, None]:
+        """See `Stream.follow_batches`."""
+        return self._log.follow_batches(start, streams=[self.name], on_lost=on_lost)
 
 
 class _Cursor(Generic[T]):
@@ -422,9 +626,7 @@ def _end_open_logs() -> None:
 atexit.register(_end_open_logs)
 
 
-def _one_by_one(
-    batches: Generator[Batch, None, None],
-) -> Generator[Record, None, None]:
+def _one_by_one(batches: Generator[Iterable[T], None, None]) -> Generator[T, None, None]:
     try:
         for batch in batches:
             yield from batch
@@ -432,4 +634,4 @@ def _one_by_one(
         batches.close()
 
 
-__all__ = ["SyncLog", "connect", "local"]
+__all__ = ["SyncLog", "SyncStream", "connect", "local"]

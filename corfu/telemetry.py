@@ -14,7 +14,7 @@ from functools import wraps
 from typing import ParamSpec, TypeVar
 
 from opentelemetry import context, trace
-from opentelemetry.trace import Span, SpanKind, StatusCode, TracerProvider
+from opentelemetry.trace import Span, SpanKind, StatusCode, Tracer, TracerProvider
 from opentelemetry.util.types import AttributeValue
 
 from corfu.client.log_client import LogClient
@@ -22,6 +22,7 @@ from corfu.client.packing import Submitted
 from corfu.errors import CorfuError
 from corfu.log import Log
 from corfu.runtime.program import lasting_task
+from corfu.streams import Stream
 from corfu.types import Position, Record, State
 
 P = ParamSpec("P")
@@ -44,11 +45,24 @@ def trace_calls(log: Log, name: str, provider: TracerProvider | None) -> None:
 
     Args:
         log: The log, which nobody uses yet.
-        name: What it is called in spans.
+        name: What it is called in spans. Those of appends to a stream have the name of that.
         provider: Makes the tracer; None: that of the program.
     """
-    spans = _Spans(log, name, provider)
+    tracer = trace.get_tracer("corfu", tracer_provider=provider)
+    ending: set[asyncio.Task[None]] = set()
+    spans, new_stream = _Spans(log, name, tracer, ending), log._new_stream
+
+    def traced_stream(name: str) -> Stream:
+        stream, own = new_stream(name), _Spans(log, name, tracer, ending)
+        vars(stream).update(
+            append=own.around(stream.append, _appended),
+            append_many=own.around(stream.append_many, _all_appended),
+            submit=own.around_submit(stream.submit),
+        )
+        return stream
+
     vars(log).update(
+        _new_stream=traced_stream,
         append=spans.around(log.append, _appended),
         append_many=spans.around(log.append_many, _all_appended),
         read=spans.around(log.read, _was_read),
@@ -91,15 +105,17 @@ def _filled(state: State) -> Found:
 
 
 class _Spans:
-    """Makes the spans of one log."""
+    """Makes the spans of one log, or of one of its streams."""
 
-    def __init__(self, log: Log, name: str, provider: TracerProvider | None) -> None:
+    def __init__(
+        self, log: Log, name: str, tracer: Tracer, ending: set[asyncio.Task[None]]
+    ) -> None:
         self._log = log
         self._name = name
-        self._tracer = trace.get_tracer("corfu", tracer_provider=provider)
+        self._tracer = tracer
         self._batch: _Batch | None = None
-        self._ending: set[asyncio.Task[None]] = set()
-        """Those of batches without a verdict."""
+        self._ending = ending
+        """The tasks of the whole log's batches without a verdict."""
 
     def around(
         self, call: Callable[P, Awaitable[T]], found: Callable[[T], Found]
@@ -125,13 +141,13 @@ class _Spans:
         """Return a `submit` that makes one span for all records of one turn of the event loop."""
 
         @wraps(submit)
-        def traced(data: bytes, *, timeout: float | None = None) -> _Submitted:
-            submitted = submit(data, timeout=timeout)
+        def traced(data: bytes | None, **options: object) -> _Submitted:
+            submitted = submit(data, **options)
             batch, now = self._batch, context.get_current()
             if batch is None or batch.context is not now:
                 self._batch = batch = _Batch(self.begin("submit"), now)
                 asyncio.get_running_loop().call_soon(self._complete, batch)
-            return batch.add(submitted, len(data))
+            return batch.add(submitted, len(data or b""))
 
         return traced
 

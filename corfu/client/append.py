@@ -8,17 +8,23 @@ from __future__ import annotations
 import asyncio
 import heapq
 from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
 
 from corfu.client.carry import Carrier
 from corfu.client.cluster import Cluster
+from corfu.client.directory import DirectoryClient
 from corfu.client.packing import (
+    AnyRecord,
+    Bulk,
     Call,
     Carriage,
     Encode,
     GrantedToken,
+    Naming,
     OutgoingEntry,
     Queue,
     Submitted,
+    encode_calls,
 )
 from corfu.client.plain import Compiled, HandedOver, Load, Plain, may_be_plain
 from corfu.client.settle import (
@@ -32,7 +38,7 @@ from corfu.client.settle import (
 )
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.entry import EntryIds, contents_of
-from corfu.errors import AppendError, AppendUnknownError, NotAppendedError
+from corfu.errors import AppendError, AppendUnknownError, CorfuError, NotAppendedError
 from corfu.runtime.program import LOG, lasting_task
 from corfu.stats import Appends, Tally
 from corfu.types import EntryId, Offset, Position
@@ -63,6 +69,7 @@ class Appender:
         ids: EntryIds,
         wall_us: Callable[[], int],
         *,
+        names: DirectoryClient,
         here: Callable[[], bool],
         compiled: Compiled | None = None,
         submit: Callable[..., object],
@@ -74,6 +81,7 @@ class Appender:
             cluster: The way to the leader and the units.
             ids: Makes the entries' ids.
             wall_us: Microseconds since 1970.
+            names: Tells the ids of streams.
             here: Whether the caller runs in the event loop of the log.
             compiled: Does what is plain; None: nothing is.
             submit: `Log.submit`, for what is not plain.
@@ -81,11 +89,12 @@ class Appender:
         """
         self._cluster = cluster
         self._settings = cluster.settings
-        self._encode = cluster.codec.encode
+        self._naming = Naming(names, self._spawn, moved=self._moved, refuse=self._refuse)
+        self._encode: Encode = partial(encode_calls, cluster.codec, names.known)
         self._endpoint = cluster.endpoint
         self._ids = ids
         self._wall_us = wall_us
-        self._queue = Queue()
+        self._queue = Queue(names.known, ordered=self._settings.ordered)
         self._entries: dict[OutgoingEntry, int] = {}
         """What is in flight, with the bytes that it counts for."""
         self._bytes_in_flight = 0
@@ -115,6 +124,7 @@ class Appender:
                 compiled,
                 cluster,
                 self._tokens,
+                names,
                 here=here,
                 new_ids=ids.several,
                 wall_us=wall_us,
@@ -160,7 +170,7 @@ class Appender:
             return False
         return self.is_idle
 
-    async def append(self, records: tuple[bytes, ...], deadline: float) -> tuple[Position, ...]:
+    async def append(self, records: tuple[AnyRecord, ...], deadline: float) -> tuple[Position, ...]:
         """Append records that fit one entry, all in one entry; return their positions.
 
         Cancelling ends the waiting, not the entry: a record that is in no entry yet is taken out
@@ -170,22 +180,24 @@ class Appender:
             NotAppendedError: Certainly not in the log, now or ever.
             AppendUnknownError: The time was over before the fate was known.
         """
-        if self._plain is not None and self._plain.takes(records):
-            small = sum(map(len, records)) <= SPREAD_BYTES_MAX
-            if not (small and self.spreads):
-                return await self._plain.append(records, deadline)
+        if self._plain is not None and self._plain.takes(bulk := Bulk(records)):
+            is_spread = bulk.packed <= SPREAD_BYTES_MAX and self.spreads
+            if not is_spread and (positions := await self._plain.append(records, deadline)):
+                return positions
         call = self._enqueue(records, deadline)
         self._schedule_pump()
         return await call.positions()
 
-    def submit(self, record: bytes, deadline: float) -> Submitted:
+    def submit(self, record: AnyRecord, deadline: float) -> Submitted:
         """Queue a record, to be appended like those of `append`; return what to await.
 
         Records submitted one shortly after another share a call, and the first one's deadline: a
         future and a timer for each would cost more than packing them.
         """
         queue, target = self._queue, self._settings.entry_bytes_target
-        submitted = queue.submit(record, deadline, target, self._begin_collecting)
+        submitted = queue.submit(record, deadline, target)
+        if submitted is None:
+            submitted = Submitted(self._enqueue((record,), deadline, collecting=True), 0)
         # While a pump is due, only a full entry has a reason to leave earlier, and once.
         if self._pump_timer is None or (queue.packed >= target and not self._pump_soon):
             self._schedule_pump()
@@ -276,7 +288,7 @@ class Appender:
         return self._queue.packed + self._bytes_in_flight + load.queued + load.bytes
 
     def _enqueue(
-        self, records: Sequence[bytes], deadline: float, *, collecting: bool = False
+        self, records: Sequence[AnyRecord], deadline: float, *, collecting: bool = False
     ) -> Call:
         future: asyncio.Future[Position] = asyncio.get_running_loop().create_future()
         call = Call(records, deadline, future, self._endpoint.now(), collecting=collecting)
@@ -286,10 +298,21 @@ class Appender:
         self._queue.put(call)
         self._update_compiled_path()
         self._watch(call)
+        if call.columns:
+            self._naming.want(call)
         return call
 
-    def _begin_collecting(self, deadline: float) -> Call:
-        return self._enqueue((), deadline, collecting=True)
+    def _moved(self) -> None:
+        """Go on: something has left the queue or the flight, or may leave now."""
+        self._pump()
+        self._note_room()
+        self._note_idle()
+
+    def _refuse(self, call: Call, error: CorfuError) -> None:
+        """End a call that is queued."""
+        if self._settings.ordered:
+            self._fail_queued(call)
+        call.fail(error)
 
     def _wait_for_company_s(self) -> float:
         load = self._load
@@ -323,8 +346,9 @@ class Appender:
         if self._queue:
             while self._queue and self._has_room():
                 calls = self._queue.take(self._settings.entry_bytes_target)
-                if calls:
-                    self._start_entry(calls)
+                if not calls:
+                    break
+                self._start_entry(calls)
             self._update_compiled_path()
         if self._plain is not None:
             self._plain.pump()
@@ -500,9 +524,7 @@ class Appender:
         self._bytes_in_flight -= self._entries.pop(entry)
         self._bytes_stranded -= self._stranded.pop(entry, 0)
         self._update_compiled_path()
-        self._pump()
-        self._note_room()
-        self._note_idle()
+        self._moved()
 
     def _note_room(self) -> None:
         room = self._room
@@ -565,9 +587,7 @@ class Appender:
     def _expire(self, call: Call) -> None:
         entry = call.entry
         if entry is None:
-            if self._settings.ordered:
-                self._fail_queued(call)
-            call.fail(NotAppendedError(f"not sent in time{self._why_queued()}"))
+            self._refuse(call, NotAppendedError(f"not sent in time{self._why_queued()}"))
             return
         call.fail(self._verdict(entry, entry.trouble))
         if self._settings.ordered and not entry.failed:
@@ -588,6 +608,9 @@ class Appender:
                     self._land(entry)
 
     def _why_queued(self) -> str:
+        first = self._queue.first()
+        if first is not None and first.unnamed:
+            return ": no leader has told the id of a stream"
         return "".join(f": {entry.trouble}" for entry in list(self._entries)[:1])
 
     def _verdict(self, entry: OutgoingEntry, why: str) -> AppendError:
@@ -624,4 +647,4 @@ class Appender:
 
 def _as_it_is(body: bytes) -> Encode:
     """Return what encodes an entry that has its bytes already."""
-    return lambda _records, _now_us: body
+    return lambda _calls, _id, _now_us: body

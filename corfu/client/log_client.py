@@ -6,9 +6,10 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import aclosing
-from typing import NamedTuple, Self, TypeVar
+from datetime import datetime
+from typing import TYPE_CHECKING, NamedTuple, Self, TypeVar
 
 from msgspec.structs import replace
 
@@ -16,7 +17,7 @@ from corfu.client.append import Appender
 from corfu.client.chain_reader import Value
 from corfu.client.cluster import ClientSettings, Cluster, Endpoint, heard_tail
 from corfu.client.directory import DirectoryClient
-from corfu.client.packing import Submitted
+from corfu.client.packing import AnyRecord, Submitted
 from corfu.client.plain import Compiled
 from corfu.client.read import Reader, ValueCache, follow
 from corfu.client.settle import Trouble, ask_fill
@@ -27,7 +28,11 @@ from corfu.log import Backend, Edges, Log
 from corfu.messages import HeldOffset, Rejected, Trim, TrimReached
 from corfu.places import checked_offset, span_times, trim_end
 from corfu.stats import Appends
-from corfu.types import Address, ClusterId, Offset, Position, State
+from corfu.streams import GivenHeaders, Stream
+from corfu.types import Address, ClusterId, Offset, Position, State, StreamId
+
+if TYPE_CHECKING:
+    from corfu.lane._native import Client
 
 T = TypeVar("T")
 
@@ -44,6 +49,7 @@ class ClusterBackend(Backend):
     def __init__(
         self,
         cluster: Cluster,
+        directory: DirectoryClient,
         appender: Appender,
         on_close: Callable[[], Awaitable[None]] | None,
         retransmissions: Callable[[], int],
@@ -51,7 +57,8 @@ class ClusterBackend(Backend):
         """Take what appends to a cluster; the rest is as `LogClient` has it."""
         self.known = self.cluster = cluster
         self.appender = appender
-        self.directory = DirectoryClient(cluster)
+        self.directory = directory
+        self.codec = cluster.codec
         self.cache = ValueCache(cluster.settings.cache_bytes)
         self.reader = Reader(cluster, self._spawn, self.cache)
         self._endpoint = cluster.endpoint
@@ -98,11 +105,17 @@ class ClusterBackend(Backend):
         tail = await self._run(self.cluster.confirmed_tail(deadline))
         return Edges(max(tail.trim_mark, self.cluster.trim_mark), tail.tail)
 
-    async def append(self, records: tuple[bytes, ...], deadline: float) -> tuple[Position, ...]:
+    async def stream_ids(
+        self, names: Sequence[str], deadline: float, *, create: bool
+    ) -> tuple[StreamId, ...]:
+        """See `Backend`."""
+        return await self._run(self.directory.stream_ids(names, deadline, create=create))
+
+    async def append(self, records: tuple[AnyRecord, ...], deadline: float) -> tuple[Position, ...]:
         """See `Backend`."""
         return await self.appender.append(records, deadline)
 
-    def submit(self, record: bytes, deadline: float) -> Submitted:
+    def submit(self, record: AnyRecord, deadline: float) -> Submitted:
         """See `Backend`."""
         return self.appender.submit(record, deadline)
 
@@ -267,17 +280,19 @@ class LogClient(Log):
         cluster = Cluster(endpoint, settings, rng, sequencers, on_cluster, native)
         cluster.gone = self._end
         client_id = new_client_id(entropy)
+        directory = DirectoryClient(cluster)
         appender = Appender(
             cluster,
             EntryIds(client_id, entropy),
             wall_us or (lambda: int(endpoint.now() * 1e6)),
+            names=directory,
             here=here,
             compiled=compiled,
             submit=self.submit,
             failed=self.fail,
         )
         super().__init__(
-            ClusterBackend(cluster, appender, on_close, retransmissions),
+            ClusterBackend(cluster, directory, appender, on_close, retransmissions),
             client_id=client_id,
             now=endpoint.now,
             timeout_s=settings.timeout_s,
@@ -342,6 +357,10 @@ class LogClient(Log):
             self.__dict__.pop("submit", None)
             self._backend.fail(why)
 
+    def _new_stream(self, name: str) -> Stream:
+        client = self._client
+        return Stream(self, name) if client is None else _CompiledStream(self, name, client)
+
     async def append(self, data: bytes, *, timeout: float | None = None) -> Position:
         """See `Log`."""
         client = self._client
@@ -383,3 +402,35 @@ class LogClient(Log):
             times = None
         units = self._backend.cluster.layout.units_of(trim_mark, end)
         return Prefix(trim_mark, end, times, len(units))
+
+
+class _CompiledStream(Stream):
+    """A stream whose plain records go straight to the compiled path, as those of its log do."""
+
+    _log: LogClient
+
+    def __init__(self, log: LogClient, name: str, client: Client) -> None:
+        super().__init__(log, name)
+        self._writer = client.stream(name, self.submit)
+        self.__dict__["submit"] = self._writer.submit
+
+    async def append(
+        self,
+        data: bytes | None,
+        *,
+        key: bytes | None = None,
+        headers: GivenHeaders = None,
+        time: float | datetime | None = None,
+        timeout: float | None = None,
+    ) -> Position:
+        """See `Stream`."""
+        log, client = self._log, self._log._client
+        if client is not None and not log._backend.appender.spreads and log._here():
+            future = self._writer.begin(data, key, headers, time, timeout)
+            if future is not None:
+                try:
+                    return await future
+                except asyncio.CancelledError:
+                    client.withdraw(future)
+                    raise
+        return await super().append(data, key=key, headers=headers, time=time, timeout=timeout)

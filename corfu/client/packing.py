@@ -9,20 +9,30 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Container, Coroutine, Generator, Mapping, Sequence
+from copy import copy
+from itertools import groupby, islice
 from operator import attrgetter
+from typing import Protocol, TypeVar, cast
 
 import xxhash
 from msgspec import Struct
 
+from corfu.compression import EntryCodec
 from corfu.config import ENTRY_BYTES_MAX
-from corfu.entry import ENTRY_HEAD_BYTES, encode_entry, packed_bytes
-from corfu.errors import AppendError
+from corfu.entry import ENTRY_HEAD_BYTES, packed_bytes
+from corfu.errors import AppendError, CorfuError, NotAppendedError, UnavailableError
+from corfu.labels import HEADERS_BYTES_MAX, NewRecord, frame_bytes, labels_of, slot_of
 from corfu.layout import Layout
-from corfu.types import Digest, EntryId, Offset, Position, RequestId, Token
+from corfu.types import Digest, EntryId, Offset, Position, RequestId, StreamId, Token
 
-Encode = Callable[[Sequence[bytes], int], bytes]
-"""Records and a timestamp in microseconds to the bytes of their entry."""
+AnyRecord = bytes | NewRecord
+"""What is appended: a record of no stream, or of one."""
+
+R = TypeVar("R", bound=AnyRecord)
+
+Encode = Callable[[Sequence["Call"], bytes, int], bytes]
+"""Calls, the id of their entry and a timestamp in microseconds to the entry's bytes."""
 
 _LENGTH_BYTES = packed_bytes(b"")
 
@@ -30,34 +40,107 @@ SHARED_DEADLINE_S = 0.05
 """A submitted record is given up so much sooner than it was told to be, at most."""
 
 
-class Call:
+_LOOK_BACK_CALLS = 16
+"""Among so many of the last calls a submitted record looks for one of its stream."""
+
+
+class Bulk:
+    """The room that records take in an entry.
+
+    `packed` counts their lengths, their data and their `label_bytes`. What their labels take
+    beside these depends on their neighbours, and follows from `columns`, `count` and `runs`.
+    """
+
+    __slots__ = ("columns", "count", "label_bytes", "packed", "runs", "stream")
+
+    def __init__(self, records: Sequence[AnyRecord] = ()) -> None:
+        self.columns = self.count = self.label_bytes = self.packed = self.runs = 0
+        self.stream: str | None = None
+        """That of the last record."""
+        if NewRecord in map(type, records):
+            for record in records:
+                self.add(record)
+        elif records:
+            self.count, self.runs = len(records), 1
+            self.packed = sum(map(packed_bytes, cast("Sequence[bytes]", records)))
+
+    @property
+    def entry_bytes(self) -> int:
+        """How long an entry of them is, at most."""
+        return ENTRY_HEAD_BYTES + self.packed + frame_bytes(self.columns, self.count, self.runs)
+
+    def add(self, record: AnyRecord, bytes_max: int | None = None) -> bool:
+        """Count one more record, unless the entry would get too long; tell whether it counts."""
+        if isinstance(record, NewRecord):
+            stream, columns, label_bytes = record.stream, record.columns, record.label_bytes
+            packed = _LENGTH_BYTES + len(record.data or b"") + label_bytes
+        else:
+            stream, columns, label_bytes, packed = None, 0, 0, _LENGTH_BYTES + len(record)
+        runs = int(stream != self.stream or not self.count)
+        grown = self._grow(packed, label_bytes, columns, 1, runs, bytes_max)
+        if grown:
+            self.stream = stream
+        return grown
+
+    def join(self, other: Bulk, bytes_max: int | None) -> bool:
+        """Count the records of a whole call, as `add` counts one."""
+        return self._grow(
+            other.packed, other.label_bytes, other.columns, other.count, other.runs, bytes_max
+        )
+
+    def _grow(
+        self, packed: int, labels: int, columns: int, count: int, runs: int, bytes_max: int | None
+    ) -> bool:
+        packed += self.packed
+        labels += self.label_bytes
+        columns |= self.columns
+        count += self.count
+        runs += self.runs
+        frame = columns and frame_bytes(columns, count, runs)
+        if bytes_max is not None and (
+            ENTRY_HEAD_BYTES + packed + frame > bytes_max or labels + frame > HEADERS_BYTES_MAX
+        ):
+            return False
+        self.packed, self.label_bytes, self.columns = packed, labels, columns
+        self.count, self.runs = count, runs
+        return True
+
+
+class Call(Bulk):
     """What was handed in together and stands together in one entry.
 
     That is one call of `append`, one entry's part of an `append_many`, or the records of many calls
     of `submit`: such a call is `collecting` while it is the last one queued, and takes more.
 
     `future` is given the position of the first record; the others follow it. `began` is when the
-    call did, or that for the first of its records.
+    call did, or that for the first of its records. `unnamed` counts its streams whose ids are not
+    known yet: it waits for them, and so does all that is queued behind it.
     """
 
-    __slots__ = ("began", "collecting", "deadline", "entry", "future", "packed", "records")
+    __slots__ = ("began", "collecting", "deadline", "entry", "future", "records", "unnamed")
 
     def __init__(
         self,
-        records: Sequence[bytes],
+        records: Sequence[AnyRecord],
         deadline: float,
         future: asyncio.Future[Position],
         began: float,
         *,
         collecting: bool = False,
     ) -> None:
+        Bulk.__init__(self, records)
         self.records = list(records)
         self.deadline = deadline
         self.future = future
         self.began = began
-        self.packed = sum(map(packed_bytes, records))
+        self.unnamed = 0
         self.collecting = collecting
         self.entry: OutgoingEntry | None = None
+
+    @property
+    def only_stream(self) -> str | None:
+        """The stream of all its records; None: they have none, or several."""
+        return self.stream if self.runs == 1 else None
 
     async def positions(self) -> tuple[Position, ...]:
         """Wait for the verdict; return where each record stands."""
@@ -65,7 +148,7 @@ class Call:
         count = len(self.records)
         return tuple([Position(first.offset, first.index + number) for number in range(count)])
 
-    def fail(self, error: AppendError) -> None:
+    def fail(self, error: CorfuError) -> None:
         """End the waiting with `error`, if somebody still waits."""
         if not self.future.done():
             self.future.set_exception(error)
@@ -117,6 +200,25 @@ def _retrieve(future: asyncio.Future[Position]) -> None:
         future.exception()
 
 
+def data_of(calls: Sequence[Call]) -> list[bytes]:
+    """Return the records of calls as an entry holds them."""
+    records = [record for call in calls for record in call.records]
+    if not any(map(attrgetter("columns"), calls)):
+        return cast("list[bytes]", records)
+    return [each.data or b"" if isinstance(each, NewRecord) else each for each in records]
+
+
+def encode_calls(
+    codec: EntryCodec, ids: Mapping[str, StreamId], calls: Sequence[Call], id_: bytes, now_us: int
+) -> bytes:
+    """Return the entry of calls. Its records without a key get the slot of `id_`: any one."""
+    if not any(map(attrgetter("columns"), calls)):
+        return codec.encode(data_of(calls), now_us)
+    records = [record for call in calls for record in call.records]
+    labels = labels_of(records, ids, slot_of(id_), now_us)
+    return codec.encode_labelled(data_of(calls), now_us, labels)
+
+
 class GrantedToken(Struct, frozen=True):
     """A token, the layout of its epoch, and the end of the window it came from."""
 
@@ -160,7 +262,7 @@ class OutgoingEntry:
         now_us: int,
         *,
         ordered: bool,
-        encode: Encode = encode_entry,
+        encode: Encode,
     ) -> None:
         assert calls
         self.calls = calls
@@ -181,9 +283,8 @@ class OutgoingEntry:
 
     def _form(self, id_: EntryId, now_us: int, encode: Encode) -> None:
         self.id = id_
-        records = [record for call in self.calls for record in call.records]
         # Here alone is anything compressed: however often the entry is sent, its bytes stay.
-        self.body = encode(records, now_us)
+        self.body = encode(self.calls, id_, now_us)
         self.digest = Digest(xxhash.xxh3_64_intdigest(self.body))
 
     def take_over(self, granted: GrantedToken, request: RequestId | None) -> None:
@@ -211,9 +312,7 @@ class OutgoingEntry:
         times = map(attrgetter("deadline"), self.calls)
         return (min if self.ordered else max)(times, default=0.0)
 
-    def withdraw(
-        self, call: Call, id_: EntryId, now_us: int, encode: Encode = encode_entry
-    ) -> None:
+    def withdraw(self, call: Call, id_: EntryId, now_us: int, encode: Encode) -> None:
         """Take a call out of an entry that stands nowhere and of which no Write is under way.
 
         Every offset tried is settled as another's, so the bytes so far will never be seen.
@@ -235,10 +334,20 @@ class OutgoingEntry:
 
 
 class Queue:
-    """Calls that are in no entry yet, in order. One that nobody waits for any more is dropped."""
+    """Calls that are in no entry yet, in order. One that nobody waits for any more is dropped.
 
-    def __init__(self) -> None:
+    While more than an entry's worth waits, a call of one stream may pass those of other streams, so
+    that entries are mostly of one stream. None of them has a token, so all are under way together.
+    It never passes a call of its own stream, of no stream or of several.
+    """
+
+    def __init__(self, known: Container[str], *, ordered: bool) -> None:
+        """Make an empty one. `known`: streams that have ids; `ordered`: no call passes another."""
+        self._known = known
         self._calls: deque[Call] = deque()
+        self._ordered = ordered
+        self._sorted = 0
+        """So many of the first calls were sorted: each is once, so none is passed for ever."""
         self.packed = 0
         """Bytes that the queued records take in entries."""
 
@@ -250,58 +359,87 @@ class Queue:
         self._calls.append(call)
         self.packed += call.packed
 
-    def submit(
-        self, record: bytes, deadline: float, bytes_target: int, begin: Callable[[float], Call]
-    ) -> Submitted:
-        """Add a record to the call that collects; `begin` queues one where none may take it.
+    def submit(self, record: AnyRecord, deadline: float, bytes_target: int) -> Submitted | None:
+        """Add a record to the call that collects; None if no call may take it.
 
-        Only the last call of the queue collects: log order is to be call order. It has to have
-        room, and about the same deadline.
+        That is the last one which the record may not pass. It has to have room and about the same
+        deadline and, where calls may be sorted, to be of the same stream.
         """
-        calls = self._calls
-        call = calls[-1] if calls else None
-        size = _LENGTH_BYTES + len(record)
+        if isinstance(record, NewRecord):
+            call = self._last_of(record.stream, bytes_target)
+        else:
+            call = self._calls[-1] if self._calls else None
         if (
             call is None
             or not call.collecting
             or not 0 <= deadline - call.deadline <= SHARED_DEADLINE_S
-            or ENTRY_HEAD_BYTES + call.packed + size > bytes_target
             or call.future.done()
         ):
-            call = begin(deadline)
-        records = call.records
-        records.append(record)
-        call.packed += size
-        self.packed += size
-        return Submitted(call, len(records) - 1)
+            return None
+        before = call.packed
+        if isinstance(record, NewRecord):
+            if not call.add(record, bytes_target):
+                return None
+        else:
+            # What `add` does, in a third of its time.
+            packed = before + _LENGTH_BYTES + len(record)
+            if call.columns or ENTRY_HEAD_BYTES + packed > bytes_target:
+                return None
+            call.packed = packed
+            call.count += 1
+        call.records.append(record)
+        self.packed += call.packed - before
+        return Submitted(call, call.count - 1)
 
-    def first_packed(self) -> int | None:
-        """Return the bytes of the first call that somebody waits for, None if there is none."""
+    def _last_of(self, stream: str, bytes_target: int) -> Call | None:
+        if self._ordered and self._calls and stream in self._known:
+            return self._calls[-1] if self._calls[-1].columns else None
+        reach = _LOOK_BACK_CALLS if self._sorts(bytes_target) else 1
+        for call in islice(reversed(self._calls), reach):
+            only = call.only_stream
+            if only is None:
+                break
+            if only == stream:
+                return call
+        return None
+
+    def _sorts(self, bytes_target: int) -> bool:
+        return not self._ordered and self.packed > bytes_target
+
+    def first(self) -> Call | None:
+        """Return the first call that somebody waits for."""
         while self._calls and self._calls[0].future.done():
+            # Cancelled or given up before it was in an entry: it did not happen.
             self._drop_first()
-        return self._calls[0].packed if self._calls else None
+        return self._calls[0] if self._calls else None
 
     def take(self, bytes_target: int) -> list[Call]:
-        """Return the calls of the next entry, in order; none if nothing is queued.
+        """Return the calls of the next entry, in order; none if none can leave.
 
         Whole calls up to `bytes_target`; a larger one goes alone.
         """
         taken: list[Call] = []
-        size = ENTRY_HEAD_BYTES
-        calls = self._calls
-        while calls:
-            call = calls[0]
-            if call.future.done():
-                # Cancelled or given up before it was in an entry: it did not happen.
-                self._drop_first()
-                continue
-            if taken and size + call.packed > bytes_target:
+        bulk = Bulk()
+        while (call := self.first()) is not None and not call.unnamed:
+            if call.columns and not self._sorted and self._sorts(bytes_target):
+                self._sort()
+            if not bulk.join(call, bytes_target if taken else None):
                 break
-            assert ENTRY_HEAD_BYTES + call.packed <= ENTRY_BYTES_MAX
-            size += call.packed
             taken.append(call)
             self._drop_first()
+        assert bulk.entry_bytes <= ENTRY_BYTES_MAX
         return taken
+
+    def _sort(self) -> None:
+        """Bring the calls of each stream together, where the first of them stands."""
+        calls: deque[Call] = deque()
+        for _, stretch in groupby(self._calls, lambda call: call.only_stream is None):
+            by_stream: dict[str | None, list[Call]] = {}
+            for call in stretch:
+                by_stream.setdefault(call.only_stream, []).append(call)
+            for same in by_stream.values():
+                calls += same
+        self._calls, self._sorted = calls, len(calls)
 
     def fail_all(self, error: Callable[[], AppendError], *, behind: Call | None = None) -> None:
         """End every queued call, or those behind a given queued one."""
@@ -311,23 +449,96 @@ class Queue:
             call.fail(error())
         while len(self._calls) > first:
             self.packed -= self._calls.pop().packed
+        self._sorted = min(self._sorted, first)
 
     def _drop_first(self) -> None:
         self.packed -= self._calls.popleft().packed
+        if self._sorted:
+            self._sorted -= 1
 
 
-def chunks(records: tuple[bytes, ...], bytes_max: int) -> list[tuple[bytes, ...]]:
+def chunks(records: tuple[R, ...], bytes_max: int) -> list[tuple[R, ...]]:
     """Cut the records of one call into runs that each fit an entry, as few as possible."""
-    result: list[tuple[bytes, ...]] = []
-    run: list[bytes] = []
-    size = ENTRY_HEAD_BYTES
-    for record in records:
-        packed = packed_bytes(record)
-        if run and size + packed > bytes_max:
-            result.append(tuple(run))
-            run, size = [], ENTRY_HEAD_BYTES
-        run.append(record)
-        size += packed
-    if run:
-        result.append(tuple(run))
-    return result
+    if Bulk().join(Bulk(records), bytes_max):
+        return [records] if records else []
+    result: list[tuple[R, ...]] = []
+    start, bulk = 0, Bulk()
+    for index, record in enumerate(records):
+        if not bulk.add(record, bytes_max if index else None):
+            result.append(records[start:index])
+            start, bulk = index, Bulk((record,))
+    return [*result, records[start:]]
+
+
+# Calls name their streams, and entries have the ids of these.
+
+
+class StreamNames(Protocol):
+    """Where the names of a log's streams are kept."""
+
+    known: dict[str, StreamId]
+    """The ids that were told so far. They never change."""
+
+    async def stream_ids(
+        self, names: Sequence[str], deadline: float, *, create: bool
+    ) -> tuple[StreamId, ...]:
+        """See `Backend`."""
+
+
+class Naming:
+    """Has the streams made, or looked up, that queued calls wait for."""
+
+    def __init__(
+        self,
+        names: StreamNames,
+        spawn: Callable[[Coroutine[object, object, None]], object],
+        *,
+        moved: Callable[[], None],
+        refuse: Callable[[Call, CorfuError], None],
+    ) -> None:
+        """Make one for which nobody waits.
+
+        Args:
+            names: Tells the ids.
+            spawn: Runs something until the log is closed.
+            moved: Is called when a call no longer holds up the queue.
+            refuse: Ends a queued call whose stream cannot be made.
+        """
+        self._names = names
+        self._spawn = spawn
+        self._moved = moved
+        self._refuse = refuse
+        self._waiting: dict[str, list[Call]] = {}
+
+    def want(self, call: Call) -> None:
+        """See to it that the streams of a call that was just queued are there."""
+        names = dict.fromkeys(each.stream for each in call.records if isinstance(each, NewRecord))
+        for name in names:
+            if name not in self._names.known:
+                call.unnamed += 1
+                if name not in self._waiting:
+                    self._waiting[name] = []
+                    self._spawn(self._make(name))
+                self._waiting[name].append(call)
+        if call.unnamed:
+            call.future.add_done_callback(lambda _: self._moved() if call.unnamed else None)
+
+    async def _make(self, name: str) -> None:
+        waiting = self._waiting[name]
+        while calls := [call for call in waiting if not call.future.done()]:
+            waiting[:] = calls
+            deadline = max(call.deadline for call in calls)
+            try:
+                await self._names.stream_ids((name,), deadline, create=True)
+            except CorfuError as error:
+                # Calls that came meanwhile may have more time: they get a try of their own.
+                late = isinstance(error, UnavailableError)
+                for call in calls:
+                    if not call.future.done():
+                        self._refuse(call, NotAppendedError(str(error)) if late else copy(error))
+            else:
+                for call in waiting:
+                    call.unnamed -= 1
+                self._moved()
+                break
+        del self._waiting[name]

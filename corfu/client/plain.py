@@ -14,15 +14,16 @@ from types import ModuleType
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from corfu.client.cluster import ClientSettings, Cluster, Endpoint
-from corfu.client.packing import Call, GrantedToken
+from corfu.client.directory import DirectoryClient
+from corfu.client.packing import AnyRecord, Bulk, Call, GrantedToken
 from corfu.client.settle import TokenFetcher
 from corfu.config import BURST_BYTES_MAX, LinkSettings
-from corfu.entry import ENTRY_HEAD_BYTES, packed_bytes
+from corfu.labels import new_record
 from corfu.layout import Layout
 from corfu.types import EntryId, Epoch, Offset, Position, RequestId, Token
 
 if TYPE_CHECKING:
-    from corfu.lane._native import Client, PlainRole
+    from corfu.lane._native import Client, PlainRole, _Call
 
 _WRITE_BYTES = 24
 """What a Write has beside its entry."""
@@ -95,6 +96,7 @@ class Plain:
         compiled: Compiled,
         cluster: Cluster,
         tokens: TokenFetcher,
+        directory: DirectoryClient,
         *,
         here: Callable[[], bool],
         new_ids: Callable[[int], bytes],
@@ -111,6 +113,7 @@ class Plain:
             compiled: The compiled path.
             cluster: What is known of the cluster.
             tokens: Has requests for tokens of its own, and what is reported with them.
+            directory: Has the ids of streams.
             here: Whether the caller runs in the event loop of the log.
             new_ids: Returns so many ids for entries.
             wall_us: Microseconds since 1970.
@@ -125,6 +128,7 @@ class Plain:
         self._endpoint = compiled.endpoint
         self._cluster = cluster
         self._tokens = tokens
+        self._names = directory.names
         self._new_ids = new_ids
         self._wall_us = wall_us
         self._landed = landed
@@ -152,6 +156,7 @@ class Plain:
             ),
             self._session,
             patience_s=settings.timeout_s,
+            streams=directory.known,
             here=here,
             create_future=self._create_future,
             clock=compiled.endpoint.now,
@@ -172,15 +177,16 @@ class Plain:
         compiled.endpoint.attach(self._role, self._looked)
         tokens.also_asked = self.client.oldest
 
-    def takes(self, records: tuple[bytes, ...]) -> bool:
+    def takes(self, bulk: Bulk) -> bool:
         """Tell whether records may go this way: it is open, and they leave in one burst."""
-        size = ENTRY_HEAD_BYTES + _WRITE_BYTES + sum(map(packed_bytes, records))
-        return self.client.open and size <= BURST_BYTES_MAX
+        fits = _WRITE_BYTES + bulk.entry_bytes <= BURST_BYTES_MAX
+        return self.client.open and fits
 
-    async def append(self, records: tuple[bytes, ...], deadline: float) -> tuple[Position, ...]:
-        """Append records as `Appender.append` does."""
+    async def append(self, records: tuple[AnyRecord, ...], deadline: float) -> tuple[Position, ...]:
+        """Append records as `Appender.append` does; no positions: a stream is not known yet."""
         future: asyncio.Future[Position] = asyncio.get_running_loop().create_future()
-        self.client.append(records, deadline, future)
+        if not self.client.append(records, deadline, future):
+            return ()
         try:
             first = await future
         except asyncio.CancelledError:
@@ -276,14 +282,24 @@ class Plain:
             request = None if sequence is None else RequestId(self._session, sequence)
             handed_over.append(
                 HandedOver(
-                    [(EntryId(id_), body, [Call(*c) for c in own]) for id_, body, own in entries],
+                    [(EntryId(id_), body, self._calls(own)) for id_, body, own in entries],
                     granted,
                     request,
                     None if carried is None else (Offset(carried[0]), carried[1]),
                     self._layouts[epoch],
                 )
             )
-        self._handed_over(handed_over, [Call(*call) for call in calls])
+        self._handed_over(handed_over, self._calls(calls))
+
+    def _calls(self, given: list[_Call]) -> list[Call]:
+        calls = []
+        for fields, deadline, future, began in given:
+            records = [
+                each if isinstance(each, bytes) else new_record(self._names[each[0]], *each[1:])
+                for each in fields
+            ]
+            calls.append(Call(records, deadline, future, began))
+        return calls
 
     def _arm(self) -> None:
         """Let the timer fire no later than something is due."""

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
 
 from corfu.client.chain_reader import Value, data_value
-from corfu.client.packing import Call, Queue, Submitted
+from corfu.client.packing import AnyRecord, Call, Naming, Queue, Submitted, data_of, encode_calls
 from corfu.client.read import ValueCache
 from corfu.compression import Compression, EntryCodec
+from corfu.embedded.names import LocalNames
 from corfu.embedded.store import LocalStore
-from corfu.entry import ENTRY_HEAD_BYTES, ClientId, packed_bytes
+from corfu.entry import ClientId, headers_of, plain_bytes
 from corfu.errors import (
     AppendUnknownError,
     ConflictError,
@@ -23,8 +24,9 @@ from corfu.journal.format import JournalFullError
 from corfu.log import Backend, Edges, Log
 from corfu.ports import DiskWorker
 from corfu.runtime.committer import Committer
+from corfu.runtime.program import lasting_task
 from corfu.stats import Appends, Tally
-from corfu.types import Offset, Position, State
+from corfu.types import Offset, Position, State, StreamId
 
 _TIMEOUT_S = 30.0
 _CLOSE_S = 5.0
@@ -51,14 +53,17 @@ class LocalBackend(Backend):
     ) -> None:
         """Serve a store; see `LocalLog`."""
         self.cache = ValueCache(_RECENT_BYTES)
-        self._codec = codec
+        self.codec = codec
         self._store = store
         self._worker = worker
         self._loop = loop
         self._wall_us = wall_us
         self._on_close = on_close
-        self._queue = Queue()
-        self._batch: list[tuple[Offset, int, list[Call]]] = []
+        self._names = LocalNames(store.streams, worker)
+        self._naming = Naming(self._names, self._spawn, moved=self._moved, refuse=Call.fail)
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._queue = Queue(self._names.known, ordered=True)
+        self._batch: list[tuple[Value, list[Call]]] = []
         self._trims: list[tuple[Offset, asyncio.Future[None]]] = []
         self._trims_in_commit: list[tuple[Offset, asyncio.Future[None]]] = []
         self.known: Edges = Edges(store.trim_mark, store.next)
@@ -87,7 +92,7 @@ class LocalBackend(Backend):
     @property
     def appending(self) -> bool:
         """Whether any record has no verdict yet."""
-        return bool(self._batch) or self._queue.first_packed() is not None
+        return bool(self._batch) or self._queue.first() is not None
 
     def broke(self, error: OSError) -> None:
         """End all that waits: what the disk holds is unknown."""
@@ -107,11 +112,13 @@ class LocalBackend(Backend):
 
     async def _finish(self, timeout_s: float) -> None:
         """Wait until all is durable, and marked as a clean stop; for so long at most."""
+        until = self._loop.time() + timeout_s
+        if self._tasks:
+            await asyncio.wait(self._tasks, timeout=timeout_s)
         if self._over:
             return
         self._committer.finish()
         self._turn()
-        until = self._loop.time() + timeout_s
         while not (self._committer.finished or self._over):
             left = until - self._loop.time()
             if left <= 0:
@@ -120,7 +127,9 @@ class LocalBackend(Backend):
 
     def _stop(self, why: str, trims_why: str) -> None:
         """Begin nothing any more, and tell everybody who waits."""
-        self._over = True
+        self._over = self._names.closed = True
+        for task in self._tasks:
+            task.cancel()
         self._committer.stop()
         if self._retry is not None:
             self._retry.cancel()
@@ -145,31 +154,47 @@ class LocalBackend(Backend):
 
     # Appending.
 
-    async def append(self, records: tuple[bytes, ...], deadline: float) -> tuple[Position, ...]:
+    async def stream_ids(
+        self, names: Sequence[str], deadline: float, *, create: bool
+    ) -> tuple[StreamId, ...]:
+        """See `Backend`."""
+        return await self._names.stream_ids(names, deadline, create=create)
+
+    async def append(self, records: tuple[AnyRecord, ...], deadline: float) -> tuple[Position, ...]:
         """See `Backend`."""
         # Cancelled while it is still queued, the call is dropped from the queue.
         return await self._enqueue(records, deadline).positions()
 
-    def submit(self, record: bytes, deadline: float) -> Submitted:
+    def submit(self, record: AnyRecord, deadline: float) -> Submitted:
         """See `Backend`."""
-        return self._queue.submit(record, deadline, _ENTRY_BYTES_TARGET, self._begin_collecting)
+        submitted = self._queue.submit(record, deadline, _ENTRY_BYTES_TARGET)
+        return submitted or Submitted(self._enqueue((record,), deadline, collecting=True), 0)
 
     async def drain(self) -> None:
         """See `Backend`."""
         while self._queue.packed >= _QUEUE_BYTES_MAX:
             await asyncio.shield(self._grown)
 
-    def _begin_collecting(self, deadline: float) -> Call:
-        return self._enqueue((), deadline, collecting=True)
+    def _spawn(self, work: Coroutine[object, object, None]) -> None:
+        task = lasting_task(self._loop, work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    def _moved(self) -> None:
+        """Go on after a wait for a stream; what was refused makes room for who drains."""
+        self._turn()
+        self._wake()
 
     def _enqueue(
-        self, records: Sequence[bytes], deadline: float, *, collecting: bool = False
+        self, records: Sequence[AnyRecord], deadline: float, *, collecting: bool = False
     ) -> Call:
         now, future = self._loop.time(), self._loop.create_future()
         call = Call(records, deadline, future, now, collecting=collecting)
         expiry = self._loop.call_at(deadline, self._expire, call)
         call.future.add_done_callback(lambda _: expiry.cancel())
         self._queue.put(call)
+        if call.columns:
+            self._naming.want(call)
         self._schedule()
         return call
 
@@ -226,10 +251,9 @@ class LocalBackend(Backend):
         self._store.committed()
         batch, self._batch = self._batch, []
         mark, tail = self.known
-        for offset, timestamp_us, calls in batch:
-            records = tuple(record for call in calls for record in call.records)
-            size = ENTRY_HEAD_BYTES + sum(map(packed_bytes, records))
-            self.cache.put(Value(offset, State.DATA, records, size, timestamp_us), mark)
+        for value, calls in batch:
+            offset, records = value.offset, value.records
+            self.cache.put(value, mark)
             tail = Offset(offset + 1)
             length = sum(map(len, records))
             self._done.add_append(self._loop.time(), calls[0].began, len(records), length)
@@ -293,18 +317,21 @@ class LocalBackend(Backend):
 
     def _complete_entries(self) -> None:
         for _ in range(_ENTRIES_PER_COMMIT):
-            first = self._queue.first_packed()
-            if first is None:
-                break
-            needed = ENTRY_HEAD_BYTES + first
+            first = self._queue.first()
+            if first is None or first.unnamed:
+                return
+            needed = first.entry_bytes
             room = self._store.entry_room(max(needed, _ENTRY_BYTES_TARGET))
             if needed > room:
                 break
             calls = self._queue.take(min(_ENTRY_BYTES_TARGET, room))
             timestamp_us = self._wall_us()
-            records = [record for call in calls for record in call.records]
-            offset = self._store.append(self._codec.encode(records, timestamp_us))
-            self._batch.append((offset, timestamp_us, calls))
+            id_ = self._store.next.to_bytes(8)
+            entry = encode_calls(self.codec, self._names.known, calls, id_, timestamp_us)
+            offset, records = self._store.append(entry), tuple(data_of(calls))
+            size, headers = plain_bytes(entry), headers_of(entry)
+            value = Value(offset, State.DATA, records, size, timestamp_us, headers=headers)
+            self._batch.append((value, calls))
         if self._queue and not self._batch:
             # No room: a spare journal file is being made, or the disk is full. Look again.
             self._retry_later()
@@ -371,7 +398,7 @@ class LocalBackend(Backend):
                 values.append(Value(offset, State.LOST))
                 continue
             try:
-                values.append(data_value(offset, entry, self._codec))
+                values.append(data_value(offset, entry, self.codec))
             except WireError as error:
                 raise ConflictError(f"offset {offset} holds an unreadable entry") from error
         return values

@@ -16,6 +16,7 @@ import xxhash
 
 from corfu.compression import CodecName, Compression, EntryCodec, compression_of
 from corfu.embedded.local_log import LocalLog
+from corfu.embedded.names import read_names
 from corfu.embedded.store import LocalReplayer, LocalStore
 from corfu.entry import new_client_id
 from corfu.errors import CorruptionError, UnavailableError, UsageError
@@ -98,10 +99,13 @@ def open_store(
             if journal_serial(name) is not None or spare_number(name) is not None:
                 disk.remove(name)
         return _format(disk, path, settings, folder.identity)
+    streams = read_names(disk, path)
     try:
-        return _recover(disk, settings, folder)
+        store = _recover(disk, settings, folder)
     except JournalError as error:
         raise CorruptionError(path, str(error)) from error
+    store.streams = streams
+    return store
 
 
 def _format(

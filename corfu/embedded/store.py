@@ -37,7 +37,7 @@ from corfu.storage_units.recovery import Replayer, UnitIdentity
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.standing import RecordKind
 from corfu.storage_units.store import Store
-from corfu.types import JUNK_ID, Epoch, Offset, State, SyncMode, UnitId
+from corfu.types import JUNK_ID, Epoch, Offset, State, StreamId, SyncMode, UnitId
 
 KIND_STATE = RecordKind.JUNK.value
 """What version 1 had instead of a unit's small state. An embedded log never has junk."""
@@ -157,6 +157,8 @@ class LocalStore:
 
     def __init__(self, store: Store) -> None:
         self._store = store
+        self.streams: dict[str, StreamId] = {}
+        """Those that the folder had when it was opened."""
         self._reserved_durable = store.standing.window_end
 
     @property

@@ -5,15 +5,19 @@ from array import array
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from typing import Protocol, final
 
+from corfu.client.chain_reader import Value
 from corfu.entry import EntryBody
 from corfu.journal.format import JournalTail as TwinTail
+from corfu.labels import Headers, NewRecord, Summary
 from corfu.layout import Layout
 from corfu.messages import Entries, GetToken, Read
 from corfu.stats import SpanFields
-from corfu.types import Address, ClusterId, Position, Range, RequestId
+from corfu.streams import StreamRecord
+from corfu.types import Address, ClusterId, Position, Range, RequestId, StreamId
 
 _Future = asyncio.Future[Position]
-_Call = tuple[list[bytes], float, _Future, float]
+_Labelled = tuple[StreamId, bytes | None, bytes | None, Headers, int | None]
+_Call = tuple[list[bytes | _Labelled], float, _Future, float]
 """Records, deadline, who waits, and since when."""
 
 _Entry = tuple[bytes, bytes, list[_Call]]
@@ -23,6 +27,25 @@ _Entry = tuple[bytes, bytes, list[_Call]]
 class Submitted:
     def done(self) -> bool: ...
     def __await__(self) -> Generator[object, None, Position]: ...
+
+def stream_records(
+    value: Value, summary: Summary, columns: bytes, names: dict[StreamId, str], slots: bytes
+) -> list[StreamRecord] | None: ...
+
+@final
+class StreamWriter:
+    def submit(
+        self,
+        data: object,
+        *,
+        key: object = None,
+        headers: object = None,
+        time: object = None,
+        timeout: object = None,
+    ) -> Submitted: ...
+    def begin(
+        self, data: object, key: object, headers: object, time: object, timeout: object
+    ) -> _Future | None: ...
 
 @final
 class Client:
@@ -34,6 +57,7 @@ class Client:
         session: bytes,
         *,
         patience_s: float,
+        streams: dict[str, StreamId],
         here: Callable[[], bool],
         create_future: Callable[[], _Future],
         clock: Callable[[], float],
@@ -45,7 +69,10 @@ class Client:
     def submit(self, data: bytes, *, timeout: float | None = None) -> Submitted: ...
     def role(self) -> PlainRole: ...
     def begin(self, data: bytes, timeout: float | None) -> _Future | None: ...
-    def append(self, records: Sequence[bytes], deadline: float, future: _Future) -> None: ...
+    def append(
+        self, records: Sequence[bytes | NewRecord], deadline: float, future: _Future
+    ) -> bool: ...
+    def stream(self, name: str, otherwise: Callable[..., object]) -> StreamWriter: ...
     def withdraw(self, future: _Future) -> None: ...
     def look(
         self, epoch: int, leader: Address | None, start: int, heads: list[Address]

@@ -14,7 +14,7 @@ from typing import Any, cast
 
 from corfu.client.chain_reader import ChainReader, Retry, spans_of
 from corfu.client.cluster import ClientSettings, Cluster
-from corfu.client.packing import Call, GrantedToken, OutgoingEntry
+from corfu.client.packing import Call, GrantedToken, OutgoingEntry, encode_calls
 from corfu.client.settle import Fate, Trouble, Writer, ask_fill
 from corfu.compression import Compression, EntryCodec
 from corfu.errors import AppendError
@@ -228,6 +228,10 @@ class _NoMoreTokens(Exception):  # noqa: N818 - it ends the procedure
     pass
 
 
+def _encode(calls, id_, now_us):
+    return encode_calls(EntryCodec(Compression()), {}, calls, id_, now_us)
+
+
 def writer(
     offsets: tuple[Offset, ...], id_: EntryId = ENTRY, *, spreads: bool = False
 ) -> Procedure:
@@ -238,7 +242,7 @@ def writer(
 
     async def write(world: World) -> None:
         call = Call((b"record",), _LONG, cast("Any", None), 0.0)
-        entry = OutgoingEntry([call], id_, 0, ordered=False)
+        entry = OutgoingEntry([call], id_, 0, ordered=False, encode=_encode)
         tokens = _Tokens(world, offsets)
         entry.alone = spreads
         own = Value(State.DATA, entry.id)

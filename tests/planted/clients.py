@@ -92,7 +92,7 @@ BUGS = (
                     "            for call in calls:\n"
                     "                call.entry = entry\n"
                     "            id_ = self._new_entry_id()\n"
-                    "            entry._form(id_, wall_us(), cluster.codec.encode)\n\n"
+                    "            entry._form(id_, wall_us(), self._encode)\n\n"
                     "    self._writer.late = late",
                 ),
             ),

@@ -194,7 +194,7 @@ impl<C> Client<C> {
     /// Makes one with nothing queued, whose requests will begin with `session`.
     pub fn new(settings: Settings, link: LinkSettings, session: [u8; 16]) -> Self {
         Self {
-            queue: Queue::default(),
+            queue: Queue::new(settings.ordered),
             elsewhere: (0, 0),
             statistics: WriteStatistics::default(),
             way: None,
@@ -855,7 +855,7 @@ mod tests {
 
         fn put(&mut self, caller: char, size: usize) {
             let mut records = Records::default();
-            records.push(&vec![b'r'; size]);
+            records.push(&vec![b'r'; size], None);
             self.client.queue.put(Call { caller, deadline: 40.0, collecting: false, records });
         }
 
@@ -1197,7 +1197,7 @@ mod tests {
     fn calls_are_handed_over_when_their_time_is_over() {
         let mut world = World::new(Settings { entries_in_flight_max: 1, ..SETTINGS });
         let mut records = Records::default();
-        records.push(b"1");
+        records.push(b"1", None);
         world.client.queue.put(Call { caller: 'a', deadline: 10.05, collecting: false, records });
         world.pump();
         world.put('b', 1);

@@ -18,6 +18,7 @@ pub mod grant_times;
 pub mod grants;
 pub mod index;
 pub mod join;
+pub mod labels;
 pub mod outbox;
 pub mod packing;
 pub mod parked;

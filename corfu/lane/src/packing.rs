@@ -3,9 +3,10 @@
 //!
 //! `C` is whoever waits for a call's verdict.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use crate::frame::Fields;
+use crate::labels::{Label, Labels, frame_bytes, slot_of};
 
 /// Bytes of an entry before its records' lengths.
 pub const ENTRY_HEAD_BYTES: usize = 20;
@@ -16,23 +17,78 @@ const FORMAT_VERSION: u8 = 1;
 /// A submitted record is given up so much sooner than it was told to be, at most.
 const SHARED_DEADLINE_S: f64 = 0.05;
 
+/// Among so many of the last calls a submitted record looks for one of its stream.
+const LOOK_BACK_CALLS: usize = 16;
+
+/// The room that records take in an entry. No entry here is long enough for too many headers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Bulk {
+    packed: usize,
+    count: usize,
+    runs: usize,
+    columns: u8,
+    /// That of the last record.
+    stream: u32,
+}
+
+impl Bulk {
+    /// Returns it with one more record.
+    #[inline]
+    pub fn with(self, record: &[u8], label: Option<&Label<'_>>) -> Self {
+        let (stream, columns, bytes) =
+            label.map_or((0, 0, 0), |label| (label.stream, label.columns(), label.bytes()));
+        let runs = usize::from(stream != self.stream || self.count == 0);
+        let packed = LENGTH_BYTES + record.len() + bytes;
+        self.join(Self { packed, count: 1, runs, columns, stream })
+    }
+
+    /// Returns how long an entry of them is, at most.
+    pub fn entry_bytes(self) -> usize {
+        ENTRY_HEAD_BYTES + self.packed + frame_bytes(self.columns, self.count, self.runs)
+    }
+
+    fn join(self, other: Self) -> Self {
+        Self {
+            packed: self.packed + other.packed,
+            count: self.count + other.count,
+            runs: self.runs + other.runs,
+            columns: self.columns | other.columns,
+            stream: other.stream,
+        }
+    }
+
+    /// Returns the stream of all of them; None: they have none, or several.
+    fn only_stream(self) -> Option<u32> {
+        (self.runs == 1 && self.stream != 0).then_some(self.stream)
+    }
+}
+
 /// Records as they stand in an entry: first how long each is, then all of them.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Records {
     lengths: Vec<u8>,
     data: Vec<u8>,
+    /// As far as the last record of a stream.
+    labels: Labels,
+    bulk: Bulk,
 }
 
 impl Records {
-    /// Adds one behind the others.
-    pub fn push(&mut self, record: &[u8]) {
+    /// Adds one behind the others; it has a label if it is of a stream.
+    #[inline]
+    pub fn push(&mut self, record: &[u8], label: Option<&Label<'_>>) {
+        if let Some(label) = label {
+            self.labels.fill(self.count());
+            self.labels.push(label);
+        }
+        self.bulk = self.bulk.with(record, label);
         self.lengths.extend_from_slice(&(record.len() as u32).to_be_bytes());
         self.data.extend_from_slice(record);
     }
 
     /// Returns how many there are.
     pub fn count(&self) -> usize {
-        self.lengths.len() / LENGTH_BYTES
+        self.bulk.count
     }
 
     /// Returns how many bytes they have.
@@ -40,9 +96,9 @@ impl Records {
         self.data.len()
     }
 
-    /// Returns how many bytes they take in an entry.
+    /// Returns how many bytes they take in an entry, their keys and headers included.
     pub fn packed(&self) -> usize {
-        self.lengths.len() + self.data.len()
+        self.bulk.packed
     }
 
     /// Iterates over them, in order.
@@ -55,7 +111,17 @@ impl Records {
         })
     }
 
+    /// Iterates over them with their labels.
+    pub fn labelled(&self) -> impl Iterator<Item = (&[u8], Label<'_>)> {
+        self.iter().zip(self.labels.iter().chain(std::iter::repeat(Label::default())))
+    }
+
     fn extend(&mut self, others: &Records) {
+        if others.bulk.columns != 0 {
+            self.labels.fill(self.count());
+            self.labels.extend(&others.labels);
+        }
+        self.bulk = self.bulk.join(others.bulk);
         self.lengths.extend_from_slice(&others.lengths);
         self.data.extend_from_slice(&others.data);
     }
@@ -92,8 +158,8 @@ pub struct Entry<C> {
     pub id: [u8; 16],
     /// Its calls, in order.
     pub calls: Vec<Packed<C>>,
-    /// Its head: format, number of records, time.
-    pub head: [u8; ENTRY_HEAD_BYTES],
+    /// Its head: format, number of records, time; then its headers.
+    pub head: Vec<u8>,
     /// The records of all calls.
     pub records: Records,
 }
@@ -113,10 +179,22 @@ impl<C> Entry<C> {
             }
         }
         assert!(records.count() > 0);
-        let mut head = [0; ENTRY_HEAD_BYTES];
+        let mut head = vec![0; ENTRY_HEAD_BYTES];
         head[0] = FORMAT_VERSION;
         head[8..12].copy_from_slice(&(records.count() as u32).to_be_bytes());
         head[12..].copy_from_slice(&timestamp_us.to_be_bytes());
+        if records.bulk.columns != 0 {
+            head.reserve(records.bulk.entry_bytes() - records.lengths.len() - records.bytes());
+            records.labels.fill(records.count());
+            records.labels.encode(
+                records.bulk.columns,
+                slot_of(&id),
+                timestamp_us as i64,
+                &mut head,
+            );
+            let length = u16::try_from(head.len() - ENTRY_HEAD_BYTES).expect("at most one burst");
+            head[4..6].copy_from_slice(&length.to_be_bytes());
+        }
         Self { id, calls: packed, head, records }
     }
 
@@ -132,26 +210,31 @@ impl<C> Entry<C> {
 
     /// Returns how many bytes those are.
     pub fn size(&self) -> usize {
-        ENTRY_HEAD_BYTES + self.records.packed()
+        self.head.len() + self.records.lengths.len() + self.records.bytes()
     }
 }
 
 /// Calls that are in no entry yet, in order.
+///
+/// While more than an entry's worth waits, a call of one stream may pass those of other streams. It
+/// never passes a call of its own stream, of no stream or of several.
 #[derive(Debug)]
 pub struct Queue<C> {
     calls: VecDeque<Call<C>>,
     packed: usize,
     /// No call is given up earlier.
     deadline: f64,
-}
-
-impl<C> Default for Queue<C> {
-    fn default() -> Self {
-        Self { calls: VecDeque::new(), packed: 0, deadline: f64::INFINITY }
-    }
+    ordered: bool,
+    /// So many of the first calls were sorted: each is once, so none is passed for ever.
+    sorted: usize,
 }
 
 impl<C> Queue<C> {
+    /// Makes an empty one; `ordered`: no call passes another.
+    pub fn new(ordered: bool) -> Self {
+        Self { calls: VecDeque::new(), packed: 0, deadline: f64::INFINITY, ordered, sorted: 0 }
+    }
+
     /// Returns how many bytes the queued records take in entries.
     pub fn packed(&self) -> usize {
         self.packed
@@ -193,23 +276,51 @@ impl<C> Queue<C> {
     /// Adds a record to the call that collects, and returns who waits for that and how many records
     /// it had before; None if no call may take it.
     ///
-    /// Only the last call of the queue collects: log order is to be call order. It has to have
-    /// room, and about the same deadline.
+    /// That is the last one which the record may not pass. It has to have room and about the same
+    /// deadline and, where calls may be sorted, to be of the same stream.
+    #[inline]
     pub fn submit(
         &mut self,
         record: &[u8],
+        label: Option<&Label<'_>>,
         deadline: f64,
         bytes_target: usize,
     ) -> Option<(&C, usize)> {
-        let size = LENGTH_BYTES + record.len();
-        let call = self.calls.back_mut().filter(|call| {
-            call.collecting
-                && (0.0..=SHARED_DEADLINE_S).contains(&(deadline - call.deadline))
-                && ENTRY_HEAD_BYTES + call.records.packed() + size <= bytes_target
-        })?;
-        self.packed += size;
-        call.records.push(record);
-        Some((&call.caller, call.records.count() - 1))
+        let reach = if self.sorts(bytes_target) { LOOK_BACK_CALLS } else { 1 };
+        let call = match label {
+            Some(label) if !self.ordered => (self.calls.iter_mut().rev().take(reach))
+                .take_while(|call| call.records.bulk.only_stream().is_some())
+                .find(|call| call.records.bulk.stream == label.stream),
+            _ => self.calls.back_mut(),
+        }?;
+        let (before, after) = (call.records.bulk, call.records.bulk.with(record, label));
+        let takes = call.collecting
+            && (before.columns != 0) == label.is_some()
+            && (0.0..=SHARED_DEADLINE_S).contains(&(deadline - call.deadline))
+            && after.entry_bytes() <= bytes_target;
+        if !takes {
+            return None;
+        }
+        self.packed += after.packed - before.packed;
+        call.records.push(record, label);
+        Some((&call.caller, before.count))
+    }
+
+    fn sorts(&self, bytes_target: usize) -> bool {
+        !self.ordered && self.packed > bytes_target
+    }
+
+    /// Brings the calls of each stream together, where the first of them stands.
+    fn sort(&mut self) {
+        let calls = self.calls.make_contiguous();
+        for stretch in calls.split_mut(|call| call.records.bulk.only_stream().is_none()) {
+            let mut firsts = BTreeMap::new();
+            for (place, call) in stretch.iter().enumerate() {
+                firsts.entry(call.records.bulk.stream).or_insert(place);
+            }
+            stretch.sort_by_cached_key(|call| firsts[&call.records.bulk.stream]);
+        }
+        self.sorted = calls.len();
     }
 
     /// Returns the calls of the next entry, in order; none if nothing is queued.
@@ -217,10 +328,13 @@ impl<C> Queue<C> {
     /// Whole calls up to `bytes_target`; a larger one goes alone.
     pub fn take(&mut self, bytes_target: usize) -> Vec<Call<C>> {
         let mut taken = Vec::new();
-        let mut size = ENTRY_HEAD_BYTES;
-        while let Some(call) = self.calls.front() {
-            size += call.records.packed();
-            if !taken.is_empty() && size > bytes_target {
+        let mut bulk = Bulk::default();
+        while let Some(next) = self.calls.front().map(|call| call.records.bulk) {
+            if next.columns != 0 && self.sorted == 0 && self.sorts(bytes_target) {
+                self.sort();
+            }
+            bulk = bulk.join(next);
+            if !taken.is_empty() && bulk.entry_bytes() > bytes_target {
                 break;
             }
             taken.extend(self.pop());
@@ -230,7 +344,7 @@ impl<C> Queue<C> {
 
     /// Takes out every call, in order.
     pub fn take_all(&mut self) -> VecDeque<Call<C>> {
-        self.packed = 0;
+        (self.packed, self.sorted) = (0, 0);
         std::mem::take(&mut self.calls)
     }
 
@@ -238,12 +352,14 @@ impl<C> Queue<C> {
     pub fn withdraw(&mut self, is_meant: impl Fn(&C) -> bool) -> Option<Call<C>> {
         let place = self.calls.iter().position(|call| is_meant(&call.caller))?;
         let call = self.calls.remove(place)?;
+        self.sorted -= usize::from(place < self.sorted);
         self.packed -= call.records.packed();
         Some(call)
     }
 
     fn pop(&mut self) -> Option<Call<C>> {
         let call = self.calls.pop_front()?;
+        self.sorted = self.sorted.saturating_sub(1);
         self.packed -= call.records.packed();
         Some(call)
     }
@@ -255,12 +371,12 @@ mod tests {
 
     fn call(caller: char, records: &[&[u8]]) -> Call<char> {
         let mut packed = Records::default();
-        records.iter().for_each(|record| packed.push(record));
+        records.iter().for_each(|record| packed.push(record, None));
         Call { caller, deadline: 9.0, collecting: false, records: packed }
     }
 
     fn queue(calls: impl IntoIterator<Item = Call<char>>) -> Queue<char> {
-        let mut queue = Queue::default();
+        let mut queue = Queue::new(false);
         calls.into_iter().for_each(|call| queue.put(call));
         queue
     }
@@ -303,15 +419,15 @@ mod tests {
     fn only_the_last_call_collects_while_it_has_room_and_about_the_same_deadline() {
         let collecting = || Call { collecting: true, ..call('a', &[]) };
         let mut queue = queue([collecting()]);
-        assert_eq!(queue.submit(b"1", 9.0, 100), Some((&'a', 0)));
-        assert_eq!(queue.submit(b"2", 9.04, 100), Some((&'a', 1)));
-        assert_eq!(queue.submit(b"sooner", 8.9, 100), None);
-        assert_eq!(queue.submit(b"much later", 9.1, 100), None);
-        assert_eq!(queue.submit(&[0; 67], 9.0, 100), None);
-        assert_eq!(queue.submit(&[0; 66], 9.0, 100), Some((&'a', 2)));
+        assert_eq!(queue.submit(b"1", None, 9.0, 100), Some((&'a', 0)));
+        assert_eq!(queue.submit(b"2", None, 9.04, 100), Some((&'a', 1)));
+        assert_eq!(queue.submit(b"sooner", None, 8.9, 100), None);
+        assert_eq!(queue.submit(b"much later", None, 9.1, 100), None);
+        assert_eq!(queue.submit(&[0; 67], None, 9.0, 100), None);
+        assert_eq!(queue.submit(&[0; 66], None, 9.0, 100), Some((&'a', 2)));
         assert_eq!(queue.packed(), 3 * 4 + 1 + 1 + 66);
         queue.put(call('b', &[b"3"]));
-        assert_eq!(queue.submit(b"4", 9.0, 1000), None);
+        assert_eq!(queue.submit(b"4", None, 9.0, 1000), None);
     }
 
     #[test]

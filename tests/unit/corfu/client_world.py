@@ -36,6 +36,7 @@ from corfu.messages import (
     Entry,
     Fill,
     Filled,
+    FindStreams,
     GetLayout,
     GetTail,
     GetToken,
@@ -43,7 +44,9 @@ from corfu.messages import (
     Grant,
     HeldOffset,
     LayoutIs,
+    ListStreams,
     Message,
+    NamedStream,
     NotWritten,
     Offer,
     Read,
@@ -51,6 +54,7 @@ from corfu.messages import (
     Rejection,
     Spread,
     Stored,
+    StreamsAre,
     TailIs,
     Trim,
     TrimReached,
@@ -146,6 +150,7 @@ class FakeCluster:
     times: list[float] = field(default_factory=list)
     grants: dict[RequestId, Grant] = field(default_factory=dict)
     parked: list[asyncio.Event] = field(default_factory=list)
+    streams: dict[str, NamedStream] = field(default_factory=dict)
     sequence: int = 0
     script: Script = no_faults
     part_bytes: int = 60_000
@@ -356,6 +361,8 @@ class FakeCluster:
                 if not isinstance(grant, Grant):
                     return grant
                 return Carried(message.request, epoch, grant.offset, grant.window_end, 1000, 0)
+            case FindStreams() | ListStreams():
+                return self.tell_streams(message)
             case GetTail():
                 mark = Offset(self.trim_mark)
                 return TailIs(message.request, epoch, Offset(self.tail), mark, mark, 1000, 0)
@@ -365,6 +372,13 @@ class FakeCluster:
                 return TrimReached(message.request, epoch, mark, mark, 0, 0, 1, at_least=True)
             case _:
                 raise AssertionError(message)
+
+    def tell_streams(self, message: FindStreams | ListStreams) -> Message:
+        names = getattr(message, "names", self.streams)
+        for name in names if getattr(message, "create", False) else ():
+            self.streams.setdefault(name, NamedStream(name, len(self.streams) + 1))
+        found = tuple(self.streams[name] for name in names if name in self.streams)
+        return StreamsAre(message.request, found, len(self.streams))
 
     def write(self, message: Write | Spread) -> Message:
         held = self.head.get(message.offset)

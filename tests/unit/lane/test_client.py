@@ -38,6 +38,7 @@ class World:
             LINK,
             SESSION,
             patience_s=30.0,
+            streams={"a": 1, "b": 2, "c": 2**32 - 1},
             here=lambda: self.here,
             create_future=lambda: (self.loop or asyncio.get_running_loop()).create_future(),
             clock=lambda: 0.0,

@@ -8,18 +8,20 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::intern;
 use pyo3::prelude::*;
-use pyo3::types::{PyBytes, PyFloat, PyInt, PyList};
+use pyo3::types::{IntoPyDict, PyBytes, PyDict, PyFloat, PyInt, PyList};
 use pyo3::{PyTraverseError, PyVisit};
 
 use super::address;
 use super::endpoint::PlainRole;
+use super::labels::{Given, bytes_of, headers_of, pairs, time_us_of};
 use super::panics::caught;
 use super::submitted::{Lost, Waiting, take_lost};
 use super::tuples::position;
 use crate::carriage::Way;
 use crate::client::{self, Appended, HandedOver, Settings, View};
+use crate::labels::Label;
 use crate::outbox::Outbox;
-use crate::packing::{Call, Records};
+use crate::packing::{Bulk, Call, Records};
 use crate::peer::LinkSettings;
 use crate::role::{self, Message};
 use crate::shared::Shared;
@@ -52,7 +54,7 @@ const LATER: u8 = 1;
 const SOON: u8 = 2;
 
 /// A call's records, its deadline, its future and when it began.
-type CallFields<'py> = (Vec<Bound<'py, PyBytes>>, f64, Bound<'py, PyAny>, f64);
+type CallFields<'py> = (Vec<Bound<'py, PyAny>>, f64, Bound<'py, PyAny>, f64);
 
 /// An entry's id, bytes and calls.
 type EntryFields<'py> = (Bound<'py, PyBytes>, Bound<'py, PyBytes>, Vec<CallFields<'py>>);
@@ -80,6 +82,7 @@ pub struct Client {
     /// Futures of calls that stand in the log, with their offsets and indices.
     untold: Mutex<VecDeque<(Py<PyAny>, u64, usize)>>,
     tally: Mutex<Tally>,
+    streams: Py<PyDict>,
     here: Py<PyAny>,
     create_future: Py<PyAny>,
     clock: Py<PyAny>,
@@ -95,18 +98,20 @@ impl Client {
     /// Makes one that is not open.
     ///
     /// `settings` is what `client::Settings` has, `link` what `LinkSettings` has, in their order.
+    /// `streams` has their ids by their names, as they become known.
     /// `here` tells whether the log's event loop runs the caller, `create_future` is that loop's,
     /// `clock` returns the time, `pump` calls the method of that name, `wake` sees to it that it does
     /// after so many seconds, and `otherwise` is `submit` for all that is not plain. `failed` is called once with what was
     /// wrong, if nothing here is to be trusted any more: then `abandon` it.
     #[new]
-    #[pyo3(signature = (settings, link, session, *, patience_s, here, create_future, clock, pump, wake, otherwise, failed))]
+    #[pyo3(signature = (settings, link, session, *, patience_s, streams, here, create_future, clock, pump, wake, otherwise, failed))]
     #[allow(clippy::too_many_arguments)]
     fn new(
         settings: (bool, usize, usize, usize, usize, f64, f64, usize),
         link: (f64, f64, f64, usize, usize, usize),
         session: [u8; 16],
         patience_s: f64,
+        streams: Py<PyDict>,
         here: Py<PyAny>,
         create_future: Py<PyAny>,
         clock: Py<PyAny>,
@@ -144,6 +149,7 @@ impl Client {
             woken: AtomicU8::new(ASLEEP),
             untold: Mutex::default(),
             tally: Mutex::default(),
+            streams,
             here,
             create_future,
             clock,
@@ -165,32 +171,19 @@ impl Client {
         timeout: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyAny>> {
         let (own, py) = (slf.get(), slf.py());
-        let mut plain = own.plain(data).zip(own.patience_s(timeout));
-        // Another event loop of the same thread begins with a turn of its own.
-        if own.woken.load(Relaxed) == ASLEEP && !own.here.call0(py)?.is_truthy(py)? {
-            plain = None;
+        if let Some(record) = own.plain(data)
+            && let Some(submitted) = own.collect(py, record, None, timeout)?
+        {
+            return Ok(submitted);
         }
-        let Some((record, patience_s)) = plain else {
-            let arguments = pyo3::types::PyDict::new(py);
-            arguments.set_item("timeout", timeout)?;
-            return own.otherwise.bind(py).call((data,), Some(&arguments));
-        };
-        let now = own.now(py)?;
-        let deadline = now + patience_s;
-        let (submitted, wait_s) = own.with(|part| {
-            let found = part.queue.submit(record, deadline, own.bytes_target);
-            let submitted = if let Some((waiting, number)) = found {
-                waiting.submitted(number)
-            } else {
-                let caller = Waiting::new(&own.lost, own.create_future.clone_ref(py), now);
-                let submitted = caller.submitted(0);
-                part.queue.put(one(caller, deadline, true, record));
-                submitted
-            };
-            (submitted, part.wait_for_company_s())
-        })?;
-        own.wake_in(py, wait_s)?;
-        submitted.into_python(py)
+        let arguments = PyDict::new(py);
+        arguments.set_item("timeout", timeout)?;
+        own.otherwise.bind(py).call((data,), Some(&arguments))
+    }
+
+    /// Returns what appends to a stream; `otherwise` is its `submit` for all that is not plain.
+    fn stream(slf: Py<Self>, name: Py<PyAny>, otherwise: Py<PyAny>) -> StreamWriter {
+        StreamWriter { client: slf, name, id: AtomicU32::new(0), otherwise }
     }
 
     /// Queues one record as `Log.append` does; returns the future of its position. None, and nothing
@@ -201,13 +194,7 @@ impl Client {
         data: &Bound<'py, PyAny>,
         timeout: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Option<Bound<'py, PyAny>>> {
-        let plain = self.plain(data).zip(self.patience_s(timeout));
-        let Some((record, patience_s)) = plain else { return Ok(None) };
-        let now = self.now(py)?;
-        let future = self.create_future.bind(py).call0()?;
-        let caller = self.waiting(py, future.clone().unbind(), now);
-        self.put(py, one(caller, now + patience_s, false, record))?;
-        Ok(Some(future))
+        self.plain(data).map_or(Ok(None), |record| self.begin_one(py, record, None, timeout))
     }
 
     /// Whether `submit` may take what is plain.
@@ -226,18 +213,26 @@ impl Client {
         PlainRole::new(Plain(self.part.clone()))
     }
 
-    /// Queues the records of one call, for which somebody waits with `future`.
+    /// Queues the records of one call, for which somebody waits with `future`: bytes, or each a
+    /// `NewRecord`. False, and nothing is done: one is not plain, or the id of its stream not known.
     fn append(
         &self,
         py: Python<'_>,
-        records: Vec<Bound<'_, PyBytes>>,
+        records: Vec<Bound<'_, PyAny>>,
         deadline: f64,
         future: Py<PyAny>,
-    ) -> PyResult<()> {
+    ) -> PyResult<bool> {
         let mut packed = Records::default();
-        records.iter().for_each(|record| packed.push(record.as_bytes()));
+        for record in &records {
+            if let Ok(record) = record.cast::<PyBytes>() {
+                packed.push(record.as_bytes(), None);
+            } else if self.push_labelled(record, &mut packed).is_none() {
+                return Ok(false);
+            }
+        }
         let caller = self.waiting(py, future, self.now(py)?);
-        self.put(py, Call { caller, deadline, collecting: false, records: packed })
+        self.put(py, Call { caller, deadline, collecting: false, records: packed })?;
+        Ok(true)
     }
 
     /// Takes a call out that is in no entry yet, by its future.
@@ -437,6 +432,74 @@ impl Client {
 }
 
 impl Client {
+    /// Submits a record that may go this way; None if the call is not plain.
+    #[inline]
+    fn collect<'py>(
+        &self,
+        py: Python<'py>,
+        record: &[u8],
+        label: Option<&Label<'_>>,
+        timeout: Given<'_, 'py>,
+    ) -> PyResult<Option<Bound<'py, PyAny>>> {
+        let Some(patience_s) = self.patience_s(timeout) else { return Ok(None) };
+        // Another event loop of the same thread begins with a turn of its own.
+        if self.woken.load(Relaxed) == ASLEEP && !self.here.call0(py)?.is_truthy(py)? {
+            return Ok(None);
+        }
+        let now = self.now(py)?;
+        let deadline = now + patience_s;
+        let (submitted, wait_s) = self.with(|part| {
+            let found = part.queue.submit(record, label, deadline, self.bytes_target);
+            let submitted = if let Some((waiting, number)) = found {
+                waiting.submitted(number)
+            } else {
+                let caller = Waiting::new(&self.lost, self.create_future.clone_ref(py), now);
+                let submitted = caller.submitted(0);
+                part.queue.put(one(caller, deadline, true, record, label));
+                submitted
+            };
+            (submitted, part.wait_for_company_s())
+        })?;
+        self.wake_in(py, wait_s)?;
+        submitted.into_python(py).map(Some)
+    }
+
+    /// Does what `begin` does, with a record that may go this way.
+    fn begin_one<'py>(
+        &self,
+        py: Python<'py>,
+        record: &[u8],
+        label: Option<&Label<'_>>,
+        timeout: Given<'_, 'py>,
+    ) -> PyResult<Option<Bound<'py, PyAny>>> {
+        let Some(patience_s) = self.patience_s(timeout) else { return Ok(None) };
+        let now = self.now(py)?;
+        let future = self.create_future.bind(py).call0()?;
+        let caller = self.waiting(py, future.clone().unbind(), now);
+        self.put(py, one(caller, now + patience_s, false, record, label))?;
+        Ok(Some(future))
+    }
+
+    /// Adds a `NewRecord` to others; None if it is not plain.
+    fn push_labelled(&self, record: &Bound<'_, PyAny>, records: &mut Records) -> Option<()> {
+        let py = record.py();
+        let field = |name| record.getattr(name).ok();
+        let (data, key) = (field(intern!(py, "data"))?, field(intern!(py, "key"))?);
+        let label = Label {
+            stream: self.stream_id(&field(intern!(py, "stream"))?)?,
+            key: bytes_of(Some(&key))?,
+            headers: &headers_of(Some(&field(intern!(py, "headers"))?))?,
+            time_us: field(intern!(py, "time_us"))?.extract().ok()?,
+            is_null: data.is_none(),
+        };
+        records.push(bytes_of(Some(&data))?.unwrap_or_default(), Some(&label));
+        Some(())
+    }
+
+    fn stream_id(&self, name: &Bound<'_, PyAny>) -> Option<u32> {
+        self.streams.bind(name.py()).get_item(name).ok()??.extract().ok()
+    }
+
     /// Returns a record that may go this way.
     fn plain<'a>(&self, data: &'a Bound<'_, PyAny>) -> Option<&'a [u8]> {
         let record = data.cast_exact::<PyBytes>().ok().map(PyBytesMethods::as_bytes)?;
@@ -518,6 +581,88 @@ impl Client {
     }
 }
 
+/// Appends to one stream, as its `Client` does to none.
+#[pyclass(frozen)]
+pub struct StreamWriter {
+    client: Py<Client>,
+    name: Py<PyAny>,
+    /// 0 until it is known.
+    id: AtomicU32,
+    otherwise: Py<PyAny>,
+}
+
+#[pymethods]
+impl StreamWriter {
+    /// Queue one record to be appended and return at once.
+    ///
+    /// See `corfu.Stream.submit`.
+    #[pyo3(signature = (data, *, key=None, headers=None, time=None, timeout=None))]
+    fn submit<'py>(
+        &self,
+        data: &Bound<'py, PyAny>,
+        key: Option<&Bound<'py, PyAny>>,
+        headers: Option<&Bound<'py, PyAny>>,
+        time: Option<&Bound<'py, PyAny>>,
+        timeout: Option<&Bound<'py, PyAny>>,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let py = data.py();
+        if let Some(headers) = headers_of(headers)
+            && let Some((record, label)) = self.plain(data, key, &headers, time)
+            && let Some(submitted) = self.client.get().collect(py, record, Some(&label), timeout)?
+        {
+            return Ok(submitted);
+        }
+        let arguments = [("key", key), ("headers", headers), ("time", time), ("timeout", timeout)];
+        self.otherwise.bind(py).call((data,), Some(&arguments.into_py_dict(py)?))
+    }
+
+    /// See `Client.begin`.
+    fn begin<'py>(
+        &self,
+        data: &Bound<'py, PyAny>,
+        key: Option<&Bound<'py, PyAny>>,
+        headers: Option<&Bound<'py, PyAny>>,
+        time: Option<&Bound<'py, PyAny>>,
+        timeout: Option<&Bound<'py, PyAny>>,
+    ) -> PyResult<Option<Bound<'py, PyAny>>> {
+        let Some(headers) = headers_of(headers) else { return Ok(None) };
+        let Some((record, label)) = self.plain(data, key, &headers, time) else { return Ok(None) };
+        self.client.get().begin_one(data.py(), record, Some(&label), timeout)
+    }
+
+    fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
+        visit.call(&self.client)?;
+        visit.call(&self.otherwise)
+    }
+}
+
+impl StreamWriter {
+    /// Returns a record that may go this way, and its label.
+    #[inline]
+    fn plain<'a>(
+        &self,
+        data: &'a Bound<'_, PyAny>,
+        key: Given<'a, '_>,
+        headers: &'a [u8],
+        time: Given<'_, '_>,
+    ) -> Option<(&'a [u8], Label<'a>)> {
+        let client = self.client.get();
+        if self.id.load(Relaxed) == 0 {
+            self.id.store(client.stream_id(self.name.bind(data.py()))?, Relaxed);
+        }
+        let record = bytes_of(Some(data))?.unwrap_or_default();
+        let label = Label {
+            stream: self.id.load(Relaxed),
+            key: bytes_of(key)?,
+            headers,
+            time_us: time_us_of(time)?,
+            is_null: data.is_none(),
+        };
+        let fits = Bulk::default().with(record, Some(&label)).entry_bytes() <= client.bytes_target;
+        (fits && client.is_open_here()).then_some((record, label))
+    }
+}
+
 struct Plain(Shared<Part>);
 
 impl role::PlainRole for Plain {
@@ -535,10 +680,29 @@ impl role::PlainRole for Plain {
 }
 
 /// Returns a call with one record.
-fn one(caller: Waiting, deadline: f64, collecting: bool, record: &[u8]) -> Call<Waiting> {
+fn one(
+    caller: Waiting,
+    deadline: f64,
+    collecting: bool,
+    record: &[u8],
+    label: Option<&Label<'_>>,
+) -> Call<Waiting> {
     let mut records = Records::default();
-    records.push(record);
+    records.push(record, label);
     Call { caller, deadline, collecting, records }
+}
+
+/// Returns the bytes of a record of no stream; else stream, data, key, headers and time.
+fn record_fields<'py>(
+    py: Python<'py>,
+    (record, label): (&[u8], Label<'_>),
+) -> PyResult<Bound<'py, PyAny>> {
+    if label.stream == 0 {
+        return Ok(PyBytes::new(py, record).into_any());
+    }
+    let data = (!label.is_null).then_some(record);
+    let fields = (label.stream, data, label.key, pairs(py, &label)?, label.time_us);
+    Ok(fields.into_pyobject(py)?.into_any())
 }
 
 fn handed_over_fields<'py>(
@@ -548,9 +712,9 @@ fn handed_over_fields<'py>(
     let token = handed_over.token.map(|token| (token.offset, token.window_end));
     let entries = handed_over.entries.into_iter().map(|entry| {
         let body = PyBytes::new(py, &entry.parts().concat());
-        let mut records = entry.records.iter().map(|record| PyBytes::new(py, record));
+        let mut records = entry.records.labelled().map(|each| record_fields(py, each));
         let calls = entry.calls.into_iter().map(|call| {
-            let own = records.by_ref().take(call.count).collect();
+            let own = records.by_ref().take(call.count).collect::<PyResult<_>>()?;
             let fate = call.caller.released();
             Ok((own, call.deadline, fate.future(py)?.clone(), fate.began))
         });
@@ -562,7 +726,8 @@ fn handed_over_fields<'py>(
 
 fn queued_fields(py: Python<'_>, calls: VecDeque<Call<Waiting>>) -> PyResult<Vec<CallFields<'_>>> {
     let fields = calls.into_iter().map(|call| {
-        let records = call.records.iter().map(|record| PyBytes::new(py, record)).collect();
+        let records = call.records.labelled().map(|each| record_fields(py, each));
+        let records = records.collect::<PyResult<_>>()?;
         let fate = call.caller.released();
         Ok((records, call.deadline, fate.future(py)?.clone(), fate.began))
     });

@@ -9,6 +9,7 @@ mod endpoint;
 mod entries;
 mod grants;
 mod index;
+mod labels;
 mod panics;
 mod parked;
 mod ready;
@@ -75,6 +76,8 @@ fn plant(bug: String) {
 fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     panics::note_quietly();
     module.add_class::<client::Client>()?;
+    module.add_class::<client::StreamWriter>()?;
+    module.add_function(wrap_pyfunction!(labels::stream_records, module)?)?;
     module.add_class::<submitted::Submitted>()?;
     module.add_class::<disk_thread::DiskThread>()?;
     module.add_class::<disk_thread::Durable>()?;

@@ -37,7 +37,8 @@ pub struct Records {
 }
 
 impl Records {
-    fn record<'py>(&self, py: Python<'py>, index: usize) -> Bound<'py, PyBytes> {
+    /// Returns the one at an index that is there.
+    pub fn record<'py>(&self, py: Python<'py>, index: usize) -> Bound<'py, PyBytes> {
         let (start, end) = (self.places[index] as usize, self.places[index + 1] as usize);
         PyBytes::new(py, &self.entry.bind(py).as_bytes()[start..end])
     }

@@ -1,0 +1,126 @@
+"""The names of an embedded log's streams: one small file, replaced whole when a stream is made.
+
+A name is durable before an entry has its id. The id comes from the name, not from a count: should
+the file ever be lost, a stream that is made again finds its own records, and not another's.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+from collections.abc import Mapping, Sequence
+
+import xxhash
+
+from corfu.client.directory import nearest
+from corfu.errors import (
+    CorruptionError,
+    LimitError,
+    UnavailableError,
+    UnknownStreamError,
+    UsageError,
+)
+from corfu.journal.planner import replace_file
+from corfu.messages import STREAMS_MAX
+from corfu.ports import Disk, DiskWorker
+from corfu.types import StreamId
+
+STREAMS_NAME = "streams"
+
+_HEAD = b"CORFUSTR\0\1"
+_STREAM = struct.Struct(">IB")
+_DIGEST_BYTES = 8
+_ID_MAX = 2**32 - 1
+
+
+def encode_names(ids: Mapping[str, StreamId]) -> bytes:
+    """Return the file that holds these streams."""
+    rows = (_STREAM.pack(id_, len(name)) + name.encode() for name, id_ in ids.items())
+    data = b"".join((_HEAD, *rows))
+    return data + xxhash.xxh3_64_digest(data)
+
+
+def read_names(disk: Disk, path: str) -> dict[str, StreamId]:
+    """Return the streams of the folder at `path`, all of them durable.
+
+    Raises:
+        CorruptionError: Their file is damaged, or of a later version.
+    """
+    if STREAMS_NAME not in disk.names():
+        return {}
+    # A process may have been killed between renaming the file and syncing the folder.
+    disk.sync_folder()
+    whole = disk.read(STREAMS_NAME, 0, disk.size(STREAMS_NAME))
+    data, name = whole[:-_DIGEST_BYTES], f"{path}/{STREAMS_NAME}"
+    if whole[-_DIGEST_BYTES:] != xxhash.xxh3_64_digest(data):
+        advice = "move it away and create each stream again, which brings back its records"
+        raise CorruptionError(name, f"its digest is wrong: {advice}")
+    if not data.startswith(_HEAD):
+        raise CorruptionError(name, "a later version has written it")
+    ids, at = {}, len(_HEAD)
+    while at < len(data):
+        id_, length = _STREAM.unpack_from(data, at)
+        at += _STREAM.size + length
+        ids[data[at - length : at].decode()] = StreamId(id_)
+    return ids
+
+
+class LocalNames:
+    """See `corfu.client.packing.StreamNames`."""
+
+    def __init__(self, known: Mapping[str, StreamId], worker: DiskWorker) -> None:
+        """Take the streams that are there, and who writes their file."""
+        self.known = dict(known)
+        self._ids = dict(known)
+        """Those that are not durable yet, too."""
+        self._taken = set(known.values())
+        self._worker = worker
+        self._writing: asyncio.Future[OSError | None] | None = None
+        self.closed = False
+        """The worker takes nothing any more."""
+
+    async def stream_ids(
+        self, names: Sequence[str], deadline: float, *, create: bool
+    ) -> tuple[StreamId, ...]:
+        """See `Backend`."""
+        for name in names:
+            if name not in self.known and not create:
+                raise UnknownStreamError(name, nearest(name, self.known))
+            if name not in self._ids:
+                self._add(name)
+        while new := [name for name in names if name not in self.known]:
+            doing = f"creating the stream {new[0]!r}"
+            try:
+                async with asyncio.timeout_at(deadline):
+                    error = await asyncio.shield(self._writing or self._write())
+            except TimeoutError:
+                why = "the disk did not answer in time"
+                raise UnavailableError(f"{doing}: {why}", "unknown") from None
+            if error is not None:
+                raise UnavailableError(f"{doing}: {error.strerror or error}", "unknown")
+        return tuple(self.known[name] for name in names)
+
+    def _add(self, name: str) -> None:
+        if len(self._ids) >= STREAMS_MAX:
+            raise LimitError("streams", STREAMS_MAX)
+        id_ = xxhash.xxh3_64_intdigest(name.encode()) % _ID_MAX + 1
+        while id_ in self._taken:
+            id_ = id_ % _ID_MAX + 1
+        self._ids[name] = StreamId(id_)
+        self._taken.add(StreamId(id_))
+
+    def _write(self) -> asyncio.Future[OSError | None]:
+        """Begin to write all names; those that come meanwhile go together the next time."""
+        if self.closed:
+            raise UsageError("the log was closed")
+        ids = dict(self._ids)
+        self._writing = writing = asyncio.get_running_loop().create_future()
+
+        def done(error: OSError | None) -> None:
+            self._writing = None
+            if error is None:
+                self.known.update(ids)
+            writing.set_result(error)
+
+        self._worker.background(replace_file(STREAMS_NAME, encode_names(ids)), done)
+        return writing

@@ -1,0 +1,302 @@
+//! What the headers of an entry say of its records. The twin of `corfu/labels.py`, which has their
+//! bytes.
+
+use twox_hash::XxHash3_64;
+
+const SLOTS: u16 = 1024;
+const GROUP_SLOTS: u16 = SLOTS / 64;
+const RUNS_MAX: usize = 64;
+const FORM: u8 = 1;
+const PLAIN_BYTES: usize = 12;
+const RUN_BYTES: usize = 8;
+
+/// The beginning, the codec, the heads of all columns, and one slot for all records.
+const FIXED_BYTES: usize = PLAIN_BYTES + 1 + 6 * 5 + 2;
+
+/// The length of a key or value that is not there, which is not the same as an empty one.
+const NULL: u32 = u32::MAX;
+
+const LABELLED: u8 = 1;
+const KEYED: u8 = 2;
+const HEADED: u8 = 4;
+const TIMED: u8 = 8;
+
+#[derive(Clone, Copy)]
+enum Column {
+    Runs = 1,
+    Slots,
+    Keys,
+    Headers,
+    Times,
+    Nulls,
+}
+
+/// A name, and a value that may be null.
+pub type Header<'a> = (&'a str, Option<&'a [u8]>);
+
+/// What is said of one record; by default, that it is of no stream.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Label<'a> {
+    /// Which one it belongs to; 0: none.
+    pub stream: u32,
+    /// What it is about.
+    pub key: Option<&'a [u8]>,
+    /// Names and values, as `push_header` writes them.
+    pub headers: &'a [u8],
+    /// Microseconds since 1970, if it is not when its entry is packed.
+    pub time_us: Option<i64>,
+    /// It has no data, which is not the same as empty data.
+    pub is_null: bool,
+}
+
+impl Label<'_> {
+    /// Returns which columns a record of a stream needs; see `frame_bytes`.
+    pub fn columns(&self) -> u8 {
+        let bit = |is_set, bit| if is_set { bit } else { 0 };
+        LABELLED
+            | bit(self.key.is_some(), KEYED)
+            | bit(!self.headers.is_empty(), HEADED)
+            | bit(self.time_us.is_some(), TIMED)
+    }
+
+    /// Returns what it takes in them, beside what every record does.
+    pub fn bytes(&self) -> usize {
+        self.key.map_or(0, <[u8]>::len) + self.headers.len() + 4 * usize::from(self.is_null)
+    }
+}
+
+/// Returns the slot of a key: the same for everybody, for ever.
+pub fn slot_of(key: &[u8]) -> u16 {
+    (XxHash3_64::oneshot(key) % u64::from(SLOTS)) as u16
+}
+
+/// Returns how long an entry's headers are at most, without the `bytes` of its labels.
+pub fn frame_bytes(columns: u8, count: usize, runs: usize) -> usize {
+    let width = |bit, bytes| if columns & bit == 0 { 0 } else { bytes };
+    let each = width(KEYED, 6) + width(HEADED, 4) + width(TIMED, 8);
+    width(LABELLED, FIXED_BYTES + each * count + RUN_BYTES * runs)
+}
+
+/// Adds a header to those of a record; None if it cannot fit an entry.
+pub fn push_header(headers: &mut Vec<u8>, name: &str, value: Option<&[u8]>) -> Option<()> {
+    let length = value.map(|value| u16::try_from(value.len())).transpose().ok()?;
+    headers.extend(u16::try_from(name.len()).ok()?.to_be_bytes());
+    headers.extend_from_slice(name.as_bytes());
+    headers.extend(length.map_or(NULL, u32::from).to_be_bytes());
+    headers.extend_from_slice(value.unwrap_or_default());
+    Some(())
+}
+
+/// A label without its key and its headers. A `slot` of `SLOTS` is none.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Row {
+    stream: u32,
+    key_bytes: u32,
+    headers_bytes: u32,
+    slot: u16,
+    is_null: bool,
+    time_us: Option<i64>,
+}
+
+/// The labels of records, in their order.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Labels {
+    rows: Vec<Row>,
+    keys: Vec<u8>,
+    headers: Vec<u8>,
+}
+
+impl Labels {
+    /// Adds one behind the others.
+    pub fn push(&mut self, label: &Label<'_>) {
+        self.rows.push(Row {
+            stream: label.stream,
+            key_bytes: label.key.map_or(NULL, |key| key.len() as u32),
+            headers_bytes: label.headers.len() as u32,
+            slot: label.key.map_or(SLOTS, slot_of),
+            is_null: label.is_null,
+            time_us: label.time_us,
+        });
+        if let Some(key) = label.key {
+            self.keys.extend_from_slice(key);
+        }
+        if !label.headers.is_empty() {
+            self.headers.extend_from_slice(label.headers);
+        }
+    }
+
+    /// Adds those of records of no stream, until there are so many.
+    pub fn fill(&mut self, count: usize) {
+        (self.rows.len()..count).for_each(|_| self.push(&Label::default()));
+    }
+
+    /// Adds others behind these.
+    pub fn extend(&mut self, others: &Labels) {
+        self.rows.extend_from_slice(&others.rows);
+        self.keys.extend_from_slice(&others.keys);
+        self.headers.extend_from_slice(&others.headers);
+    }
+
+    /// Iterates over them, in order.
+    pub fn iter(&self) -> impl Iterator<Item = Label<'_>> {
+        let (mut keys, mut headers) = (&self.keys[..], &self.headers[..]);
+        self.rows.iter().map(move |row| Label {
+            stream: row.stream,
+            key: take_value(&mut keys, row.key_bytes).flatten(),
+            headers: take_value(&mut headers, row.headers_bytes).flatten().unwrap_or_default(),
+            time_us: row.time_us,
+            is_null: row.is_null,
+        })
+    }
+
+    /// Writes the headers of their entry; `slot` and `now_us` are for those that have none.
+    pub fn encode(&self, columns: u8, slot: u16, now_us: i64, out: &mut Vec<u8>) {
+        let rows = self.rows.iter();
+        let runs = self.rows.chunk_by(|one, next| one.stream == next.stream);
+        let runs: Vec<_> = runs.map(|run| [run[0].stream, run.len() as u32]).collect();
+        let (listed, unlisted) = runs.split_at(if runs.len() <= RUNS_MAX { runs.len() } else { 0 });
+        let slots = rows.clone().map(|row| if row.slot == SLOTS { slot } else { row.slot });
+        let groups = slots.clone().fold(0_u64, |groups, slot| groups | 1 << (slot / GROUP_SLOTS));
+        out.extend([FORM, listed.len() as u8]);
+        out.extend(((PLAIN_BYTES + RUN_BYTES * listed.len()) as u16).to_be_bytes());
+        out.extend(groups.to_be_bytes());
+        out.extend(listed.as_flattened().iter().flat_map(|number| number.to_be_bytes()));
+        // No codec.
+        out.push(0);
+        let unlisted = unlisted.as_flattened().iter().map(|number| number.to_be_bytes());
+        column(out, Column::Runs, unlisted, &[]);
+        if slots.clone().any(|slot| slot != 0) {
+            column(out, Column::Slots, one_for_all(slots).map(u16::to_be_bytes), &[]);
+        }
+        if columns & KEYED != 0 {
+            let lengths = rows.clone().map(|row| row.key_bytes.to_be_bytes());
+            column(out, Column::Keys, lengths, &self.keys);
+        }
+        if columns & HEADED != 0 {
+            let lengths = rows.clone().map(|row| row.headers_bytes.to_be_bytes());
+            column(out, Column::Headers, lengths, &self.headers);
+        }
+        if columns & TIMED != 0 {
+            let times = rows.clone().map(|row| row.time_us.unwrap_or(now_us));
+            column(out, Column::Times, one_for_all(times).map(i64::to_be_bytes), &[]);
+        }
+        let nulls = (0_u32..).zip(rows).filter(|(_, row)| row.is_null);
+        column(out, Column::Nulls, nulls.map(|(index, _)| index.to_be_bytes()), &[]);
+    }
+}
+
+/// Returns only the first, where all are the same.
+fn one_for_all<T: PartialEq>(all: impl Iterator<Item = T> + Clone) -> impl Iterator<Item = T> {
+    let first = all.clone().next();
+    let are_same = all.clone().all(|each| Some(each) == first);
+    all.take(if are_same { 1 } else { usize::MAX })
+}
+
+/// Writes a column of numbers and of what follows them; an empty one is left out.
+fn column<const N: usize>(
+    out: &mut Vec<u8>,
+    column: Column,
+    numbers: impl Iterator<Item = [u8; N]>,
+    rest: &[u8],
+) {
+    let at = out.len();
+    out.extend([column as u8, 0, 0, 0, 0]);
+    out.extend(numbers.flatten());
+    out.extend_from_slice(rest);
+    match (out.len() - at - 5) as u32 {
+        0 => out.truncate(at),
+        length => out[at + 1..at + 5].copy_from_slice(&length.to_be_bytes()),
+    }
+}
+
+/// Takes a value of a length, which may say that it is null; None if it is cut short.
+fn take_value<'a>(rest: &mut &'a [u8], length: u32) -> Option<Option<&'a [u8]>> {
+    if length == NULL { Some(None) } else { rest.split_off(..length as usize).map(Some) }
+}
+
+fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
+    rest.split_off(..N)?.try_into().ok()
+}
+
+/// Returns the names and values of a record's headers; None if they are malformed.
+pub fn header_pairs(mut headers: &[u8]) -> Option<Vec<Header<'_>>> {
+    let mut pairs = Vec::new();
+    while !headers.is_empty() {
+        let length = u16::from_be_bytes(take(&mut headers)?);
+        let name = std::str::from_utf8(headers.split_off(..usize::from(length))?).ok()?;
+        let length = u32::from_be_bytes(take(&mut headers)?);
+        pairs.push((name, take_value(&mut headers, length)?));
+    }
+    Some(pairs)
+}
+
+/// Returns the slot and the label of each of an entry's records; None if the columns are malformed,
+/// or do not fit the `runs` and slot `groups` that stand before them.
+pub fn decode(
+    runs: Option<Vec<(u32, u32)>>,
+    groups: u64,
+    mut columns: &[u8],
+    count: usize,
+) -> Option<Vec<(u16, Label<'_>)>> {
+    let mut found = [None; 256];
+    while let Some([number]) = take(&mut columns) {
+        let length = u32::from_be_bytes(take(&mut columns)?);
+        if found[usize::from(number)].replace(columns.split_off(..length as usize)?).is_some() {
+            return None;
+        }
+    }
+    let found = |column| found[column as usize];
+    let runs = runs.or_else(|| {
+        let runs = numbers(found(Column::Runs)?)?.iter().map(|run| u64::from_be_bytes(*run));
+        Some(runs.map(|run| ((run >> 32) as u32, run as u32)).collect())
+    })?;
+    let counts = runs.iter().map(|run| run.1 as usize);
+    if counts.clone().any(|count| count == 0) || counts.sum::<usize>() != count {
+        return None;
+    }
+    let streams = runs.iter().flat_map(|run| std::iter::repeat_n(run.0, run.1 as usize));
+    let slots = for_each(found(Column::Slots).unwrap_or(&[0, 0]), count)?.map(u16::from_be_bytes);
+    let mut all = Vec::with_capacity(count);
+    all.extend(slots.zip(streams.map(|stream| Label { stream, ..Label::default() })));
+    let group = |slot| 1_u64.checked_shl(u32::from(slot / GROUP_SLOTS));
+    if all.iter().try_fold(0, |groups, each| Some(groups | group(each.0)?))? != groups {
+        return None;
+    }
+    if let Some(keys) = found(Column::Keys) {
+        all.iter_mut().zip(values(keys, count)?).for_each(|(each, key)| each.1.key = key);
+    }
+    if let Some(headers) = found(Column::Headers) {
+        for (each, headers) in all.iter_mut().zip(values(headers, count)?) {
+            each.1.headers = headers.filter(|headers| header_pairs(headers).is_some())?;
+        }
+    }
+    if let Some(times) = found(Column::Times) {
+        for (each, time) in all.iter_mut().zip(for_each(times, count)?) {
+            each.1.time_us = Some(i64::from_be_bytes(time));
+        }
+    }
+    let nulls = numbers(found(Column::Nulls).unwrap_or_default())?;
+    for index in nulls {
+        all.get_mut(u32::from_be_bytes(*index) as usize)?.1.is_null = true;
+    }
+    nulls.is_sorted_by(|one, next| one < next).then_some(all)
+}
+
+fn numbers<const N: usize>(column: &[u8]) -> Option<&[[u8; N]]> {
+    let (numbers, rest) = column.as_chunks();
+    rest.is_empty().then_some(numbers)
+}
+
+/// Returns a number for each record; one that stands alone is that of all.
+fn for_each<const N: usize>(column: &[u8], count: usize) -> Option<impl Iterator<Item = [u8; N]>> {
+    let numbers = numbers(column).filter(|numbers| [1, count].contains(&numbers.len()))?;
+    Some(numbers.iter().copied().cycle())
+}
+
+fn values(mut column: &[u8], count: usize) -> Option<Vec<Option<&[u8]>>> {
+    let mut found = Vec::with_capacity(count);
+    for length in numbers(column.split_off(..4 * count)?)? {
+        found.push(take_value(&mut column, u32::from_be_bytes(*length))?);
+    }
+    column.is_empty().then_some(found)
+}

@@ -1,0 +1,102 @@
+//! Labels, from and for Python: what a caller says of a record, and what a reader gets.
+
+use pyo3::ffi;
+use pyo3::prelude::*;
+use pyo3::sync::PyOnceLock;
+use pyo3::types::{PyBytes, PyDict, PyFloat, PyInt, PyList, PyString, PyTuple, PyType};
+
+use super::tuples::position;
+use crate::labels::{self, Label, header_pairs, push_header};
+
+static RECORD: PyOnceLock<Py<PyType>> = PyOnceLock::new();
+
+/// Python looks at later times, and at those before 1970.
+const TIME_S_MAX: f64 = 2e11;
+
+/// An argument that may be None.
+pub type Given<'a, 'py> = Option<&'a Bound<'py, PyAny>>;
+
+/// Returns bytes that may be absent; None if they are something else.
+pub fn bytes_of<'a>(given: Given<'a, '_>) -> Option<Option<&'a [u8]>> {
+    match given.filter(|given| !given.is_none()) {
+        Some(given) => Some(Some(given.cast_exact::<PyBytes>().ok()?.as_bytes())),
+        None => Some(None),
+    }
+}
+
+/// Returns seconds that may be absent, in microseconds; None if they are not plain.
+pub fn time_us_of(given: Given<'_, '_>) -> Option<Option<i64>> {
+    let Some(time) = given else { return Some(None) };
+    let is_number = time.is_exact_instance_of::<PyFloat>() || time.is_exact_instance_of::<PyInt>();
+    let seconds: f64 = is_number.then(|| time.extract().ok())??;
+    (0.0..TIME_S_MAX).contains(&seconds).then(|| Some((seconds * 1e6).round_ties_even() as i64))
+}
+
+/// Returns headers as they stand in an entry; None if they are not plain. No iterator is used up.
+pub fn headers_of(given: Given<'_, '_>) -> Option<Vec<u8>> {
+    let mut headers = Vec::new();
+    let Some(given) = given else { return Some(headers) };
+    let mut push = |(name, value): (Bound<'_, PyAny>, Bound<'_, PyAny>)| {
+        let name = name.cast::<PyString>().ok()?.to_str().ok()?;
+        push_header(&mut headers, name, bytes_of(Some(&value))?)
+    };
+    if let Ok(pairs) = given.cast_exact::<PyDict>() {
+        pairs.iter().try_for_each(push)?;
+    } else if given.is_exact_instance_of::<PyList>() || given.is_exact_instance_of::<PyTuple>() {
+        given.try_iter().ok()?.try_for_each(|pair| push(pair.ok()?.extract().ok()?))?;
+    } else {
+        return None;
+    }
+    Some(headers)
+}
+
+/// Returns the headers of a label, which are sound, as a tuple of pairs.
+pub fn pairs<'py>(py: Python<'py>, label: &Label<'_>) -> PyResult<Bound<'py, PyTuple>> {
+    PyTuple::new(py, header_pairs(label.headers).expect("headers that were checked"))
+}
+
+/// Does what `stream_records` in `corfu/streams.py` does; None where that raises an error.
+#[pyfunction]
+pub fn stream_records<'py>(
+    value: &Bound<'py, PyAny>,
+    summary: (Option<Vec<(u32, u32)>>, u64),
+    columns: &[u8],
+    names: &Bound<'py, PyDict>,
+    slots: &[u8],
+) -> PyResult<Option<Bound<'py, PyList>>> {
+    let py = value.py();
+    let (offset, records) = (value.getattr("offset")?, value.getattr("records")?);
+    let Some(labels) = labels::decode(summary.0, summary.1, columns, records.len()?) else {
+        return Ok(None);
+    };
+    let packed = PyFloat::new(py, value.getattr("timestamp_us")?.extract::<f64>()? / 1e6);
+    let class = RECORD.import(py, "corfu.streams", "StreamRecord")?;
+    let compiled = records.cast_exact::<super::records::Records>().ok();
+    let (found, mut named) = (PyList::empty(py), (0, None));
+    for (index, (slot, label)) in labels.iter().enumerate() {
+        if named.0 != label.stream {
+            named = (label.stream, names.get_item(label.stream)?);
+        }
+        let (Some(name), Some(1)) = (&named.1, slots.get(usize::from(*slot))) else { continue };
+        let data = match compiled {
+            _ if label.is_null => None,
+            Some(records) => Some(records.get().record(py, index).into_any()),
+            None => Some(records.get_item(index)?),
+        };
+        let place = position(&offset, index)?;
+        // SAFETY: it is a tuple that the collector looks at, and need not: it holds two numbers.
+        unsafe { ffi::PyObject_GC_UnTrack(place.as_ptr().cast()) };
+        let time = label.time_us.map(|time| PyFloat::new(py, time as f64 / 1e6));
+        let time = time.as_ref().unwrap_or(&packed);
+        found.append(class.call1((
+            name,
+            place,
+            data,
+            label.key,
+            pairs(py, label)?,
+            time,
+            slot,
+        ))?)?;
+    }
+    Ok(Some(found))
+}
