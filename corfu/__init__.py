@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     )
     from corfu.labels import NewRecord
     from corfu.log import EARLIEST, LATEST, Edge, Log, LogStats, Place
+    from corfu.member import Member
     from corfu.streams import Stream, StreamRecord
     from corfu.types import Position, Record, State
 
@@ -58,6 +59,7 @@ __all__ = [
     "LogStateError",
     "LogStats",
     "LostError",
+    "Member",
     "MissingCodecError",
     "NewRecord",
     "NotAppendedError",
@@ -111,6 +113,7 @@ _HOMES = {
     "NewRecord": "corfu.labels",
     "Stream": "corfu.streams",
     "StreamRecord": "corfu.streams",
+    "Member": "corfu.member",
     "Position": "corfu.types",
     "Record": "corfu.types",
     "State": "corfu.types",

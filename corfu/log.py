@@ -38,6 +38,7 @@ from corfu.errors import (
 )
 from corfu.filters import ALL_SLOTS, Filter, slot_bits
 from corfu.labels import NewRecord
+from corfu.member import Member, OnSlots, Terms
 from corfu.places import (
     EARLIEST,
     LATEST,
@@ -118,6 +119,7 @@ class Log:
         self._own_pid = pid()
         self._here = here
         self._streams: dict[str, Stream] = {}
+        self._members: list[Member] = []
         self._closed = False
         self._broken: CorfuError | None = None
         """What every call raises from now on, if something else than `close` has ended the log."""
@@ -397,6 +399,60 @@ class Log:
         names = checked_streams(streams)
         return _with_records(self._read_streams(names, start, follow=True, on_lost=on_lost))
 
+    def group(
+        self,
+        group: str,
+        *,
+        streams: Iterable[str],
+        start: Place | Edge | datetime = EARLIEST,
+        on_slots: OnSlots | None = None,
+        on_lost: OnLost = "raise",
+        on_trimmed: OnLost = "raise",
+        name: str | None = None,
+    ) -> Member:
+        """Return a member of a group: readers that share streams, and whose cursors are kept.
+
+            async with log.group("mailer", streams=["orders"]) as member:
+                async for record in member:
+                    ...
+
+        Each key is with one member at a time, in log order. After a crash the records since the
+        last stored cursor come again; after a clean stop or a change of hands none does.
+
+        Args:
+            group: Its name. The first member makes it.
+            streams: What it reads. They must exist, and every member must name the same.
+            start: Where it begins, if this member makes it.
+            on_slots: Called as `on_slots(gained, lost)`: before the first record of a gained slot,
+                and after the last of a lost one. Unless the lease ran out, no other member has a
+                lost slot before the call returns. One that begins anew, as by a reset, may be in
+                both: drop the lost first.
+            on_lost: "skip" steps over offsets of which no sound copy is left.
+            on_trimmed: "skip" steps over what was trimmed before the group had read it.
+            name: What `corfu group show` calls this member; by default its host and process.
+
+        Raises:
+            UsageError: The log is embedded; or, on entering, the group reads other streams.
+        """
+        self._check()
+        if not isinstance(start, datetime):
+            check_start(start)
+        check_on_lost(on_lost)
+        if on_trimmed not in ("raise", "skip"):
+            raise UsageError(f'on_trimmed is "raise" or "skip", not {on_trimmed!r}')
+        if on_slots is not None and not callable(on_slots):
+            raise UsageError(f"on_slots is a function, not {type(on_slots).__name__}")
+        if name is not None and not (isinstance(name, str) and name.isprintable()):
+            raise UsageError(f"a member's name is a line of text, not {name!r}")
+        names = checked_name(group, "group"), checked_streams(streams)
+        return self._member(Terms(*names, start, on_slots, on_lost, on_trimmed, name))
+
+    def _member(self, terms: Terms) -> Member:
+        raise UsageError(
+            "an embedded log has no groups: use follow(start, streams=[...]) and keep the position"
+            " yourself, or connect to a cluster (`corfu dev` starts one)"
+        )
+
     async def seek(self, time: float | datetime, *, timeout: float | None = None) -> Offset:
         """Return where the log crosses a time: the first entry there that is not older.
 
@@ -503,7 +559,14 @@ class Log:
             raise UsageError(OTHER_LOOP)
         seconds = checked_timeout(timeout, at_once=True)
         self._closed = True
-        await self._backend.close(self._close_s if seconds is None else seconds)
+        seconds = self._close_s if seconds is None else seconds
+        try:
+            if self._members:
+                until = self._now() + seconds
+                await asyncio.gather(*(member._leave(seconds) for member in self._members))
+                seconds = until - self._now()
+        finally:
+            await self._backend.close(seconds)
 
     async def __aenter__(self) -> Self:
         return self

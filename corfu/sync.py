@@ -17,8 +17,12 @@ from __future__ import annotations
 import asyncio
 import atexit
 import concurrent.futures
+import inspect
+import math
 import os
+import queue
 import threading
+import time
 from collections.abc import (
     AsyncGenerator,
     Awaitable,
@@ -26,6 +30,7 @@ from collections.abc import (
     Coroutine,
     Generator,
     Iterable,
+    Iterator,
     Sequence,
 )
 from datetime import datetime
@@ -41,6 +46,7 @@ from corfu.entry import Batch
 from corfu.errors import UsageError
 from corfu.labels import NewRecord
 from corfu.log import EARLIEST, LATEST, Edge, Log, LogStats, OnLost, Place
+from corfu.member import Handle, Job, Member, NotAwaitedError, OnSlots, Worker
 from corfu.runtime.opening import Dictionary, Tracing
 from corfu.runtime.program import say, wind_up
 from corfu.streams import GivenHeaders, Stream, StreamRecord
@@ -299,6 +305,30 @@ class SyncLog:
         self._check()
         return self._iterate(self._log.follow_batches(start, streams=streams, on_lost=on_lost))
 
+    def group(
+        self,
+        group: str,
+        *,
+        streams: Iterable[str],
+        start: Place | Edge | datetime = EARLIEST,
+        on_slots: OnSlots | None = None,
+        on_lost: OnLost = "raise",
+        on_trimmed: OnLost = "raise",
+        name: str | None = None,
+    ) -> SyncMember:
+        """See `Log.group`."""
+        self._check()
+        member = self._log.group(
+            group,
+            streams=streams,
+            start=start,
+            on_slots=on_slots,
+            on_lost=on_lost,
+            on_trimmed=on_trimmed,
+            name=name,
+        )
+        return SyncMember(self, member)
+
     def seek(self, time: float | datetime, *, timeout: float | None = None) -> Offset:
         """See `Log.seek`."""
         return self._call(self._log.seek(time, timeout=timeout))
@@ -548,6 +578,147 @@ class SyncStream:
         return self._log.follow_batches(start, streams=[self.name], on_lost=on_lost)
 
 
+class SyncMember:
+    """A member of a group whose methods block; see `corfu.Member`.
+
+    Handlers and `on_slots` run in the program's threads, never in the log's: they may call the log.
+    """
+
+    def __init__(self, log: SyncLog, member: Member) -> None:
+        self._log = log
+        self._member = member
+
+    @property
+    def slots(self) -> frozenset[int]:
+        """See `Member.slots`."""
+        return self._member.slots
+
+    def cursor(self, slot: int) -> Position:
+        """See `Member.cursor`."""
+        return self._member.cursor(slot)
+
+    def __iter__(self) -> Iterator[StreamRecord]:
+        worker = self._worker()
+        self._member._loop_with(worker)
+        return worker
+
+    def done(self) -> None:
+        """See `Member.done`."""
+        self._member.done()
+
+    def stop(self) -> None:
+        """See `Member.stop`."""
+        self._member.stop()
+
+    def run(
+        self, handle: Handle, *, parallel: int = 1, tries: int = 1, dead: str | None = None
+    ) -> None:
+        """See `Member.run`. It calls `handle` in this thread and in `parallel - 1` more.
+
+        A thread cannot be cancelled: one whose record is skipped stays in its handler, and Ctrl-C
+        waits for the other threads' handlers.
+        """
+        self._member._begin_run(handle, parallel, tries, dead)
+        job = Job(handle, tries, dead, [self._worker() for _ in range(parallel)], [])
+        threads: list[threading.Thread] = []
+
+        def work(worker: Worker) -> None:
+            try:
+                _blocking(worker.work(job))
+            except BaseException as error:  # noqa: BLE001 - such as SystemExit; raised below
+                job.failures.append(error)
+
+        try:
+            if dead is not None:
+                self._log.stream(dead).create()
+            for worker in job.workers[1:]:
+                thread = threading.Thread(target=work, args=(worker,), daemon=True)
+                thread.start()
+                threads.append(thread)
+            _blocking(job.workers[0].work(job))
+        finally:
+            job.halt()
+            self._member._running = False
+            for thread in threads:
+                thread.join()
+        if job.failures:
+            self._log._stay()
+            raise job.failures[0]
+
+    def __enter__(self) -> Self:
+        self._log._call(self._member.__aenter__())
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        if os.getpid() != self._log._pid:
+            return
+        try:
+            _blocking(self._member._wind_up(self._worker()))
+        finally:
+            if not self._log._closed:
+                self._log._call(self._member._exit(failed=error is not None))
+
+    def _worker(self) -> _BlockingWorker:
+        return _BlockingWorker(self._log, self._member)
+
+
+class _BlockingBell:
+    def __init__(self) -> None:
+        self._rings: queue.SimpleQueue[None] = queue.SimpleQueue()
+
+    def ring(self) -> None:
+        self._rings.put(None)
+
+    async def rung(self) -> None:
+        self._rings.get()
+
+
+class _BlockingWorker(Worker):
+    """Blocks its thread where a `Worker` waits, so that its coroutines need no event loop."""
+
+    def __init__(self, log: SyncLog, member: Member) -> None:
+        super().__init__(member, _BlockingBell(), math.inf)
+        self._log = log
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> StreamRecord:
+        try:
+            return _blocking(self.__anext__())
+        except StopAsyncIteration:
+            raise StopIteration from None
+        except UsageError:
+            self._log._stay()
+            raise
+
+    async def _finish(self, result: object) -> None:
+        if inspect.iscoroutine(result):
+            result.close()
+            raise NotAwaitedError("corfu.sync calls plain functions, not `async` ones")
+
+    async def _sleep(self, seconds: float) -> None:
+        time.sleep(seconds)  # noqa: ASYNC251 - in no event loop
+
+    async def _in_loop(self, work: Coroutine[object, object, None]) -> None:
+        self._log._call(work)
+
+
+def _blocking(work: Coroutine[object, object, T]) -> T:
+    """Run a coroutine that never suspends."""
+    try:
+        work.send(None)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+    raise AssertionError("a blocking worker has waited for an event loop")
+
+
 class _Cursor(Generic[T]):
     """An async iterator in the loop's thread, of which one step at a time is under way.
 
@@ -634,4 +805,4 @@ def _one_by_one(batches: Generator[Iterable[T], None, None]) -> Generator[T, Non
         batches.close()
 
 
-__all__ = ["SyncLog", "SyncStream", "connect", "local"]
+__all__ = ["SyncLog", "SyncMember", "SyncStream", "connect", "local"]

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from types import ModuleType
 from typing import Generic, Protocol, TypeVar
 
@@ -358,7 +358,13 @@ class Cluster:
         return self._layout is not before
 
     async def ask_leader(
-        self, message: Message, deadline: float, doing: str, budget_s: float | None = None
+        self,
+        message: Message,
+        deadline: float,
+        doing: str,
+        budget_s: float | None = None,
+        *,
+        ask: Callable[[Address, Message, float], Awaitable[Message]] | None = None,
     ) -> Message:
         """Bring `message` to the leader, wherever it is; return its answer (never NotLeader).
 
@@ -370,6 +376,7 @@ class Cluster:
             deadline: When to give up.
             doing: What for, in the error's text.
             budget_s: How long one replica may take; None: `replica_budget_s`.
+            ask: Asks one replica, in place of the endpoint's `ask`.
 
         Raises:
             UnavailableError: No leader answered before `deadline`.
@@ -383,7 +390,7 @@ class Cluster:
         redirects = 0
         while (left := deadline - self.endpoint.now()) > 0:
             try:
-                reply = await self.endpoint.ask(
+                reply = await (ask or self.endpoint.ask)(
                     to, message, min(left, self._patience_s(to, budget_s))
                 )
             except OtherClusterError as error:

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import random
+import socket
+import threading
 import time
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 
 from msgspec.structs import replace
 
 from corfu.addresses import is_loopback, is_name, parse_addresses
-from corfu.client.cluster import ClientSettings
+from corfu.client.cluster import ClientSettings, Cluster
 from corfu.client.log_client import LogClient
 from corfu.client.plain import Compiled
+from corfu.client.words import Bell, Talk, Voice, soon
 from corfu.compression import CodecName, Compression, EntryCodec, compression_of
 from corfu.config import LOOPBACK_DATAGRAM_BYTES_MAX, LinkSettings
 from corfu.errors import UnavailableError, UsageError
@@ -21,7 +26,14 @@ from corfu.log import close_with_loop
 from corfu.places import checked_timeout
 from corfu.runtime.endpoint import open_asking
 from corfu.runtime.opening import Dictionary, Opening, Trace, Tracing, dictionaries_of, trace_of
-from corfu.runtime.program import LeftOpen, OwnLoop, process_id, say_opened, until_loop_ends
+from corfu.runtime.program import (
+    LeftOpen,
+    OwnLoop,
+    process_id,
+    say_opened,
+    until_loop_ends,
+    wind_up,
+)
 from corfu.types import Address, ClusterId
 
 
@@ -90,6 +102,7 @@ class Connecting(Opening[LogClient]):
             on_close=close,
             compiled=None if module is None else Compiled(module, driver, self._link),
             retransmissions=lambda: driver.counters().retransmits,
+            voice=ThreadVoice(self._link),
         )
         logs.append(log)
         left_open = LeftOpen(lambda: log.appending)
@@ -104,6 +117,80 @@ class Connecting(Opening[LogClient]):
         if self._trace is not None:
             self._trace(log, log.cluster)
         return log
+
+
+def lease_now() -> float:
+    """Return the seconds of a clock that goes on while the machine sleeps."""
+    # That of `time.monotonic` stands still then, on Linux and on macOS.
+    return time.clock_gettime(_LEASE_CLOCK)
+
+
+_LEASE_CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+
+
+class ThreadVoice(Voice):
+    """Gives each member's words a thread and a socket: a handler that blocks keeps its slots."""
+
+    def __init__(self, link: LinkSettings) -> None:
+        super().__init__(lease_now, f"{socket.gethostname()}:{os.getpid()}")
+        self._link = link
+
+    def lock(self) -> AbstractContextManager[object]:
+        """See `Voice`."""
+        return threading.Lock()
+
+    async def run(self, talk: Talk, cluster: Cluster) -> None:
+        """See `Voice`."""
+        loop, ended = asyncio.new_event_loop(), Bell()
+        talking = loop.create_task(
+            self._talk(talk, cluster.replicas, cluster.layout.cluster, cluster.settings)
+        )
+
+        def serve() -> None:
+            try:
+                loop.run_until_complete(asyncio.wait((talking,)))
+                wind_up(loop)
+            finally:
+                loop.close()
+                ended.ring()
+
+        threading.Thread(target=serve, name="corfu-words", daemon=True).start()
+        try:
+            await ended.wait()
+        finally:
+            soon(loop, talking.cancel)
+            await ended.wait()
+        talking.result()
+
+    async def _talk(
+        self, talk: Talk, replicas: tuple[Address, ...], id_: ClusterId, settings: ClientSettings
+    ) -> None:
+        failure: asyncio.Queue[Exception] = asyncio.Queue()
+        try:
+            endpoint = await open_asking(
+                replicas, id_, settings=self._link, on_fatal=failure.put_nowait
+            )
+        except OSError as error:
+            raise UnavailableError(f"no local socket: {error}") from error
+        rng = random.Random(os.urandom(16))  # noqa: S311 - for jitter only
+        cluster = Cluster(endpoint.driver, settings, rng, replicas)
+        cluster.gone = lambda why: failure.put_nowait(UsageError(why))
+
+        async def open_and_talk() -> None:
+            await cluster.open(settings.timeout_s)
+            await talk(cluster)
+
+        talking, failing = asyncio.create_task(open_and_talk()), asyncio.create_task(failure.get())
+        try:
+            await asyncio.wait((talking, failing), return_when=asyncio.FIRST_COMPLETED)
+            if failing.done():
+                raise failing.result()
+            talking.result()
+        finally:
+            talking.cancel()
+            await asyncio.wait((talking,))
+            cluster.close()
+            await endpoint.close()
 
 
 CLUSTER_VARIABLE = "CORFU_CLUSTER"

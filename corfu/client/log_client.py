@@ -21,11 +21,13 @@ from corfu.client.packing import AnyRecord, Submitted
 from corfu.client.plain import Compiled
 from corfu.client.read import Reader, ValueCache, follow
 from corfu.client.settle import Trouble, ask_fill
+from corfu.client.words import Voice
 from corfu.entry import EntryIds, new_client_id
 from corfu.errors import UnavailableError, UsageError
 from corfu.filters import Filter
 from corfu.log import Backend, Edges, Log
-from corfu.messages import HeldOffset, Rejected, Trim, TrimReached
+from corfu.member import Member, Terms
+from corfu.messages import HeldOffset, MemberId, Rejected, Trim, TrimReached
 from corfu.places import checked_offset, span_times, trim_end
 from corfu.stats import Appends
 from corfu.streams import GivenHeaders, Stream
@@ -254,6 +256,7 @@ class LogClient(Log):
         on_close: Callable[[], Awaitable[None]] | None = None,
         compiled: Compiled | None = None,
         retransmissions: Callable[[], int] = lambda: 0,
+        voice: Voice | None = None,
     ) -> None:
         """Make a client; nothing is sent before `open`.
 
@@ -273,8 +276,11 @@ class LogClient(Log):
             on_close: Called when all is done: frees the endpoint.
             compiled: Appends by itself while nothing is odd; None: all is Python's.
             retransmissions: Returns how often the endpoint has sent something again.
+            voice: For members of groups; None: their words and leases are the endpoint's.
         """
         self.settings = settings
+        self._voice = voice or Voice(endpoint.now)
+        self._entropy = entropy
         self._endpoint = endpoint
         native = None if compiled is None else compiled.native
         cluster = Cluster(endpoint, settings, rng, sequencers, on_cluster, native)
@@ -349,6 +355,10 @@ class LogClient(Log):
                 {"message": "a log has broken", "exception": error}
             )
 
+    def _member(self, terms: Terms) -> Member:
+        id_ = MemberId(int.from_bytes(self._entropy(8)) or 1)
+        return Member(self, terms, self._voice, id_)
+
     def _end(self, why: str) -> None:
         """End all calls with this text, and let no other begin."""
         if self._broken is None:
@@ -356,6 +366,8 @@ class LogClient(Log):
             self._client = None
             self.__dict__.pop("submit", None)
             self._backend.fail(why)
+            for member in self._members:
+                member.stop()
 
     def _new_stream(self, name: str) -> Stream:
         client = self._client

@@ -1,0 +1,544 @@
+"""A member of a group, as users see it: it joins, reads its slots, hands out records, and leaves.
+
+What is whose, and what is done, `corfu/client/share.py` decides.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import aclosing
+from datetime import datetime
+from types import TracebackType
+from typing import TYPE_CHECKING, NamedTuple, Protocol, Self
+
+from corfu.client.cluster import Cluster
+from corfu.client.share import Change, Feed, Hand, Reading, Share
+from corfu.client.words import Bell, Voice, Words, error_of, soon
+from corfu.errors import TrimmedError, UnavailableError, UsageError
+from corfu.messages import (
+    GROUP_SLOTS,
+    MEMBER_LABEL_MAX,
+    GroupDone,
+    GroupId,
+    GroupRefused,
+    MemberId,
+    OpenGroup,
+)
+from corfu.places import EARLIEST, Edge, OnLost, Place, offset_of
+from corfu.runtime.program import LOG, lasting_task
+from corfu.streams import StreamRecord
+from corfu.types import Position
+
+if TYPE_CHECKING:
+    from corfu.client.log_client import LogClient
+
+Handle = Callable[[StreamRecord], object]
+"""Does what is to be done with a record; it may be `async`."""
+
+OnSlots = Callable[[frozenset[int], frozenset[int]], object]
+"""Is told the slots that were gained, and those that were lost; it may be `async`."""
+
+_TURN_S = 0.002
+"""Handlers that never wait keep the event loop, and so the readers, waiting no longer than this."""
+
+_RETRY_S_MIN, _RETRY_S_MAX = 0.1, 5.0
+_LOOK_S = 0.025
+"""Between two tries it is looked this often whether the slot is wanted elsewhere."""
+
+_ERROR_BYTES_MAX = 1000
+
+
+class Terms(NamedTuple):
+    """The arguments of `Log.group`, checked."""
+
+    group: str
+    streams: tuple[str, ...]
+    start: Place | Edge | datetime
+    on_slots: OnSlots | None
+    on_lost: OnLost
+    on_trimmed: OnLost
+    label: str | None
+
+
+class Member:
+    """One of the readers that share streams under a group's name; made by `Log.group`.
+
+    It belongs to the group inside `async with`. Leaving that block stores its cursors and gives its
+    slots to the others at once; UnavailableError says that no leader confirmed it, so that what was
+    done last may come again.
+    """
+
+    def __init__(self, log: LogClient, terms: Terms, voice: Voice, id_: MemberId) -> None:
+        self._log = log
+        self._terms = terms
+        self._cluster = log._backend.cluster
+        self._voice = voice
+        self._id = id_
+        self._share = Share(voice.now, voice.lock(), tells=terms.on_slots is not None)
+        self._entered = False
+        self._stopped = False
+        self._failure: BaseException | None = None
+        self._talking: asyncio.Task[None] | None = None
+        self._reading: asyncio.Task[None] | None = None
+        self._looping: Worker | None = None
+        self._running = False
+
+    @property
+    def slots(self) -> frozenset[int]:
+        """The slots that it has now; `on_slots` of `Log.group` tells of each change."""
+        return self._share.slots
+
+    def cursor(self, slot: int) -> Position:
+        """Return where one of its slots goes on: all records of it below are done.
+
+        In `on_slots`, a worker can rebuild its state of a gained slot by a scan up to here.
+        """
+        cursor = self._share.cursor(slot)
+        if cursor is None:
+            raise UsageError(f"this member does not have slot {slot!r}")
+        return cursor
+
+    def __aiter__(self) -> AsyncIterator[StreamRecord]:
+        """Iterate over the records of its slots, each slot in log order, until `stop`.
+
+        A record is done when the same loop asks for the next. One at which the loop is left, by an
+        exception or by `break`, comes again, unless `done` was called. While the cluster cannot be
+        reached it waits. Errors are those of `Log.follow`.
+        """
+        self._log._enter()
+        return self._loop_with(Worker(self, Bell()))
+
+    def done(self) -> None:
+        """Count the record that the loop has in hand as done, before a `break`."""
+        if self._looping is None:
+            raise UsageError("done() is for the record of a loop over the member: there is none")
+        self._share.release(self._looping.hand)
+
+    def stop(self) -> None:
+        """Let the loop, or `run`, end after the records in hand; the other slots go at once.
+
+        It may be called from a handler, another thread or a signal handler.
+        """
+        self._stopped = True
+        if self._talking is not None:
+            # Not here: a signal may have come while this thread has the share's lock.
+            soon(self._talking.get_loop(), self._share.leave)
+
+    async def run(
+        self, handle: Handle, *, parallel: int = 1, tries: int = 1, dead: str | None = None
+    ) -> None:
+        """Call `handle` for each record until `stop`; a record is done when the call returns.
+
+        Cancelling cancels the handlers, and their records come again. A handler is also cancelled
+        when `corfu group skip` passes its record.
+
+        Args:
+            handle: An `async` function; or a plain one, during which the event loop waits.
+            parallel: How many records may be in hand, each of another slot.
+            tries: How often `handle` is called for a record while it raises. The pause between
+                doubles from 0.1 s to 5 s.
+            dead: The stream for records that failed every try; their slots then go on. They keep
+                key, data and headers, and get the headers `corfu.group`, `corfu.stream`,
+                `corfu.position` and `corfu.error`. Without it `run` finishes the other records in
+                hand and raises the handler's error; that record is not done.
+        """
+        self._log._enter()
+        self._begin_run(handle, parallel, tries, dead)
+        workers = [Worker(self, Bell(), _TURN_S / parallel) for _ in range(parallel)]
+        tasks: list[asyncio.Task[None]] = []
+        job = Job(handle, tries, dead, workers, [])
+        try:
+            if dead is not None:
+                await self._log.stream(dead).create()
+            tasks = [asyncio.create_task(worker.work(job)) for worker in workers]
+            await asyncio.gather(*tasks)
+        finally:
+            job.halt()
+            for task in tasks:
+                task.cancel()
+            self._running = False
+            await asyncio.gather(*tasks, return_exceptions=True)
+        if job.failures:
+            raise job.failures[0]
+
+    async def __aenter__(self) -> Self:
+        log, terms = self._log, self._terms
+        deadline = log._deadline(None)
+        if self._entered:
+            raise UsageError("a member joins once: call log.group(...) again")
+        self._entered = True
+        group = await log._backend._run(self._open_group(deadline))
+        log._enter()
+        loop, admitted = asyncio.get_running_loop(), Bell()
+        who, label = (terms.group, group, self._id), terms.label or self._voice.label
+
+        async def talk(cluster: Cluster) -> None:
+            await Words(cluster, self._share, who, label[-MEMBER_LABEL_MAX:]).say_all(admitted.ring)
+
+        self._reading = lasting_task(loop, self._keep_reading())
+        self._talking = lasting_task(loop, self._voice.run(talk, self._cluster))
+        self._talking.add_done_callback(self._talk_ended)
+        self._talking.add_done_callback(lambda _: admitted.set())
+        log._members.append(self)
+        try:
+            async with asyncio.timeout(deadline - log._now()):
+                await admitted.wait()
+            self._check()
+        except TimeoutError:
+            await self._leave(0)
+            raise UnavailableError(f"group {terms.group}: no leader answered in time") from None
+        except BaseException:
+            await self._leave(log._close_s)
+            raise
+        return self
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        try:
+            await self._wind_up(Worker(self, Bell()))
+        finally:
+            await self._exit(failed=error is not None)
+
+    # Inside, and for its twin in `corfu.sync`.
+
+    async def _open_group(self, deadline: float) -> GroupId:
+        directory, name, streams = self._log._backend.directory, *self._terms[:2]
+        # For its error, which names the nearest stream; the readers need the ids, too.
+        await directory.stream_ids(streams, deadline, create=False)
+        start = await self._start()
+        message = OpenGroup(self._cluster.endpoint.new_request(), name, streams, start)
+        answer = await directory.ask(message, deadline, f"group {name}")
+        if isinstance(answer, GroupRefused):
+            raise error_of(answer)
+        if not isinstance(answer, GroupDone):
+            raise UnavailableError(f"group {name}: the leader answered {type(answer).__name__}")
+        return answer.group
+
+    async def _start(self) -> Position | None:
+        start = self._terms.start
+        if isinstance(start, datetime):
+            return Position(await self._log.seek(start), 0)
+        if isinstance(start, Edge):
+            return None if start is EARLIEST else Position(await self._log.tail(), 0)
+        # A group that began above the tail would miss what is appended below.
+        await self._log._check_granted(offset_of(start))
+        return start if isinstance(start, Position) else Position(offset_of(start), 0)
+
+    def _check(self) -> None:
+        self._log._check()
+        if self._failure is not None:
+            raise self._failure
+
+    def _loop_with(self, worker: Worker) -> Worker:
+        self._make_way()
+        self._looping = worker
+        return worker
+
+    def _make_way(self) -> None:
+        if self._talking is None:
+            raise UsageError("the member is not in its group: use it inside its `with` block")
+        if self._running:
+            raise UsageError("the member is in run() already: use parallel= for more at a time")
+        self._end_loop()
+
+    def _end_loop(self) -> None:
+        looping, self._looping = self._looping, None
+        if looping is not None:
+            looping.halted = True
+            self._share.give_back(looping.hand)
+
+    def _begin_run(self, handle: Handle, parallel: int, tries: int, dead: str | None) -> None:
+        if not callable(handle):
+            raise UsageError(f"run() takes a function, not {type(handle).__name__}")
+        if type(parallel) is not int or not 1 <= parallel <= GROUP_SLOTS:
+            raise UsageError(f"parallel is an integer from 1 to {GROUP_SLOTS}, not {parallel!r}")
+        if type(tries) is not int or tries < 1:
+            raise UsageError(f"tries is an integer of 1 or more, not {tries!r}")
+        if dead in self._terms.streams:
+            raise UsageError(f"the group reads {dead!r}: what fails would go round for ever")
+        self._make_way()
+        self._running = True
+
+    async def _wind_up(self, worker: Worker) -> None:
+        """Hand out nothing more, and tell the program that all its slots go."""
+        self._stopped = True
+        self._end_loop()
+        self._share.leave()
+        while isinstance(change := self._share.take(worker.hand), Change):
+            await worker.tell(change)
+
+    async def _exit(self, *, failed: bool) -> None:
+        trouble = await self._leave(self._log._close_s if failed else self._log._timeout_s)
+        if trouble and not failed:
+            raise UnavailableError(trouble, "unknown")
+
+    async def _leave(self, timeout_s: float) -> str:
+        """Give up all slots and end all tasks; return what there is to say if time ran out."""
+        talking, reading = self._talking, self._reading
+        if talking is None or reading is None:
+            return ""
+        self._stopped = True
+        self._share.leave(tells=False)
+        try:
+            await asyncio.wait((talking,), timeout=timeout_s)
+        finally:
+            talking.cancel()
+            reading.cancel()
+            await asyncio.wait((talking, reading))
+            if self._talking is not None:
+                self._talking = None
+                self._log._members.remove(self)
+        if not talking.cancelled():
+            return ""
+        trouble = (
+            f"group {self._terms.group}: no leader confirmed in time that the member has left; "
+            "its last records may come again"
+        )
+        LOG.warning("%s", trouble)
+        return trouble
+
+    def _talk_ended(self, talking: asyncio.Task[None]) -> None:
+        if not talking.cancelled():
+            self._failure = talking.exception()
+        self._share.leave()
+
+    async def _keep_reading(self) -> None:
+        """Keep a task at each reading that the share wants."""
+        share, changed = self._share, Bell()
+        share.wake_readers = changed.ring
+        readers: dict[Feed, tuple[Reading, asyncio.Task[None]]] = {}
+        try:
+            while True:
+                for feed in (share.front, share.back):
+                    if feed in readers and readers[feed][0] is not feed.reading:
+                        readers[feed][1].cancel()
+                        await asyncio.wait((readers[feed][1],))
+                        del readers[feed]
+                    if feed not in readers and (reading := feed.reading) is not None:
+                        readers[feed] = reading, asyncio.create_task(self._feed(feed, reading))
+                await changed.rung()
+        finally:
+            for _, task in readers.values():
+                task.cancel()
+            await asyncio.gather(*(task for _, task in readers.values()), return_exceptions=True)
+
+    async def _feed(self, feed: Feed, reading: Reading) -> None:
+        start, group = reading.start, self._terms.group
+        while True:
+            try:
+                await self._follow(feed, reading, start)
+            except TrimmedError as error:
+                if self._terms.on_trimmed == "skip":
+                    LOG.warning("group %s goes on without what it had not read: %s", group, error)
+                    start = Position(error.trim_mark, 0)
+                    self._share.put(feed, reading, (), start)
+                    continue
+                advice = f'`corfu group reset {group} --to beginning` or on_trimmed="skip" goes on'
+                error.args = (f"group {group} has fallen behind: {error}; {advice} from there",)
+                self._share.fail(feed, reading, error)
+            except Exception as error:  # noqa: BLE001 - raised where records are asked for
+                self._share.fail(feed, reading, error)
+            return
+
+    async def _follow(self, feed: Feed, reading: Reading, start: Position) -> None:
+        terms, room = self._terms, Bell()
+        feed.wake = room.ring
+        batches = self._log._read_streams(
+            terms.streams, start, follow=True, slots=reading.slots, on_lost=terms.on_lost
+        )
+        async with aclosing(batches):
+            while True:
+                while feed.is_full:
+                    await room.rung()
+                self._share.put(feed, reading, *await anext(batches))
+
+    async def _bury(self, record: StreamRecord, error: Exception, dead: str) -> None:
+        """Append a record that failed to the stream `dead`."""
+        stream = self._log.stream(dead)
+        text = f"{type(error).__name__}: {error}".encode(errors="replace")[:_ERROR_BYTES_MAX]
+        about = (
+            ("corfu.group", self._terms.group.encode()),
+            ("corfu.stream", record.stream.encode()),
+            ("corfu.position", str(record.position).encode()),
+            ("corfu.error", text.decode(errors="ignore").encode()),
+        )
+        try:
+            letter = stream.record(record.data, key=record.key, headers=(*record.headers, *about))
+        except UsageError:
+            # With these headers it fits no entry. Its position says where to find it.
+            letter = stream.record(None, headers=about)
+        await stream.append_many([letter])
+
+
+class NotAwaitedError(UsageError):
+    """A function of the program is `async` where nothing can await it: no record's fault."""
+
+
+class Waker(Protocol):
+    """What a worker waits at; see `Bell`."""
+
+    def ring(self) -> None:
+        """Wake it, from any thread."""
+
+    async def rung(self) -> None:
+        """Wait until it was rung since the last time."""
+
+
+class Job(NamedTuple):
+    """One call of `run`."""
+
+    handle: Handle
+    tries: int
+    dead: str | None
+    workers: list[Worker]
+    failures: list[BaseException]
+
+    def halt(self) -> None:
+        """Let each worker end after its record in hand."""
+        for worker in self.workers:
+            worker.halted = True
+            worker.hand.wake()
+
+
+class Worker:
+    """Takes a member's records one at a time. `corfu.sync` has one that blocks where this waits."""
+
+    def __init__(self, member: Member, bell: Waker, turn_s: float = _TURN_S) -> None:
+        self.hand = Hand(bell.ring, self._skipped)
+        self.halted = False
+        self._member = member
+        self._share = member._share
+        self._bell = bell
+        self._turn_s = turn_s
+        self._turn_until = 0.0
+        self._asking = False
+        self._handling: asyncio.Task[object] | None = None
+        """The task of `work`, while it waits for a handler."""
+        self._interrupted = False
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> StreamRecord:
+        if self._asking or (self.halted and not self._member._stopped):
+            raise UsageError("a member has one loop at a time: use run(parallel=) for more")
+        self._asking = True
+        try:
+            self._share.release(self.hand)
+            record = await self._next()
+        finally:
+            self._asking = False
+        if record is None:
+            raise StopAsyncIteration
+        return record
+
+    async def work(self, job: Job) -> None:
+        """Handle records until the member stops, or this or another worker of the job fails."""
+        try:
+            while (record := await self._next()) is not None:
+                if await self._handle(record, job):
+                    self._share.release(self.hand)
+                else:
+                    self._share.give_back(self.hand)
+        except Exception as error:  # noqa: BLE001 - `run` raises it
+            job.failures.append(error)
+        finally:
+            # First, or another worker would be handed the record that has just failed.
+            if not self.halted:
+                job.halt()
+            self._share.give_back(self.hand)
+
+    async def tell(self, change: Change) -> None:
+        """Tell the program of the change in hand."""
+        on_slots = self._member._terms.on_slots
+        assert on_slots is not None
+        try:
+            await self._finish(on_slots(frozenset(change.gained), change.lost))
+            self._share.release(self.hand)
+        finally:
+            self._share.give_back(self.hand)
+
+    async def _next(self) -> StreamRecord | None:
+        member, share = self._member, self._share
+        if share.now() > self._turn_until:
+            await self._sleep(0)
+            self._turn_until = share.now() + self._turn_s
+        while True:
+            member._check()
+            if self.halted or member._stopped:
+                return None
+            # Nothing may wait between this look at the lease and the handler.
+            taken = share.take(self.hand)
+            if isinstance(taken, StreamRecord):
+                return taken
+            await (self._bell.rung() if taken is None else self.tell(taken))
+
+    async def _handle(self, record: StreamRecord, job: Job) -> bool:
+        """Try a record as often as the job says; tell whether it is done."""
+        pause_s, tried = _RETRY_S_MIN, 0
+        while True:
+            try:
+                result = job.handle(record)
+                if result is not None:
+                    await self._finish(result)
+            except Exception as error:
+                tried += 1
+                what = f"record {record.position} of {record.stream}, try {tried} of {job.tries}"
+                if self.hand.slot is None:
+                    LOG.warning("%s failed after it was skipped: %r", what, error)
+                    return False
+                if isinstance(error, NotAwaitedError):
+                    raise
+                if tried == job.tries and job.dead is None:
+                    error.add_note(f"group {self._member._terms.group}: {what}")
+                    raise
+                LOG.warning("%s failed: %r", what, error)
+                if tried == job.tries and job.dead is not None:
+                    await self._in_loop(self._member._bury(record, error, job.dead))
+                    return True
+            else:
+                return True
+            for _ in range(round(pause_s / _LOOK_S)):
+                await self._sleep(_LOOK_S)
+                if self.halted or not self._share.keeps(self.hand):
+                    return False
+            pause_s = min(2 * pause_s, _RETRY_S_MAX)
+
+    def _skipped(self) -> None:
+        if (task := self._handling) is not None:
+            soon(task.get_loop(), self._interrupt)
+
+    def _interrupt(self) -> None:
+        # The handler may have ended by itself meanwhile, and something else be in hand.
+        if self._handling is not None and self.hand.slot is None and self.hand.change is None:
+            self._interrupted = self._handling.cancel()
+
+    # How it waits.
+
+    async def _finish(self, result: object) -> None:
+        """Wait for what a function of the program has returned, if that is not its end."""
+        if not inspect.isawaitable(result):
+            return
+        task = self._handling = asyncio.current_task()
+        assert task is not None
+        try:
+            await result
+        except asyncio.CancelledError:
+            if not self._interrupted or task.cancelling() > 1:
+                raise
+        finally:
+            if self._interrupted:
+                task.uncancel()
+            self._handling, self._interrupted = None, False
+
+    async def _sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    async def _in_loop(self, work: Coroutine[object, object, None]) -> None:
+        await work

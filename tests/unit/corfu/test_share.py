@@ -1,0 +1,178 @@
+"""A member's share by itself: answers, readers and hands in an order that the test chooses."""
+
+import random
+from contextlib import nullcontext
+
+import pytest
+
+from corfu.client.share import QUEUED_BYTES_MAX, Hand, Share
+from corfu.messages.groups import SlotRun, Stretch, WordHeard
+from corfu.streams import StreamRecord
+from corfu.types import Position
+
+
+def at(offset, index=0):
+    return Position(offset, index)
+
+
+class Bench:
+    """A share over a log that has one record at each offset, of the slots given."""
+
+    def __init__(self, slots, data=b"", *, tells=False):
+        self.now = 0.0
+        self.share = Share(lambda: self.now, nullcontext(), tells=tells)
+        self.log = [StreamRecord("s", at(n), data, None, (), 0.0, s) for n, s in enumerate(slots)]
+
+    def hear(self, *runs, stretch=(0, 1024), sent=None):
+        answer = WordHeard(None, 1, tuple(SlotRun(*r) for r in runs), Stretch(*stretch), 7000, 1000)
+        self.share.heard(answer, self.now if sent is None else sent)
+
+    def read(self, count=1000, feed=None):
+        for each in (feed,) if feed else (self.share.front, self.share.back):
+            if (reading := each.reading) and not each.is_full:
+                end = at(min(each.reached.offset + count, len(self.log)))
+                span = self.log[each.reached.offset : end.offset]
+                self.share.put(each, reading, [r for r in span if r.slot in reading.slots], end)
+
+    def take(self):
+        hand = Hand(lambda: None, lambda: None)
+        return hand, self.share.take(hand)
+
+    def drain(self):
+        offsets = []
+        while (taken := self.take())[1] is not None:
+            offsets.append(taken[1].position.offset)
+            self.share.release(taken[0])
+        return offsets
+
+
+def test_lease_runs_from_the_word_not_from_its_answer():
+    bench = Bench([0, 1])
+    bench.now = 6.9
+    bench.hear((0, 2, 1, at(0)), sent=0)
+    bench.read()
+    hand, record = bench.take()
+    assert record.fence == 1
+    bench.now = 7.0
+    assert bench.drain() == []
+    assert not bench.share.keeps(hand)
+    bench.hear((0, 2, 1, at(0)))
+    assert bench.drain() == [1]
+
+
+def test_idle_slots_go_at_once_and_a_busy_one_after_its_record():
+    bench = Bench([1, 0, 1, 2])
+    bench.hear((0, 3, 1, at(0)))
+    bench.read()
+    hand, _ = bench.take()
+    assert bench.drain() == [1, 3]
+    bench.hear((0, 3, 1, at(0)), stretch=(0, 0))
+    assert bench.share.word()[:2] == (((1, 2, 1, at(0)),), ((0, 1, 1, at(4)), (2, 3, 1, at(4))))
+    bench.share.release(hand)
+    bench.hear((1, 2, 1, at(0)))
+    bench.read()
+    assert bench.drain() == []
+    assert bench.share.word().let_go == ((1, 2, 1, at(2)),)
+
+
+def test_record_from_before_a_reset_moves_no_cursor_and_is_waited_for():
+    bench = Bench([0, 0, 0])
+    bench.hear((0, 1, 1, at(2)))
+    bench.read()
+    hand, _ = bench.take()
+    bench.hear((0, 1, 2, at(0)))
+    bench.read()
+    assert bench.drain() == []
+    bench.share.release(hand)
+    assert bench.share.word().cursors == ((0, 1, 2, at(0)),)
+    assert bench.drain() == [0, 1, 2]
+
+
+def test_backlog_that_was_taken_over_takes_turns_and_the_runs_become_one():
+    bench = Bench([1] * 100 + [0] * 2)
+    bench.hear((0, 1, 1, at(100)))
+    front = bench.share.front.reading
+    bench.hear((0, 1, 1, at(100)), (1, 2, 2, at(0)))
+    assert bench.share.front.reading is front
+    assert len(bench.share.word().cursors) == 2
+    bench.read()
+    assert bench.share.back.reading is None
+    assert sorted(bench.drain()[:4]) == [0, 1, 100, 101]
+    assert bench.share.word().cursors == ((0, 2, 2, at(102)),)
+
+
+def test_stuck_slot_neither_fills_the_memory_nor_stops_the_others():
+    bench = Bench([0, 1] * 100, bytes(1 << 20))
+    bench.hear((0, 2, 1, at(0)))
+    bench.read(1)
+    hand, _ = bench.take()
+
+    def go_on():
+        for _ in range(120):
+            bench.now += 0.1
+            bench.hear((0, 2, 1, at(0)))
+            bench.read(2)
+            assert bench.share.front.queued_bytes < QUEUED_BYTES_MAX + (3 << 20)
+            yield from bench.drain()
+
+    assert list(go_on()) == list(range(1, 200, 2))
+    assert bench.share.word().cursors == ((0, 1, 1, at(0)), (1, 2, 1, at(200)))
+    bench.share.release(hand)
+    assert list(go_on()) == list(range(2, 200, 2))
+
+
+def test_program_is_told_before_the_first_record_and_before_a_slot_goes():
+    bench = Bench([0, 1], tells=True)
+    bench.hear((0, 2, 1, at(0)))
+    bench.read()
+    hand, change = bench.take()
+    assert (set(change.gained), bench.drain()) == ({0, 1}, [])
+    bench.share.release(hand)
+    assert bench.drain() == [0, 1]
+    bench.hear((0, 2, 1, at(0)), stretch=(0, 1))
+    hand, change = bench.take()
+    assert (change.lost, bench.share.word().let_go) == ({1}, ())
+    bench.share.release(hand)
+    assert bench.share.word().let_go == ((1, 2, 1, at(2)),)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_slots_that_go_back_and_forth_bring_each_record_once_and_in_order(seed):
+    rng = random.Random(seed)
+    slots = [rng.randrange(8) for _ in range(300)]
+    benches = [Bench(slots, bytes(rng.choice([0, 300_000]))) for _ in range(2)]
+    left = [[at(n) for n, each in enumerate(slots) if each == slot] for slot in range(8)]
+    table, border, hands = [(0, 1, at(0))] * 8, 4, []
+    for step in range(2, 20_000):
+        who, deed = rng.randrange(2), rng.random()
+        bench = benches[who]
+        bench.now += 0.2
+        if deed < 0.02:
+            border = rng.randrange(9)
+        elif deed < 0.2:
+            word = bench.share.word()
+            for run in word.cursors + word.let_go:
+                for slot in range(run.first, run.end):
+                    assert all(run.cursor <= first for first in left[slot][:1])
+                    owner = (int(slot >= border), step) if run in word.let_go else (who, run.fence)
+                    table[slot] = (*owner, max(table[slot][2], run.cursor))
+            runs = [(slot, slot + 1, *row[1:]) for slot, row in enumerate(table) if row[0] == who]
+            bench.hear(*runs, stretch=(border, 8) if who else (0, border))
+        elif deed < 0.4:
+            bench.read(rng.randrange(40), rng.choice([bench.share.front, bench.share.back]))
+        elif deed < 0.7:
+            hand, record = bench.take()
+            if record:
+                assert record.position == left[record.slot][0]
+                assert all(slot != record.slot for *_, slot in hands)
+                hands.append((bench.share, hand, record.slot))
+        elif hands:
+            share, hand, slot = hands.pop(rng.randrange(len(hands)))
+            if deed < 0.75:
+                share.give_back(hand)
+            else:
+                share.release(hand)
+                del left[slot][0]
+        if not any(left):
+            break
+    assert not any(left)
