@@ -269,9 +269,7 @@ class Member:
         """Hand out nothing more, and tell the program that all its slots go."""
         self._stopped = True
         self._end_loop()
-        self._share.leave()
-        while isinstance(change := self._share.take(worker.hand), Change):
-            await worker.tell(change)
+        await worker.let_go()
 
     async def _exit(self, *, failed: bool) -> None:
         trouble = await self._leave(self._log._close_s if failed else self._log._timeout_s)
@@ -284,7 +282,8 @@ class Member:
         if talking is None or reading is None:
             return ""
         self._stopped = True
-        self._share.leave(tells=False)
+        # The workers of a `run` in another task still tell of the slots that they have in hand.
+        self._share.leave(tells=self._running)
         try:
             await asyncio.wait((talking,), timeout=timeout_s)
         finally:
@@ -296,8 +295,9 @@ class Member:
                 self._log._members.remove(self)
         if not talking.cancelled():
             return ""
+        why = "a record stayed in hand" if self.slots else "no leader answered"
         trouble = (
-            f"group {self._terms.group}: no leader confirmed in time that the member has left; "
+            f"group {self._terms.group}: the member could not leave in time: {why}; "
             "its last records may come again"
         )
         LOG.warning("%s", trouble)
@@ -353,7 +353,7 @@ class Member:
             terms.streams, start, follow=True, slots=reading.slots, on_lost=terms.on_lost
         )
         async with aclosing(batches):
-            while True:
+            while feed.reading is reading:
                 while feed.is_full:
                     await room.rung()
                 self._share.put(feed, reading, *await anext(batches))
@@ -450,11 +450,17 @@ class Worker:
             job.failures.append(error)
         finally:
             # First, or another worker would be handed the record that has just failed.
-            if not self.halted:
+            if not self.halted and (job.failures or not self._member._stopped):
                 job.halt()
             self._share.give_back(self.hand)
 
-    async def tell(self, change: Change) -> None:
+    async def let_go(self) -> None:
+        """Let go of all slots that have no record in hand, and tell the program so."""
+        self._share.leave()
+        while isinstance(change := self._share.take(self.hand), Change):
+            await self._tell(change)
+
+    async def _tell(self, change: Change) -> None:
         """Tell the program of the change in hand."""
         on_slots = self._member._terms.on_slots
         assert on_slots is not None
@@ -471,13 +477,16 @@ class Worker:
             self._turn_until = share.now() + self._turn_s
         while True:
             member._check()
-            if self.halted or member._stopped:
+            if self.halted:
+                return None
+            if member._stopped:
+                await self.let_go()
                 return None
             # Nothing may wait between this look at the lease and the handler.
             taken = share.take(self.hand)
             if isinstance(taken, StreamRecord):
                 return taken
-            await (self._bell.rung() if taken is None else self.tell(taken))
+            await (self._bell.rung() if taken is None else self._tell(taken))
 
     async def _handle(self, record: StreamRecord, job: Job) -> bool:
         """Try a record as often as the job says; tell whether it is done."""

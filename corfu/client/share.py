@@ -218,6 +218,8 @@ class Share:
         Without `tells`, also of those of whose loss the program has not been told.
         """
         with self._lock:
+            if self._leaving and tells:
+                return
             self._leaving = True
             if not tells:
                 self._tells = False
@@ -270,13 +272,14 @@ class Share:
             if self._change is not None and self._telling is None:
                 hand.change, self._telling = self._change, hand
                 return hand.change
+            now = self.now()
             for feed in (self.front, self.back):
-                if feed.error is not None and not feed.queued_bytes:
+                # Who wakes from a long sleep may fail to read what others have long done.
+                if feed.error is not None and not feed.queued_bytes and now < self._lease_until:
                     raise feed.error
             # By turns, so that a backlog that was taken over does not stop the member's own keys.
             turn = self._late_turn = not self._late_turn
             ready = self._ready[turn] or self._ready[not turn]
-            now = self.now()
             if not ready or now >= self._lease_until:
                 self._idle[hand] = None
                 return None
@@ -317,8 +320,7 @@ class Share:
     def cursor(self, number: int) -> Position | None:
         """Return below where all records of a slot are done; None if it is not the member's."""
         with self._lock:
-            gained = self._telling.change.gained if self._telling and self._telling.change else {}
-            slot = gained.get(number) or self._told.get(number) or self._slots.get(number)
+            slot = self._gaining().get(number) or self._told.get(number) or self._slots.get(number)
             return None if slot is None else slot.cursor
 
     # Inside, under the lock.
@@ -352,7 +354,12 @@ class Share:
     def _free(self) -> set[int]:
         """Return the slots that another member may have at once."""
         closed = {number for number, slot in self._slots.items() if slot.closed}
-        return closed.difference(self._hands, self._told)
+        return closed.difference(self._hands, self._told, self._gaining())
+
+    def _gaining(self) -> dict[int, _Slot]:
+        """Return the slots of which the program is just being told that they came."""
+        hand = self._telling
+        return {} if hand is None or hand.change is None else hand.change.gained
 
     def _wake_hands(self, count: int) -> None:
         for _ in range(min(count, len(self._idle))):

@@ -258,3 +258,18 @@ async def test_mistakes_are_said(log, world):
             await log.group("h", streams=["othre"]).__aenter__()
     with pytest.raises(corfu.UsageError, match="joins once"):
         await member.__aenter__()
+
+
+@simulated
+async def test_stop_tells_of_idle_slots_at_once_and_of_a_busy_one_after_its_record(log, world):
+    await produce(log, range(2))
+    losses = []
+    async with join(log, on_slots=lambda _, lost: losses.append(len(lost))) as member:
+        running = asyncio.create_task(member.run(lambda _: asyncio.sleep(1), parallel=2))
+        await asyncio.sleep(0.3)
+        member.stop()
+        await asyncio.sleep(0.01)
+        assert losses == [0, 1023]
+    await running
+    assert losses == [0, 1023, 1]
+    assert await rest(log) == [1]

@@ -176,3 +176,22 @@ def test_slots_that_go_back_and_forth_bring_each_record_once_and_in_order(seed):
         if not any(left):
             break
     assert not any(left)
+
+
+def test_error_of_a_reader_counts_only_under_a_lease():
+    bench = Bench([])
+    bench.hear((0, 1, 1, at(0)))
+    bench.now = 3600
+    bench.share.fail(bench.share.front, bench.share.front.reading, KeyError())
+    assert bench.drain() == []
+    bench.hear((0, 1, 1, at(0)))
+    with pytest.raises(KeyError):
+        bench.take()
+
+
+def test_slot_stays_while_the_program_is_told_that_it_came():
+    bench = Bench([], tells=True)
+    bench.hear((0, 2, 1, at(0)))
+    bench.take()
+    bench.hear((0, 2, 1, at(0)), stretch=(0, 1))
+    assert bench.share.word().let_go == ()
