@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -11,6 +12,7 @@ import pytest
 
 import corfu
 from corfu.embedded.local_log import LocalLog
+from corfu.embedded import names
 from corfu.embedded.opening import local, open_store
 from corfu.entry import ClientId
 from corfu.errors import (
@@ -307,3 +309,70 @@ async def test_local_arguments_of_a_wrong_kind_are_usage_errors(tmp_path: Path) 
         with pytest.raises(UsageError, match="a timeout is"):
             await log.close(timeout="5")  # type: ignore[arg-type]
         await log.close(timeout=0)
+
+
+# The names of streams.
+
+
+async def test_power_cut_after_any_disk_operation_leaves_no_record_without_its_stream() -> None:
+    disk, cuts, told = FakeDisk(), [], []
+    log, worker = fake_log(disk)
+
+    def watched(work):
+        def each_of(operations):
+            for operation in operations:
+                yield operation
+                cuts.append((disk.twin(), len(told)))
+
+        return lambda operations, done: work(each_of(operations), done)
+
+    worker.run, worker.background = watched(worker.run), watched(worker.background)
+    for some in ("ab", "c"):
+        told += await asyncio.gather(*[log.stream(name).append(name.encode()) for name in some])
+    await log.close()
+    assert len(cuts) > 15
+    for seed, (cut, acknowledged) in enumerate(cuts):
+        cut.power_cut(random.Random(seed))
+        async with fake_log(cut)[0] as log:
+            found = [each async for each in log.scan(on_lost="skip")]
+            assert len(found) >= acknowledged
+            for position, name in found:
+                own = log.stream(name.decode()).scan(on_lost="skip")
+                assert [each.position async for each in own] == [position]
+
+
+async def test_damaged_names_are_told_and_streams_made_again_find_their_records() -> None:
+    disk = FakeDisk()
+    async with fake_log(disk)[0] as log:
+        await log.append_many([log.stream(name).record(name.encode()) for name in "ab"])
+    disk.flip("streams", 12, 1)
+    with pytest.raises(corfu.CorruptionError, match="create each stream again"):
+        fake_log(disk)
+    disk.remove("streams")
+    async with fake_log(disk)[0] as log:
+        await log.stream("b").create()
+        assert [each.data async for each in log.stream("b").scan()] == [b"b"]
+
+
+async def test_name_that_cannot_be_written_fails_its_append_and_no_other() -> None:
+    log, worker = fake_log(FakeDisk())
+    async with log:
+        full = OSError(28, "No space left on device")
+        worker.background = lambda _, done: asyncio.get_running_loop().call_soon(done, full)
+        refused, behind = log.stream("a").submit(b"1"), log.submit(b"2")
+        with pytest.raises(NotAppendedError, match="creating the stream 'a': No space"):
+            await refused
+        await behind
+        del worker.background
+        await log.stream("a").append(b"3")
+        assert [each.data async for each in log.scan()] == [b"2", b"3"]
+
+
+async def test_streams_whose_names_give_one_id_stay_apart_up_to_the_limit(monkeypatch) -> None:
+    monkeypatch.setattr(names, "_ID_MAX", 5)
+    monkeypatch.setattr(names, "STREAMS_MAX", 5)
+    async with fake_log(FakeDisk())[0] as log:
+        await log.append_many([log.stream(name).record(b"") for name in "abcde"])
+        assert [each.stream async for each in log.scan(streams=[*"abcde"])] == [*"abcde"]
+        with pytest.raises(corfu.LimitError):
+            await log.stream("f").append(b"")

@@ -109,3 +109,23 @@ def test_sync_after_fork_is_refused(tmp_path: Path) -> None:
         with pytest.raises(UsageError, match="fork"):
             log.append(b"x")
         log._pid -= 1
+
+
+def test_sync_stream_has_each_method_of_the_async_one(tmp_path: Path) -> None:
+    asynchronous, blocking = (
+        {name: list(each.parameters.values()) for name, each in public(kind).items()}
+        for kind in (corfu.Stream, corfu.sync.SyncStream)
+    )
+    assert asynchronous == blocking
+    with corfu.sync.local(tmp_path, file_bytes=4 << 20) as log:
+        a, b, headers = log.stream("a"), log.stream("b"), {"h": b"1"}
+        b.create()
+        assert list(b.scan()) == []
+        submitted = a.submit(b"1", key=b"k", headers=headers, time=5)
+        headers.clear()
+        a.append(None)
+        log.append_many([b.record(b"2"), b"bare"])
+        a.append_many([b"3"])
+        first = next(a.follow(submitted.result()))
+        assert (first.key, first.headers, first.time) == (b"k", (("h", b"1"),), 5)
+        assert [each.data for each in log.scan(streams=["a", "b"])] == [b"1", None, b"2", b"3"]

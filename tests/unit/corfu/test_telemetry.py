@@ -186,3 +186,18 @@ print([name for name in sys.modules if "telemetry" in name])
         [sys.executable, "-c", script, tmp_path], capture_output=True, text=True, check=True
     )
     assert result.stdout == "[]\n"
+
+
+@pytest.mark.usefixtures("each_way")
+def test_appends_to_a_stream_make_spans_with_its_name(spans: Spans) -> None:
+    async def test(cluster: FakeCluster, log: LogClient) -> None:
+        trace_calls(log, "log", spans.provider)
+        await log.stream("a").append(b"1", key=b"k")
+        await log.stream("a").append_many([b"2"])
+        log.stream("a").submit(None, key=b"k")
+        log.stream("a").submit(b"3")
+        log.stream("b").submit(b"4")
+
+    run(test)
+    found = [(span.name, own(span).get("batch.message_count")) for span in spans.take()]
+    assert found == [("append a", None), ("append_many a", 1), ("submit a", 2), ("submit b", 1)]

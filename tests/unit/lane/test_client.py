@@ -21,24 +21,25 @@ CLUSTER = ClusterId(b"cluster!")
 SESSION = Incarnation(b"s" * 16)
 LEADER, HEAD = Address("127.0.0.1", 1), Address("127.0.0.1", 2)
 SETTINGS = (False, 1000, 8, 100_000, 64, 0.0, 0.005, 200_000)
+STREAMS = {"a": 1, "b": 2, "c": 2**32 - 1}
 LINK = (0.1, 0.03, 2.0, 100_000, 10_000, 200_000)
 
 
 class World:
     """A client that is open, and an endpoint; the time is 0."""
 
-    def __init__(self, lane: ModuleType) -> None:
+    def __init__(self, lane: ModuleType, settings: tuple = SETTINGS) -> None:
         self.here = True
         self.loop: asyncio.AbstractEventLoop | None = None
         self.woken: list[float] = []
         self.failed: list[Exception] = []
         self.otherwise: list[tuple[object, object]] = []
         self.client: Client = lane.Client(
-            SETTINGS,
+            settings,
             LINK,
             SESSION,
             patience_s=30.0,
-            streams={"a": 1, "b": 2, "c": 2**32 - 1},
+            streams=STREAMS,
             here=lambda: self.here,
             create_future=lambda: (self.loop or asyncio.get_running_loop()).create_future(),
             clock=lambda: 0.0,

@@ -1,0 +1,105 @@
+"""Both twins pack the same calls into the same entries, and read the same out of any labels."""
+
+import asyncio
+import random
+
+import pytest
+
+from corfu.client.chain_reader import data_value
+from corfu.client.packing import Call, Queue, encode_calls
+from corfu.compression import Compression, EntryCodec
+from corfu.errors import WireError
+from corfu.labels import SLOTS, new_record, summary_of
+from corfu.streams import stream_records
+from tests.unit.lane.test_client import SETTINGS, STREAMS, World
+
+CODEC = EntryCodec(Compression())
+NAMES = {id_: name for name, id_ in STREAMS.items()}
+
+
+def records(rng):
+    """Yield records; each seed leaves out some of what they can have."""
+    bare, null, keyed, headed, timed = rng.choices([0, 0, 0.1, 0.5, 1], k=5)
+    names, kinds = "abc"[: rng.randint(1, 3)], rng.choice([1, 1000])
+    while True:
+        data = rng.randbytes(rng.randrange(40))
+        pairs = [(rng.choice(["", "é"]), rng.choice([None, b"", b"v"])) for _ in range(2)]
+        labelled = new_record(
+            rng.choice(names),
+            None if rng.random() < null else data,
+            (b"%d" % rng.randrange(kinds))[1:] if rng.random() < keyed else None,
+            tuple(pairs) if rng.random() < headed else (),
+            rng.randrange(kinds) if rng.random() < timed else None,
+        )
+        yield data if rng.random() < bare / 5 else labelled
+
+
+def call(some, *, collecting=False):
+    future = asyncio.get_running_loop().create_future()
+    return Call(some, 30.0, future, 0.0, collecting=collecting)
+
+
+def give(rng, record, queue, client):
+    """Make the same call of both."""
+    if rng.random() < 0.05:
+        queue.put(own := call([next(record) for _ in range(rng.choice([1, 3, 130]))]))
+        assert client.append(own.records, 30.0, own.future)
+        return
+    one = next(record)
+    if queue.submit(one, 30.0, SETTINGS[1]) is None:
+        queue.put(call([one], collecting=True))
+    if isinstance(one, bytes):
+        client.submit(one)
+    else:
+        time = None if one.time_us is None else one.time_us / 1e6
+        client.stream(one.stream, None).submit(
+            one.data, key=one.key, headers=one.headers, time=time
+        )
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+async def test_twins_make_the_same_entries_and_hand_back_the_same_records(lane, ordered):
+    for seed in range(40):
+        rng, queue = random.Random(seed), Queue(STREAMS, ordered=ordered)
+        # One entry at a time: more calls come while some that were sorted still wait.
+        world, record = World(lane, (ordered, SETTINGS[1], 1, *SETTINGS[3:])), records(rng)
+        for offset in range(8):
+            for _ in range(rng.choice([1, 10, 60])):
+                give(rng, record, queue, world.client)
+            assert world.client.load()[0] == queue.packed, seed
+            write, calls = world.append(offset), queue.take(SETTINGS[1])
+            assert write.entry == encode_calls(CODEC, STREAMS, calls, write.entry_id, 5), seed
+            assert len(write.entry) <= max(SETTINGS[1], calls[0].entry_bytes), seed
+        world.client.end()
+        left = [
+            [each if type(each) is bytes else new_record(NAMES[each[0]], *each[1:]) for each in own]
+            for own, *_ in world.client.handed_over()[1]
+        ]
+        assert left == [each.records for each in queue._calls], seed
+
+
+async def test_twins_read_the_same_records_and_refuse_the_same_damage(lane):
+    refused = found = 0
+    for seed in range(150):
+        rng = random.Random(seed)
+        record = records(rng)
+        some = [next(record) for _ in range(rng.choice([0, 3, 3, 130]))]
+        some.append(new_record("a", b"", None, (), None))
+        entry = encode_calls(CODEC, STREAMS, [call(some)], rng.randbytes(16), 5)
+        value = data_value(9, entry, EntryCodec(Compression(), rng.choice([None, lane])))
+        names = dict(rng.sample(sorted(NAMES.items()), 2))
+        slots = bytes(rng.choices([1, seed % 2], k=SLOTS))
+        columns = sound = CODEC.columns(value.headers)
+        for _ in range(25):
+            given = (value, summary_of(value.headers), columns, names, slots)
+            try:
+                wanted = stream_records(*given)
+                found += len(wanted)
+            except WireError:
+                assert columns != sound, seed
+                wanted, refused = None, refused + 1
+            assert lane.stream_records(*given) == wanted, seed
+            at = rng.randrange(len(sound) + 1)
+            other = rng.choice([b"", b"\0", b"\1", b"\3", b"\7", b"\xff", b"\xff" * 4])
+            columns = sound[:at] + other + (sound[at + len(other) :] if other else b"")
+    assert min(refused, found) > 1000
