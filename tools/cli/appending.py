@@ -11,6 +11,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO, TypeVar, cast
 
@@ -83,9 +84,18 @@ Cut = Callable[[Iterator[bytes]], Iterator[Lines]]
 
 
 async def append_records(
-    cluster: str, source: BinaryIO, timeout_s: float, compression: Compression, cut: Cut
+    cluster: str,
+    source: BinaryIO,
+    timeout_s: float,
+    compression: Compression,
+    cut: Cut,
+    *,
+    stream: str | None = None,
+    key_end: bytes | None = None,
 ) -> Totals:
     """Append each record that `cut` finds in `source`, in order.
+
+    In a `stream`, what stands before the first `key_end` is a record's key.
 
     Raises:
         UsageError: what `compression` needs is missing.
@@ -97,9 +107,10 @@ async def append_records(
     async with corfu.connect(
         cluster, ordered=True, timeout=timeout_s, compression=compression
     ) as log:
+        make = None if stream is None else partial(keyed, log.stream(stream), key_end)
         with _typing() if source.isatty() else _progress(totals, begun):
             try:
-                await append_batches(log, batches(source, cut), totals)
+                await append_batches(log, batches(source, cut), totals, make)
             except CorfuError as error:
                 raise CommandError(f"{error}; {so_far(totals)}", status_of(error)) from error
             except CommandError as error:
@@ -111,26 +122,41 @@ async def append_records(
     return totals
 
 
+def keyed(stream: corfu.Stream, key_end: bytes | None, line: bytes) -> corfu.NewRecord:
+    """Return a line as a record of a stream; without `key_end` in it, it has no key."""
+    if key_end is None or key_end not in line:
+        return stream.record(line)
+    key, _, data = line.partition(key_end)
+    return stream.record(data, key=key)
+
+
 def so_far(totals: Totals) -> str:
     """Say how much is certainly in the log."""
     last = "" if totals.last is None else f", the last at {totals.last}"
     return f"{totals.records:,} records are certainly in the log{last}"
 
 
-async def append_batches(log: corfu.Log, batches: AsyncIterator[Lines], totals: Totals) -> None:
+async def append_batches(
+    log: corfu.Log,
+    batches: AsyncIterator[Lines],
+    totals: Totals,
+    make: Callable[[bytes], corfu.NewRecord] | None = None,
+) -> None:
     """Append each batch by one call, several under way; `totals` counts what is in the log.
 
-    What `batches` raises is raised after the calls before it have ended.
+    `make` turns a line into a record of a stream. What it or `batches` raises is raised after the
+    calls before it have ended.
 
     Raises:
         CorfuError: what the first call that failed raised; those behind it were given up.
     """
     room = asyncio.Semaphore(CALLS_MAX)
     refused: CommandError | None = None
+    seen = 0
 
-    async def append(lines: Lines) -> None:
+    async def append(lines: Lines, records: Sequence[bytes | corfu.NewRecord]) -> None:
         try:
-            totals.count(lines, await log.append_many(lines))
+            totals.count(lines, await log.append_many(records))
         except AppendError as error:
             totals.count(lines, error.appended)
             raise
@@ -143,7 +169,11 @@ async def append_batches(log: corfu.Log, batches: AsyncIterator[Lines], totals: 
                 async for lines in batches:
                     await room.acquire()
                     # Tasks begin in the order they are made: calls reach the log in line order.
-                    calls.create_task(append(lines))
+                    calls.create_task(append(lines, lines if make is None else [*map(make, lines)]))
+                    seen += len(lines)
+            except UsageError as error:
+                # A line that is too long for anything is alone in its batch.
+                refused = CommandError(f"line {seen + 1:,}: {error}", Status.USAGE)
             except CommandError as error:
                 refused = error
     except ExceptionGroup as failures:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import json
-from dataclasses import dataclass
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 
 import click
 
 from corfu.addresses import parse_addresses
+from corfu.compression import Compression, EntryCodec, Missing
 from corfu.entry import (
     CODEC_LZ4,
     CODEC_NONE,
@@ -16,11 +19,13 @@ from corfu.entry import (
     CODEC_ZSTD_DICTIONARY,
     client_of,
     decode_compressed,
+    headers_of,
     record_count_of,
     timestamp_us_of,
 )
 from corfu.errors import WireError
 from corfu.health import Health, moment_text
+from corfu.labels import NO_STREAM, summary_of
 from corfu.layout import Layout, Unit
 from corfu.messages import (
     Copy,
@@ -28,8 +33,10 @@ from corfu.messages import (
     GetHoles,
     HolesAre,
     InspectedOffset,
+    ListStreams,
+    StreamsAre,
 )
-from corfu.types import JUNK_ID, Offset, Range, State, UnitId
+from corfu.types import JUNK_ID, Offset, Range, State, StreamId, UnitId
 
 from .connection import (
     STATUS_TIMEOUT_S,
@@ -105,12 +112,13 @@ class AtUnit:
 
 @dataclass(frozen=True, slots=True)
 class Content:
-    """What an entry says of itself."""
+    """What an entry says of itself. `streams`: ids, with counts of records; None: unreadable."""
 
     records: int
     bytes: int
     codec: str
     timestamp_us: int
+    streams: tuple[tuple[StreamId, int], ...] | None = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,6 +133,7 @@ class Found:
     units: tuple[AtUnit, ...]
     content: Content | None
     age: Age | None
+    names: Mapping[StreamId, str] = field(default_factory=dict)
 
     @property
     def client(self) -> str | None:
@@ -142,7 +151,38 @@ def content_of(entry: bytes) -> Content | None:
     except (IndexError, WireError):
         return None
     return Content(
-        record_count_of(entry), len(entry), _CODECS.get(codec, str(codec)), timestamp_us_of(entry)
+        record_count_of(entry),
+        len(entry),
+        _CODECS.get(codec, str(codec)),
+        timestamp_us_of(entry),
+        _streams_of(entry),
+    )
+
+
+def _streams_of(entry: bytes) -> tuple[tuple[StreamId, int], ...] | None:
+    counts: Counter[StreamId] = Counter()
+    try:
+        runs = summary_of(headers).runs if (headers := headers_of(entry)) else ()
+        if runs is None:
+            labels = EntryCodec(Compression()).decode_labels(entry)
+            if isinstance(labels, Missing):
+                return None
+            counts.update(label.stream for label in labels)
+    except WireError:
+        return None
+    for stream, count in runs or ():
+        counts[stream] += count
+    return tuple(counts.items())
+
+
+def streams_text(content: Content, names: Mapping[StreamId, str]) -> str:
+    """Say of which streams an entry's records are; by its id, one whose name nobody has told."""
+    if content.streams is None:
+        return "streams unknown: its labels cannot be read here"
+    named = {NO_STREAM: "no stream", **{id_: f"stream {name}" for id_, name in names.items()}}
+    return ", ".join(
+        f"{named.get(id_, f'stream #{id_}')}: {counted(count, 'record')}"
+        for id_, count in content.streams
     )
 
 
@@ -213,6 +253,7 @@ async def look(asker: Asker, cluster: str, offset: Offset, budget_s: float) -> F
         ),
         None,
     )
+    content = None if holder is None else await _content(asker, holder, layout, offset, budget_s)
     return Found(
         offset,
         layout,
@@ -220,9 +261,21 @@ async def look(asker: Asker, cluster: str, offset: Offset, budget_s: float) -> F
         best.trim_mark,
         best.closed_until,
         tuple(told),
-        None if holder is None else await _content(asker, holder, layout, offset, budget_s),
+        content,
         await _age(asker, health, offset, budget_s),
+        await _names(asker, health, budget_s) if content and content.streams else {},
     )
+
+
+async def _names(asker: Asker, health: Health, budget_s: float) -> dict[StreamId, str]:
+    """Return the names of the streams, as far as a leader tells them."""
+    names: dict[StreamId, str] = {}
+    while (leader := health.leader_address) is not None:
+        reply = await asker.ask(leader, ListStreams(asker.new_request(), len(names)), budget_s)
+        if not isinstance(reply, StreamsAre) or not reply.streams:
+            break
+        names.update((stream.id, stream.name) for stream in reply.streams)
+    return names
 
 
 async def _at_unit(asker: Asker, unit: Unit, offset: Offset) -> AtUnit:
@@ -315,6 +368,13 @@ def as_json(found: Found) -> dict[str, object]:
             "compression": content.codec,
             "appended": content.timestamp_us / 1e6,
             "client": found.client,
+            "streams": None
+            if content.streams is None
+            else [
+                {"id": id_, "name": found.names.get(id_), "records": count}
+                for id_, count in content.streams
+                if id_ != NO_STREAM
+            ],
         },
         "readers_get": what_readers_get(found),
     }
@@ -338,6 +398,8 @@ def _print(found: Found) -> None:
             f"{moment_text(content.timestamp_us / 1e6)}",
             soft_wrap=True,
         )
+        if streams := streams_text(content, found.names):
+            console.print(streams, soft_wrap=True)
         console.print(f"client {found.client or _NO_CLIENT}", soft_wrap=True)
     if found.units:
         table = plain_table("unit", "place", "state", "entry id", "digest", "durable")

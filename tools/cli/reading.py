@@ -11,11 +11,13 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import partial
 from itertools import islice
+from typing import cast
 
 import click
 
@@ -23,6 +25,7 @@ import corfu
 from corfu.errors import CorfuError, TrimmedError, UnavailableError, UnwrittenError, UsageError
 from corfu.places import Edge, OnLost, Place, end_of, offset_of
 from corfu.runtime.standard_streams import write_whole
+from corfu.streams import StreamRecord
 from corfu.types import Offset, Position, Record
 
 from .failure import CommandError, Status
@@ -32,14 +35,17 @@ from .failure import CommandError, Status
 FRAME_BYTES = 4
 """The length before each record of `frames`, big-endian."""
 
-Write = Callable[[Record, float], bytes]
+Printed = Record | StreamRecord
+Batches = AsyncGenerator[Sequence[Printed], None]
+
+Write = Callable[[Printed, float], bytes]
 """A record, and when it was appended in seconds since 1970, to what is printed for it."""
 
 _ESCAPES = {"n": b"\n", "t": b"\t", "r": b"\r", "0": b"\0", "\\": b"\\"}
 
 _FIELDS: dict[str, Write] = {
-    "s": lambda record, _: record.data,
-    "S": lambda record, _: b"%d" % len(record.data),
+    "s": lambda record, _: record.data or b"",
+    "S": lambda record, _: _length(record.data),
     "p": lambda record, _: str(record.position).encode(),
     "o": lambda record, _: b"%d" % record.position.offset,
     "i": lambda record, _: b"%d" % record.position.index,
@@ -47,6 +53,19 @@ _FIELDS: dict[str, Write] = {
     "T": lambda _, time: b"%d" % round(time * 1e3),
     "%": lambda _, __: b"%",
 }
+
+_STREAM_FIELDS: dict[str, Callable[[StreamRecord, float], bytes]] = {
+    "n": lambda record, _: record.stream.encode(),
+    "k": lambda record, _: record.key or b"",
+    "K": lambda record, _: _length(record.key),
+    "h": lambda record, _: b",".join(
+        name.encode() + (b"" if value is None else b"=" + value) for name, value in record.headers
+    ),
+}
+
+
+def _length(data: bytes | None) -> bytes:
+    return b"-1" if data is None else b"%d" % len(data)
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +100,7 @@ def bytes_of(text: str) -> bytes:
     return found
 
 
-def template(text: str) -> Write:
+def template(text: str, *, of_streams: bool = False) -> Write:
     r"""Return what prints records by a template such as `%o %t %s\n`.
 
     Raises:
@@ -94,34 +113,66 @@ def template(text: str) -> Write:
             parts.append(lambda _, __, fixed=fixed: fixed)  # type: ignore[misc]
         elif part[1:] in _FIELDS:
             parts.append(_FIELDS[part[1:]])
+        elif part[1:] in _STREAM_FIELDS:
+            if not of_streams:
+                raise UsageError(f"only the records of a stream have {part}: add --stream")
+            parts.append(cast("Write", _STREAM_FIELDS[part[1:]]))
         else:
-            raise UsageError(f"{part} is no field: {' '.join(f'%{name}' for name in _FIELDS)} are")
+            names = " ".join(f"%{name}" for name in (*_FIELDS, *_STREAM_FIELDS))
+            raise UsageError(f"{part} is no field: {names} are")
     return lambda record, time: b"".join([write(record, time) for write in parts])
 
 
-def as_json(record: Record, time: float) -> bytes:
+def as_json(record: Printed, time: float) -> bytes:
     """Return a record as an object; data that is no text stands in base64."""
     told: dict[str, object] = {"position": str(record.position), "time": time_text(time)}
-    try:
-        told["data"] = record.data.decode()
-    except UnicodeDecodeError:
-        told["base64"] = base64.b64encode(record.data).decode()
+    if isinstance(record, StreamRecord):
+        headers = [{"name": name, **_told("value", value)} for name, value in record.headers]
+        key = _told("key", record.key, "key_base64")
+        told |= {"stream": record.stream, **key, "slot": record.slot, "headers": headers}
+    told |= _told("data", record.data)
     return json.dumps(told, ensure_ascii=False).encode()
 
 
-def frame(record: Record, _time: float) -> bytes:
+def _told(name: str, data: bytes | None, otherwise: str = "base64") -> dict[str, object]:
+    if data is None:
+        return {name: None}
+    try:
+        return {name: data.decode()}
+    except UnicodeDecodeError:
+        return {otherwise: base64.b64encode(data).decode()}
+
+
+def frame(record: Printed, _time: float) -> bytes:
     """Return a record behind its length."""
-    return len(record.data).to_bytes(FRAME_BYTES, "big") + record.data
+    data = record.data or b""
+    return len(data).to_bytes(FRAME_BYTES, "big") + data
 
 
-def form_of(output: str, text: str | None, delimiter: str) -> Form:
+def _keyed_line(key_end: bytes, end: bytes, record: Printed, _time: float) -> bytes:
+    key = record.key if isinstance(record, StreamRecord) else None
+    return (b"" if key is None else key + key_end) + (record.data or b"") + end
+
+
+def form_of(
+    output: str,
+    text: str | None,
+    delimiter: str,
+    *,
+    of_streams: bool = False,
+    key_end: bytes | None = None,
+) -> Form:
     """Return the form that the options of `corfu read` name.
 
     Raises:
         UsageError: They make no sense.
     """
+    if key_end is not None:
+        if text is not None or output != "text":
+            raise UsageError("--key-sep is for lines of text: leave it out, or -o and -f")
+        return Form(partial(_keyed_line, key_end, bytes_of(delimiter)))
     if text is not None:
-        return Form(template(text))
+        return Form(template(text, of_streams=of_streams))
     match output:
         case "json":
             return Form(as_json, b"[", b",\n", b"]\n")
@@ -131,7 +182,7 @@ def form_of(output: str, text: str | None, delimiter: str) -> Form:
             return Form(frame)
         case _:
             end = bytes_of(delimiter)
-            return Form(lambda record, _: record.data + end)
+            return Form(lambda record, _: (record.data or b"") + end)
 
 
 # The output of a command that prints much, for a reader who may take his time.
@@ -231,6 +282,7 @@ class ReadWish:
     verbose: bool
     dictionaries: tuple[bytes, ...]
     form: Form
+    streams: tuple[str, ...] = ()
 
 
 async def read_records(cluster: str, wish: ReadWish, timeout_s: float) -> None:
@@ -253,11 +305,19 @@ async def read_records(cluster: str, wish: ReadWish, timeout_s: float) -> None:
                 )
 
 
+def _scan(
+    log: corfu.Log, start: Place | Edge, end: Place | None, on_lost: OnLost, streams: Sequence[str]
+) -> Batches:
+    if streams:
+        return log.scan_batches(start, end, streams=streams, on_lost=on_lost)
+    return log.scan_batches(start, end, on_lost=on_lost)
+
+
 async def _place(log: corfu.Log, wish: ReadWish) -> Place | Edge:
     if wish.since is not None:
         return await log.seek(wish.since)
     if wish.last is not None:
-        return await last_place(log, wish.last, wish.on_lost)
+        return await last_place(log, wish.last, wish.on_lost, wish.streams)
     return corfu.EARLIEST if wish.start is None else wish.start
 
 
@@ -265,24 +325,28 @@ _BACK_OFFSETS = 64
 """So many are looked at, at least, for the last records."""
 
 
-async def last_place(log: corfu.Log, count: int, on_lost: OnLost) -> Place | Edge:
+async def last_place(
+    log: corfu.Log, count: int, on_lost: OnLost, streams: Sequence[str] = ()
+) -> Place | Edge:
     """Return the place from which `count` records are there; EARLIEST if there are fewer."""
     try:
         end = await log.tail(timeout=SOON_S)
     except UnavailableError:
         end = await log.tail(linearizable=False)
-    return await place_before(log, end, count, on_lost)
+    return await place_before(log, end, count, on_lost, streams)
 
 
-async def place_before(log: corfu.Log, end: Place, count: int, on_lost: OnLost) -> Place | Edge:
+async def place_before(
+    log: corfu.Log, end: Place, count: int, on_lost: OnLost, streams: Sequence[str] = ()
+) -> Place | Edge:
     """Return the place from which `count` records stand before `end`; EARLIEST if fewer do."""
     place, until = end, end_of(end)
-    earliest = Offset(0)
+    earliest, reach = Offset(0), _BACK_OFFSETS
     while count and until > earliest:
-        start = Offset(max(earliest, until - max(_BACK_OFFSETS, count)))
+        start = Offset(max(earliest, until - max(reach, count)))
         places: deque[Position] = deque(maxlen=count)
         try:
-            async with aclosing(log.scan_batches(start, end, on_lost=on_lost)) as batches:
+            async with aclosing(_scan(log, start, end, on_lost, streams)) as batches:
                 async for batch in batches:
                     places.extend(record.position for record in batch)
         except TrimmedError as error:
@@ -292,11 +356,14 @@ async def place_before(log: corfu.Log, end: Place, count: int, on_lost: OnLost) 
         place = places[0] if places else place
         count -= len(places)
         end = until = start
+        # The records of a quiet stream may lie far back.
+        reach *= 2 if streams else 1
     return corfu.EARLIEST if count else place
 
 
 async def _follow(log: corfu.Log, wish: ReadWish) -> None:
-    batches = log.follow_batches(await _place(log, wish), on_lost=wish.on_lost)
+    place = await _place(log, wish)
+    batches = log.follow_batches(place, streams=wish.streams or None, on_lost=wish.on_lost)
     printing = _Printing(wish)
     await printing.print(batches)
     await printing.end()
@@ -312,7 +379,7 @@ async def _read(log: corfu.Log, wish: ReadWish, timeout_s: float) -> None:
         if isinstance(place, Edge) or offset_of(place) < held:
             is_all = wish.end is not None and end_of(wish.end) <= held
             end = wish.end if is_all else held
-            await printing.print(log.scan_batches(place, end, on_lost=wish.on_lost))
+            await printing.print(_scan(log, place, end, wish.on_lost, wish.streams))
             if is_all or printing.is_done:
                 await printing.end()
                 return
@@ -321,7 +388,7 @@ async def _read(log: corfu.Log, wish: ReadWish, timeout_s: float) -> None:
     if not isinstance(place, Edge) and offset_of(place) > tail:
         # An empty answer would look as if nothing had been appended yet.
         raise UnwrittenError(offset_of(place), f"the tail is {tail}")
-    await printing.print(log.scan_batches(place, wish.end, on_lost=wish.on_lost))
+    await printing.print(_scan(log, place, wish.end, wish.on_lost, wish.streams))
     await printing.end()
 
 
@@ -351,7 +418,7 @@ class _Printing:
         """Tell whether no more is wanted."""
         return self._left == 0
 
-    async def print(self, batches: AsyncGenerator[corfu.Batch, None]) -> None:
+    async def print(self, batches: Batches) -> None:
         """Print these records, and never keep one back because the next takes long."""
         printing = asyncio.create_task(self._put(batches))
         flushing = asyncio.create_task(self._flush_regularly())
@@ -371,7 +438,7 @@ class _Printing:
         await self._output.put((begin, self._form.end))
         await self._output.flush()
 
-    async def _put(self, batches: AsyncGenerator[corfu.Batch, None]) -> None:
+    async def _put(self, batches: Batches) -> None:
         """Print these records; those before a failure, too."""
         try:
             async with aclosing(batches):
@@ -387,13 +454,13 @@ class _Printing:
             raise
         await self._output.flush()
 
-    def _written(self, batch: corfu.Batch) -> Iterator[bytes]:
+    def _written(self, batch: Sequence[Printed]) -> Iterator[bytes]:
         write, between = self._form.write, self._form.between
-        for record, time_s in islice(zip(batch, batch.times(), strict=True), self._left):
+        for record in islice(batch, self._left):
             if self._before:
                 yield self._before
             self._before = between
-            yield write(record, time_s)
+            yield write(record, record.time)
 
     async def _flush_regularly(self) -> None:
         while True:

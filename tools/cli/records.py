@@ -12,6 +12,7 @@ from typing import BinaryIO, NoReturn
 import click
 
 import corfu
+from corfu.client.directory import checked_name
 from corfu.client.log_client import Prefix
 from corfu.health import moment_text
 from corfu.messages import StatusIs, TrimReached
@@ -157,6 +158,7 @@ Examples:
   tail -f access.log | corfu append
   echo hello | corfu append -o json
   corfu append --compression zstd access.log
+  corfu append --stream clicks --key-sep '\\t' clicks.tsv
   find . -print0 | corfu append --delimiter '\\0'
   corfu read -o frames --cluster A | corfu append --frames --cluster B
 
@@ -165,6 +167,12 @@ fails, it says on stderr how many are certainly in the log.
 """
 )
 @click.argument("file", type=InputFile("rb"), default="-")
+@click.option("--stream", metavar="NAME", help="Append to this stream; it is created if need be.")
+@click.option(
+    "--key-sep",
+    metavar="S",
+    help="What stands before the first S is the key; a line without S has none.",
+)
 @click.option(
     "--delimiter", metavar="D", help=r"What ends a record, such as \0.  [default: a line end]"
 )
@@ -176,6 +184,8 @@ fails, it says on stderr how many are certainly in the log.
 @output_option
 def append(
     file: BinaryIO,
+    stream: str | None,
+    key_sep: str | None,
     delimiter: str | None,
     frames: bool,
     compression: str,
@@ -187,7 +197,12 @@ def append(
 ) -> None:
     """Append each line of FILE (or of the standard input) as a record."""
     chosen = compression_of_options(compression, level, dictionaries)
-    totals = run(append_records(cluster, file, timeout, chosen, _cut(delimiter, frames=frames)))
+    cut = _cut(delimiter, frames=frames)
+    stream = None if stream is None else checked_name(stream)
+    key_end = _key_end(key_sep, has_stream=stream is not None)
+    totals = run(
+        append_records(cluster, file, timeout, chosen, cut, stream=stream, key_end=key_end)
+    )
     try:
         click.echo(json.dumps(totals.as_json()) if output == "json" else _sentence(totals))
     except BrokenPipeError:
@@ -195,6 +210,17 @@ def append(
     except OSError as error:
         # Nobody should append them again because of this.
         raise CommandError(f"{text_of(error)}; {so_far(totals)}", Status.LOCAL) from error
+
+
+def _key_end(key_sep: str | None, *, has_stream: bool) -> bytes | None:
+    """Return what `--key-sep` stands for."""
+    if key_sep is None:
+        return None
+    if not has_stream:
+        raise click.UsageError("only the records of a stream have keys: add --stream")
+    if not key_sep:
+        raise click.UsageError("--key-sep needs a character, or more")
+    return bytes_of(key_sep)
 
 
 def _cut(delimiter: str | None, *, frames: bool) -> Cut:
@@ -231,6 +257,8 @@ Examples:
   corfu read --last 10 --follow      the last ten, then what comes, until Ctrl-C
   corfu read -o jsonl                objects with position, time and data
   corfu read -f '%o %t %s\\n'         offset, time and data
+  corfu read --stream clicks         one stream; with -o jsonl keys and headers, too
+  corfu read --stream a --stream b   two streams, in the order of the log
 
 Places are offsets (17) or positions (17.3); --to is exclusive. Times are in ISO 8601, in this
 machine's zone if they name none, or -30s, -5m, -2h, -1d: so long ago. They are compared with
@@ -243,11 +271,21 @@ Forms (-o):  text     the data, each record ended by --delimiter
              frames   the data behind its length, 4 bytes big-endian: for `corfu append --frames`
 Fields (-f): %s data  %S its length  %p position  %o offset  %i index in the entry
              %t time  %T the same in milliseconds since 1970  %% a percent sign
+             with --stream: %n its name  %k key  %K its length  %h headers, as a=1,b=2
+             what is null prints as nothing, and its length as -1
 
 While a majority of the replicas is down, all that units hold is printed; while a whole chain is,
 what stands before its first entry. Exit status 3 says in both cases that there may be more.
 """
 )
+@click.option(
+    "--stream",
+    "streams",
+    multiple=True,
+    metavar="NAME",
+    help="Only this stream; may be given several times.",
+)
+@click.option("--key-sep", metavar="S", help="Print the key and S before the data.")
 @click.option("--from", "start", type=PlaceType(), metavar="P", help="[default: the earliest]")
 @click.option(
     "--from-time", "since", type=TimeType(), metavar="T", help="From the first entry not older."
@@ -274,6 +312,8 @@ what stands before its first entry. Exit status 3 says in both cases that there 
 @cluster_option
 @timeout_option
 def read(
+    streams: tuple[str, ...],
+    key_sep: str | None,
     start: PlaceArgument | None,
     since: float | None,
     last: int | None,
@@ -297,8 +337,12 @@ def read(
     if follow and output == "json" and count is None:
         raise click.UsageError("an array has an end, and --follow none: use -o jsonl")
     on_lost: OnLost = "skip" if skip_lost else "raise"
-    form = form_of(output, template, delimiter)
-    wish = ReadWish(start, since, last, end, count, follow, on_lost, verbose, dictionaries, form)
+    streams = tuple(map(checked_name, streams))
+    key_end = _key_end(key_sep, has_stream=bool(streams))
+    form = form_of(output, template, delimiter, of_streams=bool(streams), key_end=key_end)
+    wish = ReadWish(
+        start, since, last, end, count, follow, on_lost, verbose, dictionaries, form, streams
+    )
     run(read_records(cluster, wish, timeout))
 
 

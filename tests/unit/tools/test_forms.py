@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from corfu.entry import RECORD_BYTES_MAX
 from corfu.errors import UsageError
+from corfu.streams import StreamRecord
 from corfu.tools.cli.appending import framed
 from corfu.tools.cli.failure import CommandError
 from corfu.tools.cli.reading import bytes_of, form_of, frame, template
@@ -68,3 +69,26 @@ def test_frames_that_are_none_are_refused_after_those_before() -> None:
         assert next(groups) == [b"a"]
         with pytest.raises(CommandError, match=text):
             next(groups)
+
+
+def test_record_of_a_stream_is_printed_with_its_key_and_headers() -> None:
+    headers = (("a", b"1"), ("a", None), ("b", b"\xff"))
+    record = StreamRecord("clicks", RECORD.position, None, b"\xff", headers, AT, 7)
+    write = template("%n|%k|%K|%h|%s|%S", of_streams=True)
+    assert write(record, AT) == b"clicks|\xff|1|a=1,a,b=\xff||-1"
+    assert json.loads(form_of("jsonl", None, "").write(record, AT)) == {
+        "position": "17.3",
+        "time": "2001-09-09T01:46:40.250000Z",
+        "stream": "clicks",
+        "key_base64": "/w==",
+        "slot": 7,
+        "headers": [
+            {"name": "a", "value": "1"},
+            {"name": "a", "value": None},
+            {"name": "b", "base64": "/w=="},
+        ],
+        "data": None,
+    }
+    assert frame(record, AT) == bytes(4)
+    with pytest.raises(UsageError, match="add --stream"):
+        template("%k")

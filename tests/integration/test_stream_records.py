@@ -1,0 +1,60 @@
+"""`corfu append`, `read`, `entry` and `bench` with streams, on a real cluster."""
+
+import json
+
+import pytest
+
+import corfu
+from corfu.tools.cli.local_cluster import free_base_port
+from tests.integration.running import corfu as command
+from tests.integration.running import dev, remove_journals, shape_options
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(200)]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("streams") / "data"
+    shape = ("--sequencers", "1", "--chains", "2", "--replicas", "1")
+    with dev(folder, *shape_options(free_base_port(3), *shape)) as running:
+        yield running.cluster
+    remove_journals(folder)
+
+
+def told(cluster, line, stdin=b""):
+    result = command(*line.split(), cluster=cluster, stdin=stdin)
+    assert result.returncode == 0, result.stderr
+    return result.stdout
+
+
+def test_lines_with_keys_come_back_in_order_from_their_stream_alone(cluster):
+    lines = b"".join(b"%020d\t\n" % n for n in range(20_000)) + b"k\ta\tb\nno key\n"
+    told(cluster, r"append --stream clicks --key-sep \t", lines)
+    with corfu.sync.connect(cluster) as log:
+        for _ in range(200):
+            log.stream("other").append(b"x")
+    assert told(cluster, r"read --stream clicks --key-sep \t") == lines
+    assert told(cluster, "read --stream clicks --last 2 --follow -n 2") == b"a\tb\nno key\n"
+    both = told(cluster, "read --stream other --stream clicks --last 202 -n 3 -f %n,%k,%K;")
+    assert both == b"clicks,k,1;clicks,,-1;other,,-1;"
+
+
+def test_entry_names_its_streams(cluster):
+    with corfu.sync.connect(cluster) as log:
+        records = [log.stream(name).record(b"") for name in "ab" * 40]
+        few, many = (log.append_many([*some, b""])[0].offset for some in (records[:3], records))
+    said = b"stream a: 2 records, stream b: 1 record, no stream: 1 record\n"
+    assert said in told(cluster, f"entry {few}")
+    streams = json.loads(told(cluster, f"entry {many} -o json"))["entry"]["streams"]
+    assert [(each["name"], each["records"]) for each in streams] == [("a", 40), ("b", 40)]
+
+
+def test_key_that_is_too_long_ends_the_append_at_its_line(cluster):
+    lines = b"a:1\n" + b"k" * 70_000 + b":2\nc:3\n"
+    result = command("append", "--stream", "long", "--key-sep", ":", cluster=cluster, stdin=lines)
+    assert result.returncode == 2
+    assert b"line 2: key and headers of 70000 bytes" in result.stderr
+    assert told(cluster, "read --stream long") == b"1\n"
+    result = command("read", "--stream", "lung", cluster=cluster)
+    assert result.returncode == 2
+    assert b"did you mean 'long'?" in result.stderr
