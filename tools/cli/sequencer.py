@@ -312,6 +312,8 @@ async def have_lead(
             raise CommandError(f"replica {to} does not answer, or does not vote", Status.NO)
         if dry_run:
             return before, leader.layout.epoch
+        # The cluster string may not name one that has taken another's place.
+        members = tuple({*parse_addresses(cluster), *(each.address for each in health.replicas)})
         while loop.time() < until:
             # Asked of each leader that there is on the way: another one may have been faster.
             if leader is not None and leader.replica == to:
@@ -320,5 +322,5 @@ async def have_lead(
                 at = leader.layout.replica(leader.replica).address
                 await asker.ask(at, Transfer(asker.new_request(), to), _TRANSFER_ASK_S)
             await asyncio.sleep(_TRANSFER_LOOK_S)
-            leader = leader_of(await asker.statuses(parse_addresses(cluster), _TRANSFER_ASK_S))
+            leader = leader_of(await asker.statuses(members, _TRANSFER_ASK_S))
     raise CommandError(f"replica {to} does not lead after {timeout_s:g} s", Status.UNKNOWN)
