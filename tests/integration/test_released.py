@@ -36,6 +36,14 @@ def unpacked(commit, folder):
     return folder
 
 
+def old_environment(sources):
+    """Return one in which Python imports those, and not today's from the working folder."""
+    found = {**environment(None), "PYTHONPATH": str(sources), "PYTHONSAFEPATH": "1"}
+    argv = [sys.executable, "-c", "import corfu.sequencer as it; print(it.__file__)"]
+    assert subprocess.check_output(argv, env=found, text=True).startswith(str(sources))
+    return found
+
+
 def run_dev(folder, *wanted):
     result = subprocess.run(
         command("dev", "--data", str(folder), *wanted),
@@ -97,7 +105,7 @@ def test_records_with_labels_are_read(commit, tmp_path):
     told = subprocess.run(
         [sys.executable, "-c", READ],
         input="\n".join(data.hex() for data in entries),
-        env={**environment(None), "PYTHONPATH": str(old)},
+        env=old_environment(old),
         capture_output=True,
         text=True,
         timeout=DEADLINE_S,

@@ -23,7 +23,7 @@ from corfu.tools.cli.local_cluster import free_base_port
 from corfu.tools.cli.processes import Process, Program, stop_all
 from corfu.types import Address
 from tests.integration.running import DEADLINE_S, command, corfu, environment
-from tests.integration.test_released import unpacked
+from tests.integration.test_released import old_environment, unpacked
 from tests.size import sized
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(400)]
@@ -31,7 +31,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(400)]
 OLD = "a2c3329_servers"
 REPLICAS, CHAINS = (1, 2, 3), ((1, 2), (3, 4))
 
-SETTINGS = ("--set", "change_gap_s=1", "--set", "unit_dead_s=15")
+SETTINGS = ("--set", "change_gap_s=1", "--set", "unit_dead_s=15", "--set", "snapshot_slots=5")
 """A busy machine takes its time to start a server: none is to be replaced by another meanwhile."""
 
 OLD_CLIENT = """
@@ -60,7 +60,7 @@ class Cluster:
 
     def __init__(self, folder: Path, old: Path) -> None:
         self.folder = folder
-        self.old = {**environment(None), "PYTHONPATH": str(old), "CORFU_LANE": "off"}
+        self.old = {**old_environment(old), "CORFU_LANE": "off"}
         port = free_base_port(len(REPLICAS) + 4)
         self.replicas = {id_: Address("127.0.0.1", port + id_) for id_ in REPLICAS}
         self.units = {id_: Address("127.0.0.1", port + 3 + id_) for id_ in (1, 2, 3, 4)}
@@ -99,7 +99,8 @@ class Cluster:
         address = (self.units if of_unit else self.replicas)[int(id_)]
         module = "corfu.storage_units" if of_unit else "corfu.sequencer"
         own = ("--sequencers", self.cluster) if of_unit else SETTINGS
-        version = ("env", f"PYTHONPATH={self.old['PYTHONPATH']}", "CORFU_LANE=off") if old else ()
+        names = ("PYTHONPATH", "PYTHONSAFEPATH", "CORFU_LANE")
+        version = ("env", *(f"{each}={self.old[each]}" for each in names)) if old else ()
         data = self.folder / name
         start = ("-m", module, "start", str(data), "--listen", str(address), *own)
         argv = (*version, sys.executable, *start)
@@ -118,6 +119,9 @@ class Cluster:
         while (said := await self._status()).returncode != 0:
             assert time.monotonic() < give_up, said.stdout.decode()
             await asyncio.sleep(0.3)
+
+    async def ask(self, *words: str) -> subprocess.CompletedProcess[bytes]:
+        return await asyncio.to_thread(corfu, *words, cluster=self.cluster)
 
     async def _status(self) -> subprocess.CompletedProcess[bytes]:
         return await asyncio.to_thread(corfu, "status", cluster=self.cluster)
