@@ -169,6 +169,39 @@ def _slow(
             yield unit, took_s, usual_s
 
 
+FILLING_PERCENT = 60
+"""From here on a disk is mentioned: there is still time to set a retention, or to add disks."""
+
+
+def with_filling(health: Health, counts: Mapping[Address, Mapping[str, int]]) -> Health:
+    """Add the disks that fill, and what holds them; `counts` are what each server has counted."""
+    # Units on one machine whose disks have one size and are equally full most likely share it.
+    disks: dict[tuple[str, int, int], dict[UnitId, int]] = {}
+    for unit in health.best.units:
+        told = counts.get(unit.address, {})
+        total = told.get("disk_bytes", 0)
+        full = percent(total - told.get("disk_free_bytes", total), total)
+        if total and full >= FILLING_PERCENT and not may_be_off(health.best, unit):
+            disk = disks.setdefault((unit.address.host, total, full), {})
+            disk[unit.unit] = told.get("journal_bytes", 0)
+    best = next((each.address for each in health.replicas if each.answer is health.best), None)
+    kept = {} if best is None else counts.get(best, {})
+    keeps = retention_text(kept.get("retention_s", 0), kept.get("retention_bytes", 0))
+    found = []
+    for (host, total, full), units in disks.items():
+        used = total * full // 100
+        own = min(sum(units.values()), used)
+        mend = "keep less (corfu retention set), or enlarge it"
+        if 2 * own < used:
+            mend = "most of it is other files, so make space there"
+        found.append(
+            f"the disk of unit{'s' if len(units) > 1 else ''} {', '.join(map(str, units))} "
+            f"at {host} is {full} % full; the log takes {size_text(own)} of its "
+            f"{size_text(total)}, and keeps {keeps}: {mend}"
+        )
+    return replace(health, remarks=(*health.remarks, *found))
+
+
 def is_up(unit: UnitStatus) -> bool:
     """Tell whether a unit answered its replica lately."""
     return unit.heard_ms is not None and unit.heard_ms <= SILENT_MS
@@ -375,7 +408,24 @@ def departure_text(departure: Departure, at: float | None) -> str:
     return f"{left}: start it again, and it comes back by itself; if its disk is lost, add a spare"
 
 
-# Times as people read them.
+# Times and sizes as people read them.
+
+
+def size_text(count: int) -> str:
+    """Return a number of bytes, in powers of 1,000."""
+    for unit, factor in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
+        if count >= factor:
+            return f"{round(count / factor, 1):g} {unit}"
+    return f"{count} B"
+
+
+def retention_text(time_s: int, size_bytes: int) -> str:
+    """Return what a log keeps that has these bounds; 0 is none."""
+    units = (("d", 86400), ("h", 3600), ("min", 60), ("s", 1))
+    last = next(f"the last {time_s // each} {unit}" for unit, each in units if not time_s % each)
+    if time_s:
+        return f"{last}, up to {size_text(size_bytes)}" if size_bytes else last
+    return f"the newest {size_text(size_bytes)}" if size_bytes else "everything"
 
 
 def moment_text(seconds: float) -> str:

@@ -72,6 +72,10 @@ class Disk(Protocol):
         """Remove a file."""
         ...
 
+    def total_bytes(self) -> int:
+        """Return how many bytes the file system holds, and would still take."""
+        ...
+
     def free_bytes(self) -> int:
         """Return how many bytes the file system would still take."""
         ...

@@ -16,17 +16,19 @@ from corfu.messages import (
     DirectoryIs,
     FindStreams,
     GetDirectory,
+    GetRetention,
     ListStreams,
     Message,
     NamedStream,
     Rejection,
+    SetRetention,
     StreamsAre,
     name_problem,
 )
 from corfu.types import Address, Incarnation, RequestId
 
 from .directory import CreateStreams, DirectoryCommand, Kind, OpenDirectory
-from .member import PendingEffects
+from .member import PendingEffects, RetentionAsked
 from .roles import Done
 from .state import Applied
 
@@ -57,6 +59,8 @@ class DirectoryDesk:
             DirectoryIs: self._on_directory_is,
             FindStreams: self._on_find_streams,
             ListStreams: self._on_list_streams,
+            GetRetention: self._on_retention,
+            SetRetention: self._on_retention,
         }
 
     # For all that keep something in the directory.
@@ -154,6 +158,20 @@ class DirectoryDesk:
             self._asked, self._shown_at = None, {}
             # Who waits for it asks again, whatever the outcome.
             self.propose(OpenDirectory(DIRECTORY_VERSION), lambda _: None, now)
+
+    # Retention, which `retaining` sees to.
+
+    def _on_retention(
+        self, message: GetRetention | SetRetention, sender: Address, now: float
+    ) -> None:
+        def go_on(leads: bool) -> None:
+            if leads:
+                self._out.notify(RetentionAsked(message, sender))
+            else:
+                self.come_back(message, sender)
+
+        if self.admits(message, sender, changes=isinstance(message, SetRetention)):
+            self.confirm(go_on, now)
 
     # Streams.
 

@@ -41,9 +41,10 @@ from .machine import (
     reached,
     still_holds,
 )
-from .member import GoalAsked, StateChanged, ToldOfTerm, TrimAsked, UnitsChanged
+from .member import GoalAsked, RetentionAsked, StateChanged, ToldOfTerm, TrimAsked, UnitsChanged
 from .planning import Foreseen, Survey, changes, foresee, steps_left
 from .repair import DoubtResolver, Rebuilder
+from .retaining import Retainer
 from .roles import majority
 from .state import AddGoal, EndGoal, ReplaceReplica
 from .trimming import Closer, Trimming, heads_of
@@ -237,6 +238,7 @@ class LeaderTerm:
         self._trimmed: OrderedDict[RequestId, TrimReached] = OrderedDict()
         self._maker = EpochMaker(context, Detector(context))
         self._goals = GoalDesk(context, self._maker.survey)
+        self._retainer = Retainer(context)
         self._out: frozenset[int] = frozenset()
         """The chains of which was told that they take no appends."""
 
@@ -269,6 +271,10 @@ class LeaderTerm:
                 task.cancel()
             self._goals.close()
 
+    def end(self) -> None:
+        """Stop at once what must not run in the next term, also if `run` never began."""
+        self._retainer.close()
+
     def told(self, what: ToldOfTerm) -> None:
         """Take what the core tells of the term."""
         match what:
@@ -276,6 +282,7 @@ class LeaderTerm:
                 self._tell_of_outage()
                 self._noticed.set()
             case StateChanged():
+                self._retainer.look()
                 wishes = self._current_wishes()
                 if wishes != self._wishes:
                     # Layouts are made for these.
@@ -285,6 +292,8 @@ class LeaderTerm:
                 self._begin_trim(request, sender)
             case GoalAsked(request, sender):
                 self._goals.ask(request, sender)
+            case RetentionAsked(request, sender):
+                self._retainer.ask(request, sender)
 
     def _tell_of_outage(self) -> None:
         outage = self._context.core.outage

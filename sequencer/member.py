@@ -18,6 +18,7 @@ from corfu.messages import (
     Catchup,
     Chosen,
     GetImage,
+    GetRetention,
     Heartbeat,
     ImagePart,
     Message,
@@ -26,6 +27,7 @@ from corfu.messages import (
     Prepare,
     Promise,
     SetGoal,
+    SetRetention,
     Trim,
 )
 from corfu.ports import Effect, Persist, Send, Tell
@@ -571,6 +573,13 @@ class GoalAsked(Struct, frozen=True):
     sender: Address
 
 
+class RetentionAsked(Struct, frozen=True):
+    """An operator asks for the retention, or sets it; only while this replica leads."""
+
+    request: GetRetention | SetRetention
+    sender: Address
+
+
 class MemberElsewhere(Struct, frozen=True):
     """A member says that it is at another address than the members list names."""
 
@@ -587,7 +596,7 @@ class Alarm(Struct, frozen=True):
     text: str
 
 
-ToldOfTerm = StateChanged | UnitsChanged | TrimAsked | GoalAsked
+ToldOfTerm = StateChanged | UnitsChanged | TrimAsked | GoalAsked | RetentionAsked
 """What the procedures of a term are told as well."""
 
 Told = TermBegins | TermEnded | ToldOfTerm | MemberElsewhere | NoMember | Alarm

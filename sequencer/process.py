@@ -29,6 +29,7 @@ from .member import (
     GoalAsked,
     MemberElsewhere,
     NoMember,
+    RetentionAsked,
     StateChanged,
     TermBegins,
     TermEnded,
@@ -274,10 +275,11 @@ class ReplicaProcess:
                 self._term_task = self._spawn(self._term.run(), "term")
             case TermEnded():
                 self._log("leads no more")
-                if self._term_task is not None:
+                if self._term is not None and self._term_task is not None:
+                    self._term.end()
                     self._term_task.cancel()
                 self._term = self._term_task = None
-            case StateChanged() | UnitsChanged() | TrimAsked() | GoalAsked():
+            case StateChanged() | UnitsChanged() | TrimAsked() | GoalAsked() | RetentionAsked():
                 if isinstance(what, StateChanged):
                     # Perhaps a snapshot is wanted.
                     self._applied.set()

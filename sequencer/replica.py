@@ -94,7 +94,7 @@ from .member import (
     UnitsChanged,
 )
 from .planning import NO_OUTAGE, Outage, find_outage, rebuilds
-from .retention import Ages
+from .retention import Ages, retention_of
 from .roles import Done
 from .settings import SequencerSettings
 from .state import HISTORY_MAX, Applied, Command, RegisterUnit, ReplicaState, ReserveOffsets
@@ -230,9 +230,15 @@ class ReplicaCore:
         return self._out.drain()
 
     def counts(self, now: float) -> dict[str, int]:
-        """Return what `GetCounts` asks for: tokens, and how long writes take, as clients say."""
+        """Return what `GetCounts` asks for: retention, tokens, and how long writes take."""
         issued = self._issued_before + (0 if self._desk is None else self._desk.issued)
-        return {"tokens_issued": issued, "write_p50_us": self._medians.usual_us(now)}
+        retention = retention_of(self.directory)
+        return {
+            "retention_s": retention.time_s,
+            "retention_bytes": retention.size_bytes,
+            "tokens_issued": issued,
+            "write_p50_us": self._medians.usual_us(now),
+        }
 
     def fetched(self, ticket: int, data: bytes | None, now: float) -> list[Effect]:
         """Take what a `Fetch` read; a replica never asks for one."""
@@ -384,7 +390,7 @@ class ReplicaCore:
         self.epoch_times.look(
             active.epoch, now, own=self.leads and active.leader.ballot == self.ballot
         )
-        self._count_time(now)
+        self.ages_at(now)
         self._times.forget_below(self.state.closed_until)
         if desk is not None and self.state.active.epoch != desk.epoch:
             # Its epoch is over: units are sealed against its tokens. Who waits is told when the
@@ -449,12 +455,14 @@ class ReplicaCore:
         # A leader that waits for a unit sends its heartbeat sooner.
         self._group_timer.move()
 
-    def _count_time(self, now: float) -> None:
+    def ages_at(self, now: float) -> Ages:
+        """Return `ages`, having counted the time up to now."""
         self.ages.look(self.directory, self.tail or self.state.closed_until, now)
+        return self.ages
 
     def _probe(self, now: float) -> None:
         # Here, since this is done with each heartbeat, by who sends it and who gets it.
-        self._count_time(now)
+        self.ages_at(now)
         every = self._probes_every
         self._look_at_units(lambda: self._probing.tick(self.state, now, every=every), now)
         self._probes_changed()

@@ -93,6 +93,9 @@ class SequencerSettings(Struct, frozen=True, kw_only=True):
     """The leader looks so often for holes below a tail that is so old, and fills them. What it
     closes then is chosen, and asked of every unit: appends that come meanwhile wait."""
 
+    sample_s: float = 60.0
+    """So often the leader states the tail, if it has moved, and looks what retention deletes."""
+
     window_s: float = 0.1
     """A window holds what is granted in this time, at the rate of the last seconds."""
 
@@ -155,5 +158,7 @@ class SequencerSettings(Struct, frozen=True, kw_only=True):
             raise ValueError("snapshot_slots and window_offsets_min must be at least 1")
         if not 0.1 <= self.member_dead_s <= 3600:
             raise ValueError("member_dead_s must be in [0.1, 3600]")
+        if not self.sample_s > 0:
+            raise ValueError("sample_s must be above 0")
         if self.clients_max < 1 or self.answers_max < 1:
             raise ValueError("clients_max and answers_max must be at least 1")

@@ -21,7 +21,7 @@ from msgspec import Struct, field
 from xxhash import xxh3_64_intdigest
 
 from corfu.journal.format import RECORD_HEADER_BYTES, Location
-from corfu.types import JUNK_ID, Digest, EntryId, Incarnation, Offset, UnitId
+from corfu.types import JUNK_ID, Digest, EntryId, Incarnation, Offset, State, UnitId
 
 _STATE_BITS = 3
 _LENGTH_BITS = 6
@@ -308,6 +308,24 @@ class OffsetIndex:
         wide[first::step] = cells
         self._blocks[number] = (0, 1, wide)
         return wide
+
+
+def least_bytes(index: OffsetIndex, offsets: range) -> int:
+    """Return a lower bound of the bytes of the entries at `offsets`, within the block of the first.
+
+    A cell tells only that its record is too long for the next lower code.
+    """
+    held, cells = index.block(offsets.start >> _BLOCK_BITS) or (range(0), array("Q"))
+    low, high = bisect_left(held, offsets.start), bisect_left(held, offsets.stop)
+    held, wanted = held[low:high], cells[low:high].tolist()
+    if held != offsets:
+        wanted = [cell for offset, cell in zip(held, wanted, strict=True) if offset in offsets]
+    alike = Counter(map(((1 << _POSITION_AT) - 1).__and__, wanted))
+    return sum(
+        count * max(0, length_bound((cell >> _LENGTH_AT) - 1) + 1 - RECORD_HEADER_BYTES)
+        for cell, count in alike.items()
+        if cell & STATE_MASK == State.DATA
+    )
 
 
 # What entries are known by.

@@ -538,7 +538,9 @@ class UnitProcess:
     async def _housekeep(self) -> None:
         core, settings = self.core, self._settings
         while True:
-            core.free_bytes = self._disk.free_bytes()
+            free_bytes = self._disk.free_bytes()
+            if free_bytes != core.free_bytes or not core.disk_bytes:
+                core.free_bytes, core.disk_bytes = free_bytes, self._disk.total_bytes()
             effects = core.maintain(self._loop.time())
             self.driver.run(effects)
             work = None if self._indexing else core.next_index()

@@ -26,6 +26,8 @@ from corfu.messages import (
     GetWays,
     Inspect,
     Install,
+    Measure,
+    Measured,
     Message,
     NotWritten,
     Offer,
@@ -53,6 +55,7 @@ from .context import Copies, Loads, UnitContext
 from .control import Control, ControlRequest, Neighbours, Rebuilds, Repair
 from .fills import Fills
 from .healing import Mending, Scrubbing
+from .index import least_bytes
 from .reads import Reads
 from .settings import UnitSettings
 from .store import Store
@@ -135,6 +138,8 @@ class StorageUnit:
         """Whether nothing was stored between the last two calls of `maintain`."""
         self.probed_at: float | None = None
         """When a replica last probed this unit: a layout, or the list of spares, has it."""
+        self.disk_bytes = 0
+        """The size of the file system, as last set."""
         self.ignored = 0
         """Messages that no unit takes: late replies, and what was sent to the wrong process."""
 
@@ -166,6 +171,15 @@ class StorageUnit:
     def role(self) -> PlainRole | None:
         """What takes plain messages by itself; None without the compiled module."""
         return None if self._plain is None else self._plain.role
+
+    def counts(self, _now: float) -> dict[str, int]:
+        """Return what `GetCounts` asks for: how full the disk is, and how much of it is the log."""
+        files = len(self.journal.live) + 1
+        return {
+            "disk_bytes": self.disk_bytes,
+            "disk_free_bytes": self.free_bytes,
+            "journal_bytes": files * self._context.settings.journal_file_bytes,
+        }
 
     def plain(self) -> PlainRole | None:
         """Return `role` if anything is plain just now."""
@@ -313,6 +327,7 @@ class StorageUnit:
             Durable: lambda message, sender, _now: self._notices.take(message, sender),
             Read: self._reads.read,
             Fill: self._fills.fill,
+            Measure: self._measure,
             FillList: self._fills.fill_list,
             Copy: self._reads.copy,
             Inspect: lambda message, sender, _now: self._repair.inspect(message, sender),
@@ -323,6 +338,13 @@ class StorageUnit:
             Pong: self._pong,
             **dict.fromkeys(answers, self._answered),
         }
+
+    def _measure(self, message: Measure, sender: Address, _now: float) -> list[Effect]:
+        if message.chain >= message.chains:
+            return []
+        first = message.start + (message.chain - message.start) % message.chains
+        offsets = range(min(first, message.end), message.end, message.chains)
+        return [Send(sender, Measured(message.request, least_bytes(self._store.index, offsets)))]
 
     def _tell_ways(self, message: GetWays, sender: Address, _now: float) -> list[Effect]:
         return [Send(sender, WaysAre(message.request, WAY_OFFERS), ordered=False)]

@@ -1,4 +1,4 @@
-"""A client's side of the sequencer's directory: the ids of streams, and why there may be none."""
+"""A client's side of the sequencer's directory: the ids of streams, and the retention."""
 
 from __future__ import annotations
 
@@ -20,11 +20,15 @@ from corfu.messages import (
     DirectoryIs,
     FindStreams,
     GetDirectory,
+    GetRetention,
     GetStatus,
     ListStreams,
     Message,
     Rejected,
     Rejection,
+    Retention,
+    RetentionIs,
+    SetRetention,
     StreamsAre,
     name_problem,
 )
@@ -36,6 +40,9 @@ if TYPE_CHECKING:
 
 _PATIENCE_S = 0.5
 """After so long without an answer the replicas are asked whether they know the directory."""
+
+_MEASURE_S = 5.0
+"""How long a leader may take to ask the units for sizes, before another replica is tried."""
 
 _SURVEY_S, _SURVEY_TRIES = 0.3, 3
 
@@ -134,6 +141,32 @@ class DirectoryClient:
             self._listed = max(self._listed, message.skip + len(reply.streams))
             if self._listed >= reply.total:
                 return dict(self.known)
+
+    async def retention(
+        self, deadline: float, trial: Retention | None = None, *, measure: bool = False
+    ) -> RetentionIs:
+        """Return what `GetRetention` asks for; raises what `ask` raises."""
+        message = GetRetention(self._cluster.endpoint.new_request(), trial, measure)
+        doing = "measure the log" if measure else "get the retention"
+        reply = await self.ask(message, deadline, doing, _MEASURE_S if measure else None)
+        if not isinstance(reply, RetentionIs):
+            raise UnavailableError(f"{doing}: the leader answered {type(reply).__name__}")
+        return reply
+
+    async def set_retention(self, time_s: int, size_bytes: int, deadline: float) -> None:
+        """Set both bounds, 0 for none; raises what `ask` raises."""
+        present = (await self.retention(deadline)).retention
+        if not (present.revision or time_s or size_bytes):
+            # To turn off what was never on must not shut out old versions.
+            return
+        wanted = Retention(present.revision + 1, time_s, size_bytes)
+        message = SetRetention(self._cluster.endpoint.new_request(), wanted)
+        try:
+            await self.ask(message, deadline, "set the retention")
+        except OldReplicaError:
+            raise
+        except UnavailableError as error:
+            raise UnavailableError(str(error), "unknown") from error
 
     async def ask(
         self, message: Message, deadline: float, doing: str, budget_s: float | None = None

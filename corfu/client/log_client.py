@@ -318,6 +318,11 @@ class LogClient(Log):
         return self._endpoint
 
     @property
+    def directory(self) -> DirectoryClient:
+        """What asks the sequencer about streams and retention; for commands."""
+        return self._backend.directory
+
+    @property
     def cluster(self) -> str:
         """The id of its cluster, as hex."""
         return self._backend.cluster.layout.cluster.hex()

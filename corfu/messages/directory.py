@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from corfu.messages.kinds import numbered
 from corfu.messages.sequencer import SequencerMessage
-from corfu.types import Incarnation, Slot, StreamId
+from corfu.types import Incarnation, Offset, Slot, StreamId, UnitId
 
 STREAMS_MAX = 10_000
 GROUPS_MAX = 10_000
@@ -16,6 +16,9 @@ RUNS_MAX = 50_000
 
 NAMES_PER_MESSAGE_MAX = 200
 """So many of the longest names leave in one burst."""
+
+MEASURE_OFFSETS = 8192
+"""A `Measure` lies within one block of so many offsets."""
 
 DIRECTORY_VERSION = 1
 """Of the commands that change the directory."""
@@ -106,4 +109,59 @@ class Retention(Struct, frozen=True):
 
     revision: int
     time_s: int
+    size_bytes: int
+
+
+@numbered(137)
+class GetRetention(SequencerMessage, frozen=True):
+    """Tool to leader: what the retention does now, or what `trial` would do in its place.
+
+    Without `measure` no unit is asked: all sizes are 0, and the mark is that by time.
+    """
+
+    trial: Retention | None
+    measure: bool
+
+
+@numbered(138)
+class SetRetention(SequencerMessage, frozen=True):
+    """Tool to leader: the next revision of the retention; any other is rejected."""
+
+    retention: Retention
+
+
+@numbered(139, reply=True)
+class RetentionIs(SequencerMessage, frozen=True):
+    """Leader to tool: by `retention` the offsets `[trim_mark, mark)` are to go.
+
+    Sizes, and the age of the oldest entry, are lower bounds. `unmeasured` are the units of chains
+    that did not tell their part.
+    """
+
+    retention: Retention
+    trim_mark: Offset
+    mark: Offset
+    held_bytes: int
+    going_bytes: int
+    oldest_s: int
+    unmeasured: tuple[UnitId, ...]
+
+
+@numbered(140)
+class Measure(SequencerMessage, frozen=True):
+    """Leader to unit, in any epoch: the size of what chain `chain` of `chains` has in a range.
+
+    What of `[start, end)` lies beyond the block of `start` is not counted.
+    """
+
+    start: Offset
+    end: Offset
+    chains: int
+    chain: int
+
+
+@numbered(141, reply=True)
+class Measured(SequencerMessage, frozen=True):
+    """Unit to leader: those entries have at least so many bytes."""
+
     size_bytes: int

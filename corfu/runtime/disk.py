@@ -168,6 +168,11 @@ class FileDisk:
         os.unlink(name, dir_fd=self._folder)
         self._forget(name)
 
+    def total_bytes(self) -> int:
+        """See `Disk`."""
+        status = os.fstatvfs(self._folder)
+        return (status.f_blocks - status.f_bfree + status.f_bavail) * status.f_frsize
+
     def free_bytes(self) -> int:
         """See `Disk`."""
         status = os.fstatvfs(self._folder)

@@ -20,6 +20,8 @@ from corfu.layout import Goal, GoalKind
 from corfu.messages import KINDS, Message
 from corfu.ports import WriteAt
 from corfu.sequencer.settings import SequencerSettings
+from corfu.sequencer.state import decode_image
+from corfu.sequencer.storage import encode_snapshot
 from corfu.storage_units.process import UnitProcess
 from corfu.storage_units.recovery import IDENTITY_NAME
 from corfu.storage_units.settings import UnitSettings
@@ -161,9 +163,14 @@ def recording(seed: int) -> Recording:
         trace = host.disk.trace
         trace.failure = failure
         trace.ever = world.known.units if is_unit else world.known.replicas
-        for step in trace.steps:
-            if isinstance(step, WriteAt) and step.name == "snapshot.tmp":
-                world.known.hear_snapshot(step.data)
+        writes = [step for step in trace.steps if isinstance(step, WriteAt)]
+        snapshots = {step.data: b"" for step in writes if step.name == "snapshot.tmp"}
+        for step in writes:
+            if step.name == "directory.tmp":
+                slot, state, directory = decode_image(step.data)
+                snapshots[encode_snapshot(slot, state)] = directory.pack()
+        for snapshot, rows in snapshots.items():
+            world.known.hear_snapshot(snapshot, rows)
         (done.units if is_unit else done.replicas).append(trace)
     world.loop.close()
     return done
@@ -189,8 +196,10 @@ async def _troubles(world: RecordedWorld) -> None:
 async def _workload(world: RecordedWorld, log: LogClient, rng: random.Random) -> None:
     await log.open(timeout=20)
     await _append(log, rng, 5)
-    for _ in range(3):
+    for round_ in range(3):
         await _crashes(world, log, rng)
+        deadline = world.loop.time() + 5
+        await _tolerant(log.directory.stream_ids([f"s{round_}"], deadline, create=True))
         if rng.random() < 0.5:
             await _tolerant(log.trim(rng.randrange(12), timeout=5))
     # One unit is away for so long that the spare takes its place: it comes back as a new one.

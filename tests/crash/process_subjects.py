@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from msgspec import structs
+
 from corfu.errors import CorruptionError
 from corfu.journal.format import DamagedRecordError
 from corfu.ports import Disk
 from corfu.sequencer import storage as replica_identity
 from corfu.sequencer.settings import SequencerSettings
-from corfu.sequencer.storage import SNAPSHOT_NAME, Restored, restore
+from corfu.sequencer.storage import SNAPSHOT_NAME, Restored, _read_applied, restore
 from corfu.storage_units import recovery as unit_identity
 from corfu.storage_units.index import cell_place, entry_digest
 from corfu.storage_units.recovery import FolderError, recover_store
@@ -107,7 +109,7 @@ def _entry(disk: Disk, store: Store, offset: Offset) -> Value:
 
 
 class ReplicaSubject(Subject):
-    """A sequencer replica: its identity, journal and snapshot."""
+    """A sequencer replica: its identity, journal, snapshot and directory."""
 
     name = "replica"
     refusals = (CorruptionError,)
@@ -118,7 +120,8 @@ class ReplicaSubject(Subject):
     def record(self, seed: int) -> Trace:
         """See `Subject`; the fourth machine of a cluster is the replica that joins it."""
         done = recording(seed // 4)
-        self._settings = done.replica_settings
+        # So that the learner keeps every value that it has applied, however late the snapshot is.
+        self._settings = structs.replace(done.replica_settings, snapshot_slots=1000)
         return done.replicas[seed % 4 % len(done.replicas)]
 
     def recover(self, disk: Disk) -> View:
@@ -131,7 +134,8 @@ class ReplicaSubject(Subject):
         }
         values |= _learnt(restored)
         # What `restore` has unpacked, by the slot and the digest that it has checked.
-        values[STATE_FROM + acceptor.snapshot] = (disk.read(SNAPSHOT_NAME, 10, 16),)
+        rows = _read_applied(disk, identity)[2].pack()
+        values[STATE_FROM + acceptor.snapshot] = (disk.read(SNAPSHOT_NAME, 10, 16), rows)
         marks = {
             "promised": (acceptor.promised.round, int(acceptor.promised.replica)),
             TRIMMED: (int(acceptor.snapshot),),

@@ -100,9 +100,9 @@ class Knowledge:
             case _:
                 pass
 
-    def hear_snapshot(self, data: bytes) -> None:
-        """Take note of a snapshot file on its way to a disk: its slot, and the digest of it all."""
-        self.replicas.note(STATE_FROM + int.from_bytes(data[10:18], "little"), (data[10:26],))
+    def hear_snapshot(self, data: bytes, rows: bytes) -> None:
+        """Take note of a snapshot on its way to a disk: slot, digest, and the directory's rows."""
+        self.replicas.note(STATE_FROM + int.from_bytes(data[10:18], "little"), (data[10:26], rows))
 
     def conclude(self, majority: int) -> None:
         """Note what was chosen: it alone may be learnt."""

@@ -163,6 +163,9 @@ class ImageDisk:
         del self.files[name]
         self._note(Remove(name))
 
+    def total_bytes(self) -> int:
+        return 1 << 40
+
     def free_bytes(self) -> int:
         return 1 << 40
 

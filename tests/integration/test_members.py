@@ -63,6 +63,18 @@ async def _joined(cluster: LocalCluster, id_: int, folder: Path) -> AsyncIterato
         await process.kill()
 
 
+@pytest.mark.more
+async def test_replica_that_joins_fetches_a_directory_of_many_parts(tmp_path):
+    names = [f"{n:0200}" for n in range(1000)]
+    async with local_cluster(tmp_path / "log", chains=1, replicas=1) as cluster:
+        await asyncio.to_thread(_run, cluster, "stream", "create", *names)
+        async with _joined(cluster, 4, tmp_path / "replica-4") as new:
+            for words in (("replace", "1", str(new.program.address)), ("transfer", "4")):
+                await asyncio.to_thread(_run, cluster, "sequencer", *words)
+            listed = await asyncio.to_thread(_run, cluster, "stream", "ls")
+            assert listed == [{"name": name, "id": n} for n, name in enumerate(names, 1)]
+
+
 async def test_replica_replaced_under_appends_counts_for_a_majority(tmp_path: Path) -> None:
     async with (
         local_cluster(tmp_path / "log", chains=1, replicas=2) as cluster,

@@ -137,7 +137,9 @@ def test_dead_unit_is_named_and_comes_back_as_it_says(site: Site) -> None:
     site.healthy()
     hosts = {site.of(id_).address for id_ in site.chains()[0]}
     assert len(hosts) == 3
-    assert "note:" not in site.corfu("status").stdout.decode()
+    # How full the disk is that the test runs on is none of its business.
+    lines = site.corfu("status").stdout.decode().splitlines()
+    assert [line for line in lines if "note:" in line and "% full" not in line] == []
 
 
 def test_entry_of_a_killed_client_is_shown_half_written_and_completed(site: Site) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 import secrets
+import shutil
 import signal
 import subprocess
 import sys
@@ -22,7 +23,7 @@ import pytest
 from corfu.tools.cli.local_cluster import free_base_port
 from corfu.tools.cli.processes import Process, Program, stop_all
 from corfu.types import Address
-from tests.integration.running import DEADLINE_S, command, corfu, environment
+from tests.integration.running import DEADLINE_S, command, complaint, corfu, environment
 from tests.integration.test_released import old_environment, unpacked
 from tests.size import sized
 
@@ -174,5 +175,60 @@ async def test_servers_are_upgraded_and_taken_back_one_after_another(tmp_path: P
         read = await asyncio.to_thread(corfu, "read", cluster=cluster.cluster)
         own = [line for line in read.stdout.splitlines() if line.startswith(b"old-")]
         assert own == [b"old-%d" % number for number in range(appended)]
+    finally:
+        await stop_all(list(cluster.running.values()))
+
+
+@pytest.mark.rule("all-know-the-directory", "old-versions-stay-out")
+@pytest.mark.long
+async def test_streams_wait_for_the_last_old_replica_and_then_shut_old_versions_out(tmp_path):
+    cluster = Cluster(tmp_path, unpacked(OLD, tmp_path / "old"))
+    await asyncio.to_thread(cluster.format)
+    last, folder = f"replica 3 at {cluster.replicas[3]}", tmp_path / "sequencer-3"
+    try:
+        await asyncio.gather(
+            *(cluster.start(f"storage-{id_}", old=True) for id_ in cluster.units),
+            *(cluster.start(f"sequencer-{id_}", old=id_ == 3) for id_ in cluster.replicas),
+        )
+        await cluster.whole()
+        assert (
+            f"note: {last} runs a version without" in (await cluster.ask("status")).stdout.decode()
+        )
+        for leader in "31":
+            assert (await cluster.ask("sequencer", "transfer", leader)).returncode == 0
+            for words in (("stream", "create", "a"), ("retention", "set", "--time", "7d")):
+                refused = await cluster.ask(*words)
+                assert refused.returncode == 3
+                assert complaint(refused).startswith(f"corfu: {last} runs a version without")
+        assert await cluster.running["sequencer-3"].terminate() == 0
+        shutil.copytree(folder, tmp_path / "unopened")
+        await cluster.start("sequencer-3", old=False)
+        for name in "abcdefghijkl":
+            assert (await cluster.ask("stream", "create", name)).returncode == 0
+        assert (
+            b"units 1, 2, 3, 4 hold is not counted"
+            in (await cluster.ask("retention", "show")).stdout
+        )
+
+        assert await cluster.running["sequencer-3"].terminate() == 0
+        with pytest.raises(AssertionError, match="identity: format version 2"):
+            cluster._old("sequencer", "start", folder, "--listen", cluster.replicas[3])
+        with pytest.raises(AssertionError, match="the cluster runs another version"):
+            cluster._old(
+                "sequencer", "format", tmp_path / "new", "--id", 4, "--join", cluster.cluster
+            )
+
+        # As if it had been taken back between showing what it knows and the first command.
+        shutil.rmtree(folder)
+        (tmp_path / "unopened").rename(folder)
+        await cluster.start("sequencer-3", old=True)
+        assert f"degraded: {last} runs" in (await cluster.ask("status")).stdout.decode()
+        for name in "mno":
+            await cluster.ask("sequencer", "transfer", "3", "--timeout", "1")
+            assert (await cluster.ask("stream", "create", name)).returncode == 0
+
+        await cluster.replace("sequencer-3", old=False)
+        assert (await cluster.ask("sequencer", "transfer", "3")).returncode == 0
+        assert b"".join((await cluster.ask("stream", "ls")).stdout.split()) == b"abcdefghijklmno"
     finally:
         await stop_all(list(cluster.running.values()))

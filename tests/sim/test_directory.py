@@ -49,7 +49,7 @@ class Scene(World):
         return await self.client()[0].open(timeout=20)
 
     async def directory(self):
-        return (await self.log())._backend.directory
+        return (await self.log()).directory
 
     def within(self, seconds=20):
         return self.loop.time() + seconds

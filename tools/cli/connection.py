@@ -7,13 +7,15 @@ import contextlib
 import signal
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from dataclasses import replace
 from statistics import median
 from typing import Any, TypeVar
 
 import click
 
 from corfu.addresses import parse_addresses, tried_text
-from corfu.errors import UsageError
+from corfu.client.directory import Versions, replica_names
+from corfu.errors import OldReplicaError, UsageError
 from corfu.health import Health, assess
 from corfu.layout import Layout
 from corfu.messages import (
@@ -201,16 +203,31 @@ class Asker:
         found = zip(servers, await asyncio.gather(*map(one, servers)), strict=True)
         return {to: took_s for to, took_s in found if took_s is not None}
 
-    async def commit_times(self, servers: Sequence[Address]) -> dict[Address, float]:
-        """Return how long each server's disk took for a commit lately, in seconds."""
+    async def counts(self, servers: Sequence[Address]) -> dict[Address, dict[str, int]]:
+        """Return what each server that answers has counted."""
         answers = await self._ask_each(servers, GetCounts)
         return {
-            to: count.value / 1e6
+            to: {count.name: count.value for count in each.counts}
             for to, each in answers
             if isinstance(each, CountsAre)
-            for count in each.counts
-            if count.name == COMMIT_US and count.value
         }
+
+    async def with_old(self, health: Health) -> Health:
+        """Add the replicas that do not know the directory."""
+        up, versions = _up(health), Versions()
+        await versions.survey(
+            self._driver, [each for each in health.best.layout.replicas if each.address in up]
+        )
+        names = replica_names(versions.old)
+        if versions.is_open:
+            found = (
+                f"{name} runs a version without streams, which this cluster uses, so it cannot "
+                "follow the others: upgrade it"
+                for name in names
+            )
+            return replace(health, problems=(*health.problems, *found))
+        remarks = (str(OldReplicaError(names)),) if names else ()
+        return replace(health, remarks=(*health.remarks, *remarks))
 
     async def _ask_each(
         self, servers: Sequence[Address], question: type[GetServer | GetRoom | GetCounts]

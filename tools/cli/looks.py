@@ -13,7 +13,7 @@ from typing import Any
 
 from corfu.addresses import parse_addresses
 from corfu.errors import CorfuError
-from corfu.health import Health, departure_text, is_up, percent, with_refused
+from corfu.health import Health, departure_text, is_up, percent, with_filling, with_refused
 from corfu.layout import GoalStatus
 from corfu.messages import CountsAre, GetCounts, GetHoles, GetTail, HolesAre, TailIs, UnitStatus
 from corfu.types import Address, ClusterId, Offset, Range
@@ -174,6 +174,7 @@ async def _look(asker: Asker, cluster: str, budget_s: float, before: Look | None
     holes = await _holes(asker, health, told)
     left = await _left(asker, health, before, budget_s)
     health = with_refused(health, refused)
+    health = with_filling(health, {each.address: each.counts or {} for each in found})
     return Look(time.monotonic(), health, told, tuple(found), holes, left)
 
 

@@ -26,6 +26,8 @@ SECTIONS: dict[str, dict[str, str]] = {
         "tail": "corfu.tools.cli.records:tail",
         "trim": "corfu.tools.cli.records:trim",
         "fill": "corfu.tools.cli.records:fill",
+        "stream": "corfu.tools.cli.stream:stream",
+        "retention": "corfu.tools.cli.retention:retention",
         "dict": "corfu.tools.cli.dictionary:dictionary_group",
     },
     "Cluster": {

@@ -18,6 +18,7 @@ from corfu.health import (
     departure_text,
     departures,
     is_up,
+    with_filling,
     with_refused,
     with_slow,
 )
@@ -25,6 +26,7 @@ from corfu.layout import GoalStatus
 from corfu.types import Address, UnitId
 
 from .connection import (
+    COMMIT_US,
     STATUS_TIMEOUT_S,
     Asker,
     asking,
@@ -90,9 +92,14 @@ async def _look(cluster: str, budget_s: float) -> Shown:
         units = [each.address for each in health.best.units if is_up(each)]
         servers = [*replicas, *units]
         compiled, refused = await asyncio.gather(asker.compiled(servers), asker.refused(servers))
-        answer_s, commit_s, left = await asyncio.gather(
-            asker.answer_times(units), asker.commit_times(units), missed(asker, health, budget_s)
+        answer_s, counts, left, health = await asyncio.gather(
+            asker.answer_times(units),
+            asker.counts(servers),
+            missed(asker, health, budget_s),
+            asker.with_old(health),
         )
+        commit_s = {to: us / 1e6 for to in units if (us := counts.get(to, {}).get(COMMIT_US))}
+        health = with_filling(health, counts)
         health = with_slow(with_refused(health, refused), answer_s, commit_s)
         return Shown(health, compiled, answer_s, commit_s, left)
 

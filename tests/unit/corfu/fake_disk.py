@@ -151,6 +151,9 @@ class FakeDisk:
         del self._names[name]
         self._pending.append((name, None, None))
 
+    def total_bytes(self) -> int:
+        return 2**40 if self.capacity is None else self.capacity
+
     def free_bytes(self) -> int:
         return 2**40 if self.capacity is None else self.capacity - self._used()
 

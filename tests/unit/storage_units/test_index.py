@@ -9,7 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from corfu.journal.format import RECORD_HEADER_BYTES, Location
+from corfu.journal.format import RECORD_HEADER_BYTES, Location, record_bytes
+from corfu.messages import MEASURE_OFFSETS
 from corfu.storage_units.index import (
     FILE_BYTES_MAX,
     INDEX_BLOCK_OFFSETS,
@@ -25,6 +26,7 @@ from corfu.storage_units.index import (
     encode_index,
     index_name,
     index_serial,
+    least_bytes,
     length_bound,
     length_code,
     pack_cell,
@@ -253,3 +255,16 @@ def test_index_file_with_a_cell_of_another_journal_file_is_not_used() -> None:
 def test_index_serial_of_other_names_is_none(name: str) -> None:
     assert index_serial(name) is None
     assert index_serial(index_name(0xAB)) == 0xAB
+
+
+@pytest.mark.rule("retention-errs-late")
+def test_measured_size_is_never_too_high_and_of_one_chain_s_entries_alone():
+    assert MEASURE_OFFSETS == INDEX_BLOCK_OFFSETS
+    index = OffsetIndex()
+    for size in (*range(24, 700), *range(700, 1 << 20, 997)):
+        for offset, state in enumerate(
+            (State.DATA, State.DATA, State.JUNK, State.DATA, State.DATA)
+        ):
+            index.set(offset, pack_cell(state, Location(1, 512, record_bytes(size))))
+        least = least_bytes(index, range(0, 4, 2))
+        assert least <= size <= 1.25 * least + 16

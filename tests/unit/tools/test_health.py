@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from corfu.health import assess, leader_of, with_refused, with_slow
+from corfu.health import assess, leader_of, with_filling, with_refused, with_slow
 from corfu.layout import Layout, Leader, Replica, Segment, Unit
 from corfu.messages import RebuildStatus, ReplicaRole, StatusIs, UnitStatus
 from corfu.types import (
@@ -268,3 +268,22 @@ def test_rebuild_that_has_copied_all_waits_to_join() -> None:
         "unit 2 has copied offsets 0 to 99, and joins their chain in some seconds",
         "unit 2 is being rebuilt: offsets 0 to 99, 20 %",
     )
+
+
+def test_disk_is_noted_from_60_percent_on_with_what_holds_it():
+    def notes(free_gb, log_gb):
+        sizes = {"disk_bytes": 100, "disk_free_bytes": free_gb, "journal_bytes": log_gb}
+        counts = {unit.address: {name: gb * 10**9 for name, gb in sizes.items()} for unit in UNITS}
+        health = with_filling(assess(ASKED, HEALTHY), {**counts, ASKED[0]: {"retention_s": 7200}})
+        assert health.problems == ()
+        return health.remarks
+
+    assert notes(41, 25) == ()
+    (note,) = notes(40, 25)
+    assert note == (
+        "the disk of units 1, 2 at 127.0.0.1 is 60 % full; the log takes 50 GB of its 100 GB, and "
+        "keeps the last 2 h: keep less (corfu retention set), or enlarge it"
+    )
+    assert "most of it is other files" in notes(10, 1)[0]
+    # Servers of the first release count nothing.
+    assert with_filling(assess(ASKED, HEALTHY), {}).remarks == ()

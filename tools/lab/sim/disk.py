@@ -261,6 +261,10 @@ class SimDisk:
         """What all files together take."""
         return self._used_bytes
 
+    def total_bytes(self) -> int:
+        """Return how many bytes the file system holds, and would still take."""
+        return self._used_bytes + self.free_bytes()
+
     def free_bytes(self) -> int:
         """Return how many bytes the file system would still take."""
         if self.capacity_bytes is None:

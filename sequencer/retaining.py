@@ -1,0 +1,223 @@
+"""What a leader does for retention: states the tail, measures the log, and trims it.
+
+Async over ports only. Every age and size here is a lower bound, so nothing goes too early.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterator
+
+from corfu.health import retention_text
+from corfu.layout import Layout, overlap
+from corfu.messages import (
+    MEASURE_OFFSETS,
+    GetRetention,
+    Measure,
+    Measured,
+    Message,
+    Rejected,
+    Rejection,
+    Retention,
+    RetentionIs,
+    SetRetention,
+)
+from corfu.types import Address, Offset, Range, RequestId, UnitId
+
+from .context import TermContext
+from .retention import ChangeRetention, retention_of
+from .state import RaiseTrimMark
+
+_ASKED_MAX = 16
+
+_BLOCKS_PER_TURN = 256
+"""After adding up so many that it knows, a leader grants tokens again."""
+
+_IDLE_STATEMENTS = 100
+"""While nothing is appended the clock is stated so often in a retention's time. What is not stated
+is lost if all replicas restart, and entries stay that much longer."""
+
+
+class Retainer:
+    """Retention for one leading term."""
+
+    def __init__(self, context: TermContext) -> None:
+        self._context = context
+        self._sizes: dict[Range, int] = {}
+        self._wake = asyncio.Event()
+        self._deciding = asyncio.Lock()
+        """Between a change of the retention and a trim: none is proposed behind the other."""
+        self._settled: tuple[Retention, Offset] | None = None
+        """For which retention and closed_until no more is to go by size."""
+        self._tasks: dict[RequestId | None, asyncio.Task[None]] = {}
+
+    def look(self) -> None:
+        """Begin, once the directory is open."""
+        if None not in self._tasks and self._context.core.directory.is_open:
+            self._tasks[None] = self._context.spawn(self._run(), "retention")
+
+    def close(self) -> None:
+        """End with the term."""
+        for task in self._tasks.values():
+            task.cancel()
+
+    def ask(self, request: GetRetention | SetRetention, sender: Address) -> None:
+        """Answer in the background; who is not taken now asks again."""
+
+        async def answer() -> None:
+            self._context.shell.send(sender, await self._answer(request))
+            del self._tasks[request.request]
+
+        if request.request not in self._tasks and len(self._tasks) <= _ASKED_MAX:
+            self._tasks[request.request] = self._context.spawn(answer(), "asked of retention")
+
+    @property
+    def _retention(self) -> Retention:
+        return retention_of(self._context.core.directory)
+
+    async def _run(self) -> None:
+        while True:
+            self._wake.clear()
+            await self._state_tail()
+            await self._trim()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(self._context.settings.sample_s):
+                    await self._wake.wait()
+
+    async def _state_tail(self) -> None:
+        context = self._context
+        state, time_s = context.state, self._retention.time_s
+        ages = context.core.ages_at(context.now())
+        # Not the tail itself: an offset that is granted may be written much later.
+        grown = state.closed_until > max(ages.stated_tail, state.trim_mark)
+        ageing = time_s and state.closed_until > state.trim_mark
+        if grown or (ageing and ages.unstated_s * _IDLE_STATEMENTS >= time_s):
+            await context.decide(ages.statement(state.closed_until, state.trim_mark))
+
+    async def _trim(self) -> None:
+        context, retention = self._context, self._retention
+        mark = self._mark_by_time(retention)
+        looked_at = retention, context.state.closed_until
+        if retention.size_bytes and looked_at != self._settled:
+            measuring = Measuring(context, self._sizes)
+            mark = max(mark, await measuring.start_of_newest(retention.size_bytes))
+            self._settled = None if measuring.unmeasured else looked_at
+        async with self._deciding:
+            if retention == self._retention and mark > context.state.trim_mark:
+                # All below is closed, and probes bring the mark to the units.
+                await context.decide(RaiseTrimMark(mark))
+
+    def _mark_by_time(self, retention: Retention) -> Offset:
+        context = self._context
+        aged = context.core.ages.older_than(retention.time_s) if retention.time_s else Offset(0)
+        return max(aged, context.state.trim_mark)
+
+    async def _answer(self, request: GetRetention | SetRetention) -> Message:
+        context = self._context
+        if isinstance(request, GetRetention):
+            retention = request.trial or self._retention
+            return await self._plan(request.request, retention, measure=request.measure)
+        wanted = request.retention
+        async with self._deciding:
+            outcome = await context.decide(ChangeRetention(wanted))
+        if not outcome.accepted:
+            epoch = context.state.active.epoch
+            return Rejected(request.request, epoch, Rejection.MALFORMED, outcome.reason)
+        context.log(
+            f"an operator has the log keep {retention_text(wanted.time_s, wanted.size_bytes)}"
+        )
+        self._wake.set()
+        return await self._plan(request.request, wanted, measure=False)
+
+    async def _plan(
+        self, request: RequestId, retention: Retention, *, measure: bool
+    ) -> RetentionIs:
+        """Return what a retention would do now."""
+        context = self._context
+        state, mark = context.state, self._mark_by_time(retention)
+        oldest_s = int(context.core.ages.stated_age_s(state.trim_mark))
+        measuring, held, going = Measuring(context, self._sizes), 0, 0
+        if measure:
+            if retention.size_bytes:
+                mark = max(mark, await measuring.start_of_newest(retention.size_bytes))
+            held, going = await measuring.below(state.closed_until), await measuring.below(mark)
+        unmeasured = tuple(sorted(measuring.unmeasured))
+        return RetentionIs(
+            request, retention, state.trim_mark, mark, held, going, oldest_s, unmeasured
+        )
+
+
+class Measuring:
+    """One look at how many bytes the closed part of the log has; units tell it block by block."""
+
+    def __init__(self, context: TermContext, known: dict[Range, int]) -> None:
+        """`known` has whole blocks that were measured before: what is closed never changes."""
+        self._context = context
+        self._start, self._end = context.state.trim_mark, context.state.closed_until
+        self._known = known
+        for trimmed in [block for block in known if block.start < self._start]:
+            del known[trimmed]
+        self._silent: set[UnitId] = set()
+        self.unmeasured: set[UnitId] = set()
+        """The units of chains that count as empty, since none of them has answered."""
+
+    async def below(self, end: Offset) -> int:
+        """Return the bytes from the trim mark up to `end`."""
+        return sum([await self._bytes_in(block) for block in self._blocks(end)])
+
+    async def start_of_newest(self, wanted: int) -> Offset:
+        """Return the highest offset from which on there are `wanted` bytes; else the trim mark."""
+        for block in self._blocks(self._end):
+            found = await self._bytes_in(block)
+            if found >= wanted:
+                enough, too_few = block
+                while too_few - enough > 1:
+                    middle = Offset((enough + too_few) // 2)
+                    if await self._bytes_in(Range(middle, block.end)) >= wanted:
+                        enough = middle
+                    else:
+                        too_few = middle
+                return enough
+            wanted -= found
+        return self._start
+
+    def _blocks(self, end: Offset) -> Iterator[Range]:
+        """Yield the blocks from `end` down to the trim mark."""
+        while end > self._start:
+            start = max(self._start, Offset((end - 1) // MEASURE_OFFSETS * MEASURE_OFFSETS))
+            yield Range(start, end)
+            end = start
+
+    async def _bytes_in(self, offsets: Range) -> int:
+        if offsets.start % (_BLOCKS_PER_TURN * MEASURE_OFFSETS) == 0:
+            await self._context.shell.sleep(0)
+        if offsets in self._known:
+            return self._known[offsets]
+        layout = self._context.state.active
+        asks = [
+            self._ask_chain(layout, chain, part, len(segment.chains), number)
+            for segment in layout.segments
+            if (part := overlap(segment, offsets)).start < part.end
+            for number, chain in enumerate(segment.chains)
+        ]
+        found = sum(await asyncio.gather(*asks))
+        if offsets.end - offsets.start == MEASURE_OFFSETS and not self.unmeasured:
+            self._known[offsets] = found
+        return found
+
+    async def _ask_chain(
+        self, layout: Layout, chain: tuple[UnitId, ...], part: Range, chains: int, number: int
+    ) -> int:
+        context = self._context
+        for id_ in reversed(chain):
+            if id_ not in self._silent:
+                ask = Measure(context.shell.new_request(), part.start, part.end, chains, number)
+                reply = await context.ask(
+                    layout.unit(id_).address, ask, context.settings.probe_budget_s
+                )
+                if isinstance(reply, Measured):
+                    return reply.size_bytes
+                self._silent.add(id_)
+        self.unmeasured.update(chain)
+        return 0

@@ -1,0 +1,67 @@
+"""`corfu stream` and `corfu retention`, as an operator uses them."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+
+import pytest
+from click.testing import CliRunner
+
+from corfu import connect
+from corfu.tools.cli.retention import SIZE, TIME, retention
+from tests.integration.running import DEADLINE_S, complaint, corfu, local_cluster
+
+
+@pytest.mark.parametrize(
+    "words",
+    ["", "--time 7", "--time 6M", "--time 0d", "--time -1d", "--bytes 1X", "--bytes 9999999T"],
+)
+def test_bound_that_may_be_meant_otherwise_is_refused(words):
+    # No cluster string: it must not come as far as that.
+    said = CliRunner().invoke(retention, ["set", "--cluster", "", *words.split()])
+    assert said.exit_code == 2
+    assert (words or "--time").split()[0] in said.output
+
+
+def test_bounds_are_read_with_their_units():
+    assert [TIME(text) for text in ("90s", "1.5h", "7d")] == [90, 5400, 604_800]
+    assert [SIZE(text) for text in ("512", "100G", "1.5 kB", "2MiB")] == [
+        512,
+        10**11,
+        1500,
+        2 << 20,
+    ]
+
+
+@pytest.mark.processes
+@pytest.mark.more
+async def test_stream_is_shown_and_shrinks_as_the_dry_run_said(tmp_path):
+    async def told(*words):
+        done = await asyncio.to_thread(corfu, *words, "-o", "json", cluster=cluster.cluster)
+        assert done.returncode == 0, done.stderr
+        return json.loads(done.stdout)
+
+    async with (
+        local_cluster(tmp_path / "log", sequencers=1, chains=2, replicas=1) as cluster,
+        connect(cluster.cluster) as log,
+        asyncio.timeout(2 * DEADLINE_S),
+    ):
+        places = [await log.stream("clicks").append(bytes(1000)) for _ in range(20)]
+        assert [each["created"] for each in await told("stream", "create", "clicks", "b")] == [
+            False,
+            True,
+        ]
+        assert (await told("stream", "show", "clicks"))["last"]["position"] == str(places[-1])
+        wrong = await asyncio.to_thread(corfu, "stream", "show", "clics", cluster=cluster.cluster)
+        assert "did you mean 'clicks'?" in complaint(wrong)
+        plan = {"held_bytes": 0}
+        while plan["held_bytes"] < 19_000:
+            plan = await told("retention", "set", "--bytes", "4.5k", "--dry-run")
+        assert (plan["mark_before"], plan["mark"]) == (0, places[15].offset)
+        await told("retention", "set", "--bytes", "4.5k")
+        while (shown := await told("retention", "show"))["mark_before"] != plan["mark"]:
+            assert shown["bytes"] == 4500
+        await told("retention", "off")
+        shown = await told("stream", "show", "clicks", "--count")
+        assert (shown["records"], shown["retention"]["bytes"]) == (5, None)

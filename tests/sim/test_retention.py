@@ -1,0 +1,160 @@
+"""Retention deletes what is due, and nothing sooner, whoever leads and whatever stops."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+
+import pytest
+from msgspec.structs import replace
+
+from corfu.entry import encode_entry
+from corfu.errors import TrimmedError, UsageError
+from corfu.messages import Retention, SetRetention
+from tests.sim.test_directory import OPTIONS, Scene
+from tests.size import sized
+
+pytestmark = pytest.mark.rule("retention-errs-late")
+
+SEQUENCER = replace(OPTIONS.sequencer, sample_s=1.0)
+
+
+def mark_of(world):
+    return max((state.trim_mark for state in world.states()), default=0)
+
+
+async def troubles(world, rng, count):
+    for _ in range(count):
+        await asyncio.sleep(rng.uniform(1, 4))
+        away = rng.choice(
+            ([world.leader], [world.leader], world.replicas, [rng.choice(world.units)])
+        )
+        for host in away:
+            host.cut_power()
+        await asyncio.sleep(rng.uniform(0, 2))
+        for host in away:
+            host.start()
+
+
+@pytest.mark.parametrize("seed", range(sized(1, 2, 100)))
+@pytest.mark.parametrize(
+    ("time_s", "size_bytes"), [(6, 0), (0, 20_000), pytest.param(6, 20_000, marks=pytest.mark.more)]
+)
+def test_entries_go_when_they_are_due_and_never_before(seed, time_s, size_bytes):
+    rng = random.Random(seed)
+    written = []
+
+    async def watch(world):
+        while True:
+            mark = mark_of(world)
+            gone = [at for offset, at, _ in written if offset < mark]
+            kept = sum(size for offset, _, size in written if offset >= mark)
+            old_enough = not gone or (time_s and world.loop.time() - gone[-1] >= time_s)
+            assert old_enough or (size_bytes and kept >= size_bytes)
+            await asyncio.sleep(0.02)
+
+    async def story(world):
+        log = await world.log()
+        await log.directory.set_retention(time_s, size_bytes, world.within())
+        async with asyncio.TaskGroup() as tasks:
+            watching = tasks.create_task(watch(world))
+            troubling = tasks.create_task(troubles(world, rng, 4))
+            while not troubling.done() or len(written) < 60:
+                data = bytes(rng.choice((10, 700, 2000)))
+                at, size = world.loop.time(), len(encode_entry((data,), 0))
+                # It may be in the log before that is known here.
+                written.append((1 << 62, at, size))
+                written[-1] = (await log.append(data, timeout=60)).offset, at, size
+                await asyncio.sleep(0.15)
+            await asyncio.sleep(time_s + 10)
+            watching.cancel()
+        kept = sum(size for offset, _, size in written if offset >= mark_of(world))
+        assert kept == 0 if time_s else kept < 1.3 * size_bytes + 2100
+        assert {each.process.core.store.standing.trim_mark for each in world.units} == {
+            mark_of(world)
+        }
+        with pytest.raises(TrimmedError):
+            await (await world.log()).read(written[0][0])
+
+    Scene(seed, chains=2, units_per_chain=2, sequencer=SEQUENCER).play(story)
+
+
+def test_age_goes_on_across_failovers_that_come_sooner_than_statements():
+    async def story(world):
+        log = await world.log()
+        place = await log.append(b"a")
+        await asyncio.sleep(3)
+        await log.directory.stream_ids(["a"], world.within(), create=True)
+        began = world.loop.time()
+        for _ in range(4):
+            await asyncio.sleep(5)
+            process = world.leader.process
+            process._driver.run(process.core.hand_over(world.loop.time()))
+        await asyncio.sleep(1)
+        took_s = world.loop.time() - began
+        assert took_s - 1 < world.leader.process.core.ages.stated_age_s(place.offset) < took_s + 0.1
+
+    Scene().play(story)
+
+
+def test_dry_run_says_what_then_goes_and_a_silent_chain_counts_as_empty():
+    async def story(world):
+        log = await world.log()
+        places = []
+        for _ in range(3):
+            places += [await log.append(bytes(1000)) for _ in range(10)]
+            # The next epoch begins some blocks further on.
+            leader = world.leader
+            leader.kill()
+            leader.start()
+        await asyncio.sleep(5)
+        trial = Retention(0, 0, 14_000)
+        plan = await log.directory.retention(world.within(), trial, measure=True)
+        assert (plan.mark, plan.unmeasured) == (places[15].offset, ())
+        assert 0.8 * 30_000 < plan.held_bytes == 2 * plan.going_bytes < 31_000
+        await log.directory.set_retention(0, 0, world.within())
+        assert (mark_of(world), world.agreed().is_open) == (0, False)
+        await log.directory.set_retention(0, 14_000, world.within())
+        await asyncio.sleep(1)
+        assert mark_of(world) == plan.mark
+        world.units[0].kill()
+        partly = await log.directory.retention(world.within(), measure=True)
+        assert (partly.mark, partly.unmeasured) == (plan.mark, (1,))
+
+    Scene(chains=2, window_offsets_min=6000).play(story)
+
+
+def test_retention_that_is_off_deletes_nothing_and_a_late_request_does_not_bring_it_back():
+    async def story(world):
+        log = await world.log()
+        await log.directory.set_retention(5, 0, world.within())
+        place = await log.append(b"a")
+        await log.directory.set_retention(0, 0, world.within())
+        late = SetRetention(log.endpoint.new_request(), Retention(1, 5, 0))
+        with pytest.raises(UsageError, match="somebody else"):
+            await log.directory.ask(late, world.within(), "set")
+        await asyncio.sleep(12)
+        assert mark_of(world) <= place.offset
+
+    Scene(sequencer=SEQUENCER).play(story)
+
+
+@pytest.mark.parametrize("bounds", [(86400, 10**9), (0, 0), (2, 0)][: sized(1, 3, 3)])
+def test_idle_cluster_chooses_nothing_and_sends_no_more_than_without_a_directory(bounds):
+    async def idle(world):
+        await asyncio.sleep(10)
+        core, counters = world.leader.process.core, world.network.counters
+        slot, sent = core.group.applied, counters.sent
+        await asyncio.sleep(24)
+        assert core.group.applied == slot
+        return counters.sent - sent
+
+    async def story(world):
+        log = await world.log()
+        await log.append(b"a")
+        before = await idle(world)
+        await log.directory.stream_ids(["a"], world.within(), create=True)
+        await log.directory.set_retention(*bounds, world.within())
+        assert await idle(world) <= 1.03 * before
+
+    Scene(sequencer=SEQUENCER).play(story)

@@ -1,0 +1,193 @@
+"""`corfu retention`: old entries go by themselves, by age and by size."""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from collections.abc import Mapping
+from decimal import Decimal
+
+import click
+
+import corfu
+from corfu.health import duration_text, retention_text, size_text
+from corfu.messages import Retention, RetentionIs
+
+from .connection import cluster_option, output_option, run, timeout_option
+from .failure import CommandError, Status
+from .records import answer, on_terminal
+from .tables import lost_text
+
+
+class Amount(click.ParamType[int]):
+    """A number and its unit, as a whole number of the smallest one."""
+
+    def __init__(self, name: str, units: Mapping[str, int], examples: str) -> None:
+        self.name = name
+        self._units = units
+        self._examples = examples
+
+    def convert(
+        self, value: object, param: click.Parameter | None, ctx: click.Context | None
+    ) -> int:
+        """Parse what the user typed."""
+        found = re.fullmatch(r"([0-9]+(?:\.[0-9]+)?) ?([A-Za-z]*)", str(value))
+        if found is None or found[2] not in self._units:
+            self.fail(f"{value!r} is no {self.name}: write it like {self._examples}", param, ctx)
+        amount = math.ceil(Decimal(found[1]) * self._units[found[2]])
+        if not 0 < amount < 1 << 63:
+            self.fail(f"{value!r} is out of range: for no bound, leave the option out", param, ctx)
+        return amount
+
+
+# No bare number and no capitals: 7 might mean days, and 6M months.
+TIME = Amount("time", {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 604800}, "30m, 12h, 7d or 4w")
+SIZE = Amount(
+    "size",
+    {"": 1, "B": 1}
+    | {
+        f"{letter}{ending}": base**power
+        for power, letters in enumerate(("Kk", "Mm", "Gg", "Tt"), 1)
+        for letter in letters
+        for ending, base in (("", 1000), ("B", 1000), ("b", 1000), ("i", 1024), ("iB", 1024))
+    },
+    "500M, 100G or 2TiB",
+)
+
+
+@click.group(
+    epilog="""\
+\b
+Examples:
+  corfu retention set --time 7d --bytes 100G --dry-run
+  corfu retention set --time 7d --bytes 100G
+  corfu retention show
+  corfu retention off
+"""
+)
+def retention() -> None:
+    """Delete old entries automatically, by age and by size.
+
+    It holds for the whole log: a stream has no retention of its own, and it waits for no group.
+    """
+
+
+@retention.command(
+    "set",
+    epilog="""\
+\b
+Examples:
+  corfu retention set --time 7d
+  corfu retention set --time 7d --bytes 100G      whichever comes first
+  corfu retention set --bytes 100G --dry-run      what would go; changes nothing
+
+It replaces the whole setting: an option that is left out is no bound. The leader looks once a
+minute, and always errs towards keeping. Age counts while the cluster runs, from the first use of
+streams or retention on. Sizes are rounded down, so about a quarter more than --bytes may stay.
+""",
+)
+@click.option("--time", "time_s", type=TIME, help="Delete what is older: 30m, 12h, 7d, 4w.")
+@click.option(
+    "--bytes",
+    "size_bytes",
+    type=SIZE,
+    help="Keep only so much of the newest entries (one copy, all chains): 500M, 100G, 2TiB.",
+)
+@click.option("--dry-run", is_flag=True, help="Say what would go now, and change nothing.")
+@click.option("--yes", is_flag=True, help="Do not ask on a terminal before entries go.")
+@cluster_option
+@timeout_option
+@output_option
+def set_(
+    time_s: int | None,
+    size_bytes: int | None,
+    dry_run: bool,
+    yes: bool,
+    cluster: str,
+    timeout: float,
+    output: str,
+) -> None:
+    """Set how long, and how much, the log keeps; the rest is deleted for ever."""
+    if time_s is None and size_bytes is None:
+        raise click.UsageError("give --time, --bytes or both")
+    bounds = time_s or 0, size_bytes or 0
+    plan = run(_look(cluster, timeout, Retention(0, *bounds)))
+    if not dry_run:
+        if plan.mark > plan.trim_mark and not yes and on_terminal():
+            said = answer(f"This deletes for ever: {_going(plan)}.\nDelete them? [y/N]")
+            if said.lower() not in ("y", "yes"):
+                raise CommandError("not confirmed: the retention is as it was", Status.NO)
+        run(_change(cluster, timeout, *bounds))
+    _print(plan, output, dry_run=dry_run)
+
+
+@retention.command(epilog="\b\nExamples:\n  corfu retention show\n  corfu retention show -o json")
+@cluster_option
+@timeout_option
+@output_option
+def show(cluster: str, timeout: float, output: str) -> None:
+    """Show the retention, how large and how old the log is, and what goes next."""
+    _print(run(_look(cluster, timeout, None)), output, dry_run=False)
+
+
+@retention.command(epilog="\b\nExamples:\n  corfu retention off")
+@cluster_option
+@timeout_option
+@output_option
+def off(cluster: str, timeout: float, output: str) -> None:
+    """Keep everything from now on."""
+    run(_change(cluster, timeout, 0, 0))
+    told = json.dumps({"time_s": None, "bytes": None})
+    click.echo(told if output == "json" else "the log keeps everything")
+
+
+async def _look(cluster: str, timeout_s: float, trial: Retention | None) -> RetentionIs:
+    async with corfu.connect(cluster, timeout=timeout_s) as log:
+        return await log.directory.retention(log.endpoint.now() + timeout_s, trial, measure=True)
+
+
+async def _change(cluster: str, timeout_s: float, time_s: int, size_bytes: int) -> None:
+    async with corfu.connect(cluster, timeout=timeout_s) as log:
+        await log.directory.set_retention(time_s, size_bytes, log.endpoint.now() + timeout_s)
+
+
+def _going(plan: RetentionIs) -> str:
+    if plan.mark <= plan.trim_mark:
+        return "nothing"
+    return f"{lost_text(plan.trim_mark, plan.mark)}, at least {size_text(plan.going_bytes)}"
+
+
+def _print(plan: RetentionIs, output: str, *, dry_run: bool) -> None:
+    time_s, size_bytes = plan.retention.time_s, plan.retention.size_bytes
+    if output == "json":
+        told = {
+            "dry_run": dry_run,
+            "time_s": time_s or None,
+            "bytes": size_bytes or None,
+            "mark_before": plan.trim_mark,
+            "mark": plan.mark,
+            "held_bytes": plan.held_bytes,
+            "going_bytes": plan.going_bytes,
+            "oldest_s": plan.oldest_s,
+            "unmeasured_units": plan.unmeasured,
+        }
+        click.echo(json.dumps(told))
+        return
+    keeps, goes = ("would keep", "would go now") if dry_run else ("keeps", "goes now")
+    click.echo(f"the log {keeps} {retention_text(time_s, size_bytes)}")
+    age = (
+        f"; the oldest entry counts as {duration_text(plan.oldest_s)} old" if plan.oldest_s else ""
+    )
+    click.echo(
+        f"it holds at least {size_text(plan.held_bytes)} from offset {plan.trim_mark:,} on{age}"
+    )
+    if time_s or size_bytes:
+        click.echo(f"{goes}: {_going(plan)}")
+    if time_s and plan.held_bytes and not plan.oldest_s:
+        click.echo("note: the age of these entries counts from now; corfu trim deletes them sooner")
+    if plan.unmeasured:
+        click.echo(
+            f"note: what units {', '.join(map(str, plan.unmeasured))} hold is not counted: "
+            "start them, or upgrade them"
+        )

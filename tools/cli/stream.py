@@ -1,0 +1,173 @@
+"""`corfu stream`: the named parts of the log."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Any
+
+import click
+
+import corfu
+from corfu.client.directory import checked_name
+from corfu.client.log_client import LogClient
+from corfu.errors import UnavailableError
+from corfu.health import duration_text, moment_text, retention_text, size_text
+from corfu.messages import GroupsAre, GroupSummary, ListGroups
+
+from .connection import cluster_option, output_option, run, timeout_option
+from .tables import counted
+
+_LOOK_S, _STEP_MAX = 2.0, 8192
+
+
+@click.group(
+    epilog="""\
+\b
+Examples:
+  corfu stream create clicks orders
+  corfu stream ls
+  corfu stream show clicks
+"""
+)
+def stream() -> None:
+    """Create, list and show streams: named parts of the log."""
+
+
+@stream.command(epilog="\b\nExamples:\n  corfu stream create clicks orders")
+@click.argument("names", nargs=-1, required=True)
+@cluster_option
+@timeout_option
+@output_option
+def create(names: tuple[str, ...], cluster: str, timeout: float, output: str) -> None:
+    """Create streams, so that they can be read before their first append.
+
+    One that exists is left as it is. A name has up to 249 letters, digits, '.', '_' or '-'.
+    Streams cannot be deleted or renamed.
+    """
+    made = run(_create([checked_name(name) for name in dict.fromkeys(names)], cluster, timeout))
+    lines = (f"stream {each['name']} {'created' if each['created'] else 'exists'}" for each in made)
+    click.echo(json.dumps(made) if output == "json" else "\n".join(lines))
+
+
+async def _create(names: Sequence[str], cluster: str, timeout_s: float) -> list[dict[str, object]]:
+    async with corfu.connect(cluster, timeout=timeout_s) as log:
+        before = await log.directory.streams(log.endpoint.now() + timeout_s)
+        ids = await log.directory.stream_ids(names, log.endpoint.now() + timeout_s, create=True)
+    return [
+        {"name": name, "id": id_, "created": name not in before}
+        for name, id_ in zip(names, ids, strict=True)
+    ]
+
+
+@stream.command(epilog="\b\nExamples:\n  corfu stream ls\n  corfu stream ls -o json")
+@cluster_option
+@timeout_option
+@output_option
+def ls(cluster: str, timeout: float, output: str) -> None:
+    """List the streams, one name a line."""
+
+    async def listed() -> list[tuple[str, int]]:
+        async with corfu.connect(cluster, timeout=timeout) as log:
+            return sorted((await log.directory.streams(log.endpoint.now() + timeout)).items())
+
+    found = run(listed())
+    if output == "json":
+        click.echo(json.dumps([{"name": name, "id": id_} for name, id_ in found]))
+    elif found:
+        click.echo("\n".join(name for name, _ in found))
+    else:
+        click.echo("there is no stream yet: corfu stream create NAME", err=True)
+
+
+@stream.command(
+    epilog="\b\nExamples:\n  corfu stream show clicks\n  corfu stream show clicks --count"
+)
+@click.argument("name")
+@click.option("--count", is_flag=True, help="Read the whole stream, to count records and bytes.")
+@cluster_option
+@timeout_option
+@output_option
+def show(name: str, count: bool, cluster: str, timeout: float, output: str) -> None:
+    """Show a stream's last record, and the groups that read it."""
+    told = run(_show(checked_name(name), cluster, timeout, count=count))
+    if output == "json":
+        click.echo(json.dumps(told))
+        return
+    kept = told["retention"]
+    click.echo(f"stream {name}, id {told['id']}")
+    if count:
+        click.echo(f"{counted(told['records'], 'record')}, {size_text(told['bytes'])} of data")
+    if last := told["last"]:
+        click.echo(f"last record at {last['position']}, of {_time_text(last['time'])}")
+    else:
+        click.echo(f"no record from offset {told['looked_from']:,} on")
+    click.echo(f"the log keeps {retention_text(kept['time_s'] or 0, kept['bytes'] or 0)}")
+    for group in told["groups"]:
+        members, lag = counted(group["members"], "member"), duration_text(group["lag_s"])
+        click.echo(f"group {group['name']} reads it: {members}, {lag} behind")
+    if not told["groups"]:
+        click.echo("no group reads it")
+
+
+async def _show(name: str, cluster: str, timeout_s: float, *, count: bool) -> dict[str, Any]:
+    async with corfu.connect(cluster, timeout=timeout_s) as log:
+        deadline = log.endpoint.now() + timeout_s
+        (id_,) = await log.directory.stream_ids([name], deadline, create=False)
+        kept = await log.directory.retention(deadline)
+        return {
+            "name": name,
+            "id": id_,
+            "retention": {
+                "time_s": kept.retention.time_s or None,
+                "bytes": kept.retention.size_bytes or None,
+            },
+            "groups": [
+                {"name": each.name, "members": each.members, "lag_s": each.lag_ms / 1000}
+                for each in await _groups(log, deadline)
+                if name in each.streams
+            ],
+            **await (
+                _count(log, name, kept.trim_mark) if count else _last(log, name, kept.trim_mark)
+            ),
+        }
+
+
+async def _count(log: LogClient, name: str, start: int, end: int | None = None) -> dict[str, Any]:
+    records, size, last = 0, 0, None
+    async for batch in log.stream(name).scan_batches(start, end, on_lost="skip"):
+        records += len(batch)
+        size += sum(len(record.data or b"") for record in batch)
+        last = {"position": str(batch[-1].position), "time": batch[-1].time}
+    return {"records": records, "bytes": size, "last": last, "looked_from": start}
+
+
+async def _last(log: LogClient, name: str, trim_mark: int) -> dict[str, Any]:
+    """Look backwards from the tail in growing steps, for some seconds at most."""
+    end: int = await log.tail()
+    step, give_up, last = 16, log.endpoint.now() + _LOOK_S, None
+    while last is None and end > trim_mark and log.endpoint.now() < give_up:
+        start = max(trim_mark, end - step)
+        last = (await _count(log, name, start, end))["last"]
+        end, step = start, min(2 * step, _STEP_MAX)
+    return {"last": last, "looked_from": end}
+
+
+def _time_text(seconds: float) -> str:
+    try:
+        return moment_text(seconds)
+    except (ValueError, OverflowError):
+        # A writer may give a record any time.
+        return f"{seconds:g} s since 1970"
+
+
+async def _groups(log: LogClient, deadline: float) -> list[GroupSummary]:
+    found: list[GroupSummary] = []
+    while True:
+        ask = ListGroups(log.endpoint.new_request(), found[-1].name if found else "")
+        reply = await log.directory.ask(ask, deadline, "list the groups")
+        if not isinstance(reply, GroupsAre):
+            raise UnavailableError(f"list the groups: the leader answered {type(reply).__name__}")
+        found += reply.groups
+        if not reply.more:
+            return found
