@@ -45,6 +45,7 @@ from corfu import schema
 from corfu.config import ENTRY_BYTES_MAX, HELD_MAX, NOTICE_ENTRIES_MAX
 from corfu.errors import WireError
 from corfu.messages import (
+    FILTER_STREAMS_MAX,
     KIND_OF,
     KINDS,
     AlreadyWritten,
@@ -60,6 +61,7 @@ from corfu.messages import (
     Inspect,
     Inspected,
     Message,
+    ReadFiltered,
     Sealed,
 )
 from corfu.schema import BYTE_LENGTHS, field_names, is_composite, without_alias
@@ -336,7 +338,7 @@ class _Row:
             if plain is bytes:
                 self.behind.append(path)
                 return mark, f"len({path})", "bytes(body[at : (at := at + {})])"
-            return mark, path if plain is int else f"len({path})", "{}"
+            return mark, path if without_alias(plain) is int else f"len({path})", "{}"
         if kind in BYTE_LENGTHS:
             # Else `pack` would cut it, or fill it up.
             self.checks.append(f"assert len({path}) == {BYTE_LENGTHS[kind]}")
@@ -397,6 +399,11 @@ def _check_copy(message: Copy) -> None:
         raise WireError(f"{len(message.offsets)} offsets")
 
 
+def _check_filter(message: ReadFiltered) -> None:
+    if len(message.streams) > FILTER_STREAMS_MAX:
+        raise WireError(f"a filter of {len(message.streams)} streams")
+
+
 def _check_entries(message: Entries) -> None:
     data = State.DATA
     for _, state, _, _, entry in message.entries:
@@ -431,6 +438,7 @@ _CHECKS: dict[type[Message], Check] = {
     FillList: _check_list,
     Filled: _check_list,
     Copy: _check_copy,
+    ReadFiltered: _check_filter,
     Entries: _check_entries,
     Durable: _check_durable,
     Inspect: _check_inspect,

@@ -167,6 +167,12 @@ class OffsetIndex:
             self._less(before >> SERIAL_AT, 1)
         return before
 
+    def held_until(self, start: int, end: int, step: int) -> Offset:
+        """Return the first offset of a range that has neither an entry nor junk, or `end`."""
+        held = (State.DATA, State.JUNK)
+        others = (at for at in range(start, end, step) if self.get(at) & STATE_MASK not in held)
+        return Offset(next(others, end))
+
     def live_in(self, serial: int) -> int:
         """Return how many cells point into a journal file."""
         return self.live[serial]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
 from collections import Counter, OrderedDict, deque
 from collections.abc import Iterable
 from itertools import islice
@@ -9,6 +10,7 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
+from corfu.filters import Filter, streams_in
 from corfu.messages import Read
 from corfu.types import Address, EntryId, Epoch, Offset, Range, RequestId
 
@@ -368,6 +370,10 @@ class ParkedReads:
         """Forget one, if it is here: it was answered, or has come again."""
         self._reads.pop(request, None)
 
+    def get(self, request: RequestId) -> ParkedRead:
+        """Return one that is here. Only filtered Reads need it, whose book is never compiled."""
+        return self._reads[request]
+
     def among(self, start: Offset, end: Offset) -> list[ParkedRead]:
         """Return those that wait for offsets in `[start, end)`."""
         found = self._reads.values()
@@ -390,6 +396,126 @@ class ParkedReads:
         return list(taken.values())
 
 
+# Where the recent entries of each stream are, and who waits for the next one.
+#
+# Entries and readers are filed under keys: their streams, and these two. An entry and a reader
+# share a key if the entry may be of one of the reader's streams.
+
+_UNTOLD = 2**32
+"""Entries that do not tell their streams."""
+
+_EVERY = _UNTOLD + 1
+"""All entries of streams."""
+
+_FORGET_SHARE = 64
+"""When there are too many, one in so many is forgotten."""
+
+
+def _reader_keys(only: Filter) -> tuple[int, ...]:
+    return (*only.streams, _UNTOLD) if only.streams else (_EVERY,)
+
+
+class RecentStreams:
+    """Finds what a filter passes, and whom an entry concerns, without a look at the others.
+
+    It knows what was stored, not what became of it: an entry may be tentative, damaged or gone.
+    """
+
+    def __init__(self, start: Offset, keys_max: int) -> None:
+        self.start = start
+        """It knows every entry of a stream at or above this offset."""
+        self._room = keys_max
+        self._entries: dict[Offset, tuple[tuple[int, ...], int]] = {}
+        self._offsets: dict[int, list[Offset]] = {}
+        self._watches: dict[RequestId, tuple[Filter, Offset | None]] = {}
+        self._by_key: dict[int, dict[RequestId, int]] = {}
+        self._by_offset: list[tuple[Offset, RequestId]] = []
+        self._woken: set[RequestId] = set()
+
+    def put(self, offset: Offset, entry: bytes) -> None:
+        """Note an entry that is being stored; those at the lowest offsets give way."""
+        streams, slots = streams_in(entry)
+        if not slots or offset < self.start:
+            return
+        # One that takes another's place is found as both: too much does no harm.
+        keys, before = self._entries.get(offset, ((), 0))
+        more = [key for key in (*(streams or (_UNTOLD,)), _EVERY) if key not in keys]
+        self._entries[offset] = (*keys, *more), slots | before
+        for key in more:
+            insort(self._offsets.setdefault(key, []), offset)
+        self._room -= len(more)
+        while self._room < 0:
+            self._forget_oldest()
+
+    def wanted(self, only: Filter, start: Offset, end: Offset, most: int) -> list[Offset]:
+        """Return the first `most` offsets in `[start, end)` whose entries pass a filter."""
+        found: set[Offset] = set()
+        for key in _reader_keys(only):
+            passing = (o for o in self._under(key, start, end) if self._entries[o][1] & only.slots)
+            found.update(islice(passing, most))
+        return sorted(found)[:most]
+
+    def watch(self, request: RequestId, only: Filter, offset: Offset | None) -> None:
+        """Have a request woken by entries that pass a filter, and by any value at `offset`."""
+        self.unwatch(request)
+        self._watches[request] = only, offset
+        for key in _reader_keys(only):
+            self._by_key.setdefault(key, {})[request] = only.slots
+        if offset is not None:
+            insort(self._by_offset, (offset, request))
+
+    def unwatch(self, request: RequestId) -> None:
+        """Forget a request, if it is here."""
+        if request not in self._watches:
+            return
+        only, offset = self._watches.pop(request)
+        self._woken.discard(request)
+        for key in _reader_keys(only):
+            del self._by_key[key][request]
+            if not self._by_key[key]:
+                del self._by_key[key]
+        if offset is not None:
+            del self._by_offset[bisect_left(self._by_offset, (offset, request))]
+
+    def wake(self, start: Offset, end: Offset) -> None:
+        """Wake the requests that values in `[start, end)` concern."""
+        first, last = (bisect_left(self._by_offset, (edge,)) for edge in (start, end))
+        self._woken.update(request for _, request in self._by_offset[first:last])
+        for offset in self._under(_EVERY, start, end):
+            keys, slots = self._entries[offset]
+            for key in keys:
+                readers = self._by_key.get(key, {})
+                self._woken.update(request for request in readers if readers[request] & slots)
+
+    def take_woken(self) -> list[RequestId]:
+        """Return the requests that were woken since the last call, ascending."""
+        woken, self._woken = self._woken, set()
+        return sorted(woken)
+
+    def _under(self, key: int, start: Offset, end: Offset) -> Iterable[Offset]:
+        offsets = self._offsets.get(key, [])
+        places = range(bisect_left(offsets, start), bisect_left(offsets, end))
+        return map(offsets.__getitem__, places)
+
+    def _forget_oldest(self) -> None:
+        oldest = self._offsets[_EVERY][: 1 + len(self._entries) // _FORGET_SHARE]
+        self.start = Offset(oldest[-1] + 1)
+        counts = Counter(key for offset in oldest for key in self._entries.pop(offset)[0])
+        self._room += counts.total()
+        for key, count in counts.items():
+            del self._offsets[key][:count]
+            if not self._offsets[key]:
+                del self._offsets[key]
+
+
 # Each of these has a compiled twin: `native or memory` has all of them.
 
-__all__ = ["Confirmations", "EarlyNotices", "Memory", "OffsetIndex", "ParkedReads", "Tentatives"]
+__all__ = [
+    "Confirmations",
+    "EarlyNotices",
+    "Memory",
+    "OffsetIndex",
+    "ParkedReads",
+    "RecentStreams",
+    "Tentatives",
+]

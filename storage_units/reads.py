@@ -1,4 +1,4 @@
-"""Read at the tail unit, with waiting for the next value, and Copy at any unit of a chain."""
+"""Reads at the tail unit, filtered or not, which may wait; and Copy at any unit of a chain."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from corfu.config import ENTRY_BYTES_MAX, HELD_MAX, PART_BYTES_MAX
-from corfu.messages import Copy, Entries, Entry, Read, Reason, WrongEpoch
+from corfu.filters import Filter, streams_in
+from corfu.messages import Copy, Entries, Entry, Read, ReadFiltered, Reason, WrongEpoch
 from corfu.ports import Effect, Send
 from corfu.timers import Timers
 from corfu.types import JUNK_ID, OFFSET_MAX, Address, Digest, Epoch, Offset, State
@@ -23,6 +24,9 @@ _ENTRY_OVERHEAD_BYTES = 64
 
 _LISTED_MAX = HELD_MAX
 """Most offsets listed in one reply."""
+
+_RECENT_REACH = 16
+"""Among recent entries a filtered Read looks at so many times `read_offsets_max`: that is cheap."""
 
 
 class _Found(Struct, frozen=True):
@@ -40,6 +44,16 @@ class _Found(Struct, frozen=True):
     durable: bool
     tentative: frozenset[Offset] = frozenset()
     """Offsets whose tentative entries the asker may copy."""
+    only: Filter | None = None
+    """Leaves out some of the offsets, once their entries are read."""
+    behind: Offset | None = None
+    """A wanted entry beyond `end`; see `ReadFiltered`."""
+
+
+def _passes(entry: Entry, only: Filter) -> bool:
+    if entry.state is State.DATA:
+        return only.meets(streams_in(entry.entry))
+    return entry.state is not State.JUNK
 
 
 def _follows(message: Read) -> bool:
@@ -47,18 +61,21 @@ def _follows(message: Read) -> bool:
     return message.wait_ms > 0 and message.bytes_max > PART_BYTES_MAX
 
 
-class Reads:
+def _wrong_epoch(held: list[ParkedRead], epoch: Epoch) -> list[Effect]:
+    return [
+        Send(parked.sender, WrongEpoch(parked.message.request, epoch, parked.message.offset))
+        for parked in held
+    ]
+
+
+class Answering:
     """Answers from what is held; changes nothing."""
 
-    def __init__(self, context: UnitContext, parked: ParkedReads, timers: Timers) -> None:
+    def __init__(self, context: UnitContext) -> None:
         self._context = context
-        # The compiled path parks only Reads that end no sooner than this is due.
-        self._timer = timers.add(self._expire, lambda: parked.deadline)
-        self.parked = parked
-        """Reads held until a value comes."""
 
-    def read(self, message: Read, sender: Address, now: float) -> list[Effect]:
-        """Handle a Read: only the tail unit shows values.
+    def _admit(self, message: Read, sender: Address) -> Seat | list[Effect]:
+        """Return the seat for a Read, or its refusal: only the tail unit shows values.
 
         What the tail unit holds, the whole chain holds durably, so it can never be unread.
         """
@@ -73,6 +90,160 @@ class Reads:
             return context.refuse(message, context.no_seat(message.offset), sender)
         if seat.next is not None:
             return context.refuse(message, Reason.WRONG_UNIT, sender)
+        return seat
+
+    def _seat(self, parked: ParkedRead) -> Seat:
+        """Return the seat that admitted a held Read: none outlives its epoch."""
+        seat = self._context.standing.seat_of_range(parked.message.offset, parked.message.end)
+        assert seat is not None
+        return seat
+
+    def _choose(
+        self,
+        offsets: range | list[Offset],
+        end: Offset,
+        bytes_max: int,
+        *,
+        is_head: bool,
+        tentative: frozenset[Offset] = frozenset(),
+    ) -> _Found:
+        store = self._context.store
+        state_of = store.state_at_head if is_head else store.state
+        listed: list[Offset] = []
+        hot: dict[Offset, HeldEntry] = {}
+        cold: list[Offset] = []
+        durable = store.others_durable
+        total = 0
+        for number in offsets:
+            offset = Offset(number)
+            state = State.DATA if offset in tentative else state_of(offset)
+            if state in (State.EMPTY, State.TRIMMED):
+                continue
+            size = _ENTRY_OVERHEAD_BYTES
+            if state is State.DATA:
+                size += store.length_bound(offset)
+            if listed and (total + size > bytes_max or len(listed) == _LISTED_MAX):
+                end = offset
+                break
+            total += size
+            listed.append(offset)
+            if state is State.DATA:
+                durable = durable and store.durable(offset)
+                held = store.memory.held(offset)
+                if held is None:
+                    cold.append(offset)
+                else:
+                    hot[offset] = held
+        return _Found(tuple(listed), total, end, hot, tuple(cold), durable, tentative)
+
+    def _answer(
+        self, message: Read | Copy, found: _Found, sender: Address, now: float
+    ) -> list[Effect]:
+        """Send what was found, after reading from disk what is not in memory."""
+        context = self._context
+        if not found.cold:
+            return self._replies(message, found, found.hot, sender)
+        if context.loads.full:
+            return context.refuse(message, Reason.BUSY, sender)
+
+        def then(values: Mapping[Offset, HeldEntry], _: float) -> list[Effect]:
+            # In the epoch that admitted it, whatever was sealed meanwhile: values are final, and
+            # what was EMPTY then is only a hint.
+            return self._replies(message, found, {**found.hot, **values}, sender)
+
+        return context.loads.start(found.cold, then)
+
+    def _replies(
+        self,
+        message: Read | Copy,
+        found: _Found,
+        values: Mapping[Offset, HeldEntry],
+        sender: Address,
+    ) -> list[Effect]:
+        """Return the answer, in one message or in parts.
+
+        Parts follow each other without gap, and each leaves in one burst, for nothing but the
+        fragments of a larger body is acknowledged. The last one reaches the end that was asked
+        for; an answer that stops before says so by one more part, without length.
+        """
+        listed = [
+            entry
+            for offset in found.offsets
+            if (entry := self._entry(offset, values, found.tentative)) is not None
+        ]
+        if found.only is not None:
+            listed = [entry for entry in listed if _passes(entry, found.only)]
+        if found.behind is not None:
+            listed.append(Entry(found.behind, State.EMPTY, JUNK_ID, Digest(0), b""))
+        in_parts = isinstance(message, Read) and message.bytes_max > PART_BYTES_MAX
+        start, end = message.offset, found.end
+        parts: list[tuple[Offset, Offset, list[Entry]]] = []
+        group: list[Entry] = []
+        size = 0
+        for entry in listed if in_parts else ():
+            size += len(entry.entry) + _ENTRY_OVERHEAD_BYTES
+            if group and size > PART_BYTES_MAX:
+                parts.append((start, entry.offset, group))
+                start, group = entry.offset, []
+                size = len(entry.entry) + _ENTRY_OVERHEAD_BYTES
+            group.append(entry)
+        parts.append((start, end, group if in_parts else listed))
+        if isinstance(message, Read) and in_parts and start < end < message.end:
+            parts.append((end, end, []))
+        mark = self._context.standing.trim_mark
+        request, epoch = message.request, message.epoch
+        # Nothing is read from a record that waits for its fsync: then the reply waits, too.
+        ordered = not found.durable
+        return [
+            Send(sender, Entries(request, epoch, first, last, mark, tuple(group)), ordered)
+            for first, last, group in parts
+        ]
+
+    def _entry(
+        self,
+        offset: Offset,
+        values: Mapping[Offset, HeldEntry],
+        tentative: frozenset[Offset],
+    ) -> Entry | None:
+        """Return how the reply lists an offset now; None if it was trimmed meanwhile."""
+        store = self._context.store
+        state = store.state(offset)
+        if offset in tentative and offset in store.tentative:
+            state = State.DATA
+        match state:
+            case State.DATA:
+                held = values.get(offset)
+                if held is not None:
+                    name = held.name
+                    return Entry(offset, state, name.entry_id, name.digest, held.entry)
+                # Repaired while the reply was being read: the reader comes again.
+                return Entry(offset, State.DAMAGED, JUNK_ID, Digest(0), b"")
+            case State.JUNK | State.LOST:
+                return Entry(offset, state, JUNK_ID, Digest(0), b"")
+            case State.DAMAGED | State.EMPTY:
+                # It was listed, so EMPTY means the doubt of a head that cannot name it.
+                name = store.suspect(offset) or JUNK_NAME
+                return Entry(offset, State.DAMAGED, name.entry_id, name.digest, b"")
+            case State.TRIMMED:
+                return None
+
+
+class Reads(Answering):
+    """Takes Reads and Copies."""
+
+    def __init__(self, context: UnitContext, parked: ParkedReads, timers: Timers) -> None:
+        super().__init__(context)
+        # The compiled path parks only Reads that end no sooner than this is due.
+        self._timer = timers.add(self._expire, lambda: parked.deadline)
+        self.parked = parked
+        """Reads held until a value comes."""
+
+    def read(self, message: Read, sender: Address, now: float) -> list[Effect]:
+        """Handle a Read."""
+        context = self._context
+        seat = self._admit(message, sender)
+        if isinstance(seat, list):
+            return seat
         self.parked.drop(message.request)
         found = self._find(seat, message)
         until = now + min(message.wait_ms / 1000, context.settings.park_s_max)
@@ -155,12 +326,6 @@ class Reads:
             effects += self._answer(message, found, parked.sender, now)
         return effects
 
-    def _seat(self, parked: ParkedRead) -> Seat:
-        """Return the seat that admitted a held Read: none outlives its epoch."""
-        seat = self._context.standing.seat_of_range(parked.message.offset, parked.message.end)
-        assert seat is not None
-        return seat
-
     def sealed(self, epoch: Epoch) -> list[Effect]:
         """Answer all held Reads with the new epoch: their reader must look where the log goes on.
 
@@ -168,10 +333,7 @@ class Reads:
         """
         held = self.parked.take_all()
         self._timer.move()
-        return [
-            Send(parked.sender, WrongEpoch(parked.message.request, epoch, parked.message.offset))
-            for parked in held
-        ]
+        return _wrong_epoch(held, epoch)
 
     def copy(self, message: Copy, sender: Address, now: float) -> list[Effect]:
         """Handle a Copy: exactly these offsets, from any unit of their chain."""
@@ -223,127 +385,130 @@ class Reads:
         bytes_max = min(message.bytes_max, ENTRY_BYTES_MAX)
         return self._choose(looked_at, end, bytes_max, is_head=is_head)
 
-    def _choose(
-        self,
-        offsets: range | list[Offset],
-        end: Offset,
-        bytes_max: int,
-        *,
-        is_head: bool,
-        tentative: frozenset[Offset] = frozenset(),
-    ) -> _Found:
-        store = self._context.store
-        state_of = store.state_at_head if is_head else store.state
-        listed: list[Offset] = []
-        hot: dict[Offset, HeldEntry] = {}
-        cold: list[Offset] = []
-        durable = store.others_durable
-        total = 0
-        for number in offsets:
-            offset = Offset(number)
-            state = State.DATA if offset in tentative else state_of(offset)
-            if state in (State.EMPTY, State.TRIMMED):
-                continue
-            size = _ENTRY_OVERHEAD_BYTES
-            if state is State.DATA:
-                size += store.length_bound(offset)
-            if listed and (total + size > bytes_max or len(listed) == _LISTED_MAX):
-                end = offset
-                break
-            total += size
-            listed.append(offset)
-            if state is State.DATA:
-                durable = durable and store.durable(offset)
-                held = store.memory.held(offset)
-                if held is None:
-                    cold.append(offset)
-                else:
-                    hot[offset] = held
-        return _Found(tuple(listed), total, end, hot, tuple(cold), durable, tentative)
 
-    def _answer(
-        self, message: Read | Copy, found: _Found, sender: Address, now: float
-    ) -> list[Effect]:
-        """Send what was found, after reading from disk what is not in memory."""
+class FilteredReads(Answering):
+    """Takes filtered Reads. Those that are held sleep until `RecentStreams` wakes them."""
+
+    def __init__(self, context: UnitContext, timers: Timers) -> None:
+        super().__init__(context)
+        self._streams = context.store.streams
+        self.parked = ParkedReads()
+        self._timer = timers.add(self._expire, lambda: self.parked.deadline)
+
+    def read(self, message: ReadFiltered, sender: Address, now: float) -> list[Effect]:
+        """Handle a ReadFiltered."""
+        seat = self._admit(message, sender)
+        if isinstance(seat, list):
+            return seat
+        if message.flags:
+            return self._context.refuse(message, Reason.MALFORMED, sender)
+        until = now + min(message.wait_ms / 1000, self._context.settings.park_s_max)
+        return self._serve(ParkedRead(message, sender, until), now)
+
+    def wake(self, now: float) -> list[Effect]:
+        """Look again for the held Reads that something just stored concerns."""
+        for run in self._context.store.fresh:
+            self._streams.wake(*run)
+        woken = map(self.parked.get, self._streams.take_woken())
+        return [effect for parked in woken for effect in self._serve(parked, now)]
+
+    def answer_all(self, now: float) -> list[Effect]:
+        """Tell all who wait how far nothing has come for them."""
+        held = [parked._replace(until=now) for parked in self._take_all()]
+        return [effect for parked in held for effect in self._serve(parked, now)]
+
+    def sealed(self, epoch: Epoch) -> list[Effect]:
+        """See `Reads.sealed`."""
+        return _wrong_epoch(self._take_all(), epoch)
+
+    def _take_all(self) -> list[ParkedRead]:
+        held = self.parked.take_all()
+        for parked in held:
+            self._streams.unwatch(parked.message.request)
+        self._timer.move()
+        return held
+
+    def _expire(self, now: float) -> list[Effect]:
+        due = self.parked.take_due(now)
+        return [effect for parked in due for effect in self._serve(parked, now)]
+
+    def _serve(self, parked: ParkedRead, now: float) -> list[Effect]:
+        """Answer a Read, or hold it while there is nothing to say."""
+        message, seat = parked.message, self._seat(parked)
+        assert isinstance(message, ReadFiltered)
+        self.parked.drop(message.request)
+        self._streams.unwatch(message.request)
+        only = Filter(frozenset(message.streams), message.slots)
+        offsets, end = self._look(seat, message, only)
+        behind = None
+        if not offsets and end < message.end and self._state(seat, end) is State.EMPTY:
+            has_end = message.end < OFFSET_MAX
+            behind = None if has_end else self._wanted_behind(seat, only, end)
+            if behind is None and self._may_wait(parked, now):
+                # Below its start `RecentStreams` cannot tell whom an entry concerns.
+                awaited = end if has_end or end < self._streams.start else None
+                self._streams.watch(message.request, only, awaited)
+                self.parked.put(parked)
+                self._timer.move()
+                return []
+        # What is left out may still wait for its fsync: a crash can make only junk of it.
+        bytes_max = min(message.bytes_max, ENTRY_BYTES_MAX)
+        found = self._choose(offsets, end, bytes_max, is_head=seat.previous is None)
+        return self._answer(message, replace(found, only=only, behind=behind), parked.sender, now)
+
+    def _may_wait(self, parked: ParkedRead, now: float) -> bool:
         context = self._context
-        if not found.cold:
-            return self._replies(message, found, found.hot, sender)
-        if context.loads.full:
-            return context.refuse(message, Reason.BUSY, sender)
+        return (
+            now < parked.until
+            and context.standing.trim_mark <= parked.message.offset
+            and len(self.parked) < context.settings.parked_max
+        )
 
-        def then(values: Mapping[Offset, HeldEntry], _: float) -> list[Effect]:
-            # In the epoch that admitted it, whatever was sealed meanwhile: values are final, and
-            # what was EMPTY then is only a hint.
-            return self._replies(message, found, {**found.hot, **values}, sender)
+    def _look(self, seat: Seat, message: Read, only: Filter) -> tuple[list[Offset], Offset]:
+        """Return the offsets that may have to be listed, and how far that is all of them.
 
-        return context.loads.start(found.cold, then)
-
-    def _replies(
-        self,
-        message: Read | Copy,
-        found: _Found,
-        values: Mapping[Offset, HeldEntry],
-        sender: Address,
-    ) -> list[Effect]:
-        """Return the answer, in one message or in parts.
-
-        Parts follow each other without gap, and each leaves in one burst, for nothing but the
-        fragments of a larger body is acknowledged. The last one reaches the end that was asked
-        for; an answer that stops before says so by one more part, without length.
+        Rule `filter-stops-at-empty`: the reader takes what is not listed for unwanted, for ever.
         """
-        listed = [
-            entry
-            for offset in found.offsets
-            if (entry := self._entry(offset, values, found.tentative)) is not None
-        ]
-        in_parts = isinstance(message, Read) and message.bytes_max > PART_BYTES_MAX
-        start, end = message.offset, found.end
-        parts: list[tuple[Offset, Offset, list[Entry]]] = []
-        group: list[Entry] = []
-        size = 0
-        for entry in listed if in_parts else ():
-            size += len(entry.entry) + _ENTRY_OVERHEAD_BYTES
-            if group and size > PART_BYTES_MAX:
-                parts.append((start, entry.offset, group))
-                start, group = entry.offset, []
-                size = len(entry.entry) + _ENTRY_OVERHEAD_BYTES
-            group.append(entry)
-        parts.append((start, end, group if in_parts else listed))
-        if isinstance(message, Read) and in_parts and end < message.end:
-            parts.append((end, end, []))
-        mark = self._context.standing.trim_mark
-        request, epoch = message.request, message.epoch
-        # Nothing is read from a record that waits for its fsync: then the reply waits, too.
-        ordered = not found.durable
-        return [
-            Send(sender, Entries(request, epoch, first, last, mark, tuple(group)), ordered)
-            for first, last, group in parts
-        ]
+        context = self._context
+        standing = context.standing
+        start = seat.first(max(message.offset, standing.trim_mark))
+        if start >= message.end:
+            return [], message.end
+        if start < self._streams.start or (standing.lost and start < standing.lost[-1].end):
+            return self._look_at_each(seat, message, start)
+        reach = seat.step * context.settings.read_offsets_max * _RECENT_REACH
+        end = context.store.index.held_until(start, min(message.end, start + reach), seat.step)
+        offsets = self._streams.wanted(only, start, end, _LISTED_MAX)
+        if len(offsets) == _LISTED_MAX:
+            end = Offset(offsets[-1] + 1)
+        elif end < message.end and self._state(seat, end) is State.DAMAGED:
+            offsets.append(end)
+            end = Offset(end + 1)
+        return list(filter(seat.holds, offsets)), end
 
-    def _entry(
-        self,
-        offset: Offset,
-        values: Mapping[Offset, HeldEntry],
-        tentative: frozenset[Offset],
-    ) -> Entry | None:
-        """Return how the reply lists an offset now; None if it was trimmed meanwhile."""
+    def _look_at_each(
+        self, seat: Seat, message: Read, start: Offset
+    ) -> tuple[list[Offset], Offset]:
+        """Do that among older entries, each of which must be read to tell its streams."""
+        context = self._context
+        offsets: list[Offset] = []
+        room = min(message.bytes_max, ENTRY_BYTES_MAX)
+        for count, offset in enumerate(map(Offset, seat.offsets(start, message.end))):
+            state = self._state(seat, offset)
+            if state is State.EMPTY or room < 0 or count == context.settings.read_offsets_max:
+                return offsets, offset
+            if state is State.DATA:
+                room -= context.store.length_bound(offset)
+            if state is not State.JUNK:
+                offsets.append(offset)
+        return offsets, message.end
+
+    def _wanted_behind(self, seat: Seat, only: Filter, empty: Offset) -> Offset | None:
+        """Return where a wanted entry is held behind an EMPTY offset, which is a hole then."""
         store = self._context.store
-        state = store.state(offset)
-        if offset in tentative and offset in store.tentative:
-            state = State.DATA
-        match state:
-            case State.DATA:
-                held = values.get(offset)
-                if held is not None:
-                    name = held.name
-                    return Entry(offset, state, name.entry_id, name.digest, held.entry)
-                # Repaired while the reply was being read: the reader comes again.
-                return Entry(offset, State.DAMAGED, JUNK_ID, Digest(0), b"")
-            case State.JUNK | State.LOST:
-                return Entry(offset, state, JUNK_ID, Digest(0), b"")
-            case State.DAMAGED | State.EMPTY:
-                # It was listed, so EMPTY means the doubt of a head that cannot name it.
-                name = store.suspect(offset) or JUNK_NAME
-                return Entry(offset, State.DAMAGED, name.entry_id, name.digest, b"")
-            case State.TRIMMED:
-                return None
+        wanted = self._streams.wanted(only, empty, OFFSET_MAX, _LISTED_MAX)
+        return next((o for o in wanted if seat.holds(o) and store.state(o) is State.DATA), None)
+
+    def _state(self, seat: Seat, offset: Offset) -> State:
+        store = self._context.store
+        return store.state_at_head(offset) if seat.previous is None else store.state(offset)

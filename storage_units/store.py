@@ -39,7 +39,7 @@ from .index import (
     index_name,
     pack_cell,
 )
-from .memory import ConfirmTo, Memory, TentativeEntry, Tentatives
+from .memory import ConfirmTo, Memory, RecentStreams, TentativeEntry, Tentatives
 from .standing import (
     Standing,
     closed_record,
@@ -58,6 +58,9 @@ _CLOSED_EVERY = 4096
 
 _CONFIRMED_RUNS_MAX = 32
 """Most records of confirmations that go with one commit; one is usual."""
+
+_STREAM_KEYS_MAX = 1 << 17
+"""Bounds `RecentStreams`: 65,536 entries of one stream each, fewer that have several."""
 
 _STATES = (State.EMPTY, State.DATA, State.JUNK, State.TRIMMED, State.DAMAGED, State.LOST)
 
@@ -89,6 +92,7 @@ class Store:
             names, cache_bytes_max=cache_bytes_max, names_loaded_max=names_loaded_max
         )
         self.tentative: Tentatives = parts.Tentatives(tentative)
+        self.streams: RecentStreams = parts.RecentStreams(index.end, _STREAM_KEYS_MAX)
         self.gaps = GapSearch(standing, index, suspicion, self.tentative)
         self.files = FileBook(
             journal, index, suspicion, self.memory, self.tentative, logs=logs, indexed=indexed
@@ -224,6 +228,7 @@ class Store:
         place = self._append(data_record(offset, epoch, entry_id, entry, digest))
         self._note(offset, pack_cell(State.DATA, place))
         self.files.put(place.serial, offset)
+        self.streams.put(offset, entry)
         self.memory.put(
             offset,
             HeldEntry(EntryName(entry_id, digest, len(entry)), entry),
@@ -248,6 +253,7 @@ class Store:
         place = self._append(record)
         self._note(offset, pack_cell(TENTATIVE, place))
         self.files.put(place.serial, offset)
+        self.streams.put(offset, entry)
         commit = self.journal.commits_begun
         closed = offset < self.standing.closed_until
         self.memory.put(offset, HeldEntry(name, entry), commit, closed=closed)

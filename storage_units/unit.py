@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from corfu.journal.format import journal_name
 from corfu.journal.planner import Journal
 from corfu.messages import (
+    WAY_FILTERS,
     WAY_OFFERS,
     Copy,
     Deliver,
@@ -35,6 +36,7 @@ from corfu.messages import (
     Pong,
     Probe,
     Read,
+    ReadFiltered,
     Rebuild,
     Refused,
     Resolve,
@@ -56,7 +58,7 @@ from .control import Control, ControlRequest, Neighbours, Rebuilds, Repair
 from .fills import Fills
 from .healing import Mending, Scrubbing
 from .index import least_bytes
-from .reads import Reads
+from .reads import FilteredReads, Reads
 from .settings import UnitSettings
 from .store import Store
 from .writes import Notices, Writes
@@ -113,6 +115,7 @@ class StorageUnit:
         self._writes = Writes(context, self._notices)
         self._fills = Fills(context, self._copies, self._notices)
         self._reads = Reads(context, parts.ParkedReads(), timers)
+        self._filtered = FilteredReads(context, timers)
         self._plain = (
             None
             if native is None
@@ -286,6 +289,8 @@ class StorageUnit:
         for line in suspicion.told:
             self._context.log(line)
         suspicion.told.clear()
+        if self._filtered.parked.deadline is not None:
+            effects += self._filtered.wake(now)
         if self._store.fresh:
             effects += self._reads.wake(now)
             self._store.fresh.clear()
@@ -302,7 +307,8 @@ class StorageUnit:
     def _end_epoch(self) -> list[Effect]:
         self._copies.sealed()
         self._notices.sealed()
-        return self._reads.sealed(self._store.standing.sealed)
+        epoch = self._store.standing.sealed
+        return self._reads.sealed(epoch) + self._filtered.sealed(epoch)
 
     def _installed(self, now: float) -> None:
         self._notices.installed()
@@ -326,6 +332,7 @@ class StorageUnit:
             Forward: self._writes.forward,
             Durable: lambda message, sender, _now: self._notices.take(message, sender),
             Read: self._reads.read,
+            ReadFiltered: self._filtered.read,
             Fill: self._fills.fill,
             Measure: self._measure,
             FillList: self._fills.fill_list,
@@ -347,7 +354,7 @@ class StorageUnit:
         return [Send(sender, Measured(message.request, least_bytes(self._store.index, offsets)))]
 
     def _tell_ways(self, message: GetWays, sender: Address, _now: float) -> list[Effect]:
-        return [Send(sender, WaysAre(message.request, WAY_OFFERS), ordered=False)]
+        return [Send(sender, WaysAre(message.request, WAY_OFFERS | WAY_FILTERS), ordered=False)]
 
     def _ping(self, message: Ping, sender: Address, _now: float) -> list[Effect]:
         return [Send(sender, Pong(message.request, self._store.standing.unit), ordered=False)]
@@ -367,7 +374,11 @@ class StorageUnit:
         # Whoever settles what is damaged asks, settles and asks again, until nothing is left: an
         # answer in between must not look as if all of it were found.
         self._store.gaps.step()
-        effects = self._obey(message, sender, now)
+        effects: list[Effect] = []
+        if _trim_mark_in(message) > self._store.standing.trim_mark:
+            # Else the follower of a quiet stream would hear that it has missed something.
+            effects += self._filtered.answer_all(now)
+        effects += self._obey(message, sender, now)
         self._step_timer.move()
         return effects
 
@@ -389,6 +400,13 @@ class StorageUnit:
                 return self._rebuilds.rebuild(message, sender, now)
             case Scrub():
                 return self._scrubbing.scrub(message, sender, now)
+
+
+def _trim_mark_in(order: ControlRequest) -> Offset:
+    """Return the trim mark that an order brings within an epoch; 0 if none."""
+    if isinstance(order, TrimTo):
+        return order.mark
+    return order.trim_mark if isinstance(order, Probe | Install | Rebuild) else Offset(0)
 
 
 # What the compiled path may do of a unit's work, and what it has done meanwhile.
@@ -417,6 +435,7 @@ class PlainCase:
             store.index,
             store.memory,
             store.tentative,
+            store.streams,
             notices.confirmations,
             notices.early_notices,
             reads.parked,

@@ -20,10 +20,22 @@ from corfu.compression import EntryCodec, Missing
 from corfu.config import PART_BYTES_MAX
 from corfu.entry import headers_of, plain_bytes, timestamp_us_of
 from corfu.errors import ConflictError, WireError
+from corfu.filters import Filter
 from corfu.layout import Layout, Segment, Unit
-from corfu.messages import Copy, Entries, Entry, Fill, Filled, Message, NotWritten, Read
+from corfu.messages import (
+    FILTER_STREAMS_MAX,
+    Copy,
+    Entries,
+    Entry,
+    Fill,
+    Filled,
+    Message,
+    NotWritten,
+    Read,
+    ReadFiltered,
+)
 from corfu.ports import UnansweredError
-from corfu.types import JUNK_ID, Address, Offset, RequestId, State, UnitId
+from corfu.types import JUNK_ID, Address, Offset, Range, RequestId, State, UnitId
 
 # The offsets of one chain in one segment of one layout. Pure.
 
@@ -143,6 +155,8 @@ class Found(Struct):
     size: int = 0
     beyond: tuple[Offset, ...] = ()
     """Where those parts of an answer begin that came although one before them did not."""
+    behind: Offset | None = None
+    """Of a filtered Read: where something is held behind the EMPTY offset at which it ended."""
 
     def holes(self, offsets: Iterable[int]) -> list[Offset]:
         """Return which of the offsets are neither found nor damaged."""
@@ -176,7 +190,7 @@ class _Parts:
         except (Retry, ConflictError) as trouble:
             self.trouble = trouble
             return True
-        return self.reached >= self._end
+        return self.reached >= self._end or self._message.bytes_max <= PART_BYTES_MAX
 
     def _join(self, reply: Message) -> None:
         message = self._message
@@ -188,6 +202,8 @@ class _Parts:
         if start == end:
             # It says no more than up to here.
             self._end = start
+            if reply.entries:
+                self._keep(reply)
         elif self.reached <= start < self._end and start not in self.beyond:
             taken = self.beyond[start] = self._keep(reply)
             if taken < end:
@@ -244,13 +260,26 @@ class ChainReader:
             raise Retry(f"unit {span.tail_unit.id} answered about another range")
         return found, self._take_reply(span, reply, found)
 
+    async def read_filtered(
+        self, span: ChainSpan, wanted: Range, only: Filter, bytes_max: int, wait_s: float
+    ) -> tuple[Found, Offset]:
+        """As `read`, of a unit that filters: up to where it stopped, what lacks is unwanted."""
+        # Too many to be named: then the unit filters by slots alone.
+        streams = tuple(sorted(only.streams)) if len(only.streams) <= FILTER_STREAMS_MAX else ()
+        request, epoch = self._endpoint.new_request(), span.layout.epoch
+        wait_ms = int(wait_s * 1000)
+        message = ReadFiltered(request, epoch, *wanted, bytes_max, wait_ms, 0, only.slots, streams)
+        return await self._read_parts(span, message, Found())
+
     async def _read_parts(
         self, span: ChainSpan, message: Read, found: Found
     ) -> tuple[Found, Offset]:
         """Take an answer that comes in parts; some of them may not come."""
         unit = span.tail_unit
-        parts = _Parts(message, unit.id, lambda reply: self._take_reply(span, reply, found))
-        budget, gap = self._settings.unit_budget_s, self._settings.part_gap_s
+        take = self._take_filtered if isinstance(message, ReadFiltered) else self._take_reply
+        parts = _Parts(message, unit.id, lambda reply: take(span, reply, found))
+        budget = message.wait_ms / 1000 + self._settings.unit_budget_s
+        gap = self._settings.part_gap_s
         try:
             await self._endpoint.ask_parts(unit.address, message, budget, gap, parts.take)
         except UnansweredError:
@@ -313,6 +342,22 @@ class ChainReader:
 
     def _take_reply(self, span: ChainSpan, reply: Entries, found: Found) -> Offset:
         """Add what a unit has said of a range of its chain; return how far it was taken."""
+        end = self._take_listed(reply, found)
+        if reply.trim_mark > reply.offset:
+            for offset in map(Offset, span.offsets(reply.offset, min(end, reply.trim_mark))):
+                found.values.setdefault(offset, Value(offset, State.TRIMMED))
+        return end
+
+    def _take_filtered(self, span: ChainSpan, reply: Entries, found: Found) -> Offset:
+        """The same of a filtered Read, whose range may be huge: one trimmed offset tells of all."""
+        end = self._take_listed(reply, found)
+        for offset in map(Offset, span.offsets(reply.offset, min(end, reply.trim_mark))[:1]):
+            found.values.setdefault(offset, Value(offset, State.TRIMMED))
+        if reply.entries and reply.entries[-1].state is State.EMPTY:
+            found.behind = reply.entries[-1].offset
+        return end
+
+    def _take_listed(self, reply: Entries, found: Found) -> Offset:
         end = reply.end
         for entry in reply.entries:
             if reply.offset <= entry.offset < end:
@@ -326,9 +371,6 @@ class ChainReader:
                 self._cluster.saw(last)
         if reply.trim_mark > self._cluster.trim_mark:
             self._cluster.trim_mark = reply.trim_mark
-        if reply.trim_mark > reply.offset:
-            for offset in map(Offset, span.offsets(reply.offset, min(end, reply.trim_mark))):
-                found.values.setdefault(offset, Value(offset, State.TRIMMED))
         return end
 
     async def complete(

@@ -17,6 +17,7 @@ from corfu.client.append import Appender
 from corfu.client.chain_reader import Value
 from corfu.client.cluster import ClientSettings, Cluster, Endpoint, heard_tail
 from corfu.client.directory import DirectoryClient
+from corfu.client.filtered import FilteredReader
 from corfu.client.packing import AnyRecord, Submitted
 from corfu.client.plain import Compiled
 from corfu.client.read import Reader, ValueCache, follow
@@ -63,6 +64,7 @@ class ClusterBackend(Backend):
         self.codec = cluster.codec
         self.cache = ValueCache(cluster.settings.cache_bytes)
         self.reader = Reader(cluster, self._spawn, self.cache)
+        self._filtered = FilteredReader(cluster, self.reader, self._spawn)
         self._endpoint = cluster.endpoint
         self._settings = cluster.settings
         self._on_close = on_close
@@ -133,6 +135,8 @@ class ClusterBackend(Backend):
         self, start: Offset, end: Offset | None, timeout_s: float, only: Filter | None = None
     ) -> AsyncGenerator[list[Value], None]:
         """See `Backend`."""
+        if only is not None:
+            return self._each(self._filtered.scan(start, end, timeout_s, only))
         if end is None:
             return self._each(follow(self.cluster, self.reader, start))
         return self._each(self.reader.windows(start, end, timeout_s))

@@ -170,7 +170,7 @@ class ValueCache:
         self._hide(trim_mark)
         if self._keep(value):
             while self.bytes > self._bytes_max:
-                self.bytes -= _cost(self._values.popitem(last=False)[1])
+                self.bytes -= cost_of(self._values.popitem(last=False)[1])
 
     def offer(self, values: Iterable[Value], trim_mark: Offset) -> None:
         """Keep values while there is room: a scan drives out nothing, least of all itself."""
@@ -178,7 +178,7 @@ class ValueCache:
             return
         self._hide(trim_mark)
         for value in values:
-            if self.bytes + _cost(value) > self._bytes_max:
+            if self.bytes + cost_of(value) > self._bytes_max:
                 return
             self._keep(value)
 
@@ -186,7 +186,7 @@ class ValueCache:
         final = value.state is State.DATA or value.state is State.JUNK
         if not final or value.offset < self._mark or value.offset in self._values:
             return False
-        cost = _cost(value)
+        cost = cost_of(value)
         if cost > self._bytes_max:
             return False
         self._values[value.offset] = value
@@ -199,10 +199,11 @@ class ValueCache:
             return
         self._mark = mark
         for offset in [known for known in self._values if known < mark]:
-            self.bytes -= _cost(self._values.pop(offset))
+            self.bytes -= cost_of(self._values.pop(offset))
 
 
-def _cost(value: Value) -> int:
+def cost_of(value: Value) -> int:
+    """Return how many bytes of memory a value takes, about."""
     return value.size + _VALUE_BYTES + _RECORD_BYTES * len(value.records)
 
 
@@ -427,7 +428,7 @@ class Reader:
         share = self._settings.window_bytes // len(spans)
         return min(
             await _all_of(
-                [self._read_span(span, start, stop, share, values, wait) for span in spans]
+                [self.read_span(span, start, stop, share, values, wait) for span in spans]
             )
         )
 
@@ -448,7 +449,7 @@ class Reader:
         found, _ = await self.chains.read(span, offset, end, bytes_max=1)
         return span, found
 
-    async def _read_span(
+    async def read_span(
         self,
         span: ChainSpan,
         start: Offset,
@@ -505,7 +506,7 @@ class Reader:
         May raise `Retry`.
         """
         values: dict[Offset, Value] = {}
-        await self._read_span(span, start, end, _NO_LIMIT, values, HoleWait())
+        await self.read_span(span, start, end, _NO_LIMIT, values, HoleWait())
         return [values[o] for o in sorted(values)]
 
 

@@ -52,7 +52,7 @@ from corfu.link.transfer import (
     gaps_in,
     is_transfer,
 )
-from corfu.messages import KIND_OF, KINDS, REPLIES, Copy, Message, Read
+from corfu.messages import KIND_OF, KINDS, REPLIES, Copy, Message, Read, ReadFiltered
 from corfu.types import Address, ClusterId, Incarnation, RequestId
 
 # The sending side: requests until they are answered, large bodies until they have arrived.
@@ -60,7 +60,7 @@ from corfu.types import Address, ClusterId, Incarnation, RequestId
 PEERS_MAX = 4096
 """Peers remembered; beyond it, those with nothing under way are forgotten."""
 
-_READS = {KIND_OF[Read], KIND_OF[Copy]}
+_READS = {KIND_OF[Read], KIND_OF[ReadFiltered], KIND_OF[Copy]}
 """What is answered with entries, of up to 1 MiB together."""
 
 

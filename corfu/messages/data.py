@@ -12,7 +12,7 @@ from typing import Annotated, NamedTuple
 from msgspec import Struct
 
 from corfu.messages.kinds import U16, U32, Message, numbered
-from corfu.types import Address, Digest, EntryId, Epoch, Offset, Range, State, UnitId
+from corfu.types import Address, Digest, EntryId, Epoch, Offset, Range, State, StreamId, UnitId
 
 
 class DataMessage(Message, frozen=True):
@@ -227,6 +227,26 @@ class Read(DataMessage, frozen=True):
     end: Offset
     bytes_max: Annotated[int, U32]
     wait_ms: Annotated[int, U32]
+
+
+FILTER_STREAMS_MAX = 64
+
+
+@numbered(21)
+class ReadFiltered(Read, frozen=True):
+    """Client to tail unit: a `Read` that leaves out junk and what `corfu.filters` does not pass.
+
+    Its `Entries` end before the first offset that is not decided at the unit, so none that they do
+    not list is EMPTY. With `wait_ms` it is held while there is nothing to list and its `end` is not
+    reached; it gets one answer. Where `end` is `OFFSET_MAX`, a wanted entry behind an undecided
+    offset ends the wait, too: its offset is listed as EMPTY, beyond the answer's end.
+
+    `flags` are for later versions: a unit refuses those that it does not know.
+    """
+
+    flags: Annotated[int, U32]
+    slots: int
+    streams: Annotated[tuple[Annotated[StreamId, U32], ...], U16]
 
 
 @numbered(10)

@@ -354,10 +354,13 @@ WAY_OFFERS = 1
 WAY_CARRIES = 2
 """Of `WaysAre`: the replica takes `Carry`, while it leads."""
 
+WAY_FILTERS = 4
+"""Of `WaysAre`: the unit takes `ReadFiltered`."""
+
 
 @numbered(50)
 class GetWays(UnitMessage, frozen=True):
-    """Client to unit or leader: by which other ways than a `Write` do you take entries?
+    """Client to unit or leader: which other ways than `Write` and `Read` do you know?
 
     Who does not know this message says nothing, and takes none of them.
     """

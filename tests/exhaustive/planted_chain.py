@@ -32,7 +32,7 @@ from corfu.storage_units import writes as writes_module
 from corfu.storage_units.context import UnitContext
 from corfu.storage_units.control import Control
 from corfu.storage_units.fills import Fills, HeadPlan, work_of_list
-from corfu.storage_units.reads import Reads
+from corfu.storage_units.reads import Answering
 from corfu.storage_units.standing import RecordKind, Seat
 from corfu.storage_units.store import Store
 from corfu.storage_units.writes import Notices, Writes, _confirmation
@@ -143,12 +143,12 @@ def _fill_list_junks_what_lacks() -> tuple[Patch, ...]:
 
 def _read_before_durable() -> tuple[Patch, ...]:
     """A read shows a value that waits for its fsync."""
-    replies = Reads._replies
+    replies = Answering._replies
 
-    def hasty(self: Reads, *arguments: Any) -> list[Effect]:
+    def hasty(self: Answering, *arguments: Any) -> list[Effect]:
         return _unordered(replies(self, *arguments))
 
-    return (Patch(Reads, "_replies", hasty),)
+    return (Patch(Answering, "_replies", hasty),)
 
 
 def _refusal_before_durable() -> tuple[Patch, ...]:
@@ -228,14 +228,14 @@ def _silence_settles() -> tuple[Patch, ...]:
 
 def _tentative_read() -> tuple[Patch, ...]:
     """A read shows an entry that is not known to be durable above."""
-    choose = Reads._choose
+    choose = Answering._choose
 
-    def careless(self: Reads, offsets: Any, *arguments: Any, **options: Any) -> Any:
+    def careless(self: Answering, offsets: Any, *arguments: Any, **options: Any) -> Any:
         book = self._context.store.tentative
         options["tentative"] = frozenset(Offset(at) for at in offsets if Offset(at) in book)
         return choose(self, offsets, *arguments, **options)
 
-    return (Patch(Reads, "_choose", careless),)
+    return (Patch(Answering, "_choose", careless),)
 
 
 def _written_before_own_fsync() -> tuple[Patch, ...]:

@@ -23,6 +23,7 @@ from corfu.messages import (
     Message,
     Offer,
     Probe,
+    ReadFiltered,
     Rebuild,
     Resolve,
     Seal,
@@ -199,6 +200,16 @@ class UnitTarget:
             self._judge_change(before, after, message)
         for send in sends:
             self._judge_reply(send.message)
+            if isinstance(message, ReadFiltered) and isinstance(send.message, Entries):
+                self._judge_filtered(message, send.message)
+
+    def _judge_filtered(self, message: ReadFiltered, reply: Entries) -> None:
+        store = self.bench.unit.store
+        seat = store.standing.seat_of_range(message.offset, message.end)
+        listed = {entry.offset for entry in reply.entries}
+        for offset in seat.offsets(max(reply.offset, reply.trim_mark), reply.end):
+            if offset not in listed and store.state(offset) not in (State.DATA, State.JUNK):
+                raise BrokenRuleError(f"{message} passed {offset}: {store.state(offset)}")
 
     def _judge_change(self, before: _Look, after: _Look, message: Message) -> None:
         own = unit_value(1)

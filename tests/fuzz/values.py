@@ -34,6 +34,7 @@ from corfu.types import (
     RequestId,
     Slot,
     State,
+    StreamId,
     UnitId,
 )
 
@@ -43,7 +44,11 @@ EDGES = (
 )
 """Integers at which codes go wrong."""
 
-_NARROW = {"bytes_max": (0, 1, 100, 4096, 1 << 20, 2**32 - 1), "wait_ms": (0, 0, 1, 50, 2**32 - 1)}
+_NARROW = {
+    "bytes_max": (0, 1, 100, 4096, 1 << 20, 2**32 - 1),
+    "wait_ms": (0, 0, 1, 50, 2**32 - 1),
+    "flags": (0, 0, 0, 0, 1, 2**32 - 1),
+}
 """Fields that travel in 32 bits."""
 
 _EDGE_SHARE = 0.06
@@ -93,6 +98,7 @@ class Maker:
             Epoch: lambda: self._number(names.epochs),
             Offset: lambda: min(self._number(names.offsets), OFFSET_MAX),
             Slot: lambda: self._number(names.slots),
+            StreamId: lambda: pick((0, 1, 1, 2, 2**32 - 1)),
             UnitId: lambda: self._unit.id,
             ReplicaId: lambda: self._replica.id,
             Ballot: lambda: pick(names.ballots),

@@ -20,9 +20,11 @@ from pathlib import Path
 
 import pytest
 
+from corfu import connect
 from corfu.tools.cli.local_cluster import free_base_port
 from corfu.tools.cli.processes import Process, Program, stop_all
 from corfu.types import Address
+from tests.filtering import Seen, entry_of, only, put
 from tests.integration.running import DEADLINE_S, command, complaint, corfu, environment
 from tests.integration.test_released import old_environment, unpacked
 from tests.size import sized
@@ -230,5 +232,45 @@ async def test_streams_wait_for_the_last_old_replica_and_then_shut_old_versions_
         await cluster.replace("sequencer-3", old=False)
         assert (await cluster.ask("sequencer", "transfer", "3")).returncode == 0
         assert b"".join((await cluster.ask("stream", "ls")).stdout.split()) == b"abcdefghijklmno"
+    finally:
+        await stop_all(list(cluster.running.values()))
+
+
+@pytest.mark.more
+async def test_stream_is_read_from_tail_units_of_either_version(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path, unpacked(OLD, tmp_path / "old"))
+    await asyncio.to_thread(cluster.format)
+    seen, own = Seen(), []
+
+    async def unwanted_entries_sent(reader) -> int:
+        """Append to two streams, on both chains; follow and scan one of them."""
+        async with connect(cluster.cluster) as writer:
+            start = await writer.tail()
+            for _ in range(4):
+                for _ in CHAINS:
+                    await put(writer, entry_of(2, size=20_000))
+                own.append(await put(writer, entry_of(1)))
+        async with asyncio.timeout(DEADLINE_S):
+            while seen.reached <= own[-1]:  # noqa: ASYNC110 - nothing signals it
+                await asyncio.sleep(0.01)
+        assert seen.offsets == own
+        before = reader.endpoint.counters().bytes_in
+        assert (await Seen().read(reader, only(1), start, own[-1] + 1)).offsets == own[-4:]
+        return (reader.endpoint.counters().bytes_in - before) // 20_000
+
+    try:
+        await asyncio.gather(
+            *(cluster.start(f"storage-{id_}", old=id_ != 4) for id_ in cluster.units),
+            *(cluster.start(f"sequencer-{id_}", old=False) for id_ in cluster.replicas),
+        )
+        await cluster.whole()
+        async with connect(cluster.cluster) as reader, asyncio.TaskGroup() as tasks:
+            following = tasks.create_task(seen.read(reader, only(1)))
+            assert await unwanted_entries_sent(reader) >= 4
+            await cluster.replace("storage-2", old=False)
+            assert await unwanted_entries_sent(reader) == 0
+            await cluster.replace("storage-4", old=True)
+            assert await unwanted_entries_sent(reader) >= 4
+            following.cancel()
     finally:
         await stop_all(list(cluster.running.values()))

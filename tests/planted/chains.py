@@ -6,7 +6,7 @@ from corfu.client import settle
 from corfu.client.chain_reader import ChainReader
 from corfu.storage_units import fills, writes
 from corfu.storage_units.fills import Fills
-from corfu.storage_units.reads import Reads
+from corfu.storage_units.reads import Answering
 from corfu.storage_units.writes import Writes
 from corfu.tools.lab.sim.disk import DiskLatency
 from corfu.tools.lab.sim.network import NetworkSettings
@@ -165,7 +165,7 @@ BUGS = (
         broken="A read shows a record that waits for its fsync.",
         edits=(
             edit(
-                Reads,
+                Answering,
                 "_replies",
                 (
                     "ordered = not found.durable",
@@ -220,8 +220,8 @@ BUGS = (
             ),
             edit(ChainReader, "_read_parts", ("unit = span.tail_unit", "unit = span.head")),
             edit(
-                Reads,
-                "read",
+                Answering,
+                "_admit",
                 ("if seat.next is not None:", "if seat.next is not None and not planted():"),
             ),
         ),

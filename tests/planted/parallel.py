@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corfu.storage_units.reads import Reads
+from corfu.storage_units.reads import Answering
 from corfu.storage_units.recovery import Replayer
 from corfu.storage_units.store import Store
 from corfu.storage_units.writes import Notices, Writes
@@ -34,7 +34,7 @@ BUGS = (
         broken="A read shows an entry that is not known to be durable above.",
         edits=(
             edit(
-                Reads,
+                Answering,
                 "_choose",
                 (
                     "State.DATA if offset in tentative else state_of(offset)",
@@ -42,7 +42,7 @@ BUGS = (
                 ),
             ),
             edit(
-                Reads,
+                Answering,
                 "_entry",
                 (
                     "if offset in tentative and offset in store.tentative:",

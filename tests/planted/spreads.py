@@ -7,7 +7,7 @@ from corfu.client.cluster import ClientSettings
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.tokens import CarryDesk
 from corfu.storage_units import writes
-from corfu.storage_units.reads import Reads
+from corfu.storage_units.reads import Answering
 from corfu.storage_units.writes import Writes
 from corfu.tools.lab.sim.disk import DiskLatency
 from corfu.tools.lab.sim.network import NetworkSettings
@@ -49,7 +49,7 @@ BUGS = (
         broken="A read shows an entry that only its client has sent.",
         edits=(
             edit(
-                Reads,
+                Answering,
                 "_choose",
                 (
                     "State.DATA if offset in tentative else state_of(offset)",
@@ -57,7 +57,7 @@ BUGS = (
                 ),
             ),
             edit(
-                Reads,
+                Answering,
                 "_entry",
                 (
                     "if offset in tentative and offset in store.tentative:",

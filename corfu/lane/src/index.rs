@@ -209,6 +209,12 @@ impl OffsetIndex {
         }
     }
 
+    /// Returns the first offset of a range that has neither an entry nor junk, or `end`.
+    pub fn held_until(&self, start: u64, end: u64, step: usize) -> u64 {
+        let lacks = |offset: &u64| !matches!(self.get(*offset) & STATE_MASK, DATA | JUNK);
+        (start..end).step_by(step).find(lacks).unwrap_or(end)
+    }
+
     /// Returns how many cells point into a journal file.
     pub fn live_in(&self, serial: u64) -> u64 {
         self.live.get(&serial).copied().unwrap_or(0)

@@ -27,6 +27,7 @@ pub mod planted;
 pub mod proven;
 pub mod reads;
 pub mod recent;
+pub mod recent_streams;
 pub mod role;
 pub mod row;
 pub mod seat;

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use crate::index::{DATA, OffsetIndex, Place, STATE_MASK, TENTATIVE, pack_cell};
 use crate::recent::{EntryName, HeldEntry, Memory};
+use crate::recent_streams::RecentStreams;
 use crate::shared::Shared;
 use crate::tail::{self, JournalTail, Record, record_bytes};
 use crate::tentative::{ConfirmTo, TentativeEntry, Tentatives};
@@ -40,6 +41,8 @@ pub struct Store {
     pub memory: Shared<Memory>,
     /// Entries that are not known to be durable above.
     pub tentative: Shared<Tentatives>,
+    /// Where the recent entries of each stream are.
+    pub streams: Shared<RecentStreams>,
     /// The least and the greatest offset at which something can be read now that could not.
     pub fresh: Option<(u64, u64)>,
     /// Journal files, and blocks of the index of which they have records.
@@ -53,8 +56,14 @@ impl Store {
         index: Shared<OffsetIndex>,
         memory: Shared<Memory>,
         tentative: Shared<Tentatives>,
+        streams: Shared<RecentStreams>,
     ) -> Self {
-        Self { tail, index, memory, tentative, fresh: None, blocks: BTreeSet::new() }
+        Self { tail, index, memory, tentative, streams, fresh: None, blocks: BTreeSet::new() }
+    }
+
+    /// Tells whether Python has to look after somebody who waits for what was stored.
+    pub fn has_fresh(&self) -> bool {
+        self.fresh.is_some() || self.streams.with(|streams| streams.has_woken())
     }
 
     /// Returns what is known of an offset; 0: nothing.
@@ -95,6 +104,7 @@ impl Store {
         let place = Place { serial, position, length: record_bytes(held.entry.len()) };
         self.index.with(|index| index.set(offset, pack_cell(state, place)));
         self.blocks.insert((serial, offset / BLOCK_OFFSETS));
+        self.streams.with(|streams| streams.put(offset, &held.entry));
         self.memory.with(|memory| memory.put(offset, held, commit as i64, false));
         if let Some(Unconfirmed { confirm_to, offered }) = tentative {
             let commit = commit as i64;

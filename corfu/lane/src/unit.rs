@@ -231,7 +231,7 @@ impl PlainRole for Unit {
         // While a commit is on its way, its end is what begins the next one.
         let due =
             |tail: &mut JournalTail| tail.count > 0 && tail.commits_begun == tail.commits_done;
-        self.store.fresh.is_some() || self.left.is_some() || self.store.tail.with(due)
+        self.store.has_fresh() || self.left.is_some() || self.store.tail.with(due)
     }
 
     fn release(&mut self, _now: f64, out: &mut Outbox) {
@@ -525,6 +525,7 @@ impl Unit {
     /// At once, though it waits for its commit: then the answer waits as well.
     fn wake(&mut self, now: f64, out: &mut Outbox) {
         let (Some(seat), Some((low, high))) = (self.seat, self.store.fresh) else { return };
+        self.store.streams.with(|streams| streams.wake(low, high + 1));
         let mut left = false;
         self.parked.clone().with(|parked| {
             parked.wake(low, high + 1, |parked| {

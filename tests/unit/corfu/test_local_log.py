@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 import corfu
-from corfu.embedded.local_log import LocalLog
 from corfu.embedded import names
+from corfu.embedded.local_log import LocalLog
 from corfu.embedded.opening import local, open_store
 from corfu.entry import ClientId
 from corfu.errors import (

@@ -12,10 +12,21 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from corfu.journal.recovery import allocate_spares
-from corfu.messages import Deliver, Durable, Entries, Message, Offer, Read, Spread, Write
+from corfu.messages import (
+    Deliver,
+    Durable,
+    Entries,
+    Message,
+    Offer,
+    Read,
+    ReadFiltered,
+    Spread,
+    Write,
+)
 from corfu.ports import DiskOperation, Effect, Fetch, Send
 from corfu.runtime.disk import execute_all
-from corfu.types import Address, Epoch, Incarnation, Offset, RequestId
+from corfu.types import OFFSET_MAX, Address, Epoch, Incarnation, Offset, RequestId
+from tests.filtering import entry_of
 from tests.size import some
 from tests.unit.storage_units.unit_bench import (
     CLIENT,
@@ -375,6 +386,19 @@ def test_long_answers_to_who_may_not_hear_are_left_to_the_handlers(lane: ModuleT
     assert not bench.give(read(2, wait_ms=1000), stranger)
     answers = bench.give(write(2, 3, entry=bytes(15)))
     assert [send.to for send in answers if isinstance(send.message, Entries)] == [stranger]
+
+
+@pytest.mark.parametrize("seed", range(some(30)))
+def test_filtered_reads_are_answered_alike(lane: ModuleType, seed: int) -> None:
+    rng = random.Random(seed)
+    pair = Pair(lane, parallel=seed % 3 > 0, chains=1 + seed % 2)
+    for offset in OFFSETS:
+        pair._writes[offset, 1, 1] = write(offset, 1, entry=entry_of(rng.randint(1, 3)))
+    for _ in range(200):
+        pair.step(rng.choice(KINDS[:-1]), rng.choice(PLACES))
+        if rng.random() < 0.2:
+            span = rng.choice(PLACES), rng.choice((8, OFFSET_MAX))
+            pair.give(3, ReadFiltered(request(), 1, *span, 1 << 20, 99, 0, 1, (1,)), CLIENT)
 
 
 def _settle(pair: Pair) -> None:

@@ -90,6 +90,7 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<confirmations::Confirmations>()?;
     module.add_class::<parked::ParkedReads>()?;
     module.add_class::<recent::Memory>()?;
+    module.add_class::<recent::RecentStreams>()?;
     module.add_class::<tail::JournalTail>()?;
     module.add_class::<early_notices::EarlyNotices>()?;
     module.add_class::<unit::Unit>()?;

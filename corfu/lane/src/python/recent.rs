@@ -4,7 +4,9 @@ use std::collections::HashMap;
 
 use pyo3::prelude::*;
 
+use crate::frame::Request;
 use crate::recent::{self, EntryName, HeldEntry};
+use crate::recent_streams::{self, Filter};
 use crate::shared::Shared;
 
 /// See `storage_units/memory.py`.
@@ -59,5 +61,56 @@ impl Memory {
 
     fn closed(&self, start: u64, end: u64) {
         self.0.with(|memory| memory.closed(start, end));
+    }
+}
+
+impl<'py> FromPyObject<'_, 'py> for Filter {
+    type Error = PyErr;
+
+    fn extract(filter: Borrowed<'_, 'py, PyAny>) -> PyResult<Self> {
+        let (streams, slots): (Bound<'py, PyAny>, u64) = filter.extract()?;
+        let streams = streams.try_iter()?.map(|stream| stream?.extract::<u32>());
+        Ok(Self { streams: streams.collect::<PyResult<_>>()?, slots })
+    }
+}
+
+/// See `storage_units/memory.py`.
+#[pyclass(frozen, module = "corfu.lane._native")]
+pub struct RecentStreams(pub Shared<recent_streams::RecentStreams>);
+
+#[pymethods]
+impl RecentStreams {
+    #[new]
+    fn new(start: u64, keys_max: usize) -> Self {
+        Self(Shared::new(recent_streams::RecentStreams::new(start, keys_max)))
+    }
+
+    #[getter]
+    fn start(&self) -> u64 {
+        self.0.with(|streams| streams.start)
+    }
+
+    fn put(&self, offset: u64, entry: &[u8]) {
+        self.0.with(|streams| streams.put(offset, entry));
+    }
+
+    fn wanted(&self, only: Filter, start: u64, end: u64, most: usize) -> Vec<u64> {
+        self.0.with(|streams| streams.wanted(&only, start, end, most))
+    }
+
+    fn watch(&self, request: Request, only: Filter, offset: Option<u64>) {
+        self.0.with(|streams| streams.watch(request, only, offset));
+    }
+
+    fn unwatch(&self, request: Request) {
+        self.0.with(|streams| streams.unwatch(request));
+    }
+
+    fn wake(&self, start: u64, end: u64) {
+        self.0.with(|streams| streams.wake(start, end));
+    }
+
+    fn take_woken(&self) -> Vec<Request> {
+        self.0.with(recent_streams::RecentStreams::take_woken)
     }
 }

@@ -15,7 +15,7 @@ use super::early_notices::EarlyNotices;
 use super::endpoint::PlainRole;
 use super::index::OffsetIndex;
 use super::parked::ParkedReads;
-use super::recent::Memory;
+use super::recent::{Memory, RecentStreams};
 use super::tail::JournalTail;
 use super::tentative::Tentatives;
 use crate::disk_thread::Batch;
@@ -68,6 +68,7 @@ impl Unit {
         index: &OffsetIndex,
         memory: &Memory,
         tentative: &Tentatives,
+        streams: &RecentStreams,
         confirmations: &Confirmations,
         early_notices: &EarlyNotices,
         parked: &ParkedReads,
@@ -75,7 +76,7 @@ impl Unit {
         session: [u8; 16],
     ) -> Self {
         let (tail, index, memory) = (tail.0.clone(), index.0.clone(), memory.0.clone());
-        let store = Store::new(tail, index, memory, tentative.0.clone());
+        let store = Store::new(tail, index, memory, tentative.0.clone(), streams.0.clone());
         let settings = Settings {
             parallel_persist: settings.parallel_persist,
             offers: settings.offers,
@@ -172,7 +173,7 @@ impl Unit {
     /// Whether something was stored, and it has yet to be looked who waits for that.
     #[getter]
     fn has_fresh(&self) -> bool {
-        self.0.with(|unit| unit.store.fresh.is_some())
+        self.0.with(|unit| unit.store.has_fresh())
     }
 
     /// Returns the end of the window, and what was stored since the last call.

@@ -1,0 +1,358 @@
+"""Scanning and following with a filter: tail units leave out what is not wanted.
+
+Each chain is looked through by itself, and a value is handed out once all of them were looked
+through up to its offset. Holes, and units that do not filter, are read in the plain way. Nothing of
+this enters the cache.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+from collections.abc import AsyncGenerator, Coroutine, Iterable
+from contextlib import suppress
+
+from msgspec import Struct, field
+
+from corfu.client.chain_reader import ChainSpan, Found, HoleWait, Retry, Value, spans_of
+from corfu.client.cluster import Backoff, Cluster, Spawn
+from corfu.client.read import Reader, cost_of
+from corfu.config import PART_BYTES_MAX
+from corfu.errors import UnavailableError
+from corfu.filters import Filter
+from corfu.messages import WAY_FILTERS, GetWays, WaysAre
+from corfu.ports import UnansweredError
+from corfu.types import OFFSET_MAX, Epoch, Offset, Range, State, UnitId
+
+_WAYS_S = 0.1
+"""So long reading waits for a unit to say whether it filters: an old one says nothing."""
+
+_WAYS_AGAIN_S = 10.0
+"""A unit that did not is asked again after so long: its answer may have been lost."""
+
+_BUSY_BYTES = 16 << 10
+"""A chain that brought so much is asked again without parking. Beside a parked Read another one may
+be needed, and both would bring the same entries."""
+
+
+class _Ways(Struct):
+    """Whether a unit filters in an epoch. Another version of it begins with another epoch."""
+
+    epoch: Epoch
+    asked_at: float = -math.inf
+    filters: bool = False
+    answered: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class FilteredReader:
+    """What all filtered scans and followers of a client share."""
+
+    def __init__(self, cluster: Cluster, reader: Reader, spawn: Spawn) -> None:
+        self.cluster = cluster
+        self.reader = reader
+        self._spawn = spawn
+        self._ways: dict[UnitId, _Ways] = {}
+
+    async def scan(
+        self, start: Offset, end: Offset | None, timeout_s: float, only: Filter
+    ) -> AsyncGenerator[list[Value], None]:
+        """See `Backend.scan`.
+
+        Raises:
+            UnavailableError: There is an end, and it came no nearer for `timeout_s` seconds.
+        """
+        cluster = self.cluster
+
+        def new_deadline() -> float | None:
+            return None if end is None else cluster.endpoint.now() + timeout_s
+
+        deadline, backoff = new_deadline(), cluster.backoff()
+        trouble: Retry | None = None
+        while end is None or start < end:
+            search = _Search(self, only, start, end)
+            try:
+                try:
+                    while values := await search.next(deadline):
+                        start, trouble = search.at, None
+                        yield values
+                        deadline, backoff = new_deadline(), cluster.backoff()
+                finally:
+                    await search.close()
+            except TimeoutError:
+                why = trouble or "it is on its way"
+                raise UnavailableError(
+                    f"read: no answer in time at offset {start}: {why}"
+                ) from None
+            except Retry as retry:
+                trouble = retry
+                await self.reader.pause(retry, backoff, deadline)
+
+    async def filters(self, span: ChainSpan) -> bool:
+        """Tell whether a chain's tail unit is known to filter."""
+        if not span.units:
+            return False
+        ways, now = self._ways.get(span.tail_unit.id), self.cluster.endpoint.now()
+        if ways is None or ways.epoch < span.layout.epoch:
+            ways = self._ways[span.tail_unit.id] = _Ways(span.layout.epoch)
+        if not ways.filters and now >= ways.asked_at + _WAYS_AGAIN_S:
+            ways.asked_at = now
+            self._spawn(self._ask_ways(span, ways))
+        if not ways.answered.is_set():
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_WAYS_S):
+                    await ways.answered.wait()
+            ways.answered.set()
+        return ways.filters
+
+    async def _ask_ways(self, span: ChainSpan, ways: _Ways) -> None:
+        endpoint, budget_s = self.cluster.endpoint, self.cluster.settings.unit_budget_s
+        with suppress(UnansweredError):
+            question = GetWays(endpoint.new_request())
+            reply = await endpoint.ask(span.tail_unit.address, question, budget_s)
+            ways.filters = isinstance(reply, WaysAre) and bool(reply.ways & WAY_FILTERS)
+        ways.answered.set()
+
+
+class _Chain(Struct):
+    """How far one chain was looked through, and what is being asked of it."""
+
+    span: ChainSpan
+    reached: Offset
+    """Its first offset of which nothing is known."""
+    backoff: Backoff
+    values: deque[Value] = field(default_factory=deque)
+    size: int = 0
+    is_busy: bool = False
+    asking: asyncio.Task[None] | None = None
+    parked: asyncio.Task[None] | None = None
+
+
+def _runs(task: asyncio.Task[None] | None) -> bool:
+    return task is not None and not task.done()
+
+
+class _Search:
+    """One reader in one segment of one layout."""
+
+    def __init__(
+        self, shared: FilteredReader, only: Filter, start: Offset, end: Offset | None
+    ) -> None:
+        cluster = self._cluster = shared.cluster
+        settings = self._settings = cluster.settings
+        self._shared = shared
+        self._reader = shared.reader
+        self._only = only
+        self._layout = cluster.layout
+        segment = self._layout.segment_of(start)
+        self.at = start
+        """All below was handed out."""
+        self._end = min(edge for edge in (end, segment.end, OFFSET_MAX) if edge is not None)
+        self._needed = cluster.tail if self._end == OFFSET_MAX else self._end
+        """All below was granted, and is looked through now, whatever has to be filled for that."""
+        self._chains = [
+            _Chain(span, span.first_from(start), cluster.backoff())
+            for span in spans_of(self._layout, segment)
+        ]
+        share = min(settings.window_bytes, settings.ahead_bytes) // max(1, len(self._chains))
+        self._share = max(1, min(settings.read_bytes, share))
+        self._hole_wait, self._hole_wait_end = HoleWait(), start
+        self._looked_around = -math.inf
+        self._trouble: BaseException | None = None
+        self._changed = asyncio.Event()
+        self._tasks: list[asyncio.Task[None]] = []
+
+    async def next(self, deadline: float | None) -> list[Value]:
+        """Return the next values; none at the end of the range or segment.
+
+        Raises:
+            Retry: It has to begin anew.
+            TimeoutError: `deadline` is over.
+        """
+        if not self._chains:
+            raise Retry(f"the layout has no chain for {self.at} yet")
+        while self.at < self._end:
+            values = self._take()
+            if self._trouble is None:
+                # Before they are handed out: units work while the caller does.
+                self._ask()
+            if values:
+                return values
+            # What stands before the chain in trouble is good, and comes first.
+            slowest = min(self._chains, key=lambda chain: chain.reached)
+            if self._trouble is not None and not _runs(slowest.asking):
+                raise self._trouble
+            self._changed.clear()
+            left = None if deadline is None else deadline - self._cluster.endpoint.now()
+            async with asyncio.timeout(left):
+                await self._changed.wait()
+        return []
+
+    async def close(self) -> None:
+        """End all that is being asked."""
+        # An event loop that ends has ended them before, and nothing may wait then.
+        running = [task for task in self._tasks if task.cancel()]
+        if running:
+            await asyncio.wait(running)
+
+    def _take(self) -> list[Value]:
+        """Return what is wanted as far as all chains were looked through, and how far that is."""
+        reached = min(self._end, *(chain.reached for chain in self._chains))
+        if reached <= self.at:
+            return []
+        taken: list[Value] = []
+        for chain in self._chains:
+            while chain.values and chain.values[0].offset < reached:
+                taken.append(chain.values.popleft())
+                chain.size -= cost_of(taken[-1])
+        taken.sort()
+        if not taken or taken[-1].offset < reached - 1:
+            state = State.TRIMMED if reached <= self._trimmed_until(taken) else State.DATA
+            taken.append(Value(Offset(reached - 1), state))
+        self.at = reached
+        return taken
+
+    def _ask(self) -> None:
+        follows = self._end == OFFSET_MAX
+        for chain in self._chains:
+            if _runs(chain.asking) or chain.size >= self._share:
+                continue
+            if follows and chain.is_busy:
+                chain.asking = self._start(self._look(chain, OFFSET_MAX, 0.0))
+            elif chain.reached < self._needed:
+                chain.asking = self._start(self._catch_up(chain))
+            elif follows and not _runs(chain.parked):
+                chain.parked = self._start(self._wait_for_more(chain))
+
+    def _start(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.append(task)
+        task.add_done_callback(self._ended)
+        return task
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        self._tasks.remove(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self._trouble = self._trouble or error
+        self._changed.set()
+
+    async def _catch_up(self, chain: _Chain) -> None:
+        """Bring a chain nearer to where it is needed. An entry still on its way gets a moment."""
+        start, end = chain.reached, self._needed
+        if start >= end:
+            return
+        has_waited = start < self._hole_wait_end and self._hole_wait.until is not None
+        await self._look(chain, end, 0.0 if has_waited else self._settings.gap_grace_s)
+        if chain.reached > start:
+            return
+        if start >= self._hole_wait_end:
+            # All that was granted by now waits once, together.
+            self._hole_wait, self._hole_wait_end = HoleWait(), end
+            if self._end == OFFSET_MAX:
+                self._start(self._widen_hole_wait(chain, start))
+        values: dict[Offset, Value] = {}
+        reached = await self._reader.read_span(
+            chain.span, start, self._hole_wait_end, PART_BYTES_MAX, values, self._hole_wait
+        )
+        self._put(chain, values, reached)
+
+    async def _widen_hole_wait(self, chain: _Chain, hole: Offset) -> None:
+        """Let all below the tail wait with a hole that stays: a dead writer leaves many."""
+        await self._cluster.endpoint.sleep(self._settings.hole_timeout_s / 8)
+        if chain.reached <= hole:
+            await self._look_around()
+        if chain.reached <= hole:
+            self._hole_wait_end = self._needed
+
+    async def _wait_for_more(self, chain: _Chain) -> None:
+        endpoint, wait_s = self._cluster.endpoint, self._settings.follow_wait_s
+        asked_at, needed = endpoint.now(), self._needed
+        await self._look(chain, OFFSET_MAX, wait_s)
+        now = endpoint.now()
+        is_early = now - asked_at < wait_s / 2
+        if is_early and self._needed > needed:
+            chain.backoff = self._cluster.backoff()
+            return
+        if not chain.values and now - self._looked_around >= wait_s / 2:
+            self._looked_around = math.inf
+            self._start(self._look_around())
+        if is_early:
+            # The unit has no room to park it, and never would if all came back at once.
+            await endpoint.sleep(chain.backoff.next_s())
+        else:
+            chain.backoff = self._cluster.backoff()
+
+    async def _look_around(self) -> None:
+        """Ask for the tail: a silent chain may have a hole, or its unit may have left the log."""
+        cluster = self._cluster
+        try:
+            tail = await cluster.confirmed_tail(cluster.endpoint.now() + self._settings.timeout_s)
+        except UnavailableError as error:
+            raise Retry(str(error)) from None
+        if max(tail.epoch, cluster.layout.epoch) != self._layout.epoch:
+            raise Retry("there is a newer layout")
+        self._needed = max(self._needed, tail.tail)
+        self._looked_around = cluster.endpoint.now()
+
+    async def _look(self, chain: _Chain, end: Offset, wait_s: float) -> None:
+        """Ask a chain once, and take what it holds before its first EMPTY offset."""
+        span, chains, asked = chain.span, self._reader.chains, Range(chain.reached, end)
+        if await self._shared.filters(span):
+            found, reached = await chains.read_filtered(
+                span, asked, self._only, self._share, wait_s
+            )
+        else:
+            found, reached = await self._read_plain(span, asked, 0.0 if chain.is_busy else wait_s)
+        if found.damaged:
+            first = min(entry.offset for entry in found.damaged)
+            # What stands before it is good, also if there is no sound copy.
+            self._put(chain, found.values, min(reached, first))
+            await chains.complete(span, found, [], HoleWait())
+        if found.behind is not None:
+            self._need(found.behind)
+        chain.is_busy = reached > asked.start and found.size >= _BUSY_BYTES
+        self._put(chain, found.values, reached)
+
+    async def _read_plain(
+        self, span: ChainSpan, asked: Range, wait_s: float
+    ) -> tuple[Found, Offset]:
+        """Do with a plain Read what `ChainReader.read_filtered` does, but for leaving out."""
+        chains, (start, end) = self._reader.chains, asked
+        # One that waits and takes several parts would go on for the whole wait.
+        bytes_max = min(self._share, PART_BYTES_MAX) if wait_s else self._share
+        found, reached = await chains.read(span, start, end, bytes_max=bytes_max, wait_s=wait_s)
+        listed = {*found.values, *(entry.offset for entry in found.damaged)}
+        found.behind = max(listed, default=None)
+        empty = (offset for offset in span.offsets(start, reached) if offset not in listed)
+        return found, Offset(next(empty, reached))
+
+    def _put(self, chain: _Chain, values: dict[Offset, Value], reached: Offset) -> None:
+        """Take what was found below `reached`. Two Reads may have brought the same."""
+        new = [values[offset] for offset in sorted(values) if chain.reached <= offset < reached]
+        trimmed_until = min(reached, self._trimmed_until(values.values()))
+        if chain.reached < trimmed_until and chain.reached not in values:
+            new.insert(0, Value(chain.reached, State.TRIMMED))
+        wanted = [value for value in new if self._wants(value)]
+        chain.reached = max(chain.reached, chain.span.first_from(reached))
+        self._changed.set()
+        if new:
+            self._need(new[-1].offset)
+        if wanted:
+            chain.values += wanted
+            chain.size += sum(map(cost_of, wanted))
+            if chain.parked is not None and chain.parked is not asyncio.current_task():
+                # Its answer is the same, or was lost.
+                chain.parked.cancel()
+
+    def _trimmed_until(self, values: Iterable[Value]) -> Offset:
+        """Return how far an answer may have passed over trimmed offsets: it names just one."""
+        is_trimmed = any(value.state is State.TRIMMED for value in values)
+        return self._cluster.trim_mark if is_trimmed else Offset(0)
+
+    def _need(self, granted: Offset) -> None:
+        self._needed = min(self._end, max(self._needed, Offset(granted + 1)))
+
+    def _wants(self, value: Value) -> bool:
+        if value.state is State.DATA:
+            return self._only.wants(value.headers)
+        return value.state is not State.JUNK

@@ -1,0 +1,223 @@
+"""Readers with a filter see what those without see, and little else is sent to them."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from contextlib import suppress
+
+import pytest
+
+from corfu.client.cluster import ClientSettings
+from corfu.errors import UnavailableError
+from corfu.ports import UnansweredError
+from corfu.storage_units import store
+from corfu.storage_units.settings import UnitSettings
+from corfu.tools.lab.sim.faults import Nemesis
+from corfu.tools.lab.sim.network import NetworkSettings
+from corfu.tools.lab.sim.options import Options
+from corfu.tools.lab.sim.world import World
+from corfu.types import State
+from tests.filtering import Seen, entry_of, only, put, token
+from tests.size import sized
+
+MINE, OTHER = entry_of(1), entry_of(2, size=1000)
+EITHER_VERSION = pytest.mark.parametrize("older_share", [0.0, 1.0])
+
+
+def run(steps, seed=7, **options):
+    """Run `steps(world, writer, reader)`."""
+    world = World(seed, Options(**{"units_per_chain": 2, **options}))
+
+    async def opened():
+        async with world.client()[0] as writer, world.client()[0] as reader:
+            await steps(world, await writer.open(), await reader.open())
+
+    try:
+        world.start()
+        world.loop.run(opened())
+        world.check()
+    finally:
+        world.loop.close()
+
+
+async def following(log, wanted):
+    seen = Seen()
+    seen.task = asyncio.create_task(seen.read(log, wanted))
+    # It ends when the log is closed; tests see an earlier end by what is missing.
+    seen.task.add_done_callback(lambda task: task.cancelled() or task.exception())
+    await asyncio.sleep(0.15)
+    return seen
+
+
+def test_quiet_follower_is_sent_little_hears_at_once_and_moves_on():
+    async def steps(_world, writer, reader):
+        seen = await following(reader, only(1))
+        before = reader.endpoint.counters().bytes_in
+        own = []
+        for _ in range(3):
+            for _ in range(20):
+                await put(writer, OTHER)
+            own.append(await put(writer, MINE))
+            await asyncio.sleep(0.001)
+            assert seen.offsets == own
+        assert reader.endpoint.counters().bytes_in - before < 3000
+        last = await put(writer, OTHER)
+        await asyncio.sleep(1.1)
+        assert (seen.offsets, seen.reached) == (own, last + 1)
+
+    run(steps)
+
+
+@EITHER_VERSION
+@pytest.mark.parametrize("chains", [1, 2])
+def test_holes_wait_once_together_and_a_slow_writer_is_not_passed(chains, older_share):
+    async def steps(_world, writer, reader):
+        seen = await following(reader, only(1))
+        slow = await token(writer)
+        for _ in range(6):
+            await token(writer)
+            await put(writer, entry_of(2, size=20_000))
+        own = await put(writer, MINE)
+        await asyncio.sleep(0.05)
+        assert seen.offsets == []
+        await put(writer, MINE, slow)
+        await asyncio.sleep(0.35)
+        assert seen.offsets == [slow.offset, own]
+
+    run(steps, chains=chains, older_share=older_share)
+
+
+@pytest.mark.rule("left-out-not-kept")
+def test_what_was_left_out_can_be_read_afterwards():
+    async def steps(_world, writer, reader):
+        for entry in (OTHER, MINE, OTHER):
+            await put(writer, entry)
+        assert (await Seen().read(reader, only(1), 0, 3)).offsets == [1]
+        assert [len(record.data) async for record in reader.scan()] == [1000, 1, 1000]
+
+    run(steps)
+
+
+@EITHER_VERSION
+def test_trim_is_told_to_who_is_behind_but_not_to_who_waited(older_share):
+    async def steps(_world, writer, reader):
+        seen = await following(reader, only(1))
+        for _ in range(6):
+            await put(writer, OTHER)
+        await writer.trim(6)
+        await put(writer, MINE)
+        await asyncio.sleep(0.05)
+        assert seen.offsets == [6]
+        late = await Seen().read(reader, only(1), 3, 7)
+        assert late.values[0][:2] == (3, State.TRIMMED)
+        assert late.values[-1] == seen.values[0]
+
+    run(steps, older_share=older_share)
+
+
+def test_end_of_a_trimmed_range_is_not_taken_for_an_entry():
+    async def steps(_world, writer, reader):
+        for _ in range(6):
+            await put(writer, OTHER)
+        await writer.trim(6)
+        assert (await Seen().read(reader, only(1), 0, 5)).values[-1][:2] == (4, State.TRIMMED)
+
+    run(steps)
+
+
+def test_scan_gives_what_stands_before_a_silent_chain_and_then_gives_up():
+    async def steps(world, writer, reader):
+        for _ in range(4):
+            await put(writer, MINE)
+        for host in world.units[2:4]:
+            host.pause()
+        seen, begun = Seen(), world.loop.now
+        with pytest.raises(UnavailableError, match="did not answer"):
+            await seen.read(reader, only(1), 0, 4, timeout_s=2)
+        assert seen.offsets == [0]
+        assert 2 <= world.loop.now - begun < 3
+
+    run(steps)
+
+
+def test_follower_that_cannot_park_asks_seldom():
+    async def steps(_world, writer, reader):
+        seen = await following(reader, only(1))
+        await asyncio.sleep(3)
+        await put(writer, MINE)
+        await asyncio.sleep(1.1)
+        assert seen.offsets == [0]
+        assert reader.endpoint.counters().messages_in < 60
+
+    run(steps, unit=UnitSettings(parked_max=0))
+
+
+def test_follower_that_is_not_asked_for_more_stops_reading():
+    async def steps(_world, writer, reader):
+        for _ in range(100):
+            await put(writer, OTHER)
+        lists = reader._backend.scan(0, None, 30, only(2))
+        await anext(lists)
+        await asyncio.sleep(2)
+        assert reader.endpoint.counters().bytes_in < 30_000
+        await lists.aclose()
+
+    run(steps, client=ClientSettings(read_bytes=4096))
+
+
+FILTERS = only(1), only(2, 3, slots=range(512)), only(*range(3, 90)), only(99)
+
+
+async def write_for_ever(log, rng):
+    while True:
+        streams = rng.choice([(), (1,), (2,), (2,), (2,), (3,), (3, 1), range(100, 170)])
+        size = rng.choice([1] * 20 + [20_000, 70_000]) if len(streams) == 1 else 1
+        with suppress(UnavailableError, UnansweredError):
+            grant = await token(log)
+            await asyncio.sleep(rng.choice([0] * 20 + [0.02, 0.3]))
+            if rng.random() > 0.03:
+                await put(log, entry_of(*streams, slot=rng.randrange(1024), size=size), grant)
+        await asyncio.sleep(rng.uniform(0, 0.06))
+
+
+@pytest.mark.parametrize("seed", range(sized(2, 10, 300)))
+def test_readers_with_and_without_filter_agree_under_faults(seed, monkeypatch):
+    rng = random.Random(seed)
+    monkeypatch.setattr(store, "_STREAM_KEYS_MAX", rng.choice([8, 9999]))
+
+    async def steps(world, writer, reader):
+        followers = [await following(reader, wanted) for wanted in FILTERS]
+        writing = [asyncio.create_task(write_for_ever(writer, rng)) for _ in range(3)]
+        await asyncio.sleep(0.5)
+        nemesis = Nemesis(world)
+        nemesis.begin()
+        await asyncio.sleep(4)
+        await nemesis.heal()
+        await asyncio.sleep(1)
+        for task in writing:
+            assert task.cancel()
+        tail = await writer.tail(timeout=120)
+        # The followers first: nobody fills their holes for them.
+        async with asyncio.timeout(120):
+            while any(each.reached < tail for each in followers):
+                assert [each.task.result() for each in followers if each.task.done()] == []
+                await asyncio.sleep(0.1)
+        everything = await Seen().read(writer, None, 0, tail, 120)
+        assert any(value.headers for value in everything.values)
+        for wanted, follower in zip(FILTERS, followers, strict=True):
+            expected = [value for value in everything.values if wanted.wants(value.headers)]
+            assert [value for value in follower.values if value.offset < tail] == expected
+            assert (await Seen().read(reader, wanted, 0, tail, 120)).values == expected
+
+    run(
+        steps,
+        seed,
+        chains=rng.randint(1, 3),
+        units_per_chain=rng.randint(2, 3),
+        may_lose=False,
+        older_share=rng.choice([0, 0, 0.4]),
+        unit_cache_bytes=rng.choice([0, 64 << 20]),
+        client=ClientSettings(read_bytes=rng.choice([500, 1 << 20, 1 << 20])),
+        network=NetworkSettings(loss=rng.choice([0, 0.02, 0.08]), duplicate=0.03),
+    )
