@@ -31,6 +31,11 @@ def _is_real(sender: Address) -> bool:
     return True
 
 
+def messages_in(data: bytes) -> list[Message]:
+    frames, _ = decode_untrusted(data)
+    return [decode_body(f.kind, f.request, f.epoch, f.offset, f.payload) for f in frames]
+
+
 class Front:
     """Takes messages as a driver does; `native` is the compiled path, None to do without."""
 
@@ -78,8 +83,7 @@ class Front:
         data = self.answer(role, message, sender, now)
         if not data:
             return None
-        ((kind, *_, request, epoch, offset, body),), _ = decode_untrusted(data)
-        grant = decode_body(kind, request, epoch, offset, body)
+        (grant,) = messages_in(data)
         assert isinstance(grant, Grant)
         return grant
 

@@ -38,7 +38,7 @@ from corfu.types import (
     SyncMode,
     UnitId,
 )
-from tests.unit.sequencer.front import Front
+from tests.unit.sequencer.front import Front, messages_in
 
 CLUSTER = ClusterId(b"testtest")
 CLIENT = Address("10.9.9.9", 1)
@@ -203,11 +203,12 @@ class Pump:
         node = self.nodes[number]
         if node.core is None:
             return
-        grant = self.front.grant(node.core.plain(), message, sender, self.now)
-        if grant is None:
+        sent = self.front.sent(node.core.plain(), message, sender, self.now)
+        if sent is None:
             self._run(node, node.core.handle(message, sender, self.now))
-        else:
-            self.to_client.append((self.now, number, grant))
+        # A carried entry goes to units, too: nobody is there.
+        for data in [data for data, to in sent or () if to == sender]:
+            self.to_client += [(self.now, number, answer) for answer in messages_in(data)]
 
     def act(self, number: int, step: Callable[[Core], list[Effect]]) -> None:
         node = self.nodes[number]
