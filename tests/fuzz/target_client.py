@@ -8,16 +8,19 @@ import random
 import struct
 from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
 
+from msgspec.structs import replace
+
 from corfu.client.cluster import ClientSettings
 from corfu.client.log_client import LogClient
 from corfu.codec import HEADER_BYTES
 from corfu.config import LinkSettings
 from corfu.errors import CorfuError
 from corfu.link import Link
-from corfu.messages import REPLIES, Message
+from corfu.messages import REPLIES, WAY_FILTERS, Message, ReadFiltered, WaysAre
 from corfu.runtime.driver import Driver
 from corfu.tools.lab.sim.loop import VirtualLoop
 from corfu.types import Address, Incarnation, RequestId
+from tests.filtering import Seen, only
 from tests.unit.corfu.client_world import REPLICAS, FakeCluster, filled_cluster
 
 from .bounds import BrokenRuleError, check_link
@@ -68,10 +71,14 @@ class _Datagrams:
 
     async def _answer(self, to: Address, message: Message) -> None:
         await asyncio.sleep(0.002)
+        if isinstance(message, ReadFiltered):
+            message = replace(message, end=min(message.end, message.offset + 8))
         # The fake knows only what an honest client asks; this one was lied to.
         with contextlib.suppress(Exception):
             async with asyncio.timeout(_CALL_S):
                 reply = await self._cluster.answer(to, message)
+            if isinstance(reply, WaysAre):
+                reply = replace(reply, ways=reply.ways | WAY_FILTERS)
             self._link.send(OWN, reply, self._loop.time())
             for datagram, _ in self._link.outgoing():
                 if self.receive is not None:
@@ -129,6 +136,7 @@ class ClientTarget:
                 lambda offset=offset: client.read(offset),  # type: ignore[misc]
                 lambda offset=offset: self._scan(offset),  # type: ignore[misc]
                 lambda offset=offset: self._follow(offset),  # type: ignore[misc]
+                lambda offset=offset: self._filter(offset, rng.choice((60, None))),
                 lambda: client.trim(rng.randrange(4)),
             ]
             try:
@@ -149,6 +157,11 @@ class ClientTarget:
             async with asyncio.timeout(_CALL_S):
                 async with contextlib.aclosing(self.client.follow(start)) as records:
                     await _take_some(records)
+
+    async def _filter(self, start: int, end: int | None) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_CALL_S / 8):
+                await Seen().read(self.client, only(1), start, end)
 
     def take(self, datagram: bytes, kind: int) -> None:
         """Hand a datagram to the client's driver, as an answer to something that it waits for."""

@@ -10,11 +10,14 @@ import pytest
 
 from corfu.client.cluster import ClientSettings
 from corfu.errors import UnavailableError
+from corfu.journal.format import journal_name
 from corfu.ports import UnansweredError
 from corfu.storage_units import store
+from corfu.storage_units.index import cell_place
 from corfu.storage_units.settings import UnitSettings
-from corfu.tools.lab.sim.faults import Nemesis
+from corfu.tools.lab.sim.faults import Nemesis, _store
 from corfu.tools.lab.sim.network import NetworkSettings
+from corfu.tools.lab.sim.operator import Operator
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World
 from corfu.types import State
@@ -126,6 +129,23 @@ def test_end_of_a_trimmed_range_is_not_taken_for_an_entry():
     run(steps)
 
 
+@EITHER_VERSION
+def test_damaged_entries_are_read_from_another_copy_and_filtered(older_share):
+    async def steps(world, writer, reader):
+        for entry in (OTHER, entry_of(1, size=1000), MINE):
+            await put(writer, entry)
+        tail_unit = world.units[1]
+        for offset in (0, 1):
+            place = cell_place(_store(tail_unit).index.get(offset))
+            tail_unit.disk.flip(journal_name(place.serial), place.position + 500, 1)
+        for stream, offsets in ((2, [0]), (1, [1, 2])):
+            seen = await Seen().read(reader, only(stream), 0, 3)
+            assert (seen.offsets, seen.values[0].records) == (offsets, (bytes(1000),))
+        assert sum("fails its digest" in line for line in tail_unit.log) == 2
+
+    run(steps, chains=1, unit_cache_bytes=0, older_share=older_share)
+
+
 def test_scan_gives_what_stands_before_a_silent_chain_and_then_gives_up():
     async def steps(world, writer, reader):
         for _ in range(4):
@@ -164,6 +184,24 @@ def test_follower_that_is_not_asked_for_more_stops_reading():
         await lists.aclose()
 
     run(steps, client=ClientSettings(read_bytes=4096))
+
+
+def test_readers_go_on_into_a_segment_with_more_chains():
+    async def steps(world, writer, reader):
+        seen = await following(reader, only(1))
+        own = [await put(writer, entry) for entry in (MINE, OTHER) * 3][::2]
+        operator = Operator(world)
+        operator.begin()
+        await asyncio.sleep(2)
+        await operator.finish()
+        await writer.tail()
+        assert [len(each.chains) for each in writer._backend.cluster.layout.segments] == [2, 3]
+        own += [await put(writer, entry) for entry in (MINE, OTHER) * 3][::2]
+        await asyncio.sleep(0.5)
+        assert seen.offsets == own
+        assert (await Seen().read(reader, only(1), 0, own[-1] + 1)).offsets == own
+
+    run(steps, spares=2, goals=("add_chain",), goal_gap_s=0.3, change_gap_s=0.5)
 
 
 FILTERS = only(1), only(2, 3, slots=range(512)), only(*range(3, 90)), only(99)

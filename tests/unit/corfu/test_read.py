@@ -39,6 +39,7 @@ from corfu.types import (
     Record,
     State,
 )
+from tests.filtering import Seen, only
 from tests.unit.corfu.client_world import (
     CHAINS,
     DROP,
@@ -262,6 +263,8 @@ def test_read_abandoned_chain_is_lost_and_below_the_mark_trimmed() -> None:
         with pytest.raises(TrimmedError):
             await log.read(0)
         assert not cluster.requests(Read)
+        seen = await Seen().read(log, only(1), 2, 6)
+        assert [value[:2] for value in seen.values] == [(2, State.LOST), (4, State.LOST)]
 
     gone = Segment(Offset(0), Offset(6), ((), CHAINS[1]))
     layout = make_layout(2, 6, (gone, Segment(Offset(6), None, CHAINS)))
