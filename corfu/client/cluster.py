@@ -419,8 +419,11 @@ class Cluster:
                 return reply
             trouble = "the replicas that answered know no leader"
             self._follow(None)
-            if self._layout is not None and reply.epoch > self._layout.epoch:
-                await self.refresh()
+            newer = self._layout is not None and reply.epoch > self._layout.epoch
+            if newer and await self.refresh() and reply.leader is None:
+                # Whoever has just made that epoch is about to grant; the next in turn may be dead.
+                to = self._leader_by_layout() or self._next_replica()
+                continue
             # The others name a dead leader until they have elected another one: to follow them
             # then would cost a whole budget each time.
             named = None if reply.leader is None or self._is_silent(reply.leader) else reply.leader

@@ -63,7 +63,8 @@ def test_appends_pause_for_less_than_a_second_where_a_host_is_cut_off(with_leade
         number = leads if with_leader else (leads + 1) % 3
         found.append(await longest_pause(world, (world.replicas[number], world.units[number])))
 
-    for seed in range(some(20)):
+    # 19: the client asks the new leader just before it grants.
+    for seed in {*range(some(20)), 19}:
         between_hosts(steps, trip_s, seed=seed)
     # To make an epoch and to learn of it takes a dozen questions in a row.
     assert max(found) < 0.9 + 12 * trip_s, found
