@@ -27,6 +27,7 @@ SECTIONS: dict[str, dict[str, str]] = {
         "trim": "corfu.tools.cli.records:trim",
         "fill": "corfu.tools.cli.records:fill",
         "stream": "corfu.tools.cli.stream:stream",
+        "group": "corfu.tools.cli.group:group",
         "retention": "corfu.tools.cli.retention:retention",
         "dict": "corfu.tools.cli.dictionary:dictionary_group",
     },

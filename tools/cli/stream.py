@@ -11,11 +11,10 @@ import click
 import corfu
 from corfu.client.directory import checked_name
 from corfu.client.log_client import LogClient
-from corfu.errors import UnavailableError
 from corfu.health import duration_text, moment_text, retention_text, size_text
-from corfu.messages import GroupsAre, GroupSummary, ListGroups
 
 from .connection import cluster_option, output_option, run, timeout_option
+from .group import Groups
 from .tables import counted
 
 _LOOK_S, _STEP_MAX = 2.0, 8192
@@ -124,7 +123,7 @@ async def _show(name: str, cluster: str, timeout_s: float, *, count: bool) -> di
             },
             "groups": [
                 {"name": each.name, "members": each.members, "lag_s": each.lag_ms / 1000}
-                for each in await _groups(log, deadline)
+                for each in await Groups(log).all()
                 if name in each.streams
             ],
             **await (
@@ -159,15 +158,3 @@ def _time_text(seconds: float) -> str:
     except (ValueError, OverflowError):
         # A writer may give a record any time.
         return f"{seconds:g} s since 1970"
-
-
-async def _groups(log: LogClient, deadline: float) -> list[GroupSummary]:
-    found: list[GroupSummary] = []
-    while True:
-        ask = ListGroups(log.endpoint.new_request(), found[-1].name if found else "")
-        reply = await log.directory.ask(ask, deadline, "list the groups")
-        if not isinstance(reply, GroupsAre):
-            raise UnavailableError(f"list the groups: the leader answered {type(reply).__name__}")
-        found += reply.groups
-        if not reply.more:
-            return found

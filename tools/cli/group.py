@@ -1,0 +1,493 @@
+"""`corfu group`: who reads which slots, how far behind they are, and moving their cursors."""
+
+from __future__ import annotations
+
+import json
+import secrets
+from collections.abc import Awaitable, Callable
+from contextlib import aclosing, suppress
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+import click
+
+import corfu
+from corfu.client.directory import checked_name, nearest
+from corfu.client.log_client import LogClient
+from corfu.errors import UnavailableError
+from corfu.health import duration_text
+from corfu.messages import (
+    GROUP_SLOTS,
+    NOBODY,
+    GetGroup,
+    GroupDone,
+    GroupIs,
+    GroupRefusal,
+    GroupRefused,
+    GroupsAre,
+    GroupSummary,
+    ListGroups,
+    MemberId,
+    Message,
+    RemoveGroup,
+    ResetGroup,
+    SlotRun,
+)
+from corfu.types import Offset, Position
+
+from .connection import Command, Result, cluster_option, output_option, run, timeout_option
+from .failure import CommandError, Status
+from .records import PlaceArgument, PlaceType, answer, on_terminal, parse_place, parse_time
+from .tables import counted, plain_table, table_console
+
+Reply = TypeVar("Reply", bound=Message)
+
+_RESET_TRIES = 10
+
+
+class Groups:
+    """Asks the leader about groups. A refusal is a CommandError."""
+
+    def __init__(self, log: LogClient) -> None:
+        self.log = log
+        self.trim_mark = Offset(0)
+        """As of the last listing."""
+        self._request = log.endpoint.new_request
+
+    async def all(self) -> list[GroupSummary]:
+        """Return all groups, by name."""
+        found: list[GroupSummary] = []
+        while True:
+            message = ListGroups(self._request(), found[-1].name if found else "")
+            page = expected(await self.ask(message, "list the groups"), GroupsAre)
+            found += page.groups
+            self.trim_mark = page.trim_mark
+            if not page.more:
+                return found
+
+    async def one(self, name: str) -> GroupIs:
+        """Return all about a group."""
+        message = GetGroup(self._request(), checked_name(name, "group"))
+        reply = await self.ask(message, f"find group {name!r}")
+        if _is_refused(reply, GroupRefusal.NO_GROUP):
+            like = nearest(name, [each.name for each in await self.all()])
+            hint = "corfu group ls lists them" if like is None else f"did you mean {like!r}?"
+            raise CommandError(f"there is no group {name!r}: {hint}", Status.NO)
+        return expected(reply, GroupIs)
+
+    async def reset(self, seen: GroupIs, cursor: Position, slot: int | None = None) -> None:
+        """Set all cursors of a group; or that of one slot, and then only forwards."""
+        name, id_, nonce = seen.summary.name, seen.summary.group, secrets.randbits(63) + 1
+        first, end = (0, GROUP_SLOTS) if slot is None else (slot, slot + 1)
+        for _ in range(_RESET_TRIES):
+            to = SlotRun(first, end, seen.fence, cursor)
+            message = ResetGroup(self._request(), name, id_, to, slot is not None, nonce)
+            reply = await self._change(message, f"reset group {name!r}")
+            if not _is_refused(reply, GroupRefusal.OLD_FENCE):
+                expected(reply, GroupDone)
+                return
+            seen = await self.one(name)
+        raise CommandError(f"the slots of group {name} keep changing hands: try again", Status.NO)
+
+    async def remove(self, seen: GroupSummary) -> None:
+        """Remove a group."""
+        message = RemoveGroup(self._request(), seen.name, seen.group)
+        expected(await self._change(message, f"remove group {seen.name!r}"), GroupDone)
+
+    async def ask(self, message: Message, doing: str) -> Message:
+        """Return the leader's answer."""
+        deadline = self.log.endpoint.now() + self.log.settings.timeout_s
+        return await self.log.directory.ask(message, deadline, doing)
+
+    async def _change(self, message: Message, doing: str) -> Message:
+        try:
+            return await self.ask(message, doing)
+        except UnavailableError as error:
+            raise UnavailableError(f"{error}; it may have been done", "unknown") from error
+
+
+def _is_refused(reply: Message, reason: GroupRefusal) -> bool:
+    return isinstance(reply, GroupRefused) and reply.reason is reason
+
+
+def expected(reply: Message, kind: type[Reply]) -> Reply:
+    """Return a reply of this kind; raises CommandError for any other."""
+    if isinstance(reply, kind):
+        return reply
+    if isinstance(reply, GroupRefused):
+        raise CommandError(reply.detail, Status.NO)
+    raise CommandError(f"the leader answered {type(reply).__name__}", Status.NO)
+
+
+@dataclass(frozen=True, slots=True)
+class _Options:
+    cluster: str
+    timeout: float
+    output: str
+    dry_run: bool = False
+    yes: bool = False
+
+    def run(self, work: Callable[[Groups], Awaitable[Result]]) -> Result:
+        async def connected() -> Result:
+            async with corfu.connect(self.cluster, timeout=self.timeout) as log:
+                return await work(Groups(log))
+
+        return run(connected())
+
+    def carry_out(
+        self,
+        work: Callable[[Groups], Awaitable[None]],
+        verbs: tuple[str, str],
+        what: str,
+        told: dict[str, object],
+    ) -> None:
+        """Ask, do and tell; `verbs` are what it would do, and what it has done."""
+        plan = f"would {verbs[0]} {what}"
+        if not self.dry_run:
+            asks = not self.yes and on_terminal()
+            if asks and answer(f"This {plan}.\nGo on? [y/N]").lower() not in ("y", "yes"):
+                raise CommandError("not confirmed: nothing was changed", Status.NO)
+            self.run(work)
+        self.tell(plan if self.dry_run else f"{verbs[1]} {what}", told)
+
+    def tell(self, sentence: str, told: dict[str, object]) -> None:
+        as_json = json.dumps({"dry_run": self.dry_run, **told})
+        click.echo(as_json if self.output == "json" else sentence)
+
+
+def _asking_options(command: Command) -> Command:
+    return cluster_option(timeout_option(output_option(command)))
+
+
+def _changing_options(command: Command) -> Command:
+    dry = click.option("--dry-run", is_flag=True, help="Say what it would do, and change nothing.")
+    yes = click.option("--yes", is_flag=True, help="Do not ask, on a terminal either.")
+    return dry(yes(_asking_options(command)))
+
+
+@click.group(
+    epilog="""\
+\b
+Examples:
+  corfu group ls
+  corfu group show recommender
+  corfu group reset recommender --to -1h --dry-run
+  corfu group skip recommender 1742.3
+
+A group is made by its first member: log.group(NAME, streams=[...]).
+"""
+)
+def group() -> None:
+    """Show groups of readers and their lag; move their cursors."""
+
+
+# Looking.
+
+
+def summary_json(summary: GroupSummary, trim_mark: Offset) -> dict[str, Any]:
+    """Return a group at a glance as plain values."""
+    return {
+        "name": summary.name,
+        "id": summary.group,
+        "streams": list(summary.streams),
+        "member_count": summary.members,
+        "run_count": summary.runs,
+        "cursor": str(summary.cursor),
+        "lag_offsets": summary.lag_offsets,
+        "lag_s": summary.lag_ms / 1000,
+        "in_hand_s": summary.in_hand_ms / 1000,
+        "trimmed": summary.cursor.offset < trim_mark,
+    }
+
+
+def _lag_text(offsets: int, lag_ms: int) -> str:
+    return f"{counted(offsets, 'offset')}, {duration_text(lag_ms / 1000)}" if offsets else "none"
+
+
+def _say_if_trimmed(summary: GroupSummary, trim_mark: Offset) -> None:
+    if summary.cursor.offset < trim_mark:
+        click.echo(
+            f"group {summary.name} stands at {summary.cursor}, but the log is trimmed below "
+            f"{trim_mark}; to go on from there: corfu group reset {summary.name} --to beginning"
+        )
+
+
+@group.command(epilog="\b\nExamples:\n  corfu group ls\n  corfu group ls -o json")
+@_asking_options
+def ls(**given: Any) -> None:
+    """List the groups, with their lag.
+
+    Lag is how far a group's lowest cursor is behind the tail: in offsets of the whole log, whatever
+    their streams, and in time. Members report once a second, so a second or two is usual.
+    """
+    options = _Options(**given)
+
+    async def listed(groups: Groups) -> tuple[list[GroupSummary], Offset]:
+        return await groups.all(), groups.trim_mark
+
+    found, trim_mark = options.run(listed)
+    if options.output == "json":
+        click.echo(json.dumps([summary_json(each, trim_mark) for each in found]))
+    elif not found:
+        click.echo("there is no group yet: log.group(NAME, streams=[...]) makes one", err=True)
+    else:
+        table = plain_table("group", "streams", "members", "cursor", "lag", "longest in hand")
+        for each in found:
+            table.add_row(
+                *(each.name, ", ".join(each.streams), str(each.members), str(each.cursor)),
+                _lag_text(each.lag_offsets, each.lag_ms),
+                duration_text(each.in_hand_ms / 1000) if each.in_hand_ms >= 1000 else "",
+            )
+        table_console().print(table)
+        for each in found:
+            _say_if_trimmed(each, trim_mark)
+
+
+@group.command(
+    epilog="\b\nExamples:\n  corfu group show recommender\n  corfu group show mail -o json"
+)
+@click.argument("name")
+@_asking_options
+def show(name: str, **given: Any) -> None:
+    """Show a group's members, its runs of slots, and the records that are in hand longest."""
+    options = _Options(**given)
+    seen = options.run(lambda groups: groups.one(name))
+    if options.output == "json":
+        click.echo(json.dumps(_group_json(seen)))
+    else:
+        _print_group(seen)
+
+
+def _member_id(member: MemberId) -> str | None:
+    return None if member == NOBODY else f"{member:016x}"
+
+
+def _group_json(seen: GroupIs) -> dict[str, object]:
+    members = [
+        {
+            "id": _member_id(each.member),
+            "name": each.label,
+            "stretch": each.stretch._asdict(),
+            "silent_s": each.silent_ms / 1000,
+            "in_hand": [
+                {"slot": slot, "position": str(position), "for_s": for_ms / 1000}
+                for slot, position, for_ms in each.in_hand
+            ],
+        }
+        for each in seen.members
+    ]
+    runs = [
+        {
+            **each.run._asdict(),
+            "cursor": str(each.run.cursor),
+            "member": _member_id(each.member),
+            "lag_offsets": each.lag_offsets,
+            "lag_s": each.lag_ms / 1000,
+        }
+        for each in seen.runs
+    ]
+    summary = summary_json(seen.summary, seen.trim_mark)
+    return {**summary, "tail": seen.tail, "members": members, "runs": runs}
+
+
+def _slots_text(first: int, end: int) -> str:
+    return {0: "none: it leaves", 1: str(first)}.get(end - first, f"{first}-{end - 1}")
+
+
+def _print_group(seen: GroupIs) -> None:
+    from rich.markup import escape
+
+    summary, console = seen.summary, table_console()
+    click.echo(
+        f"group {summary.name} reads {', '.join(summary.streams)}; "
+        f"{counted(summary.members, 'member')}; "
+        f"lag: {_lag_text(summary.lag_offsets, summary.lag_ms)}"
+    )
+    _say_if_trimmed(summary, seen.trim_mark)
+    members = plain_table("member", "its share of the slots", "last heard")
+    runs = plain_table("slots", "member", "fence", "cursor", "lag")
+    in_hand = plain_table("record in hand", "for", "slot", "member")
+    names: dict[MemberId, str] = {}
+    for each in seen.members:
+        label = escape("".join(filter(str.isprintable, each.label)))
+        name = names[each.member] = f"{label} ({each.member >> 40:06x})".lstrip()
+        members.add_row(name, _slots_text(*each.stretch), f"{each.silent_ms / 1000:.1f} s ago")
+        for slot, position, for_ms in each.in_hand:
+            if for_ms >= 1000:
+                in_hand.add_row(str(position), duration_text(for_ms / 1000), str(slot), name)
+    for one in seen.runs:
+        first, end, fence, cursor = one.run
+        owner, lag = names.get(one.member, "nobody"), _lag_text(one.lag_offsets, one.lag_ms)
+        runs.add_row(_slots_text(first, end), owner, str(fence), str(cursor), lag)
+    for table in (members, runs, in_hand):
+        if table.rows:
+            console.line()
+            console.print(table)
+
+
+# Changing.
+
+_Aim = str | Position | float
+"""An end of the log by its name, a position, or a time."""
+
+
+def _position(place: PlaceArgument) -> Position:
+    return place if isinstance(place, Position) else Position(place, 0)
+
+
+def _parse_aim(_context: click.Context, _option: click.Parameter, text: str) -> _Aim:
+    if text in ("beginning", "end"):
+        return text
+    with suppress(ValueError):
+        return _position(parse_place(text))
+    with suppress(ValueError):
+        return parse_time(text)
+    raise click.BadParameter(
+        f"{text!r} is not beginning, end, a position (17, 17.3) or a time (-5m, 2026-05-01T12:00)"
+    )
+
+
+async def _cursor_for(log: LogClient, seen: GroupIs, aim: _Aim) -> Position:
+    if isinstance(aim, str):
+        return Position(seen.trim_mark if aim == "beginning" else await log.tail(), 0)
+    if not isinstance(aim, Position):
+        return Position(await log.seek(aim), 0)
+    if not Position(seen.trim_mark, 0) <= aim <= Position(seen.tail, 0):
+        text = f"{aim} is not in the log, which goes from {seen.trim_mark} to its tail {seen.tail}"
+        raise CommandError(text, Status.USAGE)
+    return aim
+
+
+@group.command(
+    epilog="""\
+\b
+Examples:
+  corfu group reset recommender --to beginning
+  corfu group reset recommender --to -1h --dry-run
+  corfu group reset recommender --to 2026-05-01T12:00Z
+  corfu group reset recommender --to 1742.3
+"""
+)
+@click.argument("name")
+@click.option(
+    "--to",
+    required=True,
+    callback=_parse_aim,
+    metavar="WHERE",
+    help="beginning, end, a position or a time: the first record to be handed out.",
+)
+@_changing_options
+def reset(name: str, to: _Aim, **given: Any) -> None:
+    """Move all cursors of a group, back or forwards.
+
+    Members need not be stopped: they go on from the new place, under a new fence.
+    """
+    options = _Options(**given)
+
+    async def plan(groups: Groups) -> tuple[GroupIs, Position]:
+        seen = await groups.one(name)
+        return seen, await _cursor_for(groups.log, seen, to)
+
+    seen, cursor = options.run(plan)
+    lowest, highest = seen.summary.cursor, max(each.run.cursor for each in seen.runs)
+    effects = [f"records from there up to {highest} come again"] if cursor < highest else []
+    if lowest < cursor:
+        effects.append(f"records from {lowest} up to there are passed over")
+    options.carry_out(
+        lambda groups: groups.reset(seen, cursor),
+        ("reset", "reset"),
+        f"group {name} to {cursor}: {'; '.join(effects) or 'that is where it stood'}",
+        {
+            "name": name,
+            "cursor": str(cursor),
+            "lowest_before": str(lowest),
+            "highest_before": str(highest),
+        },
+    )
+
+
+async def _skipped(log: LogClient, seen: GroupIs, position: Position) -> tuple[int, int]:
+    """Return a record's slot, and how many of its records up to that one are not known as done."""
+    for member in seen.members:
+        for held in member.in_hand:
+            if held.position == position:
+                # A slot's records are handed out one after the other.
+                return held.slot, 1
+    streams, end = seen.summary.streams, Position(position.offset, position.index + 1)
+    slots: list[int] = []
+    if position.offset < seen.tail:
+        slots = [record.slot async for record in log.scan(position, end, streams=streams)]
+    if not slots:
+        raise CommandError(f"{position} is no record of {' or '.join(streams)}", Status.NO)
+    cursor = next(each.run.cursor for each in seen.runs if slots[0] < each.run.end)
+    count = 0
+    if cursor < end:
+        async with aclosing(log.scan(cursor, end, streams=streams)) as records:
+            async for record in records:
+                count += record.slot == slots[0]
+    return slots[0], count
+
+
+@group.command(
+    epilog="""\
+\b
+Examples:
+  corfu group show recommender              names the records in hand
+  corfu group skip recommender 1742.3
+"""
+)
+@click.argument("name")
+@click.argument("position", type=PlaceType())
+@click.option(
+    "--with-earlier",
+    is_flag=True,
+    help="Also skip earlier records of its slot that are not known to be done.",
+)
+@_changing_options
+def skip(name: str, position: PlaceArgument, with_earlier: bool, **given: Any) -> None:
+    """Pass over one record on which a group hangs or crashes.
+
+    Its slot goes on behind it, and no other slot is touched. Members need not be stopped.
+    """
+    options, at = _Options(**given), _position(position)
+
+    async def plan(groups: Groups) -> tuple[GroupIs, int, int]:
+        seen = await groups.one(name)
+        return seen, *await _skipped(groups.log, seen, at)
+
+    seen, slot, count = options.run(plan)
+    told: dict[str, object] = {"name": name, "position": str(at), "slot": slot, "records": count}
+    if not count:
+        options.tell(f"group {name} is past {at} already", told)
+        return
+    earlier = counted(count - 1, "earlier record")
+    if count > 1 and not with_earlier:
+        text = f"{earlier} of slot {slot} may not be done, and would be skipped too"
+        raise CommandError(f"{text}: add --with-earlier if that is meant", Status.NO)
+    options.carry_out(
+        lambda groups: groups.reset(seen, Position(at.offset, at.index + 1), slot),
+        ("skip", "skipped"),
+        f"{at}{f' and {earlier}' if count > 1 else ''} in slot {slot} of group {name}",
+        told,
+    )
+
+
+@group.command(epilog="\b\nExamples:\n  corfu group rm trial --dry-run\n  corfu group rm trial")
+@click.argument("name")
+@_changing_options
+def rm(name: str, **given: Any) -> None:
+    """Remove a group that has no members, with its cursors. No record is deleted."""
+    options = _Options(**given)
+    seen = options.run(lambda groups: groups.one(name)).summary
+    if seen.members:
+        raise CommandError(
+            f"group {name} has {counted(seen.members, 'member')}: stop all first (one that was "
+            "killed counts until its lease is over)",
+            Status.NO,
+        )
+    options.carry_out(
+        lambda groups: groups.remove(seen),
+        ("remove", "removed"),
+        f"group {name}, with its cursor at {seen.cursor}",
+        {"name": name, "cursor": str(seen.cursor)},
+    )
