@@ -38,6 +38,11 @@ groups:
         for: 2m
         annotations:
           summary: Readers wait at a hole that does not close (corfu holes names what it waits for)
+      - alert: CorfuGroupBehind
+        expr: corfu_group_lag_seconds > 300
+        for: 5m
+        annotations:
+          summary: Group {{ $labels.group }} is {{ $value | humanizeDuration }} behind (corfu group show)
       - alert: CorfuAppendsSlow
         expr: corfu_write_p99_seconds > 1
         for: 5m

@@ -178,7 +178,8 @@ def application(
 
     async def metrics(_request: Request) -> Response:
         looks = await watcher.looks()
-        return Response(exposition(looks[-1]), headers={"content-type": CONTENT_TYPE})
+        text = exposition(looks[-1], await watcher.listing())
+        return Response(text, headers={"content-type": CONTENT_TYPE})
 
     async def live(_request: Request) -> Response:
         return PlainTextResponse("ok\n")

@@ -22,8 +22,8 @@ from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError
 from corfu.health import moment_text
 from corfu.layout import Goal, GoalKind, GoalStatus
-from corfu.messages import StatusIs
-from corfu.tools.cli.connection import STATUS_TIMEOUT_S, TIMEOUT_S, asking
+from corfu.messages import GroupsAre, GroupSummary, ListGroups, ListStreams, StatusIs, StreamsAre
+from corfu.tools.cli.connection import SERVER_S, STATUS_TIMEOUT_S, TIMEOUT_S, Asker, asking
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.cli.goals import (
     PATIENCE_S,
@@ -35,14 +35,20 @@ from corfu.tools.cli.goals import (
     set_goal,
     watch,
 )
+from corfu.tools.cli.group import summary_json
 from corfu.tools.cli.layout import history_json, remembered
 from corfu.tools.cli.looks import Look, Onlooker, state_of
 from corfu.tools.cli.records import plan_sentence, prefix_sentence, reached_sentence
 from corfu.tools.cli.scrub import begin, scrub_text
 from corfu.tools.cli.sequencer import have_lead, transfer_plan
-from corfu.types import OFFSET_MAX, ClusterId, Offset, ReplicaId
+from corfu.types import OFFSET_MAX, Address, ClusterId, Offset, ReplicaId
+
+from .metrics import Listing
 
 _FRESH_S = 0.9
+
+_SHOWN_MAX = 200
+"""So many streams, and groups, are on the page; about so many are asked of the leader a second."""
 
 
 class Watcher:
@@ -57,6 +63,8 @@ class Watcher:
         self._turn = asyncio.Lock()
         self._opening = asyncio.Lock()
         self._log: tuple[ClusterId, LogClient] | None = None
+        self._listing: Listing | None = None
+        self._listing_until = 0.0
 
     async def looks(self) -> tuple[Look, ...]:
         """Return the last looks, ascending, the newest of them less than a second old.
@@ -74,9 +82,22 @@ class Watcher:
     async def state(self) -> dict[str, Any]:
         """Return what the page shows, also if nobody answers."""
         try:
-            return state_of(await self.looks())
+            state = state_of(await self.looks())
+            listing = await self.listing()
         except (CommandError, CorfuError) as error:
             return {"error": str(error)}
+        return {**state, "listing": listing and _listing_json(listing, state["trimmed"])}
+
+    async def listing(self) -> Listing | None:
+        """Return the streams and groups; None if the leader of the last look does not tell them."""
+        async with self._turn:
+            if time.monotonic() >= self._listing_until:
+                leader = self._onlooker.looks[-1].health.leader_address
+                found = await _ask_listing(await self._onlooker.asker(), leader) if leader else None
+                count = 0 if found is None else len(found.groups) + len(found.streams) / 10
+                self._listing = found
+                self._listing_until = time.monotonic() + max(_FRESH_S, count / _SHOWN_MAX)
+            return self._listing
 
     async def history(self) -> list[dict[str, object]]:
         """Return the layouts that were active, newest first, with what each changed."""
@@ -111,6 +132,39 @@ class Watcher:
         if self._log is not None:
             (_, log), self._log = self._log, None
             await log.close()
+
+
+async def _ask_listing(asker: Asker, leader: Address) -> Listing | None:
+    """Ask without patience: the rest of the page waits, and an old leader never answers."""
+    streams: list[str] = []
+    groups: list[GroupSummary] = []
+    while True:
+        page = await asker.ask(leader, ListStreams(asker.new_request(), len(streams)), SERVER_S)
+        if not isinstance(page, StreamsAre):
+            return None
+        streams += [each.name for each in page.streams]
+        if len(streams) >= page.total:
+            break
+    more = bool(streams)
+    while more:
+        after = groups[-1].name if groups else ""
+        page = await asker.ask(leader, ListGroups(asker.new_request(), after), STATUS_TIMEOUT_S)
+        if not isinstance(page, GroupsAre):
+            return None
+        groups += page.groups
+        more = page.more
+    return Listing(tuple(sorted(streams)), tuple(groups))
+
+
+def _listing_json(listing: Listing, trim_mark: Offset) -> dict[str, object]:
+    """Return what the page shows: of very many groups those that are furthest behind."""
+    behind = sorted(listing.groups, key=lambda each: each.cursor)[:_SHOWN_MAX]
+    return {
+        "streams": listing.streams[:_SHOWN_MAX],
+        "stream_count": len(listing.streams),
+        "groups": [summary_json(each, trim_mark) for each in sorted(behind, key=lambda g: g.name)],
+        "group_count": len(listing.groups),
+    }
 
 
 _KEPT = 20

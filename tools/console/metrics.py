@@ -6,10 +6,11 @@ No label has an offset, a key or a client in it: each combination of labels is a
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from math import isinf
 
 from corfu.health import is_up, may_be_off
-from corfu.messages import RebuildStatus
+from corfu.messages import GroupSummary, RebuildStatus
 from corfu.tools.cli.chain import chain_units
 from corfu.tools.cli.looks import DROPPED, Look
 
@@ -34,9 +35,18 @@ _VERSION = "version_"
 _COMMIT_WITHIN_US, _COMMIT_TOTAL_US = "commit_within_us_", "commit_total_us"
 
 
-def exposition(look: Look) -> str:
-    """Return all metrics as Prometheus reads them."""
-    lines = [line for each in _gauges(look) for line in _family(*each, kind="gauge")]
+@dataclass(frozen=True, slots=True)
+class Listing:
+    """The streams and groups of a cluster, by name."""
+
+    streams: tuple[str, ...]
+    groups: tuple[GroupSummary, ...]
+
+
+def exposition(look: Look, listing: Listing | None = None) -> str:
+    """Return all metrics as Prometheus reads them; no `listing`: no leader has told it."""
+    gauges = [*_gauges(look), *_group_gauges(listing, look.health.best.trim_mark)]
+    lines = [line for each in gauges for line in _family(*each, kind="gauge")]
     for counted, (name, meaning) in _COUNTED.items():
         samples = [
             ({"server": each.name}, float(each.counts[counted]))
@@ -175,6 +185,41 @@ def _gauges(look: Look) -> list[tuple[str, str, list[Sample]]]:
                 for each in look.servers
                 if each.commit_s is not None
             ],
+        ),
+    ]
+
+
+def _group_gauges(listing: Listing | None, trim_mark: int) -> list[tuple[str, str, list[Sample]]]:
+    groups = [] if listing is None else [({"group": each.name}, each) for each in listing.groups]
+    streams = None if listing is None else len(listing.streams)
+    return [
+        ("corfu_streams", "How many streams there are.", _known(streams)),
+        (
+            "corfu_group_stream_info",
+            "Which streams a group reads.",
+            [({**name, "stream": stream}, 1) for name, each in groups for stream in each.streams],
+        ),
+        ("corfu_group_members", "Members of a group.", [(n, each.members) for n, each in groups]),
+        ("corfu_group_runs", "Runs of a group's slots.", [(n, each.runs) for n, each in groups]),
+        (
+            "corfu_group_lag_offsets",
+            "How far a group's lowest cursor is behind the tail of the whole log.",
+            [(name, each.lag_offsets) for name, each in groups],
+        ),
+        (
+            "corfu_group_lag_seconds",
+            "How long ago the tail passed a group's lowest cursor.",
+            [(name, each.lag_ms / 1000) for name, each in groups],
+        ),
+        (
+            "corfu_group_in_hand_seconds",
+            "How long a group has had its oldest record in hand.",
+            [(name, each.in_hand_ms / 1000) for name, each in groups],
+        ),
+        (
+            "corfu_group_trimmed",
+            "Whether a group's lowest cursor is below the trim mark.",
+            [(name, each.cursor.offset < trim_mark) for name, each in groups],
         ),
     ]
 

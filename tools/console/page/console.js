@@ -7,6 +7,7 @@ const LATE_MS = 700;
 const SILENT_MS = 15000;
 const LOOK_MS = 2000;
 const SPAN_S = 120;
+const BEHIND_S = 10;
 
 let layout = "";
 let page = null;
@@ -40,6 +41,7 @@ function show(state) {
   showRates(state);
   showChains(state);
   showOlderChains(state);
+  showListing(state.listing);
   showServers(state);
   if (layout !== `${state.cluster} ${state.epoch}`) {
     showHistory(`${state.cluster} ${state.epoch}`);
@@ -153,6 +155,36 @@ function showOlderChains(state) {
   put($("older-chains").querySelector("tbody"), ...older.map((each) => row(
     cell(`${number(each.start)} to ${number(each.end - 1)}`),
     cell(each.chains.map((chain) => chain.join(" → ") || "LOST").join(",  "), "wide"))));
+}
+
+function showListing(listing) {
+  if (listing === null) {
+    $("unlisted").textContent = "No leader answers: this is what was last known.";
+    return;
+  }
+  $("listing").hidden = !listing.stream_count;
+  const more = listing.stream_count - listing.streams.length;
+  put($("streams"), ...[...listing.streams, ...(more ? [`and ${number(more)} more`] : [])]
+    .map((name) => el("li", { textContent: name })));
+  $("groups").hidden = !listing.group_count;
+  put($("groups").tBodies[0], ...listing.groups.map((each) => row(
+    cell(each.name), cell(each.streams.join(", ")), cell(number(each.member_count), "count"), cell(each.cursor, "count"),
+    cell(number(each.lag_offsets), "count"), cell(duration(each.lag_s), "count"), groupState(each))));
+  $("unlisted").textContent = listing.group_count > listing.groups.length
+    ? `These are furthest behind, of ${number(listing.group_count)} groups; corfu group ls lists all.` : "";
+}
+
+function groupState(group) {
+  if (group.trimmed) {
+    return cell("trimmed past its cursor", "bad");
+  }
+  if (!group.member_count) {
+    return cell("no members");
+  }
+  if (group.in_hand_s >= BEHIND_S) {
+    return cell(`one record in hand for ${duration(group.in_hand_s)}`, "late");
+  }
+  return group.lag_s >= BEHIND_S ? cell("behind", "late") : cell("keeps up", "good");
 }
 
 function showServers(state) {
