@@ -188,6 +188,15 @@ def test_tokens_are_granted_one_a_request(running: Dev, folder: Path) -> None:
     assert _roles(found)["client"] == 2
 
 
+def test_cursors_are_stated_beside_tokens_and_leave_no_group(running: Dev, folder: Path) -> None:
+    few = ("--rounds", "1", "--members", "20", "--cursors", "200")
+    found = _measured(folder, "cursors", "--cluster", running.cluster, *SHORT, *few)
+    assert [row["what"] for row in found["results"]] == ["tokens", "cursors", "tokens alone"]
+    assert _row(found, "cursors")["records"] >= 10
+    assert found["ratios"]["p50 of tokens against alone"] > 0
+    assert corfu("group", "ls", "-o", "json", cluster=running.cluster).stdout == b"[]\n"
+
+
 def test_mixed_has_a_row_for_each_kind_of_work(running: Dev, folder: Path) -> None:
     found = _measured(folder, "mixed", "--cluster", running.cluster, *SHORT, "--inflight", "20")
     assert [row["what"] for row in found["results"]] == ["append", "follow", "read"]

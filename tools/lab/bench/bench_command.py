@@ -28,6 +28,7 @@ COMMANDS: dict[str, str] = {
     "read": "corfu.tools.lab.bench.load_commands:read",
     "follow": "corfu.tools.lab.bench.load_commands:follow",
     "tokens": "corfu.tools.lab.bench.load_commands:tokens",
+    "cursors": "corfu.tools.lab.bench.cursors:cursors",
     "mixed": "corfu.tools.lab.bench.load_commands:mixed",
     "disk": "corfu.tools.lab.bench.disk:disk",
     "restart": "corfu.tools.lab.bench.restart:restart",

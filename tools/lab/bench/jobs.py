@@ -47,6 +47,7 @@ class JobKind(enum.StrEnum):
     READ = "read"
     FOLLOW = "follow"
     TOKENS = "tokens"
+    CURSORS = "cursors"
     DISK = "disk"
     UNIT = "unit"
 
@@ -68,7 +69,7 @@ class Assignment:
         limit: Records that it appends at most, and then it ends; 0: no end.
         tag: Hex of `TAG_BYTES` bytes that its records begin with, followed by the time of the
             call; empty: records are random bytes throughout. A follower looks for this tag.
-        sessions: Clients in this process, each with a socket of its own (tokens only).
+        sessions: Clients in this process, each with a socket of its own (tokens); or members.
         trimmed: A storage unit's log is trimmed behind what is written.
         once: A scan ends at the tail, and is not begun again.
         timeout_s: Longest wait for one call.

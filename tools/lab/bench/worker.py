@@ -54,6 +54,10 @@ def job_of(assignment: Assignment) -> Job:
             from .token_clients import TokenClients
 
             return TokenClients(assignment)
+        case JobKind.CURSORS:
+            from .cursors import StatingCursors
+
+            return StatingCursors(assignment)
         case JobKind.DISK:
             from .disk import DiskWriting
 

@@ -1,0 +1,189 @@
+"""`corfu bench cursors`: how much longer tokens take while groups state their cursors."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from itertools import count, pairwise
+from pathlib import Path
+from typing import Any
+
+import click
+
+from corfu.errors import CorfuError
+from corfu.messages import (
+    GROUP_SLOTS,
+    GroupDone,
+    MemberId,
+    OpenGroup,
+    RemoveGroup,
+    SlotRun,
+    Word,
+    WordHeard,
+)
+from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
+from corfu.tools.cli.group import Groups, expected
+from corfu.types import Offset, Position
+
+from .bench_command import Command, clients_option, finish, span_options, target_options, wanted_of
+from .benchmark import Say, measure, plan_of
+from .figures import BenchResult, Meter
+from .jobs import Assignment, JobKind, LogJob
+from .load_commands import HOLES_STAY
+from .target import Target
+
+_STREAM = "bench.cursors"
+
+
+class _Member:
+    """The only member of a group of its own. It reads nothing, and all its cursors move."""
+
+    def __init__(self, groups: Groups, runs: int) -> None:
+        self._groups = groups
+        self._request = groups.log.endpoint.new_request
+        self._name = f"bench.{secrets.token_hex(6)}"
+        self._slots = list(pairwise(GROUP_SLOTS * each // runs for each in range(runs + 1)))
+        self._numbers = count(1)
+
+    async def join(self) -> None:
+        message = OpenGroup(self._request(), self._name, (_STREAM,), Position(Offset(0), 0))
+        self._group = expected(await self._groups.ask(message, "open a group"), GroupDone).group
+        while not (runs := (await self._say(next(self._numbers))).runs):
+            pass
+        (self._whole,) = runs
+
+    async def state_cursors(self) -> None:
+        number, fence = next(self._numbers), self._whole.fence
+        # Neighbours differ, or they would become one run.
+        runs = (SlotRun(*ends, fence, Position(Offset(number), ends[0])) for ends in self._slots)
+        await self._say(number, cursors=tuple(runs))
+
+    async def leave(self) -> None:
+        await self._say(next(self._numbers), let_go=(self._whole,))
+        message = RemoveGroup(self._request(), self._name, self._group)
+        expected(await self._groups.ask(message, "remove a group"), GroupDone)
+
+    async def _say(
+        self, number: int, cursors: tuple[SlotRun, ...] = (), let_go: tuple[SlotRun, ...] = ()
+    ) -> WordHeard:
+        word = Word(
+            self._request(), self._name, self._group, MemberId(1), number, "corfu bench",
+            cursors, let_go, (), leaving=bool(let_go),
+        )  # fmt: skip
+        return expected(await self._groups.ask(word, "state cursors"), WordHeard)
+
+
+class StatingCursors(LogJob):
+    """`sessions` members, each with one word of `batch` cursors a second, evenly apart."""
+
+    def __init__(self, assignment: Assignment) -> None:
+        super().__init__(assignment)
+        self._members: list[_Member] = []
+
+    async def open(self) -> None:
+        """See `Job`."""
+        await super().open()
+        await self.log.stream(_STREAM).create()
+        for _ in range(self._assignment.sessions):
+            member = _Member(Groups(self.log), self._assignment.batch)
+            await member.join()
+            self._members.append(member)
+
+    def meter(self) -> Meter:
+        """See `Job`."""
+        return Meter(records=self._assignment.batch)
+
+    async def work(self, meter: Meter, stop: asyncio.Event) -> None:
+        """See `Job`."""
+
+        async def speak(member: _Member, due: float) -> None:
+            while True:
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(stop.wait(), due - time.monotonic())
+                if stop.is_set():
+                    return
+                due, begun = due + 1, time.monotonic_ns()
+                try:
+                    await member.state_cursors()
+                    meter.samples.append(time.monotonic_ns() - begun)
+                except (CorfuError, CommandError) as error:
+                    meter.error(error)
+
+        now, apart_s = time.monotonic(), 1 / len(self._members)
+        await asyncio.gather(
+            *(speak(one, now + n * apart_s) for n, one in enumerate(self._members))
+        )
+
+    async def close(self) -> None:
+        """See `Job`."""
+        try:
+            for member in self._members:
+                await member.leave()
+        finally:
+            await super().close()
+
+
+EPILOG = f"""\
+\b
+Examples:
+  corfu bench cursors                       10,000 cursors a second, from 100 members
+  corfu bench cursors --members 250 --clients 64
+
+Measures tokens as `corfu bench tokens` does, in turn alone and beside the members. Each member has
+a group of its own and says one word a second, with its share of --cursors, all of them new. The
+groups are removed afterwards; the stream {_STREAM} stays. Not for a cluster in service.
+
+{STATUS_HELP}"""
+
+
+def _number_option(name: str, most: int, default: int, text: str) -> Callable[[Command], Command]:
+    kind = click.IntRange(1, most)
+    return click.option(name, type=kind, default=default, show_default=True, metavar="N", help=text)
+
+
+@click.command(epilog=EPILOG)
+@_number_option("--cursors", 40_000, 10_000, "Cursors a second that reach the leader.")
+@_number_option("--members", 500, 100, "Members that state them.")
+@_number_option("--rounds", 100, 3, "How often both are measured; the middle round is shown.")
+@clients_option("Clients that ask for tokens, one request each at a time.")
+@span_options
+@target_options
+def cursors(output: str, plot: Path | None, **given: Any) -> None:
+    """Ask for tokens, alone and while groups state their cursors."""
+    wanted = replace(wanted_of(given), settings=(HOLES_STAY,))
+    plan, runs = plan_of("cursors", given), -(-given["cursors"] // given["members"])
+    if runs > GROUP_SLOTS:
+        text = f"a member has at most {GROUP_SLOTS:,} cursors: take more --members"
+        raise CommandError(text, Status.USAGE)
+
+    async def work(found: Target, say: Say) -> BenchResult:
+        tokens = Assignment(kind=JobKind.TOKENS, cluster=found.cluster, sessions=given["clients"])
+        members = replace(tokens, kind=JobKind.CURSORS, sessions=given["members"], batch=runs)
+        rounds: list[BenchResult] = []
+        for _ in range(given["rounds"]):
+            last = alone = await measure(plan, found, [("client", tokens)], say)
+            if not alone.interrupted and not alone.errors:
+                last = await measure(plan, found, [("client", tokens), ("members", members)], say)
+            if last.interrupted or last.errors:
+                return last
+            rows = (*last.figures, replace(alone.figures[0], what="tokens alone"))
+            rounds.append(replace(last, figures=rows))
+        rounds.sort(key=_ratio)
+        middle = rounds[len(rounds) // 2]
+        ratios = {
+            "p50 of tokens against alone": _ratio(middle),
+            "in the best round": _ratio(rounds[0]),
+            "in the worst round": _ratio(rounds[-1]),
+        }
+        return replace(middle, ratios=ratios)
+
+    finish(wanted, work, output, plot)
+
+
+def _ratio(round_: BenchResult) -> float:
+    beside, _, alone = round_.figures
+    return beside.latency.percentile(50) / max(1, alone.latency.percentile(50))
