@@ -30,6 +30,7 @@ COMMANDS: dict[str, str] = {
     "tokens": "corfu.tools.lab.bench.load_commands:tokens",
     "cursors": "corfu.tools.lab.bench.cursors:cursors",
     "mixed": "corfu.tools.lab.bench.load_commands:mixed",
+    "group": "corfu.tools.lab.bench.group:group",
     "disk": "corfu.tools.lab.bench.disk:disk",
     "restart": "corfu.tools.lab.bench.restart:restart",
     "idle": "corfu.tools.lab.bench.idle:idle",

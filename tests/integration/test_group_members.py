@@ -1,0 +1,125 @@
+"""Members of a group with real threads, signals and clocks."""
+
+import asyncio
+import json
+import signal
+import subprocess
+import sys
+import threading
+import time
+
+import pytest
+
+import corfu
+from corfu.tools.cli.local_cluster import free_base_port
+from tests.integration import running
+
+pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("group members")]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("members")
+    shape = ("--sequencers", "1", "--chains", "1", "--replicas", "1", "--set", "member_dead_s=2")
+    with running.dev(folder, *running.shape_options(free_base_port(2), *shape)) as dev:
+        with corfu.sync.connect(dev.cluster) as log:
+            s = log.stream("s")
+            s.append_many([s.record(b"%d" % n, key=b"%d" % (n % 10)) for n in range(100)])
+        yield dev.cluster
+    running.remove_journals(folder)
+
+
+def test_handler_that_blocks_the_loop_for_longer_than_a_lease_keeps_its_slots(cluster):
+    async def main():
+        async with corfu.connect(cluster) as log, log.group("blocks", streams=["s"]) as member:
+            records = aiter(member)
+            first = await anext(records)
+            time.sleep(3)  # noqa: ASYNC251 - the point
+            second = await anext(records)
+            assert (second.data, second.fence) == (b"1", first.fence)
+
+    asyncio.run(main())
+
+
+def test_sync_member_loops_and_runs_in_threads(cluster):
+    seen, threads = [], set()
+
+    def handle(record):
+        threads.add(threading.current_thread())
+        log.tail()
+        seen.append(int(record.data))
+        if len(seen) == 100:
+            member.stop()
+        assert record.data != b"50"
+
+    with corfu.sync.connect(cluster) as log:
+        with log.group("sync", streams=["s"]) as member:
+            with pytest.raises(corfu.UsageError, match="plain functions"):
+                member.run(asyncio.sleep, dead="dead")
+            for record in member:
+                seen.append(int(record.data))
+                if len(seen) == 10:
+                    member.stop()
+        with log.group("sync", streams=["s"]) as member:
+            member.run(handle, parallel=4, dead="dead")
+        assert [record.data for record in log.stream("dead").scan()] == [b"50"]
+    assert sorted(seen, key=lambda n: n % 10) == sorted(range(100), key=lambda n: n % 10)
+    assert len(threads) == 4
+
+
+PROGRAMS = {
+    "interrupted": """
+with corfu.sync.connect() as log, log.group(name, streams=["s"]) as member:
+    member.run(lambda record: record.data == b"7" and signal.raise_signal(signal.SIGINT))
+""",
+    "stopped": """
+with corfu.sync.connect() as log, log.group(name, streams=["s"]) as member:
+    signal.signal(signal.SIGTERM, lambda *_: member.stop())
+    member.run(lambda record: record.data == b"6" and signal.raise_signal(signal.SIGTERM))
+""",
+    "forgotten": """
+async def work(there):
+    async with corfu.connect() as log, log.group(name, streams=["s"]) as member:
+        async for record in member:
+            if record.data == b"7":
+                there.set()
+                await asyncio.sleep(100)
+async def main():
+    task = asyncio.create_task(work(there := asyncio.Event()))
+    await there.wait()
+asyncio.run(main())
+""",
+}
+
+
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_program_that_ends_leaves_its_exact_cursor(cluster, name):
+    script = f"import asyncio, corfu, signal\nname = {name!r}{PROGRAMS[name]}"
+    ended = subprocess.run(
+        [sys.executable, "-c", script],
+        env=running.environment(cluster),
+        capture_output=True,
+        timeout=60,
+        check=False,
+    )
+    if name == "interrupted":
+        assert ended.returncode == -signal.SIGINT
+    else:
+        assert (ended.returncode, ended.stderr) == (0, b"")
+    with corfu.sync.connect(cluster) as log, log.group(name, streams=["s"]) as member:
+        assert next(iter(member)).data == b"7"
+
+
+def test_embedded_log_says_that_it_has_no_groups(tmp_path):
+    with corfu.sync.local(tmp_path) as log, pytest.raises(corfu.UsageError, match="no groups"):
+        log.group("g", streams=["s"])
+
+
+@pytest.mark.long
+def test_bench_group_moves_keys_and_finds_no_fault(cluster):
+    options = ("--case", "speed,grow", "--records", "1000", "-o", "json")
+    ended = running.corfu("bench", "group", "--cluster", cluster, *options)
+    assert ended.returncode == 0, ended.stderr
+    results = json.loads(ended.stdout)["results"]
+    assert results["speed"]["loop_records_per_s"] > 0
+    assert 400 < results["grow"]["moved_keys"] < 600
