@@ -1,0 +1,1 @@
+"""A shop whose recommendations follow every click. docs/recommender.md is the tour."""

@@ -1,0 +1,88 @@
+"""The one command: it starts the producers and the workers, and serves the page."""
+
+import asyncio
+import signal
+import socket
+import sys
+from contextlib import closing, suppress
+
+import click
+import uvicorn
+
+import corfu
+
+from .crew import NAMES, Crew
+from .producer import produce
+from .shop import ACTIONS, Shop
+from .web import Site
+from .worker import work
+
+
+@click.command(context_settings={"show_default": True})
+@click.option("--port", type=click.IntRange(0, 65535), default=8700, help="Of the page; 0: any.")
+@click.option("--seed", default=1, help="Of the shop and its shoppers.")
+@click.option("--history", type=click.IntRange(0), default=3000, help="Sessions to begin with.")
+@click.option("--rate", type=click.IntRange(0), default=60, help="Events a second after those.")
+@click.option("--role", type=click.Choice(NAMES), hidden=True)
+def main(port: int, seed: int, history: int, rate: int, role: str | None) -> None:
+    """Run a shop with live recommendations on the cluster of CORFU_CLUSTER, until Ctrl-C.
+
+    With a cluster of its own: corfu dev -- python -m examples.recommender
+    """
+    shop = Shop(seed)
+    try:
+        with suppress(KeyboardInterrupt, asyncio.CancelledError):
+            asyncio.run(play(role, shop, history, rate) if role else serve(shop, port))
+    except corfu.CorfuError as error:
+        sys.exit(f"{role or 'recommender'}: {error}")
+
+
+async def serve(shop: Shop, port: int) -> None:
+    """Run the crew and the web server until a signal comes."""
+    try:
+        listener = socket.create_server(("127.0.0.1", port))
+    except OSError as error:
+        raise click.ClickException(f"{error.strerror}: choose another --port") from None
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    with listener, closing(Crew()) as crew:
+        async with corfu.connect() as log:
+            for name in (*ACTIONS, "model"):
+                await log.stream(name).create()  # so that it can be read before its first record
+            site = Site(log, shop, crew)
+            server = uvicorn.Server(uvicorn.Config(site.app, log_level="warning", lifespan="off"))
+
+            def stop(*_: object) -> None:
+                server.should_exit = True
+
+            for number in (signal.SIGINT, signal.SIGTERM):
+                signal.signal(number, stop)
+            for name in NAMES:
+                crew.start(name)
+            following = asyncio.create_task(site.follow())
+            following.add_done_callback(stop)
+            click.echo(f"Open http://127.0.0.1:{listener.getsockname()[1]} (Ctrl-C stops the shop)")
+            await server.serve([listener])
+            following.cancel()
+            await following  # raises its error, if that is what stopped the server
+
+
+async def play(role: str, shop: Shop, history: int, rate: int) -> None:
+    """Be one producer or worker until stdin closes."""
+    loop, task = asyncio.get_running_loop(), asyncio.current_task()
+    assert task
+
+    def stop() -> None:
+        loop.remove_reader(sys.stdin)
+        task.cancel()
+
+    loop.add_reader(sys.stdin, stop)
+    kind, number = role.split("-")
+    async with corfu.connect() as log:
+        if kind == "worker":
+            await work(log, role)
+        else:
+            await produce(log, int(number), shop, history, rate)
+
+
+if __name__ == "__main__":
+    main()

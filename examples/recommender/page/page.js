@@ -1,0 +1,121 @@
+const $ = id => document.getElementById(id);
+const count = number => number.toLocaleString("en");
+const title = item => `${item.colour} ${item.kind}`;
+
+let shopper = 0;
+let department = "kitchen";
+let page; // the server's last answer
+let click; // the click that the page does not show yet: { began, position }
+
+async function ask(path, options) {
+  const response = await fetch(path, options);
+  if (!response.ok) throw new Error(await response.text());
+  return response.json();
+}
+
+// Leaves alone what has not changed, so that buttons keep their focus.
+function show(id, parts) {
+  const html = parts.join("");
+  if ($(id).shown !== html) $(id).innerHTML = $(id).shown = html;
+}
+
+const card = item => `
+  <div class="item ${item.colour} ${page.new.includes(item.id) ? "new" : ""}">
+    <button data-action="clicks" data-item="${item.id}">
+      <svg><use href="items.svg#${item.kind}"/></svg>${title(item)}
+    </button>
+    <button data-action="purchases" data-item="${item.id}">Buy</button>
+  </div>`;
+
+function draw() {
+  $("because").textContent = page.trail.length
+    ? `Because you looked at: ${page.trail.map(title).join(", ")}`
+    : "The most popular items, until you click one.";
+  show("recommended", page.recommended.map(card));
+  show("shelf", page.items.filter(item => item.department === department).map(card));
+  show("departments", [...new Set(page.items.map(item => item.department))].map(name =>
+    `<button data-department="${name}" aria-pressed="${name === department}">${name}</button>`));
+
+  const workers = Object.keys(page.pids).filter(name => name.startsWith("worker"));
+  show("workers", workers.map(name => `
+    <div class="row ${page.pids[name] ? "" : "bad"}">
+      <span>${name} ${name === page.worker ? "<strong>yours</strong>" : ""}</span>
+      <span id="${name}"></span>
+      <button data-worker="${name}">${page.pids[name] ? "Kill" : "Start"}</button>
+    </div>`));
+  for (const name of workers) $(name).textContent = count(page.handled[name] ?? 0);
+  $("counts").textContent = `${count(page.events)} events, ${count(page.repeats)} repeats ignored`;
+  timeClick();
+}
+
+// Stops the clock once the click has come back through the log, and the page is painted.
+function timeClick() {
+  if (!click || !page.position) return;
+  const { began, position } = click;
+  if ((page.position[0] - position[0] || page.position[1] - position[1]) < 0) return;
+  click = null;
+  requestAnimationFrame(() => setTimeout(() => {
+    $("delay").textContent = `${Math.round(performance.now() - began)} ms`;
+    $("journey").textContent = `Record ${position.join(".")}, handled by ${page.worker}`;
+  }));
+}
+
+async function act(action, item, began) {
+  $("delay").textContent = "…";
+  $("journey").textContent = "Waiting for this shopper's worker";
+  const body = JSON.stringify({ shopper, session: -1, action, item });
+  click = { began, position: await ask("events", { method: "POST", body }) };
+  timeClick();
+}
+
+async function replay() {
+  show("replayed", ["<p>Replaying…</p>"]);
+  const { live, replayed, events } = await ask("replay");
+  show("replayed", [
+    live === replayed ? "<strong>The same model</strong>" : "<b class=bad>A different model</b>",
+    ` from ${count(events)} events`,
+    `<p class="row"><span>workers</span><code>${live}</code></p>`,
+    `<p class="row"><span>replay</span><code>${replayed}</code></p>`,
+  ]);
+}
+
+async function measure() {
+  const hits = await ask("quality");
+  const ways = { model: "this model", department: "most popular in department", popular: "most popular" };
+  const best = Math.max(1, ...Object.keys(ways).map(way => hits[way]));
+  show("quality", Object.entries(ways).map(([way, label]) => {
+    const percent = (100 * hits[way] / (hits.guesses || 1)).toFixed(1);
+    return `<div class="row"><span>${label}</span>${percent} %</div>
+            <div class="bar ${way}" style="width: ${100 * hits[way] / best}%"></div>`;
+  }));
+}
+
+$("replay").onclick = replay;
+$("measure").onclick = measure;
+$("shopper").onchange = ({ target }) => {
+  if (target.reportValidity()) [shopper, click] = [target.valueAsNumber, null];
+};
+onunhandledrejection = ({ reason }) => { $("trouble").textContent = reason.message; };
+onclick = async event => {
+  const data = event.target.closest("button")?.dataset ?? {};
+  $("trouble").textContent = "";
+  if (data.action) await act(data.action, Number(data.item), event.timeStamp);
+  if (data.worker) await ask(`crew/${data.worker}`, { method: page.pids[data.worker] ? "DELETE" : "PUT" });
+  if (data.department) {
+    department = data.department;
+    draw();
+  }
+};
+
+for (let query = ""; ;) {
+  try {
+    page = await ask(`shoppers/${shopper}${query}`);
+    if (!query) $("trouble").textContent = "";
+    query = `?shown=${JSON.stringify(page.position)}`;
+    draw();
+  } catch (error) {
+    $("trouble").textContent = `The shop does not answer (${error.message}). Trying again…`;
+    query = "";
+    await new Promise(resolve => setTimeout(resolve, 1000));
+  }
+}

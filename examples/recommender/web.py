@@ -1,0 +1,108 @@
+"""The web server: it appends the page's clicks, and follows the stream `model`."""
+
+import asyncio
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
+
+from msgspec import DecodeError, json
+from starlette.applications import Starlette
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Mount, Route
+from starlette.staticfiles import StaticFiles
+
+import corfu
+
+from .checks import quality, replay
+from .crew import NAMES, Crew
+from .model import Model, Update
+from .producer import append
+from .shop import Event, Shop, is_new
+
+
+class Site:
+    """What the page talks to. All it knows of the model comes from the log."""
+
+    def __init__(self, log: corfu.Log, shop: Shop, crew: Crew) -> None:
+        self.log, self.shop, self.crew = log, shop, crew
+        self.model = Model()
+        self.changed = asyncio.Condition()
+        self.worker_of: dict[int, str] = {}  # by shopper
+        self.handled: Counter[str] = Counter()  # by worker
+        routes = [
+            Route("/events", self._event, methods=["POST"]),
+            Route("/shoppers/{number:int}", self._shopper),
+            Route("/crew/{name}", self._start_or_kill, methods=["PUT", "DELETE"]),
+            Route("/replay", self._replay),
+            Route("/quality", self._quality),
+            Mount("/", StaticFiles(directory=Path(__file__).with_name("page"), html=True)),
+        ]
+        self.app = Starlette(routes=routes)
+        self.app.add_exception_handler(DecodeError, lambda _, why: Response(str(why), 400))
+        self.app.add_exception_handler(corfu.CorfuError, lambda _, why: Response(str(why), 503))
+
+    async def follow(self) -> None:
+        """Keep the model up to date, and wake the pages that wait."""
+        async for records in self.log.stream("model").follow_batches(corfu.EARLIEST):
+            for record in records:
+                update = json.decode(record.data or b"", type=Update)
+                self.model.add(update)
+                worker = (dict(record.headers)["worker"] or b"").decode()
+                self.worker_of[update.event.shopper] = worker
+                self.handled[worker] += 1
+            async with self.changed:
+                self.changed.notify_all()
+
+    async def _event(self, request: Request) -> Response:
+        event = json.decode(await request.body(), type=Event)
+        # What is appended stays, so nothing gets in that the readers cannot use.
+        if event.item not in range(len(self.shop.items)) or event.session != -1:
+            return Response("an event of the page has an item of this shop, and session -1", 400)
+        [position] = await append(self.log, [event])
+        return _answer(position)
+
+    async def _shopper(self, request: Request) -> Response:
+        """Answer as soon as the page of this shopper is out of date, or after half a second."""
+        shopper, model = request.path_params["number"], self.model
+
+        def position() -> corfu.Position | None:
+            return model.last[shopper].position if shopper in model.last else None
+
+        if "shown" in request.query_params:
+            shown = json.Decoder(corfu.Position | None).decode(request.query_params["shown"])
+            with suppress(TimeoutError):
+                async with asyncio.timeout(0.5), self.changed:
+                    await self.changed.wait_for(lambda: position() != shown)
+        trail = model.last[shopper].trail if shopper in model.last else ()
+        on_sale = self.shop.on_sale(model.newest_session)
+        page = {
+            "position": position(),
+            "trail": [self.shop.items[item] for item in trail],
+            "recommended": [self.shop.items[item] for item in model.recommend(trail)],
+            "worker": self.worker_of.get(shopper),
+            "items": on_sale,
+            "new": [item.id for item in on_sale if is_new(item, model.newest_session)],
+            "events": model.events,
+            "repeats": model.repeats,
+            "pids": {name: self.crew.pid(name) for name in NAMES},
+            "handled": self.handled,
+        }
+        return _answer(page)
+
+    async def _start_or_kill(self, request: Request) -> Response:
+        name = request.path_params["name"]
+        if name not in NAMES:
+            return Response(status_code=404)
+        (self.crew.start if request.method == "PUT" else self.crew.kill)(name)
+        return _answer(self.crew.pid(name))
+
+    async def _replay(self, _: Request) -> Response:
+        return _answer(await replay(self.log, self.model))
+
+    async def _quality(self, _: Request) -> Response:
+        return _answer(quality(self.shop, self.model))
+
+
+def _answer(value: object) -> Response:
+    return Response(json.encode(value), media_type="application/json")

@@ -1,0 +1,38 @@
+"""A worker turns the events of its share of the shoppers into updates of the model."""
+
+from msgspec import json
+
+import corfu
+
+from .model import Update, learn
+from .producer import event_of
+from .shop import ACTIONS
+
+WORKERS = 4
+
+
+async def work(log: corfu.Log, name: str) -> None:
+    """Be a member of the group `recommender` until cancelled."""
+    model = log.stream("model")
+    last: dict[int, dict[bytes | None, Update]] = {}  # by slot and shopper
+
+    def update_of(record: corfu.StreamRecord) -> Update:
+        return learn(last[record.slot].get(record.key), event_of(record), record.position)
+
+    async def handle(record: corfu.StreamRecord) -> None:
+        update = update_of(record)
+        await model.append(json.encode(update), key=record.key, headers={"worker": name.encode()})
+        last[record.slot][record.key] = update  # only now: a failed append is tried again
+
+    async def take_over(gained: frozenset[int], lost: frozenset[int]) -> None:
+        for slot in lost:
+            last.pop(slot, None)
+        if gained:
+            cursors = {slot: member.cursor(slot) for slot in gained}
+            last.update({slot: {} for slot in gained})
+            async for record in log.scan(end=max(cursors.values()), streams=ACTIONS):
+                if record.slot in gained and record.position < cursors[record.slot]:
+                    last[record.slot][record.key] = update_of(record)
+
+    async with log.group("recommender", streams=ACTIONS, name=name, on_slots=take_over) as member:
+        await member.run(handle, parallel=64, tries=5)

@@ -1,0 +1,73 @@
+"""examples/recommender: its generated shop and its model, without a log."""
+
+import re
+from pathlib import Path
+from random import Random
+
+from corfu import Position
+from examples.recommender.checks import quality
+from examples.recommender.model import Model, learn
+from examples.recommender.shop import ACTIONS, Event, Shop, is_held_out
+
+
+def updates_of(events):
+    last = {}
+    for offset, event in enumerate(events):
+        last[event.shopper] = learn(last.get(event.shopper), event, Position(offset, 0))
+        yield last[event.shopper]
+
+
+def model_of(updates):
+    model = Model()
+    for update in updates:
+        model.add(update)
+    return model
+
+
+def events_of(shop, sessions):
+    return [event for n in range(sessions) if not is_held_out(n) for event in shop.session(n)]
+
+
+def test_shop_follows_its_seed_and_sells_new_items_once_they_are_there():
+    shop = Shop(1)
+    events = events_of(shop, 500)
+    assert events == events_of(Shop(1), 500) != events_of(Shop(2), 500)
+    assert {event.action for event in events} == set(ACTIONS)
+    assert all(shop.items[event.item].since <= event.session for event in events)
+    assert any(shop.items[event.item].since for event in events)
+
+
+def test_model_pairs_items_of_one_shopper_and_session_only():
+    events = [(1, 0, "views", 7), (2, 0, "views", 5), (1, 0, "purchases", 8), (1, 1, "views", 9)]
+    model = model_of(updates_of(Event(*each) for each in events))
+    assert model.together == {7: {8: 3}, 8: {7: 3}}
+    assert model.recommend((8,)) == [7, 5, 9]
+
+
+def test_model_is_the_same_when_shoppers_overtake_and_updates_repeat():
+    rng, updates = Random(1), list(updates_of(events_of(Shop(1), 100)))
+    delivered = []
+    for update in sorted(updates, key=lambda each: -each.event.shopper):
+        delivered.append(update)
+        delivered.append(rng.choice(delivered[-10:]))
+    model = model_of(delivered)
+    assert model.repeats == len(updates)
+    assert model.digest() == model_of(updates).digest() != model_of(updates[1:]).digest()
+
+
+def test_model_beats_most_popular_on_held_out_sessions():
+    shop = Shop(1)
+    hits = quality(shop, model_of(updates_of(events_of(shop, 3000))))
+    views = [e for n in range(9, 3000, 10) for e in shop.session(n) if e.action == "views"]
+    assert hits["guesses"] == len(views) - 300
+    assert hits["model"] > 2 * hits["popular"] > 0
+    assert hits["model"] > hits["department"]
+
+
+def test_tutorial_quotes_the_code_as_it_is():
+    root = Path(__file__).parents[2]
+    code = "".join(path.read_text() for path in root.glob("examples/recommender/*.py"))
+    quoted = re.findall(r"```python\n(.*?)```", (root / "docs/recommender.md").read_text(), re.S)
+    assert quoted
+    for snippet in quoted:
+        assert " ".join(snippet.split()) in " ".join(code.split())
