@@ -1,0 +1,66 @@
+"""The snippets and commands of docs/streams.md and docs/from-kafka.md run as they stand there."""
+
+import ast
+import asyncio
+import re
+import subprocess
+import sys
+
+import pytest
+
+import corfu
+from tests.integration.running import DEADLINE_S, ROOT, environment, local_cluster, until
+
+pytestmark = pytest.mark.processes
+
+PRINTED = [
+    [
+        *((b"user-9", b"mug"), (b"user-9", b"tent")),
+        *(("clicks", b"mug"), ("clicks", b"tent"), ("orders", b"tent")),
+    ],
+    [("confirm", b"tent")],
+    [("reserve", b"tent")],
+]
+"""By each snippet that has no end."""
+
+
+def blocks(page, language):
+    text = (ROOT / "docs" / page).read_text()
+    return re.findall(rf"^```{language}\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
+
+
+def started(snippet, names):
+    code = compile(snippet, "streams.md", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+    return asyncio.create_task(eval(code, names))
+
+
+async def first_printed(snippet, names, count):
+    printed = []
+    task = started(snippet, {**names, "print": lambda *values: printed.append(values)})
+    await until(lambda: len(printed) >= count or task.done())
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task
+    return printed
+
+
+def output(cluster, *command):
+    return subprocess.check_output(
+        command, env=environment(cluster), stdin=subprocess.DEVNULL, timeout=DEADLINE_S, text=True
+    )
+
+
+async def test_snippets_and_commands_of_the_manual_do_what_it_says(tmp_path):
+    async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=1) as cluster:
+        async with corfu.connect(cluster.cluster) as log:
+            names = {"corfu": corfu, "log": log}
+            appending, *endless = blocks("streams.md", "python")
+            await started(appending, names)
+            for snippet, expected in zip(endless, PRINTED, strict=True):
+                assert await first_printed(snippet, names, len(expected)) == expected
+            assert [each.data async for each in log.stream("clicks.dead").scan()] == [b"mug"]
+        commands = "".join(blocks("streams.md", "sh"))
+        assert "mug\ntent\nlamp\n" in output(cluster.cluster, "sh", "-ec", commands)
+        [program] = blocks("from-kafka.md", "python")
+        printed = output(cluster.cluster, sys.executable, "-c", program)
+        assert printed == "b'account-7' b'250'\nb'account-7' b'990'\n"
