@@ -165,6 +165,8 @@ class Learner:
         self._keep_slots = keep_slots
         self._kept: dict[Slot, bytes] = {}
         self._waiting: dict[Slot, bytes] = {}
+        self.watch: Callable[[Slot, bytes, Directory], None] | None = None
+        """The simulator's look at each slot, right after it was applied."""
 
     def value(self, slot: Slot) -> bytes | None:
         """Return the chosen value of a slot, if it is known and still kept."""
@@ -186,6 +188,8 @@ class Learner:
             members = self.state.replicas
             outcome = self._apply(following, chosen)
             self.applied = following
+            if self.watch is not None:
+                self.watch(following, chosen, self.directory)
             self._forget_unless(members)
             self._kept[following] = chosen
             self._kept.pop(Slot(following - self._keep_slots), None)

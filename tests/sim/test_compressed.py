@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
 from dataclasses import replace
 
 import pytest
@@ -24,8 +23,8 @@ def test_simulate_seeds_with_compression_break_no_rule(
     packed: Counter[bool] = Counter()
     encode = compression._Packer.encode
 
-    def counting(packer: compression._Packer, records: Sequence[bytes], timestamp_us: int) -> bytes:
-        data = encode(packer, records, timestamp_us)
+    def counting(*arguments) -> bytes:
+        data = encode(*arguments)
         packed[data[1] != 0] += 1
         return data
 

@@ -1,6 +1,6 @@
 """An operator drains, replaces, adds, abandons amid faults: all comes true, nothing else is lost.
 
-More seeds of each kind: `with_goals(draw(seed), seed, kinds)`.
+More seeds of each kind: `with_goals(draw_without_streams(seed), seed, kinds)`.
 """
 
 from __future__ import annotations
@@ -9,7 +9,14 @@ from dataclasses import replace
 
 import pytest
 
-from corfu.tools.lab.sim.options import GOALS, Options, draw, draw_first, with_goals, with_members
+from corfu.tools.lab.sim.options import (
+    GOALS,
+    Options,
+    draw_first,
+    draw_without_streams,
+    with_goals,
+    with_members,
+)
 from corfu.tools.lab.sim.seed import simulate
 from tests.size import sized
 
@@ -30,7 +37,7 @@ def test_simulate_goals_of_one_kind_come_true_and_break_no_rule(kind: str) -> No
     # Which seeds come to it depends on every time in the cluster.
     while seed < SEEDS or not reached:
         assert seed < SEEDS_MAX
-        report = simulate(seed, with_goals(draw(seed), seed, (kind,)))
+        report = simulate(seed, with_goals(draw_without_streams(seed), seed, (kind,)))
         assert report.problem is None, f"seed {seed}: {report.problem}"
         reached += report.faults.get("lost chain", 0) if kind == "abandon" else 0
         reached += sum(n for name, n in report.faults.items() if name.startswith("goal "))
@@ -71,7 +78,7 @@ def test_simulate_replicas_replaced_amid_faults_break_no_rule() -> None:
     replaced = transferred = seed = 0
     while seed < SEEDS or not (replaced and transferred):
         assert seed < SEEDS_MAX
-        report = simulate(seed, members(draw(seed)))
+        report = simulate(seed, members(draw_without_streams(seed)))
         assert report.problem is None, f"seed {seed}: {report.problem}"
         replaced += report.faults.get("goal replace_replica", 0)
         transferred += report.faults.get("transfer", 0)

@@ -21,7 +21,7 @@ from corfu.storage_units.healing import Scrubbing
 from corfu.timers import Timer
 from corfu.tools.lab.sim.disk import DiskLatency
 from corfu.tools.lab.sim.loop import VirtualLoop
-from corfu.tools.lab.sim.options import Options, draw, draw_first
+from corfu.tools.lab.sim.options import Options, draw, draw_first, draw_without_streams
 from corfu.tools.lab.sim.seed import shrink, simulate
 from tests.size import sized
 
@@ -58,8 +58,10 @@ def _loops() -> int:
     return sum(type(each) is VirtualLoop for each in gc.get_objects())
 
 
-def test_cluster_that_has_ended_is_forgotten() -> None:
+def test_cluster_that_has_ended_is_forgotten(caplog) -> None:
     """Compiled parts hold functions of what holds them: the collector has to see that."""
+    # A warning that pytest keeps would keep its exception, and so the cluster.
+    caplog.set_level("ERROR", "corfu.client")
     before = _loops()
     for seed in range(3):
         simulate(seed)
@@ -80,6 +82,9 @@ def test_cluster_that_has_ended_is_forgotten() -> None:
     "settled-before-next",  # datagrams that come twice
     "final-values-kept",  # trims among cached reads
     "any-order",  # loss, duplicates, long delays, old datagrams again
+    "filter-stops-at-empty",  # the checker's rule `filter`
+    "fence-decides",  # resets among members
+    "lease-ends-first",  # members that are frozen, asleep or cut off
 )
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("first", range(FIRST, SEEDS, BATCH))
@@ -109,7 +114,7 @@ def test_simulate_seed_that_once_failed_breaks_no_rule(seed: int) -> None:
 @pytest.mark.parametrize("seed", STUCK_ONCE)
 def test_simulate_seed_that_once_stood_still_goes_on(seed: int) -> None:
     seconds, gap_s, probe_s, minority_stops = STUCK_ONCE[seed]
-    drawn = draw(seed)
+    drawn = draw_without_streams(seed)
     options = replace(
         drawn,
         seconds=seconds,
@@ -177,7 +182,7 @@ def test_simulate_power_cuts_of_all_lose_not_even_what_nobody_was_shown(seed: in
 def test_simulate_calls_of_one_instant_keep_their_order_while_full_entries_leave() -> None:
     """Here a recorded call once waited before it was one, and a later one went first."""
     options = replace(
-        draw(5052),
+        draw_without_streams(5052),
         kinds=("power_cut_all",),
         goals=(),
         minority_stops=False,
@@ -231,7 +236,7 @@ def test_simulate_disks_that_rot_are_whole_again_in_the_end() -> None:
 @pytest.mark.rule("new-process-new-epoch")
 def test_simulate_unit_that_gets_old_folders_back_loses_nothing() -> None:
     """Seed 10 put a folder back that knew no epoch: the leader waited for that unit for ever."""
-    options = replace(draw(10), kinds=("restore",), goals=(), minority_stops=False)
+    options = replace(draw_without_streams(10), kinds=("restore",), goals=(), minority_stops=False)
     report = simulate(10, options)
     assert report.problem is None
     assert any("old copy of its folder" in event for event in report.event_list)

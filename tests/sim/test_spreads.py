@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from corfu.storage_units.writes import Writes
-from corfu.tools.lab.sim.options import draw
+from corfu.tools.lab.sim.options import draw_without_streams
 from corfu.tools.lab.sim.seed import simulate
 from tests.size import sized
 
@@ -38,6 +38,6 @@ def test_simulate_entries_spread_by_clients_break_no_rule(
         mixed = {"spread_share": 0.5, "older_share": 0.3} if seed % 2 else {"spread_share": 1.0}
         if seed % 4 == 0:
             mixed["native_share"] = 0.0
-        report = simulate(seed, replace(draw(seed), **mixed))
+        report = simulate(seed, replace(draw_without_streams(seed), **mixed))
         assert report.problem is None, f"seed {seed}: {report.problem}"
     assert offered >= BATCH

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from corfu.tools.lab.history.checker import RULES, CheckOptions, LostChain, check
+from corfu.tools.lab.history.checker import RULES, STREAM_RULES, CheckOptions, LostChain, check
 from corfu.tools.lab.history.files import HistoryFormatError, decode_history, encode_history
 from corfu.tools.lab.history.operations import (
     Append,
@@ -194,7 +194,7 @@ def test_check_planted_history_is_flagged_by_its_rule(bad: Bad) -> None:
 
 
 def test_planted_histories_cover_every_rule() -> None:
-    assert {bad.rule for bad in PLANTED} == set(RULES)
+    assert {bad.rule for bad in PLANTED} == RULES.keys() - STREAM_RULES  # test_check_groups.py
 
 
 def test_check_violation_names_the_operations() -> None:

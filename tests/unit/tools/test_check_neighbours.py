@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from corfu.tools.lab.history.checker import RULES, CheckOptions, check
+from corfu.tools.lab.history.checker import RULES, STREAM_RULES, CheckOptions, check
 from corfu.tools.lab.history.operations import (
     Append,
     Fill,
@@ -199,7 +199,7 @@ def test_check_bad_history_is_flagged_and_its_legal_neighbour_passes(pair: Pair)
 
 
 def test_pairs_cover_every_rule() -> None:
-    assert {pair.rule for pair in PAIRS} == set(RULES)
+    assert {pair.rule for pair in PAIRS} == RULES.keys() - STREAM_RULES  # test_check_groups.py
 
 
 def test_check_records_of_others_are_allowed_where_said_so() -> None:

@@ -15,7 +15,7 @@ import pytest
 from corfu.errors import AppendUnknownError, NotAppendedError, UsageError
 from corfu.log import Log
 from corfu.tools.lab.history.operations import Append, Fill, Operation, Outcome, Scan, Trim
-from corfu.tools.lab.workload import workload
+from corfu.tools.lab.workload import members, workload
 from corfu.tools.lab.workload.workload import (
     FOLLOWED_MAX,
     Followed,
@@ -79,7 +79,7 @@ def test_workload_uses_every_operation_that_a_log_has() -> None:
     """A generator that leaves out an operation leaves its bugs to the users."""
     public = {name for name, _ in inspect.getmembers(Log, callable) if not name.startswith("_")}
     used: set[str] = set()
-    for node in ast.walk(ast.parse(inspect.getsource(workload))):
+    for node in ast.walk(ast.parse(inspect.getsource(workload) + inspect.getsource(members))):
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute):
             owner = ast.unparse(node.func.value)
             if owner in ("self.log", "log"):

@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import AsyncGenerator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -51,9 +52,10 @@ async def _appended(history: list[Operation], working: asyncio.Task[None], count
             await asyncio.sleep(0.01)
 
 
-async def test_workload_of_every_kind_on_an_embedded_log_is_sound(tmp_path: Path) -> None:
+@pytest.mark.parametrize("options", [BUSY, replace(BUSY, streams=True)], ids=["plain", "streams"])
+async def test_workload_of_every_kind_on_an_embedded_log_is_sound(tmp_path, options):
     history: list[Operation] = []
-    workload = _workload(await corfu.local(tmp_path / "log"), history, BUSY)
+    workload = _workload(await corfu.local(tmp_path / "log"), history, options)
     working = asyncio.create_task(workload.run())
     await _appended(history, working, 150)
     workload.end()

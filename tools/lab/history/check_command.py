@@ -28,13 +28,17 @@ from .checker import RULES, CheckOptions, Violation, check, describe
 from .files import Recording, without_gc
 from .operations import (
     Append,
+    Cursors,
     Fill,
     FinalLog,
+    Handling,
+    Join,
     Mark,
     Operation,
     Outcome,
     Read,
     RecordKey,
+    Reset,
     Scan,
     Seen,
     Tail,
@@ -442,11 +446,12 @@ def kind_of(operation: Operation) -> str:
 
 
 KINDS = ("append", "append_many", "read", "scan", "follow", "tail", "cheap tail", "fill", "trim")
+_GROUP_KINDS = ("join", "handling", "cursors", "reset")
 
 
 def summary_of(history: Sequence[Operation]) -> Summary:
     """Count and measure a history."""
-    groups: dict[str, list[Operation]] = {name: [] for name in KINDS}
+    groups: dict[str, list[Operation]] = {name: [] for name in (*KINDS, *_GROUP_KINDS)}
     for operation in history:
         groups[kind_of(operation)].append(operation)
     begun = min((each.invoked for each in history), default=0.0)
@@ -476,7 +481,9 @@ def _is_answered(operation: Operation) -> bool:
             return offset is not None
         case Trim(reached=reached):
             return reached is not None
-        case Scan():
+        case Reset(completed=completed):
+            return completed is not None
+        case Scan() | Join() | Handling() | Cursors():
             return True
 
 
@@ -488,6 +495,8 @@ def _records(operation: Operation) -> int:
             return len(records)
         case Scan(items=items):
             return len(items)
+        case Handling():
+            return 1
         case _:
             return 0
 

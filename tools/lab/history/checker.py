@@ -32,17 +32,24 @@ import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import assert_never
 
+from .groups import GROUP_RULES, Streamed, check_groups
 from .operations import (
     Append,
+    Cursors,
     Fill,
     FinalLog,
+    GroupOperation,
+    Handling,
+    Join,
     Mark,
     Operation,
     Outcome,
     Read,
     RecordKey,
+    Reset,
     Scan,
     Seen,
     Tail,
@@ -86,6 +93,7 @@ class CheckOptions:
         trims_complete: The history holds every trim of the log.
         holes_closed: The final scan closed every hole below the tail.
         each_max: At most so many violations are returned for each rule.
+        leases_hold: No leader's clock was so fast that it took slots before a lease was over.
     """
 
     allow_lost: bool = False
@@ -96,6 +104,7 @@ class CheckOptions:
     trims_complete: bool = True
     holes_closed: bool = True
     each_max: int = 20
+    leases_hold: bool = True
 
 
 DEFAULT_OPTIONS = CheckOptions()
@@ -104,6 +113,11 @@ DEFAULT_OPTIONS = CheckOptions()
 FINAL = -1
 """Stands for the final log where the index of an operation is expected."""
 
+
+STREAM_RULES = {
+    "filter": "a reader of streams gets exactly their records of all that other readers get",
+    **GROUP_RULES,
+}
 
 RULES = {
     "history": "the history itself is well formed",
@@ -126,6 +140,7 @@ RULES = {
     "fill": "a filled offset is not unwritten",
     "lost": "nothing is lost (unless allowed), and what is lost stays so",
     "final": "the final log has no hole between its trim mark and its tail",
+    **STREAM_RULES,
 }
 """The rules by name, as violations carry them."""
 
@@ -192,6 +207,7 @@ def _describe_call(operation: Operation) -> str:
             return f"read of {offset}{'' if index is None else f'.{index}'} -> {_told(seen)}"
         case Scan(start=start, end=end, items=items):
             bounds = f"[{start[0]}.{start[1]}, {end[0]}.{end[1]})"
+            bounds += f" in {', '.join(operation.streams)}" if operation.streams else ""
             return f"scan of {bounds} -> {len(items)} records"
         case Tail(offset=offset, confirmed=confirmed):
             return f"{'tail' if confirmed else 'cheap tail'} -> {offset}"
@@ -199,6 +215,15 @@ def _describe_call(operation: Operation) -> str:
             return f"fill of {offset} -> {_told(seen)}"
         case Trim(mark=mark, reached=reached):
             return f"trim to {mark} -> {reached}"
+        case Join(group=group, streams=streams):
+            return f"join of {group} with {', '.join(streams)}"
+        case Handling(record=record, place=(offset, index), slot=slot, fence=fence):
+            return f"handling of {record} at {offset}.{index}, slot {slot}, fence {fence}"
+        case Cursors(group=group, runs=runs):
+            told = [f"{first}: {at[0]}.{at[1]} fence {fence}" for first, fence, at in runs[:8]]
+            return f"cursors of {group} -> {', '.join(told)}{', ...' if runs[8:] else ''}"
+        case Reset(group=group, to=(offset, index), slot=slot):
+            return f"reset of {group}{'' if slot is None else f', slot {slot}'} to {offset}.{index}"
         case _:
             assert_never(operation)
 
@@ -283,6 +308,11 @@ class Sightings:
         count = bisect_right(self._trim_times, time)
         return self._trim_bounds[count - 1] if count else 0
 
+    def trim_time(self, offset: int) -> float:
+        """Return when a trim of the history first asked for an offset to go; infinite if never."""
+        count = bisect_right(self._trim_bounds, offset)
+        return self._trim_times[count] if count < len(self._trim_times) else math.inf
+
     def _look(self, index: int, operation: Operation) -> None:
         match operation:
             case Append():
@@ -299,7 +329,9 @@ class Sightings:
             case Scan(items=items):
                 for where, record in items:
                     self._see(record, where, index)
-            case Tail() | Trim():
+            case Handling(place=where, record=record):
+                self._see(record, where, index)
+            case Tail() | Trim() | Join() | Cursors() | Reset():
                 pass
             case _:
                 assert_never(operation)
@@ -402,11 +434,15 @@ def _tail_bounds(operation: Operation, sightings: Sightings) -> tuple[int, int |
             return (end[0] + 1 if end[1] else end[0]), None
         case Tail(offset=tail, confirmed=confirmed):
             return (0, None) if tail is None else (tail, tail if confirmed else None)
-        case Trim(mark=mark, reached=reached):
-            if reached is None:
-                return 0, None
+        case Trim(mark=mark, reached=int(reached)):
             # Only the tail keeps a mark from where it was asked to go.
             return reached, reached if reached < mark else None
+        case Handling(place=(offset, _)):
+            return offset + 1, None
+        case Cursors(runs=runs):
+            return max(cursor[0] for _, _, cursor in runs), None
+        case Trim() | Join() | Reset():
+            return 0, None
         case _:
             assert_never(operation)
 
@@ -433,7 +469,7 @@ def check_scans_to_tail(
     """
     begins: list[Bound] = []
     for index, operation in enumerate(sightings.history):
-        if isinstance(operation, Scan) and operation.to_tail:
+        if isinstance(operation, Scan) and operation.to_tail and not operation.streams:
             end = operation.end
             begins.append((operation.invoked, end[0] if end[1] else end[0] - 1, index))
     if not begins:
@@ -457,7 +493,9 @@ def _highest_record(operation: Operation) -> int:
             return offset if isinstance(seen, tuple) or seen is Mark.DATA else -1
         case Scan(items=items):
             return items[-1][0][0] if items else -1
-        case Tail() | Trim():
+        case Handling(place=(offset, _)):
+            return offset
+        case Tail() | Trim() | Join() | Cursors() | Reset():
             return -1
         case _:
             assert_never(operation)
@@ -529,7 +567,7 @@ def _lowest_value(operation: Operation) -> int | None:
             return offset if is_value(seen) else None
         case Scan(items=items) if items:
             return min(place[0] for place, _ in items)
-        case Append() | Scan() | Tail() | Trim():
+        case Append() | Scan() | Tail() | Trim() | Join() | Handling() | Cursors() | Reset():
             return None
         case _:
             assert_never(operation)
@@ -631,6 +669,8 @@ def check(
     check_trims(sightings, options, report)
     checker.check_lost()
     checker.check_final()
+    if any(isinstance(each, GroupOperation) for each in history):
+        check_groups(history, checker.streamed, report.add, leases=options.leases_hold)
     return report.violations
 
 
@@ -648,6 +688,25 @@ class _Checker:
         self._add = report.add
         self._history = sightings.history
         self._final = sightings.final
+
+    @cached_property
+    def streamed(self) -> list[Streamed]:
+        """The history's records that were seen in the log, ascending; of no stream, too."""
+        found = []
+        for index, each in enumerate(self._history):
+            if not isinstance(each, Append):
+                continue
+            for number in range(len(each.records)):
+                if (place := self._sightings.place(each, number)) is not None:
+                    label = each.labels[number] if each.labels else ("", None)
+                    found.append(Streamed(place, *label, self._gone_at(place[0]), index))
+        return sorted(found, key=lambda each: each.place)
+
+    def _gone_at(self, offset: int) -> float:
+        by_others = not self._options.trims_complete and offset < self._final.trimmed_below
+        if by_others or self._was_lost(offset, math.inf):
+            return -math.inf
+        return self._sightings.trim_time(offset)
 
     def check_values(self) -> None:
         """Check that what was seen is one value, appended by somebody, and still there."""
@@ -700,6 +759,8 @@ class _Checker:
         for index, scan in scans:
             given = [place for place, _ in scan.items]
             expected = places[bisect_left(places, scan.start) : bisect_left(places, scan.end)]
+            if scan.streams:
+                expected = self._check_filter(index, scan)
             if given == expected:
                 continue
             if not _rises(given):
@@ -707,6 +768,15 @@ class _Checker:
             if given and (min(given) < scan.start or max(given) >= scan.end):
                 self._add("scan", "records came from outside the bounds", index)
             self._check_missing(index, scan, given, expected)
+
+    def _check_filter(self, index: int, scan: Scan) -> list[RecordKey]:
+        """Check that a scan gave nothing of other streams; return what it had to give."""
+        low, high = (bisect_left(self.streamed, (edge,)) for edge in (scan.start, scan.end))
+        within, given = self.streamed[low:high], dict(scan.items)
+        for each in within:
+            if each.stream not in scan.streams and each.place in given:
+                self._add("filter", f"{given[each.place]} was not asked for", index, each.append)
+        return [each.place for each in within if each.stream in scan.streams]
 
     def _check_missing(
         self, index: int, scan: Scan, given: list[RecordKey], expected: list[RecordKey]
@@ -721,7 +791,8 @@ class _Checker:
             excused = place[0] < bound or self._was_lost(place[0], ended)
             if place not in was_given and not excused:
                 source = self._sightings.record_at[place][1]
-                self._add("scan", f"{place[0]}.{place[1]} is missing", index, source)
+                rule = "filter" if scan.streams else "scan"
+                self._add(rule, f"{place[0]}.{place[1]} is missing", index, source)
                 return
 
     def check_lost(self) -> None:

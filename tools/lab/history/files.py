@@ -13,20 +13,27 @@ from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, assert_never
+from typing import Any, assert_never, get_args
+
+import msgspec
 
 from corfu.tools.cli.failure import CommandError, Status
 
 from .checker import CheckOptions
 from .operations import (
     Append,
+    Cursors,
     Fill,
     FinalLog,
+    GroupOperation,
+    Handling,
+    Join,
     Mark,
     Operation,
     Outcome,
     Read,
     RecordKey,
+    Reset,
     Scan,
     Seen,
     Tail,
@@ -45,6 +52,10 @@ _ENTRIES_A_LINE = 1_000
 _KNOWN = {"appends_complete": bool, "own_prefix": str, "trims_complete": bool}
 _KNOWN |= {"allow_lost": bool, "allow_lost_unshown": bool, "holes_closed": bool}
 """The options that a history can carry, and their types."""
+
+_OF_GROUPS: dict[str, type[GroupOperation]] = {
+    kind.__name__.lower(): kind for kind in get_args(GroupOperation)
+}
 
 
 def encode_history(
@@ -119,7 +130,7 @@ class HistoryReader:
         except json.JSONDecodeError as error:
             raise HistoryFormatError("no line of a recorded history") from error
         except (
-            *(ValueError, TypeError, KeyError, IndexError),
+            *(ValueError, TypeError, KeyError, IndexError, msgspec.ValidationError),
             # Infinity where an offset is wanted; thousands of brackets.
             *(OverflowError, RecursionError),
         ) as error:
@@ -175,12 +186,14 @@ def _encode(operation: Operation) -> dict[str, object]:
         case Append(_, _, _, records, places, outcome, ordered, entries):
             line |= {"records": records, "places": places, "outcome": outcome.value}
             line |= {"ordered": ordered, "entries": entries}
+            line |= {"labels": operation.labels} if operation.labels else {}
         case Read(_, _, _, offset, seen, index, cached):
             line |= {"offset": offset, "seen": _encode_seen(seen), "index": index}
             line |= {"cached": cached}
         case Scan(_, _, _, start, end, items, cached, followed, to_tail):
             line |= {"start": start, "end": end, "cached": cached, "followed": followed}
             line |= {"to_tail": to_tail}
+            line |= {"streams": operation.streams} if operation.streams else {}
             line |= {"items": [[offset, index, key] for (offset, index), key in items]}
         case Tail(_, _, _, tail, confirmed):
             line |= {"offset": tail, "confirmed": confirmed}
@@ -188,6 +201,8 @@ def _encode(operation: Operation) -> dict[str, object]:
             line |= {"offset": offset, "seen": _encode_seen(seen)}
         case Trim(_, _, _, mark, reached):
             line |= {"mark": mark, "reached": reached}
+        case Join() | Handling() | Cursors() | Reset():
+            line |= msgspec.to_builtins(operation)
         case _:
             assert_never(operation)
     return line
@@ -207,16 +222,7 @@ def _decode(fields: dict[str, Any], known: dict[tuple[int, int, str], Item]) -> 
     client = str(fields["client"])
     match fields["op"]:
         case "append":
-            records = tuple(map(str, fields["records"]))
-            places = tuple(None if each is None else _place(each) for each in fields["places"])
-            if len(places) != len(records):
-                raise HistoryFormatError("as many places as records are needed")
-            outcome, ordered = Outcome(fields["outcome"]), bool(fields["ordered"])
-            # Histories that were kept before this was recorded lack it.
-            entries = tuple(map(int, fields.get("entries", ())))
-            if entries and (min(entries) < 1 or sum(entries) != len(records)):
-                raise HistoryFormatError("the entries must hold the records")
-            return Append(invoked, completed, client, records, places, outcome, ordered, entries)
+            return _decode_append(fields, invoked, completed, client)
         case "read":
             offset, seen, index = int(fields["offset"]), _seen(fields["seen"]), fields["index"]
             index = None if index is None else int(index)
@@ -227,8 +233,13 @@ def _decode(fields: dict[str, Any], known: dict[tuple[int, int, str], Item]) -> 
                 [known.get(tuple(each)) or _item(each, known) for each in fields["items"]]
             )
             cached, followed = bool(fields["cached"]), bool(fields.get("followed"))
-            to_tail = bool(fields.get("to_tail"))
-            return Scan(invoked, completed, client, start, end, items, cached, followed, to_tail)
+            to_tail, streams = (
+                bool(fields.get("to_tail")),
+                tuple(map(str, fields.get("streams", ()))),
+            )
+            return Scan(
+                invoked, completed, client, start, end, items, cached, followed, to_tail, streams
+            )
         case "tail":
             tail = _number(fields["offset"])
             return Tail(invoked, completed, client, tail, bool(fields["confirmed"]))
@@ -238,8 +249,30 @@ def _decode(fields: dict[str, Any], known: dict[tuple[int, int, str], Item]) -> 
         case "trim":
             mark, reached = int(fields["mark"]), _number(fields["reached"])
             return Trim(invoked, completed, client, mark, reached)
+        case "cursors" if not fields["runs"]:
+            raise HistoryFormatError("a group has at least one run")
+        case name if name in _OF_GROUPS:
+            return msgspec.convert(fields, _OF_GROUPS[name])
         case other:
             raise HistoryFormatError(f"unknown operation {other!r}")
+
+
+def _decode_append(
+    fields: dict[str, Any], invoked: float, completed: float | None, client: str
+) -> Append:
+    records = tuple(map(str, fields["records"]))
+    places = tuple(None if each is None else _place(each) for each in fields["places"])
+    if len(places) != len(records):
+        raise HistoryFormatError("as many places as records are needed")
+    outcome, ordered = Outcome(fields["outcome"]), bool(fields["ordered"])
+    # Histories that were kept before this was recorded lack it.
+    entries = tuple(map(int, fields.get("entries", ())))
+    if entries and (min(entries) < 1 or sum(entries) != len(records)):
+        raise HistoryFormatError("the entries must hold the records")
+    labels = tuple((str(name), _number(slot)) for name, slot in fields.get("labels", ()))
+    if labels and len(labels) != len(records):
+        raise HistoryFormatError("as many labels as records are needed")
+    return Append(invoked, completed, client, records, places, outcome, ordered, entries, labels)
 
 
 def _decode_final(head: dict[str, Any], entries: dict[int, tuple[str, ...]]) -> FinalLog:

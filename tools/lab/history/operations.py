@@ -49,6 +49,8 @@ class Append:
         ordered: The client promises log order = call order, failures included.
         entries: How many of the records, in their order, each entry of the call has: those of
             one entry are in the log together or not at all. (): not known.
+        labels: For each record its stream ("": none) and its slot (None: it has no key).
+            (): none of them is of a stream.
     """
 
     invoked: float
@@ -59,6 +61,7 @@ class Append:
     outcome: Outcome = Outcome.APPENDED
     ordered: bool = False
     entries: tuple[int, ...] = ()
+    labels: tuple[tuple[str, int | None], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +95,7 @@ class Scan:
         followed: It is a part of a follow, which began at `invoked`.
         to_tail: It was to go to the tail of the moment at which it began, and ended by itself;
             then `end` lies behind the last record that it gave.
+        streams: It was to give the records of these streams only; (): all records.
     """
 
     invoked: float
@@ -103,6 +107,7 @@ class Scan:
     cached: bool = False
     followed: bool = False
     to_tail: bool = False
+    streams: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,7 +143,69 @@ class Trim:
     reached: int | None
 
 
-Operation = Append | Read | Scan | Tail | Fill | Trim
+@dataclass(frozen=True, slots=True)
+class Join:
+    """A member that named these streams was admitted to a group."""
+
+    invoked: float
+    completed: float
+    client: str
+    group: str
+    streams: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Handling:
+    """One record in a member's hand. One that a killed member held need not be recorded.
+
+    Attributes:
+        asked: The member looked at its lease after this. A process can be stopped between that look
+            and `invoked`.
+        done: Whether the work was finished; if not, the record has to come again.
+    """
+
+    invoked: float
+    completed: float
+    client: str
+    group: str
+    place: RecordKey
+    record: str
+    slot: int
+    fence: int
+    asked: float
+    done: bool = True
+
+
+@dataclass(frozen=True, slots=True)
+class Cursors:
+    """One look at a group's stored runs: first slot, fence and cursor of each, ascending."""
+
+    invoked: float
+    completed: float
+    client: str
+    group: str
+    runs: tuple[tuple[int, int, RecordKey], ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Reset:
+    """One request to set a group's cursors, unless a fence above `fence` has been given out.
+
+    With a `slot` it is a skip: of that slot alone, and only forwards. Without `completed` it may
+    have happened or not.
+    """
+
+    invoked: float
+    completed: float | None
+    client: str
+    group: str
+    fence: int
+    to: RecordKey
+    slot: int | None = None
+
+
+GroupOperation = Join | Handling | Cursors | Reset
+Operation = Append | Read | Scan | Tail | Fill | Trim | GroupOperation
 
 
 @dataclass(frozen=True, slots=True)

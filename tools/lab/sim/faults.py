@@ -13,7 +13,6 @@ from corfu.layout import Layout
 from corfu.messages import Scrub, ScrubIs
 from corfu.ports import UnansweredError
 from corfu.runtime.driver import Driver
-from corfu.sequencer.process import ReplicaProcess
 from corfu.storage_units.index import STATE_MASK, cell_place
 from corfu.storage_units.process import UnitProcess
 from corfu.storage_units.store import Store
@@ -403,11 +402,7 @@ class NetworkFaults:
         Now and then the leader's clock stands still, so that it does not step down either.
         """
         world, network = self._world, self._world.network
-        leading = [
-            host
-            for host in world.replicas
-            if isinstance(host.process, ReplicaProcess) and host.process.core.leads
-        ]
+        leading = world.leaders()
         if not leading or not world.client_addresses:
             return
         leader = rng.choice(leading)
@@ -451,8 +446,9 @@ class Nemesis:
     (`Options.only_faults`) takes nothing from those that stay.
     """
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, more: dict[str, Step] | None = None) -> None:
         self._world = world
+        self._more = more or {}
         self._rng = random.Random(f"faults-{world.seed}")  # noqa: S311
         self._tasks: list[asyncio.Task[None]] = []
         self._driver: asyncio.Task[None] | None = None
@@ -464,6 +460,7 @@ class Nemesis:
             **MachineFaults(world).kinds(),
             **NetworkFaults(world).kinds(),
             "rot": self._rot,
+            **self._more,
         }
 
     def begin(self) -> None:
@@ -500,6 +497,12 @@ class Nemesis:
             await asyncio.sleep(self._rng.expovariate(1 / options.fault_gap_s))
             await self._free.wait()
             kind = self._rng.choice(options.kinds)
+            if (
+                self._more
+                and options.group_kinds
+                and self._rng.random() < options.group_fault_share
+            ):
+                kind = self._rng.choice(options.group_kinds)
             number += 1
             if options.only_faults is not None and number not in options.only_faults:
                 continue

@@ -276,6 +276,11 @@ class SimNetwork:
         self._blocked.clear()
         self._isolated.clear()
 
+    def close(self, address: Address) -> None:
+        """Close the socket of a process that was killed, if it is open."""
+        if (endpoint := self._endpoints.get(address)) is not None:
+            endpoint.close()
+
     def pause(self, address: Address) -> None:
         """Stop deliveries to a stopped process: they pile up until its buffer is full."""
         endpoint = self._endpoints.get(address)

@@ -14,6 +14,7 @@ from corfu.client.cluster import ClientSettings
 from corfu.config import HELD_MAX
 from corfu.sequencer.settings import SequencerSettings
 from corfu.storage_units.settings import UnitSettings
+from corfu.tools.lab.workload.members import MemberOptions
 from corfu.tools.lab.workload.workload import WorkloadOptions
 from corfu.types import SyncMode
 
@@ -57,6 +58,18 @@ forgot and the second takes along is rightly lost."""
 
 OUTAGE_KINDS = ("chain_away", "kill", "weather")
 """What goes with a chain that is away: a new leader now and then, which can make no epoch."""
+
+GROUP_KINDS = (
+    "member_stops",
+    "member_killed",
+    "member_frozen",
+    "member_sleeps",
+    "member_cut_off",
+    "member_with_stale_leader",
+    "failover_in_hand_over",
+    "reset",
+    "other_streams",
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -141,6 +154,22 @@ class Options:
     goal_load_s: float = 4.0
     """How long clients go on while the last goals come true."""
 
+    streams: bool = False
+    """Whether clients append to streams, and read with and without a filter."""
+
+    streams_first: bool = True
+    """Whether the streams are made before the first fault: the first one needs every replica."""
+
+    members: int = 0
+    """How many members there are at a time, in one or two `groups`."""
+
+    groups: int = 1
+    member: MemberOptions = field(default_factory=MemberOptions)
+    member_dead_s: float = 1.0
+    group_kinds: tuple[str, ...] = GROUP_KINDS
+    group_fault_share: float = 0.7
+    """Share of the faults that are of `group_kinds`, where there are members."""
+
     network: NetworkSettings = field(default_factory=NetworkSettings)
     latency: DiskLatency = field(default_factory=DiskLatency)
     sync: SyncMode = SyncMode.ALWAYS
@@ -169,6 +198,7 @@ class Options:
             cancel_share=self.cancel_share,
             visits=self.visits,
             to_tail_share=0.2,
+            streams=self.streams,
         )
 
 
@@ -210,9 +240,46 @@ SHARED_SHARE = 0.5
 PARALLEL_SHARE = 0.7
 """Share of the seeds in which units forward before their own fsync."""
 
+STREAM_SHARE, GROUP_SHARE = 0.5, 0.25
+"""Share of the seeds with streams, and with groups as well."""
+
 
 def draw(seed: int) -> Options:
     """Return the options of a seed: its knobs are as random as its faults."""
+    options = draw_without_streams(seed)
+    rng = random.Random(f"streams-{seed}")  # noqa: S311
+    drawn = rng.random()
+    if drawn >= STREAM_SHARE:
+        return options
+    options = replace(options, streams=True, streams_first=rng.random() < 0.85)
+    if drawn >= GROUP_SHARE or options.kinds == RESTORE_KINDS:
+        return options
+    return with_groups(options, seed)
+
+
+def with_groups(options: Options, seed: int) -> Options:
+    """Return the options with members, and long enough for their leases to run out."""
+    rng = random.Random(f"groups-{seed}")  # noqa: S311
+    dead_s = rng.choice((0.5, 1.0, 1.0, 2.0))
+    some = tuple(rng.sample(GROUP_KINDS, rng.randint(1, 3)))
+    return replace(
+        options,
+        streams=True,
+        members=rng.randint(2, 4),
+        groups=rng.choice((1, 1, 1, 2)),
+        member=MemberOptions(
+            handle_s=rng.choice((0.001, 0.01, 0.05)), slow_share=rng.choice((0.0, 0.005, 0.03))
+        ),
+        member_dead_s=dead_s,
+        group_kinds=rng.choice((GROUP_KINDS, (*some, "failover_in_hand_over"), some)),
+        seconds=max(options.seconds, dead_s + rng.uniform(0.5, 2.5)),
+        fault_gap_s=rng.choice((0.15, 0.3, 0.6)),
+        read_gap_s=0.15,
+    )
+
+
+def draw_without_streams(seed: int) -> Options:
+    """Return the options of a seed whose clients know no streams."""
     options = _with_restores(seed, _with_knobs(seed, _with_length(seed, draw_first(seed))))
     options = _with_outages(seed, options)
     # Drawn apart: all else of a seed is as it was when chains could only persist in a row.

@@ -21,18 +21,20 @@ from corfu.sequencer.state import ReplicaState
 from corfu.storage_units.process import UnitProcess
 from corfu.storage_units.settings import UnitSettings
 from corfu.tools.lab.history.checker import CheckOptions, check
-from corfu.tools.lab.history.operations import Append, FinalLog, Operation, Outcome, Trim
+from corfu.tools.lab.history.operations import Append, FinalLog, Handling, Operation, Outcome, Trim
 from corfu.tools.lab.workload.workload import (
     FinalLogError,
     Recorder,
     Workload,
     compare_units,
+    create_streams,
     read_whole,
 )
 from corfu.types import Incarnation, Offset, UnitId
 
 from .disk import DiskLatency
 from .faults import Fault, Nemesis, Rotten
+from .groups import GroupFaults, Groups
 from .loop import SimulationError
 from .operator import Operator
 from .options import CALM, Options, draw
@@ -68,6 +70,8 @@ class SeedReport:
     faults: dict[str, int] = field(default_factory=dict)
     injected: tuple[Fault, ...] = ()
     event_list: tuple[str, ...] = ()
+    handled: int = 0
+    """Records that members of groups were handed."""
 
 
 def simulate(seed: int, options: Options | None = None) -> SeedReport:
@@ -79,14 +83,16 @@ def simulate(seed: int, options: Options | None = None) -> SeedReport:
 
     def keep(operation: Operation) -> None:
         history.append(operation)
+        groups.recorded(operation)
         if isinstance(operation, Trim) and operation.reached is not None:
             world.trimmed(Offset(operation.reached))
 
     recorder = Recorder(lambda: world.loop.now, keep)
-    nemesis = Nemesis(world)
+    groups = Groups(world, recorder)
+    nemesis = Nemesis(world, GroupFaults(groups).kinds() if options.members else None)
     problem: str | None = None
     try:
-        world.loop.run(_run(world, nemesis, recorder, history))
+        world.loop.run(_run(world, nemesis, groups, recorder, history))
     except (RuleBroken, FinalLogError, SimulationError) as error:
         problem = f"{type(error).__name__}: {error}"
     except Exception as error:  # noqa: BLE001 - the boundary: whatever escapes is the finding
@@ -106,17 +112,21 @@ def simulate(seed: int, options: Options | None = None) -> SeedReport:
         faults=world.faults,
         injected=tuple(nemesis.injected),
         event_list=tuple(world.events),
+        handled=sum(isinstance(operation, Handling) for operation in history),
     )
     world.loop.close()
     return report
 
 
 async def _run(
-    world: World, nemesis: Nemesis, recorder: Recorder, history: list[Operation]
+    world: World, nemesis: Nemesis, groups: Groups, recorder: Recorder, history: list[Operation]
 ) -> None:
     loop, options = asyncio.get_running_loop(), world.options
     world.start()
     await _alone(world, world.rng.uniform(0, options.alone_s))
+    if options.streams and options.streams_first:
+        await _create_streams(world)
+    groups.begin()
     workloads: list[tuple[Workload, asyncio.Task[None]]] = []
     for number in range(1, options.clients + 1):
         ordered = world.rng.random() < options.ordered_share
@@ -142,6 +152,7 @@ async def _run(
             await asyncio.gather(*(task for _, task in workloads))
             if finishing is not None:
                 await finishing
+            await groups.finish()
             await _redundancy(world)
             await _healed(nemesis.rotten)
             if options.minority_stops:
@@ -155,7 +166,9 @@ async def _run(
         raise RuleBroken(f"liveness: not settled in {options.settle_s} s: {pending}") from None
     _compare_replicas(world)
     gone = () if operator is None else operator.lost_chains()
-    known = CheckOptions(allow_lost_unshown=options.may_lose, lost_chains=gone)
+    known = CheckOptions(
+        allow_lost_unshown=options.may_lose, lost_chains=gone, leases_hold=groups.leases_hold
+    )
     violations = check(history, final, options=known)
     if violations:
         raise RuleBroken("; ".join(str(violation) for violation in violations[:5]))
@@ -171,6 +184,12 @@ async def _alone(world: World, seconds: float) -> None:
         if world.loop.now >= until:
             break
         await asyncio.sleep(0.05)
+
+
+async def _create_streams(world: World) -> None:
+    async with await world.client()[0].open() as log:
+        await log.tail()
+        await create_streams(log)
 
 
 async def _work(world: World, history: list[Operation]) -> None:
@@ -384,6 +403,7 @@ def _compare_replicas(world: World) -> None:
         process = host.process
         assert isinstance(process, ReplicaProcess)
         applied, digest = process.core.group.applied, process.core.state.digest()
+        digest ^= process.core.directory.digest
         if applied in seen and seen[applied][0] != digest:
             raise RuleBroken(f"{host.name} and {seen[applied][1]} differ at slot {applied}")
         seen[applied] = (digest, host.name)
@@ -506,6 +526,9 @@ def _simpler(options: Options) -> Iterator[Callable[[Options], Options]]:
     """Yield ways to make options simpler, those that save most first."""
     plain: dict[str, tuple[object, ...]] = {
         "goals": ((),),
+        "members": (0, 1, 2),
+        "groups": (1,),
+        "streams": (False,),
         "minority_stops": (False,),
         "visits": (False,),
         "cancel_share": (0.0,),

@@ -37,6 +37,7 @@ class Totals:
     virtual_s: float = 0.0
     operations: int = 0
     appended: int = 0
+    handled: int = 0
     faults: Counter[str] = field(default_factory=Counter)
     failures: list[SeedReport] = field(default_factory=list)
 
@@ -47,6 +48,7 @@ class Totals:
         self.virtual_s += report.virtual_s
         self.operations += report.operations
         self.appended += report.appended
+        self.handled += report.handled
         self.faults.update(report.faults)
         if report.problem is not None:
             self.failures.append(report)
@@ -60,6 +62,7 @@ class Totals:
             "simulated_hours": round(self.virtual_s / 3600, 3),
             "operations": self.operations,
             "records_appended": self.appended,
+            "records_handled": self.handled,
             "faults": dict(sorted(self.faults.items())),
             "seconds": round(seconds, 1),
             "events_per_second": round(self.events / seconds) if seconds else None,
@@ -279,6 +282,7 @@ def _show(totals: Totals, seconds: float, output: str) -> None:
     click.echo(
         f"{totals.seeds} seeds, {len(totals.failures)} failed; {totals.events} events,"
         f" {totals.operations} operations, {totals.appended} records,"
+        f" {totals.handled} handed to members,"
         f" {report['simulated_hours']} simulated hours in {seconds:.1f} s"
         f" ({totals.events / max(seconds, 1e-9):.0f} events/s)"
     )

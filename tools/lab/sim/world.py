@@ -10,6 +10,7 @@ import math
 import random
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from types import ModuleType
 
 from msgspec.structs import replace
@@ -17,12 +18,14 @@ from msgspec.structs import replace
 from corfu.client.cluster import ClientSettings, Cluster
 from corfu.client.log_client import LogClient
 from corfu.client.plain import Compiled
+from corfu.client.words import Voice
 from corfu.config import LinkSettings
 from corfu.journal.format import JournalSettings
 from corfu.lane import native
 from corfu.layout import Replica, Unit
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import open_endpoint
+from corfu.sequencer.directory import Directory
 from corfu.sequencer.process import ReplicaProcess, format_joining, format_replica
 from corfu.sequencer.replica import ReplicaCore
 from corfu.sequencer.settings import SequencerSettings
@@ -31,7 +34,17 @@ from corfu.sequencer.storage import ExpelledError, ReplicaIdentity
 from corfu.storage_units.process import UnitProcess, format_unit
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.standing import Standing
-from corfu.types import Address, ClusterId, Epoch, Incarnation, Offset, ReplicaId, SyncMode, UnitId
+from corfu.types import (
+    Address,
+    ClusterId,
+    Epoch,
+    Incarnation,
+    Offset,
+    ReplicaId,
+    Slot,
+    SyncMode,
+    UnitId,
+)
 
 from .disk import Crashed, DiskLatency, SimDisk, SimDiskWorker
 from .loop import ProcessTasks, VirtualLoop
@@ -62,10 +75,13 @@ class World:
         self.replicas = [self._replica_host(n) for n in range(1, options.replicas + 1)]
         count = options.chains * options.units_per_chain + options.spares
         self.units = [self._unit_host(n) for n in range(1, count + 1)]
-        self._clients = 0
         self.checks_timers = True
         """Whether a timer that was not moved ends the run; off where work is counted."""
         self.client_addresses: list[Address] = []
+        self.fastest_replica_clock = 1.0
+        self.on_chosen: Callable[[Slot, bytes, Directory], None] | None = None
+        """Is told of each slot of the Paxos log, when the first replica has applied it."""
+        self._directories: dict[Slot, tuple[str, tuple[int, int]]] = {}
         self._format()
 
     @property
@@ -128,6 +144,15 @@ class World:
         if late is not None:
             self.fail(RuleBroken(f"trim: {late}"))
 
+    def applied(self, host: Host, slot: Slot, value: bytes, directory: Directory) -> None:
+        """Equal slots have equal directories, also after a restart or an image."""
+        own = directory.digest, hash(directory.pack())
+        if slot not in self._directories and self.on_chosen is not None:
+            self.on_chosen(slot, value, directory)
+        first, known = self._directories.setdefault(slot, (host.name, own))
+        if own != known:
+            self.fail(RuleBroken(f"directories of {host.name} and {first} differ at slot {slot}"))
+
     def start(self) -> None:
         """Start every process."""
         for host in self.hosts:
@@ -139,28 +164,27 @@ class World:
 
     def client(self, *, ordered: bool = False) -> tuple[LogClient, Driver, ProcessTasks]:
         """Make a client, not opened yet, on a machine of its own, and its process group."""
-        self._clients += 1
-        name = f"client{self._clients}"
-        group = self.loop.group(name)
-        log, driver = group.run(self._open_client, self._clients, ordered)
+        group = self.loop.group(f"client{len(self.client_addresses) + 1}")
+        log, driver = group.run(self.open_client, ordered)
         return log, driver, group
 
     def admin(self) -> tuple[Cluster, ProcessTasks]:
         """Make what an admin command works with, on a machine of its own, and its process group."""
-        self._clients += 1
-        group = self.loop.group(f"admin{self._clients}")
-        return group.run(self._open_admin, self._clients), group
+        group = self.loop.group(f"admin{len(self.client_addresses) + 1}")
+        return group.run(self._open_admin), group
 
-    def _open_admin(self, number: int) -> Cluster:
-        driver = self._open_driver(number, self.native())
+    def _open_admin(self) -> Cluster:
+        driver = self.open_driver(self.native())
 
         def learn(cluster: ClusterId) -> None:
             driver.link.cluster = cluster
 
         return Cluster(driver, ClientSettings(), self.rng, self.sequencers, learn)
 
-    def _open_driver(self, number: int, module: ModuleType | None) -> Driver:
-        self.client_addresses.append(Address(f"10.0.3.{number}", 7000))
+    def open_driver(self, module: ModuleType | None) -> Driver:
+        """Open a socket for the process that calls, at a new last of `client_addresses`."""
+        net, number = divmod(len(self.client_addresses), 250)
+        self.client_addresses.append(Address(f"10.0.{3 + net}.{number + 1}", 7000))
         return open_endpoint(
             self.network.endpoint(self.client_addresses[-1]),
             cluster=None,
@@ -172,9 +196,10 @@ class World:
             native=module,
         )
 
-    def _open_client(self, number: int, ordered: bool) -> tuple[LogClient, Driver]:
+    def open_client(self, ordered: bool, voice: Voice | None = None) -> tuple[LogClient, Driver]:
+        """Make a client, not opened yet, in the process that calls."""
         module = self.native()
-        driver = self._open_driver(number, module)
+        driver = self.open_driver(module)
         settings = replace(
             self.options.client,
             ordered=ordered,
@@ -198,6 +223,7 @@ class World:
             on_cluster=learn,
             on_close=stop,
             compiled=None if module is None else Compiled(module, driver, self.link_settings()),
+            voice=voice,
         )
         return log, driver
 
@@ -303,6 +329,14 @@ class World:
             if isinstance(host.process, ReplicaProcess)
         ]
 
+    def leaders(self) -> list[Host]:
+        """Return the replicas that believe that they lead."""
+        return [
+            host
+            for host in self.replicas
+            if isinstance(host.process, ReplicaProcess) and host.process.core.leads
+        ]
+
     def _sequencer_settings(self) -> SequencerSettings:
         options = self.options
         return replace(
@@ -315,6 +349,9 @@ class World:
             change_gap_s=options.change_gap_s,
             boot_grace_s=options.boot_grace_s,
             snapshot_slots=options.snapshot_slots,
+            member_dead_s=options.member_dead_s
+            if options.members
+            else options.sequencer.member_dead_s,
         )
 
     def _unit_settings(self) -> UnitSettings:
@@ -479,6 +516,8 @@ class Host:
             self.process = self.group.run(self.build, self, self.datagrams, self.worker)
             self.group.run(self.process.start)
             self._check_timers()
+            if isinstance(self.process, ReplicaProcess):
+                self.process.core._learner.watch = partial(world.applied, self)
         except Crashed:
             world.note(self.name, "crashed while it started")
             self.kill()
@@ -547,6 +586,8 @@ class Host:
         if self.group is not None:
             self.world.note(self.name, f"clock at rate {rate}")
             self.group.set_clock(rate)
+            if isinstance(self.process, ReplicaProcess):
+                self.world.fastest_replica_clock = max(self.world.fastest_replica_clock, rate)
 
     def crash_after_sends(self, count: int | None) -> None:
         """Kill the process when it has sent so many datagrams more, before it can do anything.

@@ -12,6 +12,7 @@ import random
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple
 
 import xxhash
 
@@ -27,12 +28,14 @@ from corfu.errors import (
     UnwrittenError,
     UsageError,
 )
+from corfu.labels import Headers, NewRecord, slot_of
 from corfu.layout import Layout
 from corfu.log import EARLIEST, LATEST, Edge, Log, OnLost
 from corfu.log import Place as LogPlace
 from corfu.messages import Inspect, Inspected, InspectedOffset, Reason, Refused
 from corfu.ports import UnansweredError
 from corfu.runtime.driver import Driver
+from corfu.streams import StreamRecord
 from corfu.tools.lab.history.operations import (
     Append,
     Fill,
@@ -74,6 +77,48 @@ def _filling(key: str, length: int) -> bytes:
     return (pattern * (length // len(pattern) + 1))[:length]
 
 
+STREAMS = ("busy", "steady", "quiet")
+_STREAM_DRAWS = ("busy",) * 9 + ("steady",) * 3 + ("quiet",) + ("",) * 3
+_KEYS = 12
+"""Few, so that records of one key follow each other closely."""
+
+
+class Labelling(NamedTuple):
+    """What a record is appended with, where clients use streams; stream "": none."""
+
+    stream: str
+    key: bytes | None
+    headers: Headers
+    time: float | None
+
+
+def labelling_of(name: str) -> Labelling:
+    """Return what follows from the name of a record, so that every reader can check it."""
+    stream, key, headers, time, *_ = xxhash.xxh3_64_digest(name.encode())
+    return Labelling(
+        _STREAM_DRAWS[stream % len(_STREAM_DRAWS)],
+        b"key-%d" % (key % _KEYS) if key >= 24 else None,
+        (("name", name.encode()), ("name", None))[: headers % 3],
+        float(time) if time % 2 else None,
+    )
+
+
+def name_of(record: Record | StreamRecord) -> str:
+    """Return `key_of` a record's data; a name that nobody made if its label was changed."""
+    name = key_of(record.data or b"")
+    if isinstance(record, StreamRecord):
+        made = labelling_of(name)
+        if made != (record.stream, record.key, record.headers, made.time and record.time):
+            return f"mislabelled:{name}"
+    return name
+
+
+async def create_streams(log: Log) -> None:
+    """Create all of `STREAMS`; raises UnavailableError."""
+    for name in STREAMS:
+        await log.stream(name).create(timeout=_TIMEOUT_S)
+
+
 # Taking down what a client under test does and is told, as the history checker reads it.
 
 FOLLOWED_MAX = 500
@@ -104,21 +149,27 @@ class Followed:
     """What one follow has given, recorded as scans that lie side by side."""
 
     def __init__(
-        self, recorder: Recorder, client: str, start: Offset, invoked: float | None = None
+        self,
+        recorder: Recorder,
+        client: str,
+        start: Offset,
+        invoked: float | None = None,
+        streams: tuple[str, ...] = (),
     ) -> None:
         """Begin at an offset; `invoked`: when the follow began (None: now)."""
         self._recorder = recorder
         self._client = client
+        self._streams = streams
         # Of every part: what a later one gives may have been fetched long before.
         self._invoked = recorder.now() if invoked is None else invoked
         self._begin: RecordKey = (start, 0)
         self._items: list[tuple[RecordKey, str]] = []
         self.reached = self._begin
 
-    def add(self, record: Record) -> None:
+    def add(self, record: Record | StreamRecord) -> None:
         """Take down one record."""
         place = record.position
-        self._items.append(((place.offset, place.index), key_of(record.data)))
+        self._items.append(((place.offset, place.index), name_of(record)))
         self.reached = (place.offset, place.index + 1)
         if len(self._items) >= FOLLOWED_MAX:
             self.end()
@@ -143,6 +194,7 @@ class Followed:
                 tuple(self._items),
                 cached=True,
                 followed=True,
+                streams=self._streams,
             )
         )
         self._begin, self._items = self.reached, []
@@ -196,6 +248,9 @@ class WorkloadOptions:
 
     visits: bool = False
     """Whether a client opens other logs, too, which it closes with appends in flight."""
+
+    streams: bool = False
+    """Whether most records are of `STREAMS`, which are read with and without a filter."""
 
 
 MARKS = {
@@ -251,6 +306,7 @@ class RecordedLog:
     async def append(self, count: int) -> None:
         """Append so many records in one call."""
         keys, records = zip(*(self._new_record() for _ in range(count)), strict=True)
+        labels = [labelling_of(key) for key in keys] if self._options.streams else []
         patience = (self._options.append_timeout_s, self._rng.uniform(0.05, 1.0), 30.0)
         timeout = self._rng.choice(patience)
         places: list[RecordKey | None] = [None] * count
@@ -260,7 +316,9 @@ class RecordedLog:
         ended = False
         invoked = self._recorder.now()
         try:
-            if count == 1 and self._numbers % 3 == 0:
+            if any(each.stream for each in labels):
+                positions = await self._append_labelled(records, labels, timeout)
+            elif count == 1 and self._numbers % 3 == 0:
                 # At once, as the call is recorded: while it waited, a later one could go before it.
                 submitted = self.log.submit(records[0], timeout=timeout)
                 await self.log.drain()
@@ -293,8 +351,27 @@ class RecordedLog:
                     # by its own rule, and only calls in sequence are ordered here.
                     self._ordered,
                     tuple(map(len, chunks(records, ENTRY_BYTES_MAX))),
+                    tuple(
+                        (each.stream, slot_of(each.key) if each.key else None) for each in labels
+                    ),
                 )
             )
+
+    async def _append_labelled(
+        self, records: tuple[bytes, ...], labels: list[Labelling], timeout_s: float
+    ) -> list[Position]:
+        if len(records) == 1:
+            name, key, headers, time = labels[0]
+            stream = self.log.stream(name)
+            call = stream.append if self._numbers % 3 else stream.submit
+            return [await call(records[0], key=key, headers=headers, time=time, timeout=timeout_s)]
+        made: list[bytes | NewRecord] = [
+            self.log.stream(name).record(data, key=key, headers=headers, time=time)
+            if name
+            else data
+            for data, (name, key, headers, time) in zip(records, labels, strict=True)
+        ]
+        return await self.log.append_many(made, timeout=timeout_s)
 
     async def read_record(self) -> None:
         """Read one record. Indexes above 0 are asked for only where a record was appended."""
@@ -356,7 +433,19 @@ class RecordedLog:
         self._recorder.keep(Tail(invoked, self._recorder.now(), self._name, offset, confirmed))
         return offset
 
-    async def scan(self) -> None:
+    def some_streams(self) -> tuple[str, ...]:
+        """Draw the streams of a reader."""
+        return tuple(self._rng.sample(STREAMS, self._rng.choice((1, 1, 2, 3))))
+
+    async def scan_streams(self) -> None:
+        """Scan with a filter, once the streams are there."""
+        try:
+            await create_streams(self.log)
+        except UnavailableError:
+            return
+        await self.scan(self.some_streams())
+
+    async def scan(self, streams: tuple[str, ...] = ()) -> None:
         """Scan a part of the log below the tail, between offsets or positions."""
         rng = self._rng
         first = max(self._options.first, self._place().offset - rng.randint(0, 200))
@@ -382,19 +471,22 @@ class RecordedLog:
         on_lost: OnLost = "skip" if rng.random() < 0.7 else "raise"
         ended = False
         try:
-            async for record in self._scanned(start, None if to_tail else end, on_lost):
+            async for record in self._scanned(start, None if to_tail else end, on_lost, streams):
                 place = (record.position.offset, record.position.index)
-                items.append((place, key_of(record.data)))
+                items.append((place, name_of(record)))
                 reached = (place[0], place[1] + 1)
             ended = True
             reached = reached if to_tail else claimed
+            if to_tail and streams:
+                # Its last record does not tell how far it has looked.
+                reached, to_tail = max(reached, (tail, 0)), False
         except TrimmedError as error:
             if not items:
                 begin = reached = (error.trim_mark, 0)
             self._note_trimmed(error, invoked)
         except (UnavailableError, LostError):
             pass  # what it gave before is recorded all the same
-        self._keep_scan(invoked, begin, reached, items, to_tail=to_tail and ended)
+        self._keep_scan(invoked, begin, reached, items, to_tail=to_tail and ended, streams=streams)
 
     def _note_trimmed(self, error: TrimmedError, invoked: float) -> None:
         """Record what a scan that ended so has said of the offsets below the mark."""
@@ -411,7 +503,7 @@ class RecordedLog:
         try:
             async for record in self._scanned(EARLIEST, None, "skip"):
                 place = (record.position.offset, record.position.index)
-                items.append((place, key_of(record.data)))
+                items.append((place, name_of(record)))
             ended = True
         except TrimmedError as error:
             self._note_trimmed(error, invoked)
@@ -465,18 +557,21 @@ class RecordedLog:
             completed = self._recorder.now() if ended else None
             self._recorder.keep(Trim(invoked, completed, self._name, mark, reached))
 
-    async def follow(self, start: Offset | None) -> Offset | None:
+    async def follow(self, start: Offset | None, streams: tuple[str, ...] = ()) -> Offset | None:
         """Follow from an offset, None: from the tail on, until that ends; return where to go on."""
         # What a follow from the tail on gives first is where it began.
-        followed = None if start is None else Followed(self._recorder, self._name, start)
+        followed = (
+            None if start is None else Followed(self._recorder, self._name, start, None, streams)
+        )
         invoked = self._recorder.now()
         try:
-            async for record in self._followed(LATEST if start is None else start):
+            async for record in self._followed(LATEST if start is None else start, streams):
                 if followed is None:
                     begin = record.position.offset
-                    followed = Followed(self._recorder, self._name, begin, invoked)
+                    followed = Followed(self._recorder, self._name, begin, invoked, streams)
                 followed.add(record)
-                self.followed = max(self.followed, followed.reached)
+                if not streams:
+                    self.followed = max(self.followed, followed.reached)
         except TrimmedError as error:
             if followed is not None:
                 followed.trimmed(error)
@@ -514,6 +609,7 @@ class RecordedLog:
         items: list[tuple[RecordKey, str]],
         *,
         to_tail: bool,
+        streams: tuple[str, ...] = (),
     ) -> None:
         self._recorder.keep(
             Scan(
@@ -525,13 +621,25 @@ class RecordedLog:
                 tuple(items),
                 cached=True,
                 to_tail=to_tail,
+                streams=streams,
             )
         )
 
     async def _scanned(
-        self, start: LogPlace | Edge, end: LogPlace | None, on_lost: OnLost
-    ) -> AsyncGenerator[Record, None]:
+        self,
+        start: LogPlace | Edge,
+        end: LogPlace | None,
+        on_lost: OnLost,
+        streams: tuple[str, ...] = (),
+    ) -> AsyncGenerator[Record | StreamRecord, None]:
         """Scan, by records or by batches of them."""
+        if streams:
+            async with contextlib.aclosing(
+                self.log.scan(start, end, streams=streams, on_lost=on_lost, timeout=_TIMEOUT_S)
+            ) as filtered:
+                async for each in filtered:
+                    yield each
+            return
         if self._rng.random() < 0.5:
             async with contextlib.aclosing(
                 self.log.scan(start, end, on_lost=on_lost, timeout=_TIMEOUT_S)
@@ -546,8 +654,18 @@ class RecordedLog:
                 for record in batch:
                     yield record
 
-    async def _followed(self, start: LogPlace | Edge) -> AsyncGenerator[Record, None]:
+    async def _followed(
+        self, start: LogPlace | Edge, streams: tuple[str, ...]
+    ) -> AsyncGenerator[Record | StreamRecord, None]:
         """Follow, by records or by batches of them."""
+        if streams:
+            await create_streams(self.log)
+            async with contextlib.aclosing(
+                self.log.follow(start, streams=streams, on_lost="skip")
+            ) as filtered:
+                async for each in filtered:
+                    yield each
+            return
         if self._rng.random() < 0.5:
             async with contextlib.aclosing(self.log.follow(start, on_lost="skip")) as records:
                 async for record in records:
@@ -570,7 +688,7 @@ class FollowerStalledError(Exception):
 
 
 class Workload:
-    """One client's tasks: appenders, a reader, a follower, and a visitor of other logs."""
+    """One client's tasks: appenders, a reader, followers, and a visitor of other logs."""
 
     def __init__(
         self,
@@ -607,16 +725,20 @@ class Workload:
             loop.create_task(step, name=f"{self._name}.{number}")
             for number, step in enumerate(working)
         ]
-        follower = loop.create_task(self._follow_on(recorded), name=f"{self._name}.follow")
+        followers = [
+            loop.create_task(self._follow_on(recorded, streams), name=f"{self._name}.follow")
+            for streams in ([(), recorded.some_streams()] if self._options.streams else [()])
+        ]
         await self._stopping.wait()
         await asyncio.gather(*tasks)
         if self._options.catch_up_s and self._known:
             await self._catch_up(recorded, max(self._known))
-        follower.cancel()
-        await asyncio.wait({follower})
-        if not follower.cancelled():
-            # It never ends by itself: what ended it is the finding.
-            follower.result()
+        for follower in followers:
+            follower.cancel()
+            await asyncio.wait({follower})
+            if not follower.cancelled():
+                # It never ends by itself: what ended it is the finding.
+                follower.result()
         await log.close()
 
     def end(self) -> None:
@@ -664,6 +786,8 @@ class Workload:
     async def _read_on(self, recorded: RecordedLog) -> None:
         choices: list[Step] = [recorded.read_record] * 3 + [recorded.tail] * 2
         choices += [recorded.read_entry, recorded.scan, recorded.fill, recorded.seek]
+        if self._options.streams:
+            choices += [recorded.scan_streams] * 2
         if self._rng.random() < self._options.trim_clients:
             choices.append(recorded.trim)
         while not self._stopping.is_set():
@@ -686,7 +810,7 @@ class Workload:
         if not task.cancelled() and (error := task.exception()) is not None:
             raise error
 
-    async def _follow_on(self, recorded: RecordedLog) -> None:
+    async def _follow_on(self, recorded: RecordedLog, streams: tuple[str, ...]) -> None:
         """Follow until cancelled; begin again behind the trim mark when it is overtaken."""
         first = Offset(self._options.first)
         # Whether it comes to the last append is asked of those that begin below it.
@@ -694,7 +818,7 @@ class Workload:
         start = None if latest else first
         # One that is to catch up goes on until it is cancelled.
         while self._options.catch_up_s or not self._stopping.is_set():
-            start = await recorded.follow(start)
+            start = await recorded.follow(start, streams)
 
     async def _visit_on(self) -> None:
         """Open another log, append, and close it while the appends are under way."""

@@ -1,0 +1,81 @@
+"""Groups under each of their faults; and that the simulator sees what it is meant to."""
+
+from __future__ import annotations
+
+from itertools import count
+
+import pytest
+
+from corfu.client import share
+from corfu.sequencer import sharing
+from corfu.sequencer.directory import Directory
+from corfu.tools.lab.sim.groups import STAGES, MemberHost
+from corfu.tools.lab.sim.options import GROUP_KINDS, draw
+from corfu.tools.lab.sim.seed import simulate
+from corfu.tools.lab.workload.members import MemberOptions
+from tests.planted.bug import run_of
+from tests.planted.streams import members_with
+from tests.size import sized
+
+
+def sound(seed, options):
+    report = simulate(seed, options)
+    assert report.problem is None, seed
+    return report
+
+
+def test_draw_gives_half_of_the_seeds_streams_and_a_quarter_groups():
+    drawn = [draw(seed) for seed in range(200)]
+    assert 80 < sum(each.streams for each in drawn) < 120
+    assert 35 < sum(each.members > 0 for each in drawn) < 65
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("kind", GROUP_KINDS)
+def test_simulate_group_with_one_kind_of_fault_breaks_no_rule(kind):
+    reports = [sound(seed, members_with(kind, seconds=1.2)) for seed in range(sized(1, 1, 10))]
+    assert any(kind in each.faults and each.handled > 10 for each in reports)
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("seed", range(sized(1, 2, 40)))
+def test_simulate_group_whose_queues_and_commands_are_always_full_breaks_no_rule(seed, monkeypatch):
+    small = {"QUEUED_BYTES_MAX": 2000, "_KEPT_BYTES": 500, "STUCK_S": 0.05, "_NEAR_OFFSETS": 2}
+    for name, value in small.items():
+        monkeypatch.setattr(share, name, value)
+    monkeypatch.setattr(sharing, "COMMAND_BYTES_MAX", 120)
+    slow = MemberOptions(slow_share=0.05, slow_s_max=0.5)
+    sound(seed, members_with(*GROUP_KINDS, members=3, member=slow))
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_simulate_leaders_fail_at_every_stage_of_a_change_of_hands():
+    options = members_with("failover_in_hand_over", members=3, seconds=4.0, fault_gap_s=0.7)
+    faults = {kind for seed in range(20) for kind in sound(seed, options).faults}
+    assert faults >= {f"failover when {stage}" for stage in STAGES}
+
+
+@pytest.mark.more
+def test_simulate_same_seed_with_members_gives_the_same_run():
+    options = members_with(*GROUP_KINDS, members=3, groups=2, seconds=1.0, fault_gap_s=0.1)
+    assert sound(1, options) == sound(1, options)
+
+
+@pytest.mark.more
+def test_simulate_lease_by_a_clock_that_does_not_count_sleep_is_found_out(monkeypatch):
+    opened = MemberHost._open
+
+    def open_with_the_clock_of_timers(host):
+        host.now = host._world.loop.time
+        return opened(host)
+
+    monkeypatch.setattr(MemberHost, "_open", open_with_the_clock_of_timers)
+    problems = (simulate(seed, members_with("member_sleeps")).problem for seed in range(20))
+    assert next(filter(None, problems)).startswith("RuleBroken: lease:")
+
+
+def test_simulate_replicas_whose_directories_differ_are_found_out(monkeypatch):
+    ids = count(1)
+    monkeypatch.setattr(Directory, "new_id", lambda _: next(ids))
+    assert "directories of replica" in simulate(0, run_of(streams=True)).problem

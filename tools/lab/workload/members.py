@@ -1,0 +1,213 @@
+"""Groups under test: members that record what they are handed, and who watches and resets them.
+
+The simulator runs both in virtual time, the nemesis against real processes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass
+
+from corfu.client.log_client import LogClient
+from corfu.errors import UnavailableError, UsageError
+from corfu.member import Member
+from corfu.messages import GROUP_SLOTS, GetGroup, GroupDone, GroupIs, Message, ResetGroup, SlotRun
+from corfu.streams import StreamRecord
+from corfu.tools.lab.history.operations import Cursors, Handling, Join, RecordKey, Reset
+from corfu.types import Offset, Position
+
+from .workload import STREAMS, Recorder, create_streams, name_of
+
+GROUPS = {"first": ("busy", "quiet"), "second": ("quiet", "steady")}
+"""The streams of each group."""
+
+_ASK_S = 5.0
+_LOOK_S = 0.2
+_FAILING_SHARE = 0.02
+_TRIES = 100
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MemberOptions:
+    """How long members hold their records."""
+
+    handle_s: float = 0.005
+    """The mean of the usual time."""
+
+    slow_share: float = 0.005
+    slow_s_max: float = 1.5
+
+
+class _DrawnError(Exception):
+    """A handler fails because it was drawn to."""
+
+
+def place_of(position: Position) -> RecordKey:
+    """Return a position as histories have it."""
+    return position.offset, position.index
+
+
+class MemberWorkload:
+    """One member from joining to leaving: a loop, or `run` with several records in hand."""
+
+    def __init__(
+        self,
+        name: str,
+        group: str,
+        open_log: Callable[[], Awaitable[LogClient]],
+        recorder: Recorder,
+        options: MemberOptions,
+        seed: int,
+        handed: Callable[[StreamRecord], None] = lambda _: None,
+    ) -> None:
+        """Make a member of one of `GROUPS`; `handed` is called in the moment it gets a record."""
+        self._name = name
+        self._group = group
+        self._open_log = open_log
+        self._recorder = recorder
+        self._options = options
+        self._handed = handed
+        self._rng = random.Random(f"member-{seed}-{name}")  # noqa: S311
+        self._member: Member | None = None
+        self._stopping = False
+        self._stamp = recorder.now()
+
+    async def run(self) -> None:
+        """Handle records until `end` is called."""
+        while not self._stopping:
+            # Nobody answered when it joined, or when it left: the latter is like a crash.
+            with suppress(UnavailableError):
+                async with await self._open_log() as log:
+                    await create_streams(log)
+                    await self._take_part(log)
+
+    def end(self) -> None:
+        """Stop cleanly, after the records in hand."""
+        self._stopping = True
+        if self._member is not None:
+            self._member.stop()
+
+    async def _take_part(self, log: LogClient) -> None:
+        rng, streams, invoked = self._rng, GROUPS[self._group], self._now()
+        async with log.group(
+            self._group,
+            streams=rng.sample(streams, len(streams)),
+            on_slots=rng.choice((None, None, self._on_slots)),
+            on_lost="skip",
+            on_trimmed="skip",
+            name=self._name,
+        ) as member:
+            self._recorder.keep(Join(invoked, self._now(), self._name, self._group, streams))
+            self._member = member
+            if self._stopping:
+                return
+            if parallel := rng.choice((0, 0, 1, 4, 16)):
+                await member.run(self._handle, parallel=parallel, tries=_TRIES)
+            while not self._stopping:
+                with suppress(_DrawnError):
+                    async for record in member:
+                        await self._handle(record)
+
+    async def _on_slots(self, _gained: frozenset[int], _lost: frozenset[int]) -> None:
+        await asyncio.sleep(self._rng.expovariate(1 / self._options.handle_s))
+
+    async def _handle(self, record: StreamRecord) -> None:
+        rng, options = self._rng, self._options
+        asked, invoked, done = self._stamp, self._now(), False
+        self._handed(record)
+        assert record.fence is not None
+        try:
+            if rng.random() < options.slow_share:
+                await asyncio.sleep(rng.uniform(0, options.slow_s_max))
+            elif rng.random() < 0.8:
+                await asyncio.sleep(rng.expovariate(1 / options.handle_s))
+            if rng.random() < _FAILING_SHARE:
+                raise _DrawnError
+            done = True
+        finally:
+            what = place_of(record.position), name_of(record), record.slot, record.fence
+            self._recorder.keep(
+                Handling(invoked, self._now(), self._name, self._group, *what, asked, done)
+            )
+
+    def _now(self) -> float:
+        self._stamp = self._recorder.now()
+        return self._stamp
+
+
+class Overseer:
+    """Does to groups what an operator does, and records it. Its calls raise UnavailableError."""
+
+    NAME = "overseer"
+
+    def __init__(self, log: LogClient, recorder: Recorder) -> None:
+        self._log = log
+        self._recorder = recorder
+
+    async def look(self, group: str) -> GroupIs | None:
+        """Return how a group stands; None if it is not there yet."""
+        invoked = self._recorder.now()
+        seen = await self._ask(GetGroup(self._log.endpoint.new_request(), group))
+        if not isinstance(seen, GroupIs):
+            return None
+        runs = tuple(
+            (each.run.first, each.run.fence, place_of(each.run.cursor)) for each in seen.runs
+        )
+        self._recorder.keep(Cursors(invoked, self._recorder.now(), self.NAME, group, runs))
+        return seen
+
+    async def caught_up(self, group: str) -> None:
+        """Wait until all cursors of a group are at the present tail, whoever does not answer."""
+        tail: Offset | None = None
+        while True:
+            with suppress(UnavailableError):
+                tail = await self._log.tail(timeout=_ASK_S) if tail is None else tail
+                seen = await self.look(group)
+                if seen is not None and seen.summary.cursor.offset >= tail:
+                    return
+            await asyncio.sleep(_LOOK_S)
+
+    async def reset(self, group: str, rng: random.Random) -> None:
+        """Set a group back; now and then to the end, or one slot past its record in hand."""
+        if (seen := await self.look(group)) is None:
+            return
+        in_hand = [held for member in seen.members for held in member.in_hand]
+        slot, to = None, Position(Offset(max(0, seen.summary.cursor.offset - rng.randrange(30))), 0)
+        if in_hand and rng.random() < 0.3:
+            slot, (offset, index), _ = max(in_hand, key=lambda held: held.for_ms)
+            to = Position(offset, index + 1)
+        elif rng.random() < 0.15:
+            to = Position(await self._log.tail(timeout=_ASK_S), 0)
+        slots = (0, GROUP_SLOTS) if slot is None else (slot, slot + 1)
+        message = ResetGroup(
+            self._log.endpoint.new_request(),
+            group,
+            seen.summary.group,
+            SlotRun(*slots, seen.fence, to),
+            forward_only=slot is not None,
+            nonce=rng.getrandbits(63) + 1,
+        )
+        invoked, completed = self._recorder.now(), None
+        try:
+            if isinstance(await self._ask(message), GroupDone):
+                completed = self._recorder.now()
+        finally:
+            self._recorder.keep(
+                Reset(invoked, completed, self.NAME, group, seen.fence, place_of(to), slot)
+            )
+
+    async def join_with_other_streams(self, group: str, rng: random.Random) -> None:
+        """Try to join a group that is there with too few or too many streams."""
+        if await self.look(group) is None:
+            return
+        streams, invoked = rng.choice((GROUPS[group][:1], STREAMS)), self._recorder.now()
+        with suppress(UsageError):
+            async with self._log.group(group, streams=streams):
+                self._recorder.keep(Join(invoked, self._recorder.now(), self.NAME, group, streams))
+
+    async def _ask(self, message: Message) -> Message:
+        deadline = self._log.endpoint.now() + _ASK_S
+        return await self._log.directory.ask(message, deadline, "oversee a group")
