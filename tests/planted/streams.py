@@ -1,0 +1,136 @@
+"""Planted bugs in filtered reading and in groups."""
+
+from __future__ import annotations
+
+from corfu.client.filtered import _Search
+from corfu.client.share import Share
+from corfu.sequencer.group_desk import GroupDesk
+from corfu.sequencer.runs import Statement
+from corfu.sequencer.sharing import Sharing
+from corfu.storage_units.reads import FilteredReads
+from corfu.tools.lab.workload.members import MemberOptions
+
+from .bug import LOSSY, NEVER_S, Bug, run_of
+from .planting import edit
+
+_READERS = run_of(streams=True, fault_gap_s=NEVER_S, seconds=1.0, network=LOSSY)
+
+
+def members_with(*kinds, **changes):
+    """Return the options of a run in which nothing but this happens to a group."""
+    own = {"members": 2, "member_dead_s": 0.5, "clients": 1, "read_gap_s": 1.0, **changes}
+    return run_of(streams=True, group_kinds=kinds, group_fault_share=1.0, **own)
+
+
+BUGS = (
+    Bug(
+        name="filter-passes-empty",
+        broken="A tail unit looks past an EMPTY offset, and leaves out the entry that comes late.",
+        edits=(
+            edit(
+                FilteredReads,
+                "_look",
+                (
+                    "offsets = self._streams.wanted(",
+                    "after = end + seat.step\n"
+                    "    if after < message.end and self._state(seat, after) is State.DATA:\n"
+                    "        end = planted(after)\n"
+                    "    offsets = self._streams.wanted(",
+                ),
+            ),
+        ),
+        options=_READERS,
+    ),
+    Bug(
+        name="left-out-in-the-cache",
+        broken="An offset that a filter left out enters the client's cache, without its records.",
+        edits=(
+            edit(
+                _Search,
+                "_take",
+                (
+                    "self.at = reached",
+                    "self.at = reached\n"
+                    "    if planted.when(not taken[-1].records):\n"
+                    "        self._reader._cache.offer(taken[-1:], 0)",
+                ),
+            ),
+        ),
+        options=_READERS,
+    ),
+    Bug(
+        name="lease-from-the-answer",
+        broken="A member counts its lease from when the answer came, not from when its word left.",
+        edits=(edit(Share, "heard", ("sent + answer", "planted(self.now()) + answer")),),
+        options=members_with("member_frozen", "member_sleeps", "member_cut_off"),
+    ),
+    Bug(
+        name="lease-without-majority",
+        broken="A leader answers a member's word without asking whether it still leads.",
+        edits=(
+            edit(Sharing, "hear", ("self._desk.confirm(", "(lambda done, _: done(planted()))(")),
+        ),
+        options=members_with("member_with_stale_leader", fault_gap_s=1.5, seconds=3.0),
+    ),
+    Bug(
+        name="taken-up-after-let-go",
+        broken="A member takes up slots again under the fence under which it has let go of them.",
+        edits=(
+            edit(
+                Share,
+                "heard",
+                (
+                    "if run.fence > self._fences[number]:",
+                    "if run.fence > self._fences[number] or planted.when("
+                    "number in wanted and number in before and before[number].closed):",
+                ),
+            ),
+        ),
+        options=members_with(
+            "member_stops",
+            "failover_in_hand_over",
+            members=3,
+            member=MemberOptions(handle_s=0.05),
+        ),
+    ),
+    Bug(
+        name="cursor-without-fence",
+        broken="A cursor is stored whatever fence it was stated under, and so undoes a reset.",
+        edits=(
+            edit(
+                Statement,
+                "holds",
+                ("run.fence <= stated.fence", "(run.fence <= stated.fence or planted())"),
+            ),
+            # Or the fence that falls would give it away before any harm is done.
+            edit(
+                Statement,
+                "apply_to",
+                ("run.member, stated.fence,", "run.member, max(run.fence, stated.fence),"),
+            ),
+        ),
+        options=members_with("reset"),
+    ),
+    Bug(
+        name="other-streams-admitted",
+        broken="A member is admitted though it names other streams than its group has.",
+        edits=(edit(GroupDesk, "_open", ("!= names:", "!= names and planted(False):")),),
+        options=members_with("other_streams", seconds=0.5),
+    ),
+    Bug(
+        name="cursor-passes-record-in-hand",
+        broken="A member states a slot's cursor behind the record that it still has in hand.",
+        edits=(
+            edit(
+                Share,
+                "_cursors",
+                (
+                    "min(slot.cursor for slot in run)",
+                    "min(Position(slot.cursor.offset, slot.cursor.index"
+                    " + planted.when(slot.number in self._hands)) for slot in run)",
+                ),
+            ),
+        ),
+        options=members_with("member_killed", member=MemberOptions(slow_share=0.05)),
+    ),
+)
