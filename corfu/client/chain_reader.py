@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
@@ -129,6 +130,8 @@ def data_value(offset: Offset, entry: bytes, codec: EntryCodec) -> Value:
 
 
 _FILLS_AT_ONCE = 32
+_RANGES_AT_ONCE = 16
+"""Ranges whose holes one head is asked for at a time: a scan has hundreds of windows under way."""
 
 _OFFSETS_MAX = 4096
 """Offsets of a chain in one Read: bounds what is booked for holes."""
@@ -222,6 +225,9 @@ class ChainReader:
         self._settings = cluster.settings
         self._codec = cluster.codec
         self._spawn = spawn
+        self._turns = defaultdict[UnitId, asyncio.Semaphore](
+            lambda: asyncio.Semaphore(_RANGES_AT_ONCE)
+        )
 
     async def read(
         self, span: ChainSpan, start: Offset, end: Offset, *, bytes_max: int, wait_s: float = 0.0
@@ -390,7 +396,8 @@ class ChainReader:
         if not span.units:
             raise Retry("the chain is gone")
         # Ask the head at once: a half-written offset is completed with no wait.
-        empty = await self._complete_written(holes)
+        async with self._turns[span.head.id]:
+            empty = await self._complete_written(holes)
         if empty:
             if wait.until is None:
                 wait.until = self._endpoint.now() + self._cluster.hole_wait_s()

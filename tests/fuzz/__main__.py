@@ -37,9 +37,9 @@ class Part:
 
 def run_part(target: str, seed: int, datagrams: int) -> Part:
     """Run one part in this process; the first one here has all memory to itself that it needs."""
-    warm_up(target, seed)
-    before = rss_bytes()
     try:
+        warm_up(target, seed)
+        before = rss_bytes()
         outcome = run(target, seed, datagrams, timed=True)
     except CrashError as error:
         return Part(target, None, str(error))

@@ -19,6 +19,7 @@ from corfu.errors import (
 from corfu.layout import Segment
 from corfu.messages import (
     Entries,
+    Fill,
     Message,
     Read,
 )
@@ -329,3 +330,18 @@ def test_scan_gives_what_stands_before_a_gap_then_says_where_it_is() -> None:
         assert found == [b"%d" % number for number in range(300)]
 
     run(test, filled_cluster(300), read_bytes=700, cache_bytes=0)
+
+
+def test_scan_over_very_many_holes_asks_for_a_bounded_number_at_a_time() -> None:
+    async def test(cluster: FakeCluster, log: LogClient) -> None:
+        cluster.tail = 10_000
+        reader = log._backend.reader
+        windows = [reader.read_window(at, at + 64, None) for at in range(0, 64 * 40, 64)]
+        reading, most = asyncio.gather(*windows), 0
+        while not cluster.requests(Fill):
+            await asyncio.sleep(0.0001)
+            most = max(most, len(asyncio.all_tasks()))
+        await reading
+        assert 1024 <= most < 1200
+
+    run(test)
