@@ -145,8 +145,14 @@ class RunTable(Struct):
     def change(self, first: int, end: int, changed: Callable[[OwnedRun], OwnedRun]) -> None:
         """Change the slots `[first, end)`: split runs at both ends, join those that are alike."""
         runs = self.runs
-        low = max(0, bisect_right(runs, first, key=_FIRST) - 2)
-        high = bisect_right(runs, end, key=_FIRST)
+        at = bisect_right(runs, first, key=_FIRST) - 1
+        if runs[at].first == first and runs[at].end == end:
+            # The usual case, hundreds of times in a command for which tokens wait.
+            runs[at] = changed(runs[at])
+            self._join(at + 1)
+            self._join(at)
+            return
+        low, high = max(0, at - 1), bisect_right(runs, end, key=_FIRST)
         pieces: list[OwnedRun] = []
         for run in runs[low:high]:
             if run.end <= first or end <= run.first:
@@ -162,6 +168,12 @@ class RunTable(Struct):
             else:
                 _extend(pieces, changed(inside))
         runs[low:high] = pieces
+
+    def _join(self, at: int) -> None:
+        """Join a run to the one before it, if they are alike."""
+        runs = self.runs
+        if 0 < at < len(runs) and runs[at - 1][2:] == runs[at][2:]:
+            runs[at - 1] = runs[at - 1]._replace(end=runs.pop(at).end)
 
 
 def _extend(runs: list[OwnedRun], run: OwnedRun) -> None:

@@ -139,6 +139,9 @@ def test_random_statements_agree_with_a_list_of_all_slots(directory, seed):
             run(*ends, max(0, highest + rng.randint(-3, 1)), step // 20 + rng.randrange(2))
             for ends in (borders[:2], borders[rng.choice((1, 2)) :][:2])
         ]
+        if step % 2:
+            whole, other = rng.choices(stored(directory), k=2)
+            stated = [run(*whole[:2], *other[3:])]
         state(directory, member, heir, *stated)
         for first, end, fence, (offset, _) in stated:
             for slot in range(first, end):
