@@ -73,6 +73,7 @@ class Answering:
 
     def __init__(self, context: UnitContext) -> None:
         self._context = context
+        self._loading: set[tuple[Read | Copy, Address]] = set()
 
     def _admit(self, message: Read, sender: Address) -> Seat | list[Effect]:
         """Return the seat for a Read, or its refusal: only the tail unit shows values.
@@ -83,6 +84,9 @@ class Answering:
         refused = context.not_served(message, sender)
         if refused is not None:
             return refused
+        if self._loading and (message, sender) in self._loading:
+            # Its answer is coming. To read it all again would make a slow unit slower still.
+            return []
         if not message.offset < message.end <= OFFSET_MAX:
             return context.refuse(message, Reason.MALFORMED, sender)
         seat = context.standing.seat_of_range(message.offset, message.end)
@@ -147,10 +151,12 @@ class Answering:
             return context.refuse(message, Reason.BUSY, sender)
 
         def then(values: Mapping[Offset, HeldEntry], _: float) -> list[Effect]:
+            self._loading.discard((message, sender))
             # In the epoch that admitted it, whatever was sealed meanwhile: values are final, and
             # what was EMPTY then is only a hint.
             return self._replies(message, found, {**found.hot, **values}, sender)
 
+        self._loading.add((message, sender))
         return context.loads.start(found.cold, then)
 
     def _replies(
@@ -495,7 +501,8 @@ class FilteredReads(Answering):
         room = min(message.bytes_max, ENTRY_BYTES_MAX)
         for count, offset in enumerate(map(Offset, seat.offsets(start, message.end))):
             state = self._state(seat, offset)
-            if state is State.EMPTY or room < 0 or count == context.settings.read_offsets_max:
+            is_full = room < 0 or len(offsets) == _LISTED_MAX
+            if state is State.EMPTY or is_full or count == context.settings.read_offsets_max:
                 return offsets, offset
             if state is State.DATA:
                 room -= context.store.length_bound(offset)

@@ -121,6 +121,8 @@ class _Chain(Struct):
     reached: Offset
     """Its first offset of which nothing is known."""
     backoff: Backoff
+    bytes_max: int = PART_BYTES_MAX
+    """Doubles while there is more: first values come soon, and even a slow unit answers in time."""
     values: deque[Value] = field(default_factory=deque)
     size: int = 0
     is_busy: bool = False
@@ -297,12 +299,13 @@ class _Search:
     async def _look(self, chain: _Chain, end: Offset, wait_s: float) -> None:
         """Ask a chain once, and take what it holds before its first EMPTY offset."""
         span, chains, asked = chain.span, self._reader.chains, Range(chain.reached, end)
+        bytes_max = min(chain.bytes_max, self._share)
         if await self._shared.filters(span):
-            found, reached = await chains.read_filtered(
-                span, asked, self._only, self._share, wait_s
-            )
+            found, reached = await chains.read_filtered(span, asked, self._only, bytes_max, wait_s)
         else:
-            found, reached = await self._read_plain(span, asked, 0.0 if chain.is_busy else wait_s)
+            found, reached = await self._read_plain(
+                span, asked, bytes_max, 0.0 if chain.is_busy else wait_s
+            )
         if found.damaged:
             first = min(entry.offset for entry in found.damaged)
             # What stands before it is good, also if there is no sound copy.
@@ -311,15 +314,17 @@ class _Search:
         if found.behind is not None:
             self._need(found.behind)
         chain.is_busy = reached > asked.start and found.size >= _BUSY_BYTES
+        if chain.is_busy or asked.start < reached < self._needed:
+            chain.bytes_max = 2 * bytes_max
         self._put(chain, found.values, reached)
 
     async def _read_plain(
-        self, span: ChainSpan, asked: Range, wait_s: float
+        self, span: ChainSpan, asked: Range, bytes_max: int, wait_s: float
     ) -> tuple[Found, Offset]:
         """Do with a plain Read what `ChainReader.read_filtered` does, but for leaving out."""
         chains, (start, end) = self._reader.chains, asked
         # One that waits and takes several parts would go on for the whole wait.
-        bytes_max = min(self._share, PART_BYTES_MAX) if wait_s else self._share
+        bytes_max = min(bytes_max, PART_BYTES_MAX) if wait_s else bytes_max
         found, reached = await chains.read(span, start, end, bytes_max=bytes_max, wait_s=wait_s)
         listed = {*found.values, *(entry.offset for entry in found.damaged)}
         found.behind = max(listed, default=None)

@@ -21,6 +21,7 @@ from tests.unit.storage_units.unit_bench import (
     entry_id,
     fill,
     layout,
+    read,
     request,
     unit_value,
     write,
@@ -103,6 +104,14 @@ def test_tentative_entry_is_neither_listed_nor_passed(entry, listed):
     assert not bench.give(Forward(request(), 2, 1, entry_id(1), CLIENT, entry, False), head)
     assert said(bench.give(asked(1))) == ({}, 1)
     assert said(bench.give(Durable(request(), 2, 1, ((1, entry_id(1)),)), head)) == (listed, 2)
+
+
+@pytest.mark.parametrize("message", [asked(0, 1), read(0, 1, 2)], ids=["filtered", "plain"])
+def test_read_that_comes_again_during_its_load_starts_no_other(message):
+    bench = holding(MINE, where="disk")
+    fetches = bench.effects(message)
+    assert bench.effects(message) == []
+    assert said(bench.run(fetches)) == said(bench.give(message)) == ({0: DATA}, 1)
 
 
 def test_recent_entries_of_others_are_not_read_from_disk():
