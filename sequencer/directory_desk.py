@@ -78,7 +78,7 @@ class DirectoryDesk:
     def propose(self, command: DirectoryCommand, done: Done, now: float) -> None:
         """Propose a command; `done` hears its outcome, None if that stays unknown."""
         may = self._core.directory.is_open or isinstance(command, OpenDirectory)
-        if not may or self._proposed >= PROPOSALS_MAX:
+        if not may or self._proposed >= PROPOSALS_MAX or self._core.group.is_nearly_full:
             done(None)
             return
 

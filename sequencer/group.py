@@ -33,6 +33,7 @@ from corfu.types import Address, Ballot, Incarnation, ReplicaId, RequestId, Slot
 from .election import ROUNDS_PER_SLOT, Election, PaxosTerm
 from .machine import is_listed
 from .member import (
+    VOTES_BYTES_MAX,
     WITH_BALLOT,
     Learning,
     Member,
@@ -232,6 +233,11 @@ class PaxosGroup:
         return self._member.phase is Phase.LEADING
 
     @property
+    def is_nearly_full(self) -> bool:
+        """Tell if acceptors may soon refuse a large value, and tokens would wait behind it."""
+        return self._member.votes_bytes > VOTES_BYTES_MAX * 3 // 4
+
+    @property
     def admitted(self) -> bool:
         """Tell if this replica is, or was, a member by what it has applied."""
         return self._member.admitted_at is not None
@@ -324,6 +330,7 @@ class PaxosGroup:
         urgent = member.installed > member.acceptor.snapshot or not member.acceptor.votes
         # And only a snapshot keeps old versions out of a folder whose directory is open.
         urgent |= member.learner.directory.opened_at > member.acceptor.snapshot
+        urgent |= member.votes_bytes > VOTES_BYTES_MAX // 2
         if behind >= member.settings.snapshot_slots or (behind and urgent):
             return member.applied, member.state
         return None

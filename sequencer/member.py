@@ -62,6 +62,12 @@ class Phase(enum.Enum):
 ALARMS_MAX = 1000
 """Different alarms that one process raises."""
 
+VOTES_BYTES_MAX = 512 << 10
+"""A Promise tells all votes above the snapshot, in one message: rule `votes-fit-a-promise`."""
+
+_SMALL_BYTES = 256
+"""Of such values the slots between two snapshots hold too few to matter."""
+
 WITH_BALLOT = frozenset({Phase.CATCHING_UP, Phase.RECOVERING, Phase.LEADING})
 """The phases of a term: a majority has promised the own ballot."""
 
@@ -158,6 +164,19 @@ class Member:
                 "gives no votes until that is mended"
             )
         return False
+
+    @property
+    def votes_bytes(self) -> int:
+        """How large the values accepted above the snapshot are together."""
+        return sum(len(value) for _, value in self.acceptor.accepted.values())
+
+    def fits_promise(self, slot: Slot, value: bytes) -> bool:
+        """Tell if a Promise would have room for this vote, too; else it is not given yet."""
+        # The lowest slot always: only once that is chosen can a snapshot make room.
+        if len(value) <= _SMALL_BYTES or slot == self.acceptor.snapshot + 1:
+            return True
+        _, replaced = self.acceptor.accepted.get(slot, (None, b""))
+        return len(value) <= len(replaced) or self.votes_bytes + len(value) <= VOTES_BYTES_MAX
 
     def raise_promise(self, ballot: Ballot) -> None:
         """Promise `ballot`, which is at least what is promised, and journal it."""
@@ -522,6 +541,8 @@ class Voting:
             member.alarm(f"slot {message.slot}: another value is proposed than was chosen")
             return
         if not member.has_room(len(message.value)):
+            return
+        if not member.fits_promise(message.slot, message.value):
             return
         self._group.met_higher(message.ballot, now)
         record = acceptor.accept(message.ballot, message.slot, message.value)

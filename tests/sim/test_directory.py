@@ -181,3 +181,22 @@ def test_ids_outlast_power_cuts_lagging_and_the_replacement_of_a_replica(seed):
 
     sequencer = structs.replace(OPTIONS.sequencer, catchup_bytes_max=300)
     Scene(seed, sequencer=sequencer).play(story)
+
+
+@pytest.mark.rule("votes-fit-a-promise")
+@pytest.mark.more
+def test_replica_that_has_missed_megabytes_of_commands_can_be_elected():
+    async def story(world):
+        client, away = await world.directory(), world.follower
+        await client.stream_ids(["a"], world.within(), create=True)
+        await asyncio.sleep(1)
+        away.kill()
+        await client.stream_ids([f"{n:0249}" for n in range(6000)], world.within(), create=True)
+        world.leader.kill()
+        away.start()
+        away.process.core.group._election.take_over(world.loop.time())
+        away.process.core.group_changed()
+        assert await client.stream_ids(["b"], world.within(), create=True) == (6002,)
+        assert world.leader is away
+
+    Scene(replica_journal_bytes=1 << 20, snapshot_slots=1000).play(story)

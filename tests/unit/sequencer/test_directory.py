@@ -5,14 +5,24 @@ from __future__ import annotations
 import random
 
 import pytest
+from msgspec.structs import replace
 
+from corfu.codec import BODY_BYTES_MAX
 from corfu.errors import CorruptionError, WireError
-from corfu.messages import FindStreams, NotLeader
+from corfu.journal.format import JournalSettings
+from corfu.messages import FindStreams, NotLeader, Transfer
 from corfu.runtime.disk import execute_all
 from corfu.sequencer import retention
-from corfu.sequencer.directory import CreateStreams, Directory, Kind, OpenDirectory
+from corfu.sequencer.directory import (
+    CreateStreams,
+    Directory,
+    DirectoryCommand,
+    Kind,
+    OpenDirectory,
+)
+from corfu.sequencer.group import _values
 from corfu.sequencer.retention import STEP_S_MAX, Ages, StateTail, samples_of
-from corfu.sequencer.state import encode
+from corfu.sequencer.state import decode, encode
 from corfu.sequencer.storage import (
     directory_operations,
     read_identity,
@@ -75,6 +85,44 @@ def test_leader_that_is_cut_off_does_not_say_that_a_stream_does_not_exist():
     pump.deliver(leader, FindStreams(pump.request(), ("a",), False))
     pump.run(2)
     assert [type(message) for _, _, message in pump.to_client] == [NotLeader]
+
+
+@pytest.mark.rule("old-versions-stay-out")
+@pytest.mark.parametrize("commands", [0, 3])
+def test_old_replica_that_is_asked_to_lead_does_not_keep_the_others_from_it(commands):
+    """With later commands it drops the promises; without, it wins and cannot catch up."""
+    pump = Pump(1)
+    pump.start()
+    pump.run_until(lambda: pump.granting() is not None)
+    pump.run(1)
+    leader = pump.leader()
+    old = leader % 3 + 1
+    pump.dropped = lambda _, to, message: (
+        to == old and any(isinstance(decode(value), DirectoryCommand) for value in _values(message))
+    )
+    for command in (OpenDirectory(1), *[CreateStreams(("a",))] * commands):
+        pump.act(leader, lambda core, it=command: core.propose(it, lambda _: None, pump.now))
+        pump.run(0.5)
+    pump.deliver(leader, Transfer(pump.request(), old))
+    pump.run_until(lambda: pump.granting() is None)
+    pump.run_until(lambda: pump.granting() is not None, 3)
+
+
+@pytest.mark.rule("votes-fit-a-promise")
+def test_replica_whose_snapshots_are_late_takes_no_more_votes_than_it_can_tell():
+    pump = Pump(1, 1, settings=replace(SETTINGS, journal=JournalSettings(file_bytes=2 << 20)))
+    pump.start()
+    pump.run_until(lambda: pump.granting() is not None)
+    group, outcomes = pump.core(1).group, []
+    group.snapshot_wanted = lambda: None
+    for _ in range(30):
+        large = CreateStreams(("a" * 249,) * 200)
+        pump.act(1, lambda core, it=large: core.propose(it, outcomes.append, pump.now))
+    pump.run(1)
+    assert 0 < len(outcomes) * len(encode(large)) < BODY_BYTES_MAX // 2
+    del group.snapshot_wanted
+    pump.run(2)
+    assert [each.accepted for each in outcomes] == [True] * 30
 
 
 def folder_and_two_snapshots():
