@@ -11,6 +11,7 @@ from decimal import Decimal
 import click
 
 import corfu
+from corfu.errors import UnavailableError
 from corfu.health import duration_text, retention_text, size_text
 from corfu.messages import Retention, RetentionIs
 
@@ -112,14 +113,16 @@ def set_(
     if time_s is None and size_bytes is None:
         raise click.UsageError("give --time, --bytes or both")
     bounds = time_s or 0, size_bytes or 0
-    plan = run(_look(cluster, timeout, Retention(0, *bounds)))
-    if not dry_run:
-        if plan.mark > plan.trim_mark and not yes and on_terminal():
+    if dry_run:
+        _print(run(_look(cluster, timeout, Retention(0, *bounds))), output, dry_run=True)
+        return
+    if not yes and on_terminal():
+        plan = run(_look(cluster, timeout, Retention(0, *bounds)))
+        if plan.mark > plan.trim_mark:
             said = answer(f"This deletes for ever: {_going(plan)}.\nDelete them? [y/N]")
             if said.lower() not in ("y", "yes"):
                 raise CommandError("not confirmed: the retention is as it was", Status.NO)
-        run(_change(cluster, timeout, *bounds))
-    _print(plan, output, dry_run=dry_run)
+    run(_change(cluster, timeout, *bounds, output))
 
 
 @retention.command(epilog="\b\nExamples:\n  corfu retention show\n  corfu retention show -o json")
@@ -137,19 +140,31 @@ def show(cluster: str, timeout: float, output: str) -> None:
 @output_option
 def off(cluster: str, timeout: float, output: str) -> None:
     """Keep everything from now on."""
-    run(_change(cluster, timeout, 0, 0))
-    told = json.dumps({"time_s": None, "bytes": None})
-    click.echo(told if output == "json" else "the log keeps everything")
+    run(_change(cluster, timeout, 0, 0, output))
 
 
 async def _look(cluster: str, timeout_s: float, trial: Retention | None) -> RetentionIs:
     async with corfu.connect(cluster, timeout=timeout_s) as log:
-        return await log.directory.retention(log.endpoint.now() + timeout_s, trial, measure=True)
+        # First what any leader answers at once: then a long wait can only be for the units.
+        await log.directory.retention(log.endpoint.now() + timeout_s)
+        try:
+            return await log.directory.retention(
+                log.endpoint.now() + timeout_s, trial, measure=True
+            )
+        except UnavailableError as error:
+            why = f"the log was not measured in {timeout_s:g} s: the leader goes on, so try again"
+            raise CommandError(why, Status.UNAVAILABLE) from error
 
 
-async def _change(cluster: str, timeout_s: float, time_s: int, size_bytes: int) -> None:
+async def _change(
+    cluster: str, timeout_s: float, time_s: int, size_bytes: int, output: str
+) -> None:
     async with corfu.connect(cluster, timeout=timeout_s) as log:
         await log.directory.set_retention(time_s, size_bytes, log.endpoint.now() + timeout_s)
+    if output == "json":
+        click.echo(json.dumps({"time_s": time_s or None, "bytes": size_bytes or None}))
+    else:
+        click.echo(f"the log keeps {retention_text(time_s, size_bytes)}")
 
 
 def _going(plan: RetentionIs) -> str:
@@ -176,12 +191,10 @@ def _print(plan: RetentionIs, output: str, *, dry_run: bool) -> None:
         return
     keeps, goes = ("would keep", "would go now") if dry_run else ("keeps", "goes now")
     click.echo(f"the log {keeps} {retention_text(time_s, size_bytes)}")
-    age = (
-        f"; the oldest entry counts as {duration_text(plan.oldest_s)} old" if plan.oldest_s else ""
-    )
-    click.echo(
-        f"it holds at least {size_text(plan.held_bytes)} from offset {plan.trim_mark:,} on{age}"
-    )
+    holds = f"at least {size_text(plan.held_bytes)} from offset {plan.trim_mark:,} on"
+    if plan.oldest_s:
+        holds += f"; the oldest entry counts as {duration_text(plan.oldest_s)} old"
+    click.echo(f"it holds {holds if plan.held_bytes or plan.unmeasured else 'no entries'}")
     if time_s or size_bytes:
         click.echo(f"{goes}: {_going(plan)}")
     if time_s and plan.held_bytes and not plan.oldest_s:

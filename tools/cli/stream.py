@@ -11,6 +11,7 @@ import click
 import corfu
 from corfu.client.directory import checked_name
 from corfu.client.log_client import LogClient
+from corfu.errors import TrimmedError
 from corfu.health import duration_text, moment_text, retention_text, size_text
 
 from .connection import cluster_option, output_option, run, timeout_option
@@ -134,10 +135,16 @@ async def _show(name: str, cluster: str, timeout_s: float, *, count: bool) -> di
 
 async def _count(log: LogClient, name: str, start: int, end: int | None = None) -> dict[str, Any]:
     records, size, last = 0, 0, None
-    async for batch in log.stream(name).scan_batches(start, end, on_lost="skip"):
-        records += len(batch)
-        size += sum(len(record.data or b"") for record in batch)
-        last = {"position": str(batch[-1].position), "time": batch[-1].time}
+    try:
+        async for batch in log.stream(name).scan_batches(start, end, on_lost="skip"):
+            records += len(batch)
+            size += sum(len(record.data or b"") for record in batch)
+            last = {"position": str(batch[-1].position), "time": batch[-1].time}
+    except TrimmedError as error:
+        # Retention has overtaken the scan: all that was counted is gone.
+        if end is None or error.trim_mark < end:
+            return await _count(log, name, error.trim_mark, end)
+        records, size, last = 0, 0, None
     return {"records": records, "bytes": size, "last": last, "looked_from": start}
 
 
