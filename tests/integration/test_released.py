@@ -65,6 +65,30 @@ def test_folder_of_a_cluster_opens_whole_and_takes_appends(commit, tmp_path):
     assert run_dev(folder, "--", "sh", "-c", more) == f"{LINES}more\n1\n"
 
 
+WITH_DIRECTORY = """
+import asyncio, os, corfu
+
+async def main():
+    async with corfu.connect(os.environ["CORFU_CLUSTER"]) as log:
+        await log.stream("new").create()
+        print(await log.directory.streams(log.endpoint.now() + 20) == dict(clicks=1, late=3, new=4))
+        print((await log.directory.retention(log.endpoint.now() + 20)).retention.time_s)
+        print([each.data async for each in log.stream("clicks").scan()])
+        async with log.group("readers", streams=["clicks"]) as member:
+            print((await anext(aiter(member))).data)
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.parametrize("commit", ["528d2dd"])
+def test_folder_with_a_directory_opens_with_its_streams_group_and_retention(commit, tmp_path):
+    """The stream `late` stands in the journal alone; the group has done the first record."""
+    folder = unpacked(commit, tmp_path) / "cluster"
+    told = run_dev(folder, "--", sys.executable, "-c", WITH_DIRECTORY)
+    assert told.splitlines() == ["True", "604800", "[b'a', b'b']", "b'b'"]
+
+
 @pytest.mark.parametrize("commit", ["a2c3329", "cc5aaff"])
 async def test_folder_of_an_embedded_log_opens_whole_and_takes_appends(commit, tmp_path):
     folder = unpacked(commit, tmp_path) / "local"
