@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from corfu.tools.lab.history.files import decode_history, encode_history
+from corfu.tools.lab.history.operations import Handling
 from tests.integration.running import DEADLINE_S, alive, command, corfu, environment
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
@@ -102,6 +103,26 @@ def test_nemesis_short_run_is_sound_and_its_history_can_be_judged_again(tmp_path
     assert f"at {gone}.0 has vanished" in judged.stdout.decode()
 
 
+def test_nemesis_kills_and_freezes_members_and_would_see_a_record_skipped(tmp_path):
+    kept, kinds = tmp_path / "kept.jsonl", {"kill-member", "stop-member", "restart-member"}
+    arguments = ["--cycles=3", "--seed=4", "--set=member_dead_s=2", f"--history={kept}", "-ojson"]
+    with _running(tmp_path, *arguments, *(f"--kind={kind}" for kind in sorted(kinds))) as popen:
+        out, err = popen.communicate(timeout=RUN_S)
+    assert popen.returncode == 0, (out + err).decode()
+    report = json.loads(out)
+    assert {fault["kind"] for fault in report["faults"]} == kinds
+    assert report["records_handled"] > 100
+    assert corfu("check", str(kept)).returncode == 0
+
+    history, final = decode_history(kept.read_text().splitlines())
+    last = max(each.place for each in history if isinstance(each, Handling))
+    doctored = [each for each in history if not isinstance(each, Handling) or each.place != last]
+    kept.write_text("\n".join(encode_history(doctored, final)))
+    judged = corfu("nemesis", "--check", str(kept))
+    assert judged.returncode == 1
+    assert "VIOLATION of skipped" in judged.stdout.decode()
+
+
 def test_nemesis_that_sees_a_unit_die_by_itself_fails_and_keeps_all(tmp_path: Path) -> None:
     with _running(tmp_path, "--cycles", "50", "--seed", "4", "--kind", "kill-replica") as popen:
         folder = _wait_for_appends(popen, tmp_path)
@@ -119,7 +140,7 @@ def test_nemesis_that_sees_a_unit_die_by_itself_fails_and_keeps_all(tmp_path: Pa
 def test_nemesis_interrupted_leaves_no_process_and_no_folder(tmp_path: Path) -> None:
     with _running(tmp_path, "--cycles", "50", "--seed", "4", "--kind", "stop-tail") as popen:
         folder = _wait_for_appends(popen, tmp_path)
-        assert len(_pids_on(folder)) == 8 + 2
+        assert len(_pids_on(folder)) == 8 + 2 + 3
         popen.send_signal(signal.SIGINT)
         popen.communicate(timeout=RUN_S)
     assert popen.returncode == 130
@@ -130,6 +151,7 @@ def test_nemesis_interrupted_leaves_no_process_and_no_folder(tmp_path: Path) -> 
 def test_nemesis_refuses_what_it_cannot_do(tmp_path: Path) -> None:
     for arguments in (
         ("--kind", "stop-middle", *SMALL),
+        ("--kind", "kill-member", "--members", "0"),
         ("--kind", "no-such-kind"),
         ("--sequencers", "2"),
         ("--cycles", "0"),

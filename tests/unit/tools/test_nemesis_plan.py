@@ -5,6 +5,7 @@ from __future__ import annotations
 from corfu.tools.lab.nemesis.faults import (
     ABSENCE_S,
     DOWN_S,
+    FROZEN_S,
     STOP_S,
     FaultKind,
     draw_cycles,
@@ -34,6 +35,8 @@ def test_draw_cycles_keeps_the_durations_of_each_kind() -> None:
         low, high = DOWN_S
         if cycle.kind is FaultKind.LONG_ABSENCE:
             low, high = ABSENCE_S
+        elif cycle.kind is FaultKind.STOP_MEMBER:
+            low, high = FROZEN_S
         elif cycle.kind.startswith("stop-"):
             low, high = STOP_S
         assert low <= cycle.seconds <= high
@@ -53,10 +56,12 @@ def test_possible_leaves_out_what_a_small_cluster_cannot_survive() -> None:
         FaultKind.RESTART_REPLICA,
         FaultKind.RESTART_UNIT,
     }
-    pairs = possible(tuple(FaultKind), sequencers=3, replicas=2, spares=1)
+    pairs = possible(tuple(FaultKind), sequencers=3, replicas=2, spares=1, members=1)
     assert set(FaultKind) - set(pairs) == {
         FaultKind.KILL_MIDDLE,
         FaultKind.STOP_MIDDLE,
         FaultKind.KILL_TWO,
     }
-    assert possible(tuple(FaultKind), sequencers=3, replicas=3, spares=2) == tuple(FaultKind)
+    assert possible(tuple(FaultKind), sequencers=3, replicas=3, spares=2, members=3) == tuple(
+        FaultKind
+    )

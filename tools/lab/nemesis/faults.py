@@ -6,6 +6,7 @@ import asyncio
 import enum
 import os
 import random
+import signal
 import sys
 import time
 from collections.abc import Iterable, Iterator, Sequence
@@ -17,6 +18,8 @@ from corfu.messages import StatusIs, UnitStatus
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.cli.local_cluster import LocalCluster
 from corfu.tools.cli.processes import Process, dying_with_us, ending, last_line
+from corfu.tools.lab.workload.clients import GROUP, Load
+from corfu.tools.lab.workload.members import Overseer
 from corfu.types import ReplicaId, UnitId
 
 
@@ -53,7 +56,15 @@ class FaultKind(enum.StrEnum):
     REPLACE = "replace"
     """`corfu unit replace`: the operator gives a living unit's place to a spare."""
 
+    KILL_MEMBER = "kill-member"
+    STOP_MEMBER = "stop-member"
+    RESTART_MEMBER = "restart-member"
+    RESET_GROUP = "reset-group"
 
+
+GROUP_KINDS = frozenset(
+    {FaultKind.KILL_MEMBER, FaultKind.STOP_MEMBER, FaultKind.RESTART_MEMBER, FaultKind.RESET_GROUP}
+)
 LEADER_KINDS = frozenset({FaultKind.KILL_LEADER, FaultKind.STOP_LEADER})
 UNIT_KINDS = frozenset(
     {
@@ -86,6 +97,8 @@ OVERLAP_SHARE = 0.3
 STOP_S = (2.0, 10.0)
 ABSENCE_S = (8.0, 15.0)
 DOWN_S = (0.0, 4.0)
+FROZEN_S = (5.0, 16.0)
+"""Of a member: within its lease of 7 s, beyond that, or until its slots have gone after 10 s."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,7 +121,7 @@ class Cycle:
 
 
 def possible(
-    kinds: Sequence[FaultKind], *, sequencers: int, replicas: int, spares: int
+    kinds: Sequence[FaultKind], *, sequencers: int, replicas: int, spares: int, members: int = 0
 ) -> tuple[FaultKind, ...]:
     """Return those of `kinds` that a cluster of this shape can be asked to survive."""
     excluded: set[FaultKind] = set()
@@ -120,6 +133,8 @@ def possible(
         excluded |= UNIT_KINDS | {FaultKind.WIPE_TWICE, FaultKind.LEADER_AND_UNIT}
     if spares < 1:
         excluded |= _SPARE
+    if members < 1:
+        excluded |= GROUP_KINDS
     return tuple(kind for kind in kinds if kind not in excluded)
 
 
@@ -147,6 +162,8 @@ def draw_cycles(seed: int, count: int, kinds: Sequence[FaultKind]) -> tuple[Cycl
 def _range(kind: FaultKind) -> tuple[float, float]:
     if kind is FaultKind.LONG_ABSENCE:
         return ABSENCE_S
+    if kind is FaultKind.STOP_MEMBER:
+        return FROZEN_S
     if kind.startswith("stop-"):
         return STOP_S
     return DOWN_S
@@ -250,8 +267,9 @@ def victims(kind: FaultKind, now: Situation) -> tuple[Victims, ...]:
                 return ()
             return tuple(Victims(None, each.units, each.place, spare) for each in _units(kind, now))
         case _:
-            assert kind in _UNIT_WANTED
-            return tuple(_units(kind, now))
+            assert kind in _UNIT_WANTED | GROUP_KINDS
+            # Any member may go at any time, and no server with it.
+            return (Victims(),) if kind in GROUP_KINDS else tuple(_units(kind, now))
 
 
 def may_go(units: frozenset[UnitId], now: Situation) -> bool:
@@ -484,6 +502,29 @@ class Faults:
         await asyncio.gather(*(self._cluster.restart(process) for process in processes))
 
 
+async def make_group_fault(cycle: Cycle, load: Load, overseer: Overseer) -> None:
+    """Make a fault of `GROUP_KINDS` and undo it.
+
+    Raises:
+        CommandError: A member has died by itself, did not stop when it was told to, or not start.
+        UnavailableError: No leader answered the reset.
+    """
+    load.require_all()
+    member = load.members[int(cycle.draw * len(load.members))]
+    if cycle.kind is FaultKind.RESET_GROUP:
+        await overseer.reset(GROUP, random.Random(cycle.draw))  # noqa: S311
+    elif cycle.kind is FaultKind.STOP_MEMBER:
+        member.process.send_signal(signal.SIGSTOP)
+        await asyncio.sleep(cycle.seconds)
+        load.require_all()
+        member.process.send_signal(signal.SIGCONT)
+    else:
+        kills = cycle.kind is FaultKind.KILL_MEMBER
+        await load.end_member(member, signal.SIGKILL if kills else signal.SIGTERM)
+        await asyncio.sleep(cycle.seconds)
+        await load.start_members()
+
+
 async def replace_unit(cluster: str, old: UnitId, new: UnitId) -> None:
     """Give `old`'s place to the spare `new`, as an operator does; then `old` is a spare.
 
@@ -535,6 +576,10 @@ _TEXTS = {
     FaultKind.RESTART_REPLICA: "SIGTERM replica {replica} {down}",
     FaultKind.RESTART_UNIT: "SIGTERM {place} unit {units} {down}",
     FaultKind.REPLACE: "replace {place} unit {units} by unit {spare}",
+    FaultKind.KILL_MEMBER: "kill -9 a member, a new one {after}",
+    FaultKind.STOP_MEMBER: "SIGSTOP a member {down}",
+    FaultKind.RESTART_MEMBER: "SIGTERM a member, a new one {after}",
+    FaultKind.RESET_GROUP: "reset the group",
 }
 
 

@@ -10,7 +10,7 @@ from rich.table import Table
 from corfu.tools.cli.failure import Status
 from corfu.tools.lab.history.check_command import percentile
 from corfu.tools.lab.history.checker import CheckOptions, check
-from corfu.tools.lab.history.operations import Append, FinalLog, Operation, Scan
+from corfu.tools.lab.history.operations import Append, FinalLog, Handling, Operation, Scan
 from corfu.tools.lab.workload.clients import Sample
 
 from .faults import LEADER_KINDS, UNIT_KINDS, FaultKind
@@ -107,6 +107,11 @@ class Totals:
 
     trimmed_below: int
     tail: int
+    handled: int = 0
+    """Records that members have done, each as often as it was."""
+
+    again: int = 0
+    """How many of those had been done before."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,6 +142,7 @@ def count(history: Sequence[Operation], final: FinalLog) -> Totals:
     """Count what was done."""
     appends = (each for each in history if isinstance(each, Append))
     scans = (each for each in history if isinstance(each, Scan))
+    done = [each.place for each in history if isinstance(each, Handling) and each.done]
     return Totals(
         operations=len(history),
         appended=sum(place is not None for each in appends for place in each.places),
@@ -144,6 +150,8 @@ def count(history: Sequence[Operation], final: FinalLog) -> Totals:
         read=sum(len(scan.items) for scan in scans),
         trimmed_below=final.trimmed_below,
         tail=final.tail,
+        handled=len(done),
+        again=len(done) - len(set(done)),
     )
 
 
@@ -179,10 +187,11 @@ def line_of(made: Made, cycles: int) -> str:
 
 def totals_line(totals: Totals) -> str:
     """Return the sums in words."""
+    handled = f"; {totals.handled:,} done by members, {totals.again:,} of them again"
     return (
         f"{totals.operations:,} operations; {totals.appended:,} records acknowledged, "
         f"{totals.found:,} found in the end ({totals.trimmed_below:,} of {totals.tail:,} offsets "
-        f"trimmed), {totals.read:,} read on the way"
+        f"trimmed), {totals.read:,} read on the way{handled if totals.handled else ''}"
     )
 
 
@@ -260,6 +269,8 @@ def as_json(report: NemesisReport) -> dict[str, object]:
         "records_appended": None if totals is None else totals.appended,
         "records_found": None if totals is None else totals.found,
         "records_read": None if totals is None else totals.read,
+        "records_handled": None if totals is None else totals.handled,
+        "records_handled_again": None if totals is None else totals.again,
         "trimmed_below": None if totals is None else totals.trimmed_below,
         "tail": None if totals is None else totals.tail,
     }

@@ -11,6 +11,7 @@ import tempfile
 import textwrap
 import time
 from collections.abc import Callable, Sequence
+from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -19,7 +20,7 @@ from rich.console import Console
 
 import corfu
 from corfu.addresses import parse_addresses
-from corfu.errors import CorfuError
+from corfu.errors import CorfuError, UnavailableError
 from corfu.health import Health, assess
 from corfu.tools.cli.connection import ask_replicas, asking, output_option, run
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Ended, Status
@@ -34,11 +35,13 @@ from corfu.tools.cli.processes import ending, last_line
 from corfu.tools.lab.history.check_command import judge_files
 from corfu.tools.lab.history.files import encode_history
 from corfu.tools.lab.history.operations import FinalLog, Operation
-from corfu.tools.lab.workload.clients import Clients, Load
-from corfu.tools.lab.workload.workload import FinalLogError, compare_units, read_whole
+from corfu.tools.lab.workload.clients import GROUP, Clients, Load
+from corfu.tools.lab.workload.members import Overseer
+from corfu.tools.lab.workload.workload import FinalLogError, Recorder, compare_units, read_whole
 from corfu.types import SyncMode
 
 from .faults import (
+    GROUP_KINDS,
     Cycle,
     FaultKind,
     Faults,
@@ -48,6 +51,7 @@ from .faults import (
     describe,
     draw_cycles,
     lacking,
+    make_group_fault,
     possible,
     victims,
 )
@@ -72,7 +76,7 @@ KINDS_TEXT = "\n".join(
 
 EPILOG = f"""\
 \b
-Kinds of fault (kill: SIGKILL, stop: SIGSTOP for 2 to 10 s, restart: SIGTERM):
+Kinds of fault (kill: SIGKILL, stop: SIGSTOP for 2 to 10 s, members 5 to 16, restart: SIGTERM):
 {KINDS_TEXT}
 
 \b
@@ -80,6 +84,7 @@ Examples:
   corfu nemesis                                   20 cycles, drawn from a random seed
   corfu nemesis --cycles 60 --seed 7 --resume-leader-s 1 --resume-unit-s 2
   corfu nemesis --kind kill-leader --cycles 10    one kind of fault only
+  corfu nemesis --members 0                       without streams and a group
   corfu nemesis --data run --history run.jsonl    keep the folder and the history
   corfu nemesis --set unit_dead_s=3               how a setting of the replicas does
   corfu nemesis --check run.jsonl                 judge a kept history again
@@ -87,7 +92,8 @@ Examples:
 The same seed draws the same faults; whom they hit follows from who leads and who stands where.
 A cycle is one fault. Only faults are made that the log promises to survive. What was killed is
 started again and what was wiped is formatted, by the nemesis, and nothing else is done for the
-cluster. In the end redundancy must be full, and the history of all clients free of violations.
+cluster. In the end redundancy must be full, the group at the end of the log, and the history of all
+clients and members free of violations.
 
 Exit status 1: a rule was broken, or the cluster did not heal; folder and history are kept then.
 
@@ -101,6 +107,7 @@ class NemesisWish:
     cycles: tuple[Cycle, ...]
     seed: int
     clients: int
+    members: int
     leader_s: float | None
     unit_s: float | None
     history: Path | None
@@ -149,6 +156,14 @@ class NemesisWish:
     "of each kind as between hosts that are far apart.",
 )
 @click.option(
+    "--members",
+    type=click.IntRange(0, 64),
+    default=3,
+    show_default=True,
+    metavar="N",
+    help="Processes that share the records of two streams as a group.",
+)
+@click.option(
     "--base-port", type=click.IntRange(1, 65535), metavar="N", help="First UDP port.  [free ones]"
 )
 @set_option
@@ -195,6 +210,7 @@ def nemesis(
     spares: int,
     sync: str,
     clients: int,
+    members: int,
     base_port: int | None,
     settings: tuple[str, ...],
     folder: Path | None,
@@ -222,9 +238,10 @@ def nemesis(
         history.open("w").close()
     seed = secrets.randbelow(1_000_000) if seed is None else seed
     wish = NemesisWish(
-        cycles=draw_cycles(seed, cycles, _kinds(kinds, shape)),
+        cycles=draw_cycles(seed, cycles, _kinds(kinds, shape, members)),
         seed=seed,
         clients=clients,
+        members=members,
         leader_s=resume_leader_s,
         unit_s=resume_unit_s,
         history=history,
@@ -236,10 +253,14 @@ def nemesis(
     sys.exit(report.status)
 
 
-def _kinds(names: tuple[str, ...], shape: Shape) -> tuple[FaultKind, ...]:
+def _kinds(names: tuple[str, ...], shape: Shape, members: int) -> tuple[FaultKind, ...]:
     wanted = tuple(map(FaultKind, names)) or tuple(FaultKind)
     found = possible(
-        wanted, sequencers=shape.sequencers, replicas=shape.replicas, spares=shape.spares
+        wanted,
+        sequencers=shape.sequencers,
+        replicas=shape.replicas,
+        spares=shape.spares,
+        members=members,
     )
     if not found or (names and len(found) < len(set(wanted))):
         excluded = sorted(set(wanted) - set(found))
@@ -275,6 +296,7 @@ def _run(folder: Path, shape: Shape, wish: NemesisWish) -> NemesisReport:
         wish.cycles,
         seed=wish.seed,
         clients=wish.clients,
+        members=wish.members,
         say=lambda text: _say(wish, text),
     )
     try:
@@ -304,7 +326,7 @@ def _announcement(cluster: LocalCluster, wish: NemesisWish) -> str:
     return (
         f"seed {wish.seed}: {len(wish.cycles)} cycles, {shape.sequencers} replicas, "
         f"{shape.chains} chains of {shape.replicas} units, {shape.spares} spares, "
-        f"sync {shape.sync}, {wish.clients} clients, in {cluster.folder}"
+        f"sync {shape.sync}, {wish.clients} clients, {wish.members} members, in {cluster.folder}"
     )
 
 
@@ -382,6 +404,7 @@ class NemesisRun:
         seed: int,
         clients: int,
         say: Callable[[str], None],
+        members: int = 0,
     ) -> None:
         self.faults: list[Made] = []
         self.violations: list[str] = []
@@ -392,26 +415,33 @@ class NemesisRun:
         self._cycles = cycles
         self._seed = seed
         self._say = say
-        self._load = Load(cluster.folder, cluster.cluster, seed, Clients(clients))
+        self._load = Load(cluster.folder, cluster.cluster, seed, Clients(clients, members=members))
+        self._overseer: Overseer | None = None
         self._maker = Faults(cluster)
         self._hits: list[_Hit] = []
 
     async def run(self) -> None:
         """Do all of it; what was found is in `violations`. No process is left."""
+        opened = AsyncExitStack()
         try:
             await self._cluster.start()
             await self._cluster.serving()
             await self._load.start()
+            if self._load.members:
+                log = await opened.enter_async_context(corfu.connect(self._cluster.cluster))
+                self._overseer = Overseer(log, Recorder(time.monotonic, self.history.append))
             try:
                 await self._torment()
             except Violated as found:
                 self.violations.append(str(found))
             self.violations += await self._load.end(END_S_MAX)
             self._measure()
+            await self._end_group()
             await self._conclude()
         finally:
             await self._load.kill()
             await self._cluster.stop()
+            await opened.aclose()
 
     def report(
         self, *, seconds: float, leader_s: float | None, unit_s: float | None
@@ -443,6 +473,7 @@ class NemesisRun:
             Violated: Appends or redundancy did not come back, or a process died by itself.
         """
         await self._appending(0.0, FIRST_APPENDS_S_MAX)
+        await self._caught_up()
         for cycle in self._cycles:
             await self._go_through(cycle)
         await self._whole()
@@ -458,16 +489,42 @@ class NemesisRun:
         )
         self._hits.append(hit)
         try:
-            await self._maker.make(cycle, hit_whom)
-        except CommandError as error:
+            await self._make(hit, hit_whom)
+        except (CommandError, UnavailableError) as error:
             raise Violated(f"cycle {cycle.number}, {hit.text}: {error}") from error
-        finally:
-            hit.at = self._maker.at
         await self._appending(hit.at, APPENDS_S_MAX)
         if not cycle.overlap:
             await self._whole()
             hit.whole_s = time.monotonic() - hit.at
+            await self._caught_up()
         self._say(line_of(self._made(hit, time.monotonic()), len(self._cycles)))
+
+    async def _make(self, hit: _Hit, whom: Victims) -> None:
+        if hit.cycle.kind in GROUP_KINDS:
+            assert self._overseer is not None
+            await make_group_fault(hit.cycle, self._load, self._overseer)
+            return
+        try:
+            await self._maker.make(hit.cycle, whom)
+        finally:
+            hit.at = self._maker.at
+
+    async def _caught_up(self) -> None:
+        """Wait until the group, if there is one, has done all that is in the log now."""
+        if self._overseer is None:
+            return
+        try:
+            await asyncio.wait_for(self._overseer.caught_up(GROUP), WHOLE_S_MAX)
+        except TimeoutError:
+            raise Violated(f"the group had not caught up after {WHOLE_S_MAX:.0f} s") from None
+
+    async def _end_group(self) -> None:
+        try:
+            if not self.violations:
+                await self._caught_up()
+        except Violated as found:
+            self.violations.append(str(found))
+        self.violations += await self._load.end_members(END_S_MAX)
 
     async def _victims(self, cycle: Cycle) -> Victims:
         """Wait until something may be hit, and choose it."""
@@ -549,7 +606,7 @@ class NemesisRun:
 
     async def _conclude(self) -> None:
         """Read the whole log, compare it with all units, and check the history."""
-        self.history = self._load.history()
+        self.history = sorted([*self.history, *self._load.history()], key=lambda each: each.invoked)
         try:
             async with asyncio.timeout(FINAL_READ_S_MAX):
                 self.final = await self._read()

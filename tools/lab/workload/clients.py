@@ -13,7 +13,8 @@ import json
 import signal
 import sys
 import time
-from dataclasses import asdict, dataclass, field
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import TextIO
@@ -26,6 +27,7 @@ from corfu.tools.cli.processes import POLL_S, READY_S_MAX, dying_with_us, ending
 from corfu.tools.lab.history.files import decode_history, encode_operation
 from corfu.tools.lab.history.operations import Operation, Outcome
 
+from .members import MemberOptions, MemberWorkload
 from .workload import Recorder, Workload, WorkloadOptions
 
 OPTIONS = WorkloadOptions(
@@ -38,6 +40,11 @@ OPTIONS = WorkloadOptions(
 """What four clients of this kind ask for leaves two processors mostly idle, so that what is
 measured are the faults: about 150 appends a second."""
 
+
+GROUP = "first"
+"""Of the members that are processes."""
+
+_MEMBER = MemberOptions(handle_s=0.002, slow_share=0.001)
 
 _FAR = ClientSettings(spread_path_s=0.0)
 
@@ -57,6 +64,9 @@ class Settings:
     dictionaries: tuple[str, ...] = ()
     """Paths of files."""
 
+    are_members: bool = False
+    """They do nothing but handle the records of `GROUP`."""
+
     def encode(self) -> str:
         """Return the settings as an argument."""
         return json.dumps(asdict(self))
@@ -71,6 +81,7 @@ class Settings:
             tuple(fields["far"]),
             fields["compression"],
             tuple(fields["dictionaries"]),
+            fields.get("are_members", False),
         )
 
 
@@ -84,8 +95,10 @@ async def work(
 
     # One clock for all processes of the machine, read at every stamp.
     recorder = Recorder(time.monotonic, keep)
-    workloads = [
-        Workload(
+    workloads: list[Workload | MemberWorkload] = [
+        MemberWorkload(name, GROUP, partial(corfu.connect, cluster), recorder, _MEMBER, seed)
+        if settings.are_members
+        else Workload(
             name,
             partial(
                 corfu.connect,
@@ -126,6 +139,7 @@ def main() -> None:
 # The same from outside: the processes, and what can be seen of their appends meanwhile.
 
 WATCH_S = 0.05
+_LEAVE_S_MAX = 60.0
 APPEND_PREFIX = b'{"op":"append"'
 """How the line of an append begins; the others are not looked at before the end."""
 
@@ -152,6 +166,8 @@ class Clients:
         options: What each of them does.
         compression: By which codec they compress what they append.
         dictionaries: Paths of the dictionaries that they have.
+        members: How many members of a group there are besides, each a process. With any, the
+            clients use streams.
     """
 
     count: int
@@ -160,6 +176,7 @@ class Clients:
     options: WorkloadOptions = OPTIONS
     compression: CodecName | None = None
     dictionaries: tuple[str, ...] = ()
+    members: int = 0
 
     def groups(self) -> list[list[str]]:
         """Return the names of the clients of each process."""
@@ -172,7 +189,8 @@ class Clients:
         names = [f"{self.prefix}{number}" for number in range(1, self.count + 1)]
         ordered = tuple(names[1::2])
         far = tuple(name for at, name in enumerate(names) if at % 4 > 1)
-        return Settings(self.options, ordered, far, self.compression, self.dictionaries)
+        options = replace(self.options, streams=True) if self.members else self.options
+        return Settings(options, ordered, far, self.compression, self.dictionaries)
 
 
 @dataclass(slots=True)
@@ -225,6 +243,10 @@ class Load:
         self._seed = seed
         self._who = clients
         self._clients: list[WorkloadProcess] = []
+        self.members: list[WorkloadProcess] = []
+        """Those that are meant to run."""
+
+        self._ended: list[WorkloadProcess] = []
         self._watching: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
@@ -233,30 +255,49 @@ class Load:
         Raises:
             CommandError: One has ended, or is not ready in time.
         """
-        settings = self._who.settings().encode()
         for names in self._who.groups():
-            name = names[0]
-            history = self._folder / f"history-{name}.jsonl"
-            log_path = self._folder / f"client-{name}.log"
-            module = ("-m", "corfu.tools.lab.workload.clients")
-            with log_path.open("wb") as log:
-                process = await asyncio.create_subprocess_exec(
-                    *(sys.executable, *module, self._cluster, ",".join(names), str(self._seed)),
-                    *(str(history), settings),
-                    stdin=asyncio.subprocess.DEVNULL,
-                    stdout=log,
-                    stderr=log,
-                    # Ctrl-C at the terminal reaches us alone.
-                    start_new_session=True,
-                    preexec_fn=dying_with_us(),
-                )
-            self._clients.append(WorkloadProcess(name, process, history, log_path))
+            self._clients.append(await self._spawn(names, self._who.settings()))
         self._watching = asyncio.create_task(self._watch())
+        await self.start_members()
+
+    async def start_members(self) -> None:
+        """Start as many members as are missing, each with a new name; raises as `start` does."""
+        while len(self.members) < self._who.members:
+            name = f"m{len(self.members) + len(self._ended) + 1}"
+            self.members.append(await self._spawn([name], Settings(OPTIONS, are_members=True)))
         await self._ready()
+
+    async def end_member(self, member: WorkloadProcess, number: signal.Signals) -> None:
+        """End a member by a signal; raises CommandError if SIGTERM does not end it well."""
+        member.process.send_signal(number)
+        with suppress(TimeoutError):
+            await asyncio.wait_for(member.process.wait(), _LEAVE_S_MAX)
+        if number is signal.SIGTERM and (complaint := _complaint(member, _LEAVE_S_MAX)):
+            raise CommandError(complaint, Status.NO)
+        self.members.remove(member)
+        self._ended.append(member)
+
+    async def _spawn(self, names: list[str], settings: Settings) -> WorkloadProcess:
+        name = names[0]
+        history = self._folder / f"history-{name}.jsonl"
+        log_path = self._folder / f"client-{name}.log"
+        module = ("-m", "corfu.tools.lab.workload.clients")
+        with log_path.open("wb") as log:
+            process = await asyncio.create_subprocess_exec(
+                *(sys.executable, *module, self._cluster, ",".join(names), str(self._seed)),
+                *(str(history), settings.encode()),
+                stdin=asyncio.subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                # Ctrl-C at the terminal reaches us alone.
+                start_new_session=True,
+                preexec_fn=dying_with_us(),
+            )
+        return WorkloadProcess(name, process, history, log_path)
 
     async def _ready(self) -> None:
         give_up = time.monotonic() + READY_S_MAX
-        for client in self._clients:
+        for client in (*self._clients, *self.members):
             while not client.log.read_text().startswith("ready"):
                 self.require_all()
                 if time.monotonic() > give_up:
@@ -276,34 +317,27 @@ class Load:
             await asyncio.sleep(WATCH_S)  # other processes set no event
 
     async def end(self, budget_s: float) -> list[str]:
-        """Let every operation end; return which clients did not end well, and why."""
-        for client in self._clients:
-            if client.process.returncode is None:
-                client.process.send_signal(signal.SIGTERM)
-        try:
-            async with asyncio.timeout(budget_s):
-                for client in self._clients:
-                    await client.process.wait()
-        except TimeoutError:
-            pass  # who is left is killed below, and told of
-        found = [_complaint(client, budget_s) for client in self._clients]
-        await self.kill()
+        """Let every operation of the clients end; return which did not end well, and why."""
+        found = await _end(self._clients, budget_s)
+        if self._watching is not None:
+            self._watching.cancel()
         self._look()
-        return [complaint for complaint in found if complaint is not None]
+        return found
+
+    async def end_members(self, budget_s: float) -> list[str]:
+        """The same for the members."""
+        return await _end(self.members, budget_s)
 
     async def kill(self) -> None:
         """End what is left of the clients."""
         if self._watching is not None:
             self._watching.cancel()
-        for client in self._clients:
-            if client.process.returncode is None:
-                client.process.kill()
-            await client.process.wait()
+        await _kill([*self._clients, *self.members])
 
     def history(self) -> list[Operation]:
         """Return what all clients did, by the time of the call; after their end."""
         history: list[Operation] = []
-        for client in self._clients:
+        for client in (*self._clients, *self.members, *self._ended):
             if client.history.exists():
                 with client.history.open() as lines:
                     # A client that was killed may have written half a line.
@@ -335,13 +369,35 @@ class Load:
 
     def require_all(self) -> None:
         """Raise CommandError if a client has ended."""
-        for client in self._clients:
+        for client in (*self._clients, *self.members):
             status = client.process.returncode
             if status is not None:
                 raise CommandError(
                     f"client {client.name} {ending(status)}: {last_line(client.log.read_text())}",
                     Status.NO,
                 )
+
+
+async def _end(clients: list[WorkloadProcess], budget_s: float) -> list[str]:
+    for client in clients:
+        if client.process.returncode is None:
+            client.process.send_signal(signal.SIGTERM)
+    try:
+        async with asyncio.timeout(budget_s):
+            for client in clients:
+                await client.process.wait()
+    except TimeoutError:
+        pass  # who is left is killed below, and told of
+    found = [_complaint(client, budget_s) for client in clients]
+    await _kill(clients)
+    return [complaint for complaint in found if complaint is not None]
+
+
+async def _kill(clients: list[WorkloadProcess]) -> None:
+    for client in clients:
+        if client.process.returncode is None:
+            client.process.kill()
+        await client.process.wait()
 
 
 def _complaint(client: WorkloadProcess, budget_s: float) -> str | None:
