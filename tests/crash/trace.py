@@ -62,7 +62,7 @@ def touched(step: Step) -> str:
 def kind_of(name: str) -> str:
     """Return the kind of file that a name stands for."""
     base = name.removesuffix(".tmp")
-    for prefix in ("journal", "spare", "index", "identity", "snapshot"):
+    for prefix in ("journal", "spare", "index", "identity", "snapshot", "directory"):
         if base.startswith(prefix):
             return prefix
     return "folder"
