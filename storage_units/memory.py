@@ -371,7 +371,7 @@ class ParkedReads:
         self._reads.pop(request, None)
 
     def get(self, request: RequestId) -> ParkedRead:
-        """Return one that is here. Only filtered Reads need it, whose book is never compiled."""
+        """Return one that is here."""
         return self._reads[request]
 
     def among(self, start: Offset, end: Offset) -> list[ParkedRead]:
@@ -463,6 +463,10 @@ class RecentStreams:
             self._by_key.setdefault(key, {})[request] = only.slots
         if offset is not None:
             insort(self._by_offset, (offset, request))
+
+    def filter_of(self, request: RequestId) -> Filter:
+        """Return what a request that is here waits for."""
+        return self._watches[request][0]
 
     def unwatch(self, request: RequestId) -> None:
         """Forget a request, if it is here."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -395,10 +395,10 @@ class Reads(Answering):
 class FilteredReads(Answering):
     """Takes filtered Reads. Those that are held sleep until `RecentStreams` wakes them."""
 
-    def __init__(self, context: UnitContext, timers: Timers) -> None:
+    def __init__(self, context: UnitContext, parked: ParkedReads, timers: Timers) -> None:
         super().__init__(context)
         self._streams = context.store.streams
-        self.parked = ParkedReads()
+        self.parked = parked
         self._timer = timers.add(self._expire, lambda: self.parked.deadline)
 
     def read(self, message: ReadFiltered, sender: Address, now: float) -> list[Effect]:
@@ -409,42 +409,43 @@ class FilteredReads(Answering):
         if message.flags:
             return self._context.refuse(message, Reason.MALFORMED, sender)
         until = now + min(message.wait_ms / 1000, self._context.settings.park_s_max)
-        return self._serve(ParkedRead(message, sender, until), now)
+        only = Filter(frozenset(message.streams), message.slots)
+        return self._serve(ParkedRead(message, sender, until), only, now)
 
     def wake(self, now: float) -> list[Effect]:
         """Look again for the held Reads that something just stored concerns."""
         for run in self._context.store.fresh:
             self._streams.wake(*run)
-        woken = map(self.parked.get, self._streams.take_woken())
-        return [effect for parked in woken for effect in self._serve(parked, now)]
+        return self._serve_again(map(self.parked.get, self._streams.take_woken()), now)
 
     def answer_all(self, now: float) -> list[Effect]:
         """Tell all who wait how far nothing has come for them."""
-        held = [parked._replace(until=now) for parked in self._take_all()]
-        return [effect for parked in held for effect in self._serve(parked, now)]
+        held = [parked._replace(until=now) for parked in self.parked.take_all()]
+        self._timer.move()
+        return self._serve_again(held, now)
 
     def sealed(self, epoch: Epoch) -> list[Effect]:
         """See `Reads.sealed`."""
-        return _wrong_epoch(self._take_all(), epoch)
-
-    def _take_all(self) -> list[ParkedRead]:
         held = self.parked.take_all()
         for parked in held:
             self._streams.unwatch(parked.message.request)
         self._timer.move()
-        return held
+        return _wrong_epoch(held, epoch)
 
     def _expire(self, now: float) -> list[Effect]:
-        due = self.parked.take_due(now)
-        return [effect for parked in due for effect in self._serve(parked, now)]
+        return self._serve_again(self.parked.take_due(now), now)
 
-    def _serve(self, parked: ParkedRead, now: float) -> list[Effect]:
+    def _serve_again(self, held: Iterable[ParkedRead], now: float) -> list[Effect]:
+        effects: list[Effect] = []
+        for parked in held:
+            effects += self._serve(parked, self._streams.filter_of(parked.message.request), now)
+        return effects
+
+    def _serve(self, parked: ParkedRead, only: Filter, now: float) -> list[Effect]:
         """Answer a Read, or hold it while there is nothing to say."""
         message, seat = parked.message, self._seat(parked)
-        assert isinstance(message, ReadFiltered)
         self.parked.drop(message.request)
         self._streams.unwatch(message.request)
-        only = Filter(frozenset(message.streams), message.slots)
         offsets, end = self._look(seat, message, only)
         behind = None
         if not offsets and end < message.end and self._state(seat, end) is State.EMPTY:

@@ -115,11 +115,13 @@ class StorageUnit:
         self._writes = Writes(context, self._notices)
         self._fills = Fills(context, self._copies, self._notices)
         self._reads = Reads(context, parts.ParkedReads(), timers)
-        self._filtered = FilteredReads(context, timers)
+        self._filtered = FilteredReads(context, parts.ParkedReads(), timers)
         self._plain = (
             None
             if native is None
-            else PlainCase(native, context, self._notices, self._reads, session)
+            else PlainCase(
+                native, context, self._notices, self._reads, self._filtered, session=session
+            )
         )
         self._neighbours = Neighbours(
             store.standing, settings.ping_interval_s, self._copies.new_request, timers
@@ -425,6 +427,8 @@ class PlainCase:
         context: UnitContext,
         notices: Notices,
         reads: Reads,
+        filtered: FilteredReads,
+        *,
         session: Incarnation,
     ) -> None:
         store = context.store
@@ -439,6 +443,7 @@ class PlainCase:
             notices.confirmations,
             notices.early_notices,
             reads.parked,
+            filtered.parked,
             context.settings,
             session,
         )

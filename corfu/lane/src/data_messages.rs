@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use crate::frame::{Fields, Head, Request};
 use crate::outbox::Outbox;
+use crate::recent_streams::Filter;
 use crate::role::Message;
 
 /// The kind of a Write.
@@ -27,6 +28,12 @@ pub const STORED: u8 = 17;
 
 /// The kind of a Deliver: a Spread or an Offer that the leader sends in its client's name.
 pub const DELIVER: u8 = 20;
+
+/// The kind of a ReadFiltered.
+pub const READ_FILTERED: u8 = 21;
+
+/// Most streams that it names.
+const FILTER_STREAMS_MAX: usize = 64;
 
 /// The kind of an Entries.
 pub const ENTRIES: u8 = 11;
@@ -122,8 +129,24 @@ pub struct Read {
 impl Read {
     /// Reads a body; none if it is none.
     pub fn of(message: &Message<'_>) -> Option<Self> {
-        let body: &[u8; 16] = message.body.try_into().ok()?;
-        let Head { request, epoch, offset, .. } = *message.head;
+        Self::of_parts(message.head, message.body.try_into().ok()?)
+    }
+
+    /// Reads the body of a ReadFiltered; none if it is none, or has flags.
+    pub fn filtered(message: &Message<'_>) -> Option<(Self, Filter)> {
+        let (plain, rest) = message.body.split_first_chunk()?;
+        let (fixed, streams) = rest.split_at_checked(14)?;
+        let mut fixed = Fields(fixed);
+        let (flags, slots, count) = (fixed.u32(), fixed.u64(), usize::from(fixed.u16()));
+        if flags != 0 || count > FILTER_STREAMS_MAX || streams.len() != 4 * count {
+            return None;
+        }
+        let streams = streams.chunks_exact(4).map(|stream| Fields(stream).u32()).collect();
+        Some((Self::of_parts(message.head, plain)?, Filter { streams, slots }))
+    }
+
+    fn of_parts(head: &Head, body: &[u8; 16]) -> Option<Self> {
+        let Head { request, epoch, offset, .. } = *head;
         let mut fields = Fields(body);
         let (end, bytes_max, wait_ms) = (fields.u64(), fields.u32(), fields.u32());
         (end <= OFFSET_MAX).then_some(Self { request, epoch, offset, end, bytes_max, wait_ms })

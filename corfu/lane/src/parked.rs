@@ -66,6 +66,11 @@ impl ParkedReads {
         self.reads.retain(|parked| parked.read.request != *request);
     }
 
+    /// Returns one, if it is here.
+    pub fn get(&self, request: &Request) -> Option<ParkedRead> {
+        self.reads.iter().find(|parked| parked.read.request == *request).copied()
+    }
+
     /// Returns those that wait for offsets in `[start, end)`.
     pub fn among(&self, start: u64, end: u64) -> impl Iterator<Item = &ParkedRead> {
         self.reads.iter().filter(move |parked| parked.waits_for(start, end))

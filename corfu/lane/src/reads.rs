@@ -5,12 +5,13 @@
 
 use std::net::SocketAddr;
 
-use crate::data_messages::{BURST_BYTES_MAX, ENTRIES, Read};
+use crate::data_messages::{BURST_BYTES_MAX, ENTRIES, OFFSET_MAX, Read};
 use crate::frame::{Head, Request};
 use crate::index::{DATA, JUNK, OffsetIndex, STATE_MASK, TENTATIVE};
 use crate::outbox::Outbox;
 use crate::planted::planted;
 use crate::recent::{HeldEntry, Memory};
+use crate::recent_streams::Filter;
 use crate::seat::Seat;
 use crate::store::Store;
 
@@ -19,6 +20,9 @@ const ENTRY_OVERHEAD_BYTES: usize = 64;
 
 /// Most offsets listed in one reply.
 const LISTED_MAX: usize = 1024;
+
+/// Among recent entries a filtered Read looks at so many times the usual number of offsets.
+const RECENT_REACH: u64 = 16;
 
 const ENTRY_BYTES_MAX: usize = 1 << 20;
 
@@ -79,6 +83,44 @@ impl Found {
             store.memory.with(|memory| found.list(index, memory, seat, offsets, bytes_max))?;
             Some(found)
         })
+    }
+
+    /// The same for a filtered Read among recent entries: rule `filter-stops-at-empty`. A wanted
+    /// entry behind a hole is Python's to tell of.
+    pub fn filter(
+        store: &Store,
+        seat: &Seat,
+        read: &Read,
+        only: &Filter,
+        offsets_max: u64,
+    ) -> Option<Self> {
+        let start = seat.first(read.offset);
+        if read.offset < seat.shown_from || start < store.streams.with(|streams| streams.start) {
+            return None;
+        }
+        let state = |offset: &u64| store.cell(*offset) & STATE_MASK;
+        let wanted = |from, to| store.streams.with(|all| all.wanted(only, from, to, LISTED_MAX));
+        let reach = seat.step.saturating_mul(offsets_max).saturating_mul(RECENT_REACH);
+        let stop = read.end.min(start.saturating_add(reach));
+        let end = store.index.with(|index| index.held_until(start, stop, seat.step as usize));
+        let at_empty = matches!(state(&end), 0 | TENTATIVE) && end >= seat.closed_until;
+        let offsets = wanted(start, end);
+        let plain = (end == read.end || at_empty)
+            && offsets.len() < LISTED_MAX
+            && offsets.iter().all(|at| seat.first(*at) == *at && state(at) == DATA);
+        let follower_waits = offsets.is_empty() && read.end == OFFSET_MAX;
+        if !plain || follower_waits && wanted(end, read.end).iter().any(|at| state(at) == DATA) {
+            return None;
+        }
+        let durable = seat.other_commit < store.tail.with(|tail| tail.commits_done) as i64;
+        let mut found = Self { end, durable, listed: Vec::new() };
+        let bytes_max = ENTRY_BYTES_MAX.min(read.bytes_max as usize);
+        store.index.with(|index| {
+            store
+                .memory
+                .with(|memory| found.list(index, memory, seat, offsets.into_iter(), bytes_max))
+        })?;
+        Some(found)
     }
 
     fn list(
@@ -150,7 +192,7 @@ impl Found {
                 last.listed.push(listed);
             }
         }
-        if in_parts && self.end < read.end {
+        if in_parts && read.offset < self.end && self.end < read.end {
             parts.push(Part { start: self.end, end: self.end, listed: Vec::new() });
         }
         let bursts = parts.iter().all(|part| part.size() <= BURST_BYTES_MAX);

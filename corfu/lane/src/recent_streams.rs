@@ -20,7 +20,7 @@ const RUN_BYTES: usize = 8;
 const RUNS_MAX: usize = 64;
 
 /// Streams and slots.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Filter {
     /// None at all stand for any stream.
     pub streams: Vec<u32>,
@@ -149,6 +149,16 @@ impl RecentStreams {
                 self.woken.extend(concerned.map(|((_, request), _)| *request));
             }
         }
+    }
+
+    /// Returns what a request waits for, if it is here.
+    pub fn filter_of(&self, request: &Request) -> Option<Filter> {
+        self.watches.get(request).map(|(only, _)| only.clone())
+    }
+
+    /// Returns the requests that are woken, and leaves them so.
+    pub fn woken(&self) -> Vec<Request> {
+        self.woken.iter().copied().collect()
     }
 
     /// Tells whether `take_woken` has any.

@@ -8,8 +8,9 @@ use std::net::SocketAddr;
 
 use crate::confirmations::{Confirmation, Confirmations};
 use crate::data_messages::{
-    BURST_BYTES_MAX, DELIVER, DURABLE, FORWARD, Forward, NOTICE_ENTRIES_MAX, Noted, OFFER, READ,
-    Read, SPREAD, WRITE, Write, read_durable, send_durable, send_stored, send_written,
+    BURST_BYTES_MAX, DELIVER, DURABLE, FORWARD, Forward, NOTICE_ENTRIES_MAX, Noted, OFFER,
+    OFFSET_MAX, READ, READ_FILTERED, Read, SPREAD, WRITE, Write, read_durable, send_durable,
+    send_stored, send_written,
 };
 use crate::early_notices::EarlyNotices;
 use crate::frame::{Head, Request};
@@ -19,6 +20,7 @@ use crate::parked::{ParkedRead, ParkedReads, Woken};
 use crate::planted::planted;
 use crate::reads::{Found, Replies, follows};
 use crate::recent::HeldEntry;
+use crate::recent_streams::Filter;
 use crate::role::{Message, PlainRole};
 use crate::seat::Seat;
 use crate::shared::Shared;
@@ -173,6 +175,8 @@ pub struct Unit {
     confirmations: Shared<Confirmations>,
     early_notices: Shared<EarlyNotices>,
     parked: Shared<ParkedReads>,
+    /// Filtered Reads; `Store::streams` has their filters.
+    filtered: Shared<ParkedReads>,
     settings: Settings,
     waiting: VecDeque<Waiting>,
     sequence: u64,
@@ -197,6 +201,7 @@ impl PlainRole for Unit {
             FILL => self.fill(&seat, message, now, out),
             FILL_LIST => self.fill_list(&seat, message, now, out),
             READ => self.read(&seat, message, now, out),
+            READ_FILTERED => self.read_filtered(&seat, message, now, out),
             _ => None,
         };
         done.is_some()
@@ -253,6 +258,7 @@ impl Unit {
         confirmations: Shared<Confirmations>,
         early_notices: Shared<EarlyNotices>,
         parked: Shared<ParkedReads>,
+        filtered: Shared<ParkedReads>,
     ) -> Self {
         Self {
             seat: None,
@@ -263,6 +269,7 @@ impl Unit {
             confirmations,
             early_notices,
             parked,
+            filtered,
             settings,
             waiting: VecDeque::new(),
             sequence: OWN_REQUESTS,
@@ -482,7 +489,7 @@ impl Unit {
         let mut found = Found::find(&self.store, seat, &read, self.settings.read_offsets_max)?;
         let until = now + (f64::from(read.wait_ms) / 1000.0).min(self.settings.park_s_max);
         if read.wait_ms > 0 && found.is_empty() && found.end == read.end {
-            return self.park(ParkedRead { read, sender, until, answered: false });
+            return self.park(&self.parked, ParkedRead { read, sender, until, answered: false });
         }
         let mut asked = read;
         let rest = found.rest(&read, &mut asked);
@@ -491,11 +498,66 @@ impl Unit {
             return None;
         }
         match rest {
-            Some(read) => self.park(ParkedRead { read, sender, until, answered: true })?,
+            Some(read) => {
+                self.park(&self.parked, ParkedRead { read, sender, until, answered: true })?
+            }
             None => self.parked.with(|parked| parked.drop(&read.request)),
         }
         self.reply(seat, replies, out);
         Some(())
+    }
+
+    /// Takes a ReadFiltered.
+    fn read_filtered(
+        &mut self,
+        seat: &Seat,
+        message: &Message<'_>,
+        now: f64,
+        out: &mut Outbox,
+    ) -> Option<()> {
+        let ((read, only), sender) = (Read::filtered(message)?, message.sender);
+        if seat.next.is_some() || read.offset >= read.end {
+            return None;
+        }
+        let until = now + (f64::from(read.wait_ms) / 1000.0).min(self.settings.park_s_max);
+        self.serve(seat, ParkedRead { read, sender, until, answered: false }, only, now, out)
+    }
+
+    /// Answers a filtered Read, or holds it while there is nothing to say.
+    fn serve(
+        &mut self,
+        seat: &Seat,
+        parked: ParkedRead,
+        only: Filter,
+        now: f64,
+        out: &mut Outbox,
+    ) -> Option<()> {
+        let read = parked.read;
+        let found = Found::filter(&self.store, seat, &read, &only, self.settings.read_offsets_max)?;
+        if found.is_empty() && found.end < read.end && now < parked.until {
+            self.park(&self.filtered, parked)?;
+            let awaited = (read.end < OFFSET_MAX).then_some(found.end);
+            self.store.streams.with(|streams| streams.watch(read.request, only, awaited));
+            return Some(());
+        }
+        let replies = found.replies(&read, parked.sender, seat.trim_mark)?;
+        if !replies.may_leave(now, out) {
+            return None;
+        }
+        self.filtered.with(|book| book.drop(&read.request));
+        self.store.streams.with(|streams| streams.unwatch(read.request));
+        self.reply(seat, replies, out);
+        Some(())
+    }
+
+    /// Looks again for the filtered Reads that are woken; where that is not plain they stay so.
+    fn serve_woken(&mut self, seat: &Seat, now: f64, out: &mut Outbox) {
+        for request in self.store.streams.with(|streams| streams.woken()) {
+            let only = self.store.streams.with(|streams| streams.filter_of(&request));
+            let parked = self.filtered.with(|book| book.get(&request));
+            let (parked, only) = parked.zip(only).expect("who is woken is parked and watched");
+            self.serve(seat, parked, only, now, out);
+        }
     }
 
     /// Answers a Read: at once, if what it lists is durable.
@@ -508,8 +570,8 @@ impl Unit {
     }
 
     /// Holds a Read, if Python will look at the book before its time is over, and there is room.
-    fn park(&self, read: ParkedRead) -> Option<()> {
-        self.parked.with(|parked| {
+    fn park(&self, book: &Shared<ParkedReads>, read: ParkedRead) -> Option<()> {
+        book.with(|parked| {
             let watched = parked.deadline.is_some_and(|deadline| deadline <= read.until);
             if !watched || parked.len() >= self.settings.parked_max {
                 return None;
@@ -526,6 +588,7 @@ impl Unit {
     fn wake(&mut self, now: f64, out: &mut Outbox) {
         let (Some(seat), Some((low, high))) = (self.seat, self.store.fresh) else { return };
         self.store.streams.with(|streams| streams.wake(low, high + 1));
+        self.serve_woken(&seat, now, out);
         let mut left = false;
         self.parked.clone().with(|parked| {
             parked.wake(low, high + 1, |parked| {

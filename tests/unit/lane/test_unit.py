@@ -397,8 +397,10 @@ def test_filtered_reads_are_answered_alike(lane: ModuleType, seed: int) -> None:
     for _ in range(200):
         pair.step(rng.choice(KINDS[:-1]), rng.choice(PLACES))
         if rng.random() < 0.2:
-            span = rng.choice(PLACES), rng.choice((8, OFFSET_MAX))
-            pair.give(3, ReadFiltered(request(), 1, *span, 1 << 20, 99, 0, 1, (1,)), CLIENT)
+            span = rng.choice(PLACES), rng.choice((3, 8, OFFSET_MAX))
+            limits = rng.choice((1, 1 << 20)), rng.choice((0, 20, 99))
+            streams = rng.choice(((), (1,), (1,), (2, 1, 2)))
+            pair.give(3, ReadFiltered(request(), 1, *span, *limits, 0, 1, streams), CLIENT)
 
 
 def _settle(pair: Pair) -> None:

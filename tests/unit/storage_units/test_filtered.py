@@ -169,6 +169,19 @@ def test_parked_read_sleeps_through_the_entries_of_others():
     assert store(bench, 4, MINE) is None
 
 
+def test_follower_needs_python_only_to_be_waited_for():
+    bench = holding(OTHER)
+    lane = bench.lane
+    if lane is None:
+        pytest.skip("all is Python's")
+    bench.give(asked(wait_ms=50, streams=(9,)))
+    for message in (asked(0, 1), asked(1, wait_ms=50), write(1, 9, 2, MINE)):
+        assert lane.offer(bench.unit, message, CLIENT, 0.0)
+        assert not bench.unit._plain.has_fresh
+    assert said(lane.left(ordered=False)) == ({}, 1)
+    assert said(bench.run([])) == ({1: DATA}, 2)
+
+
 def test_woken_read_is_answered_after_the_fsync():
     bench = holding()
     bench.give(asked(wait_ms=50))

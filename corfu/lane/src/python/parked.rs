@@ -1,5 +1,6 @@
 //! Reads that are held as Python sees them.
 
+use pyo3::exceptions::PyKeyError;
 use pyo3::prelude::*;
 
 use crate::frame::Request;
@@ -32,6 +33,10 @@ impl ParkedReads {
 
     fn drop(&self, request: Request) {
         self.0.with(|parked| parked.drop(&request));
+    }
+
+    fn get(&self, request: Request) -> PyResult<ParkedRead> {
+        self.0.with(|parked| parked.get(&request)).ok_or_else(|| PyKeyError::new_err("not parked"))
     }
 
     fn among(&self, start: u64, end: u64) -> Vec<ParkedRead> {

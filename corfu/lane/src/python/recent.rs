@@ -2,7 +2,10 @@
 
 use std::collections::HashMap;
 
+use pyo3::exceptions::PyKeyError;
 use pyo3::prelude::*;
+use pyo3::sync::PyOnceLock;
+use pyo3::types::{PyFrozenSet, PyType};
 
 use crate::frame::Request;
 use crate::recent::{self, EntryName, HeldEntry};
@@ -100,6 +103,14 @@ impl RecentStreams {
 
     fn watch(&self, request: Request, only: Filter, offset: Option<u64>) {
         self.0.with(|streams| streams.watch(request, only, offset));
+    }
+
+    fn filter_of<'py>(&self, py: Python<'py>, request: Request) -> PyResult<Bound<'py, PyAny>> {
+        static FILTER: PyOnceLock<Py<PyType>> = PyOnceLock::new();
+        let only = self.0.with(|streams| streams.filter_of(&request));
+        let only = only.ok_or_else(|| PyKeyError::new_err("not watched"))?;
+        let streams = PyFrozenSet::new(py, only.streams)?;
+        FILTER.import(py, "corfu.filters", "Filter")?.call1((streams, only.slots))
     }
 
     fn unwatch(&self, request: Request) {

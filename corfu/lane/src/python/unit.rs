@@ -72,6 +72,7 @@ impl Unit {
         confirmations: &Confirmations,
         early_notices: &EarlyNotices,
         parked: &ParkedReads,
+        filtered: &ParkedReads,
         settings: UnitSettings,
         session: [u8; 16],
     ) -> Self {
@@ -89,7 +90,9 @@ impl Unit {
         };
         let (confirmations, early_notices, parked) =
             (confirmations.0.clone(), early_notices.0.clone(), parked.0.clone());
-        Self(Shared::new(unit::Unit::new(settings, store, confirmations, early_notices, parked)))
+        let filtered = filtered.0.clone();
+        let unit = unit::Unit::new(settings, store, confirmations, early_notices, parked, filtered);
+        Self(Shared::new(unit))
     }
 
     /// What an endpoint runs.
