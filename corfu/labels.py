@@ -22,7 +22,7 @@ import struct
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import accumulate, chain, groupby, pairwise, repeat
 from operator import attrgetter
-from typing import NamedTuple
+from typing import NamedTuple, final
 
 import xxhash
 from msgspec import Struct
@@ -95,6 +95,7 @@ class Label(Struct, frozen=True, gc=False):
     is_null: bool = False
 
 
+@final
 class NewRecord(Struct, frozen=True, gc=False):
     """A record for a stream, checked and not yet appended. `Stream.record` makes it.
 

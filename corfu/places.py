@@ -109,9 +109,7 @@ def checked_records(records: Iterable[bytes | NewRecord]) -> tuple[bytes | NewRe
         records, Iterable
     ):
         raise UsageError(f"several records are given as a list, not as {type(records).__name__}")
-    return tuple(
-        [each if isinstance(each, NewRecord) else checked_record(each) for each in records]
-    )
+    return tuple([each if type(each) is NewRecord else checked_record(each) for each in records])
 
 
 def check_start(start: Place | Edge) -> None:

@@ -19,7 +19,6 @@ import xxhash
 from msgspec import Struct
 
 from corfu.compression import EntryCodec
-from corfu.config import ENTRY_BYTES_MAX
 from corfu.entry import ENTRY_HEAD_BYTES, packed_bytes
 from corfu.errors import AppendError, CorfuError, NotAppendedError, UnavailableError
 from corfu.labels import HEADERS_BYTES_MAX, NewRecord, frame_bytes, labels_of, slot_of
@@ -57,17 +56,22 @@ class Bulk:
         self.columns = self.count = self.label_bytes = self.packed = self.runs = 0
         self.stream: str | None = None
         """That of the last record."""
-        if NewRecord in map(type, records):
-            for record in records:
-                self.add(record)
-        elif records:
+        size = 0
+        for record in records:
+            if not isinstance(record, bytes):
+                for each in records:
+                    self.add(each)
+                return
+            size += len(record)
+        if records:
             self.count, self.runs = len(records), 1
-            self.packed = sum(map(packed_bytes, cast("Sequence[bytes]", records)))
+            self.packed = size + _LENGTH_BYTES * self.count
 
     @property
     def entry_bytes(self) -> int:
         """How long an entry of them is, at most."""
-        return ENTRY_HEAD_BYTES + self.packed + frame_bytes(self.columns, self.count, self.runs)
+        frame = self.columns and frame_bytes(self.columns, self.count, self.runs)
+        return ENTRY_HEAD_BYTES + self.packed + frame
 
     def add(self, record: AnyRecord, bytes_max: int | None = None) -> bool:
         """Count one more record, unless the entry would get too long; tell whether it counts."""
@@ -76,34 +80,24 @@ class Bulk:
             packed = _LENGTH_BYTES + len(record.data or b"") + label_bytes
         else:
             stream, columns, label_bytes, packed = None, 0, 0, _LENGTH_BYTES + len(record)
-        runs = int(stream != self.stream or not self.count)
-        grown = self._grow(packed, label_bytes, columns, 1, runs, bytes_max)
-        if grown:
-            self.stream = stream
-        return grown
-
-    def join(self, other: Bulk, bytes_max: int | None) -> bool:
-        """Count the records of a whole call, as `add` counts one."""
-        return self._grow(
-            other.packed, other.label_bytes, other.columns, other.count, other.runs, bytes_max
-        )
-
-    def _grow(
-        self, packed: int, labels: int, columns: int, count: int, runs: int, bytes_max: int | None
-    ) -> bool:
         packed += self.packed
-        labels += self.label_bytes
+        label_bytes += self.label_bytes
         columns |= self.columns
-        count += self.count
-        runs += self.runs
-        frame = columns and frame_bytes(columns, count, runs)
-        if bytes_max is not None and (
-            ENTRY_HEAD_BYTES + packed + frame > bytes_max or labels + frame > HEADERS_BYTES_MAX
+        count = self.count + 1
+        runs = self.runs + (stream != self.stream or not self.count)
+        if bytes_max is not None and not _fits(
+            packed, label_bytes, columns, count, runs, bytes_max
         ):
             return False
-        self.packed, self.label_bytes, self.columns = packed, labels, columns
-        self.count, self.runs = count, runs
+        self.packed, self.label_bytes, self.columns = packed, label_bytes, columns
+        self.count, self.runs, self.stream = count, runs, stream
         return True
+
+
+def _fits(packed: int, labels: int, columns: int, count: int, runs: int, bytes_max: int) -> bool:
+    """Tell whether records fit an entry, and their labels its headers; see `Bulk`."""
+    frame = columns and frame_bytes(columns, count, runs)
+    return ENTRY_HEAD_BYTES + packed + frame <= bytes_max and labels + frame <= HEADERS_BYTES_MAX
 
 
 class Call(Bulk):
@@ -144,14 +138,20 @@ class Call(Bulk):
 
     async def positions(self) -> tuple[Position, ...]:
         """Wait for the verdict; return where each record stands."""
-        first = await self.future
-        count = len(self.records)
-        return tuple([Position(first.offset, first.index + number) for number in range(count)])
+        return positions_from(await self.future, self.count)
 
     def fail(self, error: CorfuError) -> None:
         """End the waiting with `error`, if somebody still waits."""
         if not self.future.done():
             self.future.set_exception(error)
+
+
+def positions_from(first: Position, count: int) -> tuple[Position, ...]:
+    """Return the positions of so many records in a row."""
+    if count == 1:
+        return (first,)
+    offset, index = first
+    return tuple([tuple.__new__(Position, (offset, n)) for n in range(index, index + count)])
 
 
 class Submitted:
@@ -365,10 +365,9 @@ class Queue:
         That is the last one which the record may not pass. It has to have room and about the same
         deadline and, where calls may be sorted, to be of the same stream.
         """
-        if isinstance(record, NewRecord):
+        call = self._calls[-1] if self._calls else None
+        if not isinstance(record, bytes) and call is not None and call.stream != record.stream:
             call = self._last_of(record.stream, bytes_target)
-        else:
-            call = self._calls[-1] if self._calls else None
         if (
             call is None
             or not call.collecting
@@ -377,7 +376,7 @@ class Queue:
         ):
             return None
         before = call.packed
-        if isinstance(record, NewRecord):
+        if not isinstance(record, bytes):
             if not call.add(record, bytes_target):
                 return None
         else:
@@ -392,7 +391,7 @@ class Queue:
         return Submitted(call, call.count - 1)
 
     def _last_of(self, stream: str, bytes_target: int) -> Call | None:
-        if self._ordered and self._calls and stream in self._known:
+        if self._ordered and stream in self._known:
             return self._calls[-1] if self._calls[-1].columns else None
         reach = _LOOK_BACK_CALLS if self._sorts(bytes_target) else 1
         for call in islice(reversed(self._calls), reach):
@@ -419,15 +418,19 @@ class Queue:
         Whole calls up to `bytes_target`; a larger one goes alone.
         """
         taken: list[Call] = []
-        bulk = Bulk()
+        packed = labels = columns = count = runs = 0
         while (call := self.first()) is not None and not call.unnamed:
             if call.columns and not self._sorted and self._sorts(bytes_target):
                 self._sort()
-            if not bulk.join(call, bytes_target if taken else None):
+            packed += call.packed
+            labels += call.label_bytes
+            columns |= call.columns
+            count += call.count
+            runs += call.runs
+            if taken and not _fits(packed, labels, columns, count, runs, bytes_target):
                 break
             taken.append(call)
             self._drop_first()
-        assert bulk.entry_bytes <= ENTRY_BYTES_MAX
         return taken
 
     def _sort(self) -> None:
@@ -459,14 +462,21 @@ class Queue:
 
 def chunks(records: tuple[R, ...], bytes_max: int) -> list[tuple[R, ...]]:
     """Cut the records of one call into runs that each fit an entry, as few as possible."""
-    if Bulk().join(Bulk(records), bytes_max):
+    whole = Bulk(records)
+    if _fits(whole.packed, whole.label_bytes, whole.columns, whole.count, whole.runs, bytes_max):
         return [records] if records else []
     result: list[tuple[R, ...]] = []
-    start, bulk = 0, Bulk()
+    start, size, bulk = 0, ENTRY_HEAD_BYTES, Bulk()
     for index, record in enumerate(records):
-        if not bulk.add(record, bytes_max if index else None):
+        if whole.columns or not isinstance(record, bytes):
+            fits = bulk.add(record, bytes_max if index else None)
+        else:
+            size += _LENGTH_BYTES + len(record)
+            fits = size <= bytes_max or not index
+        if not fits:
             result.append(records[start:index])
             start, bulk = index, Bulk((record,))
+            size = bulk.entry_bytes
     return [*result, records[start:]]
 
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from corfu.client.cluster import ClientSettings, Cluster, Endpoint
 from corfu.client.directory import DirectoryClient
-from corfu.client.packing import AnyRecord, Bulk, Call, GrantedToken
+from corfu.client.packing import AnyRecord, Bulk, Call, GrantedToken, positions_from
 from corfu.client.settle import TokenFetcher
 from corfu.config import BURST_BYTES_MAX, LinkSettings
 from corfu.labels import new_record
@@ -192,7 +192,7 @@ class Plain:
         except asyncio.CancelledError:
             self.client.withdraw(future)
             raise
-        return (first, *(first._replace(index=first.index + n) for n in range(1, len(records))))
+        return positions_from(first, len(records))
 
     def look(self) -> None:
         """Take over what is known of the cluster."""

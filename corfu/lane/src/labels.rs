@@ -108,6 +108,7 @@ pub struct Labels {
 
 impl Labels {
     /// Adds one behind the others.
+    #[inline]
     pub fn push(&mut self, label: &Label<'_>) {
         self.rows.push(Row {
             stream: label.stream,
@@ -126,6 +127,7 @@ impl Labels {
     }
 
     /// Adds those of records of no stream, until there are so many.
+    #[inline]
     pub fn fill(&mut self, count: usize) {
         (self.rows.len()..count).for_each(|_| self.push(&Label::default()));
     }
@@ -201,7 +203,7 @@ fn column<const N: usize>(
 ) {
     let at = out.len();
     out.extend([column as u8, 0, 0, 0, 0]);
-    out.extend(numbers.flatten());
+    numbers.for_each(|number| out.extend_from_slice(&number));
     out.extend_from_slice(rest);
     match (out.len() - at - 5) as u32 {
         0 => out.truncate(at),
