@@ -58,3 +58,10 @@ def test_key_that_is_too_long_ends_the_append_at_its_line(cluster):
     result = command("read", "--stream", "lung", cluster=cluster)
     assert result.returncode == 2
     assert b"did you mean 'long'?" in result.stderr
+
+
+@pytest.mark.parametrize("way", ["", "--serial", "--batch 3 --inflight 2", "--rate 100"])
+def test_bench_appends_records_with_keys(cluster, way):
+    name, span = f"bench{len(way)}", f"--seconds 0.3 --warmup 0 --cluster {cluster}"
+    told(cluster, f"bench append --stream {name} --keys 2 --size 10 {span} {way}")
+    assert told(cluster, f"read --stream {name} -n 3 -f %k,") == b"00000000,00000001,00000000,"

@@ -7,11 +7,12 @@ import contextlib
 import enum
 import itertools
 import json
+import math
 import os
 import random
 import time
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Awaitable, Iterator, Mapping
 from contextlib import aclosing
 from dataclasses import asdict, dataclass, field, replace
 from itertools import cycle, islice
@@ -27,6 +28,7 @@ from corfu.config import Scalar
 from corfu.errors import AppendError, CorfuError, JunkError
 from corfu.runtime.driver import Driver
 from corfu.tools.cli.failure import CommandError, Status
+from corfu.tools.cli.reading import Batches
 from corfu.types import Offset
 
 from .figures import Meter
@@ -65,6 +67,8 @@ class Assignment:
         inflight: Calls that it keeps under way.
         batch: Records in each call that appends.
         submit: It appends by `submit`, not by `append`; with a batch of 1 and no rate or tag.
+        stream: Which one it appends to, or scans; empty: none.
+        keys: So many different keys its records of that stream have, by turns; 0: none.
         rate: Calls a second at most; 0: the next one as soon as one has ended.
         limit: Records that it appends at most, and then it ends; 0: no end.
         tag: Hex of `TAG_BYTES` bytes that its records begin with, followed by the time of the
@@ -84,6 +88,8 @@ class Assignment:
     inflight: int = 1
     batch: int = 1
     submit: bool = False
+    stream: str = ""
+    keys: int = 0
     rate: float = 0.0
     limit: int = 0
     tag: str = ""
@@ -228,6 +234,8 @@ class Producing(LogJob):
     def __init__(self, assignment: Assignment) -> None:
         super().__init__(assignment)
         self._records: Iterator[bytes] = iter(())
+        self._stream: corfu.Stream | None = None
+        self._keys: Iterator[bytes | None] = itertools.repeat(None)
         self._left = assignment.limit or None
         self._group = min(_GROUP_MAX, assignment.inflight)
         self._next_at = 0.0
@@ -235,7 +243,13 @@ class Producing(LogJob):
     async def open(self) -> None:
         """See `Job`. Making records takes time, so all are made here."""
         await super().open()
-        self._records = cycle(_pool(self._assignment))
+        told = self._assignment
+        self._records = cycle(_pool(told))
+        if told.stream:
+            self._stream = self.log.stream(told.stream)
+            await self._stream.create()
+        if told.keys:
+            self._keys = cycle([b"%08d" % number for number in range(told.keys)])
 
     def meter(self) -> Meter:
         """See `Job`."""
@@ -255,19 +269,22 @@ class Producing(LogJob):
             step = self._append_batches
         else:
             step = self._append
+        # Each task waits for a turn of its own, also at the end: none lies over a second ahead.
+        tasks = min(told.inflight, math.ceil(told.rate)) if told.rate else told.inflight
         async with asyncio.TaskGroup() as group:
-            for _ in range(told.inflight):
+            for _ in range(tasks):
                 group.create_task(step(meter, stop))
 
     async def _append(self, meter: Meter, stop: asyncio.Event) -> None:
         """One record a call: the hot path, hence the local names."""
         append, records, stopped = self.log.append, self._records, stop.is_set
         clock, note = time.monotonic_ns, meter.samples.append
+        stream, keys = self._stream, self._keys
         while not stopped():
             record = next(records)
             begun = clock()
             try:
-                await append(record)
+                await (append(record) if stream is None else stream.append(record, key=next(keys)))
             except AppendError as error:
                 await _failed(meter, error)
             else:
@@ -281,12 +298,18 @@ class Producing(LogJob):
         """
         submit, drain = self.log.submit, self.log.drain
         stopped, clock, records, count = stop.is_set, time.monotonic_ns, self._records, self._group
+        to_stream = None if self._stream is None else self._stream.submit
+        pairs = zip(records, self._keys, strict=True)
         window: deque[tuple[int, list[Submitted]]] = deque()
         groups = self._assignment.inflight // count
         while window or not stopped():
             while len(window) < groups and not stopped():
                 begun = clock()
-                window.append((begun, [submit(each) for each in islice(records, count)]))
+                if to_stream is None:
+                    group = [submit(each) for each in islice(records, count)]
+                else:
+                    group = [to_stream(each, key=key) for each, key in islice(pairs, count)]
+                window.append((begun, group))
                 await drain()
             begun, group = window.popleft()
             failed = 0
@@ -310,7 +333,7 @@ class Producing(LogJob):
             batch = list(islice(self._records, count))
             begun = time.monotonic_ns()
             try:
-                await self.log.append_many(batch)
+                await self._append_many(batch)
             except AppendError as error:
                 await _failed(meter, error)
             else:
@@ -325,11 +348,21 @@ class Producing(LogJob):
             stamp = tag + begun.to_bytes(8, "little") if tag else b""
             records = [stamp + next(self._records) for _ in range(batch)]
             try:
-                await (self.log.append(records[0]) if batch == 1 else self.log.append_many(records))
+                if batch > 1:
+                    await self._append_many(records)
+                elif self._stream is None:
+                    await self.log.append(records[0])
+                else:
+                    await self._stream.append(records[0], key=next(self._keys))
             except AppendError as error:
                 await _failed(meter, error)
             else:
                 meter.samples.append(time.monotonic_ns() - begun)
+
+    def _append_many(self, records: list[bytes]) -> Awaitable[object]:
+        if (stream := self._stream) is None:
+            return self.log.append_many(records)
+        return stream.append_many([stream.record(each, key=next(self._keys)) for each in records])
 
     async def _turn(self) -> int:
         """Wait for the time of the next call; return the time from which it counts."""
@@ -416,13 +449,15 @@ class Scanning(_Reading):
                 return
 
     async def _scan(self, meter: Meter, stop: asyncio.Event) -> None:
-        async with aclosing(self.log.scan_batches(corfu.EARLIEST)) as batches:
+        name = self._assignment.stream
+        batches: Batches = (self.log.stream(name) if name else self.log).scan_batches()
+        async with aclosing(batches):
             begun = time.monotonic_ns()
             async for batch in batches:
                 meter.samples.append(time.monotonic_ns() - begun)
                 if stop.is_set():
                     return
-                meter.add(len(batch), sum([len(record.data) for record in batch]))
+                meter.add(len(batch), sum([len(record.data or b"") for record in batch]))
                 # What was read ahead comes without ever waiting; others must have their turn.
                 await asyncio.sleep(0)
                 begun = time.monotonic_ns()

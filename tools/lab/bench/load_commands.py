@@ -11,6 +11,7 @@ from typing import Any
 
 import click
 
+from corfu.client.directory import checked_name
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.local_cluster import LocalCluster
 
@@ -31,6 +32,27 @@ from .figures import BenchResult
 from .jobs import STAMPED_BYTES_MIN, TAG_BYTES, Assignment, JobKind
 from .target import Target
 
+stream_option = click.option("--stream", metavar="NAME", help="The records are of this stream.")
+keys_option = click.option(
+    "--keys",
+    type=click.IntRange(1, 10_000_000),
+    metavar="N",
+    help="With --stream: each record has one of N keys of 8 bytes.",
+)
+
+
+def stream_of(given: dict[str, Any]) -> tuple[str, int]:
+    """Return what those two options say; one that was not given is no setting of the result."""
+    for name in ("stream", "keys"):
+        if given[name] is None:
+            del given[name]
+    if "stream" in given:
+        return checked_name(given["stream"]), given.get("keys", 0)
+    if "keys" in given:
+        raise click.UsageError("only the records of a stream have keys: add --stream")
+    return "", 0
+
+
 # `corfu bench append`: how many records a second, and how long each takes.
 
 APPEND_INFLIGHT = 4096
@@ -42,6 +64,7 @@ Examples:
   corfu bench append --serial --sync os           how long one append takes
   corfu bench append --size 100 --clients 4       four producers, each a process of its own
   corfu bench append --rate 5000                  how long each takes at 5,000 a second
+  corfu bench append --stream s --keys 10000      with keys, on a stream
   corfu bench append --chains 4 --plot append.svg
   corfu bench append --cluster 10.0.0.1:9700,10.0.0.2:9700 -o json
 
@@ -73,6 +96,8 @@ within the span counts; CPU is that of all processes of a role in the span, for 
     is_flag=True,
     help="A task awaiting `append` for each record under way, where else `submit` is called.",
 )
+@stream_option
+@keys_option
 @set_option
 @span_options
 @target_options
@@ -87,6 +112,7 @@ def append(
     """Append records as fast as they are acknowledged."""
     wanted = wanted_of(given)
     chosen = given["set"] = parse_client_settings(given.pop("chosen"))
+    stream, keys = stream_of(given)
     if serial:
         given["inflight"] = 1
     submit = batch == 1 and given["inflight"] > 1 and not given["rate"] and not awaited
@@ -100,6 +126,8 @@ def append(
             inflight=given["inflight"],
             batch=batch,
             submit=submit,
+            stream=stream,
+            keys=keys,
             rate=given["rate"],
             settings=chosen,
         )
@@ -149,6 +177,8 @@ again; each client then reads the log once.
     "--cluster: none]",
 )
 @click.option("--cold", is_flag=True, help="Read from disk, not from memory.")
+@stream_option
+@keys_option
 @set_option
 @span_options
 @target_options
@@ -163,6 +193,9 @@ def read(
     """Read a log as fast as it comes."""
     wanted = wanted_of(given)
     chosen = given["set"] = parse_client_settings(given.pop("chosen"))
+    stream, keys = stream_of(given)
+    if stream and random:
+        raise click.UsageError("--random reads whole entries, of any stream: leave out --stream")
     if cold and wanted.cluster is not None:
         raise CommandError("--cold stops and starts the cluster: not with --cluster", Status.USAGE)
     if megabytes is None and wanted.cluster is None:
@@ -175,7 +208,8 @@ def read(
 
     async def work(found: Target, say: Say) -> BenchResult:
         if megabytes is not None:
-            await prepare(found, [("producer", filling(found, given["size"], megabytes))], say)
+            fill = replace(filling(found, given["size"], megabytes), stream=stream, keys=keys)
+            await prepare(found, [("producer", fill)], say)
         if cold:
             assert found.local is not None
             say("starting the cluster again, cold")
@@ -185,6 +219,7 @@ def read(
             cluster=found.cluster,
             inflight=given["inflight"],
             once=cold,
+            stream=stream,
             settings=chosen,
         )
         return await measure(plan, found, [("client", assignment)] * given["clients"], say)
