@@ -6,6 +6,7 @@ A new version of a format adds its own.
 
 from __future__ import annotations
 
+import json
 import shutil
 import subprocess
 import sys
@@ -15,11 +16,9 @@ from pathlib import Path
 import pytest
 
 import corfu
-from corfu.compression import Compression, EntryCodec
-from corfu.labels import Label
 from corfu.tools.cli.local_cluster import free_base_port
-from corfu.types import StreamId
-from tests.integration.running import DEADLINE_S, command, environment
+from tests.integration.running import DEADLINE_S, command, dev, environment, shape_options
+from tests.integration.running import corfu as run_corfu
 
 pytestmark = pytest.mark.processes
 
@@ -97,6 +96,9 @@ async def test_folder_of_an_embedded_log_opens_whole_and_takes_appends(commit, t
         assert found == [b"record %d" % n for n in range(4, 200)]
         place = await log.append(b"more")
         assert (await log.read(place)).data == b"more"
+        place = await log.stream("new").append(b"", key=b"k")
+    async with corfu.local(folder) as log:
+        assert [(r.position, r.key) async for r in log.stream("new").scan()] == [(place, b"k")]
 
 
 @pytest.mark.parametrize("commit", ["a2c3329"])
@@ -112,27 +114,32 @@ def test_program_runs(commit, tmp_path):
 
 READ = """
 import sys
-from corfu.compression import Compression, EntryCodec
-for line in sys.stdin:
-    print(EntryCodec(Compression()).decode(bytes.fromhex(line)).records)
+import corfu.sync
+assert not hasattr(corfu.sync.SyncLog, "stream")
+with corfu.sync.connect(sys.argv[1]) as log:
+    print([record.data for record in log.scan()])
 """
 
 
 @pytest.mark.parametrize("commit", ["a2c3329"])
-def test_records_with_labels_are_read(commit, tmp_path):
-    labels = [Label(StreamId(1), 5, b"key", (("name", b"value"),)), Label(is_null=True)]
-    records = (b"a" * 400, b"")
-    ways = [Compression(codec) for codec in (None, "zstd", "lz4")]
-    entries = [EntryCodec(way).encode_labelled(records, 5, labels) for way in ways]
-    assert [data[1] for data in entries] == [0, 1, 2]
-    old = unpacked(f"{commit}_servers", tmp_path)
-    told = subprocess.run(
-        [sys.executable, "-c", READ],
-        input="\n".join(data.hex() for data in entries),
-        env=old_environment(old),
-        capture_output=True,
-        text=True,
-        timeout=DEADLINE_S,
-        check=True,
+def test_records_of_streams_are_read_plain_and_compressed(commit, tmp_path):
+    shape = shape_options(
+        free_base_port(2), "--sequencers", "1", "--chains", "1", "--replicas", "1"
     )
-    assert told.stdout == f"{records}\n" * 3
+    old = unpacked(f"{commit}_servers", tmp_path / "old")
+    with dev(tmp_path / "data", *shape) as running:
+        for offset, codec in enumerate((None, "zstd", "lz4")):
+            with corfu.sync.connect(running.cluster, compression=codec) as log:
+                first = log.stream("a").record(b"a" * 400, key=bytes(400), headers={"h": b"1"})
+                log.append_many([first, log.stream("b").record(None, time=5), b"bare"])
+            told = run_corfu("entry", str(offset), "-o", "json", cluster=running.cluster)
+            assert json.loads(told.stdout)["entry"]["compression"] == (codec or "none")
+        told = subprocess.run(
+            [sys.executable, "-c", READ, running.cluster],
+            env=old_environment(old),
+            capture_output=True,
+            text=True,
+            timeout=DEADLINE_S,
+            check=False,
+        )
+    assert (told.stderr, told.stdout) == ("", f"{[b'a' * 400, b'', b'bare'] * 3}\n")
