@@ -102,6 +102,9 @@ class Appender:
         """Those of them that wait for units that do not answer, perhaps for long: others may leave
         in their place. At most as many as may be in flight, and as many bytes."""
         self._bytes_stranded = 0
+        self._ahead: set[OutgoingEntry] = set()
+        """Those made here that had no token yet. The compiled path waits for them: its requests
+        leave some turns sooner, so later calls would get earlier offsets."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._tokens = TokenFetcher(cluster, self._spawn, self._fill_unused)
         self._ways = Ways(cluster, self._spawn, self._carry_plainly)
@@ -359,7 +362,7 @@ class Appender:
         if plain is not None:
             busy = self._queue or (self._settings.ordered and self._entries)
             plain.client.open = plain.known and not busy and not self._closing
-            plain.client.set_elsewhere(*self._counted)
+            plain.client.set_elsewhere(*self._counted, bool(self._ahead))
             plain.client.saw(self._cluster.tail)
 
     @property
@@ -397,6 +400,8 @@ class Appender:
             encode=self._encode,
         )
         entry.alone = self.is_idle
+        if self._plain is not None:
+            self._ahead.add(entry)
         self._put_in_flight(entry)
 
     def _put_in_flight(self, entry: OutgoingEntry) -> None:
@@ -477,6 +482,8 @@ class Appender:
             if entry.carriage is not None or self._carrier.suits(entry):
                 offset = await self._carrier.carry(entry)
             if offset is None:
+                if entry in self._ahead:
+                    await self._take_first_token(entry)
                 offset = await self._writer.append(entry)
         except AppendError as error:
             self._fail(entry, error)
@@ -497,6 +504,14 @@ class Appender:
             took_s = self._endpoint.now() - began
             if took_s >= _SLOW_S:
                 LOG.warning("an append took %.1f s: %s", took_s, entry.trouble)
+
+    async def _take_first_token(self, entry: OutgoingEntry) -> None:
+        entry.granted = entry.granted or await self._tokens.take(entry)
+        self._ahead.remove(entry)
+        if not self._ahead:
+            self._update_compiled_path()
+            if self._load.queued:
+                self._pump_in(0.0)
 
     def _count(self, entry: OutgoingEntry, began: float) -> None:
         # Those of calls that were given up meanwhile stand in the log, too.
@@ -522,6 +537,7 @@ class Appender:
     def _land(self, entry: OutgoingEntry) -> None:
         """Take an entry out of flight: it has its verdict."""
         self._bytes_in_flight -= self._entries.pop(entry)
+        self._ahead.discard(entry)
         self._bytes_stranded -= self._stranded.pop(entry, 0)
         self._update_compiled_path()
         self._moved()

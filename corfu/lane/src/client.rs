@@ -155,6 +155,8 @@ struct Unit {
 pub struct Client<C> {
     /// Calls that are in no entry yet.
     pub queue: Queue<C>,
+    /// Whether earlier calls wait for their tokens in Python: no entry is made, for it could pass them.
+    pub is_behind: bool,
     /// Entries and their bytes that Python has in flight: both share the same bounds.
     pub elsewhere: (usize, usize),
     /// How long writes take.
@@ -195,6 +197,7 @@ impl<C> Client<C> {
     pub fn new(settings: Settings, link: LinkSettings, session: [u8; 16]) -> Self {
         Self {
             queue: Queue::new(settings.ordered),
+            is_behind: false,
             elsewhere: (0, 0),
             statistics: WriteStatistics::default(),
             way: None,
@@ -342,7 +345,7 @@ impl<C> Client<C> {
     }
 
     fn make_entries(&mut self, timestamp_us: u64) -> bool {
-        while self.knows_leader() && !self.queue.is_empty() && self.has_room() {
+        while !self.is_behind && self.knows_leader() && !self.queue.is_empty() && self.has_room() {
             // A request for its token, and one to write it.
             let needed = 2 * (self.complete.len() as u64 + 1);
             if self.requests.end - self.requests.start < needed {

@@ -224,6 +224,28 @@ def test_stream_that_cannot_be_made_fails_its_calls_and_others_only_if_ordered(o
     run(test, ordered=ordered)
 
 
+@pytest.mark.parametrize("turns", range(5))
+def test_records_that_waited_for_their_stream_are_not_passed_by_the_next_ones(turns):
+    async def test(cluster, log):
+        a, answered = log.stream("a"), asyncio.Event()
+
+        async def script(to, message):
+            answered.set()
+
+        cluster.script = script
+        calls = [a.submit(b"first")]
+        await answered.wait()
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        for _ in range(12):
+            calls += [a.submit(bytes(600)), a.submit(bytes(600))]
+            await asyncio.sleep(0)
+        places = await asyncio.gather(*calls)
+        assert places == sorted(places)
+
+    run(test, entry_bytes_target=1024)
+
+
 def test_cancelled_call_that_waits_for_its_stream_holds_up_nobody():
     async def script(to, message):
         return DROP if isinstance(message, FindStreams) else None

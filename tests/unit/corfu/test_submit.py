@@ -47,6 +47,17 @@ def test_order_of_calls_is_kept_between_submit_and_append() -> None:
     run(test)
 
 
+def test_large_record_is_not_passed_by_those_submitted_a_turn_later() -> None:
+    async def test(cluster: FakeCluster, log: LogClient) -> None:
+        submitted = [log.submit(bytes(100_000))]
+        await asyncio.sleep(0)
+        submitted += [log.submit(bytes(40_000)) for _ in range(3)]
+        places = [await each for each in submitted]
+        assert places == sorted(places)
+
+    run(test)
+
+
 def test_submitted_records_fill_entries_and_no_more() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         submitted = [log.submit(bytes(400)) for _ in range(10)]

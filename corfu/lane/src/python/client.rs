@@ -278,9 +278,10 @@ impl Client {
         self.with(|part| part.saw(tail))
     }
 
-    /// Says what Python has in flight: entries, and their bytes.
-    fn set_elsewhere(&self, entries: usize, size: usize) -> PyResult<()> {
-        self.with(|part| part.elsewhere = (entries, size))
+    /// Says what Python has in flight: entries, their bytes, and whether any has yet to get its
+    /// first token.
+    fn set_elsewhere(&self, entries: usize, size: usize, ahead: bool) -> PyResult<()> {
+        self.with(|part| (part.elsewhere, part.is_behind) = ((entries, size), ahead))
     }
 
     /// Takes ids for entries, and numbers for requests from `first` on, two for each id.
