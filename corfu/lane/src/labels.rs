@@ -132,6 +132,13 @@ impl Labels {
         (self.rows.len()..count).for_each(|_| self.push(&Label::default()));
     }
 
+    /// Makes room for as many more as others are.
+    pub fn reserve_as(&mut self, others: &Labels) {
+        self.rows.reserve(others.rows.len());
+        self.keys.reserve(others.keys.len());
+        self.headers.reserve(others.headers.len());
+    }
+
     /// Adds others behind these.
     pub fn extend(&mut self, others: &Labels) {
         self.rows.extend_from_slice(&others.rows);

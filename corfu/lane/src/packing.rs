@@ -75,13 +75,17 @@ pub struct Records {
 
 impl Records {
     /// Adds one behind the others; it has a label if it is of a stream.
-    #[inline]
     pub fn push(&mut self, record: &[u8], label: Option<&Label<'_>>) {
+        self.push_counted(record, label, self.bulk.with(record, label));
+    }
+
+    #[inline]
+    fn push_counted(&mut self, record: &[u8], label: Option<&Label<'_>>, bulk: Bulk) {
         if let Some(label) = label {
             self.labels.fill(self.count());
             self.labels.push(label);
         }
-        self.bulk = self.bulk.with(record, label);
+        self.bulk = bulk;
         self.lengths.extend_from_slice(&(record.len() as u32).to_be_bytes());
         self.data.extend_from_slice(record);
     }
@@ -114,6 +118,12 @@ impl Records {
     /// Iterates over them with their labels.
     pub fn labelled(&self) -> impl Iterator<Item = (&[u8], Label<'_>)> {
         self.iter().zip(self.labels.iter().chain(std::iter::repeat(Label::default())))
+    }
+
+    fn reserve_as(&mut self, others: &Records) {
+        self.lengths.reserve(others.lengths.len());
+        self.data.reserve(others.data.len());
+        self.labels.reserve_as(&others.labels);
     }
 
     fn extend(&mut self, others: &Records) {
@@ -267,7 +277,13 @@ impl<C> Queue<C> {
     }
 
     /// Queues a call behind all others.
-    pub fn put(&mut self, call: Call<C>) {
+    pub fn put(&mut self, mut call: Call<C>) {
+        if call.collecting
+            && let Some(last) = self.calls.back()
+        {
+            // It will get about as long, and to grow step by step would copy it all again.
+            call.records.reserve_as(&last.records);
+        }
         self.packed += call.records.packed();
         self.deadline = self.deadline().min(call.deadline);
         self.calls.push_back(call);
@@ -302,7 +318,7 @@ impl<C> Queue<C> {
             return None;
         }
         self.packed += after.packed - before.packed;
-        call.records.push(record, label);
+        call.records.push_counted(record, label, after);
         Some((&call.caller, before.count))
     }
 

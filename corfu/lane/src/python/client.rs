@@ -434,7 +434,7 @@ impl Client {
 
 impl Client {
     /// Submits a record that may go this way; None if the call is not plain.
-    #[inline]
+    #[inline(always)]
     fn collect<'py>(
         &self,
         py: Python<'py>,
@@ -639,7 +639,7 @@ impl StreamWriter {
 
 impl StreamWriter {
     /// Returns a record that may go this way, and its label.
-    #[inline]
+    #[inline(always)]
     fn plain<'a>(
         &self,
         data: &'a Bound<'_, PyAny>,

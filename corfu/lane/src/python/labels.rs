@@ -33,9 +33,13 @@ pub fn time_us_of(given: Given<'_, '_>) -> Option<Option<i64>> {
 }
 
 /// Returns headers as they stand in an entry; None if they are not plain. No iterator is used up.
+#[inline]
 pub fn headers_of(given: Given<'_, '_>) -> Option<Vec<u8>> {
+    given.map_or(Some(Vec::new()), packed_headers)
+}
+
+fn packed_headers(given: &Bound<'_, PyAny>) -> Option<Vec<u8>> {
     let mut headers = Vec::new();
-    let Some(given) = given else { return Some(headers) };
     let mut push = |(name, value): (Bound<'_, PyAny>, Bound<'_, PyAny>)| {
         let name = name.cast::<PyString>().ok()?.to_str().ok()?;
         push_header(&mut headers, name, bytes_of(Some(&value))?)
