@@ -88,7 +88,7 @@ def test_folder_with_a_directory_opens_with_its_streams_group_and_retention(comm
     assert told.splitlines() == ["True", "604800", "[b'a', b'b']", "b'b'"]
 
 
-@pytest.mark.parametrize("commit", ["a2c3329", "cc5aaff"])
+@pytest.mark.parametrize("commit", ["a2c3329", "cc5aaff", "35801a5"])
 async def test_folder_of_an_embedded_log_opens_whole_and_takes_appends(commit, tmp_path):
     folder = unpacked(commit, tmp_path) / "local"
     async with corfu.local(folder) as log:
@@ -99,6 +99,12 @@ async def test_folder_of_an_embedded_log_opens_whole_and_takes_appends(commit, t
         place = await log.stream("new").append(b"", key=b"k")
     async with corfu.local(folder) as log:
         assert [(r.position, r.key) async for r in log.stream("new").scan()] == [(place, b"k")]
+
+
+async def test_streams_of_an_embedded_log_keep_their_names_and_keys(tmp_path):
+    async with corfu.local(unpacked("35801a5", tmp_path) / "local") as log:
+        found = [(each.key, each.data) async for each in log.stream("odd").scan()]
+    assert found == [(b"%d" % n, b"record %d" % n) for n in range(5, 200, 2)]
 
 
 @pytest.mark.parametrize("commit", ["a2c3329"])

@@ -23,6 +23,7 @@ import corfu.types
 from corfu import codec, schema
 from corfu.compression import CodecName, Compression, EntryCodec
 from corfu.config import LinkSettings
+from corfu.embedded.names import encode_names, read_names
 from corfu.journal.recovery import create, scan_file
 from corfu.link.core import Link
 from corfu.messages import Message
@@ -44,7 +45,7 @@ from tests.unit.formats_document import (
 CHECKED = {
     *("written", "get-tail", "fragments", "probe", "ack", "bodies", "layout", "entry", "journal"),
     *("index", "unit-identity", "replica-identity", "embedded-identity", "commands", "votes"),
-    *("snapshot", "entry-zstd", "entry-lz4", "entry-labels"),
+    *("snapshot", "entry-zstd", "entry-lz4", "entry-labels", "embedded-streams"),
 }
 """Names of the examples that a test below looks at."""
 
@@ -244,6 +245,13 @@ def test_embedded_identity_example_agrees() -> None:
     folder._write_identity(disk, identity, folder._FORMATTED)
     assert disk.read("identity", 0, len(data) + 1) == data
     assert folder._read_identity(disk, "log") == (identity, folder._FORMATTED, folder._VERSION)
+
+
+def test_streams_of_an_embedded_log_example_agrees() -> None:
+    disk, data = FakeDisk(), hex_of("embedded-streams")
+    disk.write("streams", 0, data)
+    assert read_names(disk, "log") == value_of("embedded-streams")
+    assert encode_names(value_of("embedded-streams")) == data
 
 
 def test_commands_examples_of_every_command_agree() -> None:

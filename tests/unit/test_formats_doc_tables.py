@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+import corfu.embedded.names
 import corfu.embedded.opening
 import corfu.embedded.store
 import corfu.entry
@@ -228,6 +229,7 @@ def test_files_of_a_folder_have_the_names_of_the_code() -> None:
         f"`{storage.SNAPSHOT_NAME}`",
         f"`{storage.DIRECTORY_NAME}`",
         f"`{storage.PAST_NAME}`",
+        f"`{corfu.embedded.names.STREAMS_NAME}`",
         "`lock`",
         "`NAME.tmp`",
     } == listed

@@ -296,6 +296,7 @@ def test_entries_are_mostly_of_one_stream_when_much_waits(call):
     run(test, entry_bytes_target=2000)
 
 
+@pytest.mark.rule("sorted-by-stream")
 @pytest.mark.parametrize(("ordered", "target"), [(False, 1024), (True, 1024), (False, 60_000)])
 def test_only_calls_of_single_streams_change_places_and_only_when_much_waits(ordered, target):
     async def test(cluster, log):
