@@ -120,6 +120,11 @@ async def test_clicks_change_the_page_and_replay_agrees_after_a_kill_and_a_reset
         assert done.returncode == 0, done.stderr
         await until_answer(page, "shoppers/0", lambda now: now["repeats"] >= after["events"])
 
+        await page.evaluate("shopper.value = 5000; shopper.dispatchEvent(new Event('change'))")
+        await page.until("because.textContent.includes('most popular')")
+        await click(page, "#recommended [data-action=purchases]")
+        await until_answer(page, "shoppers/5000", lambda now: len(now["trail"]) == 1)
+
         unknown = {"shopper": 0, "session": -1, "action": "clicks", "item": 999}
         for body in ("{", json.dumps(unknown)):
             assert await ask(page, "events", method="POST", body=body) == 400
