@@ -537,6 +537,8 @@ class Appender:
     def _land(self, entry: OutgoingEntry) -> None:
         """Take an entry out of flight: it has its verdict."""
         self._bytes_in_flight -= self._entries.pop(entry)
+        for call in entry.calls:
+            call.release()
         self._ahead.discard(entry)
         self._bytes_stranded -= self._stranded.pop(entry, 0)
         self._update_compiled_path()

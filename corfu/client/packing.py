@@ -145,6 +145,10 @@ class Call(Bulk):
         if not self.future.done():
             self.future.set_exception(error)
 
+    def release(self) -> None:
+        """Free its bytes after the verdict: its deadline, or a `Submitted`, may keep it long."""
+        self.records, self.entry = [], None
+
 
 def positions_from(first: Position, count: int) -> tuple[Position, ...]:
     """Return the positions of so many records in a row."""

@@ -262,6 +262,7 @@ class LocalBackend(Backend):
                 if not call.future.done():
                     call.future.set_result(Position(offset, index))
                 index += len(call.records)
+                call.release()
         trims, self._trims_in_commit = self._trims_in_commit, []
         if trims:
             mark = self._store.trim_mark

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
+import sys
 import weakref
 
 import pytest
@@ -438,3 +439,16 @@ def test_closed_log_is_collected() -> None:
     run(noting)
     gc.collect()
     assert kept[0]() is None
+
+
+@pytest.mark.parametrize("call", ["append", "submit"])
+def test_record_that_was_appended_is_not_kept(call):
+    async def test(cluster, log):
+        record = bytes(100_000)
+        before = sys.getrefcount(record)
+        kept = getattr(log, call)(record)
+        await kept
+        await asyncio.sleep(0.01)
+        assert sys.getrefcount(record) == before
+
+    run(test)
