@@ -179,6 +179,15 @@ def test_follow_tells_the_delay_of_each_record(running: Dev, folder: Path) -> No
     assert found["ratios"]["follow p50 / append p50"] > 0
 
 
+@pytest.mark.more
+def test_quiet_compares_the_followers_of_a_stream_and_of_all(running: Dev, folder: Path) -> None:
+    found = _measured(folder, "quiet", "--cluster", running.cluster, *SHORT, "--busy", "2000")
+    assert 0 < _row(found, "follow")["records"] < 20 < _row(found, "busy")["records"]
+    ratios = found["ratios"]
+    assert ratios["follow p50 / follow all p50"] > 0
+    assert 0 < ratios["follow, % of a processor"] < ratios["follow all, % of a processor"]
+
+
 def test_tokens_are_granted_one_a_request(running: Dev, folder: Path) -> None:
     found = _measured(
         folder, "tokens", "--cluster", running.cluster, *SHORT, "--clients", "8", "--processes", "2"

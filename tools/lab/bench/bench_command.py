@@ -27,6 +27,7 @@ COMMANDS: dict[str, str] = {
     "append": "corfu.tools.lab.bench.load_commands:append",
     "read": "corfu.tools.lab.bench.load_commands:read",
     "follow": "corfu.tools.lab.bench.load_commands:follow",
+    "quiet": "corfu.tools.lab.bench.load_commands:quiet",
     "tokens": "corfu.tools.lab.bench.load_commands:tokens",
     "cursors": "corfu.tools.lab.bench.cursors:cursors",
     "mixed": "corfu.tools.lab.bench.load_commands:mixed",

@@ -264,8 +264,10 @@ class Worker:
             case {"at": float() | int(), "records": int(records)}:
                 self.records = records
             case {"done": dict(done)}:
+                figures = _figures(done)
+                figures = replace(figures, what=self.assignment.row or figures.what)
                 self.report = WorkerReport(
-                    self.role, self.assignment, _figures(done), done["counters"], done["cpu_s"]
+                    self.role, self.assignment, figures, done["counters"], done["cpu_s"]
                 )
             case {"failed": str(text), "status": int(status)}:
                 raise CommandError(f"client {self.name}: {text}", Status(status))

@@ -60,6 +60,7 @@ class Assignment:
 
     Attributes:
         kind: What it does.
+        row: Names its row of the result; empty: its kind does.
         cluster: Where; a process that only writes files has none.
         folder: Where that one writes.
         sync: Whether it syncs.
@@ -67,7 +68,7 @@ class Assignment:
         inflight: Calls that it keeps under way.
         batch: Records in each call that appends.
         submit: It appends by `submit`, not by `append`; with a batch of 1 and no rate or tag.
-        stream: Which one it appends to, or scans; empty: none.
+        stream: Which one it appends to, scans or follows; empty: none.
         keys: So many different keys its records of that stream have, by turns; 0: none.
         rate: Calls a second at most; 0: the next one as soon as one has ended.
         limit: Records that it appends at most, and then it ends; 0: no end.
@@ -81,6 +82,7 @@ class Assignment:
     """
 
     kind: JobKind
+    row: str = ""
     cluster: str = ""
     folder: str = ""
     sync: bool = True
@@ -532,6 +534,8 @@ class Following(LogJob):
     async def open(self) -> None:
         """See `Job`."""
         await super().open()
+        if self._assignment.stream:
+            await self.log.stream(self._assignment.stream).create()
         # The producers begin later: nothing of theirs is missed.
         self._from = await self.log.tail()
 
@@ -554,14 +558,16 @@ class Following(LogJob):
 
     async def _follow(self, meter: Meter, stop: asyncio.Event) -> None:
         tag, samples, clock = self._tag, meter.samples, time.monotonic_ns
+        name = self._assignment.stream
+        batches: Batches = (self.log.stream(name) if name else self.log).follow_batches(self._from)
         try:
-            async with aclosing(self.log.follow_batches(self._from)) as batches:
+            async with aclosing(batches):
                 async for batch in batches:
                     now = clock()
                     if stop.is_set():
                         return
                     for record in batch:
-                        data = record.data
+                        data = record.data or b""
                         if data[:TAG_BYTES] == tag and len(data) >= STAMPED_BYTES_MIN:
                             begun = data[TAG_BYTES : TAG_BYTES + STAMP_BYTES]
                             samples.append(now - int.from_bytes(begun, "little"))

@@ -324,6 +324,86 @@ def with_delay_ratio(outcome: BenchResult) -> BenchResult:
     return replace(outcome, ratios={"follow p50 / append p50": ratio})
 
 
+# `corfu bench quiet`: the follower of a quiet stream beside a busy one.
+
+BUSY_CALLS_PER_S = 1000
+QUIET_RECORDS_PER_S = 9.7
+"""No divisor of `BUSY_CALLS_PER_S`: the two producers do not fall into step."""
+
+QUIET_EPILOG = f"""\
+\b
+Examples:
+  corfu bench quiet                       beside 50,000 records a second of 100 bytes
+  corfu bench quiet --size 1024 --sync os
+  corfu bench quiet --busy 0              with nothing beside it
+
+One producer appends to a busy stream, in about {BUSY_CALLS_PER_S:,} calls a second; another one
+about ten records a second to a quiet stream. Their delay is measured as by `corfu bench follow`,
+in two spans: first with a follower of the quiet stream, then with one of the whole log
+(`follow all`). The table of CPU is of the first span.
+
+{STATUS_HELP}"""
+
+
+@click.command(epilog=QUIET_EPILOG)
+@size_option(100, least=STAMPED_BYTES_MIN)
+@click.option(
+    "--busy",
+    type=click.IntRange(0, 1_000_000),
+    default=50_000,
+    show_default=True,
+    metavar="N",
+    help="Records a second of the busy stream.",
+)
+@set_option
+@span_options
+@target_options
+def quiet(output: str, plot: Path | None, **given: Any) -> None:
+    """Follow a quiet stream beside a busy one."""
+    wanted = wanted_of(given)
+    chosen = given["set"] = parse_client_settings(given.pop("chosen"))
+    plan = plan_of("quiet", given)
+    batch = max(1, given["busy"] // BUSY_CALLS_PER_S)
+
+    async def work(found: Target, say: Say) -> BenchResult:
+        appending = Assignment(
+            kind=JobKind.APPEND,
+            cluster=found.cluster,
+            size=given["size"],
+            inflight=FOLLOW_INFLIGHT,
+            settings=chosen,
+        )
+        tag, rate = secrets.token_hex(TAG_BYTES), given["busy"] / batch
+        busy = replace(appending, row="busy", stream="bench.busy", batch=batch, rate=rate)
+        seldom = replace(appending, stream="bench.quiet", rate=QUIET_RECORDS_PER_S, tag=tag)
+        producers = [("producer", each) for each in (busy, seldom) if each.rate]
+        following = replace(seldom, kind=JobKind.FOLLOW)
+        outcome = await measure(plan, found, [*producers, ("follower", following)], say)
+        if outcome.interrupted:
+            return outcome
+        following = replace(following, row="follow all", stream="")
+        return beside(
+            outcome, await measure(plan, found, [*producers, ("follower", following)], say)
+        )
+
+    finish(wanted, work, output, plot)
+
+
+def beside(outcome: BenchResult, usual: BenchResult) -> BenchResult:
+    """Return the outcome with a stream's follower, compared with that of the whole log's."""
+    ratios = dict(with_delay_ratio(outcome).ratios or {})
+    own, whole = outcome.figures[-1], usual.figures[-1]
+    if own.latency.count and whole.latency.count:
+        ratio = own.latency.percentile(50) / whole.latency.percentile(50)
+        ratios["follow p50 / follow all p50"] = ratio
+    for row, uses in ((own, outcome.uses), (whole, usual.uses)):
+        if row.seconds:
+            cpu_s = sum(use.cpu_s for use in uses if use.role == "follower")
+            ratios[f"{row.what}, % of a processor"] = 100 * cpu_s / row.seconds
+    figures = (*outcome.figures, replace(whole, errors=usual.errors))
+    return replace(outcome, figures=figures, ratios=ratios, interrupted=usual.interrupted)
+
+
 # `corfu bench mixed`: producers, followers and readers side by side.
 
 MIXED_INFLIGHT = 256
