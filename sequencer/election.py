@@ -554,6 +554,7 @@ class PaxosTerm:
         if silent_s > member.settings.election_s_max or not member.has_room(0):
             self._group.step_down(now)
             return
+        self._heartbeat_at = now + member.settings.heartbeat_s
         self.send_heartbeat(now)
         self.recover_slots(now)
         for proposal in self._proposals.overdue(now, member.settings.accept_repeat_s):
@@ -564,7 +565,9 @@ class PaxosTerm:
         member = self._member
         self.heartbeat_round += 1
         self._round_at = now
-        self._heartbeat_at = now + member.settings.heartbeat_s
+        if not self._proposals:
+            # Only `tick` repeats a lost Accept: rounds that clients ask for must not put it off.
+            self._heartbeat_at = now + member.settings.heartbeat_s
         self._waiting_longer.clear()
         if member.others:
             self._unanswered[self.heartbeat_round] = now

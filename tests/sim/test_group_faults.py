@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from itertools import count
 
 import pytest
@@ -15,6 +16,7 @@ from corfu.tools.lab.sim.seed import simulate
 from corfu.tools.lab.workload.members import MemberOptions
 from tests.planted.bug import run_of
 from tests.planted.streams import members_with
+from tests.sim.test_directory import Scene
 from tests.size import sized
 
 
@@ -73,6 +75,27 @@ def test_simulate_lease_by_a_clock_that_does_not_count_sleep_is_found_out(monkey
     monkeypatch.setattr(MemberHost, "_open", open_with_the_clock_of_timers)
     problems = (simulate(seed, members_with("member_sleeps")).problem for seed in range(20))
     assert next(filter(None, problems)).startswith("RuleBroken: lease:")
+
+
+def test_leader_that_is_asked_for_round_after_round_still_repeats_a_lost_accept():
+    """Words of members, or calls of tail(), once put that off for ever: nothing was chosen."""
+
+    async def story(world):
+        log = await world.log()
+        await log.stream("a").append(b"")
+        way = [world.leader.address], world.sequencers
+        await log.tail()
+        world.network.block(*way)
+        creating = asyncio.create_task(log.stream("b").create())
+        await asyncio.sleep(0.02)
+        world.network.unblock(*way)
+        assert not creating.done()
+        for _ in range(50):
+            await log.tail()
+            await asyncio.sleep(0.01)
+        assert creating.done()
+
+    Scene().play(story)
 
 
 def test_simulate_replicas_whose_directories_differ_are_found_out(monkeypatch):
