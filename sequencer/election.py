@@ -24,7 +24,7 @@ from corfu.messages import (
 )
 from corfu.types import Ballot, ReplicaId, Slot
 
-from .member import WITH_BALLOT, Learning, Member, Phase, Voting
+from .member import WITH_BALLOT, Learning, PaxosMember, Phase, Voting
 from .roles import Attempt, Done, Proposals, VoteMemory, most_remember, votes_again
 from .state import Command, Noop, encode
 
@@ -43,7 +43,7 @@ class Election:
     """At most one attempt at a time."""
 
     def __init__(
-        self, member: Member, learning: Learning, voting: Voting, group: PaxosGroup, now: float
+        self, member: PaxosMember, learning: Learning, voting: Voting, group: PaxosGroup, now: float
     ) -> None:
         self._member = member
         self._learning = learning
@@ -335,7 +335,7 @@ class PaxosTerm:
     """The proposals and heartbeats of the own ballot."""
 
     def __init__(
-        self, member: Member, learning: Learning, voting: Voting, group: PaxosGroup
+        self, member: PaxosMember, learning: Learning, voting: Voting, group: PaxosGroup
     ) -> None:
         self._member = member
         self._learning = learning

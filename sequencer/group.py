@@ -36,8 +36,8 @@ from .member import (
     VOTES_BYTES_MAX,
     WITH_BALLOT,
     Learning,
-    Member,
     NoMember,
+    PaxosMember,
     PendingEffects,
     Phase,
     TermBegins,
@@ -127,7 +127,7 @@ class PaxosGroup:
         core: ReplicaCore,
         now: float,
     ) -> None:
-        self._member = Member(
+        self._member = PaxosMember(
             identity=identity,
             session=session,
             settings=settings,

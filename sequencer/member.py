@@ -72,7 +72,7 @@ WITH_BALLOT = frozenset({Phase.CATCHING_UP, Phase.RECOVERING, Phase.LEADING})
 """The phases of a term: a majority has promised the own ballot."""
 
 
-class Member:
+class PaxosMember:
     """What all Paxos roles of this replica share."""
 
     def __init__(
@@ -289,7 +289,7 @@ class _Fetched(Struct):
 class Learning:
     """Feeds the learner."""
 
-    def __init__(self, member: Member, group: PaxosGroup) -> None:
+    def __init__(self, member: PaxosMember, group: PaxosGroup) -> None:
         self._member = member
         self._group = group
         self._asked_at = _LONG_AGO
@@ -474,7 +474,7 @@ class Learning:
 class Voting:
     """Answers phase 1 and phase 2."""
 
-    def __init__(self, member: Member, learning: Learning, group: PaxosGroup) -> None:
+    def __init__(self, member: PaxosMember, learning: Learning, group: PaxosGroup) -> None:
         self._member = member
         self._learning = learning
         self._group = group

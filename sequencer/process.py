@@ -13,7 +13,7 @@ from typing import Any
 
 from corfu.addresses import is_name, is_unspecified
 from corfu.errors import UsageError
-from corfu.layout import Replica as Member
+from corfu.layout import Replica
 from corfu.messages import GetStatus, Moved, StatusIs
 from corfu.ports import Datagrams, Disk, DiskOperation, DiskWorker, UnansweredError
 from corfu.runtime.driver import Driver
@@ -475,21 +475,21 @@ class Moving:
         host = self._source_towards(to)
         return None if host is None else Address(host, self._port)
 
-    def _own_entry(self) -> Member | None:
+    def _own_entry(self) -> Replica | None:
         """Return this replica as it should be listed; None while it is no member."""
         identity = self._core.identity
         listed = member_of(self._core.state, identity.replica)
         if listed is None or listed.incarnation != identity.incarnation:
             return None
-        return Member(listed.id, listed.incarnation, self._own or listed.address)
+        return Replica(listed.id, listed.incarnation, self._own or listed.address)
 
-    def _differs(self, own: Member) -> bool:
+    def _differs(self, own: Replica) -> bool:
         listed = self._core.state.replica(own.id)
         # Who is known by a name is looked up again: only another name is news.
         by_name = is_name(listed.address) and self._advertise is None
         return listed.address != own.address and not by_name
 
-    async def look(self, moved: Member) -> None:
+    async def look(self, moved: Replica) -> None:
         """Find out whether a member is where it says that it is, and no more where it was."""
         if moved.id in self._looking:
             return
@@ -505,7 +505,7 @@ class Moving:
         finally:
             self._looking.discard(moved.id)
 
-    async def _has_moved(self, moved: Member) -> bool:
+    async def _has_moved(self, moved: Replica) -> bool:
         listed = member_of(self._core.state, moved.id)
         if listed is None or listed.incarnation != moved.incarnation:
             return False
@@ -515,7 +515,7 @@ class Moving:
             return False
         return await self._answers(moved)
 
-    async def _answers(self, member: Member) -> bool:
+    async def _answers(self, member: Replica) -> bool:
         ask = GetStatus(self._shell.new_request())
         try:
             answer = await self._shell.ask(member.address, ask, _LOOK_S)

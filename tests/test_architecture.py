@@ -157,6 +157,16 @@ def test_imports_by_the_folder_names_are_absent() -> None:
     assert bare == []
 
 
+def test_classes_of_the_library_and_the_servers_have_a_name_each():
+    homes = {}
+    for module in MODULES:
+        if not module.path.startswith("tools/"):
+            for node in module.tree.body:
+                if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
+                    homes.setdefault(node.name, []).append(module.path)
+    assert {name: paths for name, paths in homes.items() if len(paths) > 1} == {}
+
+
 def test_imports_stand_at_the_top() -> None:
     """The linter takes what follows `if TYPE_CHECKING` for the top, too."""
     late = [

@@ -121,7 +121,7 @@ class Hand(Struct, eq=False):
     change: Change | None = None
 
 
-class Statement(NamedTuple):
+class Saying(NamedTuple):
     """What a word says; see `Word`."""
 
     cursors: tuple[SlotRun, ...]
@@ -168,7 +168,7 @@ class Share:
 
     # Words.
 
-    def word(self) -> Statement:
+    def word(self) -> Saying:
         """Return all that there is to say now."""
         with self._lock:
             now = self.now()
@@ -176,7 +176,7 @@ class Share:
             stuck = {number for number, hand in oldest if now - hand.since >= STUCK_S}
             slots = [self._slots[number] for number in sorted(self._slots)]
             free = self._stated_free = self._free()
-            return Statement(
+            return Saying(
                 self._cursors([slot for slot in slots if slot.number not in free], stuck),
                 self._let_go(slot for slot in slots if slot.number in free),
                 tuple(

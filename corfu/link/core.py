@@ -40,12 +40,12 @@ from corfu.link.transfer import (
     PASS,
     Ask,
     BodyTransfer,
+    DueTimes,
     FragmentAck,
     FragmentProbe,
     Key,
     LinkCounters,
     Reassembly,
-    Timers,
     decode_ack,
     decode_probe,
     encode_ack,
@@ -83,7 +83,7 @@ class Sending:
         # While a body is on its way, the same message sent again changes nothing.
         self._transfers: dict[MessageKey, BodyTransfer] = {}
         self._peers: dict[Address, Peer] = {}
-        self.timers: Timers[Ask | BodyTransfer] = Timers()
+        self.timers: DueTimes[Ask | BodyTransfer] = DueTimes()
         self.held = HeldBytes(settings.transfers_bytes_max)
         """What large one-way messages take."""
 

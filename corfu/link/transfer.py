@@ -128,7 +128,7 @@ class Timed:
 T = TypeVar("T", bound=Timed)
 
 
-class Timers(Generic[T]):
+class DueTimes(Generic[T]):
     """Each item has at most one time; a later one replaces it without touching the heap."""
 
     __slots__ = ("_heap", "_pushes")

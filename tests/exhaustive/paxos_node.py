@@ -17,7 +17,14 @@ from corfu.messages import Heartbeat, HeartbeatAck, OpenSlot, PaxosMessage, Prom
 from corfu.ports import Effect, Send, Tell
 from corfu.sequencer.election import Election, PaxosTerm
 from corfu.sequencer.group import PaxosGroup
-from corfu.sequencer.member import WITH_BALLOT, Alarm, Learning, Member, NoMember, PendingEffects
+from corfu.sequencer.member import (
+    WITH_BALLOT,
+    Alarm,
+    Learning,
+    NoMember,
+    PaxosMember,
+    PendingEffects,
+)
 from corfu.sequencer.roles import Acceptor, Attempt, Learner, Proposal, VoteMemory
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state import Applied, ReplicaState, ReserveOffsets, first_state
@@ -373,7 +380,7 @@ _CANONICAL = Canonical(
     },
     left_out={
         PaxosGroup: frozenset({"_handlers", "heard_at", "_last_beat"}),
-        Member: frozenset(
+        PaxosMember: frozenset(
             {
                 "timeout_at",
                 "leader_heard_at",

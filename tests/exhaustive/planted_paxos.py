@@ -11,7 +11,7 @@ from corfu.sequencer import member as member_module
 from corfu.sequencer import roles as proposer_module
 from corfu.sequencer import storage as storage_module
 from corfu.sequencer.election import PaxosTerm
-from corfu.sequencer.member import Learning, Member, Voting
+from corfu.sequencer.member import Learning, PaxosMember, Voting
 from corfu.sequencer.roles import AcceptedRecord, Acceptor, Attempt, Proposals
 from corfu.types import Ballot, ReplicaId, Slot
 
@@ -109,20 +109,22 @@ def _half_is_a_majority() -> tuple[Patch, ...]:
 def _promise_not_durable() -> tuple[Patch, ...]:
     """A promise is not journalled."""
 
-    def raise_promise(self: Member, ballot: Ballot) -> None:
+    def raise_promise(self: PaxosMember, ballot: Ballot) -> None:
         self.acceptor.promise(ballot)
 
-    return (Patch(Member, "raise_promise", raise_promise),)
+    return (Patch(PaxosMember, "raise_promise", raise_promise),)
 
 
 def _accepted_before_durable() -> tuple[Patch, ...]:
     """Accepted leaves before the vote is durable."""
-    send = Member.send
+    send = PaxosMember.send
 
-    def hasty(self: Member, to: ReplicaId, message: PaxosMessage, *, ordered: bool = True) -> None:
+    def hasty(
+        self: PaxosMember, to: ReplicaId, message: PaxosMessage, *, ordered: bool = True
+    ) -> None:
         send(self, to, message, ordered=ordered and not isinstance(message, Accepted))
 
-    return (Patch(Member, "send", hasty),)
+    return (Patch(PaxosMember, "send", hasty),)
 
 
 def _votes_found_are_ignored() -> tuple[Patch, ...]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from corfu.runtime.committer import Committer
 from corfu.sequencer import roles
 from corfu.sequencer.election import Election, PaxosTerm
-from corfu.sequencer.member import Learning, Member, Voting
+from corfu.sequencer.member import Learning, PaxosMember, Voting
 from corfu.sequencer.process import ReplicaProcess
 from corfu.sequencer.roles import Acceptor, Attempt, Learner, Proposals
 from corfu.tools.lab.sim.network import NetworkSettings
@@ -41,7 +41,7 @@ BUGS = (
         broken="A promise is kept in memory alone, and answered.",
         edits=(
             edit(
-                Member,
+                PaxosMember,
                 "raise_promise",
                 ("if record is not None:", "if record is not None and not planted():"),
             ),

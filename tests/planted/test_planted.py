@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner
 
 from corfu.sequencer import roles
-from corfu.sequencer.member import Member
+from corfu.sequencer.member import PaxosMember
 from corfu.sequencer.roles import Acceptor
 from tests.size import sized
 
@@ -116,7 +116,7 @@ def test_plant_of_many_edits_when_one_is_stale_changes_nothing() -> None:
 
 
 def test_plant_of_module_function_reaches_the_modules_that_imported_it() -> None:
-    imported = function_of(vars(Member)["quorum"]).__globals__
+    imported = function_of(vars(PaxosMember)["quorum"]).__globals__
     before = roles.majority
     with plant([edit(roles, "majority", ("+ 1", "+ planted(2)"))]) as planted:
         assert roles.majority(3) == imported["majority"](3) == 3

@@ -205,7 +205,7 @@ class Scrub(_Wish, frozen=True):
     unit: Id | None = None
 
 
-class Transfer(_Wish, frozen=True):
+class Lead(_Wish, frozen=True, tag="transfer"):
     """Have another replica lead."""
 
     replica: Id
@@ -223,7 +223,7 @@ class Trim(_Wish, frozen=True):
     offset: GivenOffset
 
 
-Wish = Drain | Undrain | Replace | Scrub | Transfer | Fill | Trim
+Wish = Drain | Undrain | Replace | Scrub | Lead | Fill | Trim
 
 
 @dataclass(slots=True)
@@ -279,7 +279,7 @@ class Deeds:
                     f"these units read and check all that they hold, beside their work: {names}",
                     "what is damaged is healed from the other units of its chain",
                 )
-            case Transfer(replica):
+            case Lead(replica):
                 to = ReplicaId(replica)
                 before, _ = await have_lead(self._watcher.cluster, to, TIMEOUT_S, dry_run=True)
                 if before == to:
@@ -338,7 +338,7 @@ class Deeds:
                 return await self._reach(*_goal(wish), deed)
             case Scrub():
                 return await self._scrub(await self._units(wish), deed)
-            case Transfer(replica):
+            case Lead(replica):
                 to, cluster = ReplicaId(replica), self._watcher.cluster
                 before, epoch = await have_lead(cluster, to, TIMEOUT_S, dry_run=False)
                 return f"replica {to} leads, epoch {epoch}; before it was {before}"
@@ -412,7 +412,7 @@ def _name(wish: Wish) -> str:
             return f"replace unit {unit} by {spare}"
         case Scrub(unit):
             return "scrub all units" if unit is None else f"scrub unit {unit}"
-        case Transfer(replica):
+        case Lead(replica):
             return f"have replica {replica} lead"
         case Fill(offset):
             return f"fill offset {offset}"

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from corfu.messages import Accepted, HeartbeatAck, Message, Nack, OpenSlot, Promise
-from corfu.sequencer.member import Member
+from corfu.sequencer.member import PaxosMember
 from corfu.sequencer.roles import Acceptor, VoteMemory
 from corfu.types import Ballot, ReplicaId, Slot
 from tests.unit.machines import Plant, explore
@@ -104,7 +104,7 @@ def test_acceptor_after_very_many_rows_of_messages_is_what_the_model_is() -> Non
 
 def promise_is_not_journalled(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        Member, "raise_promise", lambda self, ballot: self.acceptor.promise(ballot) and None
+        PaxosMember, "raise_promise", lambda self, ballot: self.acceptor.promise(ballot) and None
     )
 
 
