@@ -122,6 +122,8 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 
 
 def test_dead_unit_is_named_and_comes_back_as_it_says(site: Site) -> None:
+    count = 4
+    site.until(lambda: len(site.told("status")["units"]) == count)
     dead = site.chains()[0][1]
     machine = site.of(dead)
     machine.signal("KILL", f"storage-{dead}")
@@ -137,6 +139,8 @@ def test_dead_unit_is_named_and_comes_back_as_it_says(site: Site) -> None:
     site.healthy()
     hosts = {site.of(id_).address for id_ in site.chains()[0]}
     assert len(hosts) == 3
+    # The replaced unit takes some seconds to notice that it left, and to come back as a spare.
+    site.until(lambda: len(site.told("status")["units"]) == count)
     # How full the disk is that the test runs on is none of its business.
     lines = site.corfu("status").stdout.decode().splitlines()
     assert [line for line in lines if "note:" in line and "% full" not in line] == []
