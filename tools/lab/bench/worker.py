@@ -38,6 +38,9 @@ TICK_NS = int(TICK_S * 1e9)
 FOLD_NS = 25_000_000
 """How often samples are put into the histogram: all of a tick at once would hold up the client."""
 
+FEW_RECORDS = 25
+"""A job with fewer between two folds is left alone until the next tick: waking it costs more."""
+
 
 def job_of(assignment: Assignment) -> Job:
     """Return the job of an assignment; imports no module that only others need."""
@@ -150,11 +153,12 @@ async def _count(
     before, used_s = job.counters(), time.process_time()
     end_ns = begun + int(span.seconds * 1e9)
     now = begun
-    next_tick_ns = begun + TICK_NS
+    next_tick_ns, fold_ns = begun + TICK_NS, FOLD_NS
     while now < end_ns and not (stop.is_set() or work.done()):
-        await _until(min(now + FOLD_NS, next_tick_ns, end_ns), enders)
-        now = time.monotonic_ns()
+        await _until(min(now + fold_ns, next_tick_ns, end_ns), enders)
+        now, folded = time.monotonic_ns(), meter.records
         meter.fold()
+        fold_ns = TICK_NS if meter.records - folded < FEW_RECORDS else FOLD_NS
         if now >= next_tick_ns and now < end_ns:
             meter.tick(now)
             say(at=round((now - begun) / 1e9, 3), records=meter.records)
