@@ -100,7 +100,7 @@ def dev(
     output: str,
     command: tuple[str, ...],
 ) -> None:
-    """Run a development cluster of local processes, until Ctrl-C or until COMMAND ends."""
+    """Run a cluster on this machine, until Ctrl-C or COMMAND's end."""
     asked: dict[str, object] = {
         "base_port": base_port,
         "sequencers": sequencers,

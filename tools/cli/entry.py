@@ -324,7 +324,7 @@ the logger corfu.client). Nothing is changed: `corfu fill` settles a hole.
 @timeout_option
 @output_option
 def entry(offset: Offset, cluster: str, timeout: float, output: str) -> None:
-    """Explain OFFSET: what each unit holds there, and what a reader gets."""
+    """Explain OFFSET: what each unit holds, and what a reader gets."""
 
     async def procedure() -> Found:
         async with asking(parse_addresses(cluster)) as asker:

@@ -306,7 +306,7 @@ def holes(
     timeout: float,
     output: str,
 ) -> None:
-    """List the offsets below the tail that are not whole on their chain."""
+    """List offsets below the tail that are not whole on their chain."""
     budget_s = min(timeout, STATUS_TIMEOUT_S)
     found = run(_search(cluster, budget_s, round(older_than * 1000), start, end))
     if output == "json":

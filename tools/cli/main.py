@@ -86,7 +86,16 @@ class LazyGroup(click.Group):
         module_name, attribute = self._homes[cmd_name].split(":")
         command = getattr(importlib.import_module(module_name), attribute)
         assert isinstance(command, click.Command)
+        _summarise(command)
         return command
+
+
+def _summarise(command: click.Command) -> None:
+    """Have lists of commands show each one's whole first sentence: click would cut it."""
+    command.short_help = command.get_short_help_str(sys.maxsize)
+    if isinstance(command, click.Group):
+        for each in command.commands.values():
+            _summarise(each)
 
 
 class Commands(LazyGroup):
@@ -99,7 +108,7 @@ class Commands(LazyGroup):
             for name in commands:
                 command = self.get_command(ctx, name)
                 assert command is not None
-                rows.append((name, command.get_short_help_str(formatter.width - 20)))
+                rows.append((name, command.get_short_help_str()))
             with formatter.section(title):
                 formatter.write_dl(rows)
         with formatter.section("To measure and test the log"):

@@ -382,7 +382,7 @@ Readers fill holes by themselves; this is for people who look into one.
 @timeout_option
 @output_option
 def fill(offset: int, cluster: str, timeout: float, output: str) -> None:
-    """Make sure that OFFSET, if nothing was written there, never holds anything.
+    """Close OFFSET for ever, if nothing was written there.
 
     Prints what it holds now. An offset at or above the tail is refused.
     """

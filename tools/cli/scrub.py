@@ -102,7 +102,7 @@ Exit status: 0 all is sound or was repaired, 1 damage is left or records are los
 @timeout_option
 @output_option
 def scrub(units: tuple[int, ...], no_wait: bool, cluster: str, timeout: float, output: str) -> None:
-    """Have the units read and check all that they hold, and heal what is damaged."""
+    """Have the units check all they hold, and heal what is damaged."""
     asked = parse_addresses(cluster)
     try:
         watches, lost = run(_scrub(asked, units, timeout, wait=not no_wait))

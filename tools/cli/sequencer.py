@@ -66,7 +66,7 @@ Examples:
 """
 )
 def sequencer() -> None:
-    """Look at the sequencer's replicas, have another one lead, or replace one."""
+    """Look at the replicas, have another one lead, or replace one."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -76,7 +76,7 @@ Each line that begins with "degraded" or "note" ends with what to do about it. E
 @timeout_option
 @output_option
 def status(cluster: str, timeout: float, output: str) -> None:
-    """Show the leader, the epoch, the chains, which processes are up, and the tail."""
+    """Show the leader, the chains, the tail, and what needs attention."""
     look = run(_look(cluster, min(timeout, STATUS_TIMEOUT_S)))
     if output == "json":
         click.echo(json.dumps(as_json(look), indent=2))

@@ -36,7 +36,7 @@ Examples:
 """
 )
 def unit() -> None:
-    """Look at the storage units, take them out of use, or put others in their place."""
+    """Look at the storage units, take one out of use, or replace it."""
 
 
 @dataclass(frozen=True, slots=True)

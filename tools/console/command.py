@@ -49,7 +49,7 @@ HTTP: put a proxy with TLS before it, or use ssh -L.
 @click.option("--allow-admin", is_flag=True, help="Let whoever knows the token change the cluster.")
 @cluster_option
 def console(listen: str, token: str | None, allow_admin: bool, cluster: str) -> None:
-    """Serve a web page and metrics that show how the cluster is, until Ctrl-C."""
+    """Serve a web page and metrics of the cluster, until Ctrl-C."""
     try:
         parse_addresses(cluster)
         address = parse_address(listen, port_min=0)

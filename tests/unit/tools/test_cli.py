@@ -160,6 +160,7 @@ def test_help_of_every_command_has_examples(
     assert status == 0
     assert "Example" in out
     assert f"corfu {command}" in out
+    assert "...\n" not in out.partition("Commands:")[2].partition("\n\n")[0]
 
 
 @pytest.mark.parametrize("server", [sequencer.parser, storage._parser])
@@ -207,6 +208,7 @@ def test_help_lists_commands_and_exit_statuses(capsys: pytest.CaptureFixture[str
     status, out, _ = _run(["--help"], capsys)
     assert status == 0
     assert "Exit statuses" in out
+    assert "..." not in out.partition("Records:")[2]
     assert all(command in out for command in COMMANDS)
     assert _run(["--version"], capsys)[1].startswith("corfu-log ")
 
