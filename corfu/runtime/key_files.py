@@ -1,0 +1,111 @@
+"""Key files: where programs and servers look for them, and how they are read and written."""
+
+from __future__ import annotations
+
+import logging
+import os
+import stat
+from collections.abc import Callable
+from pathlib import Path
+
+from corfu.errors import UsageError
+from corfu.keys import TEXT_PREFIX, AccessKey, ClusterKey, parse_key, parse_keys
+
+KEY_VARIABLE = "CORFU_KEY"
+CREDENTIAL = "corfu.key"
+"""The name of systemd's credential."""
+
+_FILE_BYTES_MAX = 65_536
+
+KeyFile = str | os.PathLike[str]
+Warn = Callable[[str], None]
+
+_warn: Warn = logging.getLogger("corfu").warning
+
+
+def find_key(given: KeyFile | AccessKey | None = None, warn: Warn = _warn) -> AccessKey | None:
+    """Return a program's key: from the file given, else CORFU_KEY's, else systemd's credential.
+
+    None if there is none of the three. A cluster key stands for an admin's.
+
+    Raises:
+        UsageError: The file cannot be read, or holds no sound key.
+    """
+    if isinstance(given, AccessKey):
+        return given
+    found = _find(given, warn)
+    return None if found is None else parse_key(*found)
+
+
+def find_cluster_keys(given: KeyFile | None = None, warn: Warn = _warn) -> tuple[ClusterKey, ...]:
+    """Return a server's cluster keys, oldest first, from where `find_key` looks; or none.
+
+    Raises:
+        UsageError: The file cannot be read, or holds no sound cluster key.
+    """
+    found = _find(given, warn)
+    if found is None:
+        return ()
+    keys = parse_keys(*found)
+    if isinstance(keys, AccessKey) or not keys:
+        held = f"a key of the role {keys.role}" if isinstance(keys, AccessKey) else "no key"
+        raise UsageError(f"{found[1]} holds {held}: give cluster.key instead, with --key")
+    return keys
+
+
+def write_key_file(path: KeyFile, *keys: AccessKey | ClusterKey, append: bool = False) -> None:
+    """Write keys, durably, to a new file that only its owner can read; or add them to a file.
+
+    Raises:
+        OSError: Also if the new file exists already. Nothing has changed then.
+    """
+    flags = os.O_APPEND if append else os.O_CREAT | os.O_EXCL
+    with open(os.open(path, os.O_RDWR | flags, 0o600), "r+b", buffering=0) as file:
+        before = file.readall()
+        rest = b"\n" if before and not before.endswith(b"\n") else b""
+        rest += "".join(f"{key.text()}\n" for key in keys).encode()
+        try:
+            while rest:
+                rest = rest[file.write(rest) :]
+            os.fsync(file)
+        except OSError:
+            if append:
+                file.truncate(len(before))
+            else:
+                os.unlink(path)
+            raise
+    folder = os.open(Path(path).parent, os.O_RDONLY)
+    try:
+        os.fsync(folder)
+    finally:
+        os.close(folder)
+
+
+def _find(given: KeyFile | None, warn: Warn) -> tuple[str, str] | None:
+    """Return the text of the key file that counts, and its path."""
+    named = (os.environ.get(KEY_VARIABLE) or None) if given is None else os.fspath(given)
+    if named is not None:
+        text, mode = _read(named)
+        if stat.S_ISREG(mode) and mode & 0o077:
+            warn(f"other users have access to the key file {named}: run chmod 600 on it")
+        return text, named
+    folder = os.environ.get("CREDENTIALS_DIRECTORY")
+    if not folder or not os.path.exists(path := os.path.join(folder, CREDENTIAL)):
+        return None
+    # systemd guards the folder. An empty credential lets one unit file serve with keys and without.
+    text, _ = _read(path)
+    return None if parse_keys(text, path) == () else (text, path)
+
+
+def _read(path: str) -> tuple[str, int]:
+    """Return a file's text and mode."""
+    try:
+        with open(path, "rb") as file:
+            text = file.read(_FILE_BYTES_MAX).decode("utf-8-sig", "replace")
+            return text, os.fstat(file.fileno()).st_mode
+    except OSError as error:
+        reason = error.strerror
+    # Raised out here, so that no traceback shows a "path" that is a secret.
+    if TEXT_PREFIX in os.path.basename(path):
+        raise UsageError("a key's text was given in place of a file: save it, and name the file")
+    raise UsageError(f"cannot read the key file {path}: {reason}")
