@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from corfu.embedded.opening import local
     from corfu.entry import Batch
     from corfu.errors import (
+        AccessError,
         AppendError,
         AppendUnknownError,
         ConflictError,
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
 __all__ = [
     "EARLIEST",
     "LATEST",
+    "AccessError",
     "AppendError",
     "AppendUnknownError",
     "Batch",
@@ -87,6 +89,7 @@ _HOMES = {
     "ClientSettings": "corfu.client.cluster",
     "Compression": "corfu.compression",
     "local": "corfu.embedded.opening",
+    "AccessError": "corfu.errors",
     "AppendError": "corfu.errors",
     "AppendUnknownError": "corfu.errors",
     "ConflictError": "corfu.errors",

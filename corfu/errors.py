@@ -46,6 +46,10 @@ class UsageError(CorfuError):
     """
 
 
+class AccessError(UsageError):
+    """The key is missing, unknown or revoked, or its role does not allow the call."""
+
+
 class MissingCodecError(UsageError):
     """An entry is sound, and this process lacks what reads it: a library, or a dictionary.
 

@@ -11,7 +11,7 @@ from typing import Protocol, runtime_checkable
 
 from msgspec import Struct
 
-from corfu.errors import PortableError
+from corfu.errors import AccessError, PortableError
 from corfu.messages import Message
 from corfu.types import Address, ClusterId, RequestId
 
@@ -255,6 +255,17 @@ class OtherClusterError(PortableError, UnansweredError):
     def __init__(self, address: Address, cluster: ClusterId) -> None:
         super().__init__(f"{address} belongs to another cluster, {cluster.hex()}")
         self.cluster = cluster
+
+
+class DeniedError(AccessError, UnansweredError):
+    """A server refuses this process. It may have executed the request before it began to.
+
+    Not `certain` is what a process with a key was told plainly: anybody on the way can say that.
+    """
+
+    def __init__(self, text: str, certain: bool) -> None:
+        super().__init__(text)
+        self.certain = certain
 
 
 # All that a core may ask of its driver.

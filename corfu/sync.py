@@ -44,9 +44,11 @@ from corfu.compression import CodecName, Compression
 from corfu.config import LinkSettings
 from corfu.entry import Batch
 from corfu.errors import UsageError
+from corfu.keys import AccessKey
 from corfu.labels import NewRecord
 from corfu.log import EARLIEST, LATEST, Edge, Log, LogStats, OnLost, Place
 from corfu.member import Handle, Job, Member, NotAwaitedError, OnSlots, Worker
+from corfu.runtime.key_files import KeyFile
 from corfu.runtime.opening import Dictionary, Tracing
 from corfu.runtime.program import say, wind_up
 from corfu.streams import GivenHeaders, Stream, StreamRecord
@@ -741,6 +743,7 @@ class _Cursor(Generic[T]):
 def connect(
     cluster: str | None = None,
     *,
+    key: KeyFile | AccessKey | None = None,
     ordered: bool = False,
     timeout: float | None = None,
     compression: CodecName | Compression | None = None,
@@ -753,6 +756,7 @@ def connect(
     """Open the log of a running cluster; see `corfu.connect`."""
     opening = corfu.client.connecting.connect(
         cluster,
+        key=key,
         ordered=ordered,
         timeout=timeout,
         compression=compression,

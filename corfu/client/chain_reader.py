@@ -451,12 +451,19 @@ class ChainReader:
             request = self._endpoint.new_request()
             message = Fill(request, span.layout.epoch, start, end, False)
             reply = await self._ask(span.head.address, message, 0.0)
+            if isinstance(reply, NotWritten):
+                # A reader's key makes no junk: the leader does, soon.
+                until = self._endpoint.now() + self._settings.unit_budget_s
+                if await self._wait_for_writers(span, [start], until):
+                    raise Retry(f"offset {start} is empty, and the leader has not filled it yet")
+                start = span.first_from(Offset(start + 1))
+                continue
             if not isinstance(reply, Filled) or reply.epoch != span.layout.epoch:
                 raise Retry(describe(reply, span.head.id, after=len(span.units) > 1))
             if not start < reply.end:
                 raise Retry(f"the fill of {start} made no progress")
             # A list may be shorter than asked for: go on from there.
-            start = reply.end
+            start = span.first_from(reply.end)
 
     async def _mend(self, span: ChainSpan, damaged: Entry) -> Value:
         """Return a sound copy of a damaged value, and have the tail unit repaired."""

@@ -17,7 +17,7 @@ from msgspec import Struct, field
 from corfu.addresses import tried_text
 from corfu.compression import Compression, EntryCodec
 from corfu.config import ENTRY_BYTES_MAX
-from corfu.errors import UnavailableError, UsageError
+from corfu.errors import AccessError, UnavailableError, UsageError
 from corfu.layout import Layout, problems
 from corfu.messages import (
     GetLayout,
@@ -31,7 +31,7 @@ from corfu.messages import (
     TailIs,
     WritesTook,
 )
-from corfu.ports import Clock, Network, OtherClusterError, UnansweredError
+from corfu.ports import Clock, DeniedError, Network, OtherClusterError, UnansweredError
 from corfu.runtime.program import LOG, lasting_task
 from corfu.types import Address, ClusterId, Epoch, Offset
 
@@ -248,8 +248,8 @@ class Cluster:
         """Every offset below was granted: proves "below the tail", never "at or above"."""
         self.watch: Callable[[], None] = lambda: None
         """Is called whenever another layout or another leader is known."""
-        self.gone: Callable[[str], None] = lambda why: None
-        """Is called when this cluster is gone, with what there is to say."""
+        self.gone: Callable[[UsageError], None] = lambda why: None
+        """Is called when this cluster is gone or refuses this client, with the error to raise."""
         self.retries = 0
         """How often `retried` was called."""
         self.failovers = 0
@@ -272,6 +272,8 @@ class Cluster:
         self._silent_times = 0
         self._strangers: dict[Address, ClusterId] = {}
         """Replicas in whose place another cluster answers."""
+        self._denials: dict[Address, DeniedError] = {}
+        """Replicas that refuse this client."""
         self._refreshing = SharedRound(self._ask_layout)
         self._tails = SharedRound(self._ask_tail)
 
@@ -317,13 +319,17 @@ class Cluster:
         Raises:
             UnavailableError: No replica told one in time.
             UsageError: The addresses are those of two clusters.
+            AccessError: Most of them refuse this client, or all that answered in time.
         """
         deadline = self.endpoint.now() + timeout_s
         backoff = self.backoff()
         while self._layout is None:
             await self.refresh()
             if self._layout is None:
-                if self.endpoint.now() >= deadline:
+                late = self.endpoint.now() >= deadline
+                if self._denials and (late or 2 * len(self._denials) > len(self._given)):
+                    raise AccessError(str(next(iter(self._denials.values()))))
+                if late:
                     tried = tried_text(self._given, self.endpoint.place)
                     raise UnavailableError(
                         f"no sequencer replica told an active layout within {timeout_s:g} s; "
@@ -393,9 +399,9 @@ class Cluster:
                 reply = await (ask or self.endpoint.ask)(
                     to, message, min(left, self._patience_s(to, budget_s))
                 )
-            except OtherClusterError as error:
+            except (OtherClusterError, DeniedError) as error:
                 trouble = str(error)
-                self._met_stranger(to, error.cluster)
+                self._turned_away(to, error)
                 self._follow(None)
                 to = self._next_replica()
                 await self.endpoint.sleep(backoff.next_s())
@@ -409,6 +415,8 @@ class Cluster:
                 silent, to = to, self._next_replica()
                 LOG.info("%s: replica %s does not answer, asking %s", doing, silent, to)
                 continue
+            if self._denials:
+                self._denials.pop(self._at(to), None)
             if self._strangers:
                 self._strangers.pop(self._at(to), None)
             if self._at(to) == self._silent:
@@ -554,12 +562,13 @@ class Cluster:
         message = GetLayout(self.endpoint.new_request(), epoch)
         try:
             reply = await self.endpoint.ask(replica, message, budget_s)
-        except OtherClusterError as error:
-            self._met_stranger(replica, error.cluster)
+        except (OtherClusterError, DeniedError) as error:
+            self._turned_away(replica, error)
             return
         except UnansweredError:
             return
         self._strangers.pop(self._at(replica), None)
+        self._denials.pop(self._at(replica), None)
         if isinstance(reply, LayoutIs):
             self._learn_layout(reply)
 
@@ -572,14 +581,26 @@ class Cluster:
     def _greet(self) -> None:
         self.endpoint.greet(_who_answers(self.layout, middle=self._greets_all))
 
+    def _turned_away(self, replica: Address, error: OtherClusterError | DeniedError) -> None:
+        """Note that a replica will not serve this client. One alone may just lag behind."""
+        if isinstance(error, OtherClusterError):
+            self._met_stranger(replica, error.cluster)
+            return
+        self._denials[self._at(replica)] = error
+        certain = sum(each.certain for each in self._denials.values())
+        if self._layout is not None and 2 * certain > len(self._layout.replicas):
+            self.gone(AccessError(str(error)))
+
     def _met_stranger(self, replica: Address, cluster: ClusterId) -> None:
         """Note that another cluster is at an address; this one is gone if most of it is."""
         self._strangers[self._at(replica)] = cluster
         replicas = self.layout.replicas
         if 2 * sum(self._at(each.address) in self._strangers for each in replicas) > len(replicas):
             self.gone(
-                f"another cluster, {cluster.hex()}, is where {self.layout.cluster.hex()} was, to "
-                "which this log belongs: open the log anew"
+                UsageError(
+                    f"another cluster, {cluster.hex()}, is where {self.layout.cluster.hex()} "
+                    "was, to which this log belongs: open the log anew"
+                )
             )
 
     def _learn_layout(self, reply: LayoutIs) -> None:

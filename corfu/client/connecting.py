@@ -21,10 +21,12 @@ from corfu.client.words import Bell, Talk, Voice, soon
 from corfu.compression import CodecName, Compression, EntryCodec, compression_of
 from corfu.config import LOOPBACK_DATAGRAM_BYTES_MAX, LinkSettings
 from corfu.errors import UnavailableError, UsageError
+from corfu.keys import AccessKey, Role
 from corfu.lane import native
 from corfu.log import close_with_loop
 from corfu.places import checked_timeout
 from corfu.runtime.endpoint import open_asking
+from corfu.runtime.key_files import KeyFile, find_key
 from corfu.runtime.opening import Dictionary, Opening, Trace, Tracing, dictionaries_of, trace_of
 from corfu.runtime.program import (
     LeftOpen,
@@ -48,11 +50,13 @@ class Connecting(Opening[LogClient]):
         settings: ClientSettings,
         link: LinkSettings,
         trace: Trace | None,
+        key: AccessKey | None = None,
     ) -> None:
         self._sequencers = sequencers
         self._settings = settings
         self._link = link
         self._trace = trace
+        self._key = key
 
     async def _open(self) -> LogClient:
         logs: list[LogClient] = []
@@ -62,11 +66,15 @@ class Connecting(Opening[LogClient]):
                 log.fail(error)
 
         try:
-            endpoint = await open_asking(self._sequencers, settings=self._link, on_fatal=fail)
+            endpoint = await open_asking(
+                self._sequencers, settings=self._link, on_fatal=fail, key=self._key
+            )
         except OSError as error:
             raise UnavailableError(f"no local socket: {error}") from error
         driver, datagrams = endpoint
         module = native()
+        if self._key is not None and not hasattr(module, "Sealer"):
+            module = None
         # What a scan reads ahead waits there while the program works. Linux says twice what it
         # gives, and counts a datagram as up to twice its length.
         room = max(1, datagrams.recv_buffer_bytes // 4)
@@ -102,7 +110,8 @@ class Connecting(Opening[LogClient]):
             on_close=close,
             compiled=None if module is None else Compiled(module, driver, self._link),
             retransmissions=lambda: driver.counters().retransmits,
-            voice=ThreadVoice(self._link),
+            voice=ThreadVoice(self._link, self._key),
+            role=Role.ADMIN if self._key is None else self._key.role,
         )
         logs.append(log)
         left_open = LeftOpen(lambda: log.appending)
@@ -131,9 +140,10 @@ _LEASE_CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 class ThreadVoice(Voice):
     """Gives each member's words a thread and a socket: a handler that blocks keeps its slots."""
 
-    def __init__(self, link: LinkSettings) -> None:
+    def __init__(self, link: LinkSettings, key: AccessKey | None = None) -> None:
         super().__init__(lease_now, f"{socket.gethostname()}:{os.getpid()}")
         self._link = link
+        self._key = key
 
     def lock(self) -> AbstractContextManager[object]:
         """See `Voice`."""
@@ -168,13 +178,13 @@ class ThreadVoice(Voice):
         failure: asyncio.Queue[Exception] = asyncio.Queue()
         try:
             endpoint = await open_asking(
-                replicas, id_, settings=self._link, on_fatal=failure.put_nowait
+                replicas, id_, settings=self._link, on_fatal=failure.put_nowait, key=self._key
             )
         except OSError as error:
             raise UnavailableError(f"no local socket: {error}") from error
         rng = random.Random(os.urandom(16))  # noqa: S311 - for jitter only
         cluster = Cluster(endpoint.driver, settings, rng, replicas)
-        cluster.gone = lambda why: failure.put_nowait(UsageError(why))
+        cluster.gone = failure.put_nowait
 
         async def open_and_talk() -> None:
             await cluster.open(settings.timeout_s)
@@ -200,6 +210,7 @@ CLUSTER_VARIABLE = "CORFU_CLUSTER"
 def connect(
     cluster: str | None = None,
     *,
+    key: KeyFile | AccessKey | None = None,
     ordered: bool = False,
     timeout: float | None = None,
     compression: CodecName | Compression | None = None,
@@ -215,6 +226,8 @@ def connect(
         cluster: Addresses of its sequencer replicas: "HOST:PORT,HOST:PORT,...". A host is a
             name or a number; a name is looked up again when nobody answers where it led. By
             default what the environment variable CORFU_CLUSTER says.
+        key: The file with this program's key (`corfu key create`). By default the one that the
+            environment variable CORFU_KEY names, or systemd's credential corfu.key; else none.
         ordered: Keep one entry without verdict at a time: log order is call order, across
             failures too, and after a failed append those queued behind it are not appended.
         timeout: Seconds a call may take that names no timeout, opening included; the default
@@ -233,7 +246,8 @@ def connect(
 
     Raises:
         UsageError: `cluster` is missing, or no list of addresses; or a library for `compression`
-            or `tracing` is missing, a dictionary is none.
+            or `tracing` is missing, a dictionary is none, the key file holds no key.
+        AccessError: From awaiting: the cluster refuses the key, or requires one.
         UnavailableError: From awaiting: no replica answered; the text names those asked.
     """
     if cluster is None and not (cluster := os.environ.get(CLUSTER_VARIABLE)):
@@ -260,4 +274,4 @@ def connect(
         link = LinkSettings()
         if all(map(is_loopback, sequencers)):
             link = LinkSettings(datagram_bytes_max=LOOPBACK_DATAGRAM_BYTES_MAX)
-    return Connecting(sequencers, settings, link, trace_of(tracing))
+    return Connecting(sequencers, settings, link, trace_of(tracing), find_key(key))

@@ -8,6 +8,7 @@ import asyncio
 import random
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import aclosing
+from copy import copy
 from datetime import datetime
 from typing import TYPE_CHECKING, NamedTuple, Self, TypeVar
 
@@ -24,11 +25,13 @@ from corfu.client.read import Reader, ValueCache, follow
 from corfu.client.settle import Trouble, ask_fill
 from corfu.client.words import Voice
 from corfu.entry import EntryIds, new_client_id
-from corfu.errors import UnavailableError, UsageError
+from corfu.errors import AccessError, UnavailableError, UsageError
 from corfu.filters import Filter
+from corfu.keys import Role
+from corfu.link.access import role_text
 from corfu.log import Backend, Edges, Log
 from corfu.member import Member, Terms
-from corfu.messages import HeldOffset, MemberId, Rejected, Trim, TrimReached
+from corfu.messages import Fill, HeldOffset, MemberId, Message, Rejected, Trim, TrimReached, Write
 from corfu.places import checked_offset, span_times, trim_end
 from corfu.stats import Appends
 from corfu.streams import GivenHeaders, Stream
@@ -46,6 +49,10 @@ _TRIM_BUDGET_S = 2.0
 """A trim passes Paxos and reaches every unit before it is answered."""
 
 
+def _no_writer(message: type[Message]) -> AccessError:
+    return AccessError(role_text(message, Role.WRITER, Role.READER))
+
+
 class ClusterBackend(Backend):
     """The chains and the sequencer of one cluster."""
 
@@ -56,6 +63,7 @@ class ClusterBackend(Backend):
         appender: Appender,
         on_close: Callable[[], Awaitable[None]] | None,
         retransmissions: Callable[[], int],
+        role: Role,
     ) -> None:
         """Take what appends to a cluster; the rest is as `LogClient` has it."""
         self.known = self.cluster = cluster
@@ -69,7 +77,8 @@ class ClusterBackend(Backend):
         self._settings = cluster.settings
         self._on_close = on_close
         self._retransmissions = retransmissions
-        self._over = ""
+        self._only_reads = role is Role.READER
+        self._over: UsageError | None = None
         """Why what waits has been ended."""
         self._calls: set[asyncio.Task[object]] = set()
         self._work: set[asyncio.Task[None]] = set()
@@ -80,7 +89,7 @@ class ClusterBackend(Backend):
 
     async def close(self, timeout_s: float) -> None:
         """See `Backend`."""
-        self._over = self._over or "the log was closed"
+        self._over = self._over or UsageError("the log was closed")
         await self.appender.close(timeout_s)
         tasks = [*self._calls, *self._work]
         for task in tasks:
@@ -90,10 +99,10 @@ class ClusterBackend(Backend):
         if self._on_close is not None:
             await self._on_close()
 
-    def fail(self, why: str) -> None:
-        """End all that waits, at once, with this text."""
+    def fail(self, why: UsageError) -> None:
+        """End all that waits, at once, with this error."""
         self._over = why
-        self.appender.fail(why)
+        self.appender.fail(str(why))
         for task in (*self._calls, *self._work):
             task.cancel()
 
@@ -117,10 +126,14 @@ class ClusterBackend(Backend):
 
     async def append(self, records: tuple[AnyRecord, ...], deadline: float) -> tuple[Position, ...]:
         """See `Backend`."""
+        if self._only_reads:
+            raise _no_writer(Write)
         return await self.appender.append(records, deadline)
 
     def submit(self, record: AnyRecord, deadline: float) -> Submitted:
         """See `Backend`."""
+        if self._only_reads:
+            raise _no_writer(Write)
         return self.appender.submit(record, deadline)
 
     async def drain(self) -> None:
@@ -143,6 +156,8 @@ class ClusterBackend(Backend):
 
     async def fill(self, offset: Offset, deadline: float) -> State:
         """See `Backend`."""
+        if self._only_reads:
+            raise _no_writer(Fill)
         return await self._run(self._fill(offset, deadline))
 
     async def trim(self, end: Offset, deadline: float) -> Offset:
@@ -215,7 +230,7 @@ class ClusterBackend(Backend):
         except asyncio.CancelledError:
             own = asyncio.current_task()
             if self._over and task.cancelled() and not (own and own.cancelling()):
-                raise UsageError(self._over) from None
+                raise copy(self._over) from None
             raise
         finally:
             self._calls.discard(task)
@@ -261,6 +276,7 @@ class LogClient(Log):
         compiled: Compiled | None = None,
         retransmissions: Callable[[], int] = lambda: 0,
         voice: Voice | None = None,
+        role: Role = Role.ADMIN,
     ) -> None:
         """Make a client; nothing is sent before `open`.
 
@@ -281,6 +297,7 @@ class LogClient(Log):
             compiled: Appends by itself while nothing is odd; None: all is Python's.
             retransmissions: Returns how often the endpoint has sent something again.
             voice: For members of groups; None: their words and leases are the endpoint's.
+            role: That of the endpoint's key, if it has one.
         """
         self.settings = settings
         self._voice = voice or Voice(endpoint.now)
@@ -302,7 +319,7 @@ class LogClient(Log):
             failed=self.fail,
         )
         super().__init__(
-            ClusterBackend(cluster, directory, appender, on_close, retransmissions),
+            ClusterBackend(cluster, directory, appender, on_close, retransmissions, role),
             client_id=client_id,
             now=endpoint.now,
             timeout_s=settings.timeout_s,
@@ -311,7 +328,7 @@ class LogClient(Log):
             here=here,
         )
         plain = appender.plain
-        self._client = None if plain is None else plain.client
+        self._client = None if plain is None or role is Role.READER else plain.client
         if self._client is not None:
             # One compiled call for each record, without a frame of Python in between.
             self.__dict__["submit"] = self._client.submit
@@ -359,7 +376,7 @@ class LogClient(Log):
         program: the error is handed to the event loop's exception handler.
         """
         if self._broken is None:
-            self._end(f"the log has broken: {error}")
+            self._end(UsageError(f"the log has broken: {error}"))
             asyncio.get_running_loop().call_exception_handler(
                 {"message": "a log has broken", "exception": error}
             )
@@ -368,10 +385,10 @@ class LogClient(Log):
         id_ = MemberId(int.from_bytes(self._entropy(8)) or 1)
         return Member(self, terms, self._voice, id_)
 
-    def _end(self, why: str) -> None:
-        """End all calls with this text, and let no other begin."""
+    def _end(self, why: UsageError) -> None:
+        """End all calls with this error, and let no other begin."""
         if self._broken is None:
-            self._broken = UsageError(why)
+            self._broken = why
             self._client = None
             self.__dict__.pop("submit", None)
             self._backend.fail(why)

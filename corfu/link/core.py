@@ -18,6 +18,8 @@ from corfu.addresses import is_loopback
 from corfu.codec import HEADER_BYTES, NO_CLUSTER, Encoded, Frame
 from corfu.config import BURST_BYTES_MAX, LinkSettings
 from corfu.errors import WireError
+from corfu.keys import KeyName
+from corfu.link.access import Denial, Why, denial
 from corfu.link.peers import (
     ANSWER_BYTES_MAX,
     FrameOutbox,
@@ -38,6 +40,7 @@ from corfu.link.transfer import (
     GREETING,
     LINK_KINDS_MIN,
     PASS,
+    REFUSAL,
     Ask,
     BodyTransfer,
     DueTimes,
@@ -91,6 +94,10 @@ class Sending:
     def asks(self) -> int:
         """How many requests wait for their answer."""
         return len(self._asks)
+
+    def asked_of(self, to: Address) -> list[RequestId]:
+        """Return the requests to a peer that wait for their answer."""
+        return [request for request, ask in self._asks.items() if ask.to == to]
 
     def peer(self, to: Address, now: float) -> Peer:
         """Return what is known of a peer."""
@@ -433,7 +440,7 @@ class Sending:
             self._peers[to] = peer
 
 
-_OPEN_KINDS = codec.OPEN_KINDS | {FRAGMENT_ACK, FRAGMENT_PROBE}
+_OPEN_KINDS = codec.OPEN_KINDS | {FRAGMENT_ACK, FRAGMENT_PROBE, REFUSAL}
 
 
 def _is_open(frame: Frame) -> bool:
@@ -456,6 +463,7 @@ class Link:
     Attributes:
         counters: Totals.
         strangers: Who of another cluster spoke to this process.
+        denials: Servers that have refused this process, until `take_denials`.
     """
 
     def __init__(
@@ -478,6 +486,7 @@ class Link:
         """
         self.counters = LinkCounters()
         self.strangers = Strangers()
+        self.denials: list[Denial] = []
         self._cluster = cluster
         self._session = session
         self._sequence = 0
@@ -590,6 +599,26 @@ class Link:
         self._greetings.keep(addresses, now)
         self._greet(now)
 
+    def asker(self, request: RequestId) -> KeyName | None:
+        """Return under which key a program's request came; None: plainly, or from a server."""
+        return self._outbox.asker(request)
+
+    def tell_askers(self, asker: Callable[[RequestId], KeyName | None]) -> None:
+        """Have `asker` answered by who checks the keys."""
+        self._outbox.asker = asker
+
+    def take_denials(self) -> list[tuple[Denial, list[RequestId]]]:
+        """Return and forget the denials, each with the waiting requests that it is about."""
+        denials, self.denials = self.denials, []
+        asked_of = self._sending.asked_of
+        return [
+            (
+                each,
+                [request for request in asked_of(each.server) if each.request in (None, request)],
+            )
+            for each in denials
+        ]
+
     def watch_proofs(self, proven: Callable[[Address, float, float], None]) -> None:
         """Have `proven` called with who hears us, until when that is certain, and the time."""
         self._gate.proven = proven
@@ -671,11 +700,13 @@ class Link:
 
     def _greet(self, now: float) -> None:
         for to in self._greetings.take_due(now):
-            self._outbox.put_probe(to, FragmentProbe(GREETING, 1))
+            self._outbox.put_probe(to, FragmentProbe(GREETING, 1), RequestId(self._session, 0))
 
     def _take_control(self, frame: Frame, sender: Address, now: float) -> None:
         try:
-            if frame.fragments > 1 or frame.kind not in (FRAGMENT_ACK, FRAGMENT_PROBE):
+            if frame.kind == REFUSAL and frame.request.client == self._session:
+                self.denials.append(denial(sender, Why.NO_KEY))
+            elif frame.fragments > 1 or frame.kind not in (FRAGMENT_ACK, FRAGMENT_PROBE):
                 self.counters.drops["kind"] += 1
             elif frame.kind == FRAGMENT_ACK:
                 ack = decode_ack(frame.payload)
@@ -692,6 +723,6 @@ class Link:
                 answer = encode_ack(self._reassembly.answer(key, kind, serial))
                 self._outbox.put_control(sender, FRAGMENT_ACK, frame, answer)
                 if kind == GREETING:
-                    self._gate.ask(sender, now)
+                    self._gate.ask(sender, frame.request, now)
         except WireError:
             self.counters.drops["body"] += 1

@@ -22,6 +22,7 @@ from msgspec import Struct, field
 
 from corfu.codec import HEADER_BYTES, NO_CLUSTER, Encoded, Frame, encode_frame, encode_whole
 from corfu.config import LinkSettings
+from corfu.keys import KeyName
 from corfu.link.transfer import (
     FRAGMENT_PROBE,
     PASS,
@@ -304,6 +305,7 @@ class FrameOutbox:
         "_frames",
         "_kept",
         "_kept_bytes",
+        "asker",
         "cluster",
         "probed",
     )
@@ -317,6 +319,7 @@ class FrameOutbox:
         self._frames: dict[Address, list[bytes]] = {}
         self._kept: dict[MessageKey, _Kept] = {}
         self._kept_bytes = 0
+        self.asker: Callable[[RequestId], KeyName | None] = lambda _request: None
         self.probed: set[Address] = set()
         """Who is asked to prove that it hears us, with what is to leave now."""
 
@@ -371,9 +374,12 @@ class FrameOutbox:
         frame = Frame(*head, about.request, about.epoch, about.offset, payload)
         self.put(to, encode_frame(frame))
 
-    def put_probe(self, to: Address, probe: FragmentProbe) -> None:
-        """Let a probe about no transfer leave."""
-        self.put_control(to, FRAGMENT_PROBE, _NO_TRANSFER, encode_probe(probe))
+    def put_probe(self, to: Address, probe: FragmentProbe, cause: RequestId) -> None:
+        """Let a probe about no transfer leave, under the key of a request, if that names one."""
+        about = _NO_TRANSFER
+        if (name := self.asker(cause)) is not None:
+            about = about._replace(request=RequestId(Incarnation(name.ljust(16, b"\0")), 0))
+        self.put_control(to, FRAGMENT_PROBE, about, encode_probe(probe))
 
     @property
     def is_empty(self) -> bool:
@@ -478,26 +484,26 @@ class Gate:
         if answer.kind == _PROBED:
             # A replica asks for long answers when a unit has died, and then every trip counts. A
             # Probe is so long that this and its answer are less than three times of it.
-            self.ask(to, now)
+            self.ask(to, answer.request, now)
         if waiting is None or answer.request not in waiting.requests:
             # A range is answered in parts, and long ones may follow a short one: that, and the
             # probe for them, count together.
             spared = HEADER_BYTES + PROBE_BYTES if answer.kind == _ENTRIES else 0
             if HEADER_BYTES + answer.size <= ANSWER_BYTES_MAX - spared:
                 return True
-        self.ask(to, now)
+        self.ask(to, answer.request, now)
         if self._age(to, now) < PROVEN_S:
             return True
         self._keep(to, answer, now)
         return False
 
-    def ask(self, to: Address, now: float) -> None:
+    def ask(self, to: Address, cause: RequestId, now: float) -> None:
         """Probe an address that has no fresh proof; once for all that leaves together."""
         probed = self._outbox.probed
         if to not in probed and self._age(to, now) >= RENEW_S:
             probed.add(to)
             serial = self._pass(to, int(now // _PASS_S))
-            self._outbox.put_probe(to, FragmentProbe(PASS, serial))
+            self._outbox.put_probe(to, FragmentProbe(PASS, serial), cause)
 
     def returned(self, sender: Address, serial: int, now: float) -> list[Encoded]:
         """Take what an address returned; if that proves it, return what waited for it."""

@@ -24,6 +24,9 @@ FRAGMENT_ACK = 240
 FRAGMENT_PROBE = 241
 LINK_KINDS_MIN = 240
 
+REFUSAL = 242
+"""A plain frame without payload: a server takes nothing of this sender. Its epoch says why."""
+
 FLAG_TRANSFER = 0x8000
 """The receiver acknowledges the fragments. The low byte of the flags numbers the attempt."""
 
@@ -33,6 +36,9 @@ UNKNOWN, PARTIAL, COMPLETE = 0, 1, 2
 
 GREETING = 0
 """Stands for the kind in a probe about no transfer at all, which is answered as any other."""
+
+QUESTION = 254
+"""Stands for the kind in a plain probe that asks why a key gets no answer."""
 
 PASS = 255
 """Stands for the kind in a probe whose serial proves that whoever returns it was reached."""

@@ -11,6 +11,7 @@ from typing import Annotated, NamedTuple
 
 from msgspec import Struct
 
+from corfu.keys import Role
 from corfu.messages.kinds import U16, U32, Message, numbered
 from corfu.types import Address, Digest, EntryId, Epoch, Offset, Range, State, StreamId, UnitId
 
@@ -22,7 +23,7 @@ class DataMessage(Message, frozen=True):
     offset: Offset
 
 
-@numbered(1)
+@numbered(1, Role.WRITER)
 class Write(DataMessage, frozen=True):
     """Client to head: store `entry` at `offset` and pass it down the chain.
 
@@ -35,7 +36,7 @@ class Write(DataMessage, frozen=True):
     entry: bytes
 
 
-@numbered(2)
+@numbered(2, Role.SERVER)
 class Forward(DataMessage, frozen=True):
     """Unit to the next unit of the chain: the entry that the head chose for `offset`.
 
@@ -51,7 +52,7 @@ class Forward(DataMessage, frozen=True):
     durable_above: bool = True
 
 
-@numbered(14)
+@numbered(14, Role.SERVER)
 class Durable(DataMessage, frozen=True):
     """Unit to the next unit: it and every unit above it hold these entries durably.
 
@@ -62,7 +63,7 @@ class Durable(DataMessage, frozen=True):
     entries: tuple[tuple[Offset, EntryId], ...]
 
 
-@numbered(15)
+@numbered(15, Role.WRITER)
 class Spread(DataMessage, frozen=True):
     """Client to head: as `Write`, but the client sends the entry to the later units itself.
 
@@ -75,7 +76,7 @@ class Spread(DataMessage, frozen=True):
     entry: bytes
 
 
-@numbered(16)
+@numbered(16, Role.WRITER)
 class Offer(DataMessage, frozen=True):
     """Client to a later unit, beside a `Spread`: the entry, ahead of the word of the unit above.
 
@@ -101,7 +102,7 @@ CARRY_REACH = 1024
 if the leader is lost with its answer, the entry can be nowhere else."""
 
 
-@numbered(18)
+@numbered(18, Role.WRITER)
 class Carry(DataMessage, frozen=True):
     """Client to leader: a token for this entry, please, and send it on in my name.
 
@@ -126,7 +127,7 @@ class Carried(DataMessage, frozen=True):
     lost_permille: int
 
 
-@numbered(20)
+@numbered(20, Role.SERVER)
 class Deliver(DataMessage, frozen=True):
     """Leader to each unit of a chain: what `client` would send as a `Spread` or an `Offer`.
 
@@ -157,7 +158,7 @@ class AlreadyWritten(DataMessage, frozen=True):
     state: State
 
 
-@numbered(5)
+@numbered(5, Role.READER)
 class Fill(DataMessage, frozen=True):
     """Client or leader to head: settle every offset of `[offset, end)`.
 
@@ -179,7 +180,7 @@ class HeldOffset(Struct, frozen=True):
     digest: Digest
 
 
-@numbered(6)
+@numbered(6, Role.SERVER)
 class FillList(DataMessage, frozen=True):
     """Unit to the next unit: the head's decision for `[offset, end)`, offset by offset.
 
@@ -215,7 +216,7 @@ class NotWritten(DataMessage, frozen=True):
     """
 
 
-@numbered(9)
+@numbered(9, Role.READER)
 class Read(DataMessage, frozen=True):
     """Client to tail unit: what `[offset, end)` holds, up to `bytes_max` bytes of entries.
 
@@ -232,7 +233,7 @@ class Read(DataMessage, frozen=True):
 FILTER_STREAMS_MAX = 64
 
 
-@numbered(21)
+@numbered(21, Role.READER)
 class ReadFiltered(Read, frozen=True):
     """Client to tail unit: a `Read` that leaves out junk and what `corfu.filters` does not pass.
 
@@ -249,7 +250,7 @@ class ReadFiltered(Read, frozen=True):
     streams: Annotated[tuple[Annotated[StreamId, U32], ...], U16]
 
 
-@numbered(10)
+@numbered(10, Role.READER)
 class Copy(DataMessage, frozen=True):
     """To any unit of the chain: its soundly held values at exactly these offsets (<= 1,024).
 

@@ -6,6 +6,7 @@ import re
 
 from msgspec import Struct
 
+from corfu.keys import Role
 from corfu.messages.kinds import numbered
 from corfu.messages.sequencer import SequencerMessage
 from corfu.types import Incarnation, Offset, Slot, StreamId, UnitId
@@ -34,7 +35,7 @@ def name_problem(name: str, what: str = "stream") -> str | None:
     return f"a {what} cannot be named {shown!r}: use 1 to 249 letters, digits, '.', '_' or '-'"
 
 
-@numbered(130)
+@numbered(130, Role.READER)
 class GetDirectory(SequencerMessage, frozen=True):
     """Anybody to any replica: do you know the directory? One that does not says nothing."""
 
@@ -48,7 +49,7 @@ class DirectoryIs(SequencerMessage, frozen=True):
     is_open: bool
 
 
-@numbered(132)
+@numbered(132, Role.ADMIN)
 class GetImage(SequencerMessage, frozen=True):
     """To a replica that has offered its state and directory as of `slot`: the bytes from `at` on.
 
@@ -68,7 +69,7 @@ class ImagePart(SequencerMessage, frozen=True):
     data: bytes
 
 
-@numbered(134)
+@numbered(134, Role.READER)
 class FindStreams(SequencerMessage, frozen=True):
     """Client to leader: the ids of these streams; `create`: make those that do not exist."""
 
@@ -76,7 +77,7 @@ class FindStreams(SequencerMessage, frozen=True):
     create: bool
 
 
-@numbered(135)
+@numbered(135, Role.READER)
 class ListStreams(SequencerMessage, frozen=True):
     """Client to leader: the streams in the order in which they were made, but the first `skip`."""
 
@@ -112,7 +113,7 @@ class Retention(Struct, frozen=True):
     size_bytes: int
 
 
-@numbered(137)
+@numbered(137, Role.READER)
 class GetRetention(SequencerMessage, frozen=True):
     """Tool to leader: what the retention does now, or what `trial` would do in its place.
 
@@ -123,7 +124,7 @@ class GetRetention(SequencerMessage, frozen=True):
     measure: bool
 
 
-@numbered(138)
+@numbered(138, Role.ADMIN)
 class SetRetention(SequencerMessage, frozen=True):
     """Tool to leader: the next revision of the retention; any other is rejected."""
 
@@ -147,7 +148,7 @@ class RetentionIs(SequencerMessage, frozen=True):
     unmeasured: tuple[UnitId, ...]
 
 
-@numbered(140)
+@numbered(140, Role.SERVER)
 class Measure(SequencerMessage, frozen=True):
     """Leader to unit, in any epoch: the size of what chain `chain` of `chains` has in a range.
 

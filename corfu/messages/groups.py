@@ -11,6 +11,7 @@ from typing import NamedTuple, NewType
 
 from msgspec import Struct
 
+from corfu.keys import Role
 from corfu.messages.kinds import Message, numbered
 from corfu.types import Offset, Position
 
@@ -57,7 +58,7 @@ class GroupMessage(Message, frozen=True):
     """A request about groups. Only the leader answers it; others say `NotLeader`."""
 
 
-@numbered(145)
+@numbered(145, Role.READER)
 class OpenGroup(GroupMessage, frozen=True):
     """Make the group unless it is there. `start` counts only then; None: the log's beginning."""
 
@@ -95,7 +96,7 @@ class GroupRefused(Message, frozen=True):
     detail: str
 
 
-@numbered(148)
+@numbered(148, Role.READER)
 class Word(GroupMessage, frozen=True):
     """A member says that it lives, and all that it has to say; its first word makes it join.
 
@@ -142,7 +143,7 @@ class WordWanted(Message, frozen=True):
     """A further reply to a member's last word: there is news, say the next word now."""
 
 
-@numbered(151)
+@numbered(151, Role.READER)
 class ListGroups(GroupMessage, frozen=True):
     """The groups whose names sort after `after`, as many as fit into one answer."""
 
@@ -172,7 +173,7 @@ class GroupsAre(Message, frozen=True):
     trim_mark: Offset
 
 
-@numbered(153)
+@numbered(153, Role.READER)
 class GetGroup(GroupMessage, frozen=True):
     """All about one group."""
 
@@ -210,7 +211,7 @@ class GroupIs(Message, frozen=True):
     tail: Offset
 
 
-@numbered(155)
+@numbered(155, Role.ADMIN)
 class ResetGroup(GroupMessage, frozen=True):
     """Set the cursor of the slots of `to`, unless one of them has a fence above `to.fence`.
 
@@ -225,7 +226,7 @@ class ResetGroup(GroupMessage, frozen=True):
     nonce: int
 
 
-@numbered(156)
+@numbered(156, Role.ADMIN)
 class RemoveGroup(GroupMessage, frozen=True):
     """Forget a group that has no members, with its cursors."""
 

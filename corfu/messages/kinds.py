@@ -1,4 +1,4 @@
-"""What makes a message: a request id, a number, and whether it answers a request."""
+"""What makes a message: a request id, a number, and who may send it."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import TypeVar
 
 from msgspec import Struct
 
+from corfu.keys import Role
 from corfu.types import RequestId
 
 U16, U32 = "H", "I"
@@ -31,18 +32,26 @@ REPLIES: set[type[Message]] = set()
 Paxos messages are not asked but sent; their roles match answers by ballot and slot.
 """
 
+ROLES: dict[type[Message], Role] = {}
+"""The least role that may send each message."""
+
 AnyMessage = TypeVar("AnyMessage", bound=Message)
 
 
-def numbered(number: int, *, reply: bool = False) -> Callable[[type[AnyMessage]], type[AnyMessage]]:
+def numbered(
+    number: int, role: Role | None = None, *, reply: bool = False
+) -> Callable[[type[AnyMessage]], type[AnyMessage]]:
     """Give a message the number that stands for it in frames; `reply`: it answers a request.
 
+    `role` is the least that may send it. Every message has one but replies, which are servers'.
     Numbers are for ever: a message that goes leaves its number unused.
     """
     assert number not in NUMBERED
+    assert reply == (role is None)
 
     def note(message: type[AnyMessage]) -> type[AnyMessage]:
         NUMBERED[number] = message
+        ROLES[message] = role or Role.SERVER
         if reply:
             REPLIES.add(message)
         return message

@@ -6,6 +6,7 @@ import enum
 
 from msgspec import Struct
 
+from corfu.keys import Role
 from corfu.layout import Goal, GoalRecord, Layout, Replica, Unit
 from corfu.messages.kinds import Message, numbered
 from corfu.types import (
@@ -27,7 +28,7 @@ class SequencerMessage(Message, frozen=True):
     """A message of this file. Their numbers are 64 to 95."""
 
 
-@numbered(64)
+@numbered(64, Role.WRITER)
 class GetToken(SequencerMessage, frozen=True):
     """Client to leader: `count` tokens of `epoch`, for complete entries that could leave now.
 
@@ -56,7 +57,7 @@ class Grant(SequencerMessage, frozen=True):
     lost_permille: int
 
 
-@numbered(66)
+@numbered(66, Role.READER)
 class GetTail(SequencerMessage, frozen=True):
     """Client to leader: the tail; `linearizable`: confirmed by a majority round begun later."""
 
@@ -75,7 +76,7 @@ class TailIs(SequencerMessage, frozen=True):
     lost_permille: int
 
 
-@numbered(68)
+@numbered(68, Role.READER)
 class GetLayout(SequencerMessage, frozen=True):
     """Anybody to any replica: the newest activated layout, if newer than `newer_than` (0: any)."""
 
@@ -132,7 +133,7 @@ class Rejected(SequencerMessage, frozen=True):
     detail: str
 
 
-@numbered(72)
+@numbered(72, Role.SERVER)
 class Register(SequencerMessage, frozen=True):
     """A unit, at its start, to any replica: here is my identity and address."""
 
@@ -157,14 +158,14 @@ class Registered(SequencerMessage, frozen=True):
     replicas: tuple[Address, ...]
 
 
-@numbered(92)
+@numbered(92, Role.SERVER)
 class Moved(SequencerMessage, frozen=True):
     """Replica to the others: I am a member, and am found at another address than you know."""
 
     member: Replica
 
 
-@numbered(74)
+@numbered(74, Role.ADMIN)
 class Trim(SequencerMessage, frozen=True):
     """Client to leader: raise the trim mark to `mark`, no further than closed_until can follow.
 
@@ -197,7 +198,7 @@ class TrimReached(SequencerMessage, frozen=True):
     at_least: bool
 
 
-@numbered(82)
+@numbered(82, Role.ADMIN)
 class Transfer(SequencerMessage, frozen=True):
     """Tool to leader: have the replica `to` lead."""
 
@@ -212,7 +213,7 @@ class Transferring(SequencerMessage, frozen=True):
     to: ReplicaId
 
 
-@numbered(86)
+@numbered(86, Role.ADMIN)
 class GetState(SequencerMessage, frozen=True):
     """Tool to any replica: its applied state, for the folder of a replica that is to join."""
 
@@ -229,12 +230,12 @@ class StateIs(SequencerMessage, frozen=True):
     state: bytes
 
 
-@numbered(76)
+@numbered(76, Role.READER)
 class GetStatus(SequencerMessage, frozen=True):
     """Tool to any replica: what it knows."""
 
 
-@numbered(88)
+@numbered(88, Role.READER)
 class GetServer(SequencerMessage, frozen=True):
     """Tool to any replica or unit: how it runs."""
 
@@ -246,7 +247,7 @@ class ServerIs(SequencerMessage, frozen=True):
     compiled: bool
 
 
-@numbered(93)
+@numbered(93, Role.READER)
 class GetRoom(SequencerMessage, frozen=True):
     """Tool to any replica or unit: whether it can make room for more."""
 
@@ -258,7 +259,7 @@ class RoomIs(SequencerMessage, frozen=True):
     refused: str
 
 
-@numbered(95)
+@numbered(95, Role.WRITER)
 class WritesTook(SequencerMessage, frozen=True):
     """Client to leader, every few seconds while it appends: the median of its newest writes.
 
@@ -361,7 +362,7 @@ class StatusIs(SequencerMessage, frozen=True):
     drained: tuple[UnitId, ...]
 
 
-@numbered(78)
+@numbered(78, Role.READER)
 class GetHoles(SequencerMessage, frozen=True):
     """Tool to leader: which offsets may not be whole, and when they were granted."""
 
@@ -387,7 +388,7 @@ class HolesAre(SequencerMessage, frozen=True):
     samples: tuple[TailSample, ...]
 
 
-@numbered(84)
+@numbered(84, Role.READER)
 class GetHistory(SequencerMessage, frozen=True):
     """Tool to any replica: the layouts that were active before."""
 
@@ -402,7 +403,7 @@ class HistoryIs(SequencerMessage, frozen=True):
     layouts: tuple[Layout, ...]
 
 
-@numbered(90)
+@numbered(90, Role.READER)
 class GetTimes(SequencerMessage, frozen=True):
     """Tool to any replica: when epochs became active."""
 
@@ -421,7 +422,7 @@ class TimesAre(SequencerMessage, frozen=True):
     epochs: tuple[EpochTime, ...]
 
 
-@numbered(128)
+@numbered(128, Role.READER)
 class GetReasons(SequencerMessage, frozen=True):
     """Tool to any replica: why epochs were made."""
 
@@ -440,7 +441,7 @@ class ReasonsAre(SequencerMessage, frozen=True):
     reasons: tuple[EpochReason, ...]
 
 
-@numbered(80)
+@numbered(80, Role.ADMIN)
 class SetGoal(SequencerMessage, frozen=True):
     """Tool to leader: state a goal; `dry_run`: only tell what would be done; `undo`: lift it."""
 
@@ -477,7 +478,7 @@ class PaxosMessage(Message, frozen=True):
     incarnation: Incarnation
 
 
-@numbered(96)
+@numbered(96, Role.SERVER)
 class PreVote(PaxosMessage, frozen=True):
     """Would you promise `ballot`? Changes nothing anywhere.
 
@@ -488,7 +489,7 @@ class PreVote(PaxosMessage, frozen=True):
     ballot: Ballot
 
 
-@numbered(97)
+@numbered(97, Role.SERVER)
 class PreVoted(PaxosMessage, frozen=True):
     """`granted`: yes, I have heard no leader for an election timeout either."""
 
@@ -497,7 +498,7 @@ class PreVoted(PaxosMessage, frozen=True):
     promised: Ballot
 
 
-@numbered(98)
+@numbered(98, Role.SERVER)
 class Prepare(PaxosMessage, frozen=True):
     """Phase 1a, for every slot from `from_slot` on."""
 
@@ -514,7 +515,7 @@ class OpenSlot(Struct, frozen=True):
     value: bytes
 
 
-@numbered(99)
+@numbered(99, Role.SERVER)
 class Promise(PaxosMessage, frozen=True):
     """Phase 1b, durable before it leaves.
 
@@ -531,7 +532,7 @@ class Promise(PaxosMessage, frozen=True):
     accepted: tuple[OpenSlot, ...]
 
 
-@numbered(100)
+@numbered(100, Role.SERVER)
 class Accept(PaxosMessage, frozen=True):
     """Phase 2a, for one slot."""
 
@@ -540,7 +541,7 @@ class Accept(PaxosMessage, frozen=True):
     value: bytes
 
 
-@numbered(101)
+@numbered(101, Role.SERVER)
 class Accepted(PaxosMessage, frozen=True):
     """Phase 2b, durable before it leaves."""
 
@@ -548,7 +549,7 @@ class Accepted(PaxosMessage, frozen=True):
     slot: Slot
 
 
-@numbered(102)
+@numbered(102, Role.SERVER)
 class Nack(PaxosMessage, frozen=True):
     """A ballot lower than the promised one was refused."""
 
@@ -570,7 +571,7 @@ class UnitView(Struct, frozen=True):
     dead: bool
 
 
-@numbered(103)
+@numbered(103, Role.SERVER)
 class Heartbeat(PaxosMessage, frozen=True):
     """Leader to replicas: I lead with `ballot`; all slots up to `chosen_until` are chosen.
 
@@ -585,7 +586,7 @@ class Heartbeat(PaxosMessage, frozen=True):
     chosen_until: Slot
 
 
-@numbered(104)
+@numbered(104, Role.SERVER)
 class HeartbeatAck(PaxosMessage, frozen=True):
     """Replica to leader: my promised ballot is exactly `ballot`; and how I see the units.
 
@@ -601,7 +602,7 @@ class HeartbeatAck(PaxosMessage, frozen=True):
     units: tuple[UnitView, ...]
 
 
-@numbered(107)
+@numbered(107, Role.SERVER)
 class TakeOver(PaxosMessage, frozen=True):
     """Leader to a follower: begin phase 1 now, with a ballot above `ballot`, the leader's own.
 
@@ -611,14 +612,14 @@ class TakeOver(PaxosMessage, frozen=True):
     ballot: Ballot
 
 
-@numbered(108)
+@numbered(108, Role.SERVER)
 class Expelled(PaxosMessage, frozen=True):
     """Member to a replica that another one has replaced: you are no member any more."""
 
     expelled: Incarnation
 
 
-@numbered(105)
+@numbered(105, Role.SERVER)
 class Catchup(PaxosMessage, frozen=True):
     """Replica to replica: send me what is chosen from `from_slot` on."""
 
@@ -632,7 +633,7 @@ class ChosenValue(Struct, frozen=True):
     value: bytes
 
 
-@numbered(106)
+@numbered(106, Role.SERVER)
 class Chosen(PaxosMessage, frozen=True):
     """Answer to `Catchup`: chosen values in slot order, after a snapshot if older ones are gone.
 

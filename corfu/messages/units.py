@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from corfu.keys import Role
 from corfu.layout import Layout
 from corfu.messages.data import Reason as Reason
 from corfu.messages.kinds import Message, numbered
@@ -25,7 +26,7 @@ class UnitMessage(Message, frozen=True):
     """A message of this file. Their numbers are 32 to 63."""
 
 
-@numbered(32)
+@numbered(32, Role.SERVER)
 class Seal(UnitMessage, frozen=True):
     """Leader to unit: refuse every epoch below `epoch`, for ever.
 
@@ -80,7 +81,7 @@ class Sealed(UnitMessage, frozen=True):
     doubt: bool
 
 
-@numbered(34)
+@numbered(34, Role.SERVER)
 class Install(UnitMessage, frozen=True):
     """Leader to unit: the activated layout of exactly the sealed epoch.
 
@@ -106,7 +107,7 @@ class Installed(UnitMessage, frozen=True):
     incarnation: Incarnation
 
 
-@numbered(36)
+@numbered(36, Role.SERVER)
 class TrimTo(UnitMessage, frozen=True):
     """Leader to unit: the chosen trim mark; everything below it is gone."""
 
@@ -132,7 +133,7 @@ class Trimmed(UnitMessage, frozen=True):
     freeing: bool
 
 
-@numbered(38)
+@numbered(38, Role.SERVER)
 class Probe(UnitMessage, frozen=True):
     """Replica to unit: are you well? Passes through the unit's commit queue.
 
@@ -179,7 +180,7 @@ class Probed(UnitMessage, frozen=True):
     silent: tuple[SilentUnit, ...]
 
 
-@numbered(40)
+@numbered(40, Role.READER)
 class Inspect(UnitMessage, frozen=True):
     """Tool or leader to any unit, in any epoch: what it holds in `[start, end)` (<= 1,024 offsets).
 
@@ -234,7 +235,7 @@ class Resolution(Struct, frozen=True):
     source: Address | None
 
 
-@numbered(42)
+@numbered(42, Role.SERVER)
 class Resolve(UnitMessage, frozen=True):
     """Leader to a head in doubt, at the epoch that its restart caused.
 
@@ -272,7 +273,7 @@ class RebuildItem(Struct, frozen=True):
     source: UnitId | None
 
 
-@numbered(46)
+@numbered(46, Role.SERVER)
 class Rebuild(UnitMessage, frozen=True):
     """Leader to a unit that is being rebuilt: make what you hold equal to `items`.
 
@@ -300,7 +301,7 @@ class RebuildDone(UnitMessage, frozen=True):
     copied_bytes: int
 
 
-@numbered(48)
+@numbered(48, Role.READER)
 class Scrub(UnitMessage, frozen=True):
     """Tool or leader to unit: what is damaged; with `start`, begin a pass over everything now.
 
@@ -334,7 +335,7 @@ class ScrubIs(UnitMessage, frozen=True):
     doubt: bool
 
 
-@numbered(44)
+@numbered(44, Role.SERVER)
 class Ping(UnitMessage, frozen=True):
     """Unit to the next unit of one of its chains."""
 
@@ -358,7 +359,7 @@ WAY_FILTERS = 4
 """Of `WaysAre`: the unit takes `ReadFiltered`."""
 
 
-@numbered(50)
+@numbered(50, Role.READER)
 class GetWays(UnitMessage, frozen=True):
     """Client to unit or leader: which other ways than `Write` and `Read` do you know?
 
@@ -373,7 +374,7 @@ class WaysAre(UnitMessage, frozen=True):
     ways: int
 
 
-@numbered(52)
+@numbered(52, Role.READER)
 class GetCounts(UnitMessage, frozen=True):
     """Tool to any server: what have you counted since your start?"""
 

@@ -9,15 +9,16 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial
 from itertools import accumulate
-from typing import TYPE_CHECKING, Any, Protocol, assert_never, runtime_checkable
+from typing import TYPE_CHECKING, Any, assert_never
 
 from msgspec import structs
 
 from corfu.addresses import Names
 from corfu.link import Link, LinkCounters
+from corfu.link.access import ROLE_BY_FIELDS, Denial, KeyPolicy
 from corfu.link.peers import Stranger
 from corfu.messages import (
     REPLIES,
@@ -33,6 +34,7 @@ from corfu.messages import (
 )
 from corfu.ports import (
     Datagrams,
+    DeniedError,
     DiskOperation,
     DiskWorker,
     Effect,
@@ -44,12 +46,21 @@ from corfu.ports import (
     Tell,
     UnansweredError,
 )
-from corfu.runtime.committer import COMMIT_BOUNDS_US, CommitLog, Committer
+from corfu.runtime.committer import COMMIT_BOUNDS_US, Committer
+from corfu.runtime.cores import (
+    CommittedCore,
+    Core,
+    CountingCore,
+    FetchingCore,
+    PlainCore,
+    WatchedCore,
+)
 from corfu.runtime.udp import DirectDatagrams, LookUp, family_of, system_look_up
 from corfu.types import Address, RequestId
 
 if TYPE_CHECKING:
     from corfu.lane._native import DiskThread, Endpoint, PlainRole
+    from corfu.link.guard import Guard
 
 TIMER_SLACK_S = 0.0005
 """uvloop rounds timers to milliseconds; so none fires before its deadline."""
@@ -59,6 +70,11 @@ TIMER_EARLY_S = 0.01
 
 DOZE_SHARE = 0.8
 """The least part of its time that a doze lasts."""
+
+_NOT_STRAIGHT_TO_CORE = ROLE_BY_FIELDS | {GetServer, GetCounts, GetRoom}
+
+_DENIAL_GAP_S = 60.0
+"""How often a server logs that others refuse it."""
 
 _NAME_LOOK_S = 0.02
 """How often a request that waits for a name looks whether it was found."""
@@ -73,82 +89,6 @@ def _installed_version() -> str:
         return version("corfu-log")
     except PackageNotFoundError:
         return "unknown"
-
-
-class Core(Protocol):
-    """A synchronous state machine: events and the time in, effects out, in order."""
-
-    @property
-    def journal(self) -> CommitLog | None:
-        """Where it appends what must be durable; None for a core without a disk."""
-        ...
-
-    @property
-    def deadline(self) -> float | None:
-        """When `tick` has something to do; None: never."""
-        ...
-
-    def handle(self, message: Message, sender: Address, now: float) -> list[Effect]:
-        """Take a message."""
-        ...
-
-    def tick(self, now: float) -> list[Effect]:
-        """Do what is due; afterwards `deadline` is above `now`, or None."""
-        ...
-
-
-@runtime_checkable
-class FetchingCore(Core, Protocol):
-    """A core that asks for `Fetch`."""
-
-    def fetched(self, ticket: int, data: bytes | None, now: float) -> list[Effect]:
-        """Take what a `Fetch` read; None if it could not be read."""
-        ...
-
-
-@runtime_checkable
-class CommittedCore(Core, Protocol):
-    """A core that has something to do when its journal has committed."""
-
-    def durable(self, now: float) -> list[Effect]:
-        """Do what waited for a commit."""
-        ...
-
-
-@runtime_checkable
-class CountingCore(Core, Protocol):
-    """A core that has something to add to what `GetCounts` asks for."""
-
-    def counts(self, now: float) -> Mapping[str, int]:
-        """Return it, by names that stay."""
-        ...
-
-
-@runtime_checkable
-class PlainCore(Core, Protocol):
-    """A core of which the compiled path does the plain case."""
-
-    def plain(self) -> PlainRole | None:
-        """Return what may be done without it just now; None: nothing."""
-        ...
-
-
-@runtime_checkable
-class WatchedCore(PlainCore, Protocol):
-    """A core whose role appends to its journal and changes what its handlers look at."""
-
-    @property
-    def role(self) -> PlainRole | None:
-        """What may hold back answers until their commit, also when nothing is plain any more."""
-        ...
-
-    def looked(self, now: float) -> list[Effect]:
-        """Do what follows from what the role has done."""
-        ...
-
-    def begun(self) -> tuple[DiskOperation, ...]:
-        """Return what carries out a commit that the role has begun and left to others."""
-        ...
 
 
 class _Parts:
@@ -189,6 +129,7 @@ class Driver:
         look_up: LookUp | None = None,
         log: Callable[[str], None] | None = None,
         told: Callable[[Any], None] | None = None,
+        guard: Guard | None = None,
     ) -> None:
         """Make a driver; `start` begins.
 
@@ -205,8 +146,11 @@ class Driver:
             look_up: Looks up the names of hosts; None: the system does.
             log: Takes a line for an operator; None: nobody looks after this process.
             told: Takes what the core tells its process; None: it tells nothing.
+            guard: Seals all that leaves and opens all that arrives; None: there is no key.
         """
         self.link = link
+        self.guard = guard
+        self._log_denial_at = loop.time()
         self._watched = core if isinstance(core, WatchedCore) else None
         self._after_arrivals: Callable[[], None] = _nothing
         """Called when all that has arrived was handled, before any answer leaves."""
@@ -226,6 +170,8 @@ class Driver:
         if lane is not None and isinstance(core, PlainCore):
             lane.plain = core.plain
             link.watch_proofs(lane.proven)
+        if lane is not None and guard is not None:
+            lane.seal, lane.on_news = guard.sealer, self._wake  # type: ignore[attr-defined]
         # Until the link has learned its cluster nothing is plain.
         self._strange = link.cluster is None
         self._core = core
@@ -256,7 +202,7 @@ class Driver:
         self._look_up = look_up or system_look_up(loop, family_of(datagrams.address))
         self._log = log
         self._told = told
-        self._asks: dict[RequestId, asyncio.Future[Message | Stranger | None]] = {}
+        self._asks: dict[RequestId, asyncio.Future[Message | Stranger | Denial | None]] = {}
         self._parts: dict[RequestId, _Parts] = {}
         self._started = self._stopped = False
         self._started_at = loop.time()
@@ -275,6 +221,9 @@ class Driver:
     def counters(self) -> LinkCounters:
         """Return what the link has counted, and with it the compiled path."""
         counted = self.link.counters
+        if self.guard is not None:
+            drops = {f"seal_{why}": count for why, count in self.guard.sealer.drops().items()}
+            counted = structs.replace(counted, drops=counted.drops + Counter(drops))
         if self._lane is None:
             return counted
         datagrams_in, bytes_in, frames_in, messages_in, lost, *sent = self._lane.counts()
@@ -291,6 +240,11 @@ class Driver:
             retransmits=counted.retransmits + sent[3],
             drops=counted.drops + Counter(evicted=lost),
         )
+
+    def set_policy(self, policy: KeyPolicy) -> None:
+        """Have a server that was opened with a policy follow another one from now on."""
+        assert self.guard is not None
+        self.guard.set_policy(policy)
 
     def start(self) -> None:
         """Listen, and do what the core and its journal want done."""
@@ -412,14 +366,18 @@ class Driver:
         """Send a request, repeat it with backoff, return the first reply with its request id.
 
         Raises:
+            AccessError: The own key's role does not allow it; nothing was sent.
+            DeniedError: The server refuses the own key, or wants one.
             OtherClusterError: A process of another cluster is there.
             UnansweredError: No reply within `budget_s` seconds, or too many requests wait. The
                 request may have been executed.
         """
+        if self.guard is not None:
+            self.guard.check(message)
         request = message.request
         # Its result is None if time ran out: an exception that a cancelled task never takes from
         # its future would be reported as lost.
-        future: asyncio.Future[Message | Stranger | None] = self._loop.create_future()
+        future: asyncio.Future[Message | Stranger | Denial | None] = self._loop.create_future()
         at = self._names.numeric.get(to) or self.place(to)
         if at is None:
             asked_at = self._loop.time()
@@ -440,10 +398,15 @@ class Driver:
                     self.link.cancel(request, self._loop.time())
                     self._wake()
         if reply is None:
+            if self.guard is not None:
+                self.guard.unanswered(at, self._loop.time())
+                self._wake()
             raise UnansweredError(f"no answer from {to} within {budget_s} s")
+        if isinstance(reply, Message):
+            return reply
         if isinstance(reply, Stranger):
             raise OtherClusterError(to, reply.cluster)
-        return reply
+        raise DeniedError(reply.text, certain=reply.certain)
 
     async def _placed(self, to: Address, budget_s: float) -> Address:
         """Wait until a name is found.
@@ -564,7 +527,13 @@ class Driver:
             return
         try:
             now = self._loop.time()
-            self._take(datagram, sender, now)
+            if self.guard is None:
+                self._take(datagram, sender, now)
+            elif opened := self.guard.sealer.open(datagram, sender, now):
+                for frames in opened:
+                    self._take(frames, sender, now)
+            elif not self.guard.sealer.has_news:
+                return
             self._wake()
         except Exception as error:  # noqa: BLE001 - reported; the process ends
             self._fail(error)
@@ -620,6 +589,19 @@ class Driver:
                     "was given an address of the other cluster"
                 )
 
+    def _tell_denials(self) -> None:
+        """End a program's requests. A server goes on asking, and tells its operator."""
+        now = self._loop.time()
+        for denial, requests in self.link.take_denials():
+            if self._core is None:
+                for request in requests:
+                    if (future := self._asks.get(request)) is not None and not future.done():
+                        future.set_result(denial)
+            elif self._log is not None and now >= self._log_denial_at:
+                self._log_denial_at = now + _DENIAL_GAP_S
+                keyless = f"{denial.server} requires keys: start this server with --key cluster.key"
+                self._log(keyless if self.guard is None else denial.text)
+
     def _arrivals_done(self) -> None:
         """Go on after all that has arrived was done."""
         self._handling = True
@@ -629,7 +611,7 @@ class Driver:
             # At once, not at the end of the turn: nothing more is there to leave with it.
             self._has_more = False
             self._flush()
-        elif self._has_more:
+        elif self._has_more or self.link.denials or (self.guard and self.guard.sealer.has_news):
             # Those who were answered now have their turn, and may have more to send.
             self._has_more = False
             self._wake()
@@ -659,6 +641,12 @@ class Driver:
                 return
         if self._core is None:
             return
+        if type(message) in _NOT_STRAIGHT_TO_CORE:
+            self._answer_or_admit(self._core, message, sender, now)
+        else:
+            self._carry_out(self._core.handle(message, sender, now))
+
+    def _answer_or_admit(self, core: Core, message: Message, sender: Address, now: float) -> None:
         if type(message) is GetServer:
             answer = ServerIs(message.request, compiled=self._lane is not None)
             self.link.send(sender, answer, now)
@@ -667,8 +655,8 @@ class Driver:
             self.link.send(sender, CountsAre(message.request, since_ms, self._counts()), now)
         elif type(message) is GetRoom:
             self.link.send(sender, RoomIs(message.request, self._refused()), now)
-        else:
-            self._carry_out(self._core.handle(message, sender, now))
+        elif admitted := message if self.guard is None else self.guard.admit(message, sender):
+            self._carry_out(core.handle(admitted, sender, now))
 
     def _counts(self) -> tuple[Count, ...]:
         """Return the totals of this process. All of them are counted anyway."""
@@ -764,8 +752,13 @@ class Driver:
         datagrams = self.link.outgoing()
         if self._lane is not None:
             self._send_out(datagrams)
-        elif datagrams:
-            self._datagrams.send(datagrams)
+        else:
+            if self.guard is not None:
+                datagrams = self.guard.outgoing(datagrams, self._loop.time())
+            if datagrams:
+                self._datagrams.send(datagrams)
+        if self.link.denials:
+            self._tell_denials()
         if self._dozing and min(self._dozing.values()) <= self._loop.time():
             self._rouse()
         self._arm()
@@ -777,8 +770,13 @@ class Driver:
         direct = isinstance(self._datagrams, DirectDatagrams)
         if not direct:
             datagrams = self._lane.outgoing() + datagrams
+        if self.guard is not None:
+            datagrams = self.guard.outgoing(datagrams, self._loop.time())
         if datagrams or direct:
             self._datagrams.send(datagrams)
+        if self.guard is not None and self.guard.sealer.has_news:
+            # Of what the direct socket has just sealed.
+            self._send_out([])
 
     def _arm(self) -> None:
         """Let the timer fire no later than the first deadline."""

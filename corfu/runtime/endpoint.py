@@ -7,26 +7,44 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import os
 import random
+import weakref
 from collections.abc import AsyncIterator, Callable
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from msgspec import structs
+
 from corfu.addresses import is_loopback, is_name
-from corfu.config import LinkSettings
+from corfu.config import SEAL_BYTES, LinkSettings
+from corfu.keys import AccessKey
 from corfu.lane import native as compiled
-from corfu.link import Link
+from corfu.link import KeyPolicy, Link
 from corfu.ports import Datagrams, DiskWorker
-from corfu.runtime.driver import Core, Driver
+from corfu.runtime.cores import Core
+from corfu.runtime.driver import Driver
 from corfu.runtime.udp import BoundDatagrams, LookUp, bind_udp, look_up_now
 from corfu.types import Address, ClusterId, Incarnation
 
 if TYPE_CHECKING:
     from corfu.lane._native import DiskThread, Endpoint
+    from corfu.link.guard import Guard
 
 _NAME_S = 2.0
 """So long a name is waited for that tells whether to speak IPv4 or IPv6; else it is IPv4."""
+
+_guards: weakref.WeakSet[Guard] = weakref.WeakSet()
+
+
+def _forked() -> None:
+    """A child would seal with the sessions and counters of its parent."""
+    for guard in _guards:
+        guard.sealer.close()
+
+
+os.register_at_fork(after_in_child=_forked)
 
 
 def open_endpoint(
@@ -45,6 +63,7 @@ def open_endpoint(
     look_up: LookUp | None = None,
     log: Callable[[str], None] | None = None,
     told: Callable[[Any], None] | None = None,
+    key: AccessKey | KeyPolicy | None = None,
 ) -> Driver:
     """Begin to listen on a socket; returns what runs there.
 
@@ -63,8 +82,18 @@ def open_endpoint(
         look_up: See `Driver`.
         log: See `Driver`.
         told: See `Driver`.
+        key: A program's key, or a server's keys; None: all is plain.
     """
-    link = Link(cluster=cluster, session=Incarnation(entropy(16)), settings=settings, rng=rng)
+    name = key.name if isinstance(key, AccessKey) else b""
+    session = Incarnation(name + entropy(16 - len(name)))
+    if key is not None:
+        # Datagrams stay as long as they are, also the shortest that settings allow.
+        settings, room = copy.copy(settings), settings.datagram_bytes_max - SEAL_BYTES
+        structs.force_setattr(settings, "datagram_bytes_max", room)
+        if not hasattr(native, "Sealer"):
+            native = None
+    link = Link(cluster=cluster, session=session, settings=settings, rng=rng)
+    guard = None if key is None else _guard_of(key, link, entropy, native)
     driver = Driver(
         core=None if core is None else core(link),
         link=link,
@@ -77,9 +106,25 @@ def open_endpoint(
         look_up=look_up,
         log=log,
         told=told,
+        guard=guard,
     )
     driver.start()
     return driver
+
+
+def _guard_of(
+    key: AccessKey | KeyPolicy,
+    link: Link,
+    entropy: Callable[[int], bytes],
+    native: ModuleType | None,
+) -> Guard:
+    # Here: only those who use keys load the cipher.
+    from corfu.link.guard import Guard
+    from corfu.link.seal import Sealer
+
+    guard = Guard(key, link, entropy, Sealer if native is None else native.Sealer)
+    _guards.add(guard)
+    return guard
 
 
 def lane_of(
@@ -116,6 +161,7 @@ async def open_asking(
     settings: LinkSettings | None = None,
     core: Callable[[Link], Core] | None = None,
     on_fatal: Callable[[Exception], None] | None = None,
+    key: AccessKey | None = None,
 ) -> Asking:
     """Open an endpoint on any free port, from which `peers` can be asked; see `open_endpoint`.
 
@@ -134,6 +180,7 @@ async def open_asking(
         core=core,
         on_fatal=on_fatal,
         native=native,
+        key=key,
     )
     return Asking(driver, datagrams)
 
@@ -160,10 +207,10 @@ async def own_host(peers: tuple[Address, ...]) -> str:
 
 @contextlib.asynccontextmanager
 async def asking_driver(
-    peers: tuple[Address, ...], cluster: ClusterId | None = None
+    peers: tuple[Address, ...], cluster: ClusterId | None = None, *, key: AccessKey | None = None
 ) -> AsyncIterator[Driver]:
     """Open a socket from which these processes can be asked; `cluster` may be set later."""
-    asking = await open_asking(peers, cluster)
+    asking = await open_asking(peers, cluster, key=key)
     try:
         yield asking.driver
     finally:

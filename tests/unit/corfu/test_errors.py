@@ -18,6 +18,7 @@ from corfu.tools.cli.failure import Status
 from corfu.types import Address, Offset, Position
 
 SAMPLES: dict[object, object] = {
+    bool: True,
     int: 7,
     float: 0.25,
     str: "words",

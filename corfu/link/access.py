@@ -1,0 +1,126 @@
+"""Whom a server lets in, and the words for those whom it does not. Needs no cipher."""
+
+from __future__ import annotations
+
+import enum
+from typing import NamedTuple
+
+from msgspec import Struct
+
+from corfu import messages
+from corfu.keys import (
+    OWN_NUMBER,
+    ClusterKey,
+    ClusterKeyId,
+    KeyName,
+    Role,
+    cluster_key_of,
+    key_name,
+    role_of,
+    show_key_name,
+)
+from corfu.messages.kinds import ROLES
+from corfu.types import Address, RequestId
+
+
+class KeyPolicy(Struct, frozen=True):
+    """What a server's seal goes by.
+
+    Attributes:
+        cluster_keys: All that it has, oldest first, revoked ones too; at least one.
+        speaks: Which to try first with other servers; None: the newest.
+        required: Nothing plain is taken or sent. Else servers speak plainly to each other.
+        revoked: Key names, and ids of cluster keys.
+    """
+
+    cluster_keys: tuple[ClusterKey, ...]
+    speaks: ClusterKeyId | None = None
+    required: bool = False
+    revoked: frozenset[bytes] = frozenset()
+
+    @property
+    def spoken(self) -> list[KeyName]:
+        """The servers' keys that count, in the order in which they are tried."""
+        ids = [key.id for key in reversed(self.cluster_keys) if key.id not in self.revoked]
+        ids.sort(key=lambda id_: id_ != self.speaks)
+        return [key_name(id_, Role.SERVER, OWN_NUMBER) for id_ in ids]
+
+
+class Why(enum.IntEnum):
+    """Why a server takes nothing from somebody."""
+
+    NO_KEY = 1
+    REVOKED = 2
+    OLD_CLUSTER_KEY = 3
+    UNKNOWN_CLUSTER_KEY = 4
+    SERVER_WITHOUT_KEY = 5
+
+
+class Denial(NamedTuple):
+    """A server refuses one `request`, or all (None). `certain`: see `DeniedError`."""
+
+    server: Address
+    text: str
+    certain: bool
+    request: RequestId | None = None
+
+
+def denial(server: Address, why: Why, name: KeyName | None = None) -> Denial:
+    """Put into one line why the key with this name is refused, and what to do."""
+    if name is None or why is Why.NO_KEY:
+        text = "requires a key: name its file in CORFU_KEY (`corfu key create` makes one)"
+        return Denial(server, f"{server} {text}", True)
+    key, source = f"the key {show_key_name(name)}", f"cluster key {cluster_key_of(name).hex()}"
+    advice = "get a new one (`corfu key create`)"
+    if role_of(name) is Role.SERVER:
+        key, advice = "this server's key", "give all servers the same cluster.key"
+    texts = {
+        Why.REVOKED: f"{key} was revoked: {advice}",
+        Why.OLD_CLUSTER_KEY: f"{key} is from {source}, which was revoked: {advice}",
+        Why.UNKNOWN_CLUSTER_KEY: (
+            f"{server} does not know {key}, which is from an old cluster key or another "
+            f"cluster: {advice}"
+        ),
+        Why.SERVER_WITHOUT_KEY: (
+            f"{server} runs without keys and cannot take {key}: start it with --key cluster.key"
+            + ("" if role_of(name) is Role.SERVER else ", or use no key (unset CORFU_KEY)")
+        ),
+    }
+    return Denial(server, texts[why], True)
+
+
+ROLE_BY_FIELDS = frozenset({messages.Fill, messages.FindStreams, messages.Scrub})
+"""Messages of which the number alone does not tell what a role may do."""
+
+
+def role_needed(message: messages.Message) -> Role:
+    """Return the least role that may send this very message."""
+    if type(message) is messages.FindStreams and message.create:
+        return Role.WRITER
+    if type(message) is messages.Scrub and message.start:
+        return Role.ADMIN
+    return ROLES[type(message)]
+
+
+_DOING: dict[type[messages.Message], str] = {
+    messages.GetToken: "appending",
+    messages.Write: "appending",
+    messages.Fill: "filling",
+    messages.FindStreams: "creating a stream",
+    messages.Trim: "trimming",
+    messages.SetGoal: "changing the cluster",
+    messages.Transfer: "changing the leader",
+    messages.Scrub: "starting a scrub",
+    messages.SetRetention: "setting the retention",
+    messages.ResetGroup: "moving a group's cursor",
+    messages.RemoveGroup: "removing a group",
+}
+
+_WHOSE = {role: f"{'an' if role is Role.ADMIN else 'a'} {role}'s" for role in Role}
+
+
+def role_text(message: type[messages.Message], takes: Role, has: Role) -> str:
+    """Say in one line which key a message takes."""
+    doing = _DOING.get(message, f"the request {message.__name__}")
+    advice = "" if takes is Role.SERVER else f" (`corfu key create {takes} NAME` makes one)"
+    return f"{doing} takes {_WHOSE[takes]} key, not {_WHOSE[has]}{advice}"
