@@ -20,6 +20,7 @@ import cbor2
 from msgspec import Struct
 
 from corfu.errors import WireError
+from corfu.keys import ClusterKeyId, KeyName
 from corfu.types import OFFSET_MAX, ClusterId, EntryId, GoalId, Incarnation, Offset
 
 T = TypeVar("T")
@@ -36,6 +37,8 @@ BYTE_LENGTHS: dict[object, int] = {
     Incarnation: 16,
     EntryId: 16,
     GoalId: 16,
+    ClusterKeyId: 4,
+    KeyName: 9,
 }
 """Byte strings that have one length only."""
 

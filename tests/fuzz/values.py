@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, get_args, get_origin, get_type_hints
 
+from corfu.keys import ClusterKeyId, KeyName
 from corfu.layout import Layout, Replica, Unit
 from corfu.messages import Message
 from corfu.messages.data import AlreadyWritten, Durable, Entry, HeldOffset
@@ -104,6 +105,8 @@ class Maker:
             Ballot: lambda: pick(names.ballots),
             Incarnation: lambda: pick(names.clients),
             EntryId: lambda: pick(names.entry_ids),
+            ClusterKeyId: lambda: pick((bytes(4), b"ckey")),
+            KeyName: lambda: pick((bytes(9), b"ckey\2shop")),
             GoalId: lambda: GoalId(pick((bytes(16), b"goal-id-goal-id-"))),
             Layout: lambda: pick(names.layouts),
             Unit: lambda: pick(names.units),

@@ -9,6 +9,7 @@ from typing import Any, get_type_hints
 from hypothesis import strategies as st
 
 from corfu.config import NOTICE_ENTRIES_MAX
+from corfu.keys import ClusterKeyId, KeyName
 from corfu.messages import KINDS, Message
 from corfu.messages.data import AlreadyWritten, Durable, Entry, HeldOffset
 from corfu.messages.units import Block, Inspect
@@ -51,7 +52,14 @@ def register() -> None:
     st.register_type_strategy(HeldOffset, st.builds(HeldOffset, state=SETTLED))
     bitmaps = st.binary(min_size=128, max_size=128)
     st.register_type_strategy(Block, st.builds(Block, bitmap=bitmaps))
-    for kind, length in ((ClusterId, 8), (Incarnation, 16), (EntryId, 16), (GoalId, 16)):
+    for kind, length in (
+        (ClusterId, 8),
+        (Incarnation, 16),
+        (EntryId, 16),
+        (GoalId, 16),
+        (ClusterKeyId, 4),
+        (KeyName, 9),
+    ):
         st.register_type_strategy(kind, st.binary(min_size=length, max_size=length))
     st.register_type_strategy(Offset, OFFSETS)
 

@@ -1,0 +1,99 @@
+"""What tools ask the sequencer about keys."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from corfu.client.directory import checked_name
+from corfu.errors import UnavailableError, UsageError
+from corfu.keys import Role
+from corfu.messages import (
+    CreateKey,
+    GetKeyStatus,
+    KeysAre,
+    KeysChanged,
+    ListKeys,
+    Message,
+    RequireKeys,
+    RevokeKey,
+)
+from corfu.ports import Network, UnansweredError
+from corfu.types import Address
+
+if TYPE_CHECKING:
+    from corfu.client.cluster import Cluster
+
+_ANSWER_S = 2.5
+"""How long a leader may take to ask and tell all servers, before another replica is tried."""
+
+
+async def key_status(network: Network, replica: Address, budget_s: float) -> KeysAre | None:
+    """Return what a replica finds out about keys; None if it is silent, as old versions are."""
+    try:
+        reply = await network.ask(replica, GetKeyStatus(network.new_request()), budget_s)
+    except UnansweredError:
+        return None
+    return reply if isinstance(reply, KeysAre) else None
+
+
+class KeyAdmin:
+    """An admin's calls.
+
+    Each raises UsageError if the leader refuses it, and UnavailableError if no leader answers
+    before `deadline`. An order may have been carried out in the second case.
+    """
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._new_request = cluster.endpoint.new_request
+
+    async def list(self, deadline: float) -> KeysAre:
+        """Return all keys, and what the servers have."""
+        reply = await self._ask(ListKeys(self._new_request()), deadline, "list the keys")
+        if not isinstance(reply, KeysAre):
+            raise UnavailableError(f"list the keys: the leader answered {type(reply).__name__}")
+        return reply
+
+    async def create(
+        self, role: Role, label: str, deadline: float, *, dry_run: bool = False
+    ) -> KeysChanged:
+        """Make a key; the answer's `key` is its text."""
+        order = CreateKey(self._new_request(), role, checked_name(label, "key"), dry_run)
+        return await self._order(order, deadline, "create the key")
+
+    async def require(
+        self, deadline: float, *, undo: bool = False, dry_run: bool = False
+    ) -> KeysChanged:
+        """Have all servers refuse programs without a key; with `undo`, let them in again."""
+        order = RequireKeys(self._new_request(), undo, dry_run)
+        return await self._order(order, deadline, "open the cluster" if undo else "require keys")
+
+    async def revoke(
+        self, label: str, deadline: float, *, undo: bool = False, dry_run: bool = False
+    ) -> KeysChanged:
+        """Have all servers refuse a key, or a cluster key given by its id; or `undo` that."""
+        order = RevokeKey(
+            self._new_request(), label.encode(errors="replace").decode(), undo, dry_run
+        )
+        return await self._order(order, deadline, "restore the key" if undo else "revoke the key")
+
+    async def _order(
+        self, order: CreateKey | RequireKeys | RevokeKey, deadline: float, doing: str
+    ) -> KeysChanged:
+        reply = await self._ask(order, deadline, doing, changes=not order.dry_run)
+        if not isinstance(reply, KeysChanged):
+            raise UnavailableError(f"{doing}: the leader answered {type(reply).__name__}")
+        if reply.refusal:
+            raise UsageError(reply.refusal)
+        return reply
+
+    async def _ask(
+        self, message: Message, deadline: float, doing: str, *, changes: bool = False
+    ) -> Message:
+        try:
+            return await self._cluster.ask_leader(message, deadline, doing, _ANSWER_S)
+        except UnavailableError as error:
+            raise UnavailableError(
+                f"{error}. If the leader runs a version without keys, upgrade it",
+                "unknown" if changes else "not_applied",
+            ) from error
