@@ -114,6 +114,10 @@ _DOING: dict[type[messages.Message], str] = {
     messages.SetRetention: "setting the retention",
     messages.ResetGroup: "moving a group's cursor",
     messages.RemoveGroup: "removing a group",
+    messages.ListKeys: "listing the keys",
+    messages.CreateKey: "creating a key",
+    messages.RequireKeys: "changing whether keys are required",
+    messages.RevokeKey: "revoking a key",
 }
 
 _WHOSE = {role: f"{'an' if role is Role.ADMIN else 'a'} {role}'s" for role in Role}

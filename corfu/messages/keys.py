@@ -27,7 +27,7 @@ class KeyRules(Struct, frozen=True):
     revoked: tuple[bytes, ...]
 
 
-@numbered(160)
+@numbered(160, Role.SERVER)
 class TakeRules(SequencerMessage, frozen=True):
     """Leader to server. Signed under each cluster key, because an open cluster sends it plainly."""
 
@@ -53,7 +53,7 @@ class KeyUse(Struct, frozen=True):
     ago_s: int
 
 
-@numbered(162)
+@numbered(162, Role.SERVER)
 class GetKeyUses(SequencerMessage, frozen=True):
     """Replica to server: which cluster keys do you have, and whom have you heard?"""
 
@@ -97,12 +97,12 @@ class ListedKey(Struct, frozen=True):
     last_use: KeyUse | None
 
 
-@numbered(164)
+@numbered(164, Role.READER)
 class GetKeyStatus(SequencerMessage, frozen=True):
     """Tool to any replica, which asks all servers. The answer lists no keys."""
 
 
-@numbered(165)
+@numbered(165, Role.ADMIN)
 class ListKeys(SequencerMessage, frozen=True):
     """Tool to leader: the same, with the keys."""
 
@@ -130,7 +130,7 @@ class KeysAre(SequencerMessage, frozen=True):
     keys: tuple[ListedKey, ...]
 
 
-@numbered(167)
+@numbered(167, Role.ADMIN)
 class CreateKey(SequencerMessage, frozen=True):
     """Tool to leader: make a key. The same request again gets the same key."""
 
@@ -139,7 +139,7 @@ class CreateKey(SequencerMessage, frozen=True):
     dry_run: bool
 
 
-@numbered(168)
+@numbered(168, Role.ADMIN)
 class RequireKeys(SequencerMessage, frozen=True):
     """Tool to leader: refuse programs without a key; with `undo`, let them in again."""
 
@@ -147,7 +147,7 @@ class RequireKeys(SequencerMessage, frozen=True):
     dry_run: bool
 
 
-@numbered(169)
+@numbered(169, Role.ADMIN)
 class RevokeKey(SequencerMessage, frozen=True):
     """Tool to leader: refuse a key, or accept it again. `label` may be a cluster key's id."""
 
