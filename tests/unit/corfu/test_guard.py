@@ -237,6 +237,7 @@ def test_what_waits_for_a_pass_is_bounded(net):
 
 
 @pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.rule("switch-in-any-order")
 def test_servers_change_their_policy_one_by_one_without_a_pause(net, order):
     opened = replace(BOTH, required=False, speaks=OLD.id)
     *servers, client = net.chain(opened, opened, NEW.key(Role.WRITER, 3))
@@ -273,6 +274,7 @@ def test_open_server_serves_both_and_tells_whom_it_heard(net):
         (None, WRITER, "runs without keys", False),
     ],
 )
+@pytest.mark.rule("refused-hears-why")
 def test_who_is_refused_hears_why_at_once(net, policy, key, text, certain):
     net.open(HEAD, policy)
     with pytest.raises(DeniedError, match=text) as caught:

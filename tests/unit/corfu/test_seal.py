@@ -1,0 +1,249 @@
+"""The seal by itself, on both twins: its bytes, roles, passes, sessions and bounds."""
+
+from __future__ import annotations
+
+import random
+import re
+import subprocess
+import sys
+
+import pytest
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+
+from corfu.codec import Frame, encode_frame
+from corfu.keys import ClusterKey, Role
+from corfu.lane import native
+from corfu.link import seal
+from corfu.link.guard import ANSWER_BY_KIND, NOTE, ROLE_BY_KIND, Says
+from corfu.messages import KIND_OF, KINDS, REPLIES, Forward, GetTail, TailIs
+from corfu.messages.kinds import ROLES
+from corfu.types import Address, RequestId
+from tests.rules import ROOT
+
+CLUSTER = b"cluster1"
+ROOT_KEY = ClusterKey.of(CLUSTER, bytes(range(32)))
+KEY = ROOT_KEY.key(Role.WRITER, 7)
+SERVER, CLIENT, OTHER = (Address(f"10.0.0.{n}", 7000) for n in (1, 2, 3))
+
+
+def frame(kind=KIND_OF[GetTail], name=KEY.name, payload=b"\1"):
+    request = RequestId(name + b"program", 7)
+    return encode_frame(Frame(kind, 0, 0, 1, len(payload), CLUSTER, request, 0, 0, payload))
+
+
+QUESTION, ANSWER = frame(), frame(KIND_OF[TailIs])
+
+
+class Ends:
+    """Makes sealers of one twin."""
+
+    def __init__(self, sealer):
+        self.sealer, self.entropy = sealer, random.Random(1).randbytes
+
+    def server(self, required=True):
+        made = self.sealer(ROLE_BY_KIND, ANSWER_BY_KIND, self.entropy)
+        made.serve(CLUSTER, [ROOT_KEY.secret], [], required)
+        return made
+
+    def pair(self, key=KEY):
+        """Return a server, and a program that has its pass."""
+        server, client = self.server(), self.sealer(ROLE_BY_KIND, ANSWER_BY_KIND, self.entropy)
+        client.hold(key.name, key.secret)
+        client.set_way(SERVER, key.name, server.pass_for(CLIENT, 0), 0)
+        return server, client
+
+
+@pytest.fixture(params=["python", "compiled"])
+def ends(request):
+    if request.param == "python":
+        return Ends(seal.Sealer)
+    if not hasattr(native(), "Sealer"):
+        pytest.skip("the compiled module is not built")
+    return Ends(native().Sealer)
+
+
+def sealed(sealer, plain=QUESTION, to=SERVER, now=0):
+    [(datagram, _)] = sealer.seal([(plain, to)], now)
+    return datagram
+
+
+def golden(name):
+    text = (ROOT / "tests" / "unit" / "golden_vectors.md").read_text()
+    block = text.split(f"```sealed {name}\n")[1].split("```")[0]
+    return bytes.fromhex("".join(line[6:54] for line in block.splitlines()))
+
+
+def examples(ends):
+    """Return what the golden datagrams hold, and how they are sealed."""
+    ends.entropy = lambda count: {6: b"pepper", 8: b"session1", 32: bytes(32)}[count]
+    server, client = ends.pair()
+    note = NOTE.pack(Says.GREETING, b"greeting", client.pass_for(SERVER, 0))
+    written = frame(3, payload=b"entry-id-0000001")
+    return {
+        "greeting": (note, client.seal_note(KEY.name, 0, note)),
+        "request": (QUESTION, sealed(client)),
+        "answer": (written, sealed(server, written, CLIENT)),
+    }
+
+
+def test_golden_datagrams_are_what_leaves_and_open_as_the_formats_say(ends):
+    for name, (plain, datagram) in examples(ends).items():
+        assert datagram == golden(name)
+        info = b"corfu session\0" + datagram[2:3] + datagram[14:22]
+        cipher = AESGCM(HKDF(SHA256(), 32, None, info).derive(KEY.secret))
+        assert cipher.decrypt(datagram[26:36] + bytes(2), datagram[36:], datagram[:36]) == plain
+
+
+def documented_roles():
+    """Return the role of each number in the tables of messages. What follows `->` answers."""
+    text = (ROOT / "docs" / "protocol.md").read_text().split("## Messages\n")[1].split("\n## ")[0]
+    found = {number: Role.SERVER for number, kind in KINDS.items() if kind in REPLIES}
+    for role, cell in re.findall(r"\| (reader|writer|admin|server) \| (\d[^|]*)", text):
+        for number in map(int, re.findall(r"\b(\d+) [A-Z]", cell)):
+            if KINDS[number] not in REPLIES:
+                assert number not in found
+                found[number] = Role[role.upper()]
+    return found
+
+
+@pytest.mark.rule("role-by-number")
+def test_every_number_passes_under_the_documented_roles_and_no_other(ends):
+    roles = documented_roles()
+    assert roles == {number: ROLES[kind] for number, kind in KINDS.items()}
+    roles |= {240: Role.READER, 241: Role.READER}
+    for role in Role:
+        key = ROOT_KEY.key(role)
+        server, client = ends.pair(key)
+        for kind in range(256):
+            plain = frame(kind, key.name)
+            may = kind in roles and roles[kind] <= role
+            assert server.open(sealed(client, plain), CLIENT, 0) == [plain] * may, (role, kind)
+            told = [what for what, *_ in server.take_news()]
+            assert told == [seal.LACKS_ROLE] * (kind in roles and not may)
+    required, opened = ends.server(), ends.server(required=False)
+    for kind in roles:
+        plain = frame(kind, b"nobody's ")
+        assert required.open(plain, CLIENT, 0) == []
+        assert opened.open(plain, CLIENT, 0) == [plain]
+
+
+@pytest.mark.rule("own-name-only")
+def test_request_under_another_name_is_dropped_alone(ends):
+    server, client = ends.pair()
+    admins = frame(name=ROOT_KEY.key(Role.ADMIN).name)
+    assert server.open(sealed(client, QUESTION + admins + QUESTION), CLIENT, 0) == [QUESTION * 2]
+    forward = frame(KIND_OF[Forward])
+    assert ends.server(required=False).open(forward + admins, CLIENT, 0) == [forward]
+
+
+@pytest.mark.rule("own-name-only")
+def test_each_side_opens_only_its_direction_and_a_program_nothing_plain(ends):
+    server, client = ends.pair()
+    answer = sealed(server, ANSWER, CLIENT)
+    assert client.open(answer, SERVER, 0) == [ANSWER]
+    assert server.open(answer, CLIENT, 0) == []
+    assert client.open(sealed(client, ANSWER), SERVER, 0) == []
+    assert client.open(ANSWER, SERVER, 0) == []
+    assert ends.pair(ROOT_KEY.key(Role.WRITER, 8))[1].open(answer, SERVER, 0) == []
+
+
+def test_frames_for_several_keys_leave_apart(ends):
+    other = ROOT_KEY.key(Role.READER, 1).name
+    plain = frame(KIND_OF[TailIs], b"nobody's ")
+    mixed = ANSWER + ANSWER + plain + frame(KIND_OF[TailIs], other)
+    first, second, third = (each for each, _ in ends.server(False).seal([(mixed, CLIENT)], 0))
+    assert (first[5:14], len(first), second, third[5:14]) == (KEY.name, 206, plain, other)
+
+
+@pytest.mark.rule("tag-first")
+def test_changed_or_cut_datagram_is_counted_and_nothing_else(ends):
+    server, client = ends.pair()
+    datagram = sealed(client)
+    for at in range(len(datagram)):
+        changed = datagram[:at] + bytes([datagram[at] ^ 1]) + datagram[at + 1 :]
+        assert server.open(changed, CLIENT, 0) == server.open(datagram[:at], CLIENT, 0) == []
+    assert (server.has_news, server.heard()) == (False, [])
+    assert sum(server.drops().values()) >= 2 * len(datagram) - 1
+    assert server.open(datagram, CLIENT, 0) == [QUESTION]
+
+
+def test_datagrams_that_the_kernel_joined_are_opened_one_by_one(ends):
+    server, client = ends.pair()
+    first, second = sealed(client), sealed(client)
+    assert server.open(first + first + second + b"rest", CLIENT, 0) == [QUESTION] * 2
+
+
+@pytest.mark.rule("counts-once")
+def test_datagram_counts_at_one_process_from_one_address_once(ends):
+    server, client = ends.pair()
+    for _ in range(2):
+        datagram = sealed(client)
+        assert ends.server().open(datagram, CLIENT, 0) == []
+        assert server.open(datagram, OTHER, 0) == []
+        assert server.open(datagram, CLIENT._replace(port=1), 0) == []
+        assert server.open(datagram, CLIENT, 0) == [QUESTION]
+    assert not any(server.open(datagram, CLIENT, now) for now in range(0, 400, 10))
+
+
+@pytest.mark.rule("counts-once")
+@pytest.mark.parametrize("times", [(0, 60, 119, 120), (119, 120), (0, 120), (0, 3600)])
+def test_pass_counts_for_two_minutes_also_if_the_server_stood_still(ends, times):
+    server, client = ends.pair()
+    for now in times:
+        assert bool(server.open(sealed(client), CLIENT, now)) == (now < 120)
+
+
+def test_window_takes_each_counter_once_in_any_order(ends):
+    server, client = ends.pair()
+    datagrams = [each for each, _ in client.seal([(QUESTION, SERVER)] * 8400, 0)]
+    rng, seen = random.Random(2), set()
+    near = [*range(220), *range(8300, 8400)]
+    for counter in [*rng.choices(range(99), k=150), 8300, 108, 109, *rng.choices(near, k=600)]:
+        fresh = counter not in seen and counter > max(seen, default=0) - 8192
+        assert bool(server.open(datagrams[counter], CLIENT, 0)) == fresh
+        seen.add(counter)
+
+
+@pytest.mark.rule("nonce-once")
+def test_salt_is_drawn_for_each_leaving_and_a_spent_session_ends(ends):
+    server, client = ends.pair()
+    datagrams = [sealed(client), sealed(client)]
+    client.end_session(SERVER)
+    datagrams.append(sealed(client))
+    _, _, _, who, _, salts, counters = zip(*map(seal.HEAD.unpack_from, datagrams), strict=True)
+    assert (len(set(salts)), counters) == (3, (0, 1, 0))
+    assert who[0] == who[1] != who[2]
+    assert server.open(b"".join(datagrams), CLIENT, 0) == [QUESTION] * 3
+
+
+@pytest.mark.rule("tag-first")
+def test_flood_without_a_pass_is_hardly_tried_and_keeps_nobody_out_who_has_one(ends):
+    server, client = ends.pair()
+    junk = sealed(client)[:-16] + bytes(16)
+    for _ in range(1500):
+        server.open(junk, OTHER, 0)
+    assert server.drops() == {"tag": 1000, "flood": 500}
+    assert server.open(sealed(client), CLIENT, 0) == [QUESTION]
+
+
+def test_full_table_of_sessions_makes_room_and_lets_no_copy_in(ends):
+    server, client = ends.pair()
+    first = sealed(client)
+
+    def begin(now):
+        client.end_session(SERVER)
+        client.set_way(SERVER, KEY.name, server.pass_for(CLIENT, now), now)
+        return bool(server.open(sealed(client, now=now), CLIENT, now))
+
+    assert server.open(first, CLIENT, 0)
+    assert all(begin(number / 5000) for number in range(seal.SESSIONS_MAX - 1))
+    for now, taken in [(4, False), (5, False), (5, True)]:
+        assert begin(now) == taken
+        assert server.open(first, CLIENT, now) == []
+
+
+def test_cipher_is_not_loaded_without_a_key():
+    code = "import corfu.sync, sys; sys.exit('cryptography' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", code], timeout=60, check=False).returncode == 0
