@@ -27,7 +27,13 @@ class Kind(enum.IntEnum):
     GROUP = 2
     RUN = 3
     RETENTION = 4
+    KEY = 5
+    KEY_RULES = 6
+    KEY_ORDER = 7
 
+
+KEYS_VERSION = 2
+"""Of the commands, once they include those about keys."""
 
 _LIMITS = {
     Kind.STREAM: ("streams", STREAMS_MAX),
@@ -99,8 +105,13 @@ class Directory:
 
     @property
     def opened_at(self) -> Slot:
-        """The slot of its first command; 0 before that."""
+        """The slot of its first command, and later of the first about keys; 0 before that."""
         return Slot(self.number(Kind.OWN, _OPENED_AT))
+
+    @property
+    def version(self) -> int:
+        """Which commands every replica must know."""
+        return self.number(Kind.OWN, b"version")
 
     @property
     def is_open(self) -> bool:
@@ -109,7 +120,7 @@ class Directory:
 
     def execute(self, slot: Slot, command: DirectoryCommand) -> str | None:
         """Apply the command chosen at `slot`; returns why it is refused, None if it is not."""
-        if not self.is_open:
+        if not self.is_open or (isinstance(command, OpenKeys) and self.version < command.version):
             self.put_number(Kind.OWN, _OPENED_AT, slot)
         return command.apply(self)
 
@@ -149,9 +160,13 @@ class OpenDirectory(DirectoryCommand, frozen=True):
 
     def apply(self, directory: Directory) -> str | None:
         """See `DirectoryCommand`."""
-        if self.version > directory.number(Kind.OWN, b"version"):
+        if self.version > directory.version:
             directory.put_number(Kind.OWN, b"version", self.version)
         return None
+
+
+class OpenKeys(OpenDirectory, frozen=True):
+    """A second opening: from here on, versions without keys stay out as the first ones did."""
 
 
 class CreateStreams(DirectoryCommand, frozen=True):

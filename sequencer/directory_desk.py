@@ -13,22 +13,29 @@ from typing import TYPE_CHECKING
 from corfu.messages import (
     DIRECTORY_VERSION,
     NAMES_PER_MESSAGE_MAX,
+    CreateKey,
     DirectoryIs,
     FindStreams,
     GetDirectory,
+    GetKeyStatus,
+    GetKeyUses,
     GetRetention,
+    ListKeys,
     ListStreams,
     Message,
     NamedStream,
     Rejection,
+    RequireKeys,
+    RevokeKey,
     SetRetention,
     StreamsAre,
+    TakeRules,
     name_problem,
 )
 from corfu.types import Address, Incarnation, RequestId
 
 from .directory import CreateStreams, DirectoryCommand, Kind, OpenDirectory
-from .member import PendingEffects, RetentionAsked
+from .member import KeysAsked, PendingEffects, RetentionAsked
 from .roles import Done
 from .state import Applied
 
@@ -61,6 +68,8 @@ class DirectoryDesk:
             ListStreams: self._on_list_streams,
             GetRetention: self._on_retention,
             SetRetention: self._on_retention,
+            **dict.fromkeys((TakeRules, GetKeyUses, GetKeyStatus), self._on_keys),
+            **dict.fromkeys((ListKeys, CreateKey, RequireKeys, RevokeKey), self._on_keys_as_leader),
         }
 
     # For all that keep something in the directory.
@@ -172,6 +181,20 @@ class DirectoryDesk:
 
         if self.admits(message, sender, changes=isinstance(message, SetRetention)):
             self.confirm(go_on, now)
+
+    # Keys, which `key_desk` sees to.
+
+    def _on_keys(self, message: Message, sender: Address, _now: float) -> None:
+        self._out.notify(KeysAsked(message, sender))
+
+    def _on_keys_as_leader(self, message: Message, sender: Address, now: float) -> None:
+        def go_on(leads: bool) -> None:
+            if leads:
+                self._on_keys(message, sender, now)
+            else:
+                self._core.not_leader(message.request, sender)
+
+        self.confirm(go_on, now)
 
     # Streams.
 

@@ -569,8 +569,9 @@ def _chains_of(layout: Layout, id_: UnitId) -> Iterator[tuple[UnitId, ...]]:
 class Detector:
     """What one leading term finds out about the units."""
 
-    def __init__(self, context: TermContext) -> None:
+    def __init__(self, context: TermContext, may_join: Callable[[Unit], bool]) -> None:
         self._context = context
+        self._may_join = may_join
         self._lost: set[Key] = set()
         self._accused: dict[UnitId, UnitId] = {}
 
@@ -651,7 +652,7 @@ class Detector:
             weaker = (
                 state.active.sync is SyncMode.ALWAYS and seen.probed.sync is not SyncMode.ALWAYS
             )
-            if not weaker and not seen.probed.frozen:
+            if not weaker and not seen.probed.frozen and self._may_join(unit):
                 usable.append(unit)
         # Who has more of the old entries has less to copy.
         return tuple(sorted(usable, key=lambda unit: (-self._tail(unit), unit.id)))

@@ -31,6 +31,7 @@ from corfu.types import Address, Offset, RequestId, UnitId
 
 from .context import RetryWait, TermContext
 from .epochs import Detector, EpochMaker, install
+from .key_desk import KeyTerm
 from .machine import (
     active_goals,
     apply,
@@ -229,15 +230,16 @@ class ServedEpoch:
 class LeaderTerm:
     """What a replica does while its ballot leads."""
 
-    def __init__(self, context: TermContext) -> None:
+    def __init__(self, context: TermContext, keys: KeyTerm) -> None:
         self._context = context
+        self._keys = keys
         self._noticed = asyncio.Event()
         self._wishes = self._current_wishes()
         self._served: ServedEpoch | None = None
         self._trims: dict[RequestId, asyncio.Task[None]] = {}
         self._trimmed: OrderedDict[RequestId, TrimReached] = OrderedDict()
-        self._maker = EpochMaker(context, Detector(context))
-        self._goals = GoalDesk(context, self._maker.survey)
+        self._maker = EpochMaker(context, Detector(context, keys.may_join))
+        self._goals = GoalDesk(context, self._maker.survey, keys)
         self._retainer = Retainer(context)
         self._out: frozenset[int] = frozenset()
         """The chains of which was told that they take no appends."""
@@ -279,9 +281,11 @@ class LeaderTerm:
         """Take what the core tells of the term."""
         match what:
             case UnitsChanged():
+                self._keys.look()
                 self._tell_of_outage()
                 self._noticed.set()
             case StateChanged():
+                self._keys.look()
                 self._retainer.look()
                 wishes = self._current_wishes()
                 if wishes != self._wishes:
@@ -351,11 +355,11 @@ _DRAINS = (GoalKind.DRAIN_UNIT, GoalKind.REPLACE_UNIT)
 class GoalDesk:
     """Takes goals for one leading term."""
 
-    def __init__(self, context: TermContext, survey: Callable[[], Survey]) -> None:
+    def __init__(self, context: TermContext, survey: Callable[[], Survey], keys: KeyTerm) -> None:
         self._context = context
         self._survey = survey
         self._begun_at = context.now()
-        self._members = MemberChange(context)
+        self._members = MemberChange(context, keys)
         self._asked: dict[RequestId, asyncio.Task[None]] = {}
 
     def close(self) -> None:
@@ -505,8 +509,9 @@ _HEARD_S = 1.0
 class MemberChange:
     """Replaces a replica, for one leading term."""
 
-    def __init__(self, context: TermContext) -> None:
+    def __init__(self, context: TermContext, keys: KeyTerm) -> None:
         self._context = context
+        self._keys = keys
         self._said = ""
 
     async def foresee(self, goal: Goal) -> Foreseen:
@@ -589,7 +594,7 @@ class MemberChange:
             answer = await context.ask(new.address, ask, context.settings.seal_s)
             if not isinstance(answer, DirectoryIs):
                 return f"replica {new.id} runs a version without streams: upgrade it first"
-        return None
+        return await self._keys.refusal(new)
 
     def _say(self, text: str) -> None:
         if text != self._said:

@@ -607,6 +607,20 @@ class MemberElsewhere(Struct, frozen=True):
     member: Replica
 
 
+class KeysAsked(Struct, frozen=True):
+    """A request about keys has come."""
+
+    request: Message
+    sender: Address
+
+
+class OrderCame(Struct, frozen=True):
+    """An order has come, for the log; it is carried out elsewhere."""
+
+    order: Message
+    sender: Address
+
+
 class NoMember(Struct, frozen=True):
     """Another replica has taken the place of this one: its process is to end."""
 
@@ -620,7 +634,9 @@ class Alarm(Struct, frozen=True):
 ToldOfTerm = StateChanged | UnitsChanged | TrimAsked | GoalAsked | RetentionAsked
 """What the procedures of a term are told as well."""
 
-Told = TermBegins | TermEnded | ToldOfTerm | MemberElsewhere | NoMember | Alarm
+Told = (
+    TermBegins | TermEnded | ToldOfTerm | MemberElsewhere | KeysAsked | OrderCame | NoMember | Alarm
+)
 """What the process is told."""
 
 

@@ -13,22 +13,28 @@ from typing import Any
 
 from corfu.addresses import is_name, is_unspecified
 from corfu.errors import UsageError
+from corfu.keys import ClusterKey
 from corfu.layout import Replica
 from corfu.messages import GetStatus, Moved, StatusIs
 from corfu.ports import Datagrams, Disk, DiskOperation, DiskWorker, UnansweredError
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import open_endpoint
+from corfu.runtime.key_keeper import KeyKeeper
 from corfu.types import Address, Ballot, Epoch, Incarnation, ReplicaId, Slot
 
 from .context import Shell, TermContext
 from .directory import Directory
+from .key_desk import ORDERS, KeyDesk
+from .keys import rules_of
 from .leader import LeaderTerm
 from .machine import member_of
 from .member import (
     Alarm,
     GoalAsked,
+    KeysAsked,
     MemberElsewhere,
     NoMember,
+    OrderCame,
     RetentionAsked,
     StateChanged,
     TermBegins,
@@ -73,8 +79,9 @@ def format_replica(
     incarnation: Incarnation,
     bootstrap: Bootstrap,
     settings: SequencerSettings,
+    required: bool = False,
 ) -> None:
-    """Make an empty folder that of a replica of a new cluster.
+    """Make an empty folder that of a replica of a new cluster; `required`: one with keys.
 
     Raises:
         UsageError: The bootstrap is none that a cluster could start from, or does not list it.
@@ -84,7 +91,9 @@ def format_replica(
     bootstrap.check_member(replica, incarnation)
     identity = ReplicaIdentity(bootstrap.cluster, replica, incarnation)
     state = first_state(bootstrap.layout())
-    format_folder(disk, identity, Slot(0), state, settings.journal, VoteMemory.BLANK)
+    format_folder(
+        disk, identity, Slot(0), state, settings.journal, VoteMemory.BLANK, required=required
+    )
 
 
 def format_joining(
@@ -94,11 +103,14 @@ def format_joining(
     state: ReplicaState,
     directory: Directory,
     settings: SequencerSettings,
+    *,
+    required: bool = False,
 ) -> None:
     """Make an empty folder that of a replica which is to take the place of a member.
 
     `state` and `directory` are a member's as of `slot`. The identity's incarnation must be new: it
-    is what tells this folder from all that ever voted.
+    is what tells this folder from all that ever voted. `required`: it lets nobody in without
+    a key, unless the directory or a leader says otherwise.
 
     Raises:
         UsageError: The id is, or was, a member's.
@@ -107,7 +119,16 @@ def format_joining(
     """
     if identity.replica in {member.id for member in (*state.replicas, *state.removed)}:
         raise UsageError(f"replica id {identity.replica} was used before: choose a new one")
-    format_folder(disk, identity, slot, state, settings.journal, VoteMemory.JOINING, directory)
+    format_folder(
+        disk,
+        identity,
+        slot,
+        state,
+        settings.journal,
+        VoteMemory.JOINING,
+        directory,
+        required=required,
+    )
 
 
 class ReplicaProcess:
@@ -130,6 +151,7 @@ class ReplicaProcess:
         native: ModuleType | None = None,
         source_towards: Callable[[Address], str | None] | None = None,
         wall: Callable[[], float] | None = None,
+        keys: tuple[ClusterKey, ...] = (),
     ) -> None:
         """Make a process; nothing happens before `start`.
 
@@ -150,6 +172,7 @@ class ReplicaProcess:
                 None: it has one address only.
             wall: Returns seconds since 1970, for people who look back after a restart; None:
                 nothing is kept for them.
+            keys: Its cluster keys, oldest first.
         """
         self._disk = disk
         self._worker = worker
@@ -165,6 +188,9 @@ class ReplicaProcess:
         self._source_towards = source_towards
         self._native = native
         self._wall = wall
+        self._keys = keys
+        self._keeper: KeyKeeper | None = None
+        self._key_desk: KeyDesk | None = None
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._term: LeaderTerm | None = None
         self._term_task: asyncio.Task[None] | None = None
@@ -183,15 +209,27 @@ class ReplicaProcess:
         assert self._core is not None
         return self._core
 
+    @property
+    def keeper(self) -> KeyKeeper:
+        """Its keys and their rules; there from `start` on."""
+        assert self._keeper is not None
+        return self._keeper
+
     def start(self) -> None:
         """Recover from the folder, then take part.
 
         Raises:
             CorruptionError: The folder is none of a replica, or damaged: it must be replaced.
+            UsageError: It cannot run with the keys that it was given, or without any.
             OSError: From the disk.
         """
         identity = read_identity(self._disk)
+        keeper = self._keeper = KeyKeeper(
+            self._keys, identity.cluster, identity.incarnation,
+            disk=self._disk, worker=self._worker, log=self._log,
+        )  # fmt: skip
         restored = restore(self._disk, identity, self._settings)
+        keeper.follow(rules_of(restored.learner.directory) or keeper.rules)
         session = Incarnation(self._entropy(16))
         self._core = ReplicaCore(
             identity=identity,
@@ -220,7 +258,12 @@ class ReplicaProcess:
             native=self._native,
             log=self._log,
             told=self._told,
+            key=keeper.policy,
         )
+        keeper.attach(self._driver)
+        self._key_desk = KeyDesk(self._context(), keeper, self._driver.link.asker)
+        for order in ORDERS if self._keys else ():
+            core.tell_of(order)
         self._moving = Moving(
             core,
             self._driver,
@@ -267,33 +310,43 @@ class ReplicaProcess:
     # What the core tells.
 
     def _told(self, what: Told) -> None:
+        assert self._key_desk is not None
         match what:
             case TermBegins(ballot):
                 self._log(f"leads with ballot {ballot.round}.{ballot.replica}")
                 assert self._term_task is None
-                self._term = LeaderTerm(self._context())
+                self._term = LeaderTerm(self._context(), self._key_desk.begin_term())
                 self._term_task = self._spawn(self._term.run(), "term")
             case TermEnded():
                 self._log("leads no more")
+                self._key_desk.end_term()
                 if self._term is not None and self._term_task is not None:
                     self._term.end()
                     self._term_task.cancel()
                 self._term = self._term_task = None
             case StateChanged() | UnitsChanged() | TrimAsked() | GoalAsked() | RetentionAsked():
                 if isinstance(what, StateChanged):
-                    # Perhaps a snapshot is wanted.
-                    self._applied.set()
-                    if self.core.state.active.epoch != self._past_epoch:
-                        self._epoch_begins.set()
+                    self._key_desk.applied()
+                    self._note_applied()
                 if self._term is not None:
                     self._term.told(what)
             case MemberElsewhere(member):
                 assert self._moving is not None
                 self._spawn(self._moving.look(member), f"look for replica {member.id}")
+            case KeysAsked(request, sender):
+                self._key_desk.take(request, sender)
+            case OrderCame(order, sender):
+                self._key_desk.note_order(order, sender)
             case NoMember():
                 self._loop.call_soon(self._failed, ExpelledError())
             case Alarm(text):
                 self._log(f"ALARM: {text}")
+
+    def _note_applied(self) -> None:
+        # Perhaps a snapshot is wanted.
+        self._applied.set()
+        if self.core.state.active.epoch != self._past_epoch:
+            self._epoch_begins.set()
 
     # Inside.
 
@@ -322,6 +375,8 @@ class ReplicaProcess:
             self._on_fatal(error)
 
     def _cancel_tasks(self) -> None:
+        if self._keeper is not None:
+            self._keeper.close()
         for task in list(self._tasks):
             task.cancel()
 

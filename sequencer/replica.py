@@ -86,6 +86,7 @@ from .machine import member_of
 from .member import (
     GoalAsked,
     MemberElsewhere,
+    OrderCame,
     PendingEffects,
     Phase,
     StateChanged,
@@ -213,6 +214,16 @@ class ReplicaCore:
             **self.directory_desk.handlers,
             **self._group_desk.handlers,
         }
+
+    def tell_of(self, order: type[Message]) -> None:
+        """From now on tell the process of each such message, before it is handled."""
+        handle = self._handlers[order]
+
+        def told(message: Message, sender: Address, now: float) -> None:
+            self._out.notify(OrderCame(message, sender))
+            handle(message, sender, now)
+
+        self._handlers[order] = told
 
     # The driver's side.
 

@@ -16,17 +16,22 @@ from pathlib import Path
 from msgspec import structs
 
 from corfu import schema
-from corfu.addresses import parse_reachable, parse_server_address
+from corfu.addresses import is_loopback, parse_reachable, parse_server_address
 from corfu.config import parse_settings
 from corfu.errors import CorfuError, CorruptionError, UsageError, WireError
+from corfu.keys import AccessKey, ClusterKey, Role
 from corfu.lane import native
 from corfu.layout import Unit
 from corfu.messages import GetImage, GetState, ImagePart, StateIs
-from corfu.ports import Disk, UnansweredError
+from corfu.ports import DeniedError, Disk, UnansweredError
 from corfu.runtime.disk import FileDisk, ThreadDiskWorker
 from corfu.runtime.endpoint import asking_driver
+from corfu.runtime.key_files import find_cluster_keys
+from corfu.runtime.key_keeper import check_cluster
 from corfu.runtime.serving import (
     LOCK_NAME,
+    add_key_argument,
+    cluster_to_make,
     drops_told,
     formatting,
     link_settings,
@@ -39,6 +44,7 @@ from corfu.runtime.udp import bind_udp, source_towards
 from corfu.types import Address, ClusterId, Incarnation, ReplicaId, Slot, SyncMode, UnitId
 
 from .directory import Directory
+from .keys import rules_of
 from .process import ReplicaProcess, format_joining, format_replica
 from .settings import SequencerSettings
 from .state import (
@@ -65,7 +71,8 @@ bootstrap once, then format every replica with the same file.
 
 exit status:
   {STATUS_CLEAN}   stopped cleanly (SIGTERM, SIGINT), formatted, or written
-  {STATUS_REFUSED}   refused: the address is in use, the bootstrap is wrong, or the process failed
+  {STATUS_REFUSED}   refused: the address is in use, the bootstrap or the key is wrong,
+      or the process failed
   {STATUS_USAGE}   wrong arguments
   {STATUS_FOLDER}   the data folder cannot be used: not formatted, in use, damaged, foreign,
       of a newer format, or not writable
@@ -80,6 +87,8 @@ examples:
   corfu-sequencer format /data/replica-1 --id 1 --bootstrap bootstrap.json
   corfu-sequencer start /data/replica-1
   corfu-sequencer start /data/replica-1 --set unit_dead_s=3 --set second_dead_s=10
+
+With keys, give each of these --key cluster.key, and leave out --cluster.
 
 In place of a replica of a running cluster:
   corfu-sequencer format /data/replica-4 --id 4 --join 10.0.0.1:9700,10.0.0.2:9700
@@ -114,6 +123,7 @@ def parser() -> argparse.ArgumentParser:
     )
     make.add_argument("folder", type=Path, metavar="DIR")
     make.add_argument("--id", type=_replica_id, required=True, help="the replica's number, from 1")
+    add_key_argument(make.add_argument, "needed if the cluster uses keys")
     kind = make.add_mutually_exclusive_group(required=True)
     kind.add_argument(
         "--bootstrap", type=Path, metavar="FILE", help="of a new cluster: the same for all replicas"
@@ -136,6 +146,7 @@ def parser() -> argparse.ArgumentParser:
 
 def _add_start(command: argparse.ArgumentParser) -> None:
     command.add_argument("folder", type=Path, metavar="DIR")
+    add_key_argument(command.add_argument, "the same file on every server")
     command.add_argument(
         "--listen",
         type=_address,
@@ -173,8 +184,16 @@ def _add_start(command: argparse.ArgumentParser) -> None:
 
 def _add_bootstrap(command: argparse.ArgumentParser) -> None:
     command.add_argument(
-        "--cluster", type=_cluster_id, required=True, help="the cluster id, 16 hex digits"
+        "--cluster",
+        type=_cluster_id,
+        help="the cluster id, 16 hex digits; by default that of the key",
     )
+    access = command.add_mutually_exclusive_group()
+    add_key_argument(access.add_argument, "the cluster requires keys from its start")
+    access.add_argument(
+        "--open", action="store_true", help="no keys: whoever reaches a server can do anything"
+    )
+    command.set_defaults(usage_error=command.error)
     command.add_argument(
         "--replica",
         type=_replica,
@@ -316,10 +335,15 @@ def _complain(text: str, status: int, log: LogLines | None = None) -> int:
     return status
 
 
+def _caution(text: str) -> None:
+    complain(f"corfu-sequencer: WARNING: {text}", None)
+
+
 def _bootstrap(options: argparse.Namespace) -> int:
+    keys = () if options.open else find_cluster_keys(options.key, _caution)
     shortest = min(_MIN_REPLICAS, *(len(chain) for chain in options.chain))
     bootstrap = bootstrap_of(
-        cluster=options.cluster,
+        cluster=cluster_to_make(options, keys),
         replicas=options.replica,
         units=options.unit,
         chains=options.chain,
@@ -327,7 +351,14 @@ def _bootstrap(options: argparse.Namespace) -> int:
         min_replicas=options.min_replicas or shortest,
     )
     bootstrap.check()
-    say(encode_bootstrap(bootstrap))
+    addresses = [at for _, at in options.replica] + [unit.address for unit in options.unit]
+    if not (keys or options.open or all(map(is_loopback, addresses))):
+        # No refusal: scripts that were written before there were keys must keep working.
+        _caution(
+            "this cluster has no keys, so whoever reaches it can read and delete the log. Use "
+            "--key cluster.key (see `corfu key init`), or --open if you mean that"
+        )
+    say(encode_bootstrap(structs.replace(bootstrap, keys=bool(keys))))
     return STATUS_CLEAN
 
 
@@ -336,8 +367,9 @@ def _format(options: argparse.Namespace) -> int:
     # What is there might be the memory of a replica that has voted.
     if folder.is_dir() and any(folder.iterdir()):
         return _complain(f"{folder}: the folder is not empty", STATUS_FOLDER)
+    keys = find_cluster_keys(options.key, _caution)
     if options.join:
-        return _format_joining(options)
+        return _format_joining(options, keys)
     try:
         text = options.bootstrap.read_text()
     except OSError as error:
@@ -345,6 +377,9 @@ def _format(options: argparse.Namespace) -> int:
     except UnicodeDecodeError as error:
         raise UsageError(f"{options.bootstrap}: it is no text") from error
     bootstrap = decode_bootstrap(text)
+    check_cluster(keys, bootstrap.cluster)
+    if bootstrap.keys and not keys:
+        raise UsageError("this bootstrap is for a cluster with keys: add --key cluster.key")
     incarnation = _incarnation(bootstrap, options.id)
     with formatting(folder, _in_use()) as disk:
         format_replica(
@@ -353,23 +388,28 @@ def _format(options: argparse.Namespace) -> int:
             incarnation=incarnation,
             bootstrap=bootstrap,
             settings=SequencerSettings(),
+            required=bool(keys),
         )
     say(f"formatted {folder}: replica {options.id} of cluster {bootstrap.cluster.hex()}")
     return STATUS_CLEAN
 
 
-def _format_joining(options: argparse.Namespace) -> int:
+def _format_joining(options: argparse.Namespace, keys: tuple[ClusterKey, ...]) -> int:
     folder: Path = options.folder
     try:
-        found = asyncio.run(_newest_state(options.join))
+        found = asyncio.run(_state_under_any(options.join, keys))
     except WireError as error:
         raise UsageError(f"the cluster runs another version: {error}") from error
+    except DeniedError as error:
+        return _complain(f"{error}; a server takes --key cluster.key", STATUS_REFUSED)
     except UnansweredError:
         return _complain("a replica stopped sending its directory: try again", STATUS_REFUSED)
     if found is None:
         where = ", ".join(map(str, options.join))
         return _complain(f"no replica answers at {where}", STATUS_REFUSED)
     slot, state, directory = found
+    if rules_of(directory) is not None and not keys:
+        raise UsageError("this cluster uses keys: add --key cluster.key")
     # Never given twice: it is what tells this folder from all that ever voted.
     incarnation = Incarnation(secrets.token_bytes(16))
     identity = ReplicaIdentity(state.cluster, options.id, incarnation)
@@ -382,21 +422,38 @@ def _format_joining(options: argparse.Namespace) -> int:
     return STATUS_CLEAN
 
 
+async def _state_under_any(
+    replicas: tuple[Address, ...], keys: tuple[ClusterKey, ...]
+) -> tuple[Slot, ReplicaState, Directory] | None:
+    """Return `_newest_state`, under whichever cluster key the replicas accept."""
+    for key in reversed(keys[1:]):
+        # They may not have the newer ones yet.
+        with contextlib.suppress(DeniedError):
+            return await _newest_state(replicas, key.key(Role.ADMIN))
+    return await _newest_state(replicas, keys[0].key(Role.ADMIN) if keys else None)
+
+
 async def _newest_state(
-    replicas: tuple[Address, ...],
+    replicas: tuple[Address, ...], key: AccessKey | None
 ) -> tuple[Slot, ReplicaState, Directory] | None:
     """Return the newest that a replica has applied; None if none answers."""
-    async with asking_driver(replicas) as driver:
+    denials: list[DeniedError] = []
+    async with asking_driver(replicas, key=key) as driver:
 
         async def ask(to: Address) -> StateIs | None:
             try:
                 answer = await driver.ask(to, GetState(driver.new_request()), _ASK_S)
+            except DeniedError as error:
+                denials.append(error)
+                return None
             except UnansweredError:
                 return None
             return answer if isinstance(answer, StateIs) else None
 
         answers = await asyncio.gather(*(ask(to) for to in replicas))
         known = [(each, to) for each, to in zip(answers, replicas, strict=True) if each is not None]
+        if denials and not known:
+            raise denials[0]
         if not known:
             return None
         newest, source = max(known, key=lambda each: each[0].slot)
@@ -430,6 +487,7 @@ def _locked(folder: Path) -> Iterator[None]:
 
 
 def _start(options: argparse.Namespace, log: LogLines) -> int:
+    options.keys = find_cluster_keys(options.key, log.tell)
     with _locked(options.folder), asyncio.Runner(loop_factory=new_loop) as runner:
         return runner.run(_serve(options, log))
 
@@ -486,6 +544,7 @@ async def _serve(options: argparse.Namespace, log: LogLines) -> int:
         native=native(),
         source_towards=source_towards,
         wall=time.time,
+        keys=options.keys,
     )
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, end, None)

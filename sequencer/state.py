@@ -32,7 +32,8 @@ from corfu.types import (
     UnitId,
 )
 
-from .directory import CreateStreams, Directory, DirectoryCommand, OpenDirectory
+from .directory import CreateStreams, Directory, DirectoryCommand, OpenDirectory, OpenKeys
+from .keys import ChangeKeys
 from .retention import ChangeRetention, StateTail
 from .runs import ChangeRuns, CreateGroup, DeleteGroup, ResetRuns
 
@@ -398,6 +399,8 @@ KINDS: dict[int, type[Command]] = {
     21: ChangeRuns,
     22: ResetRuns,
     23: DeleteGroup,
+    24: OpenKeys,
+    25: ChangeKeys,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}
 
@@ -416,7 +419,7 @@ def changes_members(value: bytes) -> bool:
 
 def opens_directory(value: bytes) -> bool:
     """Tell whether a Paxos value is the first one that old replicas do not know."""
-    return bool(value) and value[0] == KIND_OF[OpenDirectory]
+    return bool(value) and value[0] in (KIND_OF[OpenDirectory], KIND_OF[OpenKeys])
 
 
 def decode(value: bytes) -> Command:
@@ -477,6 +480,8 @@ class Bootstrap(Struct, frozen=True):
     chains: tuple[tuple[UnitId, ...], ...]
     sync: SyncMode
     min_replicas: int
+    keys: bool = False
+    """Whether the cluster requires keys from its start."""
 
     def layout(self) -> Layout:
         """Return the layout of epoch 0: the base of the first epoch, never served."""
@@ -564,6 +569,7 @@ def encode_bootstrap(bootstrap: Bootstrap) -> str:
             "chains": [list(chain) for chain in bootstrap.chains],
             "sync": bootstrap.sync.value,
             "min_replicas": bootstrap.min_replicas,
+            **({"keys": True} if bootstrap.keys else {}),
         },
         indent=2,
     )
@@ -584,6 +590,7 @@ def decode_bootstrap(text: str) -> Bootstrap:
             chains=tuple(tuple(UnitId(int(id_)) for id_ in chain) for chain in plain["chains"]),
             sync=SyncMode(plain["sync"]),
             min_replicas=int(plain["min_replicas"]),
+            keys=bool(plain.get("keys")),
         )
     except (ValueError, KeyError, TypeError) as error:
         raise UsageError(f"bootstrap: not of the expected shape: {error!r}") from error

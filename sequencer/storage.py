@@ -30,9 +30,10 @@ from corfu.journal.planner import Journal, replace_file
 from corfu.journal.recovery import Recovered, create, recover
 from corfu.ports import Disk, DiskOperation, SyncFolder
 from corfu.runtime.disk import execute_all
+from corfu.runtime.key_keeper import REQUIRED, rules_operations
 from corfu.types import NO_BALLOT, Ballot, ClusterId, Epoch, Incarnation, ReplicaId, Slot
 
-from .directory import Directory
+from .directory import KEYS_VERSION, Directory
 from .roles import AcceptedRecord, Acceptor, Learner, PromisedRecord, VoteMemory
 from .settings import SequencerSettings
 from .state import ReplicaState, decode_image, encode_image
@@ -43,6 +44,8 @@ IDENTITY_NAME = "identity"
 FORMAT_VERSION = 1
 WITH_DIRECTORY_VERSION = 2
 """Of a folder that has a directory: programs that would go on without it refuse to start."""
+WITH_KEYS_VERSION = 3
+"""Of one whose directory has keys, for the same reason."""
 
 _MAGIC = b"CORFUSEQ"
 _HEADER = struct.Struct("<8sHQ")
@@ -82,10 +85,10 @@ def read_identity(disk: Disk) -> ReplicaIdentity:
     if len(data) < _HEADER.size or not data.startswith(_MAGIC):
         raise CorruptionError(IDENTITY_NAME, "byte 0 on: not the identity of a sequencer replica")
     _, version, digest = _HEADER.unpack_from(data)
-    if version not in (FORMAT_VERSION, WITH_DIRECTORY_VERSION):
+    if version not in (FORMAT_VERSION, WITH_DIRECTORY_VERSION, WITH_KEYS_VERSION):
         raise CorruptionError(
             IDENTITY_NAME,
-            f"format version {version}; this program knows up to {WITH_DIRECTORY_VERSION}",
+            f"format version {version}; this program knows up to {WITH_KEYS_VERSION}",
         )
     body = data[_HEADER.size :]
     if digest != xxhash.xxh3_64_intdigest(body):
@@ -178,7 +181,7 @@ def _read_applied(disk: Disk, identity: ReplicaIdentity) -> tuple[Slot, ReplicaS
     if state.cluster != identity.cluster:
         raise CorruptionError(SNAPSHOT_NAME, f"of another cluster, {state.cluster.hex()}")
     if DIRECTORY_NAME not in disk.names():
-        if _HEADER.unpack(disk.read(IDENTITY_NAME, 0, _HEADER.size))[1] == WITH_DIRECTORY_VERSION:
+        if _HEADER.unpack(disk.read(IDENTITY_NAME, 0, _HEADER.size))[1] >= WITH_DIRECTORY_VERSION:
             raise CorruptionError(DIRECTORY_NAME, "missing; this replica must be replaced")
         return snapshot, state, Directory()
     data = disk.read(DIRECTORY_NAME, 0, disk.size(DIRECTORY_NAME))
@@ -189,7 +192,7 @@ def _read_applied(disk: Disk, identity: ReplicaIdentity) -> tuple[Slot, ReplicaS
     if slot < snapshot or state.cluster != identity.cluster:
         raise CorruptionError(DIRECTORY_NAME, "not this snapshot's; this replica must be replaced")
     if slot > snapshot:
-        rest = _keep_old_versions_out(identity) + snapshot_operations(slot, state)
+        rest = _keep_old_versions_out(identity, directory) + snapshot_operations(slot, state)
         execute_all(disk, (SyncFolder(), *rest))
     return slot, state, directory
 
@@ -323,10 +326,13 @@ def format_folder(
     settings: JournalSettings,
     made: VoteMemory,
     directory: Directory | None = None,
+    *,
+    required: bool = False,
 ) -> None:
     """Make an empty folder a replica's: the state as of `slot`, an empty journal, the identity.
 
     `made` is BLANK for a member of a new group, JOINING for one that is to take another's place.
+    `required`: it lets nobody in without a key.
 
     Raises:
         CorruptionError: A replica was formatted here before.
@@ -338,12 +344,14 @@ def format_folder(
     version = FORMAT_VERSION
     if directory is not None and directory.is_open:
         execute_all(disk, replace_file(DIRECTORY_NAME, encode_image(slot, state, directory)))
-        version = WITH_DIRECTORY_VERSION
+        version = _version_with(directory)
     replayed = _Replayed(made=made)
     try:
         create(disk, journal_identity(identity), settings, replayed.opening)
     except JournalError as error:
         raise CorruptionError("journal", str(error)) from error
+    if required:
+        execute_all(disk, rules_operations(REQUIRED))
     # Last: a folder without it was never formatted, whatever a crash left in it.
     execute_all(disk, replace_file(IDENTITY_NAME, encode_identity(identity, version)))
 
@@ -417,11 +425,19 @@ def directory_operations(
     if not directory.is_open:
         return ()
     own = replace_file(DIRECTORY_NAME, encode_image(learner.applied, learner.state, directory))
-    return own + _keep_old_versions_out(identity) if snapshot < directory.opened_at else own
+    return (
+        own + _keep_old_versions_out(identity, directory) if snapshot < directory.opened_at else own
+    )
 
 
-def _keep_old_versions_out(identity: ReplicaIdentity) -> tuple[DiskOperation, ...]:
-    return replace_file(IDENTITY_NAME, encode_identity(identity, WITH_DIRECTORY_VERSION))
+def _keep_old_versions_out(
+    identity: ReplicaIdentity, directory: Directory
+) -> tuple[DiskOperation, ...]:
+    return replace_file(IDENTITY_NAME, encode_identity(identity, _version_with(directory)))
+
+
+def _version_with(directory: Directory) -> int:
+    return WITH_KEYS_VERSION if directory.version >= KEYS_VERSION else WITH_DIRECTORY_VERSION
 
 
 # When epochs became active, and why they were made: for people who look back. Nothing depends on

@@ -14,8 +14,9 @@ from msgspec.structs import replace
 from corfu.addresses import is_unspecified
 from corfu.errors import CorruptionError, UsageError
 from corfu.journal.format import JournalError
+from corfu.keys import ClusterKey
 from corfu.layout import Layout, Unit
-from corfu.messages import Register, Registered, Rejected
+from corfu.messages import GetKeyUses, Register, Registered, Rejected, TakeRules
 from corfu.ports import (
     Allocate,
     Datagrams,
@@ -27,17 +28,22 @@ from corfu.ports import (
     SyncFolder,
     UnansweredError,
 )
+from corfu.runtime.disk import execute_all
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import open_endpoint
+from corfu.runtime.key_keeper import OPEN, REQUIRED, KeyKeeper, rules_operations
 from corfu.types import Address, ClusterId, Epoch, Incarnation, Offset, SyncMode, UnitId
 
 from .recovery import (
+    FORMAT_VERSION,
     IDENTITY_NAME,
+    WITH_KEYS_VERSION,
     FolderError,
     LeftError,
     UnitIdentity,
     create_journal,
     identity_operations,
+    identity_version,
     read_identity,
     recover_store,
     write_identity,
@@ -261,8 +267,9 @@ def format_unit(
     incarnation: Incarnation,
     sync: SyncMode,
     settings: UnitSettings,
+    required: bool = False,
 ) -> None:
-    """Make a unit's data folder; durable on return.
+    """Make a unit's data folder; durable on return. `required`: it lets nobody in without a key.
 
     The identity is written last: a format that was cut short leaves a folder nobody starts.
 
@@ -277,7 +284,9 @@ def format_unit(
         create_journal(disk, identity, settings)
     except JournalError as error:
         raise FolderError(f"the folder is not empty: {error}") from error
-    write_identity(disk, identity)
+    if required:
+        execute_all(disk, rules_operations(REQUIRED))
+    write_identity(disk, identity, WITH_KEYS_VERSION if required else FORMAT_VERSION)
 
 
 _PLACE_S = 3.0
@@ -345,6 +354,7 @@ class UnitProcess:
         on_reborn: Callable[[], None] | None = None,
         native: ModuleType | None = None,
         source_towards: Callable[[Address], str | None] | None = None,
+        keys: tuple[ClusterKey, ...] = (),
     ) -> None:
         """Make a process; nothing is done before `start`.
 
@@ -364,7 +374,11 @@ class UnitProcess:
             native: The compiled module, which does the plain case; None: all is Python's.
             source_towards: Returns the host number from which this machine sends to an address;
                 None: it has one address only.
+            keys: Its cluster keys, oldest first.
         """
+        self._keys = keys
+        self._keeper: KeyKeeper | None = None
+        self._version = FORMAT_VERSION
         self._source_towards = source_towards
         self._disk = disk
         self._worker = worker
@@ -412,21 +426,34 @@ class UnitProcess:
         assert self._identity is not None
         return self._identity
 
+    @property
+    def keeper(self) -> KeyKeeper:
+        """Its keys and their rules; there from `start` on."""
+        assert self._keeper is not None
+        return self._keeper
+
     def start(self) -> None:
         """Recover what the folder holds, then serve; or, if it may not be served, wait.
 
         Raises:
             FolderError: The folder cannot be used as it is.
             CorruptionError: What it holds cannot be used.
+            UsageError: It cannot run with the keys that it was given, or without any.
             OSError: From the disk.
         """
         identity = self._identity = read_identity(self._disk)
+        self._version = identity_version(self._disk)
+        self._keeper = KeyKeeper(
+            self._keys, identity.cluster, identity.incarnation, disk=self._disk,
+            worker=self._worker, log=self._log, had_rules=self._version == WITH_KEYS_VERSION,
+        )  # fmt: skip
+        self._keep_old_versions_out()
         if identity.may_have_lost(self._boot_id):
             self._start_waiting()
             return
         if identity.sync is SyncMode.OS:
             identity = self._identity = replace(identity, boot_id=self._boot_id, clean=False)
-            write_identity(self._disk, identity)
+            write_identity(self._disk, identity, self._version)
         synced = identity.sync is SyncMode.ALWAYS
         # To write to the page cache takes less than the notices that would have to follow.
         parallel = self._settings.parallel_persist and synced
@@ -440,6 +467,7 @@ class UnitProcess:
             native=self._native,
         )
         core.free_bytes = self._disk.free_bytes()
+        core.wait_for_rules(waits=not self.keeper.is_current)
         if self._native is not None:
             self._share_commits(core, self._native, synced=synced)
         self._start_driver(core, self._worker if synced else UnsyncedWorker(self._worker))
@@ -489,7 +517,21 @@ class UnitProcess:
             native=self._native,
             disk_thread=self._disk_thread,
             log=self._log,
+            told=self._told,
+            key=self.keeper.policy,
         )
+        self.keeper.attach(self._driver)
+
+    def _told(self, asked: tuple[TakeRules | GetKeyUses, Address]) -> None:
+        waited = not self.keeper.is_current
+        self.keeper.take(*asked)
+        if waited and self.keeper.is_current:
+            self.core.wait_for_rules(waits=False)
+
+    def _keep_old_versions_out(self) -> None:
+        if self.keeper.rules != OPEN and self._version < WITH_KEYS_VERSION:
+            self._version = WITH_KEYS_VERSION
+            write_identity(self._disk, self.identity, self._version)
 
     def _spawn(self, work: Coroutine[object, object, None], name: str) -> asyncio.Task[None]:
         task = self._loop.create_task(work, name=name)
@@ -506,12 +548,13 @@ class UnitProcess:
         """Stop cleanly: commit what was appended, send what waited for it, say so on disk."""
         self._stop_helpers()
         await self._drain()
+        self._keep_old_versions_out()
         if self.serves and self.identity.sync is SyncMode.OS:
             # Only a folder that is all on disk may be started under another boot.
             for name in self._disk.names():
                 self._disk.sync(name)
             self._disk.sync_folder()
-            write_identity(self._disk, replace(self.identity, clean=True))
+            write_identity(self._disk, replace(self.identity, clean=True), self._version)
 
     async def _drain(self) -> None:
         await self.driver.drain()
@@ -523,6 +566,8 @@ class UnitProcess:
 
     def _stop_helpers(self) -> None:
         self._stopped = True
+        if self._keeper is not None:
+            self._keeper.close()
         if self._registrar is not None:
             self._registrar.cancel()
         if self._housekeeping is not None:
@@ -637,6 +682,7 @@ class UnitProcess:
             f"{counts}"
         )
         self._stopped = True
+        self.keeper.close()
         if self._housekeeping is not None:
             self._housekeeping.cancel()
         await self._drain()
@@ -646,7 +692,9 @@ class UnitProcess:
         reborn = identity.reborn(self._new_incarnation(), bound)
         self._identity = replace(reborn, boot_id=boot_id)
         written: asyncio.Future[OSError | None] = self._loop.create_future()
-        self._worker.background(identity_operations(self._identity), written.set_result)
+        self._worker.background(
+            identity_operations(self._identity, self._version), written.set_result
+        )
         error = await written
         if error is not None:
             raise error

@@ -72,6 +72,8 @@ from .store import Store
 
 IDENTITY_NAME = "identity"
 FORMAT_VERSION = 1
+WITH_KEYS_VERSION = 2
+"""Of a folder that has key rules: programs that would ignore them refuse to start."""
 OWNER_KIND = 1
 """Tells a unit's journal files from a replica's."""
 
@@ -130,16 +132,23 @@ class UnitIdentity(Struct, frozen=True):
         return JournalIdentity(self.cluster, OWNER_KIND, self.unit, self.incarnation, bounds)
 
 
-def identity_operations(identity: UnitIdentity) -> tuple[DiskOperation, ...]:
+def identity_version(disk: Disk) -> int:
+    """Return the version of the identity file, which `read_identity` has found sound."""
+    return int(_HEADER.unpack(disk.read(IDENTITY_NAME, 0, _HEADER.size))[1])
+
+
+def identity_operations(
+    identity: UnitIdentity, version: int = FORMAT_VERSION
+) -> tuple[DiskOperation, ...]:
     """Return what replaces the identity file, durably and in one step."""
     body = schema.pack(identity)
-    data = _HEADER.pack(_MAGIC, FORMAT_VERSION, xxh3_64_intdigest(body)) + body
+    data = _HEADER.pack(_MAGIC, version, xxh3_64_intdigest(body)) + body
     return tuple(replace_file(IDENTITY_NAME, data))
 
 
-def write_identity(disk: Disk, identity: UnitIdentity) -> None:
+def write_identity(disk: Disk, identity: UnitIdentity, version: int = FORMAT_VERSION) -> None:
     """Replace the identity file, durably."""
-    execute_all(disk, identity_operations(identity))
+    execute_all(disk, identity_operations(identity, version))
 
 
 def read_identity(disk: Disk) -> UnitIdentity:
@@ -156,10 +165,10 @@ def read_identity(disk: Disk) -> UnitIdentity:
     if len(data) < _HEADER.size or not data.startswith(_MAGIC):
         raise CorruptionError(IDENTITY_NAME, "byte 0 on: not the identity of a storage unit")
     _, version, digest = _HEADER.unpack_from(data)
-    if version != FORMAT_VERSION:
+    if version not in (FORMAT_VERSION, WITH_KEYS_VERSION):
         raise FolderError(
             f"{IDENTITY_NAME}: byte 8 on: format version {version}; this program knows "
-            f"{FORMAT_VERSION}"
+            f"up to {WITH_KEYS_VERSION}"
         )
     body = data[_HEADER.size :]
     if digest != xxh3_64_intdigest(body):

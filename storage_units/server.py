@@ -20,7 +20,17 @@ from corfu.addresses import parse_reachable, parse_server_address
 from corfu.errors import CorfuError, CorruptionError, UsageError
 from corfu.lane import native
 from corfu.runtime.disk import FileDisk, ThreadDiskWorker
-from corfu.runtime.serving import drops_told, formatting, link_settings, locked, new_loop, say
+from corfu.runtime.key_files import find_cluster_keys
+from corfu.runtime.serving import (
+    add_key_argument,
+    cluster_to_make,
+    drops_told,
+    formatting,
+    link_settings,
+    locked,
+    new_loop,
+    say,
+)
 from corfu.runtime.standard_streams import LogLines, complain, occupy_standard_streams, run_logged
 from corfu.runtime.udp import bind_udp, source_towards
 from corfu.types import Address, ClusterId, Incarnation, SyncMode, UnitId
@@ -41,7 +51,7 @@ _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _EPILOG = f"""exit status:
   {STATUS_CLEAN}   stopped cleanly (SIGTERM, SIGINT), or formatted
   {STATUS_REFUSED}   refused: the address is in use, or the process failed
-  {STATUS_USAGE}   wrong arguments
+  {STATUS_USAGE}   wrong arguments, or a key that is missing or wrong
   {STATUS_FOLDER}   the data folder cannot be used: not formatted, in use, damaged, foreign,
       of a newer format, or not writable
   {STATUS_LEFT}   the unit left the cluster and nothing that the folder holds counts any more:
@@ -51,6 +61,8 @@ _EPILOG = f"""exit status:
 examples:
   corfu-storage format /data/unit-1 --id 1 --cluster 8f3a6c11d2e94b07
   corfu-storage start /data/unit-1 --listen 10.0.0.5:9710 --sequencers 10.0.0.1:9700,10.0.0.2:9700
+
+With keys, give both commands --key cluster.key, and leave out --cluster.
 """
 
 
@@ -97,8 +109,12 @@ def _parser() -> argparse.ArgumentParser:
     make.add_argument("folder", type=Path, metavar="DIR")
     make.add_argument("--id", type=_unit_id, required=True, help="the unit's number, from 1")
     make.add_argument(
-        "--cluster", type=_cluster_id, required=True, help="the cluster id, 16 hex digits"
+        "--cluster",
+        type=_cluster_id,
+        help="the cluster id, 16 hex digits; by default that of the key",
     )
+    add_key_argument(make.add_argument, "the unit requires keys from its first start")
+    make.set_defaults(usage_error=make.error)
     make.add_argument(
         "--sync",
         choices=[mode.value for mode in SyncMode],
@@ -125,6 +141,7 @@ def _parser() -> argparse.ArgumentParser:
 
 def _add_start(command: argparse.ArgumentParser) -> None:
     command.add_argument("folder", type=Path, metavar="DIR")
+    add_key_argument(command.add_argument, "the same file on every server")
     command.add_argument(
         "--listen",
         type=_listen,
@@ -251,6 +268,8 @@ def _complain(text: str, status: int, log: LogLines | None = None) -> int:
 
 def _format(options: argparse.Namespace) -> int:
     folder: Path = options.folder
+    keys = find_cluster_keys(options.key, lambda text: complain(f"corfu-storage: {text}", None))
+    cluster = cluster_to_make(options, keys)
     if folder.is_dir() and any(folder.iterdir()):
         if not options.force:
             raise FolderError("the folder is not empty (--force moves it aside)")
@@ -262,7 +281,8 @@ def _format(options: argparse.Namespace) -> int:
     with formatting(folder, FolderError("in use by another process")) as disk:
         format_unit(
             disk,
-            cluster=options.cluster,
+            cluster=cluster,
+            required=bool(keys),
             unit=options.id,
             incarnation=incarnation,
             sync=SyncMode(options.sync),
@@ -285,6 +305,7 @@ def _start(options: argparse.Namespace, log: LogLines) -> int:
     folder: Path = options.folder
     if folder.is_dir() and not (folder / "identity").exists():
         raise FolderError("no storage unit was formatted in this folder")
+    options.keys = find_cluster_keys(options.key, log.tell)
     boot_id = _BOOT_ID.read_text().strip() if _BOOT_ID.exists() else ""
     with _locked(folder), asyncio.Runner(loop_factory=new_loop) as runner:
         # A unit that the layout left out goes on in place, as a new incarnation.
@@ -328,6 +349,7 @@ async def _serve(options: argparse.Namespace, boot_id: str, log: LogLines) -> in
         on_reborn=lambda: end(_Reborn()),
         native=native(),
         source_towards=source_towards,
+        keys=options.keys,
     )
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, end, None)

@@ -24,6 +24,7 @@ from corfu.messages import (
     Filled,
     FillList,
     Forward,
+    GetKeyUses,
     GetWays,
     Inspect,
     Install,
@@ -43,12 +44,13 @@ from corfu.messages import (
     Scrub,
     Seal,
     Spread,
+    TakeRules,
     TrimTo,
     WaysAre,
     Write,
     WrongEpoch,
 )
-from corfu.ports import DiskOperation, Effect, Persist, Send, Sync, WriteAt
+from corfu.ports import DiskOperation, Effect, Persist, Send, Sync, Tell, WriteAt
 from corfu.timers import Timers
 from corfu.types import OFFSET_MAX, Address, Incarnation, Offset, Range
 
@@ -202,6 +204,13 @@ class StorageUnit:
         if self._plain is not None:
             self._plain.commit_directly(descriptor, thread)
 
+    def wait_for_rules(self, *, waits: bool) -> None:
+        """Take only what a leader begins an epoch with, or all again: rule `rules-come-first`."""
+        first = (Probe, Seal, Ping, Pong, TakeRules, GetKeyUses)
+        self._takers = {
+            kind: take for kind, take in self._table().items() if not waits or kind in first
+        }
+
     def begun(self) -> tuple[DiskOperation, ...]:
         """Return what carries out a commit that `plain` has begun; () if nobody is to."""
         return () if self._plain is None else self._plain.begun()
@@ -337,6 +346,9 @@ class StorageUnit:
             ReadFiltered: self._filtered.read,
             Fill: self._fills.fill,
             Measure: self._measure,
+            **dict.fromkeys(
+                (TakeRules, GetKeyUses), lambda message, sender, _now: [Tell((message, sender))]
+            ),
             FillList: self._fills.fill_list,
             Copy: self._reads.copy,
             Inspect: lambda message, sender, _now: self._repair.inspect(message, sender),

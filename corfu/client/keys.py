@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from corfu.client.directory import checked_name
 from corfu.errors import UnavailableError, UsageError
-from corfu.keys import Role
+from corfu.keys import TEXT_PREFIX, Role
 from corfu.messages import (
     CreateKey,
     GetKeyStatus,
@@ -36,6 +36,13 @@ async def key_status(network: Network, replica: Address, budget_s: float) -> Key
     return reply if isinstance(reply, KeysAre) else None
 
 
+def _checked(label: str) -> str:
+    if TEXT_PREFIX in label:
+        # It would stand in the leader's log.
+        raise UsageError("give a key's name, not its text: `corfu key ls` lists the names")
+    return checked_name(label, "key")
+
+
 class KeyAdmin:
     """An admin's calls.
 
@@ -58,7 +65,7 @@ class KeyAdmin:
         self, role: Role, label: str, deadline: float, *, dry_run: bool = False
     ) -> KeysChanged:
         """Make a key; the answer's `key` is its text."""
-        order = CreateKey(self._new_request(), role, checked_name(label, "key"), dry_run)
+        order = CreateKey(self._new_request(), role, _checked(label), dry_run)
         return await self._order(order, deadline, "create the key")
 
     async def require(
@@ -73,7 +80,7 @@ class KeyAdmin:
     ) -> KeysChanged:
         """Have all servers refuse a key, or a cluster key given by its id; or `undo` that."""
         order = RevokeKey(
-            self._new_request(), label.encode(errors="replace").decode(), undo, dry_run
+            self._new_request(), "@".join(map(_checked, label.split("@", 1))), undo, dry_run
         )
         return await self._order(order, deadline, "restore the key" if undo else "revoke the key")
 

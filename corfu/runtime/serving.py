@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import contextlib
 import errno
@@ -13,10 +14,12 @@ from pathlib import Path
 from corfu.addresses import is_loopback
 from corfu.config import LOOPBACK_DATAGRAM_BYTES_MAX, LinkSettings
 from corfu.errors import CorfuError
+from corfu.keys import ClusterKey
 from corfu.runtime.disk import FileDisk
+from corfu.runtime.key_keeper import check_cluster
 from corfu.runtime.standard_streams import write_whole
 from corfu.runtime.udp import BoundDatagrams
-from corfu.types import Address
+from corfu.types import Address, ClusterId
 
 LOCK_NAME = "lock"
 
@@ -40,6 +43,25 @@ def locked(folder: Path, in_use: Exception) -> Iterator[None]:
         yield
     finally:
         os.close(descriptor)
+
+
+def add_key_argument(add_argument: Callable[..., argparse.Action], means: str) -> None:
+    """Give a server's command its `--key`."""
+    add_argument(
+        "--key",
+        metavar="FILE",
+        help=f"cluster.key, made by `corfu key init`: {means} (default: the file that CORFU_KEY "
+        "names, then systemd's credential corfu.key)",
+    )
+
+
+def cluster_to_make(options: argparse.Namespace, keys: tuple[ClusterKey, ...]) -> ClusterId:
+    """Return the cluster id of `--cluster` or of the keys; raises UsageError if they differ."""
+    if options.cluster is None and not keys:
+        options.usage_error("one of the arguments --cluster and --key is required")
+    cluster: ClusterId = options.cluster or keys[0].cluster
+    check_cluster(keys, cluster)
+    return cluster
 
 
 def say(text: str) -> None:

@@ -28,6 +28,7 @@ import corfu.storage_units.standing
 import corfu.types
 from corfu import codec, config, schema
 from corfu.messages import KINDS
+from corfu.runtime import key_keeper
 from corfu.schema import field_names, is_struct
 from corfu.sequencer import directory, state, storage
 from tests.unit.formats_document import DATA_MESSAGES, DOCUMENT, rows_of
@@ -47,6 +48,7 @@ LAYOUTS: dict[str, tuple[struct.Struct, ...]] = {
     "Index file": (corfu.storage_units.index._HEADER,),
     "Identity of a unit": (corfu.storage_units.recovery._HEADER,),
     "Identity of a replica": (corfu.sequencer.storage._HEADER,),
+    "Key rules": (key_keeper._HEADER,),
     "Snapshot": (storage._SNAPSHOT,),
     "Directory": (state._IMAGE_HEAD, state._IMAGE_BODY),
     "Row of the directory": (directory._ROW,),
@@ -230,6 +232,7 @@ def test_files_of_a_folder_have_the_names_of_the_code() -> None:
         f"`{storage.DIRECTORY_NAME}`",
         f"`{storage.PAST_NAME}`",
         f"`{corfu.embedded.names.STREAMS_NAME}`",
+        f"`{key_keeper.RULES_NAME}`",
         "`lock`",
         "`NAME.tmp`",
     } == listed

@@ -11,8 +11,9 @@ from corfu import schema
 from corfu.config import WINDOW_OFFSETS_MAX
 from corfu.errors import WireError
 from corfu.layout import Goal, GoalKind, Layout, Leader, Replica, Unit, problems
-from corfu.messages import Retention, SlotRun
-from corfu.sequencer.directory import CreateStreams, OpenDirectory
+from corfu.messages import KeyRules, Retention, SlotRun
+from corfu.sequencer.directory import CreateStreams, OpenDirectory, OpenKeys
+from corfu.sequencer.keys import ChangeKeys
 from corfu.sequencer.machine import apply
 from corfu.sequencer.retention import ChangeRetention, StateTail
 from corfu.sequencer.runs import ChangeRuns, CreateGroup, DeleteGroup, ResetRuns, Statement
@@ -512,6 +513,8 @@ def test_command_of_every_kind_survives_its_encoding() -> None:
         ChangeRuns(Ballot(3, 1), (Statement.of(3, 5, 6, [SlotRun(0, 512, 1, Position(9, 2))]),)),
         ResetRuns(3, SlotRun(0, 1024, 2, Position(7, 0)), False, 99),
         DeleteGroup("workers", 3),
+        OpenKeys(2),
+        ChangeKeys(1, KeyRules(2, True, b"ckey", (b"gone",)), (), (b"gone",), 9),
     ]
     assert {type(command) for command in commands} == set(KINDS.values())
     for command in commands:

@@ -1,0 +1,458 @@
+"""What a replica does about keys: asks the servers, and as leader carries out and spreads orders.
+
+Async over ports only. A replica without a key does nothing here unless it is asked.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Awaitable, Callable, Hashable
+from functools import partial
+
+from msgspec import Struct
+
+from corfu.errors import UsageError
+from corfu.keys import ClusterKeyId, KeyName, cluster_key_of, number_of, role_of
+from corfu.layout import Replica, Unit
+from corfu.messages import (
+    CreateKey,
+    GetKeyStatus,
+    GetKeyUses,
+    GetStatus,
+    KeyRules,
+    KeysAre,
+    KeysChanged,
+    KeyUse,
+    KeyUsesAre,
+    ListedKey,
+    ListKeys,
+    Message,
+    Presence,
+    Probed,
+    RemoveGroup,
+    RequireKeys,
+    ResetGroup,
+    RevokeKey,
+    RulesTaken,
+    ServerKeys,
+    SetGoal,
+    SetRetention,
+    StatusIs,
+    TakeRules,
+    Transfer,
+    Trim,
+)
+from corfu.runtime.key_keeper import OPEN, REQUIRED, KeyKeeper
+from corfu.types import Address, Incarnation, Offset, RequestId
+
+from .context import TermContext
+from .directory import KEYS_VERSION, OpenKeys
+from .keys import Census, KeyOrder, KeyPlan, describe, is_done, revision_of, rules_of
+from .roles import majority
+from .views import known_units, probe_of
+
+ORDERS = (
+    *(Trim, SetGoal, Transfer, SetRetention, ResetGroup, RemoveGroup),
+    *(CreateKey, RequireKeys, RevokeKey),
+)
+"""What the leader's log names the key of."""
+
+_ASK_S = 0.5
+"""A server that takes longer counts as away."""
+
+_LOOK_S = 1.0
+_RETELL_S = 30.0
+"""Nothing shows that a replica was started on a new or an older folder."""
+
+_ASKED_MAX = 32
+_LOGGED_MAX = 256
+_USES_MAX = 4096
+
+Server = Replica | Unit
+
+
+def _named(server: Server) -> str:
+    return f"{'unit' if isinstance(server, Unit) else 'replica'} {server.id}"
+
+
+def _servers(context: TermContext) -> tuple[Server, ...]:
+    return (*context.state.replicas, *known_units(context.state))
+
+
+def _address(context: TermContext, server: Server) -> Address:
+    if isinstance(server, Unit):
+        return context.located(server).address
+    return context.core.group.place_of(server)
+
+
+class KeyDesk:
+    """Takes what a replica is asked about keys, for as long as its process runs."""
+
+    def __init__(
+        self, context: TermContext, keeper: KeyKeeper, asker: Callable[[RequestId], KeyName | None]
+    ) -> None:
+        """Make it; `asker` tells under which key a request has come."""
+        self._context = context
+        self._keeper = keeper
+        self._asker = asker
+        self._term: KeyTerm | None = None
+        self._asked: set[RequestId] = set()
+        self._logged: dict[Hashable, None] = {}
+
+    def begin_term(self) -> KeyTerm:
+        """Begin to lead."""
+        self._term = KeyTerm(self._context, self._keeper)
+        return self._term
+
+    def end_term(self) -> None:
+        """Stop leading; whoever waits for an answer asks again."""
+        if self._term is not None:
+            self._term.close()
+        self._term = None
+
+    def applied(self) -> None:
+        """Follow the rules in the directory; raises what `KeyKeeper.follow` raises."""
+        directory = self._context.core.directory
+        if revision_of(directory) > self._keeper.rules.revision and (rules := rules_of(directory)):
+            self._keeper.follow(rules)
+
+    def take(self, message: Message, sender: Address) -> None:
+        """Answer a request, in the background if that takes time."""
+        term = self._term
+        if isinstance(message, TakeRules | GetKeyUses):
+            self._keeper.take(message, sender)
+        elif isinstance(message, GetKeyStatus | ListKeys):
+            self._answer(message, sender, partial(self._status, message))
+        elif isinstance(message, KeyOrder) and term is not None:
+            asker = self._asker(message.request)
+            if task := self._answer(message, sender, partial(term.carry_out, message, asker)):
+                term.own(task)
+
+    def note_order(self, order: Message, sender: Address) -> None:
+        """Log who gives an order, once however often it comes."""
+        what = _order_text(order)
+        # A tool states its goal again and again, to see how far it is.
+        once = (sender, what) if isinstance(order, SetGoal) else order.request
+        if self._term is None or what is None or once in self._logged:
+            return
+        self._logged[once] = None
+        if len(self._logged) > _LOGGED_MAX:
+            del self._logged[next(iter(self._logged))]
+        name = self._asker(order.request)
+        key = "no key" if name is None else describe(self._context.core.directory, name)
+        self._context.log(f"order from {sender} with {key}: {what}")
+
+    def _answer(
+        self, message: Message, sender: Address, work: Callable[[], Awaitable[Message]]
+    ) -> asyncio.Task[None] | None:
+        async def answer() -> None:
+            self._context.shell.send(sender, await work())
+
+        # Readers must not use up the room that an admin needs to revoke their key.
+        most = _ASKED_MAX // 2 if isinstance(message, GetKeyStatus) else _ASKED_MAX
+        if message.request in self._asked or len(self._asked) >= most:
+            return None
+        self._asked.add(message.request)
+        task = self._context.spawn(answer(), "asked about keys")
+        task.add_done_callback(lambda _: self._asked.discard(message.request))
+        return task
+
+    async def _status(self, message: GetKeyStatus | ListKeys) -> KeysAre:
+        census, rules = await take_census(self._context), self._keeper.rules
+        keys: tuple[ListedKey, ...] = ()
+        if isinstance(message, ListKeys):
+            keys = KeyPlan(self._context.core.directory, rules, self._keeper.ids, census).listed()
+        retired = tuple(ClusterKeyId(each) for each in rules.revoked if len(each) == 4)
+        return KeysAre(
+            message.request, rules.required, rules.current, retired,
+            census.servers, census.keyless, census.watched_s, keys,
+        )  # fmt: skip
+
+
+def _order_text(order: Message) -> str | None:
+    """Return an order in words; None if it is a dry run."""
+    match order:
+        case Trim():
+            return f"trim below {order.mark}"
+        case SetGoal(dry_run=False):
+            return f"{'lift the ' if order.undo else ''}{order.goal}"
+        case Transfer():
+            return f"hand the lead to replica {order.to}"
+        case SetRetention():
+            return "set the retention"
+        case ResetGroup():
+            return f"reset the group {order.name[:249]!r}"
+        case RemoveGroup():
+            return f"remove the group {order.name[:249]!r}"
+        case CreateKey(dry_run=False):
+            return f"create the {order.role} key {order.label[:249]!r}"
+        case RequireKeys(dry_run=False):
+            return "stop requiring keys" if order.undo else "require keys"
+        case RevokeKey(dry_run=False):
+            return f"{'restore' if order.undo else 'revoke'} the key {order.label[:258]!r}"
+        case _:
+            return None
+
+
+async def take_census(context: TermContext) -> Census:
+    """Ask all servers which cluster keys they have, and whom they have heard."""
+    servers = _servers(context)
+    needed = (*context.state.replicas, *context.state.active.chain_units(Offset(0)))
+    answers = await asyncio.gather(*(_ask_server(context, each) for each in servers))
+    found = tuple(each for each, _ in answers)
+    heard = [uses for _, uses in answers if uses is not None and uses.cluster_keys]
+    own = {context.shell.place(each.address) for each in found}
+    last: dict[KeyName | str, KeyUse] = {}
+    for use in sorted((use for each in heard for use in each.uses), key=lambda use: use.ago_s):
+        if use.address not in own:
+            last.setdefault(use.name or use.address.host, use)
+    return Census(
+        found,
+        frozenset(each for who, each in zip(servers, found, strict=True) if who not in needed),
+        tuple(last.values())[:_USES_MAX],
+        max((each.watched_s for each in heard), default=0),
+    )
+
+
+async def _ask_server(context: TermContext, server: Server) -> tuple[ServerKeys, KeyUsesAre | None]:
+    at, new_request = _address(context, server), context.shell.new_request
+    # An old version says nothing to the new question, but answers this one.
+    old = (
+        probe_of(server, context.state, new_request())
+        if isinstance(server, Unit)
+        else GetStatus(new_request())
+    )
+    uses, lives = await asyncio.gather(
+        context.ask(at, GetKeyUses(new_request()), _ASK_S), context.ask(at, old, _ASK_S / 2)
+    )
+    if isinstance(uses, KeyUsesAre) and uses.incarnation == server.incarnation:
+        keys = uses.cluster_keys
+        return ServerKeys(_named(server), at, Presence.ANSWERS, keys, uses.required), uses
+    # Once keys are required an old version cannot be heard at all.
+    rules = rules_of(context.core.directory) or OPEN
+    is_old = uses is None and isinstance(lives, Probed | StatusIs) and not rules.required
+    presence = Presence.OLD_VERSION if is_old else Presence.AWAY
+    return ServerKeys(_named(server), at, presence, (), required=False), None
+
+
+class _Told(Struct, frozen=True):
+    """What a server was told last, which of its processes, and what it answered."""
+
+    rules: KeyRules
+    session: Incarnation | None
+    at: float
+    answer: RulesTaken | None
+
+
+class KeyTerm:
+    """Keys for one leading term."""
+
+    def __init__(self, context: TermContext, keeper: KeyKeeper) -> None:
+        self._context = context
+        self._keeper = keeper
+        self._tasks: dict[asyncio.Task[None], None] = {}
+        self._telling: set[tuple[Incarnation, int]] = set()
+        self._told: dict[Incarnation, _Told] = {}
+        self._deciding = asyncio.Lock()
+        self._chosen: KeyRules | None = None
+        self._forgotten: KeyRules | None = None
+        """Rules that a server has and the directory has not: the replicas came from a backup."""
+        self._said: set[str] = set()
+        if keeper.keys:
+            self.own(context.spawn(self._run(), "keys"))
+
+    def own(self, task: asyncio.Task[None]) -> None:
+        """Have a task end with the term."""
+        self._tasks[task] = None
+        task.add_done_callback(self._tasks.pop)
+
+    def close(self) -> None:
+        """End with the term."""
+        for task in self._tasks:
+            task.cancel()
+
+    @property
+    def _rules(self) -> KeyRules:
+        """The chosen rules; before the first, those that this replica's folder began with."""
+        directory = self._context.core.directory
+        if revision_of(directory) != (self._chosen or OPEN).revision:
+            self._chosen = rules_of(directory)
+        return self._chosen or (REQUIRED if self._keeper.rules.required else OPEN)
+
+    # Who may join: rule `all-have-the-key`.
+
+    def may_join(self, spare: Unit) -> bool:
+        """Tell if a spare has the key that it needs in a chain."""
+        rules, told = self._rules, self._told.get(spare.incarnation)
+        if rules.current is None:
+            return True
+        if told is None or told.answer is None:
+            # Then it could not have been heard without a key.
+            return rules.required
+        return rules.current in told.answer.cluster_keys
+
+    async def refusal(self, newcomer: Replica) -> str | None:
+        """Tell the rules to a replica that is to become a member; return why it cannot."""
+        if not self._keeper.keys:
+            return None
+        answer, current = await self._tell(newcomer), self._rules.current
+        if current is None or (answer is not None and current in answer.cluster_keys):
+            return None
+        return f"replica {newcomer.id} lacks the cluster key: start it with --key cluster.key"
+
+    # Spreading the rules.
+
+    def look(self) -> None:
+        """Tell the rules to each server that may not have them."""
+        if not self._keeper.keys:
+            return
+        context, rules = self._context, self._rules
+        for server in _servers(context):
+            under_way = server.incarnation, rules.revision
+            if under_way not in self._telling and self._is_due(server):
+                self._telling.add(under_way)
+                self.own(context.spawn(self._keep_telling(server, rules), "tell key rules"))
+
+    def _session(self, server: Server) -> Incarnation | None:
+        seen = self._context.core.views.seen(server) if isinstance(server, Unit) else None
+        return None if seen is None else seen.probed.session
+
+    def _is_due(self, server: Server) -> bool:
+        told = self._told.get(server.incarnation)
+        return (
+            told is None
+            or (told.rules, told.session) != (self._rules, self._session(server))
+            or self._context.now() - told.at >= (_RETELL_S if told.answer else _ASK_S / 2)
+        )
+
+    async def _keep_telling(self, server: Server, rules: KeyRules) -> None:
+        await self._tell(server)
+        self._telling.discard((server.incarnation, rules.revision))
+        self.look()
+
+    async def _tell(self, server: Server) -> RulesTaken | None:
+        context, rules = self._context, self._rules
+        session, at = self._session(server), context.now()
+        message = TakeRules(context.shell.new_request(), rules, self._keeper.sign(rules))
+        answer = await context.ask(_address(context, server), message, _ASK_S)
+        if not isinstance(answer, RulesTaken) or answer.incarnation != server.incarnation:
+            answer = None
+        if rules != self._rules:
+            return answer
+        self._told[server.incarnation] = _Told(rules, session, at, answer)
+        if answer is None:
+            return None
+        if rules.current not in (None, *answer.cluster_keys) and self._is_news(_named(server)):
+            context.log(f"{_named(server)} lacks the cluster key in use: give it cluster.key")
+        if answer.rules != rules and self._keeper.believes(answer):
+            if answer.rules.revision >= max(1, rules.revision):
+                self._forgotten = answer.rules
+            elif isinstance(server, Replica):
+                # Perhaps only this replica was formatted with a key: that requires none of others.
+                self._keeper.follow(answer.rules)
+        return answer
+
+    def _is_news(self, text: str) -> bool:
+        is_news = text not in self._said
+        self._said.add(text)
+        return is_news
+
+    # Changing them.
+
+    async def _run(self) -> None:
+        while True:
+            known = {server.incarnation for server in _servers(self._context)}
+            self._told = {who: told for who, told in self._told.items() if who in known}
+            self.look()
+            rules = self._rules
+            has_newer = rules != OPEN and self._keeper.usable(rules)[-1:] != (rules.current,)
+            if has_newer or self._forgotten is not None:
+                await self._renew()
+            await self._context.shell.doze(_LOOK_S)
+
+    async def _renew(self) -> None:
+        """Make the changes that take no order: a new cluster's first rules, the next key."""
+        context, census = self._context, await take_census(self._context)
+        async with self._deciding:
+            before, plan = self._rules, self._plan(census)
+            replicas = census.servers[: len(context.state.replicas)]
+            if self._forgotten is not None and plan.rules.current is not None:
+                plan.merge(self._forgotten)
+                self._forgotten = None
+            elif plan.rules == before:
+                for newest in self._keeper.usable(before)[-1:]:
+                    lacking = census.lacking(newest, away=True)
+                    if lacking and self._is_news(lacking):
+                        context.log(f"the cluster key {newest.hex()} is not in use yet: {lacking}")
+                return
+            elif not before.revision and (
+                before == OPEN or sum(each.required for each in replicas) < majority(len(replicas))
+            ):
+                return
+            # If it is refused, the next look finds the same reason for it again.
+            await self._decide(plan, None)
+
+    def _plan(self, census: Census) -> KeyPlan:
+        plan = KeyPlan(self._context.core.directory, self._rules, self._keeper.ids, census)
+        if census.servers:
+            plan.choose_cluster_key()
+        return plan
+
+    async def _decide(self, plan: KeyPlan, order: RequestId | None) -> str:
+        """Have a plan chosen; return why it was refused, "" if it was not."""
+        context, before, current = self._context, self._rules.current, plan.rules.current
+        if context.core.directory.version < KEYS_VERSION:
+            await context.decide(OpenKeys(KEYS_VERSION))
+        outcome = await context.decide(plan.command(order))
+        if outcome.accepted and current is not None and current != before:
+            context.log(f"the servers use the cluster key {current.hex()}")
+        return outcome.reason
+
+    async def carry_out(self, order: KeyOrder, asker: KeyName | None) -> KeysChanged:
+        """Carry out an order, and wait until the servers that answer have it on their disks."""
+        try:
+            plan = await self._order(order, asker)
+            key = "" if order.dry_run else self._key_text(plan, order, asker)
+        except UsageError as refusal:
+            return KeysChanged(order.request, str(refusal), (), (), (), "")
+        pending: tuple[str, ...] = ()
+        if not order.dry_run and not isinstance(order, CreateKey):
+            servers, revision = _servers(self._context), self._rules.revision
+            answers = await asyncio.gather(*map(self._tell, servers))
+            pending = tuple(
+                _named(server)
+                for server, answer in zip(servers, answers, strict=True)
+                if answer is None or answer.rules.revision < revision
+            )
+        return KeysChanged(order.request, "", tuple(plan.steps), tuple(plan.warnings), pending, key)
+
+    async def _order(self, order: KeyOrder, asker: KeyName | None) -> KeyPlan:
+        context = self._context
+        # A lost key must be out at once, whichever server is away.
+        is_urgent = (
+            isinstance(order, RevokeKey)
+            and self._rules.current is not None
+            and not re.fullmatch("[0-9a-f]{8}", order.label)
+        )
+        census = Census() if is_urgent else await take_census(context)
+        async with self._deciding:
+            plan = self._plan(census)
+            if is_done(context.core.directory, order.request):
+                plan.steps.append(f"done: {_order_text(order)}")
+                return plan
+            plan.carry_out(order, asker)
+            # Also if nothing changes: a late copy of this order must change nothing either.
+            counts = not order.dry_run and (plan.steps or self._rules.revision)
+            if counts and (refusal := await self._decide(plan, order.request)):
+                raise UsageError(refusal)
+            return plan
+
+    def _key_text(self, plan: KeyPlan, order: KeyOrder, asker: KeyName | None) -> str:
+        if not isinstance(order, CreateKey):
+            return ""
+        name = None if asker is None else plan.made_by(order, asker)
+        for cluster_key in self._keeper.keys:
+            if name is not None and cluster_key.id == cluster_key_of(name):
+                return cluster_key.key(role_of(name), number_of(name)).text()
+        raise UsageError(f"the key {order.label} cannot be handed out: revoke it, create it again")

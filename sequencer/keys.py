@@ -1,0 +1,421 @@
+"""Keys in the directory, and what each order would change there. Pure; holds no secret."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from msgspec import Struct
+from msgspec.structs import replace
+from xxhash import xxh3_64_intdigest
+
+from corfu import schema
+from corfu.errors import UsageError
+from corfu.keys import (
+    FIRST_ADMIN_NUMBER,
+    OWN_NUMBER,
+    ClusterKeyId,
+    KeyName,
+    Role,
+    cluster_key_of,
+    key_name,
+    number_of,
+    show_key_name,
+)
+from corfu.messages import (
+    KEYS_MAX,
+    CreateKey,
+    KeyRules,
+    KeyUse,
+    ListedKey,
+    Presence,
+    RequireKeys,
+    RevokeKey,
+    ServerKeys,
+    name_problem,
+)
+from corfu.types import RequestId
+
+from .directory import Directory, DirectoryCommand, Kind
+
+KeyOrder = CreateKey | RequireKeys | RevokeKey
+
+_ORDERS_KEPT = 256
+_NAMED_MAX = 20
+_OWN_LABEL = "cluster.key"
+
+
+class MadeKey(Struct, frozen=True):
+    """A key, its name for people, and the key that made it; None: it came with its cluster key."""
+
+    name: KeyName
+    label: str
+    maker: KeyName | None
+
+
+class ChangeKeys(DirectoryCommand, frozen=True):
+    """Replace the rules of revision `based_on`, and note the `order` that this carries out.
+
+    Adds the keys `made`, and removes all keys of the cluster keys `forgotten`.
+    """
+
+    based_on: int
+    rules: KeyRules
+    made: tuple[MadeKey, ...]
+    forgotten: tuple[ClusterKeyId, ...]
+    order: int
+
+    def apply(self, directory: Directory) -> str | None:
+        """See `DirectoryCommand`."""
+        if not revision_of(directory) == self.based_on < self.rules.revision:
+            return "the keys have changed meanwhile: try again"
+        directory.put_number(Kind.KEY_RULES, b"revision", self.rules.revision)
+        directory.put(Kind.KEY_RULES, b"rules", schema.pack(self.rules))
+        for name in list(directory.entries(Kind.KEY)):
+            if cluster_key_of(KeyName(name)) in self.forgotten:
+                directory.remove(Kind.KEY, name)
+        for key in self.made:
+            directory.put(Kind.KEY, key.name, schema.pack(key))
+        if self.order:
+            directory.put(Kind.KEY_ORDER, self.order.to_bytes(8, "little"), b"")
+            for name in list(directory.entries(Kind.KEY_ORDER))[:-_ORDERS_KEPT]:
+                directory.remove(Kind.KEY_ORDER, name)
+        return None
+
+
+def revision_of(directory: Directory) -> int:
+    """Return the revision of the rules; 0 while there are none."""
+    return directory.number(Kind.KEY_RULES, b"revision")
+
+
+def rules_of(directory: Directory) -> KeyRules | None:
+    """Return the rules; None before the first order."""
+    packed = directory.get(Kind.KEY_RULES, b"rules")
+    return None if packed is None else schema.unpack(KeyRules, packed)
+
+
+def order_id(request: RequestId) -> int:
+    """Return the number by which an order is known when it comes again."""
+    return xxh3_64_intdigest(request.client + request.sequence.to_bytes(8)) or 1
+
+
+def is_done(directory: Directory, request: RequestId) -> bool:
+    """Tell if an order was carried out: rule `key-orders-count-once`."""
+    return directory.get(Kind.KEY_ORDER, order_id(request).to_bytes(8, "little")) is not None
+
+
+def number_for(order: CreateKey) -> int:
+    """Return the number of the key that an order makes: as random as its request id."""
+    return max(order_id(order.request) % 2**32, FIRST_ADMIN_NUMBER + 1)
+
+
+class Census(Struct, frozen=True):
+    """What the servers have answered about keys.
+
+    Attributes:
+        servers: Replicas, then units.
+        spares: Those of them that nothing waits for while they are away.
+        uses: The last use of each key, and of each host without one; the most recent first.
+        watched_s: How far back that goes.
+    """
+
+    servers: tuple[ServerKeys, ...] = ()
+    spares: frozenset[ServerKeys] = frozenset()
+    uses: tuple[KeyUse, ...] = ()
+    watched_s: int = 0
+
+    @property
+    def keyless(self) -> tuple[KeyUse, ...]:
+        """The programs without a key."""
+        return tuple(use for use in self.uses if use.name is None)
+
+    def lacking(self, key: ClusterKeyId | None, *, away: bool) -> str:
+        """Return who lacks a cluster key, and what to do; `away`: who is away counts, too."""
+        found: dict[str, list[str]] = {}
+        for each in self.servers:
+            if each.presence is Presence.OLD_VERSION:
+                advice = "upgrade {}"
+            elif each.presence is Presence.AWAY:
+                if not away or each in self.spares:
+                    continue
+                advice = "start or replace {} (no answer)"
+            elif key not in each.cluster_keys:
+                advice = f"restart {{}} with {'the same ' if each.cluster_keys else ''}cluster.key"
+            else:
+                continue
+            found.setdefault(advice, []).append(each.server)
+        return "; ".join(advice.format(_some(servers)) for advice, servers in found.items())
+
+
+class KeyPlan:
+    """The keys as they are, changed step by step into what is to be proposed.
+
+    A method that raises UsageError refuses the order; the plan is then dropped.
+    """
+
+    def __init__(
+        self, directory: Directory, rules: KeyRules, held: tuple[ClusterKeyId, ...], census: Census
+    ) -> None:
+        """Begin with the present `rules`; `held` are the leader's cluster keys, oldest first."""
+        self.rules = self._before = rules
+        self.steps: list[str] = []
+        self.warnings: list[str] = []
+        self._census = census
+        self._held = held
+        self._revoked = frozenset(rules.revoked)
+        self._usable = [id_ for id_ in held if id_ not in rules.revoked]
+        stored = directory.entries(Kind.KEY)
+        self._keys = [schema.unpack(MadeKey, packed) for packed in stored.values()]
+        self._stored = len(stored)
+        first = (key_name(id_, Role.ADMIN, FIRST_ADMIN_NUMBER) for id_ in self._usable)
+        self._keys += [MadeKey(name, "admin", None) for name in first if name not in stored]
+
+    def command(self, order: RequestId | None = None) -> ChangeKeys:
+        """Return the command that carries the plan out."""
+        rules = self.rules
+        known = {cluster_key_of(key.name) for key in self._keys}
+        gone = sorted(id_ for id_ in known if id_ in rules.revoked and id_ not in self._held)
+        revoked = tuple(each for each in rules.revoked if each in gone or each[:4] not in gone)
+        return ChangeKeys(
+            self._before.revision,
+            replace(rules, revision=rules.revision + 1, revoked=revoked),
+            tuple(self._keys[self._stored :]),
+            tuple(gone),
+            0 if order is None else order_id(order),
+        )
+
+    def listed(self) -> tuple[ListedKey, ...]:
+        """Return all keys. One that has a successor under a newer cluster key reads `name@id`."""
+        uses = {use.name: use for use in self._census.uses}
+        newest = {key.label: key for key in self._keys if self._counts(key)}
+        labels = {
+            key.name: f"{key.label}@{cluster_key_of(key.name).hex()}"
+            if self._counts(key) and newest[key.label] is not key
+            else key.label
+            for key in self._keys
+        }
+        return tuple(
+            ListedKey(
+                labels[key.name],
+                key.name,
+                "" if key.maker is None else labels.get(key.maker) or _unlisted(key.maker),
+                not self._counts(key),
+                uses.get(key.name),
+            )
+            for key in self._keys
+        )
+
+    def made_by(self, order: CreateKey, asker: KeyName) -> KeyName | None:
+        """Return the key that an order has made, unless it is revoked."""
+        wanted = order.label, number_for(order), asker
+        for key in filter(self._counts, self._keys):
+            if (key.label, number_of(key.name), key.maker) == wanted:
+                return key.name
+        return None
+
+    def choose_cluster_key(self) -> None:
+        """Go on to the newest cluster key that all servers have: rule `all-have-the-key`."""
+        rules = self.rules
+        # A cluster that was formatted with a key has never had a server without it.
+        away = bool(rules.revision) or not rules.required
+        for id_ in reversed(self._usable):
+            if id_ == rules.current:
+                return
+            if not self._census.lacking(id_, away=away):
+                self.rules = replace(rules, current=id_)
+                return
+
+    def merge(self, other: KeyRules) -> None:
+        """Keep out whom `other` keeps out, too: rules that the replicas have forgotten."""
+        rules = self.rules
+        self.rules = KeyRules(
+            max(rules.revision, other.revision),
+            rules.required or other.required,
+            other.current if rules.current in other.revoked else rules.current,
+            tuple(dict.fromkeys((*rules.revoked, *other.revoked))),
+        )
+
+    def carry_out(self, order: KeyOrder, asker: KeyName | None) -> None:
+        """Plan an order that came under the key `asker`."""
+        if not self._usable:
+            raise UsageError(
+                "the leader has no key: run `corfu key init`, and restart each server with "
+                "--key cluster.key"
+            )
+        if asker is None:
+            raise UsageError("this takes an admin's key: set CORFU_KEY=admin.key")
+        if not self._revoked.isdisjoint((asker, cluster_key_of(asker))):
+            raise UsageError("the key of this order was revoked while the order waited")
+        if isinstance(order, RequireKeys) and order.undo and not self.rules.required:
+            return
+        if self.rules.current is None:
+            self._need_everywhere(self._usable[-1], away=True)
+        if isinstance(order, CreateKey):
+            self._create(order, asker)
+        elif isinstance(order, RevokeKey):
+            self._revoke(order, asker)
+        elif order.undo:
+            self._open()
+        else:
+            self._require()
+        if not self._before.revision and not self._before.required:
+            self.steps.append("from now on every server needs cluster.key to start or to join")
+
+    def _counts(self, key: MadeKey) -> bool:
+        """Tell if a key is accepted before the order."""
+        return self._revoked.isdisjoint((key.name, cluster_key_of(key.name)))
+
+    def _need_everywhere(self, key: ClusterKeyId | None, *, away: bool = False) -> None:
+        if lacking := self._census.lacking(key, away=away):
+            raise UsageError(f"not every server has the cluster key: {lacking}")
+
+    def _create(self, order: CreateKey, asker: KeyName) -> None:
+        label, current = order.label, self.rules.current
+        if problem := name_problem(label, "key"):
+            raise UsageError(problem)
+        if label == _OWN_LABEL or label in map(bytes.hex, self._held):
+            raise UsageError(f"{label!r} names a cluster key: choose another name")
+        if order.role is Role.SERVER:
+            raise UsageError("a key's role is reader, writer or admin; servers use cluster.key")
+        self._need_everywhere(current)
+        if current is None or current not in self._usable:
+            raise UsageError("the leader lacks the cluster key in use: restart it with that key")
+        if len(self._keys) >= KEYS_MAX:
+            raise UsageError(
+                f"a cluster can have at most {KEYS_MAX:,} keys, revoked ones included: change to "
+                "a new cluster key, revoke the old one and remove its line"
+            )
+        key = MadeKey(key_name(current, order.role, number_for(order)), label, asker)
+        if key.name in (*self.rules.revoked, *(each.name for each in self._keys)):
+            raise UsageError("the new key's random number is taken: try again")
+        self._need_free(key)
+        self._keys.append(key)
+        self.steps.append(f"the {order.role} key {label} is made")
+        self.warnings += [
+            f"the older key {each.label} works until it or its cluster key is revoked"
+            for each in self.listed()
+            if each.label.startswith(f"{label}@")
+        ]
+
+    def _need_free(self, key: MadeKey) -> None:
+        for each in filter(self._counts, self._keys):
+            if (each.label, cluster_key_of(each.name)) == (key.label, cluster_key_of(key.name)):
+                raise UsageError(
+                    f"there is a key named {key.label} already: revoke it, or choose another name"
+                )
+
+    def _require(self) -> None:
+        if self.rules.required:
+            return
+        self._need_everywhere(self.rules.current)
+        self.rules = replace(self.rules, required=True)
+        self.steps += ["servers refuse programs without a key", "servers seal all that they send"]
+        self.warnings += [
+            f"this locks out a program at {use.address.host}, last heard {_ago(use)}"
+            for use in self._census.keyless
+        ]
+
+    def _open(self) -> None:
+        self.rules = replace(self.rules, required=False)
+        self.steps.append("servers let programs without a key in again")
+        self.warnings.append("whoever reaches a server can read and delete the log")
+
+    def _revoke(self, order: RevokeKey, asker: KeyName) -> None:
+        known = {cluster_key_of(key.name) for key in self._keys}
+        named = [
+            key
+            for key in self._keys
+            if order.label in (key.label, f"{key.label}@{cluster_key_of(key.name).hex()}")
+        ]
+        if order.label in map(bytes.hex, known):
+            self._revoke_cluster_key(ClusterKeyId(bytes.fromhex(order.label)), order, asker)
+        elif order.label in map(bytes.hex, self.rules.revoked):
+            if order.undo:
+                raise UsageError(f"{order.label} is gone for good: make a new key")
+        elif not named:
+            raise UsageError(f"there is no key {order.label[:40]!r}: see `corfu key ls`")
+        elif order.undo:
+            self._restore(named[-1])
+        else:
+            self._revoke_keys({key.name for key in named if self._counts(key)}, asker)
+        if not order.undo and not self.rules.required:
+            self.warnings.append("anybody still gets in without a key: run `corfu key require`")
+
+    def _revoke_keys(self, names: set[KeyName], asker: KeyName) -> None:
+        if asker in names:
+            raise UsageError(
+                "a key cannot revoke itself: use another admin's key, or cluster.key on a server"
+            )
+        exposed = set(names)
+        for key in self._keys:
+            if key.maker in exposed:
+                exposed.add(key.name)
+        live = [each for each in self.listed() if not each.revoked]
+        self.steps += [f"servers refuse the key {e.label}" for e in live if e.name in names]
+        if made := [each.label for each in live if each.name in exposed - names]:
+            self.warnings.append(
+                "whoever has it can read the keys that it made from recorded traffic; "
+                f"revoke these, too: {', '.join(made)}"
+            )
+        self.rules = replace(self.rules, revoked=(*self.rules.revoked, *sorted(names)))
+
+    def _restore(self, key: MadeKey) -> None:
+        if cluster_key_of(key.name) in self.rules.revoked:
+            raise UsageError(f"the cluster key of {key.label} is revoked: create the key again")
+        if not self._counts(key):
+            self._need_free(key)
+            self._accept_again(key.name, f"the key {key.label}")
+
+    def _accept_again(self, revoked: bytes, what: str) -> None:
+        rest = tuple(each for each in self.rules.revoked if each != revoked)
+        self.rules = replace(self.rules, revoked=rest)
+        self.steps.append(f"servers accept {what} again")
+
+    def _revoke_cluster_key(self, id_: ClusterKeyId, order: RevokeKey, asker: KeyName) -> None:
+        current, what = self.rules.current, f"the cluster key {id_.hex()}"
+        if (id_ in self.rules.revoked) != order.undo:
+            return
+        if id_ == current:
+            lacking = self._usable[-1] != id_ and self._census.lacking(self._usable[-1], away=True)
+            advice = lacking or "add a new line to cluster.key, and restart each server with it"
+            raise UsageError(f"the servers still need {what}: {advice}")
+        if cluster_key_of(asker) != current:
+            raise UsageError(
+                "this takes an admin's key of the cluster key in use: see `corfu key ls`"
+            )
+        if order.undo:
+            self._accept_again(id_, what)
+            return
+        if lacking := self._census.lacking(current, away=False):
+            raise UsageError(f"a server still needs {what}: {lacking}")
+        self.steps.append(f"servers refuse {what}, and all keys derived from it")
+        self.warnings += [
+            f"this locks out the key {each.label}"
+            + (f", last heard {_ago(each.last_use)}" if each.last_use else "")
+            for each in self.listed()
+            if not each.revoked and cluster_key_of(each.name) == id_
+        ]
+        self.rules = replace(self.rules, revoked=(*self.rules.revoked, id_))
+
+
+def describe(directory: Directory, name: KeyName) -> str:
+    """Return a key as the log names it."""
+    packed = directory.get(Kind.KEY, name)
+    label = _unlisted(name) if packed is None else schema.unpack(MadeKey, packed).label
+    return f"the key {label} ({show_key_name(name)})"
+
+
+def _unlisted(name: KeyName) -> str:
+    return {OWN_NUMBER: _OWN_LABEL, FIRST_ADMIN_NUMBER: "admin"}.get(number_of(name), "?")
+
+
+def _some(names: Iterable[str]) -> str:
+    each = list(names)
+    more = f" and {len(each) - _NAMED_MAX} more" if len(each) > _NAMED_MAX else ""
+    return ", ".join(each[:_NAMED_MAX]) + more
+
+
+def _ago(use: KeyUse) -> str:
+    for unit, seconds in (("days", 86_400), ("hours", 3600), ("minutes", 60)):
+        if use.ago_s >= 2 * seconds:
+            return f"{use.ago_s // seconds} {unit} ago"
+    return f"{use.ago_s} s ago"
