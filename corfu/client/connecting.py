@@ -73,8 +73,6 @@ class Connecting(Opening[LogClient]):
             raise UnavailableError(f"no local socket: {error}") from error
         driver, datagrams = endpoint
         module = native()
-        if self._key is not None and not hasattr(module, "Sealer"):
-            module = None
         # What a scan reads ahead waits there while the program works. Linux says twice what it
         # gives, and counts a datagram as up to twice its length.
         room = max(1, datagrams.recv_buffer_bytes // 4)

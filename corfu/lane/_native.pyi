@@ -11,6 +11,7 @@ from corfu.filters import Filter
 from corfu.journal.format import JournalTail as TwinTail
 from corfu.labels import Headers, NewRecord, Summary
 from corfu.layout import Layout
+from corfu.link.seal import Sealer as TwinSealer
 from corfu.messages import Entries, GetToken, Read
 from corfu.stats import SpanFields
 from corfu.streams import StreamRecord
@@ -115,6 +116,9 @@ Left = Callable[[bytes | Entries, Address, float], bool]
 class Endpoint:
     cluster: ClusterId
     plain: PlainRole | Callable[[], PlainRole | None] | None
+    seal: TwinSealer
+    on_news: Callable[[], None]
+    clock: Callable[[], float]
     def __init__(
         self,
         cluster: ClusterId | None,
@@ -134,6 +138,7 @@ class Endpoint:
     def counts(self) -> tuple[int, int, int, int, int, int, int, int, int]: ...
 
 class JournalTail(TwinTail): ...
+class Sealer(TwinSealer): ...
 
 @final
 class Socket:

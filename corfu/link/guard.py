@@ -114,6 +114,8 @@ class Guard:
         self.sealer = sealer(ROLE_BY_KIND, ANSWER_BY_KIND, entropy)
         self.policy: KeyPolicy | None = None
         """None in a program."""
+        self.gave_pass: Callable[[Address, float], None] | None = None
+        """Is told who gets a pass, and when."""
         self._link = link
         self._entropy = entropy
         self._names: list[KeyName] = []
@@ -281,7 +283,7 @@ class Guard:
         greeting.turn += doubts
         name = back or self._names[greeting.turn % len(self._names)]
         says = Says.GREETING if back is None else Says.GREETING_BACK
-        self._note(to, name, says, greeting.nonce, self.sealer.pass_for(to, now))
+        self._note(to, name, says, greeting.nonce, self._give_pass(to, now))
         if doubts:
             self._ask_plainly(to, now)
 
@@ -294,6 +296,11 @@ class Guard:
             request = RequestId(asker, int.from_bytes(greeting.nonce))
             self._plain(to, FRAGMENT_PROBE, request, 0, encode_probe(FragmentProbe(QUESTION, 1)))
 
+    def _give_pass(self, to: Address, now: float) -> int:
+        if self.gave_pass is not None:
+            self.gave_pass(to, now)
+        return self.sealer.pass_for(to, now)
+
     def _greeting(self, peer: Address, nonce: bytes, now: float) -> _Greeting | None:
         """Return the greeting that an answer with this nonce is for, unless it is too late."""
         greeting = self._greetings.get(peer)
@@ -303,7 +310,7 @@ class Guard:
 
     def _welcome(self, peer: Address, name: KeyName, about: bytes, pass_: int, now: float) -> None:
         if (why := self._why_not(name)) is None:
-            self._note(peer, name, Says.PASS, about, self.sealer.pass_for(peer, now), pass_)
+            self._note(peer, name, Says.PASS, about, self._give_pass(peer, now), pass_)
         else:
             self._note(peer, name, Says.REVOKED, about, why, pass_)
 

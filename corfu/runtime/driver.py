@@ -61,6 +61,7 @@ from corfu.types import Address, RequestId
 if TYPE_CHECKING:
     from corfu.lane._native import DiskThread, Endpoint, PlainRole
     from corfu.link.guard import Guard
+    from corfu.runtime.socket_filter import SocketFilter
 
 TIMER_SLACK_S = 0.0005
 """uvloop rounds timers to milliseconds; so none fires before its deadline."""
@@ -130,6 +131,7 @@ class Driver:
         log: Callable[[str], None] | None = None,
         told: Callable[[Any], None] | None = None,
         guard: Guard | None = None,
+        socket_filter: SocketFilter | None = None,
     ) -> None:
         """Make a driver; `start` begins.
 
@@ -147,9 +149,11 @@ class Driver:
             log: Takes a line for an operator; None: nobody looks after this process.
             told: Takes what the core tells its process; None: it tells nothing.
             guard: Seals all that leaves and opens all that arrives; None: there is no key.
+            socket_filter: Lets the kernel drop junk; None: it drops none.
         """
         self.link = link
         self.guard = guard
+        self._filter = socket_filter
         self._log_denial_at = loop.time()
         self._watched = core if isinstance(core, WatchedCore) else None
         self._after_arrivals: Callable[[], None] = _nothing
@@ -171,7 +175,7 @@ class Driver:
             lane.plain = core.plain
             link.watch_proofs(lane.proven)
         if lane is not None and guard is not None:
-            lane.seal, lane.on_news = guard.sealer, self._wake  # type: ignore[attr-defined]
+            lane.seal, lane.on_news = guard.sealer, self._wake
         # Until the link has learned its cluster nothing is plain.
         self._strange = link.cluster is None
         self._core = core
@@ -245,6 +249,8 @@ class Driver:
         """Have a server that was opened with a policy follow another one from now on."""
         assert self.guard is not None
         self.guard.set_policy(policy)
+        if self._filter is not None:
+            self._filter.set_policy(policy)
 
     def start(self) -> None:
         """Listen, and do what the core and its journal want done."""
@@ -759,6 +765,8 @@ class Driver:
                 self._datagrams.send(datagrams)
         if self.link.denials:
             self._tell_denials()
+        if self._filter is not None:
+            self._filter.look(self._loop.time())
         if self._dozing and min(self._dozing.values()) <= self._loop.time():
             self._rouse()
         self._arm()

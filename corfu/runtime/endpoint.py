@@ -31,6 +31,7 @@ from corfu.types import Address, ClusterId, Incarnation
 if TYPE_CHECKING:
     from corfu.lane._native import DiskThread, Endpoint
     from corfu.link.guard import Guard
+    from corfu.runtime.socket_filter import SocketFilter
 
 _NAME_S = 2.0
 """So long a name is waited for that tells whether to speak IPv4 or IPv6; else it is IPv4."""
@@ -90,8 +91,6 @@ def open_endpoint(
         # Datagrams stay as long as they are, also the shortest that settings allow.
         settings, room = copy.copy(settings), settings.datagram_bytes_max - SEAL_BYTES
         structs.force_setattr(settings, "datagram_bytes_max", room)
-        if not hasattr(native, "Sealer"):
-            native = None
     link = Link(cluster=cluster, session=session, settings=settings, rng=rng)
     guard = None if key is None else _guard_of(key, link, entropy, native)
     driver = Driver(
@@ -107,6 +106,7 @@ def open_endpoint(
         log=log,
         told=told,
         guard=guard,
+        socket_filter=_filter_of(guard, datagrams, log),
     )
     driver.start()
     return driver
@@ -125,6 +125,19 @@ def _guard_of(
     guard = Guard(key, link, entropy, Sealer if native is None else native.Sealer)
     _guards.add(guard)
     return guard
+
+
+def _filter_of(
+    guard: Guard | None, datagrams: Datagrams, log: Callable[[str], None] | None
+) -> SocketFilter | None:
+    """Attach a filter if this is the real socket of a server with keys."""
+    if guard is None or guard.policy is None or not isinstance(datagrams, BoundDatagrams):
+        return None
+    from corfu.runtime.socket_filter import SocketFilter
+
+    attached = SocketFilter(datagrams.own, guard.policy, guard.sealer.drops, log)
+    guard.gave_pass = attached.gave_pass
+    return attached
 
 
 def lane_of(

@@ -18,6 +18,7 @@ import threading
 from asyncio.trsock import TransportSocket
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
@@ -272,9 +273,23 @@ def recv_buffer_bytes(own: Own) -> int:
 
 
 def drops(own: Own) -> int:
-    """Return how many datagrams the kernel has dropped so far, for want of buffer."""
+    """Return how many datagrams the kernel has dropped so far: no room, or filtered."""
     told = own.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _MEMINFO.size)
     return int(_MEMINFO.unpack(told)[-1])
+
+
+def overflows() -> int | None:
+    """Return how many datagrams found a buffer full, at any UDP socket here; None: not told."""
+    try:
+        lines = Path("/proc/net/snmp").read_text().splitlines()
+        names, values = (line.split() for line in lines if line.startswith("Udp:"))
+        count = int(values[names.index("RcvbufErrors")])
+        if (ipv6 := Path("/proc/net/snmp6")).exists():
+            words = ipv6.read_text().split()
+            count += int(words[words.index("Udp6RcvbufErrors") + 1])
+    except (OSError, ValueError):
+        return None
+    return count
 
 
 def _reason(error: OSError, address: Address) -> str:
@@ -300,7 +315,7 @@ class DirectDatagrams:
         native: ModuleType,
     ) -> None:
         """Use `bind_udp`."""
-        self._own = own
+        self.own = own
         self._address = address
         self._loop = loop
         self._socket = native.Socket(own.fileno(), can_cut(own), ":" in address.host)
@@ -323,7 +338,7 @@ class DirectDatagrams:
     @property
     def recv_buffer_bytes(self) -> int:
         """What the kernel gave as receive buffer; Linux says twice what was asked for."""
-        return recv_buffer_bytes(self._own)
+        return recv_buffer_bytes(self.own)
 
     @property
     def counters(self) -> UdpCounters:
@@ -331,8 +346,8 @@ class DirectDatagrams:
         return UdpCounters(*self._socket.counts())
 
     def drops(self) -> int:
-        """Return how many datagrams the kernel has dropped so far, for want of buffer."""
-        return drops(self._own)
+        """Return how many datagrams the kernel has dropped so far: no room, or filtered."""
+        return drops(self.own)
 
     def send(self, datagrams: Sequence[tuple[bytes, Address]]) -> None:
         """Send what the endpoint has to send, then these; errors are counted, never raised."""
@@ -358,10 +373,11 @@ class DirectDatagrams:
             failed: Called with what any of these raised.
         """
         self._endpoint = endpoint
+        endpoint.clock = self._loop.time
         readable = self._native.Readable(
             self._socket, endpoint, self._loop.time, left, looked, failed
         )
-        self._loop.add_reader(self._own, readable)
+        self._loop.add_reader(self.own, readable)
 
     def watch_commits(
         self,
@@ -391,16 +407,16 @@ class DirectDatagrams:
             # An endpoint that knows no cluster decodes nothing.
             assert isinstance(datagram, bytes)
             receive(datagram, sender)
-            return self._own.fileno() >= 0
+            return self.own.fileno() >= 0
 
         self.feed(self._endpoint, left, _nothing, self._failed)
 
     def close(self) -> None:
         """Stop receiving and free the address. May be called twice."""
-        if self._own.fileno() >= 0:
-            self._loop.remove_reader(self._own)
+        if self.own.fileno() >= 0:
+            self._loop.remove_reader(self.own)
             self._socket.close()
-            self._own.close()
+            self.own.close()
             if self._disk_thread is not None:
                 self._loop.remove_reader(self._disk_thread.fileno())
 
@@ -453,7 +469,7 @@ class UdpDatagrams:
         self._writable: asyncio.Event = inner["_drained"]
         self._address = address
         self._version = 6 if ":" in address.host else 4
-        self._own = own
+        self.own = own
         self._receive: Callable[[bytes, Address], None] | None = None
         self._reader: asyncio.Task[None] | None = None
         self._targets: dict[Address, tuple[str, int] | None] = {}
@@ -475,11 +491,11 @@ class UdpDatagrams:
     @property
     def recv_buffer_bytes(self) -> int:
         """What the kernel gave as receive buffer; Linux says twice what was asked for."""
-        return recv_buffer_bytes(self._own)
+        return recv_buffer_bytes(self.own)
 
     def drops(self) -> int:
-        """Return how many datagrams the kernel has dropped so far, for want of buffer."""
-        return drops(self._own)
+        """Return how many datagrams the kernel has dropped so far: no room, or filtered."""
+        return drops(self.own)
 
     def send(self, datagrams: Sequence[tuple[bytes, Address]]) -> None:
         """Send each datagram, best effort: errors are counted, never raised."""
@@ -524,7 +540,7 @@ class UdpDatagrams:
             counters.no_address += run.datagrams
             return
         try:
-            self._own.sendmsg([run.data], [cut_every(run.segment)], socket.MSG_DONTWAIT, target)
+            self.own.sendmsg([run.data], [cut_every(run.segment)], socket.MSG_DONTWAIT, target)
         except BlockingIOError:
             counters.blocked += run.datagrams
         except OSError as error:
@@ -585,7 +601,7 @@ class UdpDatagrams:
         What asyncio-dgram would wait for may never come: CPython 3.13.0 counts 8 bytes too many
         for each datagram that was queued once (gh-135444).
         """
-        _, writable, _ = select.select((), (self._own.fileno(),), (), 0)
+        _, writable, _ = select.select((), (self.own.fileno(),), (), 0)
         return not writable
 
     def _shortcut(self) -> None:

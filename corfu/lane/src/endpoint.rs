@@ -1,19 +1,22 @@
-//! The one way in: takes datagrams apart, joins fragments, and lets a role do what is plain.
+//! The one way in: opens datagrams, takes them apart, joins fragments, and lets a role do what is plain.
 //!
 //! Messages are taken in the order in which they came. One that is not plain is handed out whole,
 //! and nothing goes on before the caller asks for the next.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
+use std::ops::Range;
 
 use crate::frame::{self, Head};
 use crate::gaps::{self, FRAGMENT_ACK};
 use crate::join::Joiner;
 use crate::outbox::Outbox;
 use crate::role::{Message, PlainRole};
+use crate::seal::Sealer;
+use crate::shared::Shared;
 
 /// From here on kinds are the link's own (`corfu/link/transfer.py`).
-const LINK_KINDS_MIN: u8 = 240;
+pub const LINK_KINDS_MIN: u8 = 240;
 
 /// Buffers kept for the next datagrams.
 const SPARE_MAX: usize = 64;
@@ -25,6 +28,7 @@ struct Received {
     data: Vec<u8>,
     length: usize,
     position: usize,
+    is_new: bool,
     sender: SocketAddr,
 }
 
@@ -62,7 +66,11 @@ pub struct Endpoint {
     pub counters: Counters,
     /// Bodies under way.
     pub joiner: Joiner,
+    /// Sees all that arrives first; None: this process has no key.
+    pub seal: Option<Shared<Sealer>>,
     inbox: VecDeque<Received>,
+    /// Where the seal has found more frames in the first buffer.
+    opened: VecDeque<Range<usize>>,
     spare: Vec<Vec<u8>>,
 }
 
@@ -74,7 +82,9 @@ impl Endpoint {
             outbox: Outbox::new(cluster.unwrap_or_default(), datagram_bytes_max),
             counters: Counters::default(),
             joiner,
+            seal: None,
             inbox: VecDeque::new(),
+            opened: VecDeque::new(),
             spare: Vec::new(),
         }
     }
@@ -96,7 +106,7 @@ impl Endpoint {
     pub fn filled(&mut self, data: Vec<u8>, length: usize, sender: SocketAddr) {
         self.counters.datagrams += 1;
         self.counters.bytes += length as u64;
-        self.inbox.push_back(Received { data, length, position: 0, sender });
+        self.inbox.push_back(Received { data, length, position: 0, is_new: true, sender });
     }
 
     /// Takes a buffer back.
@@ -109,6 +119,12 @@ impl Endpoint {
     /// Forgets what has arrived.
     pub fn forget(&mut self) {
         self.inbox.clear();
+        self.opened.clear();
+    }
+
+    /// Tells whether the seal has something for its guard.
+    pub fn has_news(&self) -> bool {
+        self.seal.as_ref().is_some_and(|seal| seal.with(|seal| !seal.told.news.is_empty()))
     }
 
     /// Lets the role do what is plain; returns what comes next and is not, None at the end.
@@ -116,8 +132,17 @@ impl Endpoint {
         self.joiner.expire(now);
         while let Some(received) = self.inbox.front_mut() {
             let sender = received.sender;
+            if let Some(seal) = self.seal.as_ref().filter(|_| received.is_new) {
+                let data = &mut received.data[..received.length];
+                seal.with(|seal| seal.open(data, sender, now, &mut self.opened));
+                (received.is_new, received.position) = (false, received.length);
+            }
             let left = &received.data[received.position..received.length];
             if left.is_empty() {
+                if let Some(frames) = self.opened.pop_front() {
+                    (received.position, received.length) = (frames.start, frames.end);
+                    continue;
+                }
                 let done = self.inbox.pop_front()?;
                 self.unused(done.data);
                 continue;
@@ -152,7 +177,7 @@ impl Endpoint {
                 self.counters.frames += 1;
                 if let Some(body) = self.joiner.add(&frame, sender, now) {
                     let message = Message { head: &frame.head, body: &body, sender };
-                    if !take(&mut role, &message, now, &mut self.outbox) {
+                    if !take(&mut role, self.seal.as_ref(), &message, now, &mut self.outbox) {
                         let head = Some(frame.head);
                         return Some(Rest { data: whole(&frame.head, &body), head, sender });
                     }
@@ -163,7 +188,7 @@ impl Endpoint {
                 continue;
             }
             let message = Message { head: &frame.head, body: frame.payload, sender };
-            if !take(&mut role, &message, now, &mut self.outbox) {
+            if !take(&mut role, self.seal.as_ref(), &message, now, &mut self.outbox) {
                 let head = Some(frame.head);
                 return Some(Rest { data: frame.bytes.to_vec(), head, sender });
             }
@@ -176,11 +201,13 @@ impl Endpoint {
 
 fn take(
     role: &mut Option<&mut dyn PlainRole>,
+    seal: Option<&Shared<Sealer>>,
     message: &Message<'_>,
     now: f64,
     out: &mut Outbox,
 ) -> bool {
-    role.as_mut().is_some_and(|role| role.take(message, now, out))
+    !seal.is_some_and(|seal| seal.with(|seal| seal.restricts(message.head)))
+        && role.as_mut().is_some_and(|role| role.take(message, now, out))
 }
 
 /// Returns a joined body as the one frame that it could have been.
@@ -194,6 +221,8 @@ fn whole(head: &Head, body: &[u8]) -> Vec<u8> {
 mod tests {
     use super::*;
     use crate::frame::{HEADER_BYTES, take};
+    use crate::sessions::derive;
+    use crate::sweep::FILL;
 
     const CLUSTER: [u8; 8] = [4; 8];
 
@@ -241,6 +270,38 @@ mod tests {
         assert_eq!(endpoint.next(Some(&mut Echo), 0.0), None);
         assert_eq!(answered(&mut endpoint), 2);
         assert_eq!((endpoint.counters.datagrams, endpoint.counters.messages), (1, 3));
+    }
+
+    #[test]
+    fn joined_sealed_datagrams_reach_the_role_once_but_a_readers_fill_does_not() {
+        struct All;
+        impl PlainRole for All {
+            fn take(&mut self, _: &Message<'_>, _: f64, _: &mut Outbox) -> bool {
+                true
+            }
+        }
+        let sealer = || Sealer::new([1; 256], [false; 256], Box::new(|drawn| drawn.fill(3)));
+        let (mut reader, mut server, mut head) = (sealer(), sealer(), Head::default());
+        let [a, b, c, d, ..] = derive(&[9; 32], b"corfu key id", [&CLUSTER, &[]]);
+        let name = [a, b, c, d, 1, 0, 0, 0, 7];
+        server.serve(CLUSTER, &[[9; 32]], Vec::new(), true);
+        reader.hold(name, derive(&[9; 32], b"corfu key", [&CLUSTER, &name[4..]]));
+        reader.set_way(peer(), name, server.pass_for(peer(), 0.0), 0.0);
+        head.request.client[..9].copy_from_slice(&name);
+        let mut outbox = Outbox::new(CLUSTER, HEADER_BYTES + 3);
+        for kind in [1, FILL, 1] {
+            outbox.send(peer(), &Head { kind, ..head }, &[b"abc"]);
+        }
+        let sealed = reader.seal(outbox.take(), 0.0);
+        let joined: Vec<_> = sealed.iter().flat_map(|each| each.parts().concat()).collect();
+        let mut endpoint = Endpoint { seal: Some(Shared::new(server)), ..endpoint() };
+        for datagram in [&joined, &joined, &sent(&[1], 1000, b"abc")[0]] {
+            endpoint.arrived(datagram, peer());
+        }
+        assert_eq!(endpoint.next(Some(&mut All), 0.0).unwrap().head.unwrap().kind, FILL);
+        assert_eq!(endpoint.next(Some(&mut All), 0.0), None);
+        assert_eq!(endpoint.counters.messages, 2);
+        assert!(endpoint.has_news());
     }
 
     #[test]

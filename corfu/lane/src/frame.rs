@@ -2,7 +2,8 @@
 
 use twox_hash::XxHash3_64;
 
-const MAGIC: u16 = 0xC0F0;
+/// What every frame begins with.
+pub const MAGIC: u16 = 0xC0F0;
 const VERSION: u8 = 2;
 
 /// Bytes of a header without its digest.

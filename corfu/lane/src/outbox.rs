@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use crate::frame::{self, HEADER_BYTES, Head};
 use crate::gaps::Gaps;
 use crate::proven::Proven;
+use crate::sessions::Envelope;
 
 /// So many datagrams are looked through for one to the same peer that has room.
 const LOOK_BACK: usize = 64;
@@ -30,6 +31,28 @@ pub struct Datagram {
     pub to: SocketAddr,
     /// One or more frames.
     pub data: Vec<u8>,
+    /// What stands around them once they are sealed.
+    pub envelope: Option<Envelope>,
+}
+
+impl Datagram {
+    /// Makes one that leaves as it is.
+    pub fn new(to: SocketAddr, data: Vec<u8>) -> Self {
+        Self { to, data, envelope: None }
+    }
+
+    /// Returns all that leaves, in its order.
+    pub fn parts(&self) -> [&[u8]; 3] {
+        match &self.envelope {
+            Some((head, tag)) => [head, &self.data, tag],
+            None => [&[], &self.data, &[]],
+        }
+    }
+
+    /// Returns how many bytes that is.
+    pub fn size(&self) -> usize {
+        self.parts().iter().map(|part| part.len()).sum()
+    }
 }
 
 /// What leaves next, per peer in the order in which it was put here.
@@ -148,7 +171,7 @@ impl Outbox {
             _ => {
                 let mut data = Vec::new();
                 frame::put(&mut data, head, parts);
-                self.queued.push(Datagram { to, data });
+                self.queued.push(Datagram::new(to, data));
             }
         }
     }

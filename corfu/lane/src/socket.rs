@@ -178,7 +178,7 @@ impl Socket {
 
     fn send_run(&mut self, run: &[Datagram]) {
         let count = run.len() as u64;
-        if run[0].data.len() > DATAGRAM_BYTES_MAX {
+        if run[0].size() > DATAGRAM_BYTES_MAX {
             self.counters.oversize += count;
             return;
         }
@@ -212,11 +212,11 @@ fn cannot_cut(error: &Error) -> bool {
 /// only the last one shorter.
 fn run(datagrams: &[Datagram]) -> usize {
     let first = &datagrams[0];
-    let segment = first.data.len();
+    let segment = first.size();
     let mut total = segment;
     let mut count = 1;
     for next in &datagrams[1..] {
-        let size = next.data.len();
+        let size = next.size();
         let fits = count < RUN_DATAGRAMS_MAX && total + size <= RUN_BYTES_MAX;
         if next.to != first.to || size == 0 || size > segment || !fits {
             break;
@@ -236,10 +236,12 @@ struct Control([u8; 32]);
 
 fn send_message(descriptor: RawFd, run: &[Datagram]) -> Result<(), Error> {
     let mut pieces =
-        [libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 0 }; RUN_DATAGRAMS_MAX];
-    for (piece, datagram) in pieces.iter_mut().zip(run) {
-        piece.iov_base = datagram.data.as_ptr().cast_mut().cast();
-        piece.iov_len = datagram.data.len();
+        [libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 0 }; 3 * RUN_DATAGRAMS_MAX];
+    let mut count = 0;
+    for part in run.iter().flat_map(Datagram::parts).filter(|part| !part.is_empty()) {
+        pieces[count].iov_base = part.as_ptr().cast_mut().cast();
+        pieces[count].iov_len = part.len();
+        count += 1;
     }
     let (mut to, length) = raw_address(run[0].to);
     let mut control = Control([0; 32]);
@@ -248,9 +250,9 @@ fn send_message(descriptor: RawFd, run: &[Datagram]) -> Result<(), Error> {
     message.msg_name = (&raw mut to).cast();
     message.msg_namelen = length;
     message.msg_iov = pieces.as_mut_ptr();
-    message.msg_iovlen = run.len() as _;
+    message.msg_iovlen = count as _;
     if run.len() > 1 {
-        let segment = run[0].data.len() as u16;
+        let segment = run[0].size() as u16;
         message.msg_control = (&raw mut control).cast();
         // SAFETY: the control message of 2 bytes has room in the 32 that the header names.
         unsafe {
@@ -320,7 +322,7 @@ mod tests {
     use crate::join::Joiner;
 
     fn datagram(to: SocketAddr, length: usize) -> Datagram {
-        Datagram { to, data: vec![length as u8; length] }
+        Datagram::new(to, vec![length as u8; length])
     }
 
     #[test]

@@ -326,9 +326,9 @@ def test_plain_refusals_are_short_and_few(net):
     question = net.sent.pop()[0]
     net.open(HEAD, REQUIRED)
     for port in range(90):
-        net.deliver(question, Address("10.0.1.1", port // 10), HEAD)
+        net.deliver(question, Address("10.0.1.1", 1 + port // 10), HEAD)
         net.wait(0.01)
-    assert [to.port for *_, to in net.sent] == [0, 0, 0, 1, 1, 1, 2, 2, 2, 3]
+    assert [to.port for *_, to in net.sent] == [1, 1, 1, 2, 2, 2, 3, 3, 3, 4]
     assert all(len(data) <= len(question) and CLUSTER not in data for data, *_ in net.sent)
 
 

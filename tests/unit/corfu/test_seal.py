@@ -59,7 +59,7 @@ class Ends:
 def ends(request):
     if request.param == "python":
         return Ends(seal.Sealer)
-    if not hasattr(native(), "Sealer"):
+    if native() is None:
         pytest.skip("the compiled module is not built")
     return Ends(native().Sealer)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import os
 import random
 import socket
 from collections.abc import Awaitable, Callable, Coroutine
@@ -13,11 +14,13 @@ import pytest
 import uvloop
 
 from corfu.config import LOOPBACK_DATAGRAM_BYTES_MAX, LinkSettings
+from corfu.keys import ClusterKey, Role
 from corfu.lane import native
-from corfu.link import Link
+from corfu.link import KeyPolicy, Link
 from corfu.messages import Message, Ping, Pong, Write, Written
 from corfu.ports import Effect, Send
 from corfu.runtime.driver import Driver
+from corfu.runtime.endpoint import open_endpoint
 from corfu.runtime.serving import drops_told
 from corfu.runtime.udp import DATAGRAM_BYTES_MAX, BoundDatagrams
 from corfu.runtime.udp import bind_udp as bind
@@ -173,9 +176,9 @@ def test_what_the_system_does_not_cut_leaves_one_by_one_and_harms_no_other(
             pytest.skip("this system cuts nothing")
         inbox, other = Inbox(b), Inbox(c)
         # Without check sums the kernel refuses to cut (EINVAL).
-        a._own.setsockopt(socket.SOL_SOCKET, SO_NO_CHECK, 1)
+        a.own.setsockopt(socket.SOL_SOCKET, SO_NO_CHECK, 1)
         a.send([(bytes(1000), b.address)] * 3)
-        a._own.setsockopt(socket.SOL_SOCKET, SO_NO_CHECK, 0)
+        a.own.setsockopt(socket.SOL_SOCKET, SO_NO_CHECK, 0)
         await inbox.wait_for_bytes(3000)
         assert (a.counters.calls, a.counters.errors_out) == (3, 0)
         a.send([(bytes(1000), c.address)] * 3)
@@ -339,5 +342,37 @@ def test_drivers_over_real_sockets_ask_and_answer(run: Run, bind_udp: Bind) -> N
             assert reply == Written(request, Epoch(1), Offset(0), entry_id)
         await client.drain()
         await server.drain()
+
+    run(main())
+
+
+def test_with_keys_a_burst_leaves_in_one_call_and_junk_stays_in_the_kernel(run, bind_udp):
+    key = ClusterKey.of(b"testtest", bytes(32))
+
+    async def main():
+        a, b = await bind_udp(HOST, 0), await bind_udp(HOST, 0)
+        opened = partial(
+            open_endpoint,
+            cluster=key.cluster,
+            settings=LinkSettings(),
+            rng=random.Random(1),
+            entropy=os.urandom,
+            loop=asyncio.get_running_loop(),
+            native=bind_udp.keywords["native"],
+        )
+        client = opened(a, key=key.key(Role.WRITER, 5))
+        server = opened(b, key=KeyPolicy((key,), required=True), core=lambda _: Echo())
+        a.send([(b"junk" * 50, b.address)])
+        # The first one waits for a pass.
+        for size in (1, 30_000):
+            sent, calls = a.counters.sent, a.counters.calls
+            write = Write(client.new_request(), 1, 0, b"e" * 16, 1, bytes(size))
+            assert isinstance(await client.ask(b.address, write, 10), Written)
+        if a.segments:
+            assert a.counters.sent - sent > 20 * (a.counters.calls - calls)
+        assert (b.drops(), server.guard.sealer.drops()) == (1, {})
+        await client.drain()
+        await server.drain()
+        await closed(a, b)
 
     run(main())

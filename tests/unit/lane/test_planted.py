@@ -12,6 +12,7 @@ from types import ModuleType
 
 import pytest
 
+from tests.unit.lane.test_seal import run_calls
 from tests.unit.lane.test_unit import run_pair
 from tests.unit.machines import explore
 from tests.unit.sequencer.test_token_model import model
@@ -87,3 +88,33 @@ def test_chain_with_a_bug_in_compiled_code_is_unlike_one_without(
     planted.plant(bug)
     with pytest.raises(AssertionError):
         run_pairs(planted, 300)
+
+
+def run_seals(planted):
+    for seed in range(300):
+        run_calls(planted, seed)
+
+
+def test_seals_are_alike_where_no_bug_is_planted(planted):
+    run_seals(planted)
+
+
+@pytest.mark.parametrize(
+    "bug",
+    [
+        "answer-believed-from-a-program",
+        "asked-as-another",
+        "late-datagram-taken-twice",
+        "nonce-used-twice",
+        "pass-good-for-two-addresses",
+        "plain-taken-after-require",
+        "revoked-key-goes-on",
+        "role-not-asked-for",
+        "session-forgotten-before-its-pass",
+        "window-moved-before-the-tag",
+    ],
+)
+def test_seal_with_a_bug_in_compiled_code_is_unlike_its_twin(planted, bug):
+    planted.plant(bug)
+    with pytest.raises(AssertionError):
+        run_seals(planted)

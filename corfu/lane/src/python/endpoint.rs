@@ -2,11 +2,13 @@
 
 use std::sync::{Mutex, MutexGuard};
 
+use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyList};
 use pyo3::{PyTraverseError, PyVisit};
 
 use super::panics::caught;
+use super::seal::Sealer;
 use super::{address, entries};
 use crate::data_messages::ENTRIES;
 use crate::endpoint::{self, Rest};
@@ -31,13 +33,26 @@ impl PlainRole {
     }
 }
 
-type Sent<'py> = (Bound<'py, PyBytes>, Bound<'py, PyAny>);
+/// A datagram and its address.
+pub type Sent<'py> = (Bound<'py, PyBytes>, Bound<'py, PyAny>);
+
+/// Returns datagrams for Python.
+pub fn sent<'py>(py: Python<'py>, datagrams: &[Datagram]) -> PyResult<Vec<Sent<'py>>> {
+    let whole = |each: &Datagram| PyBytes::new(py, &each.parts().concat());
+    datagrams.iter().map(|each| Ok((whole(each), address::to_python(py, each.to)?))).collect()
+}
 
 /// See `corfu/lane/src/endpoint.rs`.
 #[pyclass]
 pub struct Endpoint {
     endpoint: endpoint::Endpoint,
     plain: Option<Py<PyAny>>,
+    /// Called when what a socket was to send has left news at the seal.
+    #[pyo3(set)]
+    on_news: Option<Py<PyAny>>,
+    /// Tells the seal the time when a socket sends.
+    #[pyo3(set)]
+    clock: Option<Py<PyAny>>,
 }
 
 #[pymethods]
@@ -51,13 +66,23 @@ impl Endpoint {
         reassembly_s_max: f64,
     ) -> Self {
         let joiner = Joiner::new(reassembly_bytes_max, reassembly_s_max);
-        Self { endpoint: endpoint::Endpoint::new(cluster, datagram_bytes_max, joiner), plain: None }
+        Self {
+            endpoint: endpoint::Endpoint::new(cluster, datagram_bytes_max, joiner),
+            plain: None,
+            on_news: None,
+            clock: None,
+        }
     }
 
     #[setter]
     fn set_cluster(&mut self, cluster: [u8; 8]) {
         self.endpoint.cluster = Some(cluster);
         self.endpoint.outbox.cluster = cluster;
+    }
+
+    #[setter]
+    fn set_seal(&mut self, seal: &Sealer) {
+        self.endpoint.seal = Some(seal.0.clone());
     }
 
     /// Takes a datagram; `next` looks at it.
@@ -95,7 +120,7 @@ impl Endpoint {
             let role = Self::role(slf)?;
             let Some(rest) = Self::rest(slf, role.as_ref(), now)? else {
                 let news = role.map_or(Ok(false), |role| Self::end(slf, &role, now));
-                return Ok(Some(news? || touched));
+                return Ok(Some(news? || touched || slf.borrow().endpoint.has_news()));
             };
             touched = true;
             let message = Self::decoded(slf, &rest)?;
@@ -131,16 +156,15 @@ impl Endpoint {
         })
     }
 
-    /// Returns and forgets the datagrams that are to leave.
+    /// Returns and forgets the datagrams that are to leave, not sealed yet.
     fn outgoing<'py>(slf: &Bound<'py, Self>) -> PyResult<Vec<Sent<'py>>> {
         let datagrams = slf.borrow_mut().endpoint.outbox.take();
-        let py = slf.py();
-        let sent =
-            |each: Datagram| Ok((PyBytes::new(py, &each.data), address::to_python(py, each.to)?));
-        datagrams.into_iter().map(sent).collect()
+        sent(slf.py(), &datagrams)
     }
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
+        visit.call(&self.on_news)?;
+        visit.call(&self.clock)?;
         visit.call(&self.plain)
     }
 
@@ -168,6 +192,26 @@ impl Endpoint {
 }
 
 impl Endpoint {
+    /// Returns and forgets the datagrams that are to leave, sealed if this process has a key.
+    fn leaving(slf: &Bound<'_, Self>) -> PyResult<Vec<Datagram>> {
+        let (py, datagrams) = (slf.py(), slf.borrow_mut().endpoint.outbox.take());
+        let own = slf.borrow();
+        let Some(seal) = own.endpoint.seal.as_ref().filter(|_| !datagrams.is_empty()) else {
+            return Ok(datagrams);
+        };
+        let (Some(clock), Some(on_news)) = (&own.clock, &own.on_news) else {
+            return Err(PyRuntimeError::new_err("a seal needs `clock` and `on_news`"));
+        };
+        let now = clock.call0(py)?.extract(py)?;
+        let sealed = caught(|| seal.with(|seal| seal.seal(datagrams, now)))?;
+        if own.endpoint.has_news() {
+            let on_news = on_news.clone_ref(py);
+            drop(own);
+            on_news.call0(py)?;
+        }
+        Ok(sealed)
+    }
+
     fn rest(
         slf: &Bound<'_, Self>,
         role: Option<&Bound<'_, PlainRole>>,
@@ -264,19 +308,19 @@ impl Socket {
         self.closed = true;
     }
 
-    /// Sends what an endpoint has to send, then these datagrams.
+    /// Sends what an endpoint has to send, through its seal; then these datagrams as they are.
     pub fn send(
         slf: &Bound<'_, Self>,
         endpoint: &Bound<'_, Endpoint>,
         datagrams: &Bound<'_, PyList>,
     ) -> PyResult<()> {
-        let mut outgoing = endpoint.borrow_mut().endpoint.outbox.take();
+        let mut outgoing = Endpoint::leaving(endpoint)?;
         let mut no_address = 0;
         let ipv6 = slf.borrow().ipv6;
         for each in datagrams {
             let (data, to): (Bound<'_, PyBytes>, Bound<'_, PyAny>) = each.extract()?;
             match address::from_python(&to)?.filter(|to| to.is_ipv6() == ipv6) {
-                Some(to) => outgoing.push(Datagram { to, data: data.as_bytes().to_vec() }),
+                Some(to) => outgoing.push(Datagram::new(to, data.as_bytes().to_vec())),
                 None => no_address += 1,
             }
         }

@@ -15,6 +15,7 @@ mod parked;
 mod ready;
 mod recent;
 mod records;
+mod seal;
 mod submitted;
 mod tail;
 mod tentative;
@@ -85,6 +86,7 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<endpoint::Readable>()?;
     module.add_class::<endpoint::PlainRole>()?;
     module.add_class::<endpoint::Socket>()?;
+    module.add_class::<seal::Sealer>()?;
     module.add_function(wrap_pyfunction!(client::forked, module)?)?;
     module.add_class::<index::OffsetIndex>()?;
     module.add_class::<confirmations::Confirmations>()?;

@@ -1,0 +1,199 @@
+"""The filter at the socket of a server that has keys: the kernel drops junk before it wakes us.
+
+It only saves work: the seal judges all that passes. It is a program in classic BPF, which any user
+may attach on Linux (Documentation/networking/filter.rst).
+"""
+
+from __future__ import annotations
+
+import ctypes
+import ipaddress
+import socket
+import struct
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
+
+from corfu.config import SEAL_BYTES
+from corfu.link import KeyPolicy
+from corfu.link.seal import MAGIC, NOTE_BYTES, PLAIN_BYTES_MAX, PLAIN_MAGIC, SECRET_S, make_room
+from corfu.types import Address
+
+LOOK_S = 0.1
+FLOOD_PER_S = 5000
+"""More junk than this that gets through to the seal is a flood."""
+
+SAMPLE = 1 / 64
+"""In a flood so much passes of what strangers send. It tells when the flood is over."""
+
+FAVOURED_MAX = 500
+"""Addresses. The kernel compares each datagram with them one by one."""
+
+_JUNK = ("junk", "key", "flood", "tag", "plain")
+"""The seal's reasons to drop what has shown no key."""
+
+# From asm-generic/socket.h and linux/filter.h.
+_SO_ATTACH_FILTER, _SO_DETACH_FILTER = 26, 27
+_LOAD_4, _LOAD_2, _LOAD_LENGTH, _IF_EQUAL, _IF_ABOVE, _RETURN = 0x20, 0x28, 0x80, 0x15, 0x25, 0x06
+_IP_HEADER, _RANDOM = 2**32 - 0x100000, 2**32 - 0x1000 + 56
+_ALL = 2**32 - 1
+
+_UDP_BYTES = 8
+"""A filter sees the UDP header before the datagram."""
+
+
+class _Instruction(NamedTuple):
+    """A comparison skips `then` instructions if it holds, else `otherwise`."""
+
+    code: int
+    value: int = 0
+    then: int = 0
+    otherwise: int = 0
+
+
+_TAKE, _DROP = _Instruction(_RETURN, _ALL), _Instruction(_RETURN, 0)
+
+
+def _drop_foreign(policy: KeyPolicy) -> list[_Instruction]:
+    """Go on only with what is sealed under a known cluster key, or may come plainly."""
+    keys = policy.cluster_keys
+    sealed = [
+        _Instruction(_IF_EQUAL, int.from_bytes(MAGIC), otherwise=len(keys) + 1),
+        _Instruction(_LOAD_4, _UDP_BYTES + 5),
+        *(
+            _Instruction(_IF_EQUAL, int.from_bytes(key.id), len(keys) - n)
+            for n, key in enumerate(keys)
+        ),
+    ]
+    longest = _UDP_BYTES + PLAIN_BYTES_MAX if policy.required else _ALL
+    return [
+        _Instruction(_LOAD_2, _UDP_BYTES),
+        _Instruction(_IF_EQUAL, int.from_bytes(PLAIN_MAGIC), otherwise=2),
+        _Instruction(_LOAD_LENGTH),
+        _Instruction(_IF_ABOVE, longest, len(sealed), len(sealed) + 1),
+        *sealed,
+        _DROP,
+    ]
+
+
+def _take_from(sender: Address) -> list[_Instruction]:
+    host = ipaddress.ip_address(sender.host).packed
+    source = _IP_HEADER + (12 if len(host) == 4 else 8)
+    fields = [
+        (_LOAD_4, source + at, int.from_bytes(host[at : at + 4])) for at in range(0, len(host), 4)
+    ]
+    program = [_TAKE]
+    for load, at, value in (*fields, (_LOAD_2, 0, sender.port)):
+        program[:0] = _Instruction(load, at), _Instruction(_IF_EQUAL, value, otherwise=len(program))
+    return program
+
+
+def _take_share(share: float) -> list[_Instruction]:
+    return [
+        _Instruction(_LOAD_4, _RANDOM),
+        _Instruction(_IF_ABOVE, int(share * _ALL), 1),
+        _TAKE,
+        _DROP,
+    ]
+
+
+def _ration(favoured: Iterable[Address], greetings: float) -> list[_Instruction]:
+    """Take all from these addresses; from others this share of the greetings, and a sample."""
+    greeting = _take_share(greetings)
+    return [
+        *(each for sender in favoured for each in _take_from(sender)),
+        _Instruction(_LOAD_2, _UDP_BYTES + 3),
+        _Instruction(_IF_EQUAL, SEAL_BYTES + NOTE_BYTES, otherwise=len(greeting)),
+        *greeting,
+        *_take_share(SAMPLE),
+    ]
+
+
+class SocketFilter:
+    """Keeps a socket's filter in step with the server's policy, and with floods.
+
+    Junk that names the right cluster key looks sound to the kernel. While there is a flood of it,
+    and keys are required, the addresses that were given a pass are favoured.
+    """
+
+    def __init__(
+        self,
+        own: socket.socket,
+        policy: KeyPolicy,
+        drops: Callable[[], dict[str, int]],
+        log: Callable[[str], None] | None,
+    ) -> None:
+        """Attach a filter. `drops` returns the seal's counters; `log` takes a line."""
+        self._own, self._drops, self._log = own, drops, log
+        self._passes: dict[Address, float] = {}
+        """Until when each one counts at most."""
+        self._attached = False
+        self._junk = 0
+        self._looked_at = 0.0
+        self.set_policy(policy)
+
+    def set_policy(self, policy: KeyPolicy) -> None:
+        """Follow another policy from now on."""
+        self._policy = policy
+        self._greetings = 0.0
+        """The share of strangers' greetings that passes; 0: nothing is rationed."""
+        self._renew()
+
+    def gave_pass(self, to: Address, now: float) -> None:
+        """Favour an address, before its pass leaves."""
+        is_new = to not in self._passes
+        make_room(self._passes, to)
+        self._passes[to] = now + 2 * SECRET_S
+        if is_new and self._greetings:
+            self._renew()
+
+    def look(self, now: float) -> None:
+        """Find out whether a flood has begun or ended. May be called at any rate."""
+        if now < self._looked_at + LOOK_S:
+            return
+        drops = self._drops()
+        junk = sum(drops.get(reason, 0) for reason in _JUNK)
+        load = (junk - self._junk) / (now - self._looked_at) / FLOOD_PER_S
+        self._junk, self._looked_at = junk, now
+        if not self._greetings:
+            share = float(load > 1 and self._policy.required)
+        elif load < SAMPLE:
+            share = 0.0
+        elif 0.5 <= load <= 1:
+            return
+        else:
+            share = min(1.0, max(SAMPLE, 0.75 * self._greetings / load))
+        if share != self._greetings:
+            self._passes = {to: until for to, until in self._passes.items() if now < until}
+            self._greetings = share
+            self._renew()
+
+    def _renew(self) -> None:
+        if self._own.fileno() < 0:
+            return
+        usual = _drop_foreign(self._policy)
+        # All who have a pass are favoured, or nobody is: none of them may be shut out.
+        rations = self._greetings and len(self._passes) <= FAVOURED_MAX
+        if rations and self._attach(usual + _ration(self._passes, self._greetings)):
+            return
+        self._greetings = 0.0
+        if not self._attach([*usual, _TAKE]) and self._attached:
+            self._own.setsockopt(socket.SOL_SOCKET, _SO_DETACH_FILTER, 0)
+            self._attached = False
+
+    def _attach(self, program: list[_Instruction]) -> bool:
+        code = ctypes.create_string_buffer(
+            b"".join(struct.pack("HBBI", i.code, i.then, i.otherwise, i.value) for i in program)
+        )
+        where = struct.pack("HP", len(program), ctypes.addressof(code))
+        try:
+            self._own.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, where)
+        except OSError as error:
+            log, self._log = self._log, None
+            if log is not None:
+                log(
+                    f"the kernel refused a socket filter ({error.strerror}): junk costs this "
+                    "server more time; if memory is the reason, raise net.core.optmem_max"
+                )
+            return False
+        self._attached = True
+        return True

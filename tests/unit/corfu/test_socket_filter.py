@@ -1,0 +1,119 @@
+"""What the kernel lets through to a server with keys, on real sockets of loopback."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import socket
+
+import pytest
+
+from corfu.config import SEAL_BYTES
+from corfu.keys import CLUSTER_KEYS_MAX, ClusterKey, Role
+from corfu.link import KeyPolicy, seal
+from corfu.runtime.socket_filter import FAVOURED_MAX, FLOOD_PER_S, SocketFilter
+from corfu.runtime.udp import drops
+from corfu.types import Address
+
+*KEYS, FOREIGN = (ClusterKey.of(b"cluster!", bytes([n]) * 32) for n in range(CLUSTER_KEYS_MAX + 1))
+REQUIRED = KeyPolicy(tuple(KEYS), required=True)
+
+
+def sealed(key, size=200):
+    head = seal.HEAD.pack(seal.MAGIC, seal.TO_SERVER, size, key.key(Role.READER).name, 0, b"", 0)
+    return head.ljust(size)
+
+
+REQUEST, GREETING = sealed(KEYS[0]), sealed(KEYS[0], SEAL_BYTES + seal.NOTE_BYTES)
+LONG_PLAIN = seal.PLAIN_MAGIC.ljust(seal.PLAIN_BYTES_MAX + 1)
+
+
+class Refusing(socket.socket):
+    refuses = False
+
+    def setsockopt(self, level, option, value):
+        if self.refuses and isinstance(value, bytes):
+            raise OSError(errno.ENOMEM, "no memory")
+        super().setsockopt(level, option, value)
+
+
+class Filtered:
+    def __init__(self, own, peer):
+        self.own, self.peer, self.sender = own, peer, Address(*peer.getsockname()[:2])
+        self.junk, self.now, self.said = 0, 0.0, []
+        self.filter = SocketFilter(own, REQUIRED, lambda: {"tag": self.junk}, self.said.append)
+
+    def passed(self, datagram, count=100):
+        dropped, received = drops(self.own), 0
+        for sent in range(count):
+            self.peer.sendto(datagram, self.own.getsockname())
+            while received + drops(self.own) - dropped <= sent:
+                with contextlib.suppress(BlockingIOError):
+                    assert self.own.recv(65536, socket.MSG_DONTWAIT) == datagram
+                    received += 1
+        return received
+
+    def second(self, junk=20 * FLOOD_PER_S):
+        self.junk, self.now = self.junk + junk, self.now + 1
+        self.filter.look(self.now)
+
+
+@pytest.fixture(params=[(socket.AF_INET, "127.0.0.1"), (socket.AF_INET6, "::1")], ids=["4", "6"])
+def server(request):
+    family, host = request.param
+    with contextlib.ExitStack() as stack:
+        try:
+            pair = [stack.enter_context(Refusing(family, socket.SOCK_DGRAM)) for _ in range(2)]
+            for each in pair:
+                each.bind((host, 0))
+        except OSError:
+            pytest.skip(f"no {host} here")
+        yield Filtered(*pair)
+
+
+def test_only_known_cluster_keys_and_short_plain_datagrams_pass(server):
+    for good in (*map(sealed, KEYS), sealed(KEYS[0], 60_000), LONG_PLAIN[:-1]):
+        assert server.passed(good, 1) == 1
+    for junk in (b"", seal.MAGIC, b"xx" + REQUEST[2:], sealed(FOREIGN), LONG_PLAIN):
+        assert server.passed(junk, 1) == 0
+
+
+def test_open_server_takes_all_plain_datagrams_also_in_a_flood(server):
+    server.second()
+    server.filter.set_policy(KeyPolicy(tuple(KEYS)))
+    server.second()
+    assert (server.passed(LONG_PLAIN), server.passed(sealed(FOREIGN))) == (100, 0)
+
+
+def test_flood_favours_an_address_from_when_it_gets_a_pass(server):
+    host, port = server.sender
+    server.filter.gave_pass(Address(host, port ^ 1), 0.0)
+    server.filter.gave_pass(Address("fd00::1" if ":" in host else "10.0.0.1", port), 0.0)
+    server.second()
+    assert server.passed(REQUEST) < 20
+    assert server.passed(GREETING) == 100
+    server.filter.gave_pass(server.sender, server.now)
+    assert server.passed(REQUEST) == 100
+
+
+def test_flood_that_goes_on_rations_greetings_until_it_ends(server):
+    server.second()
+    server.second()
+    assert 0 < server.passed(GREETING, 1000) < 100
+    server.second(0)
+    assert server.passed(GREETING) == server.passed(REQUEST) == 100
+
+
+def test_flood_shuts_out_nobody_if_too_many_have_a_pass(server):
+    server.second()
+    for port in range(1, FAVOURED_MAX + 2):
+        server.filter.gave_pass(Address(server.sender.host, port), 0.0)
+    assert server.passed(REQUEST) == 100
+
+
+def test_filter_that_the_kernel_refuses_leaves_no_old_one_and_is_told_once(server):
+    server.own.refuses = True
+    for _ in range(2):
+        server.filter.set_policy(KeyPolicy(tuple(KEYS)))
+    assert server.passed(LONG_PLAIN) == 100
+    assert len(server.said) == 1

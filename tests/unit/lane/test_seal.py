@@ -1,0 +1,161 @@
+"""The seal: whatever is called and whatever arrives, both twins do the same, byte for byte."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+
+import pytest
+
+from corfu import codec
+from corfu.keys import ClusterKey, Role
+from corfu.link import seal
+from corfu.link.guard import ANSWER_BY_KIND, ROLE_BY_KIND
+from corfu.link.transfer import FRAGMENT_ACK, FRAGMENT_PROBE, GREETING, PASS, QUESTION, REFUSAL
+from corfu.messages import KIND_OF, Forward, Read, Trim, Write, Written
+from corfu.types import Address
+
+CLUSTER = b"cluster!"
+OLD, NEW = (ClusterKey.of(CLUSTER, bytes([n]) * 32) for n in (1, 2))
+KEYS = [
+    OLD.key(Role.READER, 7),
+    NEW.key(Role.WRITER, 8),
+    OLD.key(Role.SERVER),
+    NEW.key(Role.SERVER),
+]
+PLACES = [
+    Address(*at) for at in [("10.0.0.1", 1), ("fd00::2", 2), ("10.0.0.3", 3), ("10.0.0.3", 4)]
+]
+KINDS = [KIND_OF[each] for each in (Read, Write, Written, Trim, Forward)]
+
+
+class Twins:
+    """Makes each call of both, and returns what they agree on."""
+
+    def __init__(self, lane, key, seed=0):
+        self.seed = seed
+        self.both = [
+            each.Sealer(ROLE_BY_KIND, ANSWER_BY_KIND, random.Random(f"{key} {seed}").randbytes)
+            for each in (seal, lane)
+        ]
+        if key.role is Role.SERVER:
+            self.serve(CLUSTER, [OLD.secret, NEW.secret], [], True)
+        else:
+            self.hold(key.name, key.secret)
+
+    def __getattr__(self, name):
+        def call(*arguments):
+            python, compiled = (
+                (getattr(each, name)(*arguments), each.has_news, each.drops()) for each in self.both
+            )
+            assert python == compiled, f"{name}, seed {self.seed}"
+            return python[0]
+
+        return call
+
+
+def frame(kind, name, payload=b"x", cluster=CLUSTER):
+    """As much of a frame as the seal looks at."""
+    head = seal.PLAIN_MAGIC + bytes([2, kind]) + bytes(8) + len(payload).to_bytes(4) + bytes(4)
+    return (head + cluster + name).ljust(codec.HEADER_BYTES, b"\0") + payload
+
+
+def any_frames(rng, own):
+    return b"".join(
+        frame(
+            rng.choice([*KINDS, FRAGMENT_ACK, FRAGMENT_PROBE, REFUSAL, rng.randrange(256)]),
+            rng.choice([own, own, rng.choice(KEYS).name, OLD.id + rng.randbytes(5)]),
+            bytes([rng.choice([*KINDS, GREETING, PASS, QUESTION])]) * rng.choice([1, 5, 200]),
+            rng.choice([CLUSTER, codec.NO_CLUSTER]),
+        )
+        for _ in range(rng.randint(1, 3))
+    )
+
+
+def damaged(rng, data):
+    at = rng.randrange(rng.choice([min(36, len(data)), len(data)]))
+    flipped = data[:at] + bytes([data[at] ^ 1 << rng.randrange(8)]) + data[at + 1 :]
+    return rng.choice([flipped, flipped, data[: at + 1], data + rng.randbytes(at)])
+
+
+def run_calls(lane, seed):
+    """Two programs and two servers on a bad network; returns what has happened how often."""
+    rng, now, wire, seen = random.Random(seed), 0.0, [], Counter()
+    ends = [Twins(lane, key, seed) for key in KEYS]
+    for _ in range(500):
+        now += rng.choices([0, 0.25, 20, 130], [200, 50, 3, 0.3])[0]
+        a, b = rng.sample(range(4), 2)
+        own, name, draw = ends[a], KEYS[a].name, rng.randrange(100)
+        if draw < 25:
+            plain = [any_frames(rng, name) for _ in range(rng.randint(0, 3))]
+            if a < 2 and draw < 5:
+                plain = [damaged(rng, each) for each in plain]
+            sent = [data for data, _ in own.seal([(each, PLACES[b]) for each in plain], now)]
+            wire += [(each, a, b) for each in rng.choice([sent, sent, [b"".join(sent)], plain])]
+        elif draw < 30:
+            pass_ = rng.choice([0, ends[b].pass_for(PLACES[a], now)])
+            note = own.seal_note(rng.choice(KEYS).name, pass_, rng.randbytes(seal.NOTE_BYTES))
+            wire.append((note or b"", a, b))
+        elif draw < 42 and own.knows(name):
+            own.set_way(PLACES[b], name, ends[b].pass_for(PLACES[a], now), now)
+        elif draw == 42:
+            rng.choice([own.end_session, own.forget_way])(PLACES[b])
+        elif draw in (43, 44) and a >= 2:
+            revoked = rng.sample([KEYS[0].name, KEYS[1].name, OLD.id], rng.randint(0, 1))
+            secrets = [OLD.secret, NEW.secret][rng.random() < 0.2 :]
+            own.serve(CLUSTER, secrets, revoked, rng.random() < 0.6)
+        elif draw == 45 and rng.random() < 0.2:
+            own.close() if a == 0 else own.forget_way(None)
+        elif wire:
+            data, sender, to = rng.choice(wire[-rng.choice([3, 3, 60]) :])
+            sender, to = rng.choices([(sender, to), (a, to), (sender, b)], [8, 1, 1])[0]
+            data = damaged(rng, data) if data and rng.random() < 0.2 else data
+            seen["opened"] += len(ends[to].open(data, PLACES[sender], now))
+        own.way(PLACES[b])
+        own.counts(KEYS[b].name)
+        own.heard()
+        seen.update(what for what, *_ in own.take_news())
+    return sum((Counter(each.drops()) for each in ends), seen)
+
+
+def test_random_calls_do_the_same_in_both(lane):
+    seen = Counter()
+    for seed in range(20):
+        seen += run_calls(lane, seed)
+    reasons = {"junk", "key", "tag", "pass", "copy", "revoked", "name", "role", "plain"}
+    assert set(seen) >= {"opened", *reasons, *range(seal.PLAIN + 1)}
+
+
+def greeted(lane):
+    program, server = Twins(lane, KEYS[0]), Twins(lane, KEYS[2])
+    program.set_way(PLACES[2], KEYS[0].name, server.pass_for(PLACES[0], 0.0), 0.0)
+    return program, server, [(frame(KIND_OF[Read], KEYS[0].name), PLACES[2])]
+
+
+def test_window_ends_at_the_same_counter_in_both(lane):
+    program, server, read = greeted(lane)
+    sent = program.seal(read * (2 * seal.WINDOW + 10), 0.0)
+    for top in (seal.WINDOW + 1, 2 * seal.WINDOW + 9):
+        behind = (0, seal.WINDOW, seal.WINDOW - 1, seal.WINDOW - 1, 8)
+        taken = [len(server.open(sent[top - n][0], PLACES[0], 0.0)) for n in behind]
+        assert taken == [1, 0, 1, 0, 1]
+
+
+def test_flood_ends_the_tries_alike_and_spares_who_has_a_pass(lane):
+    program, server, read = greeted(lane)
+    ((data, _),) = program.seal(read, 0.0)
+    for _ in range(seal.TRIES_MAX):
+        server.open(data, PLACES[1], 0.0)
+        server.open(read[0][0], PLACES[1], 0.0)
+    assert server.drops()["flood"]
+    assert server.take_news()
+    assert server.open(data, PLACES[0], 0.0)
+
+
+@pytest.mark.more
+def test_full_table_of_sessions_ends_the_passes_alike(lane):
+    program, server, read = greeted(lane)
+    for n in range(seal.SESSIONS_MAX + 1500):
+        program.end_session(PLACES[2])
+        server.open(program.seal(read, 0.0)[0][0], PLACES[0], n / 1000)
+    assert {"sessions", "pass"} <= set(server.drops())
