@@ -1,5 +1,5 @@
 #!/bin/sh
-# Formats the data folders of a new cluster, once; a second run finds them and changes nothing.
+# Formats the data folders of a new cluster without keys, once; a second run changes nothing.
 #
 #   DATA      the folders: $DATA/sequencer-<id>/replica, $DATA/storage-<id>/unit, $DATA/bootstrap
 #   REPLICAS  "1=HOST:PORT 2=HOST:PORT ..."     UNITS  the same, spares too
@@ -41,7 +41,7 @@ for unit in $UNITS; do
 done
 
 if [ ! -s "$records/bootstrap.json" ]; then
-    set -- --cluster "$cluster" --sync "$sync_mode"
+    set -- --cluster "$cluster" --sync "$sync_mode" --open
     for replica in $REPLICAS; do set -- "$@" --replica "$replica"; done
     for chain in $CHAINS; do
         set -- "$@" --chain "$chain"

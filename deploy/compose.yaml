@@ -5,7 +5,7 @@
 #   docker compose -f deploy/compose.yaml run --rm -T client append < README.md
 #
 # For production put replicas and units on machines of their own: see docs/operations.md.
-# The processes listen on the network below, not on loopback, and there is no authentication:
+# The processes listen on the network below, not on loopback, and this cluster has no keys:
 # whoever reaches it can read, write and trim the log. No port is published. From the machine itself
 # the addresses can be used as they are: CORFU_CLUSTER=172.28.9.11:9700,172.28.9.12:9700,172.28.9.13:9700
 #

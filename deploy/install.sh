@@ -22,6 +22,8 @@ for name in $names; do
     # What a server held must never be replaced, and no folder may ever serve twice.
     [ ! -e "/var/lib/corfu/$name" ] || refuse "/var/lib/corfu/$name is there already"
 done
+[ ! -e /etc/corfu/cluster.key ] || cmp -s cluster.key /etc/corfu/cluster.key ||
+    refuse "/etc/corfu/cluster.key is there already, and is not this cluster's"
 
 id corfu > /dev/null 2>&1 || useradd --system --home-dir /var/lib/corfu --shell /usr/sbin/nologin corfu
 install -d -o corfu -g corfu /var/lib/corfu
@@ -32,12 +34,14 @@ for service in services/*.service; do
     sed "s|/opt/corfu/|$corfu/|" "$service" > "/etc/systemd/system/$(basename "$service")"
 done
 install -m 644 etc/*.env /etc/corfu/
+[ ! -e cluster.key ] || install -m 600 cluster.key /etc/corfu/
 started=
 for name in $names; do
     chown -R corfu:corfu "data/$name"
     mv "data/$name" "/var/lib/corfu/$name"
     started="$started corfu-${name%-*}@$name"
 done
+rm -f cluster.key
 systemctl daemon-reload
 # shellcheck disable=SC2086 # a list
 systemctl enable --now $started

@@ -3,8 +3,11 @@
 #   docker compose run --rm client status
 #   docker compose logs --follow
 #
-# The containers use the machine's own network: whoever reaches it can read, append and trim. Socket
-# buffers are limited by the machine: put 60-corfu.conf into /etc/sysctl.d, and run sysctl --system.
+# The containers use the machine's own network. Socket buffers are limited by the machine: put
+# 60-corfu.conf into /etc/sysctl.d, and run sysctl --system.
+#
+# cluster.key is empty in a cluster without keys: then whoever reaches a server can read, append and
+# trim (docs/security.md).
 #
 # data/ belongs to these servers for ever: never put an old copy of it back, or start a copy.
 
@@ -24,22 +27,28 @@ x-server: &server
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
+  secrets: [corfu.key]
   environment: &cluster
     CORFU_CLUSTER: $cluster
+    CREDENTIALS_DIRECTORY: /run/secrets
+
+secrets:
+  corfu.key: {file: ./cluster.key}
 
 services:
-  # Gives the folders to the user that the servers run as.
+  # Gives the folders and the key to the user that the servers run as.
   owner:
     image: $image
-    command: [chown, -R, "10001:10001", /data]
+    command: [chown, -R, "10001:10001", /data, /cluster.key]
     user: "0:0"
     restart: "no"
     network_mode: none
-    volumes: ["./data:/data"]
+    volumes: ["./data:/data", "./cluster.key:/cluster.key"]
 
   client:
     image: $image
     profiles: [client]
     entrypoint: [corfu]
     network_mode: host
+    secrets: [corfu.key]
     environment: *cluster

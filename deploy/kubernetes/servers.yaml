@@ -46,16 +46,18 @@ $apart          preferredDuringSchedulingIgnoredDuringExecution:
         # Changes nothing in a folder that is formatted.
         - name: format
           image: $image
-          command: [corfu, deploy, format, /etc/corfu/bootstrap.json, "$role-$$(ID)", /data/server]
+          command: [corfu, deploy, format, $keys_flag/etc/corfu/bootstrap.json, "$role-$$(ID)", /data/server]
           env: &environment
             - name: POD
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: ID
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
             - {name: CORFU_CLUSTER, value: "$cluster"}
+            - {name: CREDENTIALS_DIRECTORY, value: /run/corfu}
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: bootstrap, mountPath: /etc/corfu}
+            - {name: key, mountPath: /run/corfu, readOnly: true}
           securityContext: &least
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -87,10 +89,13 @@ $command
             requests: {cpu: $cpu, memory: $memory}
           volumeMounts:
             - {name: data, mountPath: /data}
+            - {name: key, mountPath: /run/corfu, readOnly: true}
           securityContext: *least
       volumes:
         - name: bootstrap
           configMap: {name: $name-bootstrap}
+        - name: key
+          secret: {secretName: $name-key, optional: $is_open, defaultMode: 0440}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:

@@ -1,8 +1,8 @@
 # The cluster "$name" for Kubernetes 1.32 or newer: kubectl apply -f FILE
 #
 # Keep this file: it names the servers, and their folders are formatted by it. docs/operations.md says
-# how to look after them. Whoever reaches a server can read, append and trim: let a NetworkPolicy say
-# who may.
+# how to look after them. Keys are not in it, but in the secrets $name-key and $name-console-key.
+# Without keys, whoever reaches a server can read, append and trim (docs/security.md).
 
 # Each server has a name of its own, also while it starts: POD.$name.$namespace.svc
 apiVersion: v1
@@ -86,6 +86,7 @@ spec:
         runAsNonRoot: true
         runAsUser: 10001
         runAsGroup: 10001
+        fsGroup: 10001
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: console
@@ -93,6 +94,7 @@ spec:
           command: [corfu, console, --listen, "0.0.0.0:9780"]
           env:
             - {name: CORFU_CLUSTER, value: "$cluster"}
+            - {name: CREDENTIALS_DIRECTORY, value: /run/corfu}
             - name: CORFU_CONSOLE_TOKEN
               valueFrom: {secretKeyRef: {name: $name-console, key: token}}
           ports:
@@ -102,7 +104,13 @@ spec:
           readinessProbe: {httpGet: {path: /readyz, port: http}, periodSeconds: 10, timeoutSeconds: 5}
           resources:
             requests: {cpu: 50m, memory: 100Mi}
+          volumeMounts:
+            - {name: key, mountPath: /run/corfu, readOnly: true}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
+      volumes:
+        # Its key can be created only once the cluster runs.
+        - name: key
+          secret: {secretName: $name-console-key, optional: true, defaultMode: 0440}

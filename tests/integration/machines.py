@@ -7,18 +7,21 @@ of the test starts what the service files say, once, and leaves each server's lo
 from __future__ import annotations
 
 import contextlib
+import json
 import os
+import re
 import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from tests.integration.running import DEADLINE_S, environment
+from tests.integration.running import DEADLINE_S, environment, remove_journals
 
 NETWORK = f"198.18.{os.getpid() % 250}."
 """Of the addresses that are set aside for measuring (RFC 2544), so of nobody else's network."""
@@ -27,6 +30,7 @@ SYSTEMCTL = r"""#!/bin/sh
 # systemctl enable --now | start | stop | restart SERVICE...: as the service files say, but once.
 set -eu
 verb=$1; shift
+unset CORFU_KEY
 for service in "$@"; do
     case $service in -*) continue ;; esac
     name=${service#*@}; pid=/run/corfu-$name.pid; file=/etc/systemd/system/${service%@*}@.service
@@ -37,6 +41,12 @@ for service in "$@"; do
     case $verb in enable | start | restart)
         CORFU_OPTIONS=$(sed -n 's/^CORFU_OPTIONS=//p' "/etc/corfu/$name.env")
         command=$(sed -n "s|%i|$name|g; s|^ExecStart=||p" "$file")
+        export CREDENTIALS_DIRECTORY=/run/credentials/$service
+        mkdir -p "$CREDENTIALS_DIRECTORY"
+        load=$(sed -n 's/^LoadCredential=//p' "$file"); credential=${load%%:*}
+        if [ -e "${load#*:}" ]; then cat "${load#*:}"
+        else sed -n "s/^SetCredential=$credential://p" "$file"
+        fi > "$CREDENTIALS_DIRECTORY/$credential"
         eval "exec setsid $command" >> "/var/log/corfu-$name.log" 2>&1 < /dev/null &
         echo $! > "$pid" ;;
     esac
@@ -162,3 +172,86 @@ def _ip(machine: Machine, command: str) -> None:
     """Change a machine's network; process ids are those that the test sees."""
     enter = ("nsenter", "--net", "--target", str(machine.pid), "ip")
     subprocess.run([*enter, *command.split()], check=True)
+
+
+@dataclass(frozen=True)
+class Site:
+    """The operator's machine, and those of the cluster by their addresses."""
+
+    operator: Machine
+    machines: dict[str, Machine]
+    key: Path | str = ""
+
+    def with_key(self, key):
+        """Return the same site for somebody who has this key."""
+        return replace(self, key=key)
+
+    def corfu(self, *words: str, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
+        return self.operator.run("env", f"CORFU_KEY={self.key}", "corfu", *words, stdin=stdin)
+
+    def told(self, *words: str) -> Any:
+        """Return what a command says as JSON, whatever its exit status."""
+        said = self.corfu(*words, "-o", "json")
+        return json.loads(said.stdout) if said.stdout else {}
+
+    def until(self, true: Callable[[], object]) -> None:
+        give_up = time.monotonic() + 2 * DEADLINE_S
+        while not true():
+            assert time.monotonic() < give_up, self.corfu("status").stdout.decode()
+            time.sleep(0.2)
+
+    def healthy(self) -> None:
+        self.until(lambda: self.corfu("status").returncode == 0)
+
+    def of(self, unit: int) -> Machine:
+        """Return the machine of a unit."""
+        status = self.told("status")
+        address = next(each["address"] for each in status["units"] if each["id"] == unit)
+        return self.machines[address.partition(":")[0]]
+
+    def chains(self) -> list[list[int]]:
+        """Return the chains that take appends."""
+        return self.told("status")["segments"][-1]["chains"]
+
+    def advised(self, pattern: str) -> re.Match[str]:
+        """Wait until `corfu status` says something; return it."""
+        found: list[re.Match[str]] = []
+
+        def look() -> bool:
+            text = self.corfu("status").stdout.decode()
+            found.extend(re.finditer(pattern, text))
+            return bool(found)
+
+        self.until(look)
+        return found[0]
+
+
+@contextlib.contextmanager
+def installed_site(folder, counts, *more, options=""):
+    """Set up three machines as a new operator does: one file, a folder for each, `install.sh`.
+
+    They have `counts` units. `more` are lines of the file, `options` are for the replicas.
+    """
+    with machines(4, folder) as (operator, *others):
+        lines = [
+            f'"{machine.address}" = {{replica = true, units = {units}}}'
+            for machine, units in zip(others, counts, strict=True)
+        ]
+        description = folder / "clicks.toml"
+        description.write_text(
+            "\n".join(["copies = 3", "journal_mb = 4", *more, "[machines]", *lines])
+        )
+        assert operator.run("corfu", "deploy", "init", str(description)).returncode == 0
+        for machine in others:
+            setup = machine.disk / "lib" / "setup"
+            shutil.copytree(folder / "clicks" / machine.address, setup)
+            for file in (setup / "etc").glob("sequencer-*.env"):
+                file.write_text(f"{file.read_text().rstrip()} {options}\n")
+            installed = machine.run("sh", "/var/lib/setup/install.sh")
+            assert installed.returncode == 0, installed.stderr.decode()
+        made = Site(operator, {machine.address: machine for machine in others})
+        if (key := folder / "clicks" / "admin.key").exists():
+            made = made.with_key(key)
+        made.healthy()
+        yield made
+    remove_journals(folder)

@@ -168,6 +168,7 @@ async def local_cluster(
     chains: int = 2,
     replicas: int = 3,
     spares: int = 0,
+    keys: bool = False,
     sync: SyncMode = SyncMode.ALWAYS,
     settings: tuple[str, ...] = ("change_gap_s=1",),
     alter: Callable[[Program], Program] = lambda program: program,
@@ -186,6 +187,7 @@ async def local_cluster(
         spares=spares,
         sync=sync,
         journal_mb=JOURNAL_MB,
+        keys=keys,
     )
     cluster = _Altered(open_cluster(folder, lambda known: known or shape, settings), alter)
     try:

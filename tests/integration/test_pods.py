@@ -45,16 +45,16 @@ class Pod:
 
     def argv(self, command: list[str]) -> list[str]:
         """Return a command with what Kubernetes would put into it."""
-        (cluster,) = (
-            each["value"]
+        variables = [
+            f"{each['name']}={each['value']}"
             for each in self.spec["containers"][0]["env"]
-            if each["name"] == "CORFU_CLUSTER"
-        )
+            if "value" in each
+        ]
         known = {"$(POD)": self.name, "$(ID)": str(self.id), "/data/": "/var/lib/data/"}
         words = list(command)
         for name, value in known.items():
             words = [word.replace(name, value) for word in words]
-        return ["env", f"CORFU_CLUSTER={cluster}", *words]
+        return ["env", *variables, *words]
 
     def start(self) -> None:
         (init,), (container,) = self.spec["initContainers"], self.spec["containers"]
@@ -80,8 +80,9 @@ class Pod:
             time.sleep(0.3)
 
 
-def test_pods_make_a_cluster_and_one_that_lost_its_disk_comes_back(tmp_path: Path) -> None:
-    (tmp_path / "clicks.toml").write_text(DESCRIPTION)
+@pytest.mark.parametrize("keys", [True, False])
+def test_pods_make_a_cluster_and_one_that_lost_its_disk_comes_back(tmp_path, keys) -> None:
+    (tmp_path / "clicks.toml").write_text(f"keys = {str(keys).lower()}{DESCRIPTION}")
     made = corfu("deploy", "init", str(tmp_path / "clicks.toml"), "--for", "kubernetes")
     assert made.returncode == 0, made.stderr.decode()
     manifests = list(yaml.safe_load_all((tmp_path / "clicks" / "kubernetes.yaml").read_text()))
@@ -105,6 +106,12 @@ def test_pods_make_a_cluster_and_one_that_lost_its_disk_comes_back(tmp_path: Pat
             (etc / "hosts").write_text("127.0.0.1 localhost\n" + "".join(hosts))
             (etc / "bootstrap.json").write_text(bootstrap["bootstrap.json"])
             script = f"mkdir -p /etc/corfu; cp {etc}/hosts /etc; cp {etc}/*.json /etc/corfu"
+            mounts = {m["name"]: m["mountPath"] for m in pod.spec["containers"][0]["volumeMounts"]}
+            script += f"; mkdir {mounts['key']}"
+            if keys:
+                script += (
+                    f"; install -m 440 {tmp_path}/clicks/cluster.key {mounts['key']}/corfu.key"
+                )
             assert pod.machine.run("sh", "-euc", script).returncode == 0
         try:
             for pod in pods:

@@ -6,21 +6,15 @@ test then does what it was told to do, and nothing else, until the cluster is we
 
 from __future__ import annotations
 
-import json
-import re
-import shutil
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
 from corfu.messages import KIND_OF, Deliver, Forward, Offer
-from tests.integration.machines import Machine, machines
-from tests.integration.running import DEADLINE_S, remove_journals
+from tests.integration.machines import Site, installed_site
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
@@ -50,75 +44,10 @@ while :; do kill -STOP $0; sleep 0.3; kill -CONT $0; sleep 0.03; done
 """
 
 
-@dataclass(frozen=True)
-class Site:
-    """The operator's machine, and those of the cluster by their addresses."""
-
-    operator: Machine
-    machines: dict[str, Machine]
-
-    def corfu(self, *words: str, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
-        return self.operator.run("corfu", *words, stdin=stdin)
-
-    def told(self, *words: str) -> Any:
-        """Return what a command says as JSON, whatever its exit status."""
-        said = self.corfu(*words, "-o", "json")
-        return json.loads(said.stdout) if said.stdout else {}
-
-    def until(self, true: Callable[[], object]) -> None:
-        give_up = time.monotonic() + 2 * DEADLINE_S
-        while not true():
-            assert time.monotonic() < give_up, self.corfu("status").stdout.decode()
-            time.sleep(0.2)
-
-    def healthy(self) -> None:
-        self.until(lambda: self.corfu("status").returncode == 0)
-
-    def of(self, unit: int) -> Machine:
-        """Return the machine of a unit."""
-        status = self.told("status")
-        address = next(each["address"] for each in status["units"] if each["id"] == unit)
-        return self.machines[address.partition(":")[0]]
-
-    def chains(self) -> list[list[int]]:
-        """Return the chains that take appends."""
-        return self.told("status")["segments"][-1]["chains"]
-
-    def advised(self, pattern: str) -> re.Match[str]:
-        """Wait until `corfu status` says something; return it."""
-        found: list[re.Match[str]] = []
-
-        def look() -> bool:
-            text = self.corfu("status").stdout.decode()
-            found.extend(re.finditer(pattern, text))
-            return bool(found)
-
-        self.until(look)
-        return found[0]
-
-
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    folder = tmp_path_factory.mktemp("trouble")
-    with machines(4, folder) as (operator, *others):
-        lines = [
-            f'"{machine.address}" = {{replica = true, units = {units}}}'
-            for machine, units in zip(others, (1, 1, 2), strict=True)
-        ]
-        description = folder / "clicks.toml"
-        description.write_text("\n".join(["copies = 3", "journal_mb = 4", "[machines]", *lines]))
-        assert operator.run("corfu", "deploy", "init", str(description)).returncode == 0
-        for machine in others:
-            setup = machine.disk / "lib" / "setup"
-            shutil.copytree(folder / "clicks" / machine.address, setup)
-            for options in (setup / "etc").glob("sequencer-*.env"):
-                options.write_text(f"{options.read_text().rstrip()} {PATIENT}\n")
-            installed = machine.run("sh", "/var/lib/setup/install.sh")
-            assert installed.returncode == 0, installed.stderr.decode()
-        made = Site(operator, {machine.address: machine for machine in others})
-        made.healthy()
+    with installed_site(tmp_path_factory.mktemp("trouble"), (1, 1, 2), options=PATIENT) as made:
         yield made
-    remove_journals(folder)
 
 
 def test_dead_unit_is_named_and_comes_back_as_it_says(site: Site) -> None:

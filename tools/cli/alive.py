@@ -7,7 +7,7 @@ import time
 
 import click
 
-from corfu.addresses import parse_address
+from corfu.addresses import parse_address, parse_addresses
 from corfu.errors import UsageError
 from corfu.types import Address
 
@@ -26,6 +26,9 @@ command, which others run every few seconds.
 
 ANSWER = bytes.fromhex("c0f002f0")
 """How the answer begins: magic, version, FragmentAck."""
+
+REFUSAL = bytes.fromhex("c0f002f2")
+"""How that of a server begins that requires keys. It is a sign of life all the same."""
 
 _AGAIN_S = 0.5
 """A datagram may be lost: another one is sent after so long."""
@@ -52,6 +55,7 @@ should be stopped. Exit status: 0 yes, 1 the cluster is degraded, 3 no answer.
     metavar="HOST:PORT,...",
     help="Addresses of the sequencer replicas, for --whole.",
 )
+@click.option("--key", metavar="FILE", help="Your key, for --whole.  [env var: CORFU_KEY]")
 @click.option(
     "--timeout",
     type=click.FloatRange(min=0, min_open=True),
@@ -60,7 +64,7 @@ should be stopped. Exit status: 0 yes, 1 the cluster is degraded, 3 no answer.
     metavar="SECONDS",
     help="Longest wait for the answer.",
 )
-def alive(server: str, whole: bool, cluster: str | None, timeout: float) -> None:
+def alive(server: str, whole: bool, cluster: str | None, key: str | None, timeout: float) -> None:
     """Ask one server, a replica or a storage unit, whether it is there."""
     try:
         address = parse_address(server)
@@ -72,9 +76,12 @@ def alive(server: str, whole: bool, cluster: str | None, timeout: float) -> None
         raise CommandError(f"no server answers at {address}", Status.UNAVAILABLE)
     if whole and cluster:
         # Loaded here: a probe that runs every few seconds is to cost little.
-        from .connection import ask_health, run
+        from .connection import run, use_key, with_any_key
 
-        missing = run(ask_health(cluster, timeout)).missing
+        if key is not None:
+            use_key(key)
+        look = with_any_key(parse_addresses(cluster), lambda asker: asker.health(cluster, timeout))
+        missing = run(look).missing
         if missing:
             raise CommandError(f"degraded: {missing[0]}", Status.NO)
 
@@ -99,6 +106,6 @@ def greet(server: Address, budget_s: float) -> bool:
                 continue
             except ConnectionRefusedError:
                 return False
-            if answer.startswith(ANSWER):
+            if answer.startswith((ANSWER, REFUSAL)):
                 return True
     return False

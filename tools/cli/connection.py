@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
+import os
 import signal
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from dataclasses import replace
 from statistics import median
 from typing import Any, TypeVar
@@ -15,8 +17,10 @@ import click
 
 from corfu.addresses import parse_addresses, tried_text
 from corfu.client.directory import Versions, replica_names
+from corfu.client.keys import key_status
 from corfu.errors import OldReplicaError, UsageError
 from corfu.health import Health, assess
+from corfu.keys import OWN_NUMBER, AccessKey, Role, number_of
 from corfu.layout import Layout
 from corfu.messages import (
     CountsAre,
@@ -28,6 +32,7 @@ from corfu.messages import (
     GetStatus,
     GetTimes,
     HistoryIs,
+    KeysAre,
     Message,
     ReasonsAre,
     RoomIs,
@@ -35,9 +40,10 @@ from corfu.messages import (
     StatusIs,
     TimesAre,
 )
-from corfu.ports import Network, UnansweredError
+from corfu.ports import DeniedError, Network, UnansweredError
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import asking_driver
+from corfu.runtime.key_files import KEY_VARIABLE, KeyFile, find_cluster_keys, find_key
 from corfu.types import Address, ClusterId, Epoch, RequestId
 
 from .failure import CommandError, Ended, Status
@@ -51,7 +57,7 @@ STATUS_TIMEOUT_S = 2.0
 
 
 def cluster_option(command: Command) -> Command:
-    """Add `--cluster`, which CORFU_CLUSTER stands in for."""
+    """Add `--cluster`, which CORFU_CLUSTER stands in for, and `--key`."""
     return click.option(
         "--cluster",
         envvar="CORFU_CLUSTER",
@@ -59,7 +65,39 @@ def cluster_option(command: Command) -> Command:
         show_envvar=True,
         metavar="HOST:PORT,...",
         help="Addresses of the sequencer replicas.",
+    )(key_option(command))
+
+
+def key_option(command: Command) -> Command:
+    """Add `--key`, which the command need not pass on: see `use_key`."""
+
+    def take(_context: object, _parameter: object, file: str | None) -> None:
+        if file is not None:
+            use_key(file)
+
+    return click.option(
+        "--key",
+        metavar="FILE",
+        expose_value=False,
+        callback=take,
+        help=f"Your key, if the cluster has keys (see corfu key).  [env var: {KEY_VARIABLE}]",
     )(command)
+
+
+def use_key(file: KeyFile | None) -> None:
+    """Name the key, or none, for all that this process opens and for the processes it starts."""
+    os.environ[KEY_VARIABLE] = "" if file is None else os.fspath(file)
+
+
+def own_key() -> AccessKey | None:
+    """Return the key of this command, if it has one; raise UsageError if the file is no good."""
+    return find_key(warn=warn)
+
+
+@functools.cache
+def warn(text: str) -> None:
+    """Print a warning, once."""
+    click.echo(f"warning: {text}", err=True)
 
 
 def timeout_option(command: Command) -> Command:
@@ -124,6 +162,9 @@ async def _terminable(procedure: Coroutine[Any, Any, Result]) -> Result:
 SERVER_S = 0.3
 """Longest wait for what a server of an earlier version does not answer."""
 
+KEYS_S = 1.5
+"""Longest wait for a replica that asks all servers about their keys."""
+
 SLOW_SERVER_S = 1.0
 _TRIES, _BETWEEN_S = 5, 0.03
 
@@ -134,8 +175,11 @@ COMMIT_US = "commit_us"
 class Asker:
     """Asks replicas and units; made by `asking`."""
 
-    def __init__(self, driver: Driver) -> None:
+    def __init__(self, driver: Driver, key: AccessKey | None = None) -> None:
         self._driver = driver
+        self.key = key
+        self.denials: dict[Address, DeniedError] = {}
+        """Why replicas did not let us in, when last asked for their status."""
 
     @property
     def driver(self) -> Driver:
@@ -161,8 +205,16 @@ class Asker:
 
         Raises:
             UsageError: They are of several clusters.
+            DeniedError: None answers, and one says that the key is why.
         """
-        answers = await asyncio.gather(*(_ask(self._driver, to, budget_s) for to in replicas))
+        found = await self._statuses(replicas, budget_s)
+        if not found and self.denials:
+            raise next(iter(self.denials.values()))
+        return found
+
+    async def _statuses(self, replicas: tuple[Address, ...], budget_s: float) -> list[StatusIs]:
+        asks = (_ask(self._driver, to, budget_s, self.denials) for to in replicas)
+        answers = await asyncio.gather(*asks)
         found = [answer for answer in answers if answer is not None]
         if len({answer.layout.cluster for answer in found}) > 1:
             whose = ", ".join(
@@ -295,23 +347,70 @@ class Asker:
         spelt = {place(member) or member: member for member in members}
         asked = tuple(spelt.get(place(each) or each, each) for each in asked)
         more = tuple(sorted(members - {*asked}))
-        return assess(asked, [*answers, *await self.statuses(more, budget_s)])
+        health = assess(asked, [*answers, *await self._statuses(more, budget_s)])
+        return replace(health, remarks=(*health.remarks, *map(str, self.denials.values())))
+
+    async def keys(self, health: Health) -> KeysAre | None:
+        """Return how far the cluster has keys; None if the replica asked is too old to say."""
+        return await key_status(self._driver, health.leader_address or _up(health)[0], KEYS_S)
+
+
+def asking(
+    replicas: tuple[Address, ...], cluster: ClusterId | None = None
+) -> contextlib.AbstractAsyncContextManager[Asker]:
+    """Open a socket from which these replicas, and the units of their cluster, can be asked."""
+    return asking_with(own_key(), replicas, cluster)
 
 
 @contextlib.asynccontextmanager
-async def asking(
-    replicas: tuple[Address, ...], cluster: ClusterId | None = None
+async def asking_with(
+    key: AccessKey | None, replicas: tuple[Address, ...], cluster: ClusterId | None = None
 ) -> AsyncIterator[Asker]:
-    """Open a socket from which these replicas, and the units of their cluster, can be asked."""
-    async with asking_driver(replicas, cluster) as driver:
-        yield Asker(driver)
+    """Do the same with this key, or with none, whatever the command was given."""
+    async with asking_driver(replicas, cluster, key=key) as driver:
+        yield Asker(driver, key)
+
+
+async def with_any_key(
+    replicas: tuple[Address, ...], look: Callable[[Asker], Awaitable[Result]]
+) -> Result:
+    """Look at a cluster whose replicas may not have our cluster key yet.
+
+    While one refuses, this tries the older cluster keys of the file, and at last no key. Somebody
+    on the way could bring that about and forge the answer: so it is only for the health that a
+    rolling restart waits for, never for records or orders.
+
+    Raises:
+        DeniedError: No try was let in; says why the first was not.
+    """
+    key = own_key()
+    keys = [] if key is None else [key]
+    if key is not None and number_of(key.name) == OWN_NUMBER:
+        keys = [each.key(Role.ADMIN) for each in reversed(find_cluster_keys(warn=warn))]
+    partial: list[Result] = []
+    errors: list[DeniedError | CommandError] = []
+    for each in (*keys, None):
+        async with asking_with(each, replicas) as asker:
+            try:
+                found = await look(asker)
+            except (DeniedError, CommandError) as error:
+                errors.append(error)
+                if not asker.denials:
+                    break
+            else:
+                if not asker.denials:
+                    return found
+                partial.append(found)
+    if partial:
+        return partial[0]
+    raise errors[0]
 
 
 async def statuses(
     network: Network, replicas: tuple[Address, ...], budget_s: float
 ) -> list[StatusIs]:
     """Return what each replica that answers within `budget_s` says of the cluster."""
-    answers = await asyncio.gather(*(_ask(network, to, budget_s) for to in replicas))
+    answers = await asyncio.gather(*(_ask(network, to, budget_s, {}) for to in replicas))
     return [answer for answer in answers if answer is not None]
 
 
@@ -327,9 +426,15 @@ async def ask_health(cluster: str, budget_s: float) -> Health:
         return await asker.health(cluster, budget_s)
 
 
-async def _ask(network: Network, to: Address, budget_s: float) -> StatusIs | None:
+async def _ask(
+    network: Network, to: Address, budget_s: float, denials: dict[Address, DeniedError]
+) -> StatusIs | None:
+    denials.pop(to, None)
     try:
         answer = await network.ask(to, GetStatus(network.new_request()), budget_s)
+    except DeniedError as error:
+        denials[to] = error
+        return None
     except UnansweredError:
         return None
     return answer if isinstance(answer, StatusIs) else None

@@ -6,6 +6,7 @@ import asyncio
 import io
 import json
 import platform
+import re
 import sys
 import tarfile
 import time
@@ -14,6 +15,7 @@ from pathlib import Path
 
 import click
 
+from corfu.keys import TEXT_PREFIX
 from corfu.lane import native
 
 from .connection import cluster_option, json_option, run
@@ -31,6 +33,8 @@ _COMMANDS = {
 
 _COMMAND_S = 30.0
 _LOG_BYTES = 4 << 20
+_KEY_TEXT = re.compile(TEXT_PREFIX.encode() + rb"[a-z0-9-]+")
+"""No server logs one; but --log may name any file."""
 
 Parts = dict[str, bytes]
 
@@ -56,7 +60,7 @@ Examples:
 
 In it is what `status`, `unit ls`, `sequencer status`, `layout history`, `holes` and `top` say, the
 versions of what runs here, and of each --log the last {_LOG_BYTES >> 20} MiB. There are no records
-in it, but addresses. While nothing answers it is made, too, and says so.
+or keys in it, but addresses. While nothing answers it is made, too, and says so.
 """
 )
 @click.option(
@@ -97,7 +101,16 @@ def bundle(output: Path | None, logs: tuple[Path, ...], as_json: bool, cluster: 
 
 def _about() -> dict[str, object]:
     """Return the versions of all that runs here."""
-    libraries = ("corfu-log", "asyncio-dgram", "cbor2", "xxhash", "msgspec", "uvloop", "zstandard")
+    libraries = (
+        "corfu-log",
+        "asyncio-dgram",
+        "cbor2",
+        "xxhash",
+        "msgspec",
+        "uvloop",
+        "zstandard",
+        "cryptography",
+    )
     found = {each.metadata["Name"].lower(): each.version for each in metadata.distributions()}
     return {
         "python": sys.version,
@@ -111,7 +124,7 @@ def _end_of(log: Path) -> bytes:
     try:
         with log.open("rb") as file:
             file.seek(max(0, log.stat().st_size - _LOG_BYTES))
-            return file.read()
+            return _KEY_TEXT.sub(b"(a key)", file.read())
     except OSError as error:
         raise CommandError(f"{log}: {error.strerror}", Status.LOCAL) from error
 

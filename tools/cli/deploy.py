@@ -6,6 +6,7 @@ import json
 import os
 import re
 import secrets
+import shlex
 import shutil
 import textwrap
 import tomllib
@@ -23,6 +24,7 @@ import msgspec
 
 from corfu.addresses import is_name, parse_address
 from corfu.errors import UsageError
+from corfu.runtime.key_files import write_key_file
 from corfu.runtime.serving import formatting
 from corfu.sequencer.process import format_replica
 from corfu.sequencer.settings import SequencerSettings
@@ -31,9 +33,15 @@ from corfu.storage_units.process import format_unit
 from corfu.storage_units.settings import JOURNAL_MB, UnitSettings
 from corfu.types import Address, Incarnation, ReplicaId, SyncMode, UnitId
 
-from .connection import ask_replicas, json_option, output_option, run
+from .connection import json_option, key_option, output_option, run, with_any_key
 from .failure import CommandError, Status
-from .local_cluster import format_folders, new_bootstrap
+from .local_cluster import (
+    ADMIN_KEY_FILE,
+    CLUSTER_KEY_FILE,
+    format_folders,
+    new_bootstrap,
+    write_first_keys,
+)
 from .tables import counted
 
 # What the file says, and which process is where.
@@ -62,6 +70,7 @@ class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """What the file says.
 
     `together`: units of one chain may share a machine. `image`: what containers are made of.
+    `keys`: whether the cluster requires them; None: no, but nobody has decided that.
     """
 
     machines: dict[str, Machine]
@@ -70,6 +79,7 @@ class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     sync: SyncMode = SyncMode.ALWAYS
     journal_mb: int = 32
     together: bool = False
+    keys: bool | None = None
     image: str = "corfu-log"
     kubernetes: Kubernetes = Kubernetes()
 
@@ -177,11 +187,12 @@ def lines_of(placed: Placed) -> list[str]:
     return found
 
 
-def _as_json(placed: Placed, folder: Path | None) -> dict[str, object]:
+def _as_json(plan: Plan, placed: Placed, folder: Path | None) -> dict[str, object]:
     """Return the same for programs; `folder`: where it was written, None if it was not."""
     return {
         "cluster": placed.cluster,
         "folder": None if folder is None else str(folder),
+        "key": str(folder / ADMIN_KEY_FILE) if folder and plan.keys else None,
         "replicas": [{"id": id_, "address": str(at)} for id_, at in placed.replicas.items()],
         "units": [{"id": id_, "address": str(at)} for id_, at in placed.units.items()],
         "chains": placed.chains,
@@ -237,6 +248,8 @@ def write_for_compose(plan: Plan, placed: Placed, folder: Path) -> None:
     for host in {server.address.host for server in _servers(plan, placed)}:
         text = _template("compose/machine").substitute(words)
         (folder / host / "compose.yaml").write_text(text)
+        # Compose knows no secret that may be missing.
+        (folder / host / CLUSTER_KEY_FILE).touch(0o600)
         _copy(_FILES / "sysctl.d" / "60-corfu.conf", folder / host)
     for server in _servers(plan, placed):
         command = [f"corfu-{server.role}", "start", "/data", *server.options]
@@ -260,6 +273,7 @@ def _format(plan: Plan, placed: Placed, folder: Path) -> None:
     folder.mkdir(parents=True)
     formatted = folder / ".formatted"
     formatted.mkdir()
+    key = write_first_keys(folder) if plan.keys else None
     format_folders(
         formatted,
         sequencers=placed.replicas,
@@ -267,12 +281,16 @@ def _format(plan: Plan, placed: Placed, folder: Path) -> None:
         chains=placed.chains,
         sync=plan.sync,
         journal_mb=plan.journal_mb,
+        key=key,
     )
     for server in _servers(plan, placed):
         data = folder / server.address.host / "data"
         data.mkdir(parents=True, exist_ok=True)
         (formatted / server.name).rename(data / server.name)
     formatted.rmdir()
+    if key is not None:
+        for host in {server.address.host for server in _servers(plan, placed)}:
+            write_key_file(folder / host / CLUSTER_KEY_FILE, key)
 
 
 def _servers(plan: Plan, placed: Placed) -> Iterator[_Server]:
@@ -332,8 +350,14 @@ def write_for_kubernetes(plan: Plan, placed: Placed, folder: Path) -> None:
     Raises:
         OSError: It is there already, or cannot be written.
     """
+    folder.mkdir(parents=True)
+    key = write_first_keys(folder) if plan.keys else None
     bootstrap = new_bootstrap(
-        sequencers=placed.replicas, units=placed.units, chains=placed.chains, sync=plan.sync
+        sequencers=placed.replicas,
+        units=placed.units,
+        chains=placed.chains,
+        sync=plan.sync,
+        key=key,
     )
     words: dict[str, object] = {
         "name": folder.name,
@@ -344,12 +368,13 @@ def write_for_kubernetes(plan: Plan, placed: Placed, folder: Path) -> None:
         "unit_port": UNIT_PORT,
         "bootstrap": textwrap.indent(encode_bootstrap(bootstrap), " " * 4),
         "token": secrets.token_urlsafe(24),
+        "is_open": json.dumps(not plan.keys),
+        "keys_flag": "--require-keys, " if plan.keys else "",
     }
     text = _template("kubernetes/shared").substitute(words)
     for group in _groups(plan, folder.name):
         own = _words(plan, placed, group, _domain(plan, folder.name))
         text += _template("kubernetes/servers").substitute(words | own)
-    folder.mkdir(parents=True)
     (folder / "kubernetes.yaml").write_text(text)
 
 
@@ -433,7 +458,9 @@ class Formatted:
     text: str
 
 
-def format_server(bootstrap: Bootstrap, server: str, folder: Path) -> Formatted:
+def format_server(
+    bootstrap: Bootstrap, server: str, folder: Path, *, required: bool = False
+) -> Formatted:
     """Format the folder of `sequencer-N` or `storage-N`, unless it is; return what was done.
 
     A unit of the bootstrap gets the incarnation that stands there: so nobody has to tell the
@@ -467,6 +494,7 @@ def format_server(bootstrap: Bootstrap, server: str, folder: Path) -> Formatted:
                 incarnation=replica,
                 bootstrap=bootstrap,
                 settings=SequencerSettings(),
+                required=required,
             )
         text = f"formatted {folder}: replica {id_} of cluster {bootstrap.cluster.hex()}"
         return Formatted(done=True, spare=None, text=text)
@@ -479,6 +507,7 @@ def format_server(bootstrap: Bootstrap, server: str, folder: Path) -> Formatted:
             incarnation=incarnation or Incarnation(os.urandom(16)),
             sync=bootstrap.sync,
             settings=UnitSettings(),
+            required=required,
         )
     kind = "a spare" if incarnation is None else "of the first chains"
     text = f"formatted {folder}: unit {id_} of cluster {bootstrap.cluster.hex()}, {kind}"
@@ -491,7 +520,8 @@ def _first_incarnation(bootstrap: Bootstrap, id_: UnitId) -> Incarnation | None:
 
 def _has_begun(bootstrap: Bootstrap) -> bool:
     """Tell whether a replica knows of an epoch: all units of the bootstrap had a folder then."""
-    answers = run(ask_replicas(tuple(each.address for each in bootstrap.replicas), _ASK_S))
+    replicas = tuple(each.address for each in bootstrap.replicas)
+    answers = run(with_any_key(replicas, lambda asker: asker.statuses(replicas, _ASK_S)))
     return any(
         answer.layout.epoch > 0 for answer in answers if answer.layout.cluster == bootstrap.cluster
     )
@@ -528,6 +558,7 @@ Examples:
 cluster.toml:
   chains = 2            # more chains: more appends a second, and more space
   copies = 3            # units of each chain, on as many machines: all but one may fail
+  keys = true           # nobody gets in without a key; yours will be cluster/admin.key
   [machines]
   "10.0.0.1" = {replica = true, units = 3}
   "10.0.0.2" = {replica = true, units = 2}
@@ -578,12 +609,18 @@ def init(file: Path, how: str, output: Path | None, dry_run: bool, as_json: bool
         raise CommandError(f"{file}: {error.strerror}", Status.LOCAL) from error
     except (UsageError, UnicodeDecodeError) as error:
         raise CommandError(f"{file}: {error}", Status.USAGE) from error
+    if plan.keys is None:
+        click.echo(
+            "warning: whoever reaches this cluster can read and delete it: write keys = true "
+            f"at the top of {file}, or keys = false if you mean that",
+            err=True,
+        )
     if not as_json:
         for line in lines_of(placed):
             click.echo(line)
     if dry_run:
         if as_json:
-            click.echo(json.dumps(_as_json(placed, None)))
+            click.echo(json.dumps(_as_json(plan, placed, None)))
         return
     if folder.exists():
         raise CommandError(f"{folder} is there already: nothing was written", Status.LOCAL)
@@ -593,9 +630,20 @@ def init(file: Path, how: str, output: Path | None, dry_run: bool, as_json: bool
         shutil.rmtree(folder, ignore_errors=True)
         raise
     if as_json:
-        click.echo(json.dumps(_as_json(placed, folder)))
-        return
+        click.echo(json.dumps(_as_json(plan, placed, folder)))
+    else:
+        _print_next(plan, placed, how, folder)
+
+
+def _print_next(plan: Plan, placed: Placed, how: str, folder: Path) -> None:
     click.echo(f"written to {folder}: {_NEXT[how].format(folder)}")
+    if plan.keys and how == "kubernetes":
+        click.echo(
+            f"its pods wait for: kubectl -n {plan.kubernetes.namespace} create secret generic "
+            f"{folder.name}-key --from-file=corfu.key={shlex.quote(str(folder / CLUSTER_KEY_FILE))}"
+        )
+    if plan.keys:
+        click.echo(f"export CORFU_KEY={shlex.quote(str(folder.absolute() / ADMIN_KEY_FILE))}")
     click.echo(f"export CORFU_CLUSTER={placed.cluster}")
 
 
@@ -628,10 +676,14 @@ bootstrap does not list become spares, and so do all whose disk is empty once th
 @click.argument("bootstrap", type=click.Path(dir_okay=False, path_type=Path), metavar="BOOTSTRAP")
 @click.argument("server", metavar="ROLE-ID")
 @click.argument("folder", type=click.Path(file_okay=False, path_type=Path), metavar="DIR")
+@click.option("--require-keys", is_flag=True, help="The server serves nobody without a key.")
+@key_option
 @output_option
-def format_(bootstrap: Path, server: str, folder: Path, output: str) -> None:
+def format_(bootstrap: Path, server: str, folder: Path, require_keys: bool, output: str) -> None:
     """Format the folder of one server of a bootstrap, unless it is formatted."""
-    found = format_server(decode_bootstrap(bootstrap.read_text()), server, folder)
+    found = format_server(
+        decode_bootstrap(bootstrap.read_text()), server, folder, required=require_keys
+    )
     if output == "json":
         told = {"server": server, "folder": str(folder)}
         click.echo(json.dumps({**told, "formatted": found.done, "spare": found.spare}))

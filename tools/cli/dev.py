@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import shlex
 import shutil
 import signal
 import subprocess
@@ -18,7 +19,7 @@ import click
 from corfu.health import moment_text
 from corfu.types import SyncMode
 
-from .connection import output_option
+from .connection import output_option, use_key
 from .failure import CommandError, Status
 from .local_cluster import LocalCluster, Shape, open_cluster, set_option
 from .processes import ending, last_line
@@ -35,6 +36,7 @@ Examples:
   corfu dev                               3 replicas, 2 chains of 3 units, data in ./corfu-dev
   corfu dev --data /tmp/log --sync os     faster: acknowledged from the page cache
   corfu dev --spares 2                    a dead unit's place is taken without your doing
+  corfu dev --keys                        nobody gets in without a key; yours is DIR/admin.key
   corfu dev --sequencers 1 --chains 1 --replicas 1
   corfu dev -- python my_program.py       run a program with CORFU_CLUSTER set, then stop
   corfu dev -o json                       for programs: one line of JSON once the cluster serves
@@ -84,6 +86,7 @@ output of each goes to DIR/<role>-<id>.log. With -o json that is what is printed
     metavar="MB",
     help="Length of a unit's journal files, in MiB; an empty unit takes three.  [default: 8]",
 )
+@click.option("--keys", is_flag=True, help="Make a cluster that requires keys (see corfu key).")
 @set_option
 @output_option
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
@@ -96,6 +99,7 @@ def dev(
     spares: int | None,
     sync: str | None,
     journal_mb: int | None,
+    keys: bool,
     settings: tuple[str, ...],
     output: str,
     command: tuple[str, ...],
@@ -109,12 +113,14 @@ def dev(
         "spares": spares,
         "sync": None if sync is None else SyncMode(sync),
         "journal_mb": journal_mb,
+        "keys": keys or None,
     }
     if command and shutil.which(command[0]) is None:
         raise CommandError(f"cannot run {command[0]}: there is no such command", Status.USAGE)
     cluster = open_cluster(
         folder.absolute(), lambda known: _shape(folder, known, _given(asked)), settings
     )
+    use_key(cluster.key)
     try:
         status = asyncio.run(_run(cluster, command, as_json=output == "json"))
     finally:
@@ -130,6 +136,10 @@ def _shape(folder: Path, known: Shape | None, given: dict[str, object]) -> Shape
     """Return the shape to run with: what is there decides, and what was asked for must fit."""
     if known is None:
         return Shape(**given)  # type: ignore[arg-type]
+    if "keys" in given and not known.keys:
+        raise CommandError(
+            f"{folder} holds a cluster made without keys: --keys needs another --data", Status.USAGE
+        )
     for name, value in given.items():
         there = getattr(known, name)
         if there != value:
@@ -218,6 +228,8 @@ def _announce(cluster: LocalCluster, *, quiet: bool) -> None:
     )
     if not quiet:
         click.echo(f"export CORFU_CLUSTER={cluster.cluster}")
+        if cluster.key is not None:
+            click.echo(f"export CORFU_KEY={shlex.quote(str(cluster.key))}")
         click.echo("Ctrl-C stops it")
 
 

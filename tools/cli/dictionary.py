@@ -27,7 +27,7 @@ from corfu.entry import encode_entry, packed_bytes
 from corfu.errors import UsageError
 
 from .appending import CHUNK_BYTES, dictionary_option, split
-from .connection import json_option, output_option, run, timeout_option
+from .connection import json_option, key_option, output_option, run, timeout_option
 from .failure import CommandError, Status
 from .records import InputFile, PlaceArgument, PlaceType
 from .tables import counted, plain_table, table_console
@@ -229,6 +229,7 @@ there may be entries that need it.
     metavar="HOST:PORT,...",
     help="Addresses of the sequencer replicas.",
 )
+@key_option
 @dictionary_option
 @timeout_option
 @json_option

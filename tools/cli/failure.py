@@ -43,7 +43,7 @@ STATUS_HELP = """\
 Exit statuses:
   0    done
   1    a definite no: nothing at that place, not appended, cluster degraded
-  2    wrong usage: an option, an argument or the cluster string
+  2    wrong usage: an option, an argument, the cluster string or the key
   3    no answer in time, and nothing was done
   4    no answer in time, and it may have been done
   5    a local file, folder or port is missing, in use, damaged or full

@@ -3,6 +3,8 @@
     DIR/lock              held while a cluster runs on the folder
     DIR/dev.json          its shape, written once
     DIR/cluster.json      addresses, and how to start each process; while it runs, the process ids
+    DIR/cluster.key       if it has keys: the servers' key, and
+    DIR/admin.key         one for its user
     DIR/sequencer-1/ ...  data folders
     DIR/storage-1/ ...
     DIR/*.log             what each process printed
@@ -33,8 +35,10 @@ import click
 import corfu
 from corfu.config import parse_settings
 from corfu.errors import UnavailableError
+from corfu.keys import ClusterKey
 from corfu.layout import Replica, Unit
 from corfu.runtime.disk import FileDisk
+from corfu.runtime.key_files import write_key_file
 from corfu.sequencer.process import format_replica
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state import Bootstrap
@@ -51,6 +55,24 @@ from .processes import Process, Program, Role, stop_all
 CHAIN_UNITS_MIN = 2
 """Fewest units with which a chain takes appends, unless it was made with fewer."""
 
+CLUSTER_KEY_FILE, ADMIN_KEY_FILE = "cluster.key", "admin.key"
+
+
+def write_first_keys(folder: Path, cluster: ClusterId | None = None) -> ClusterKey:
+    """Draw a cluster key, by default of a new cluster; write it and an admin's key into a folder.
+
+    Raises:
+        OSError: One of the files exists, or cannot be written. Neither was made then.
+    """
+    key = ClusterKey.new(cluster or ClusterId(os.urandom(8)), os.urandom)
+    write_key_file(folder / CLUSTER_KEY_FILE, key)
+    try:
+        write_key_file(folder / ADMIN_KEY_FILE, key.first_admin())
+    except BaseException:
+        (folder / CLUSTER_KEY_FILE).unlink()
+        raise
+    return key
+
 
 def format_folders(
     folder: Path,
@@ -60,16 +82,17 @@ def format_folders(
     chains: Sequence[Sequence[int]],
     sync: SyncMode,
     journal_mb: int,
+    key: ClusterKey | None = None,
 ) -> None:
     """Format one folder for each replica and unit, all of one new cluster.
 
     Units that stand in no chain are spares: the cluster hears of them when they start. Their
-    journal files have `journal_mb` MiB.
+    journal files have `journal_mb` MiB. With `key` it is that key's cluster, and requires keys.
 
     Raises:
         OSError: no space, or a folder cannot be written.
     """
-    bootstrap = new_bootstrap(sequencers=sequencers, units=units, chains=chains, sync=sync)
+    bootstrap = new_bootstrap(sequencers=sequencers, units=units, chains=chains, sync=sync, key=key)
     known = {unit.id: unit.incarnation for unit in bootstrap.units}
     for id_ in map(UnitId, units):
         with _new_disk(folder / f"storage-{id_}") as disk:
@@ -80,6 +103,7 @@ def format_folders(
                 incarnation=known.get(id_) or Incarnation(os.urandom(16)),
                 sync=sync,
                 settings=UnitSettings(journal_file_bytes=journal_mb << 20),
+                required=key is not None,
             )
     for replica in bootstrap.replicas:
         with _new_disk(folder / f"sequencer-{replica.id}") as disk:
@@ -89,6 +113,7 @@ def format_folders(
                 incarnation=replica.incarnation,
                 bootstrap=bootstrap,
                 settings=SequencerSettings(),
+                required=key is not None,
             )
 
 
@@ -98,11 +123,12 @@ def new_bootstrap(
     units: Mapping[int, Address],
     chains: Sequence[Sequence[int]],
     sync: SyncMode,
+    key: ClusterKey | None = None,
 ) -> Bootstrap:
     """Return what a new cluster starts from: each call makes another one."""
     members = {id_ for chain in chains for id_ in chain}
     return Bootstrap(
-        cluster=ClusterId(os.urandom(8)),
+        cluster=ClusterId(os.urandom(8)) if key is None else key.cluster,
         replicas=tuple(
             Replica(ReplicaId(id_), Incarnation(os.urandom(16)), address)
             for id_, address in sequencers.items()
@@ -118,7 +144,7 @@ def new_bootstrap(
     )
 
 
-def format_unit_anew(folder: Path, journal_mb: int) -> None:
+def format_unit_anew(folder: Path, journal_mb: int, *, keys: bool = False) -> None:
     """Replace a unit's data folder by an empty one, as after a change of disks.
 
     The unit keeps its id and its address; what it held is gone, and so is its incarnation. No
@@ -141,6 +167,7 @@ def format_unit_anew(folder: Path, journal_mb: int) -> None:
             incarnation=Incarnation(os.urandom(16)),
             sync=identity.sync,
             settings=UnitSettings(journal_file_bytes=journal_mb << 20),
+            required=keys,
         )
 
 
@@ -178,6 +205,7 @@ class Shape:
     spares: int = 0
     sync: SyncMode = SyncMode.ALWAYS
     journal_mb: int = 8
+    keys: bool = False
 
     def __post_init__(self) -> None:
         if self.sequencers not in (1, 3, 5):
@@ -236,14 +264,16 @@ def server_program(
     return Program(role, id_, address, data, (*enter, sys.executable, "-m", module, *start))
 
 
-async def wait_until_serving(cluster: str, folder: Path, budget_s: float = SERVING_S_MAX) -> None:
+async def wait_until_serving(
+    cluster: str, folder: Path, budget_s: float = SERVING_S_MAX, key: Path | None = None
+) -> None:
     """Wait until a cluster, whose logs are in `folder`, has a leader that answers.
 
     Raises:
         CommandError: not within `budget_s` seconds.
     """
     try:
-        async with corfu.connect(cluster, timeout=budget_s) as log:
+        async with corfu.connect(cluster, timeout=budget_s, key=key) as log:
             await log.tail()
     except UnavailableError as error:
         raise CommandError(
@@ -270,16 +300,22 @@ class LocalCluster:
         """The cluster string."""
         return self.shape.cluster_string()
 
+    @property
+    def key(self) -> Path | None:
+        """The file of an admin's key; None if the cluster has no keys."""
+        return self.folder / ADMIN_KEY_FILE if self.shape.keys else None
+
     def programs(self) -> list[Program]:
         """Return how each process is started, units first: replicas look for them."""
-        more = ("--sequencers", self.cluster, "--journal-mb", str(self.shape.journal_mb))
+        key = ("--key", str(self.folder / CLUSTER_KEY_FILE)) if self.shape.keys else ()
+        more = ("--sequencers", self.cluster, "--journal-mb", str(self.shape.journal_mb), *key)
         storage = [
             server_program(self.folder, "storage", id_, address, more)
             for id_, address in self.shape.unit_addresses().items()
         ]
         chosen = tuple(word for text in self._settings for word in ("--set", text))
         sequencers = [
-            server_program(self.folder, "sequencer", id_, address, chosen)
+            server_program(self.folder, "sequencer", id_, address, chosen + key)
             for id_, address in self.shape.sequencer_addresses().items()
         ]
         return storage + sequencers
@@ -343,7 +379,7 @@ class LocalCluster:
         Raises:
             CommandError: not within `budget_s` seconds.
         """
-        await wait_until_serving(self.cluster, self.folder, budget_s)
+        await wait_until_serving(self.cluster, self.folder, budget_s, self.key)
 
     def process(self, role: Role, id_: int) -> Process:
         """Return the newest process of this role and id; raises KeyError."""
@@ -365,7 +401,7 @@ class LocalCluster:
         """Give a unit whose process has ended an empty folder, as after a change of disks."""
         assert process.status is not None
         folder, journal_mb = process.program.data, self.shape.journal_mb
-        await asyncio.to_thread(format_unit_anew, folder, journal_mb)
+        await asyncio.to_thread(format_unit_anew, folder, journal_mb, keys=self.shape.keys)
 
     def deaths(self) -> list[Process]:
         """Return each process that has ended by itself, once."""
@@ -400,6 +436,7 @@ class LocalCluster:
         }
         return {
             "cluster": self.cluster,
+            **({} if self.key is None else {"key": str(self.key)}),
             "processes": [
                 {
                     "role": program.role,
@@ -505,6 +542,8 @@ def _format(folder: Path, shape: Shape) -> None:
     for path in folder.iterdir():
         if path.is_dir() and path.name.startswith(("sequencer-", "storage-")):
             shutil.rmtree(path)
+        elif path.name in (CLUSTER_KEY_FILE, ADMIN_KEY_FILE):
+            path.unlink()
     stored = {"format": FORMAT, "formatted": False, "shape": asdict(shape)}
     _write_json(folder / "dev.json", stored)
     format_folders(
@@ -514,6 +553,7 @@ def _format(folder: Path, shape: Shape) -> None:
         chains=shape.chain_units(),
         sync=shape.sync,
         journal_mb=shape.journal_mb,
+        key=write_first_keys(folder) if shape.keys else None,
     )
     _write_json(folder / "dev.json", {**stored, "formatted": True})
 

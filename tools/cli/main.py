@@ -34,6 +34,7 @@ SECTIONS: dict[str, dict[str, str]] = {
     "Cluster": {
         "dev": "corfu.tools.cli.dev:dev",
         "deploy": "corfu.tools.cli.deploy:deploy",
+        "key": "corfu.tools.cli.key:key",
         "status": "corfu.tools.cli.status:status",
         "alive": "corfu.tools.cli.alive:alive",
         "top": "corfu.tools.cli.top:top",

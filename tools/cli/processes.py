@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
+from corfu.runtime.key_files import KEY_VARIABLE
 from corfu.types import Address
 
 from .failure import CommandError, Status
@@ -64,6 +65,8 @@ class Process:
             self._popen = subprocess.Popen(  # noqa: S603 - our own command line
                 program.argv,
                 stdin=subprocess.DEVNULL,
+                # The key of who starts a server is not the server's.
+                env={**os.environ, KEY_VARIABLE: ""},
                 stdout=log,
                 stderr=subprocess.STDOUT,
                 # Its own session: Ctrl-C at the terminal reaches us alone, and we stop it in order.

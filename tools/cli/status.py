@@ -6,7 +6,7 @@ import asyncio
 import json
 import sys
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 import click
@@ -23,20 +23,23 @@ from corfu.health import (
     with_slow,
 )
 from corfu.layout import GoalStatus
+from corfu.messages import KeysAre
 from corfu.types import Address, UnitId
 
 from .connection import (
     COMMIT_US,
     STATUS_TIMEOUT_S,
     Asker,
-    asking,
     cluster_option,
     output_option,
+    own_key,
     run,
     timeout_option,
+    with_any_key,
 )
 from .failure import Status
 from .goals import goal_as_json
+from .key_status import key_lines, keys_json
 from .tables import gigabytes, place_text, plain_table, table_console
 
 if TYPE_CHECKING:
@@ -48,6 +51,11 @@ Compiled = Mapping[Address, bool]
 Left = tuple[Departure, float | None]
 """A unit that left and has not come back, and when; None if nobody knows."""
 
+_ASKED_PLAINLY = (
+    "a replica does not take your key, so this was asked without one, and could be forged: "
+    "if all servers have cluster.key by now, check your key"
+)
+
 
 @dataclass(frozen=True, slots=True)
 class Shown:
@@ -58,6 +66,7 @@ class Shown:
     answer_s: Mapping[Address, float]
     commit_s: Mapping[Address, float]
     left: tuple[Left, ...]
+    keys: KeysAre | None
 
 
 @click.command(
@@ -68,8 +77,9 @@ Examples:
   corfu status -o json | python -m json.tool
 
 Each line that begins with "degraded" or "note" ends with what to do about it. Exit status:
-0 healthy, also with notes, 1 degraded (a replica or unit is down, or no leader), 2 wrong usage,
-3 no replica answers. The tail shown is the leader's own word, not confirmed by a majority.
+0 healthy, also with notes, 1 degraded (a replica or unit is down, or no leader), 2 wrong usage
+or key, 3 no replica answers. The tail shown is the leader's own word, not
+confirmed by a majority.
 """
 )
 @cluster_option
@@ -77,7 +87,10 @@ Each line that begins with "degraded" or "note" ends with what to do about it. E
 @output_option
 def status(cluster: str, timeout: float, output: str) -> None:
     """Show the leader, the chains, the tail, and what needs attention."""
-    look = run(_look(cluster, min(timeout, STATUS_TIMEOUT_S)))
+    budget_s = min(timeout, STATUS_TIMEOUT_S)
+    look = run(
+        with_any_key(parse_addresses(cluster), lambda asker: _look(asker, cluster, budget_s))
+    )
     if output == "json":
         click.echo(json.dumps(as_json(look), indent=2))
     else:
@@ -85,23 +98,25 @@ def status(cluster: str, timeout: float, output: str) -> None:
     sys.exit(Status.NO if look.health.problems else Status.OK)
 
 
-async def _look(cluster: str, budget_s: float) -> Shown:
-    async with asking(parse_addresses(cluster)) as asker:
-        health = await asker.health(cluster, budget_s)
-        replicas = [each.address for each in health.replicas if each.answer is not None]
-        units = [each.address for each in health.best.units if is_up(each)]
-        servers = [*replicas, *units]
-        compiled, refused = await asyncio.gather(asker.compiled(servers), asker.refused(servers))
-        answer_s, counts, left, health = await asyncio.gather(
-            asker.answer_times(units),
-            asker.counts(servers),
-            missed(asker, health, budget_s),
-            asker.with_old(health),
-        )
-        commit_s = {to: us / 1e6 for to in units if (us := counts.get(to, {}).get(COMMIT_US))}
-        health = with_filling(health, counts)
-        health = with_slow(with_refused(health, refused), answer_s, commit_s)
-        return Shown(health, compiled, answer_s, commit_s, left)
+async def _look(asker: Asker, cluster: str, budget_s: float) -> Shown:
+    health = await asker.health(cluster, budget_s)
+    replicas = [each.address for each in health.replicas if each.answer is not None]
+    units = [each.address for each in health.best.units if is_up(each)]
+    servers = [*replicas, *units]
+    compiled, refused = await asyncio.gather(asker.compiled(servers), asker.refused(servers))
+    answer_s, counts, left, keys, health = await asyncio.gather(
+        asker.answer_times(units),
+        asker.counts(servers),
+        missed(asker, health, budget_s),
+        asker.keys(health),
+        asker.with_old(health),
+    )
+    commit_s = {to: us / 1e6 for to in units if (us := counts.get(to, {}).get(COMMIT_US))}
+    health = with_filling(health, counts)
+    health = with_slow(with_refused(health, refused), answer_s, commit_s)
+    if asker.key is None and own_key() is not None:
+        health = replace(health, remarks=(*health.remarks, _ASKED_PLAINLY))
+    return Shown(health, compiled, answer_s, commit_s, left, keys)
 
 
 async def missed(asker: Asker, health: Health, budget_s: float) -> tuple[Left, ...]:
@@ -182,6 +197,7 @@ def as_json(look: Shown) -> dict[str, object]:
             goal_as_json(record) for record in best.goals if record.status is GoalStatus.ACTIVE
         ],
         "drained": list(best.drained),
+        "keys": None if look.keys is None else keys_json(look.keys),
     }
 
 
@@ -197,6 +213,8 @@ def _print(look: Shown) -> None:
     )
     console.print(_replica_table(health, compiled))
     console.print(_unit_table(health, compiled))
+    for line in () if look.keys is None else key_lines(look.keys):
+        console.print(f"keys: {line}", soft_wrap=True, emoji=False)
     for record in best.goals:
         if record.status is GoalStatus.ACTIVE:
             console.print(f"under way: {record.goal}", style="yellow", soft_wrap=True)

@@ -38,7 +38,7 @@ from corfu.addresses import parse_addresses
 from corfu.errors import CorfuError
 from corfu.health import leader_of
 from corfu.tools.cli.appending import Lines, Totals, append_batches, groups
-from corfu.tools.cli.connection import ask_replicas
+from corfu.tools.cli.connection import ask_replicas, use_key
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.cli.local_cluster import LocalCluster, Shape, free_base_port, open_cluster
 from corfu.tools.cli.processes import Process, dying_with_us, last_line
@@ -285,6 +285,7 @@ def show() -> None:
 def _with_cluster(folder: Path, body: Callable[[LocalCluster], Status]) -> Status:
     base_port = free_base_port(Shape().sequencers + len(Shape().unit_addresses()))
     cluster = open_cluster(folder, lambda _: Shape(base_port=base_port))
+    use_key(cluster.key)
     try:
         return body(cluster)
     finally:

@@ -11,6 +11,7 @@ from corfu.link.transfer import (
     FRAGMENT_ACK,
     FRAGMENT_PROBE,
     GREETING,
+    REFUSAL,
     FragmentProbe,
     encode_probe,
 )
@@ -28,6 +29,7 @@ def test_greeting_and_answer_are_those_of_the_link():
     probe = encode_probe(FragmentProbe(GREETING, 1))
     assert frame(FRAGMENT_PROBE, probe) == alive.GREETING
     assert frame(FRAGMENT_ACK, b"").startswith(alive.ANSWER)
+    assert frame(REFUSAL, b"").startswith(alive.REFUSAL)
 
 
 @pytest.mark.parametrize("listens", [True, False])

@@ -9,6 +9,7 @@ import pytest
 import yaml
 
 from corfu.errors import UsageError
+from corfu.runtime.key_files import find_cluster_keys, find_key
 from corfu.sequencer import server as sequencer
 from corfu.sequencer.state import decode_bootstrap
 from corfu.storage_units import server as storage
@@ -112,6 +113,35 @@ def manifests(tmp_path_factory):
 
 def of_kind(manifests, kind):
     return {each["metadata"]["name"]: each for each in manifests if each["kind"] == kind}
+
+
+@pytest.mark.parametrize("keys", ["true", "false"])
+def test_compose_gives_servers_the_cluster_key_or_none(tmp_path, monkeypatch, keys):
+    machine = '[machines]\n"10.0.0.1" = {replica = true, units = 1}'
+    plan, folder = (
+        plan_of(f"keys = {keys}\ncopies = 1\njournal_mb = 4\n{machine}"),
+        tmp_path / "log",
+    )
+    write_for_compose(plan, place(plan), folder)
+    compose = yaml.safe_load((folder / "10.0.0.1" / "compose.yaml").read_text())
+    service = compose["services"]["storage-1"]
+    assert service["environment"]["CREDENTIALS_DIRECTORY"] == "/run/secrets"
+    (name,) = service["secrets"]
+    mounted = (folder / "10.0.0.1" / compose["secrets"][name]["file"]).rename(tmp_path / name)
+    assert mounted.stat().st_mode & 0o777 == 0o600
+    monkeypatch.setenv("CREDENTIALS_DIRECTORY", str(tmp_path))
+    admins = [find_key(folder / "admin.key")] if plan.keys else []
+    assert [each.first_admin() for each in find_cluster_keys()] == admins
+
+
+def test_pods_of_a_cluster_with_keys_wait_for_a_secret_that_is_in_no_manifest(tmp_path):
+    plan, folder = plan_of("keys = true" + THREE), tmp_path / "clicks"
+    write_for_kubernetes(plan, pods(plan, "clicks"), folder)
+    text = (folder / "kubernetes.yaml").read_text()
+    assert "corfu-key-" not in text
+    assert find_key(folder / "admin.key").cluster.hex() in text
+    assert text.count("secretName: clicks-key, optional: false") == 4
+    assert text.count("format, --require-keys,") == 4
 
 
 def test_manifests_are_what_kubernetes_takes(manifests):

@@ -1,0 +1,443 @@
+"""`corfu key`: make keys, list them, require them, revoke them."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import stat
+import sys
+from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+import click
+
+from corfu.addresses import parse_addresses
+from corfu.client.directory import checked_name
+from corfu.client.keys import KeyAdmin
+from corfu.errors import AccessError, UnavailableError, UsageError
+from corfu.keys import CLUSTER_KEYS_MAX, ClusterKey, Role, parse_key, role_of, show_key_name
+from corfu.messages import KeysAre, KeysChanged
+from corfu.runtime.key_files import find_cluster_keys, write_key_file
+from corfu.types import ClusterId
+
+from .connection import (
+    STATUS_TIMEOUT_S,
+    Command,
+    Result,
+    asking_with,
+    cluster_option,
+    output_option,
+    own_key,
+    run,
+    timeout_option,
+    warn,
+)
+from .failure import CommandError, Status, text_of
+from .goals import Wishes, opened
+from .key_status import ago_text, has_keys, key_lines, key_state, keys_json, listed_json
+from .local_cluster import ADMIN_KEY_FILE, CLUSTER_KEY_FILE, write_first_keys
+from .records import answer, on_terminal
+from .tables import plain_table, table_console
+
+Order = Callable[[KeyAdmin, float, bool], Awaitable[KeysChanged]]
+"""Is given the deadline, and whether it is a dry run."""
+
+_dry_run_option = click.option("--dry-run", is_flag=True, help="Print the plan, and do nothing.")
+_yes_option = click.option("--yes", is_flag=True, help="Do not ask, on a terminal either.")
+
+
+def _order_options(command: Command) -> Command:
+    return _dry_run_option(cluster_option(timeout_option(output_option(command))))
+
+
+@click.group(
+    epilog="""\
+\b
+Examples:
+  corfu key init                             cluster.key for every server, admin.key for you
+  export CORFU_KEY=$PWD/admin.key            once the servers were restarted with theirs
+  corfu key create writer shop > shop.key    one file for each program
+  corfu key require                          from now on nobody gets in without a key
+  corfu key revoke shop                      that file was lost
+
+corfu status tells the next step. On a server, cluster.key works in place of admin.key.
+"""
+)
+def key() -> None:
+    """Decide who may read, append and administer; encrypt all traffic."""
+
+
+# Cluster keys: these two commands only write files.
+
+
+@key.command(
+    epilog="""\
+\b
+Examples:
+  corfu key init                  for the running cluster of CORFU_CLUSTER
+  corfu key init ~/keys/clicks    the same, into that folder
+  corfu key init --new            for a cluster that is yet to be formatted
+
+A cluster key fits one cluster only. This changes nothing in the cluster, and replaces no file.
+"""
+)
+@click.argument(
+    "folder", type=click.Path(file_okay=False, path_type=Path), default=".", metavar="[DIR]"
+)
+@click.option(
+    "--cluster",
+    envvar="CORFU_CLUSTER",
+    show_envvar=True,
+    metavar="HOST:PORT,...",
+    help="Addresses of the sequencer replicas.",
+)
+@click.option("--new", is_flag=True, help="For a new cluster; the default if none is named.")
+@_dry_run_option
+@timeout_option
+@output_option
+def init(
+    folder: Path, cluster: str | None, new: bool, dry_run: bool, timeout: float, output: str
+) -> None:
+    """Write cluster.key for the servers, and admin.key for you."""
+    file, admin = folder / CLUSTER_KEY_FILE, folder / ADMIN_KEY_FILE
+    for each in (file, admin):
+        _require_absent(each)
+    id_ = None if new or not cluster else run(_id_of_keyless(cluster, timeout))
+    made = None
+    if not dry_run:
+        folder.mkdir(0o700, parents=True, exist_ok=True)
+        made = write_first_keys(folder, id_)
+    create = "corfu key create writer NAME > NAME.key, for each program"
+    if id_ is None:
+        whose = "a new cluster (a running one would refuse them: name it with --cluster)"
+        steps = [f"give --key {file} to bootstrap, format and start", _export(admin), create]
+    else:
+        whose = f"cluster {id_.hex()}"
+        steps = [*_hand_out(file), _export(admin), create, "corfu key require"]
+    done = f"{'would write' if dry_run else 'wrote'} {file} and {admin} for {whose}"
+    _report_files(done, steps, made, file, admin, output)
+
+
+async def _id_of_keyless(cluster: str, timeout_s: float) -> ClusterId:
+    """Return the id of a running cluster, unless it has keys."""
+    advice = "use the cluster.key of its servers; corfu key rotate adds another to that file"
+    refusal = CommandError(f"this cluster has keys already: {advice}", Status.NO)
+    async with asking_with(None, parse_addresses(cluster)) as asker:
+        try:
+            health = await asker.health(cluster, min(timeout_s, STATUS_TIMEOUT_S))
+        except AccessError as error:
+            raise refusal from error
+        found = await asker.keys(health)
+    if found is not None and has_keys(found):
+        raise refusal
+    return health.best.layout.cluster
+
+
+@key.command(
+    epilog="""\
+\b
+Examples:
+  corfu key rotate                           adds a line to ./cluster.key
+  corfu key rotate /etc/corfu/cluster.key    on one server; copy the file to the others
+
+Run it once, not on each server. It writes a new admin's key beside the file, and prints the steps
+that follow. All keys work on until you revoke the old cluster key.
+"""
+)
+@click.argument("file", type=click.Path(dir_okay=False, path_type=Path), default=CLUSTER_KEY_FILE)
+@_dry_run_option
+@output_option
+def rotate(file: Path, dry_run: bool, output: str) -> None:
+    """Add another cluster key to cluster.key, to replace the old one."""
+    known = find_cluster_keys(file, warn)
+    if len(known) == CLUSTER_KEYS_MAX:
+        raise CommandError(
+            f"{file} is full: remove the revoked cluster keys, its first lines", Status.NO
+        )
+    made = None if dry_run else ClusterKey.new(known[0].cluster, os.urandom)
+    admin = file.with_name(f"admin-{'ID' if made is None else made.id.hex()}.key")
+    if made is not None:
+        write_key_file(admin, made.first_admin())
+        try:
+            write_key_file(file, made, append=True)
+        except OSError:
+            admin.unlink()
+            raise
+    steps = [
+        *_hand_out(file),
+        _export(admin),
+        "corfu key create, with the same name, for each key that corfu key ls marks as old",
+        f"corfu key revoke {known[-1].id.hex()}",
+    ]
+    done = (
+        f"added {made} to {file}, and wrote" if made else f"would add a line to {file}, and write"
+    )
+    _report_files(f"{done} {admin}", steps, made, file, admin, output)
+
+
+def _hand_out(file: Path) -> list[str]:
+    return [
+        f"copy {file} to each server: as /etc/corfu/cluster.key for systemd, else give it --key",
+        "restart the servers one by one; corfu status says which are left",
+    ]
+
+
+def _export(file: Path) -> str:
+    return f"export CORFU_KEY={shlex.quote(str(file.absolute()))}"
+
+
+def _require_absent(file: Path) -> None:
+    if os.path.lexists(file):
+        raise CommandError(f"{file} is there already: nothing was written", Status.LOCAL)
+
+
+def _report_files(
+    done: str, steps: list[str], made: ClusterKey | None, file: Path, admin: Path, output: str
+) -> None:
+    told = {
+        "dry_run": made is None,
+        "cluster_id": None if made is None else made.cluster.hex(),
+        "cluster_key": None if made is None else made.id.hex(),
+        "cluster_key_file": str(file),
+        "admin_key_file": str(admin),
+        "next": steps,
+    }
+    click.echo(json.dumps(told) if output == "json" else f"{done}\nnext:\n{_numbered(steps)}")
+
+
+def _numbered(steps: Sequence[str]) -> str:
+    return "\n".join(f"  {number}. {step}" for number, step in enumerate(steps, 1))
+
+
+# What an admin asks of the leader.
+
+
+@key.command(
+    epilog="""\
+\b
+Examples:
+  corfu key create writer shop > shop.key    then CORFU_KEY=shop.key, or connect(key="shop.key")
+  corfu key create reader reports            on a terminal: writes reports.key
+  corfu key create admin ops --file ops.key
+
+\b
+Roles:
+  reader    reads, is a member of groups, sees the status
+  writer    also appends, fills holes and creates streams
+  admin     also trims, changes the cluster and manages keys
+
+A key is handed out once. Only its owner can read the file.
+"""
+)
+@click.argument("role", type=click.Choice(["reader", "writer", "admin"]))
+@click.argument("name")
+@click.option(
+    "--file",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="A new file for the key.  [default: the standard output; on a terminal NAME.key]",
+)
+@_order_options
+def create(role: str, name: str, file: Path | None, **options: Any) -> None:
+    """Make a key for one program or person."""
+    wishes = Wishes(undo=False, no_wait=False, **options)
+    checked_name(name, "key")
+    if file is None and sys.stdout.isatty():
+        file = Path(f"{name}.key")
+    if file is not None:
+        _require_absent(file)
+        if not os.access(file.parent, os.W_OK):
+            raise CommandError(f"cannot write into {file.parent}: no key was made", Status.LOCAL)
+
+    def order(admin: KeyAdmin, deadline: float) -> Awaitable[KeysChanged]:
+        return admin.create(Role[role.upper()], name, deadline, dry_run=wishes.dry_run)
+
+    if wishes.dry_run:
+        plan = _ask(wishes, order)
+        click.echo(json.dumps(_as_json(plan, wishes)) if wishes.json else _plan_text(plan))
+        return
+    again = f"corfu key revoke {name}, and create it again"
+    done = _give(wishes, order, f"if corfu key ls shows the key: {again}")
+    made = parse_key(done.key)
+    told = {**_as_json(done, wishes), "name": name, "role": role, "id": show_key_name(made.name)}
+    try:
+        if file is None:
+            _print_secret(json.dumps({**told, "key": done.key}) if wishes.json else done.key)
+        else:
+            write_key_file(file, made)
+    except OSError as error:
+        why = f"the key was made, but not saved ({text_of(error)}): {again}"
+        raise CommandError(why, Status.LOCAL) from error
+    if file is not None:
+        text = f"wrote the {role} key {name} to {file}"
+        click.echo(json.dumps({**told, "file": str(file)}) if wishes.json else text)
+    for warning in done.warnings:
+        warn(warning)
+
+
+def _print_secret(text: str) -> None:
+    """Print it; if that is into a file, close the file to others first: a shell does not."""
+    if stat.S_ISREG(os.fstat(sys.stdout.fileno()).st_mode):
+        try:
+            os.fchmod(sys.stdout.fileno(), 0o600)
+        except OSError as error:
+            warn(f"others may be able to read the key's file: chmod failed: {error.strerror}")
+    click.echo(text)
+
+
+@key.command(
+    epilog="""\
+\b
+Examples:
+  corfu key ls
+  corfu key ls -o json
+
+An "old" key stops working when the old cluster key is revoked: create it again, with the same name.
+Servers forget whom they have heard when they restart.
+"""
+)
+@cluster_option
+@timeout_option
+@output_option
+def ls(**options: Any) -> None:
+    """List the keys: name, role, and when and where each was last heard."""
+    wishes = Wishes(dry_run=False, undo=False, no_wait=False, **options)
+    found = _ask(wishes, KeyAdmin.list)
+    if wishes.json:
+        click.echo(json.dumps({**keys_json(found), "keys": listed_json(found)}))
+    else:
+        _print_keys(found)
+
+
+def _print_keys(found: KeysAre) -> None:
+    table = plain_table("name", "role", "state", "last heard", "from", "made by", "id")
+    for each in found.keys:
+        use = each.last_use
+        heard = ("", "") if use is None else (ago_text(use.ago_s), use.address.host)
+        role, state = str(role_of(each.name)), key_state(each, found)
+        table.add_row(each.label, role, state, *heard, each.maker, show_key_name(each.name))
+    table_console().print(table, emoji=False)
+    for line in key_lines(found):
+        click.echo(f"keys: {line}")
+
+
+@key.command(
+    epilog="""\
+\b
+Examples:
+  corfu key require --dry-run    whom it would lock out
+  corfu key require              on a terminal it asks first, if that is anybody
+  corfu key require --undo       let programs without a key in again
+
+Until keys are required they protect nothing, and servers talk to each other unencrypted.
+"""
+)
+@click.option("--undo", is_flag=True, help="Let programs without a key in again.")
+@_yes_option
+@_order_options
+def require(yes: bool, **options: Any) -> None:
+    """Have all servers refuse programs that have no key."""
+    wishes = Wishes(no_wait=False, **options)
+    _act(
+        lambda admin, deadline, dry: admin.require(deadline, undo=wishes.undo, dry_run=dry),
+        wishes,
+        "the cluster is open to all" if wishes.undo else "keys are required",
+        yes=yes,
+    )
+
+
+@key.command(
+    epilog="""\
+\b
+Examples:
+  corfu key revoke shop              that key alone stops working
+  corfu key revoke shop --undo
+  corfu key revoke 1a2b3c4d          an old cluster key, and all keys made under it
+
+No key can revoke itself: use another admin's, or cluster.key.
+"""
+)
+@click.argument("name")
+@click.option("--undo", is_flag=True, help="Accept the key again.")
+@_yes_option
+@_order_options
+def revoke(name: str, yes: bool, **options: Any) -> None:
+    """Have all servers refuse a key."""
+    wishes = Wishes(no_wait=False, **options)
+    _act(
+        lambda admin, deadline, dry: admin.revoke(name, deadline, undo=wishes.undo, dry_run=dry),
+        wishes,
+        f"{name} is {'accepted' if wishes.undo else 'revoked'}",
+        yes=yes,
+    )
+
+
+def _act(order: Order, wishes: Wishes, outcome: str, *, yes: bool) -> None:
+    """Print the plan, ask if it warns of something, and give the order."""
+    plan = done = _ask(wishes, lambda admin, deadline: order(admin, deadline, True))
+    asks = bool(plan.steps and plan.warnings) and not (yes or wishes.dry_run) and on_terminal()
+    if asks or not wishes.json:
+        click.echo(_plan_text(plan), err=wishes.json)
+    if asks and answer("Go on? [y/N]").lower() not in ("y", "yes"):
+        raise CommandError("not confirmed: nothing was changed", Status.NO)
+    if not wishes.dry_run:
+        advice = "it may have been done; the same command makes sure"
+        done = _give(wishes, lambda admin, deadline: order(admin, deadline, False), advice)
+    if wishes.json:
+        click.echo(json.dumps(_as_json(done, wishes)))
+    elif not wishes.dry_run:
+        click.echo(f"done: {outcome}")
+        if done.pending:
+            click.echo(
+                f"note: not yet confirmed by {', '.join(done.pending)}: the leader keeps trying"
+            )
+
+
+def _ask(wishes: Wishes, call: Callable[[KeyAdmin, float], Awaitable[Result]]) -> Result:
+    if own_key() is None:
+        raise CommandError(
+            "this takes an admin's key: give --key FILE, or set CORFU_KEY "
+            "(corfu key init makes the first)",
+            Status.USAGE,
+        )
+
+    async def ask() -> Result:
+        async with opened(wishes) as cluster:
+            try:
+                return await call(KeyAdmin(cluster), cluster.endpoint.now() + wishes.timeout)
+            except AccessError:
+                raise
+            except UsageError as error:
+                raise CommandError(f"refused: {error}", Status.NO) from error
+
+    return run(ask())
+
+
+def _give(
+    wishes: Wishes, order: Callable[[KeyAdmin, float], Awaitable[KeysChanged]], advice: str
+) -> KeysChanged:
+    """Give an order; `advice` is for who does not learn what became of it."""
+    try:
+        return _ask(wishes, order)
+    except KeyboardInterrupt:
+        click.echo(advice, err=True)
+        raise
+    except UnavailableError as error:
+        if error.outcome != "unknown":
+            raise
+        raise CommandError(f"{error}; {advice}", Status.UNKNOWN) from error
+
+
+def _plan_text(plan: KeysChanged) -> str:
+    steps = f"plan:\n{_numbered(plan.steps)}" if plan.steps else "nothing to change"
+    return "\n".join([steps, *(f"warning: {each}" for each in plan.warnings)])
+
+
+def _as_json(done: KeysChanged, wishes: Wishes) -> dict[str, object]:
+    return {
+        "dry_run": wishes.dry_run,
+        "steps": done.steps,
+        "warnings": done.warnings,
+        "pending": done.pending,
+    }
