@@ -31,7 +31,7 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 import corfu
-from corfu.errors import CorfuError, UsageError
+from corfu.errors import AccessError, CorfuError, UsageError
 from corfu.tools.cli.failure import CommandError
 from corfu.tools.cli.reading import last_place, place_before, time_text
 from corfu.tools.cli.records import parse_place, parse_time
@@ -178,7 +178,7 @@ def application(
 
     async def metrics(_request: Request) -> Response:
         looks = await watcher.looks()
-        text = exposition(looks[-1], await watcher.listing())
+        text = exposition(looks[-1], await watcher.listing(), await watcher.keys())
         return Response(text, headers={"content-type": CONTENT_TYPE})
 
     async def live(_request: Request) -> Response:
@@ -233,6 +233,9 @@ def _answering(answer: Answering) -> Answering:
     async def answering(request: Request) -> Response:
         try:
             return await answer(request)
+        except AccessError as error:
+            # The console's key is at fault, not the request.
+            return JSONResponse({"error": str(error)}, 503)
         except (ValueError, UsageError) as error:
             return JSONResponse({"error": str(error)}, 400)
         except (CorfuError, CommandError) as error:

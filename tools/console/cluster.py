@@ -21,9 +21,19 @@ from corfu.addresses import parse_addresses
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError
 from corfu.health import moment_text
+from corfu.keys import AccessKey, Role
 from corfu.layout import Goal, GoalKind, GoalStatus
-from corfu.messages import GroupsAre, GroupSummary, ListGroups, ListStreams, StatusIs, StreamsAre
-from corfu.tools.cli.connection import SERVER_S, STATUS_TIMEOUT_S, TIMEOUT_S, Asker, asking
+from corfu.messages import (
+    GroupsAre,
+    GroupSummary,
+    KeysAre,
+    ListGroups,
+    ListKeys,
+    ListStreams,
+    StatusIs,
+    StreamsAre,
+)
+from corfu.tools.cli.connection import KEYS_S, SERVER_S, STATUS_TIMEOUT_S, TIMEOUT_S, Asker, asking
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.cli.goals import (
     PATIENCE_S,
@@ -36,6 +46,7 @@ from corfu.tools.cli.goals import (
     watch,
 )
 from corfu.tools.cli.group import summary_json
+from corfu.tools.cli.key_status import has_keys, key_lines, listed_json
 from corfu.tools.cli.layout import history_json, remembered
 from corfu.tools.cli.looks import Look, Onlooker, state_of
 from corfu.tools.cli.records import plan_sentence, prefix_sentence, reached_sentence
@@ -46,6 +57,7 @@ from corfu.types import OFFSET_MAX, Address, ClusterId, Offset, ReplicaId
 from .metrics import Listing
 
 _FRESH_S = 0.9
+_KEYS_FRESH_S = 5.0
 
 _SHOWN_MAX = 200
 """So many streams, and groups, are on the page; about so many are asked of the leader a second."""
@@ -62,9 +74,11 @@ class Watcher:
         self._onlooker = Onlooker(cluster)
         self._turn = asyncio.Lock()
         self._opening = asyncio.Lock()
-        self._log: tuple[ClusterId, LogClient] | None = None
+        self._log: tuple[tuple[ClusterId, AccessKey | None], LogClient] | None = None
         self._listing: Listing | None = None
         self._listing_until = 0.0
+        self._keys: KeysAre | None = None
+        self._keys_until = 0.0
 
     async def looks(self) -> tuple[Look, ...]:
         """Return the last looks, ascending, the newest of them less than a second old.
@@ -84,9 +98,31 @@ class Watcher:
         try:
             state = state_of(await self.looks())
             listing = await self.listing()
+            keys = await self.keys()
         except (CommandError, CorfuError) as error:
             return {"error": str(error)}
-        return {**state, "listing": listing and _listing_json(listing, state["trimmed"])}
+        return {
+            **state,
+            "listing": listing and _listing_json(listing, state["trimmed"]),
+            "keys": keys
+            and {"summary": key_lines(keys), "used": has_keys(keys), "listed": listed_json(keys)},
+        }
+
+    async def keys(self) -> KeysAre | None:
+        """Return how far the cluster has keys; if ours is an admin's, also which there are."""
+        async with self._turn:
+            if time.monotonic() >= self._keys_until:
+                asker, health = await self._onlooker.asker(), self._onlooker.looks[-1].health
+                if asker.key is None or asker.key.role < Role.ADMIN:
+                    self._keys = await asker.keys(health)
+                else:
+                    leader = health.leader_address
+                    found = leader and await asker.ask(
+                        leader, ListKeys(asker.new_request()), KEYS_S
+                    )
+                    self._keys = found if isinstance(found, KeysAre) else None
+                self._keys_until = time.monotonic() + _KEYS_FRESH_S
+            return self._keys
 
     async def listing(self) -> Listing | None:
         """Return the streams and groups; None if the leader of the last look does not tell them."""
@@ -108,18 +144,21 @@ class Watcher:
             return history_json(past, await remembered(asker, health))[::-1]
 
     async def log(self) -> LogClient:
-        """Return the log, opened when it is needed first, or when another cluster is there now.
+        """Return the log, opened when it is needed first, or anew for another cluster or key.
 
         Raises:
             CommandError: No replica answers.
             CorfuError: It cannot be opened.
         """
-        now = (await self.looks())[-1].whose
+        whose = (await self.looks())[-1].whose
+        async with self._turn:
+            key = (await self._onlooker.asker()).key
+        now = whose, key
         async with self._opening:
             if self._log is not None and self._log[0] != now:
                 await self._close_log()
             if self._log is None:
-                log = corfu.connect(self.cluster, timeout=STATUS_TIMEOUT_S)
+                log = corfu.connect(self.cluster, timeout=STATUS_TIMEOUT_S, key=key)
                 self._log = now, await log.__aenter__()
             return self._log[1]
 

@@ -8,7 +8,8 @@ import click
 
 from corfu.addresses import parse_address, parse_addresses
 from corfu.errors import UsageError
-from corfu.tools.cli.connection import cluster_option, run
+from corfu.keys import Role
+from corfu.tools.cli.connection import cluster_option, own_key, run
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.types import Address
 
@@ -34,6 +35,9 @@ stands on stderr.
 Whoever may open it reads all records. Where others reach it, it wants a token: the page asks for
 it, or is opened as /?token=TOKEN; a program sends Authorization: Bearer TOKEN. It speaks plain
 HTTP: put a proxy with TLS before it, or use ssh -L.
+
+In a cluster with keys it needs a reader's. With an admin's it also lists the keys, by name, and
+--allow-admin works. Without a token, all users of this machine read through that key.
 """
 )
 @click.option(
@@ -65,6 +69,9 @@ def console(listen: str, token: str | None, allow_admin: bool, cluster: str) -> 
             "--allow-admin lets whoever opens the page change the cluster. Give a --token",
             Status.USAGE,
         )
+    key = own_key()
+    if allow_admin and key is not None and key.role < Role.ADMIN:
+        raise CommandError(f"--allow-admin takes an admin's key, not a {key.role}'s", Status.USAGE)
     run(_serve(cluster, address, token, allow_admin=allow_admin))
 
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from math import isinf
 
 from corfu.health import is_up, may_be_off
-from corfu.messages import GroupSummary, RebuildStatus
+from corfu.messages import GroupSummary, KeysAre, RebuildStatus
 from corfu.tools.cli.chain import chain_units
 from corfu.tools.cli.looks import DROPPED, Look
 
@@ -43,9 +43,13 @@ class Listing:
     groups: tuple[GroupSummary, ...]
 
 
-def exposition(look: Look, listing: Listing | None = None) -> str:
+def exposition(look: Look, listing: Listing | None = None, keys: KeysAre | None = None) -> str:
     """Return all metrics as Prometheus reads them; no `listing`: no leader has told it."""
-    gauges = [*_gauges(look), *_group_gauges(listing, look.health.best.trim_mark)]
+    gauges = [
+        *_gauges(look),
+        *_group_gauges(listing, look.health.best.trim_mark),
+        *_key_gauges(keys),
+    ]
     lines = [line for each in gauges for line in _family(*each, kind="gauge")]
     for counted, (name, meaning) in _COUNTED.items():
         samples = [
@@ -220,6 +224,21 @@ def _group_gauges(listing: Listing | None, trim_mark: int) -> list[tuple[str, st
             "corfu_group_trimmed",
             "Whether a group's lowest cursor is below the trim mark.",
             [(name, each.cursor.offset < trim_mark) for name, each in groups],
+        ),
+    ]
+
+
+def _key_gauges(keys: KeysAre | None) -> list[tuple[str, str, list[Sample]]]:
+    return [
+        (
+            "corfu_keys_required",
+            "Whether programs without a key are refused.",
+            _known(None if keys is None else keys.required),
+        ),
+        (
+            "corfu_keyless_hosts",
+            "Hosts from which servers that have keys have heard a program without one.",
+            _known(None if keys is None else len(keys.keyless)),
         ),
     ]
 

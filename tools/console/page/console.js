@@ -42,6 +42,7 @@ function show(state) {
   showChains(state);
   showOlderChains(state);
   showListing(state.listing);
+  showKeys(state.keys);
   showServers(state);
   if (layout !== `${state.cluster} ${state.epoch}`) {
     showHistory(`${state.cluster} ${state.epoch}`);
@@ -187,6 +188,22 @@ function groupState(group) {
   return group.lag_s >= BEHIND_S ? cell("behind", "late") : cell("keeps up", "good");
 }
 
+function showKeys(keys) {
+  if (keys === null) {
+    $("keys-hint").textContent = "no leader answers: this is what was last known";
+    return;
+  }
+  $("access").hidden = keys.summary[0] === "none";
+  $("keys-hint").textContent = keys.used && !keys.listed.length ? "a console with an admin's key lists them" : "";
+  put($("keys-summary"), ...keys.summary.map((text) =>
+    el("p", { className: text === "required" ? "good" : "late", textContent: text })));
+  $("keys").hidden = !keys.listed.length;
+  put($("keys").tBodies[0], ...keys.listed.map((each) => row(
+    cell(each.name), cell(each.role), cell(each.state, { valid: "good", old: "late", revoked: "bad" }[each.state]),
+    cell(each.heard_ago_s === null ? "" : `${duration(each.heard_ago_s)} ago`),
+    cell(each.heard_from ?? "", "address"), cell(each.made_by ?? ""))));
+}
+
 function showServers(state) {
   const rate = (value) => (value === null ? "" : perSecond(value));
   put($("servers").tBodies[0], ...state.servers.map((each) => row(
@@ -211,7 +228,7 @@ async function showHistory(now) {
     cell(each.reason ?? ""), cell(each.changes.join("; "), "wide"))));
 }
 
-// Keys, the theme, and the connection.
+// Shortcuts, the theme, and the connection.
 
 function theme(name) {
   document.documentElement.dataset.theme = name;
@@ -224,7 +241,7 @@ function view() {
   select.dispatchEvent(new Event("change"));
 }
 
-const KEYS = {
+const SHORTCUTS = {
   "/": () => $("place").focus(), j: () => turn(1), k: () => turn(-1),
   l: () => $("live").click(), t: () => $("theme").click(), v: view,
 };
@@ -235,9 +252,9 @@ document.addEventListener("keydown", (event) => {
     }
     return;
   }
-  if (KEYS[event.key]) {
+  if (SHORTCUTS[event.key]) {
     event.preventDefault();
-    KEYS[event.key]();
+    SHORTCUTS[event.key]();
   }
 });
 $("theme").addEventListener("click", () => theme(document.documentElement.dataset.theme === "dark" ? "light" : "dark"));
