@@ -46,7 +46,7 @@ class Following:
 
     def lose_next(self, text):
         """Lose the next datagram to the follower that has this text; returns a list of it."""
-        schedule, lost = self.world.network._schedule, []
+        schedule, lost = self.world.network.inject, []
 
         def without(source, target, data):
             if target == self.address and text in data and not lost:
@@ -54,7 +54,7 @@ class Following:
             else:
                 schedule(source, target, data)
 
-        self.world.network._schedule = without
+        self.world.network.inject = without
         return lost
 
 

@@ -426,7 +426,7 @@ _KIND_AT = 3
 
 
 def kind_of_datagram(datagram: bytes) -> int | None:
-    """Return the kind of a datagram's first frame."""
+    """Return the kind of a datagram's first frame; of a sealed one, about how long it is."""
     return datagram[_KIND_AT] if len(datagram) > _KIND_AT else None
 
 
@@ -448,7 +448,6 @@ class Nemesis:
 
     def __init__(self, world: World, more: dict[str, Step] | None = None) -> None:
         self._world = world
-        self._more = more or {}
         self._rng = random.Random(f"faults-{world.seed}")  # noqa: S311
         self._tasks: list[asyncio.Task[None]] = []
         self._driver: asyncio.Task[None] | None = None
@@ -460,7 +459,7 @@ class Nemesis:
             **MachineFaults(world).kinds(),
             **NetworkFaults(world).kinds(),
             "rot": self._rot,
-            **self._more,
+            **(more or {}),
         }
 
     def begin(self) -> None:
@@ -498,11 +497,14 @@ class Nemesis:
             await self._free.wait()
             kind = self._rng.choice(options.kinds)
             if (
-                self._more
+                options.members
                 and options.group_kinds
                 and self._rng.random() < options.group_fault_share
             ):
                 kind = self._rng.choice(options.group_kinds)
+            has_key_faults = options.keys != "off" and options.key_kinds
+            if has_key_faults and self._rng.random() < options.key_fault_share:
+                kind = self._rng.choice(options.key_kinds)
             number += 1
             if options.only_faults is not None and number not in options.only_faults:
                 continue

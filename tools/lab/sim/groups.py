@@ -18,6 +18,7 @@ from corfu.client.cluster import Cluster
 from corfu.client.log_client import LogClient
 from corfu.client.words import Talk, Voice
 from corfu.errors import UnavailableError
+from corfu.keys import Role
 from corfu.messages import GROUP_SLOTS, NOBODY, Message, SlotRun, Word, WordHeard
 from corfu.runtime.driver import Driver
 from corfu.sequencer.directory import Directory
@@ -241,7 +242,7 @@ class MemberHost(Voice):
 
     async def run(self, talk: Talk, cluster: Cluster) -> None:
         """See `Voice`."""
-        driver = self._world.open_driver(None)
+        driver = self._world.open_driver(None, self._world.client_key(self._role()))
         self.addresses.append(self._world.client_addresses[-1])
         driver.link.cluster = self._world.cluster
         own = _Overheard(driver, cluster, self)
@@ -252,8 +253,12 @@ class MemberHost(Voice):
             own.close()
             driver.stop()
 
+    def _role(self) -> Role:
+        """Return the least that will do: making the streams takes a writer."""
+        return Role.READER if self._world.options.streams_first else Role.WRITER
+
     async def _open(self) -> LogClient:
-        log, _driver = self._world.open_client(False, self)
+        log, _driver = self._world.open_client(False, self, self._role())
         self.addresses.append(self._world.client_addresses[-1])
         try:
             return await log.open(timeout=5)

@@ -13,6 +13,7 @@ import random
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import asdict, dataclass
+from typing import Protocol
 
 from corfu.types import Address
 
@@ -87,6 +88,18 @@ class Captured:
     data: bytes
 
 
+class Tap(Protocol):
+    """Watches a network."""
+
+    def sent(self, source: Address, target: Address, data: bytes) -> None:
+        """Look at what a process sends, before any fault."""
+        ...
+
+    def arrives(self, source: Address, target: Address, data: bytes, receive: Receive) -> None:
+        """Hand a datagram to its receiver."""
+        ...
+
+
 class SimDatagrams:
     """A `corfu.ports.Datagrams` on the simulated network; made by `SimNetwork.endpoint`."""
 
@@ -148,7 +161,10 @@ class SimDatagrams:
 
     def listen(self, receive: Receive) -> None:
         """Hand every received datagram to `receive`; first those that wait in the buffer."""
+        tap, own = self._network.tap, self._address
         self._receive = receive
+        if tap is not None:
+            self._receive = lambda data, source: tap.arrives(source, own, data, receive)
         # Deliveries run as a part of the listening process, not of the sending one.
         self._context = contextvars.copy_context()
         self._empty_buffer()
@@ -211,12 +227,14 @@ class SimNetwork:
     Attributes:
         settings: In force for what is sent from now on; assign to change them.
         counters: Faults and deliveries so far.
+        tap: To be set before anybody listens.
     """
 
     def __init__(self, loop: VirtualLoop, rng: random.Random, settings: NetworkSettings) -> None:
         self.loop = loop
         self.settings = settings
         self.counters = NetworkCounters()
+        self.tap: Tap | None = None
         self.context = contextvars.Context()
         self._rng = rng
         self._endpoints: dict[Address, SimDatagrams] = {}
@@ -320,7 +338,7 @@ class SimNetwork:
                 again.append(self._rng.choice(old))
         for each in again:
             self.counters.late += 1
-            self._schedule(each.source, each.target, each.data)
+            self.inject(each.source, each.target, each.data)
         return again
 
     # The way of a datagram.
@@ -334,23 +352,26 @@ class SimNetwork:
         if len(data) > settings.datagram_bytes_max:
             counters.oversize += 1
             return
+        if self.tap is not None:
+            self.tap.sent(source, target, data)
         if self._classify is not None:
             self._keep(self._classify(data), source, target, data)
         if settings.loss and random_of() < settings.loss:
             counters.lost += 1
         else:
-            self._schedule(source, target, data)
+            self.inject(source, target, data)
         if settings.duplicate and random_of() < settings.duplicate:
             counters.duplicated += 1
-            self._schedule(source, target, data)
+            self.inject(source, target, data)
         if settings.corrupt and data and random_of() < settings.corrupt:
             counters.corrupted += 1
-            self._schedule(source, target, self._with_flipped_bit(data))
+            self.inject(source, target, self._with_flipped_bit(data))
         if settings.truncate and data and random_of() < settings.truncate:
             counters.truncated += 1
-            self._schedule(source, target, data[: self._rng.randrange(len(data))])
+            self.inject(source, target, data[: self._rng.randrange(len(data))])
 
-    def _schedule(self, source: Address, target: Address, data: bytes) -> None:
+    def inject(self, source: Address, target: Address, data: bytes) -> None:
+        """Let a datagram arrive after the usual delay, whether `source` sent it or not."""
         settings = self.settings
         low, high = settings.delay_s_min, settings.delay_s_max
         if settings.long_delay and self._rng.random() < settings.long_delay:

@@ -71,6 +71,19 @@ GROUP_KINDS = (
     "other_streams",
 )
 
+KEY_KINDS = (
+    "redirected",
+    "from_nowhere",
+    "tampered",
+    "copied_after_restart",
+    "copied_much_later",
+    "client_set_back",
+    "client_cloned",
+    "beyond_role",
+)
+KEY_STEPS = ("reopen", "require", "revoke", "renew")
+KEYS = ("off", "half-way", "open", "on")
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Options:
@@ -170,6 +183,17 @@ class Options:
     group_fault_share: float = 0.7
     """Share of the faults that are of `group_kinds`, where there are members."""
 
+    keys: str = "off"
+    """How a run begins. half-way: some servers have a key, no client has. open: all have one, but
+    none is required. on: required."""
+
+    key_steps: tuple[str, ...] = ()
+    """What an operator does about keys meanwhile, in this order; of `KEY_STEPS`."""
+
+    key_kinds: tuple[str, ...] = KEY_KINDS
+    key_fault_share: float = 0.4
+    """Share of the faults that are of `key_kinds`, where there are keys."""
+
     network: NetworkSettings = field(default_factory=NetworkSettings)
     latency: DiskLatency = field(default_factory=DiskLatency)
     sync: SyncMode = SyncMode.ALWAYS
@@ -181,6 +205,12 @@ class Options:
     datagram_bytes_max: int = 1200
     window_offsets_min: int = 32
     snapshot_slots: int = 64
+
+    def __post_init__(self) -> None:
+        if self.keys not in KEYS:
+            raise ValueError(f"keys is one of {', '.join(KEYS)}")
+        if not set(self.key_steps) <= set(KEY_STEPS):
+            raise ValueError(f"key_steps are of {', '.join(KEY_STEPS)}")
 
     @property
     def workload(self) -> WorkloadOptions:
@@ -243,9 +273,33 @@ PARALLEL_SHARE = 0.7
 STREAM_SHARE, GROUP_SHARE = 0.5, 0.25
 """Share of the seeds with streams, and with groups as well."""
 
+KEYS_SHARES = (0.55, 0.1, 0.1, 0.25)
+"""Share of the seeds for each of `KEYS`."""
+
 
 def draw(seed: int) -> Options:
     """Return the options of a seed: its knobs are as random as its faults."""
+    # Drawn apart: a seed without keys stays what it was before there were any.
+    keys = random.Random(f"keys-{seed}").choices(KEYS, KEYS_SHARES)[0]  # noqa: S311
+    options = draw_without_keys(seed)
+    return options if keys == "off" else with_keys(options, seed, keys)
+
+
+def with_keys(options: Options, seed: int, keys: str) -> Options:
+    """Return the options with keys, their faults, and an operator who changes them."""
+    if options.kinds == RESTORE_KINDS:
+        # Nothing may take another unit away; and an old folder rightly knows only old rules.
+        return replace(options, keys=keys, key_kinds=("redirected", "from_nowhere", "tampered"))
+    rng = random.Random(f"key-steps-{seed}")  # noqa: S311
+    shares = {"reopen": 0.15, "require": 0.3 if keys == "on" else 0.8, "revoke": 0.4, "renew": 0.25}
+    steps = [step for step in KEY_STEPS if rng.random() < shares[step]]
+    rng.shuffle(steps)
+    seconds = max(options.seconds, rng.uniform(0.3, 0.7) * (1 + len(steps)))
+    return replace(options, keys=keys, key_steps=tuple(steps), seconds=seconds)
+
+
+def draw_without_keys(seed: int) -> Options:
+    """Return the options of a seed whose cluster has no keys."""
     options = draw_without_streams(seed)
     rng = random.Random(f"streams-{seed}")  # noqa: S311
     drawn = rng.random()
@@ -565,6 +619,8 @@ def _value(name: str, text: str) -> object:
     default = _DEFAULTS[name]
     if text == DEFAULT:
         return default
+    if name == "keys" and text in KEYS:
+        return text
     try:
         value = json.loads(text)
     except json.JSONDecodeError as error:

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, replace
 from corfu.client.cluster import ClientSettings
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError
+from corfu.keys import Role
 from corfu.layout import GoalStatus
 from corfu.sequencer.process import ReplicaProcess
 from corfu.sequencer.settings import SequencerSettings
@@ -35,9 +36,11 @@ from corfu.types import Incarnation, Offset, UnitId
 from .disk import DiskLatency
 from .faults import Fault, Nemesis, Rotten
 from .groups import GroupFaults, Groups
+from .keys import KeyFaults, KeyOperator
 from .loop import SimulationError
 from .operator import Operator
 from .options import CALM, Options, draw
+from .wiretap import Wiretap
 from .world import Host, RuleBroken, World
 
 GO_ON_S = 10.0
@@ -89,10 +92,16 @@ def simulate(seed: int, options: Options | None = None) -> SeedReport:
 
     recorder = Recorder(lambda: world.loop.now, keep)
     groups = Groups(world, recorder)
-    nemesis = Nemesis(world, GroupFaults(groups).kinds() if options.members else None)
+    kinds = GroupFaults(groups).kinds() if options.members else {}
+    keys = None
+    if options.keys != "off":
+        tap = world.network.tap = Wiretap(world)
+        kinds |= KeyFaults(world, tap).kinds()
+        keys = KeyOperator(world, tap)
+    nemesis = Nemesis(world, kinds)
     problem: str | None = None
     try:
-        world.loop.run(_run(world, nemesis, groups, recorder, history))
+        world.loop.run(_run(world, nemesis, groups, keys, recorder, history))
     except (RuleBroken, FinalLogError, SimulationError) as error:
         problem = f"{type(error).__name__}: {error}"
     except Exception as error:  # noqa: BLE001 - the boundary: whatever escapes is the finding
@@ -119,7 +128,12 @@ def simulate(seed: int, options: Options | None = None) -> SeedReport:
 
 
 async def _run(
-    world: World, nemesis: Nemesis, groups: Groups, recorder: Recorder, history: list[Operation]
+    world: World,
+    nemesis: Nemesis,
+    groups: Groups,
+    keys: KeyOperator | None,
+    recorder: Recorder,
+    history: list[Operation],
 ) -> None:
     loop, options = asyncio.get_running_loop(), world.options
     world.start()
@@ -127,18 +141,13 @@ async def _run(
     if options.streams and options.streams_first:
         await _create_streams(world)
     groups.begin()
-    workloads: list[tuple[Workload, asyncio.Task[None]]] = []
-    for number in range(1, options.clients + 1):
-        ordered = world.rng.random() < options.ordered_share
-        name = f"c{number}"
-        opening = _opening(world, ordered=ordered)
-        workload = Workload(name, opening, recorder, options.workload, world.seed, ordered=ordered)
-        group = world.loop.group(name)
-        workloads.append((workload, group.run(_start, workload.run(), name)))
+    workloads = [_begin_client(world, recorder, n) for n in range(1, options.clients + 1)]
     nemesis.begin()
     operator = Operator(world) if options.goals else None
     if operator is not None:
         operator.begin()
+    if keys is not None:
+        keys.begin()
     await _work(world, history)
     await nemesis.heal()
     try:
@@ -152,9 +161,13 @@ async def _run(
             await asyncio.gather(*(task for _, task in workloads))
             if finishing is not None:
                 await finishing
+            if keys is not None:
+                await keys.finish()
             await groups.finish()
             await _redundancy(world)
             await _healed(nemesis.rotten)
+            if keys is not None:
+                await keys.lock_out()
             if options.minority_stops:
                 await _go_on_without_minority(world, recorder, history)
             final = await _final_log(world)
@@ -172,6 +185,18 @@ async def _run(
     violations = check(history, final, options=known)
     if violations:
         raise RuleBroken("; ".join(str(violation) for violation in violations[:5]))
+
+
+def _begin_client(
+    world: World, recorder: Recorder, number: int
+) -> tuple[Workload, asyncio.Task[None]]:
+    name, work, role = f"c{number}", world.options.workload, Role.ADMIN
+    if world.options.keys != "off" and number > 1:
+        work, role = replace(work, trim_clients=0.0), Role.WRITER
+    ordered = world.rng.random() < world.options.ordered_share
+    opening = _opening(world, role, ordered=ordered)
+    workload = Workload(name, opening, recorder, work, world.seed, ordered=ordered)
+    return workload, world.loop.group(name).run(_start, workload.run(), name)
 
 
 async def _alone(world: World, seconds: float) -> None:
@@ -219,7 +244,7 @@ async def _go_on_without_minority(
     workloads = [
         Workload(
             f"m{number}",
-            _opening(world, ordered=ordered),
+            _opening(world, Role.WRITER, ordered=ordered),
             recorder,
             options,
             world.seed,
@@ -283,9 +308,9 @@ def _went_on(history: list[Operation], client: str, began: float) -> bool:
     )
 
 
-def _opening(world: World, *, ordered: bool) -> Callable[[], Awaitable[LogClient]]:
+def _opening(world: World, role: Role, *, ordered: bool) -> Callable[[], Awaitable[LogClient]]:
     async def opened() -> LogClient:
-        log, _driver, _group = world.client(ordered=ordered)
+        log, _driver, _group = world.client(ordered=ordered, role=role)
         try:
             return await log.open(timeout=5)
         except UnavailableError:
@@ -526,6 +551,8 @@ def _simpler(options: Options) -> Iterator[Callable[[Options], Options]]:
     """Yield ways to make options simpler, those that save most first."""
     plain: dict[str, tuple[object, ...]] = {
         "goals": ((),),
+        "keys": ("off",),
+        "key_steps": ((),),
         "members": (0, 1, 2),
         "groups": (1,),
         "streams": (False,),

@@ -100,6 +100,7 @@ Examples:
   corfu simulate --seeds 1000
   corfu simulate --seeds 100 --start 5000 --jobs 1
   corfu simulate --seeds 1 --start 17 --trace         replay seed 17, with its event list
+  corfu simulate --set keys=on                        or off, half-way, open; else drawn
   corfu simulate --hours 2                            until the time is over
   corfu simulate --shrink 17                          the least of seed 17 that still fails
 

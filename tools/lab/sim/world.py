@@ -21,6 +21,7 @@ from corfu.client.plain import Compiled
 from corfu.client.words import Voice
 from corfu.config import LinkSettings
 from corfu.journal.format import JournalSettings
+from corfu.keys import AccessKey, ClusterKey, Role
 from corfu.lane import native
 from corfu.layout import Replica, Unit
 from corfu.runtime.driver import Driver
@@ -70,6 +71,16 @@ class World:
         self.faults: dict[str, int] = {}
         self.events: list[str] = []
         self.cluster = ClusterId(self.entropy(8))
+        first = None if options.keys == "off" else ClusterKey.new(self.cluster, self.entropy)
+        self.cluster_keys: tuple[ClusterKey, ...] = () if first is None else (first,)
+        self.clients_key = first if options.keys in ("open", "on") else None
+        """What the keys of new clients are derived from; None: they get none."""
+        self.formats_required = options.keys == "on"
+        """Whether new folders begin with keys required."""
+        self.key_at: dict[Address, bytes] = {}
+        """The key name of each program that has one."""
+        self.log_drivers: list[Driver] = []
+        self.host_at: dict[Address, Host] = {}
         self.joining: list[Host] = []
         self._replica_ids = options.replicas
         self.replicas = [self._replica_host(n) for n in range(1, options.replicas + 1)]
@@ -162,10 +173,18 @@ class World:
         """Return the link settings of this run."""
         return LinkSettings(datagram_bytes_max=self.options.datagram_bytes_max)
 
-    def client(self, *, ordered: bool = False) -> tuple[LogClient, Driver, ProcessTasks]:
+    def client_key(self, role: Role) -> AccessKey | None:
+        """Return the key for a new client, if clients get any. Some share theirs."""
+        if self.clients_key is None:
+            return None
+        return self.clients_key.key(role, 2 + len(self.client_addresses) % 3)
+
+    def client(
+        self, *, ordered: bool = False, role: Role = Role.ADMIN
+    ) -> tuple[LogClient, Driver, ProcessTasks]:
         """Make a client, not opened yet, on a machine of its own, and its process group."""
         group = self.loop.group(f"client{len(self.client_addresses) + 1}")
-        log, driver = group.run(self.open_client, ordered)
+        log, driver = group.run(self.open_client, ordered, None, role)
         return log, driver, group
 
     def admin(self) -> tuple[Cluster, ProcessTasks]:
@@ -174,17 +193,20 @@ class World:
         return group.run(self._open_admin), group
 
     def _open_admin(self) -> Cluster:
-        driver = self.open_driver(self.native())
+        key = None if self.clients_key is None else self.clients_key.first_admin()
+        driver = self.open_driver(self.native(), key)
 
         def learn(cluster: ClusterId) -> None:
             driver.link.cluster = cluster
 
         return Cluster(driver, ClientSettings(), self.rng, self.sequencers, learn)
 
-    def open_driver(self, module: ModuleType | None) -> Driver:
+    def open_driver(self, module: ModuleType | None, key: AccessKey | None = None) -> Driver:
         """Open a socket for the process that calls, at a new last of `client_addresses`."""
         net, number = divmod(len(self.client_addresses), 250)
         self.client_addresses.append(Address(f"10.0.{3 + net}.{number + 1}", 7000))
+        if key is not None:
+            self.key_at[self.client_addresses[-1]] = key.name
         return open_endpoint(
             self.network.endpoint(self.client_addresses[-1]),
             cluster=None,
@@ -194,12 +216,17 @@ class World:
             loop=self.loop,
             on_fatal=self.fail,
             native=module,
+            key=key,
         )
 
-    def open_client(self, ordered: bool, voice: Voice | None = None) -> tuple[LogClient, Driver]:
+    def open_client(
+        self, ordered: bool, voice: Voice | None = None, role: Role = Role.ADMIN
+    ) -> tuple[LogClient, Driver]:
         """Make a client, not opened yet, in the process that calls."""
         module = self.native()
-        driver = self.open_driver(module)
+        key = self.client_key(role)
+        driver = self.open_driver(module, key)
+        self.log_drivers.append(driver)
         settings = replace(
             self.options.client,
             ordered=ordered,
@@ -222,8 +249,11 @@ class World:
             sequencers=self.sequencers,
             on_cluster=learn,
             on_close=stop,
-            compiled=None if module is None else Compiled(module, driver, self.link_settings()),
+            compiled=None
+            if module is None or driver._lane is None
+            else Compiled(module, driver, self.link_settings()),
             voice=voice,
+            role=Role.ADMIN if key is None else role,
         )
         return log, driver
 
@@ -253,6 +283,7 @@ class World:
             log=host.say,
             on_fatal=host.fatal,
             native=self.native(),
+            keys=host.keys,
         )
 
     def _build_unit(
@@ -273,6 +304,7 @@ class World:
             on_fatal=host.fatal,
             native=self.native(),
             on_reborn=host.reborn,
+            keys=host.keys,
         )
 
     def wipe(self, host: Host) -> None:
@@ -287,6 +319,7 @@ class World:
             incarnation=Incarnation(self.entropy(16)),
             sync=self.options.sync,
             settings=self._unit_settings(),
+            required=self.formats_required,
         )
 
     def join_replica(self, source: ReplicaCore) -> Replica:
@@ -303,6 +336,7 @@ class World:
             group.state,
             group.core.directory,
             self._sequencer_settings(),
+            required=self.formats_required,
         )
         self.joining.append(host)
         host.start()
@@ -398,6 +432,7 @@ class World:
                 incarnation=unit.incarnation,
                 sync=options.sync,
                 settings=self._unit_settings(),
+                required=self.formats_required,
             )
         for replica, host in zip(replicas, self.replicas, strict=True):
             format_replica(
@@ -406,6 +441,7 @@ class World:
                 incarnation=replica.incarnation,
                 bootstrap=bootstrap,
                 settings=self._sequencer_settings(),
+                required=self.formats_required,
             )
 
 
@@ -482,6 +518,22 @@ class Host:
 
     starts: int = 0
     log: list[str] = field(default_factory=list)
+    keys: tuple[ClusterKey, ...] = ()
+    """What its next process finds in cluster.key."""
+
+    def __post_init__(self) -> None:
+        world = self.world
+        world.host_at[self.address] = self
+        if world.cluster_keys and (world.clients_key is not None or world.rng.random() < 0.5):
+            self.keys = world.cluster_keys
+
+    @property
+    def clock(self) -> float:
+        """The time, as its process reads it."""
+        now = self.world.loop.now
+        return (
+            now if self.group is None or self.group.clock is None else self.group.clock.local(now)
+        )
 
     @property
     def running(self) -> bool:

@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from corfu.client.log_client import LogClient
-from corfu.errors import UnavailableError, UsageError
+from corfu.errors import AccessError, UnavailableError, UsageError
 from corfu.member import Member
 from corfu.messages import GROUP_SLOTS, GetGroup, GroupDone, GroupIs, Message, ResetGroup, SlotRun
 from corfu.streams import StreamRecord
@@ -81,7 +81,9 @@ class MemberWorkload:
             # Nobody answered when it joined, or when it left: the latter is like a crash.
             with suppress(UnavailableError):
                 async with await self._open_log() as log:
-                    await create_streams(log)
+                    # A member with a reader's key relies on others for that.
+                    with suppress(AccessError):
+                        await create_streams(log)
                     await self._take_part(log)
 
     def end(self) -> None:

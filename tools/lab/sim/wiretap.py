@@ -1,0 +1,174 @@
+"""What must hold of every datagram in a run with keys.
+
+It is judged from outside the seal, so alike for both twins: by the bytes on the network, and by
+whether the receiver's count of frames rises.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from corfu.runtime.driver import Driver
+from corfu.types import Address
+
+from .disk import SimDisk
+from .network import Captured, Receive
+from .world import Host, RuleBroken, World
+
+RULES = ("nonce", "plain", "three-times", "tag", "role", "pass", "copy", "revoked")
+"""What the text of a finding begins with."""
+
+PLAIN = b""
+"""Stands for the key name of a datagram that is not sealed."""
+
+COUNTS_S = 120.0
+"""So long after it was sealed a datagram may count, by its receiver's clock."""
+
+_SEALED = b"\xc0\xf5"
+_TO_SERVER, _TO_PROGRAM = 0x10, 0x11
+_QUESTION_AND_REFUSAL = ((241, 81), (242, 76))
+"""Kind and length of the two datagrams that stay plain."""
+
+
+def key_name_of(datagram: bytes) -> bytes:
+    """Return under which key a datagram says it is sealed, or `PLAIN`."""
+    return datagram[5:14] if datagram.startswith(_SEALED) else PLAIN
+
+
+def _key_and_nonce(datagram: bytes) -> bytes:
+    """Return direction, key name and session; then salt and counter."""
+    return datagram[2:3] + datagram[5:22] + datagram[26:36]
+
+
+@dataclass(slots=True)
+class _Original:
+    """A sealed datagram as it left; `start` and `clock` are those of the server it was for."""
+
+    data: bytes
+    source: Address
+    target: Address
+    start: int
+    clock: float
+    counted: bool = False
+
+
+class Wiretap:
+    """Sees all that is sent and all that arrives.
+
+    Attributes:
+        listeners: Each is handed what is sent, before the network takes it.
+        overreaching: Programs that send only what their role does not allow.
+    """
+
+    def __init__(self, world: World) -> None:
+        self.listeners: list[Callable[[Captured], None]] = []
+        self.overreaching: set[Address] = set()
+        self._world = world
+        self._originals: dict[bytes, _Original] = {}
+        self._refusing: dict[tuple[Address, bytes], SimDisk] = {}
+        self._allowance: dict[Address, int] = {}
+
+    def expect_refusal(self, host: Host, name: bytes) -> None:
+        """From now on, while it has this disk, a server refuses a key, cluster key or `PLAIN`."""
+        self._refusing[host.address, name] = host.disk
+
+    def allow(self, name: bytes) -> None:
+        """End `expect_refusal` for all servers."""
+        self._refusing = {key: disk for key, disk in self._refusing.items() if key[1] != name}
+
+    def send_from_nowhere(self, datagram: Captured) -> None:
+        """Send a copy from a new address, which answers nothing."""
+        net, port = divmod(len(self._allowance), 60_000)
+        silent = Address(f"10.9.0.{net + 1}", port + 1)
+        self._allowance[silent] = 3 * len(datagram.data)
+        self._world.network.inject(silent, datagram.target, datagram.data)
+
+    def sent(self, source: Address, target: Address, data: bytes) -> None:
+        """See `Tap`."""
+        world = self._world
+        if key_name_of(data) != PLAIN:
+            host = world.host_at.get(target)
+            start, clock = (0, 0.0) if host is None else (host.starts, host.clock)
+            original = _Original(data, source, target, start, clock)
+            if self._originals.setdefault(_key_and_nonce(data), original).data != data:
+                self._fail(f"nonce: {source} sealed two texts under one key and nonce")
+        elif self._only_sealed(source) and (data[3], len(data)) not in _QUESTION_AND_REFUSAL:
+            self._fail(f"plain: {source} sent a frame of kind {data[3]} to {target} unsealed")
+        if target in self._allowance:
+            self._allowance[target] -= len(data)
+            if self._allowance[target] < 0:
+                self._fail(f"three-times: {source} sent too much to an address that is silent")
+        else:
+            for listener in self.listeners:
+                listener(Captured(world.loop.now, source, target, data))
+
+    def arrives(self, source: Address, target: Address, data: bytes, receive: Receive) -> None:
+        """See `Tap`."""
+        driver = getattr(receive, "__self__", None)
+        assert isinstance(driver, Driver)
+        name = key_name_of(data)
+        original = self._originals.get(_key_and_nonce(data))
+        frames = _frames_in(driver)
+        if name != PLAIN and (original is None or original.data != data):
+            rows = _rows(driver)
+            receive(data, source)
+            if _frames_in(driver) > frames or _rows(driver) > rows:
+                self._fail(f"tag: {target} kept something of a datagram that nobody had sealed")
+            return
+        receive(data, source)
+        if _frames_in(driver) == frames:
+            return
+        if name != PLAIN:
+            assert original is not None
+            if (wrong := self._wrong_with(original, source, target)) is not None:
+                self._fail(f"{wrong}, from {source}, counted at {target}")
+            original.counted = True
+        elif self._only_sealed(target):
+            self._fail(f"plain: an unsealed datagram from {source} counted at {target}")
+
+    def _wrong_with(self, original: _Original, source: Address, target: Address) -> str | None:
+        """Return the rule by which a sealed datagram should not have counted."""
+        name, direction = key_name_of(original.data), original.data[2]
+        host = self._world.host_at.get(target)
+        if host is None:
+            # Answers to programs count by their request id, so also twice.
+            is_own = direction == _TO_PROGRAM and self._world.key_at.get(target) == name
+            return None if is_own else "role: what was no answer under the program's key"
+        rules = (
+            (direction != _TO_SERVER, "role: an answer under a program's key"),
+            (source in self.overreaching, "role: a frame beyond its sender's role"),
+            (target != original.target, "pass: a datagram for another server"),
+            (source != original.source, "pass: a datagram of another address"),
+            (host.starts != original.start, "pass: a datagram for an earlier process"),
+            (host.clock > original.clock + COUNTS_S, "pass: a datagram over two minutes old"),
+            (original.counted, "copy: the same datagram again"),
+            (self._refuses(target, name), "revoked: a datagram under a revoked key"),
+            (self._refuses(target, name[:4]), "revoked: a datagram under a revoked cluster key"),
+        )
+        return next((text for is_broken, text in rules if is_broken), None)
+
+    def _only_sealed(self, address: Address) -> bool:
+        return address in self._world.key_at or self._refuses(address, PLAIN)
+
+    def _refuses(self, address: Address, name: bytes) -> bool:
+        disk = self._refusing.get((address, name))
+        return disk is not None and disk is self._world.host_at[address].disk
+
+    def _fail(self, text: str) -> None:
+        self._world.fail(RuleBroken(text))
+
+
+def _frames_in(driver: Driver) -> int:
+    """Return `driver.counters().frames_in`, which would take too long for every datagram."""
+    compiled = 0 if driver._lane is None else driver._lane.counts()[2]
+    return driver.link.counters.frames_in + compiled
+
+
+def _rows(driver: Driver) -> int:
+    """Return how much a seal remembers, counters aside. The compiled one shows one table only."""
+    if driver.guard is None:
+        return 0
+    sealer = driver.guard.sealer
+    tables = [each for name, each in getattr(sealer, "__dict__", {}).items() if name != "_drops"]
+    return sum(len(each) for each in (*tables, sealer.heard()) if isinstance(each, dict | list))
