@@ -94,6 +94,14 @@ def own_key() -> AccessKey | None:
     return find_key(warn=warn)
 
 
+def require_role(role: Role, doing: str) -> None:
+    """Refuse at the start what a key of a lower role would fail at later, or unnoticed."""
+    key = own_key()
+    if key is not None and key.role < role:
+        whose = f"{'an' if role is Role.ADMIN else 'a'} {role}'s"
+        raise CommandError(f"{doing} takes {whose} key, not a {key.role}'s", Status.USAGE)
+
+
 @functools.cache
 def warn(text: str) -> None:
     """Print a warning, once."""

@@ -9,7 +9,7 @@ import click
 from corfu.addresses import parse_address, parse_addresses
 from corfu.errors import UsageError
 from corfu.keys import Role
-from corfu.tools.cli.connection import cluster_option, own_key, run
+from corfu.tools.cli.connection import cluster_option, require_role, run
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.types import Address
 
@@ -69,9 +69,8 @@ def console(listen: str, token: str | None, allow_admin: bool, cluster: str) -> 
             "--allow-admin lets whoever opens the page change the cluster. Give a --token",
             Status.USAGE,
         )
-    key = own_key()
-    if allow_admin and key is not None and key.role < Role.ADMIN:
-        raise CommandError(f"--allow-admin takes an admin's key, not a {key.role}'s", Status.USAGE)
+    # Also finds a key file that cannot be read.
+    require_role(Role.ADMIN if allow_admin else Role.READER, "--allow-admin")
     run(_serve(cluster, address, token, allow_admin=allow_admin))
 
 

@@ -20,8 +20,9 @@ from rich.console import Console
 import corfu
 from corfu.compression import LEVELS_MAX, CodecName
 from corfu.errors import CorfuError, UnavailableError
+from corfu.keys import Role
 from corfu.tools.cli.appending import compression_of_options, dictionary_option
-from corfu.tools.cli.connection import cluster_option, output_option, run
+from corfu.tools.cli.connection import cluster_option, output_option, require_role, run
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.lab.history.check_command import (
     SOUND,
@@ -146,6 +147,7 @@ def verify(
     output: str,
 ) -> None:
     """Work with a live cluster for a while and check every promise of the log."""
+    require_role(Role.ADMIN if trim else Role.WRITER, "--trim" if trim else "verifying")
     if kept is not None:
         # Not found out only in the end.
         kept.open("w").close()
