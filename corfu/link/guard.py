@@ -381,4 +381,7 @@ class Guard:
     def _plain(self, to: Address, kind: int, request: RequestId, why: int, payload: bytes) -> None:
         head = (kind, 0, 0, 1, len(payload), NO_CLUSTER)
         frame = Frame(*head, request, Epoch(why), Offset(0), payload)
-        self._leaving.append((codec.encode_frame(frame), to))
+        # A question once is as long as the greeting before it, so kernels would join the two; and a
+        # server without keys reads nothing behind a greeting.
+        times = 2 if kind == FRAGMENT_PROBE else 1
+        self._leaving.append((codec.encode_frame(frame) * times, to))
