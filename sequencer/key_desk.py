@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from corfu.errors import UsageError
 from corfu.keys import ClusterKeyId, KeyName, cluster_key_of, number_of, role_of
-from corfu.layout import Replica, Unit
+from corfu.layout import Layout, Replica, Unit
 from corfu.messages import (
     CreateKey,
     GetKeyStatus,
@@ -84,6 +84,10 @@ def _address(context: TermContext, server: Server) -> Address:
     if isinstance(server, Unit):
         return context.located(server).address
     return context.core.group.place_of(server)
+
+
+def _addresses(layout: Layout) -> list[Address]:
+    return [each.address for each in layout.replicas] + [each.address for each in layout.units]
 
 
 class KeyDesk:
@@ -202,7 +206,9 @@ async def take_census(context: TermContext) -> Census:
     answers = await asyncio.gather(*(_ask_server(context, each) for each in servers))
     found = tuple(each for each, _ in answers)
     heard = [uses for _, uses in answers if uses is not None and uses.cluster_keys]
-    own = {context.shell.place(each.address) for each in found}
+    # Servers ask each other what programs ask, too; and so did those that have left.
+    past = (at for each in context.state.history for at in _addresses(each))
+    own = set(map(context.shell.place, dict.fromkeys((*(each.address for each in found), *past))))
     last: dict[KeyName | str, KeyUse] = {}
     for use in sorted((use for each in heard for use in each.uses), key=lambda use: use.ago_s):
         if use.address not in own:

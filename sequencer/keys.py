@@ -376,7 +376,7 @@ class KeyPlan:
             return
         if id_ == current:
             lacking = self._usable[-1] != id_ and self._census.lacking(self._usable[-1], away=True)
-            advice = lacking or "add a new line to cluster.key, and restart each server with it"
+            advice = lacking or "append a new one to cluster.key, and restart each server with it"
             raise UsageError(f"the servers still need {what}: {advice}")
         if cluster_key_of(asker) != current:
             raise UsageError(

@@ -429,7 +429,8 @@ async def _state_under_any(
     for key in reversed(keys[1:]):
         # They may not have the newer ones yet.
         with contextlib.suppress(DeniedError):
-            return await _newest_state(replicas, key.key(Role.ADMIN))
+            if found := await _newest_state(replicas, key.key(Role.ADMIN)):
+                return found
     return await _newest_state(replicas, keys[0].key(Role.ADMIN) if keys else None)
 
 

@@ -157,7 +157,7 @@ class KeyKeeper:
         """Answer a replica."""
         assert self._driver is not None
         if isinstance(message, GetKeyUses):
-            self._driver.send(sender, self._uses(message, self._driver))
+            self._driver.send(sender, self._uses(message, sender, self._driver))
         elif self.believes(message):
             self.follow(message.rules)
             self.is_current |= message.rules == self.rules
@@ -201,12 +201,13 @@ class KeyKeeper:
         taken = RulesTaken(message.request, self._incarnation, self.ids, rules, self.sign(rules))
         self._driver.send(sender, taken)
 
-    def _uses(self, message: GetKeyUses, driver: Driver) -> KeyUsesAre:
+    def _uses(self, message: GetKeyUses, replica: Address, driver: Driver) -> KeyUsesAre:
         now = driver.now()
         heard = [] if driver.guard is None else driver.guard.heard()
         last = {
             name or address: KeyUse(KeyName(name) or None, address, max(0, int(now - at)))
             for name, address, at in sorted(heard, key=lambda each: each[2])
+            if address != replica
         }
         return KeyUsesAre(
             message.request, self._incarnation, self.ids, self.rules.required,
