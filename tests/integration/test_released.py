@@ -88,6 +88,22 @@ def test_folder_with_a_directory_opens_with_its_streams_group_and_retention(comm
     assert told.splitlines() == ["True", "604800", "[b'a', b'b']", "b'b'"]
 
 
+@pytest.mark.more
+@pytest.mark.parametrize("commit", ["05bcbc2"])
+def test_folder_with_keys_opens_and_keeps_out_whom_it_kept_out(commit, tmp_path):
+    """Its keys were made for this test, and protect nothing."""
+    folder = unpacked(commit, tmp_path) / "cluster"
+    reads = (
+        f"CORFU_KEY={key} corfu read 2>&1" for key in (folder / "shop.key", folder / "lost.key", "")
+    )
+    told = run_dev(folder, "--", "sh", "-c", f"{'; '.join(reads)}; corfu key ls")
+    shop, lost, keyless, listed = told.split("\n", 3)
+    assert shop == "sealed"
+    assert "revoked" in lost
+    assert "CORFU_KEY" in keyless
+    assert "shop" in listed
+
+
 @pytest.mark.parametrize("commit", ["a2c3329", "cc5aaff", "35801a5"])
 async def test_folder_of_an_embedded_log_opens_whole_and_takes_appends(commit, tmp_path):
     folder = unpacked(commit, tmp_path) / "local"

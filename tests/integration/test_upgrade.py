@@ -69,6 +69,8 @@ class Cluster:
         self.units = {id_: Address("127.0.0.1", port + 3 + id_) for id_ in (1, 2, 3, 4)}
         self.cluster = ",".join(map(str, self.replicas.values()))
         self.running: dict[str, Process] = {}
+        self.options: tuple[str, ...] = ()
+        """More for each server that is started."""
 
     def format(self) -> None:
         """Make the folders, as the old version does."""
@@ -106,7 +108,7 @@ class Cluster:
         version = ("env", *(f"{each}={self.old[each]}" for each in names)) if old else ()
         data = self.folder / name
         start = ("-m", module, "start", str(data), "--listen", str(address), *own)
-        argv = (*version, sys.executable, *start)
+        argv = (*version, sys.executable, *start, *self.options)
         program = Program(role, int(id_), address, data, argv)
         self.running[name] = Process(program, self.folder / f"{name}.log")
         await self.running[name].ready()
