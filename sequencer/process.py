@@ -261,6 +261,8 @@ class ReplicaProcess:
             key=keeper.policy,
         )
         keeper.attach(self._driver)
+        if self._driver.guard is not None:
+            self._driver.guard.set_address(self._advertise or self._datagrams.address)
         self._key_desk = KeyDesk(self._context(), keeper, self._driver.link.asker)
         for order in ORDERS if self._keys else ():
             core.tell_of(order)

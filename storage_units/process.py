@@ -521,6 +521,8 @@ class UnitProcess:
             key=self.keeper.policy,
         )
         self.keeper.attach(self._driver)
+        if self._driver.guard is not None:
+            self._driver.guard.set_address(self._settings.advertise or self._datagrams.address)
 
     def _told(self, asked: tuple[TakeRules | GetKeyUses, Address]) -> None:
         waited = not self.keeper.is_current

@@ -588,7 +588,7 @@ class Cluster:
             return
         self._denials[self._at(replica)] = error
         certain = sum(each.certain for each in self._denials.values())
-        if self._layout is not None and 2 * certain > len(self._layout.replicas):
+        if error.certain and self._layout is not None and 2 * certain > len(self._layout.replicas):
             self.gone(AccessError(str(error)))
 
     def _met_stranger(self, replica: Address, cluster: ClusterId) -> None:

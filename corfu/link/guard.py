@@ -6,6 +6,8 @@ It has no timer: a greeting is repeated when more is to leave, and the link repe
 from __future__ import annotations
 
 import enum
+import hashlib
+import ipaddress
 import math
 import struct
 from collections.abc import Callable
@@ -14,6 +16,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct, field, structs
 
 from corfu import codec
+from corfu.addresses import is_name, is_unspecified
 from corfu.codec import NO_CLUSTER, Frame
 from corfu.errors import AccessError
 from corfu.keys import AccessKey, KeyName, Role, cluster_key_of, role_of
@@ -51,11 +54,11 @@ class Says(enum.IntEnum):
     """What a note says."""
 
     GREETING = 1
-    """Give me a pass. About 8 random bytes; the number is the pass for the answer."""
+    """Give me a pass. About 8 random bytes and who is greeted; the number is a pass back."""
     GREETING_BACK = 2
     """The same, from a server that spoke plainly until it was greeted."""
     PASS = 3
-    """The number is your pass. About the greeting."""
+    """The number is your pass. About the greeting, from where it came, and if it went astray."""
     REVOKED = 4
     """Your key is revoked; the number is a `Why`. About the greeting."""
     GREET_AGAIN = 5
@@ -78,7 +81,7 @@ WAIT_BYTES_MAX = 1 << 20
 """What may wait for the pass of one server; eight times that for all. The rest is lost."""
 
 REFUSALS_MAX, REFUSALS_EACH_MAX = 10, 3
-"""Plain refusals in a second: to all addresses, and to one."""
+"""Plain refusals in a second: in all, and to one address for one reason."""
 
 
 class _Greeting(Struct):
@@ -100,6 +103,12 @@ class _Passless(Struct):
     datagrams: dict[bytes, None] = field(default_factory=dict)
 
 
+def _mark(address: Address) -> bytes:
+    """Return 8 bytes that stand for a numeric address, however it is written."""
+    host = ipaddress.ip_address(address.host).packed.removeprefix(bytes(10) + b"\xff\xff")
+    return hashlib.sha256(host + address.port.to_bytes(2)).digest()[:8]
+
+
 class Guard:
     """Stands between a link and its socket. What arrives goes to `sealer.open` directly."""
 
@@ -117,13 +126,14 @@ class Guard:
         self.gave_pass: Callable[[Address, float], None] | None = None
         """Is told who gets a pass, and when."""
         self._link = link
+        self._own_mark: bytes | None = None
         self._entropy = entropy
         self._names: list[KeyName] = []
         """The keys to greet under; the preferred one first."""
         self._greetings: dict[Address, _Greeting] = {}
         self._waiting: dict[Address, _Passless] = {}
         self._ended_at: dict[Address, float] = {}
-        self._refused: list[tuple[float, Address]] = []
+        self._refused: list[tuple[float, Address, Why]] = []
         self._leaving: list[tuple[bytes, Address]] = []
         link.tell_askers(self._asker)
         if isinstance(key, AccessKey):
@@ -144,6 +154,10 @@ class Guard:
         ):
             self.sealer.forget_way(None)
             self._greetings.clear()
+
+    def set_address(self, own: Address) -> None:
+        """Note where other servers find this one. A name or a wildcard tells nothing."""
+        self._own_mark = None if is_name(own) or is_unspecified(own) else _mark(own)
 
     def heard(self) -> list[tuple[bytes, Address, float]]:
         """Return which key (b"": none) was last heard from where and when; servers, too."""
@@ -236,7 +250,7 @@ class Guard:
             # No program tells a server anything.
             return
         elif (greeting := self._greeting(peer, about[:8], now)) is not None:
-            if says == Says.PASS:
+            if says == Says.PASS and not self._was_diverted(peer, about, number, now):
                 self._passed(peer, name, number, now)
             elif says == Says.REVOKED and number in (Why.REVOKED, Why.OLD_CLUSTER_KEY):
                 greeting.doubt_at, greeting.asked_at = now, now
@@ -278,13 +292,18 @@ class Guard:
             greeting.nonce, greeting.drawn_at = self._entropy(8), now
         if not self._names or now < greeting.sent_at + GREET_GAP_S:
             return
-        greeting.sent_at = now
         doubts = now >= greeting.doubt_at
+        # Here a plain refusal may be the cause, and both together are over three times its length.
+        in_turns = self._speaks_plainly
+        if doubts and in_turns and back is None and greeting.asked_at + DOUBT_S < greeting.sent_at:
+            self._ask_plainly(to, now)
+            return
+        greeting.sent_at = now
         greeting.turn += doubts
         name = back or self._names[greeting.turn % len(self._names)]
         says = Says.GREETING if back is None else Says.GREETING_BACK
-        self._note(to, name, says, greeting.nonce, self._give_pass(to, now))
-        if doubts:
+        self._note(to, name, says, greeting.nonce + _mark(to), self._give_pass(to, now))
+        if doubts and not in_turns:
             self._ask_plainly(to, now)
 
     def _ask_plainly(self, to: Address, now: float) -> None:
@@ -310,9 +329,23 @@ class Guard:
 
     def _welcome(self, peer: Address, name: KeyName, about: bytes, pass_: int, now: float) -> None:
         if (why := self._why_not(name)) is None:
+            astray = self._own_mark not in (None, about[8:16])
+            about = about[:8] + _mark(peer) + bytes([astray])
             self._note(peer, name, Says.PASS, about, self._give_pass(peer, now), pass_)
         else:
             self._note(peer, name, Says.REVOKED, about, why, pass_)
+
+    def _was_diverted(self, peer: Address, about: bytes, pass_: int, now: float) -> bool:
+        """Tell whether a server's greeting was taken to a second one in the name of a third.
+
+        With that pass a head's Forwards would count at the tail unit as those of the unit between.
+        If only one end differs, that is address translation: rule `greeting-not-diverted`.
+        """
+        seen_as, astray = about[8:16], about[16]
+        if astray and self._own_mark not in (None, seen_as):
+            return True
+        # This much can be told without knowing any own address. A server may greet itself.
+        return seen_as == _mark(peer) and pass_ != self.sealer.pass_for(peer, now)
 
     def _passed(self, peer: Address, name: KeyName, pass_: int, now: float) -> None:
         self.sealer.set_way(peer, name, pass_, self._greetings.pop(peer).drawn_at)
@@ -367,8 +400,9 @@ class Guard:
 
     def _refuse(self, to: Address, request: RequestId, why: Why, now: float) -> None:
         self._refused = lately = [each for each in self._refused if now < each[0] + 1]
-        if len(lately) < REFUSALS_MAX and sum(at == to for _, at in lately) < REFUSALS_EACH_MAX:
-            lately.append((now, to))
+        same = sum(each[1:] == (to, why) for each in lately)
+        if len(lately) < REFUSALS_MAX and same < REFUSALS_EACH_MAX:
+            lately.append((now, to, why))
             self._plain(to, REFUSAL, request, why, b"")
 
     def _deny(self, denied: Denial) -> None:
@@ -381,7 +415,7 @@ class Guard:
     def _plain(self, to: Address, kind: int, request: RequestId, why: int, payload: bytes) -> None:
         head = (kind, 0, 0, 1, len(payload), NO_CLUSTER)
         frame = Frame(*head, request, Epoch(why), Offset(0), payload)
-        # A question once is as long as the greeting before it, so kernels would join the two; and a
-        # server without keys reads nothing behind a greeting.
+        # A single question is as long as the greeting before it. The kernel would join the two, and
+        # a server that cannot open the greeting would drop both.
         times = 2 if kind == FRAGMENT_PROBE else 1
         self._leaving.append((codec.encode_frame(frame) * times, to))

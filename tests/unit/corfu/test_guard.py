@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
-from corfu import AccessError
+from corfu import AccessError, UnavailableError
+from corfu.client.cluster import ClientSettings, Cluster
 from corfu.config import LinkSettings
 from corfu.keys import ClusterKey, Role
 from corfu.lane import native
@@ -226,6 +228,46 @@ def test_pass_is_believed_only_from_the_server_greeted_and_for_that_greeting(net
         assert (head.guard.sealer.way(TAIL)[1] == 5) == believed
 
 
+@pytest.mark.rule("greeting-not-diverted")
+@pytest.mark.parametrize(
+    ("greeted", "seen_as", "known", "counts"),
+    [
+        (OTHER, CLIENT, True, False),
+        (OTHER, OTHER, False, False),
+        (OTHER, HEAD, True, True),
+        (TAIL, CLIENT, True, True),
+    ],
+)
+def test_greeting_may_be_translated_at_one_end_but_not_diverted(
+    net, greeted, seen_as, known, counts
+):
+    head, tail = net.open(HEAD, REQUIRED), net.open(TAIL, REQUIRED)
+    for each in (head, tail):
+        each.guard.set_address(each.address if known else Address("::", 7000))
+    deliver, ways = net.deliver, {HEAD: (seen_as, TAIL), TAIL: (greeted, HEAD)}
+    net.deliver = lambda data, sender, _to: deliver(data, *ways[sender])
+    head.send(greeted, Trim(head.new_request(), 5, False))
+    net.wait(0.1)
+    assert len(net.got) == counts
+
+
+def test_server_may_ask_itself(net):
+    assert isinstance(net.ask(net.open(HEAD, REQUIRED), GetServer), ServerIs)
+
+
+def test_forged_refusals_are_not_amplified_by_an_open_server(net):
+    net.open(TAIL, REQUIRED)
+    with pytest.raises(DeniedError):
+        net.ask(net.open(CLIENT, None), GetServer, to=TAIL)
+    refusal = net.sent[-1][0]
+    net.open(HEAD, OPEN)
+    for _ in range(5):
+        net.sent.clear()
+        net.deliver(refusal, OTHER, HEAD)
+        net.wait(0.3)
+        assert 0 < sum(len(data) for data, *_ in net.sent) <= 3 * len(refusal)
+
+
 def test_what_waits_for_a_pass_is_bounded(net):
     net.settings = LinkSettings(datagram_bytes_max=65_000)
     head = net.open(HEAD, REQUIRED)
@@ -283,6 +325,23 @@ def test_who_is_refused_hears_why_at_once(net, policy, key, text, certain):
     assert net.loop.time() < (0.01 if certain else 0.3)
 
 
+@pytest.mark.rule("refused-hears-why")
+@pytest.mark.parametrize(("revoking", "ends"), [(0, False), (1, False), (2, True)])
+def test_open_log_ends_only_when_most_replicas_refuse_it_under_its_key(net, revoking, ends):
+    replicas, why = (HEAD, TAIL, OTHER), []
+    for number, address in enumerate(replicas):
+        revoked = replace(REQUIRED, revoked={WRITER.name})
+        net.open(address, revoked if number < revoking else KeyPolicy((NEW,)))
+    client = net.open(CLIENT, WRITER)
+    cluster = Cluster(client, ClientSettings(), net.rng, replicas)
+    cluster._layout = SimpleNamespace(replicas=[SimpleNamespace(address=at) for at in replicas])
+    cluster._leader, cluster.gone = HEAD, why.append
+    with pytest.raises(UnavailableError):
+        net.loop.run(cluster.ask_leader(GetServer(client.new_request()), 5, "ask"))
+    assert len(cluster._denials) == 3
+    assert {"was revoked" in str(each) for each in why} == ({True} if ends else set())
+
+
 def test_revoked_key_is_out_at_once_and_gets_no_late_answer(net):
     head, _, client = net.chain()
     net.append(client)
@@ -309,7 +368,12 @@ def test_server_that_came_back_without_the_key_is_found_out(net):
 
 
 @pytest.mark.parametrize(
-    ("policy", "text"), [(None, "with --key cluster.key"), (REQUIRED, "the same cluster.key")]
+    ("policy", "text"),
+    [
+        (None, "with --key cluster.key"),
+        (REQUIRED, "the same cluster.key"),
+        (OPEN, "the same cluster.key"),
+    ],
 )
 def test_refused_server_goes_on_asking_and_logs_one_line(net, policy, text):
     head, *_ = net.chain(policy, KeyPolicy((NEW,), required=True))
