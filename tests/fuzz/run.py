@@ -14,6 +14,7 @@ from .stages import Stages
 from .target_client import ClientTarget
 from .target_group import GroupTarget
 from .target_link import LinkTarget
+from .target_seal import SealTarget
 from .target_unit import UnitTarget
 
 _BATCH = 200
@@ -43,13 +44,14 @@ class Target(Protocol):
 
 TARGETS: dict[str, Callable[[int], Target]] = {
     "link": LinkTarget,
+    "seal": SealTarget,
     "unit": UnitTarget,
     "replica": GroupTarget,
     "client": ClientTarget,
 }
 
 
-SHARES = {"link": 0.907, "unit": 0.04, "replica": 0.05, "client": 0.003}
+SHARES = {"link": 0.807, "seal": 0.1, "unit": 0.04, "replica": 0.05, "client": 0.003}
 """How the datagrams of a run over all targets are divided: most are cheap."""
 
 

@@ -11,6 +11,7 @@ from corfu import codec
 from corfu.client import cluster
 from corfu.codec import OPEN_KINDS
 from corfu.link import core
+from corfu.link.seal import Sealer
 from corfu.link.transfer import FRAGMENT_ACK, FRAGMENT_PROBE, Reassembly
 from corfu.messages import KINDS, Grant
 from corfu.sequencer import group
@@ -18,6 +19,7 @@ from corfu.sequencer.tokens import Grants
 from corfu.storage_units.control import Repair
 from corfu.storage_units.writes import Writes
 from corfu.types import Offset
+from tests.planted import planting
 from tests.unit.machines import Plant
 
 from . import bounds
@@ -175,3 +177,10 @@ def test_crash_is_found_again_by_its_replay(monkeypatch: pytest.MonkeyPatch) -> 
     assert str(first.value) == str(second.value)
     monkeypatch.undo()
     assert replay("link", 5, first.value.number) == first.value.datagram
+
+
+@pytest.mark.parametrize("words", [("takes <= role", "True"), ("asker != name", "False")])
+def test_seal_that_overlooks_role_or_name_is_found_behind_the_tag(words):
+    broken = planting.plant([planting.edit(Sealer, "_allowed", words)])
+    with broken, pytest.raises(CrashError, match="was taken under"):
+        run("seal", 1, 5000)

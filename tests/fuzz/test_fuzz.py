@@ -14,6 +14,7 @@ from .run import SHARES, run, warm_up
 TOTAL = sized(20_000, 50_000, 5_000_000)
 _PARTS = {
     "link": sized(1, 1, 12),
+    "seal": sized(1, 1, 4),
     "unit": sized(1, 1, 2),
     "replica": sized(1, 1, 3),
     "client": sized(0, 0, 1),
@@ -51,9 +52,15 @@ def test_mutated_datagrams_when_received_break_no_rule(
     assert grown <= _GROWTH_BYTES_MAX[target], f"{grown} bytes more are resident"
 
 
-_DISPATCHED_MIN = {"link": 0.0, "unit": 0.3, "replica": 0.3, "client": 0.05}
+_DISPATCHED_MIN = {"link": 0.0, "seal": 0.0, "unit": 0.3, "replica": 0.3, "client": 0.05}
 
-_GROWTH_BYTES_MAX = {"link": 20 << 20, "unit": 10 << 20, "replica": 10 << 20, "client": 20 << 20}
+_GROWTH_BYTES_MAX = {
+    "link": 20 << 20,
+    "seal": 10 << 20,
+    "unit": 10 << 20,
+    "replica": 10 << 20,
+    "client": 20 << 20,
+}
 
 
 def resident_bytes() -> int:
