@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from corfu.tools.lab.history.checker import RULES
 from corfu.tools.lab.sim.seed import simulate
+from corfu.tools.lab.sim.wiretap import RULES as KEY_RULES
 
 from .bug import Bug
 from .group_run import RULES as GROUP_RULES
@@ -51,7 +52,7 @@ def violation_of(problem: str) -> str:
     match = _RAISED.match(text)
     word = match[1] if match else ""
     rule = text.split(":")[0]
-    if rule in RULES or rule in GROUP_RULES or rule in ("liveness", "alarm"):
+    if rule in (*RULES, *GROUP_RULES, *KEY_RULES, "liveness", "alarm"):
         return rule
     if word == "UnavailableError":
         # The healed cluster did not answer.

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from . import chains, clients, epochs, parallel, paxos, spreads, storage, streams, trims
+from . import chains, clients, epochs, keys, parallel, paxos, spreads, storage, streams, trims
 from .bug import Bug
 from .harmless import HARMLESS
 from .unfound import UNFOUND
 
-_PARTS = (paxos, epochs, chains, parallel, spreads, trims, storage, clients, streams)
+_PARTS = (paxos, epochs, chains, parallel, spreads, trims, storage, clients, streams, keys)
 
 BUGS: dict[str, Bug] = {bug.name: bug for part in _PARTS for bug in part.BUGS}
 """Those that the suite has to find."""

@@ -1,0 +1,147 @@
+"""Planted bugs in the seal, and in what servers remember of keys."""
+
+from __future__ import annotations
+
+from corfu.link.peers import Gate
+from corfu.link.seal import Sealer
+from corfu.messages import KIND_OF, Trim
+from corfu.runtime.key_keeper import KeyKeeper
+
+from .bug import Bug, run_of
+from .planting import edit
+
+
+def keys_with(*kinds, **changes):
+    """Return the options of a short run with keys in which only these faults happen."""
+    small = {"replicas": 1, "clients": 1, "soon": True, "seconds": 0.6, "fault_gap_s": 0.1}
+    return run_of(**{**small, "keys": "on", "key_kinds": kinds, "key_fault_share": 1.0, **changes})
+
+
+def _in_seal(name, broken, function, old, new, options):
+    return Bug(
+        name=name, broken=broken, edits=(edit(Sealer, function, (old, new)),), options=options
+    )
+
+
+BUGS = (
+    _in_seal(
+        "nonce-twice-in-a-burst",
+        "Answers do not move the counter, so those that leave together share a nonce.",
+        "_sealed",
+        "way.counter += 1",
+        "way.counter += not planted.when(way.direction == TO_PROGRAM)",
+        keys_with("tampered", record_bytes_max=3000),
+    ),
+    _in_seal(
+        "nonce-twice-in-a-clone",
+        "The salt is not drawn anew, so a clone repeats the nonces of its original.",
+        "seal",
+        "self._entropy(6)",
+        "planted(bytes(6))",
+        keys_with("client_cloned"),
+    ),
+    _in_seal(
+        "nonce-twice-when-set-back",
+        "The salt is a part of the session, so a client that is set back repeats its nonces.",
+        "_sealed",
+        "way.pass_, salt,",
+        "way.pass_, planted(way.who[-6:]),",
+        keys_with("client_set_back"),
+    ),
+    _in_seal(
+        "trim-for-any-role",
+        "Nobody asks for the role of one message.",
+        "_allowed",
+        "takes = self._roles[kind]",
+        f"takes = planted(1) if kind == {KIND_OF[Trim]} else self._roles[kind]",
+        keys_with("beyond_role"),
+    ),
+    _in_seal(
+        "answer-from-a-program",
+        "A server believes an answer that comes under a program's key.",
+        "_allowed",
+        "takes = self._roles[kind]",
+        "takes = planted(1) if self._answers[kind] else self._roles[kind]",
+        keys_with("beyond_role"),
+    ),
+    _in_seal(
+        "plain-after-require",
+        "A server that requires keys still takes plain datagrams.",
+        "_take_plain",
+        "if self._required or for_guard:",
+        "if self._name or for_guard or not planted():",
+        keys_with("tampered", keys="open", key_steps=("require",)),
+    ),
+    _in_seal(
+        "session-before-the-tag",
+        "A session takes memory before the tag of its first datagram is checked.",
+        "_open_request",
+        "session = _Hearing(cipher, sender, pass_)",
+        "session = self._sessions[who] = planted(_Hearing(cipher, sender, pass_))",
+        keys_with("tampered"),
+    ),
+    _in_seal(
+        "pass-outlives-its-process",
+        "The secret of the passes follows from the cluster key, so the next process has it too.",
+        "_turn",
+        "self._entropy(32)",
+        "planted(b''.join(key.secret for key in self._cluster_keys.values()))",
+        keys_with("copied_after_restart"),
+    ),
+    _in_seal(
+        "pass-for-any-address",
+        "A pass does not depend on the address that it was given to.",
+        "_pass",
+        'f"{peer.host} {peer.port}".encode()',
+        "planted(b'')",
+        keys_with("from_nowhere"),
+    ),
+    _in_seal(
+        "pass-never-ends",
+        "The secrets of the passes are never drawn anew, though sessions are forgotten.",
+        "_turn",
+        "self._entropy(32)",
+        "planted(self._secrets[self._newest]) or self._entropy(32)",
+        keys_with("copied_much_later"),
+    ),
+    _in_seal(
+        "late-datagram-counts-twice",
+        "A datagram that was overtaken stays missing in the window.",
+        "_open_request",
+        "session.missing ^= 1 << -ahead",
+        "planted()",
+        keys_with("redirected", record_bytes_max=3000),
+    ),
+    Bug(
+        name="revoked-until-restart",
+        broken="A server that starts remembers that keys are required, but not which are revoked.",
+        edits=(
+            edit(
+                KeyKeeper,
+                "__init__",
+                ("self._saved or REQUIRED", "planted(REQUIRED)"),
+            ),
+        ),
+        options=keys_with(
+            "copied_after_restart", key_steps=("revoke",), seconds=3.0, fault_gap_s=0.4
+        ),
+    ),
+    Bug(
+        name="required-until-restart",
+        broken="A server that starts has forgotten that keys are required.",
+        edits=(edit(KeyKeeper, "__init__", ("self._saved or REQUIRED", "planted(OPEN)")),),
+        options=keys_with(
+            "copied_after_restart",
+            keys="open",
+            key_steps=("require",),
+            seconds=3.0,
+            fault_gap_s=0.4,
+        ),
+    ),
+    Bug(
+        name="long-answer-to-anybody",
+        broken="A long answer leaves to an address that has proven nothing.",
+        edits=(edit(Gate, "opens", ("self._age(to, now) < PROVEN_S", "planted()")),),
+        options=keys_with("from_nowhere", keys="half-way"),
+    ),
+)
