@@ -161,3 +161,13 @@ def test_nemesis_refuses_what_it_cannot_do(tmp_path: Path) -> None:
         assert refused.stdout == b""
     (tmp_path / "history.jsonl").write_text("{}")
     assert corfu("nemesis", "--check", str(tmp_path / "history.jsonl")).returncode == 5
+
+
+def test_nemesis_with_keys_is_sound(tmp_path):
+    folder = tmp_path / "run"
+    kinds = ("--kind", "kill-leader", "--kind", "wipe", "--cycles", "2", "--members", "1")
+    with _running(tmp_path, "--keys", "--data", str(folder), *kinds, "-o", "json") as popen:
+        out, err = popen.communicate(timeout=RUN_S)
+    assert popen.returncode == 0, (out + err).decode()
+    assert json.loads(out)["records_found"] > 0
+    assert len(list(folder.glob("*/keys"))) == 8, "every server has rules for keys"

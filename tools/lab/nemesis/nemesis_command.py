@@ -22,7 +22,7 @@ import corfu
 from corfu.addresses import parse_addresses
 from corfu.errors import CorfuError, UnavailableError
 from corfu.health import Health, assess
-from corfu.tools.cli.connection import ask_replicas, asking, output_option, run
+from corfu.tools.cli.connection import ask_replicas, asking, output_option, run, use_key
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Ended, Status
 from corfu.tools.cli.local_cluster import (
     LocalCluster,
@@ -85,6 +85,7 @@ Examples:
   corfu nemesis --cycles 60 --seed 7 --resume-leader-s 1 --resume-unit-s 2
   corfu nemesis --kind kill-leader --cycles 10    one kind of fault only
   corfu nemesis --members 0                       without streams and a group
+  corfu nemesis --keys                            every datagram sealed, keys required
   corfu nemesis --data run --history run.jsonl    keep the folder and the history
   corfu nemesis --set unit_dead_s=3               how a setting of the replicas does
   corfu nemesis --check run.jsonl                 judge a kept history again
@@ -166,6 +167,7 @@ class NemesisWish:
 @click.option(
     "--base-port", type=click.IntRange(1, 65535), metavar="N", help="First UDP port.  [free ones]"
 )
+@click.option("--keys", is_flag=True, help="Give the cluster keys, and require them.")
 @set_option
 @click.option(
     "--data",
@@ -212,6 +214,7 @@ def nemesis(
     clients: int,
     members: int,
     base_port: int | None,
+    keys: bool,
     settings: tuple[str, ...],
     folder: Path | None,
     history: Path | None,
@@ -232,6 +235,7 @@ def nemesis(
         replicas=replicas,
         spares=spares,
         sync=SyncMode(sync),
+        keys=keys,
     )
     if history is not None:
         # Not found out only after an hour.
@@ -290,6 +294,8 @@ def _run_in(folder: Path | None, shape: Shape, wish: NemesisWish) -> NemesisRepo
 def _run(folder: Path, shape: Shape, wish: NemesisWish) -> NemesisReport:
     began = time.monotonic()
     cluster = open_cluster(folder, lambda known: _new(folder, known, shape), wish.settings)
+    # Also without one: a key in the environment is that of another cluster.
+    use_key(cluster.key)
     _say(wish, _announcement(cluster, wish))
     tormented = NemesisRun(
         cluster,
@@ -326,6 +332,7 @@ def _announcement(cluster: LocalCluster, wish: NemesisWish) -> str:
     return (
         f"seed {wish.seed}: {len(wish.cycles)} cycles, {shape.sequencers} replicas, "
         f"{shape.chains} chains of {shape.replicas} units, {shape.spares} spares, "
+        f"{'keys required, ' if shape.keys else ''}"
         f"sync {shape.sync}, {wish.clients} clients, {wish.members} members, in {cluster.folder}"
     )
 
