@@ -22,7 +22,7 @@ from corfu.types import Address, Epoch, Offset
 from .faults import Step, any_host
 from .network import Captured
 from .wiretap import PLAIN, Wiretap, key_name_of
-from .world import World
+from .world import Host, World
 
 T = TypeVar("T")
 
@@ -116,9 +116,7 @@ class KeyOperator:
         while lacking := [host for host in world.hosts if host.keys != world.cluster_keys]:
             host = self._rng.choice(lacking)
             host.keys = world.cluster_keys
-            if host.running:
-                host.kill()
-                host.start()
+            _restart(host)
             await asyncio.sleep(self._rng.uniform(0, 0.2))
         world.clients_key, self._admin = world.cluster_keys[-1], None
         world.count("cluster key handed out")
@@ -185,6 +183,7 @@ class KeyFaults:
         """Return each fault by its name."""
         steps = (
             self.redirected,
+            self.rerouted,
             self.from_nowhere,
             self.tampered,
             self.copied_after_restart,
@@ -205,12 +204,33 @@ class KeyFaults:
 
         await self._listen(rng, _is_sealed, redirect)
 
+    async def rerouted(self, rng: random.Random) -> None:
+        """What a new process sends to a second server goes to a third, as if the second sent it.
+
+        The answers are brought back, greetings included: so a chain would skip its middle unit.
+        """
+        world, network = self._world, self._world.network
+        if len(world.hosts) < 3:
+            return
+        hosts = rng.sample(world.hosts, 3)
+        first, second, third = (host.address for host in hosts)
+        ways = {(first, second): (second, third), (third, second): (second, first)}
+        _restart(hosts[0])
+        network.block([first], [second])
+        await self._listen(
+            rng,
+            lambda each: _is_sealed(each) and (each.source, each.target) in ways,
+            lambda each: network.inject(*ways[each.source, each.target], each.data),
+            share=1.0,
+        )
+        network.unblock([first], [second])
+
     async def from_nowhere(self, rng: random.Random) -> None:
         """Datagrams also come from addresses that answer nothing; of programs, plain ones too."""
         await self._listen(
             rng,
             lambda each: _is_sealed(each) or each.source not in self._world.host_at,
-            self._tap.send_from_nowhere,
+            lambda each: self._tap.send_from_nowhere(each, rng.choice((1, 1, 6))),
         )
 
     async def tampered(self, rng: random.Random) -> None:
@@ -227,9 +247,7 @@ class KeyFaults:
         """What a server was sent is sent to its next process."""
         host = any_host(self._world, rng)
         recorded = await self._record(rng, host.address)
-        if host.running:
-            host.kill()
-            host.start()
+        _restart(host)
         await self._play(rng, recorded)
 
     async def copied_much_later(self, rng: random.Random) -> None:
@@ -291,13 +309,14 @@ class KeyFaults:
         rng: random.Random,
         wanted: Callable[[Captured], bool],
         take: Callable[[Captured], None],
+        share: float = 0.5,
     ) -> None:
         """Hand some of what is sent to `take`, for a while."""
         left = _COPIES_MAX
 
         def listener(each: Captured) -> None:
             nonlocal left
-            if left and wanted(each) and rng.random() < 0.5:
+            if left and wanted(each) and rng.random() < share:
                 left -= 1
                 take(each)
 
@@ -319,6 +338,12 @@ class KeyFaults:
         for each in recorded:
             self._world.network.inject(each.source, each.target, each.data)
         await asyncio.sleep(0.02)
+
+
+def _restart(host: Host) -> None:
+    if host.running:
+        host.kill()
+        host.start()
 
 
 def _is_sealed(each: Captured) -> bool:

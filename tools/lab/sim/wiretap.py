@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from corfu.codec import NO_CLUSTER, decode_untrusted
 from corfu.runtime.driver import Driver
 from corfu.types import Address
 
@@ -26,9 +27,9 @@ COUNTS_S = 120.0
 """So long after it was sealed a datagram may count, by its receiver's clock."""
 
 _SEALED = b"\xc0\xf5"
-_TO_SERVER, _TO_PROGRAM = 0x10, 0x11
-_QUESTION_AND_REFUSAL = ((241, 81), (242, 76))
-"""Kind and length of the two datagrams that stay plain."""
+_TO_SERVER, _TO_PROGRAM, _NOTE = 0x10, 0x11, 0x12
+_QUESTION_AND_REFUSAL = ((241, b"\xfe"), (242, b""))
+"""The two frames that stay plain: their kind, and how their payload begins."""
 
 
 def key_name_of(datagram: bytes) -> bytes:
@@ -39,6 +40,13 @@ def key_name_of(datagram: bytes) -> bytes:
 def _key_and_nonce(datagram: bytes) -> bytes:
     """Return direction, key name and session; then salt and counter."""
     return datagram[2:3] + datagram[5:22] + datagram[26:36]
+
+
+def _may_be_plain(datagram: bytes) -> bool:
+    return all(
+        (frame.kind, frame.payload[:1]) in _QUESTION_AND_REFUSAL and frame.cluster == NO_CLUSTER
+        for frame in decode_untrusted(datagram).frames
+    )
 
 
 @dataclass(slots=True)
@@ -68,6 +76,8 @@ class Wiretap:
         self._originals: dict[bytes, _Original] = {}
         self._refusing: dict[tuple[Address, bytes], SimDisk] = {}
         self._allowance: dict[Address, int] = {}
+        self._translated: set[tuple[Address, Address]] = set()
+        """Who may have got whose pass over a changed way, as address translation brings it."""
 
     def expect_refusal(self, host: Host, name: bytes) -> None:
         """From now on, while it has this disk, a server refuses a key, cluster key or `PLAIN`."""
@@ -77,12 +87,19 @@ class Wiretap:
         """End `expect_refusal` for all servers."""
         self._refusing = {key: disk for key, disk in self._refusing.items() if key[1] != name}
 
-    def send_from_nowhere(self, datagram: Captured) -> None:
-        """Send a copy from a new address, which answers nothing."""
+    def send_from_nowhere(self, datagram: Captured, times: int) -> None:
+        """Send copies, four a second, from a new address that answers nothing."""
         net, port = divmod(len(self._allowance), 60_000)
         silent = Address(f"10.9.0.{net + 1}", port + 1)
-        self._allowance[silent] = 3 * len(datagram.data)
-        self._world.network.inject(silent, datagram.target, datagram.data)
+        self._allowance[silent] = 0
+        network = self._world.network
+
+        def send() -> None:
+            self._allowance[silent] += 3 * len(datagram.data)
+            network.inject(silent, datagram.target, datagram.data)
+
+        for turn in range(times):
+            network.loop.call_at(network.loop.now + turn / 4, send, context=network.context)
 
     def sent(self, source: Address, target: Address, data: bytes) -> None:
         """See `Tap`."""
@@ -93,7 +110,7 @@ class Wiretap:
             original = _Original(data, source, target, start, clock)
             if self._originals.setdefault(_key_and_nonce(data), original).data != data:
                 self._fail(f"nonce: {source} sealed two texts under one key and nonce")
-        elif self._only_sealed(source) and (data[3], len(data)) not in _QUESTION_AND_REFUSAL:
+        elif self._only_sealed(source) and not _may_be_plain(data):
             self._fail(f"plain: {source} sent a frame of kind {data[3]} to {target} unsealed")
         if target in self._allowance:
             self._allowance[target] -= len(data)
@@ -116,6 +133,8 @@ class Wiretap:
             if _frames_in(driver) > frames or _rows(driver) > rows:
                 self._fail(f"tag: {target} kept something of a datagram that nobody had sealed")
             return
+        if original and data[2] == _NOTE and (source, target) != (original.source, original.target):
+            self._translated.add((target, source))
         receive(data, source)
         if _frames_in(driver) == frames:
             return
@@ -135,13 +154,17 @@ class Wiretap:
             # Answers to programs count by their request id, so also twice.
             is_own = direction == _TO_PROGRAM and self._world.key_at.get(target) == name
             return None if is_own else "role: what was no answer under the program's key"
+        elsewhere, as_another = target != original.target, source != original.source
+        is_direct = (original.source, original.target) not in self._translated
+        is_a_servers = original.source in self._world.host_at
+        is_old = host.starts != original.start or host.clock > original.clock + COUNTS_S
         rules = (
             (direction != _TO_SERVER, "role: an answer under a program's key"),
             (source in self.overreaching, "role: a frame beyond its sender's role"),
-            (target != original.target, "pass: a datagram for another server"),
-            (source != original.source, "pass: a datagram of another address"),
-            (host.starts != original.start, "pass: a datagram for an earlier process"),
-            (host.clock > original.clock + COUNTS_S, "pass: a datagram over two minutes old"),
+            (elsewhere and is_direct, "pass: a datagram for another server"),
+            (as_another and is_direct, "pass: a datagram of another address"),
+            (elsewhere and as_another and is_a_servers, "pass: a datagram with both ends changed"),
+            (is_old and not elsewhere, "pass: a datagram for an earlier process or minute"),
             (original.counted, "copy: the same datagram again"),
             (self._refuses(target, name), "revoked: a datagram under a revoked key"),
             (self._refuses(target, name[:4]), "revoked: a datagram under a revoked cluster key"),

@@ -61,7 +61,9 @@ class World:
         self.options = options
         self.loop = VirtualLoop()
         self.rng = random.Random(f"world-{seed}")  # noqa: S311
-        self._entropy = random.Random(f"entropy-{seed}")  # noqa: S311
+        # Not a method: a compiled seal holds it where the collector does not look.
+        self.entropy: Callable[[int], bytes] = random.Random(f"entropy-{seed}").randbytes  # noqa: S311
+        """Returns "random" bytes that follow from the seed; never the same twice in a run."""
         # Apart from all else that is drawn: with and without the compiled path, a seed has the same
         # faults.
         self._lanes = random.Random(f"lanes-{seed}")  # noqa: S311
@@ -104,10 +106,6 @@ class World:
     def sequencers(self) -> tuple[Address, ...]:
         """The replicas' addresses."""
         return tuple(host.address for host in self.replicas)
-
-    def entropy(self, count: int) -> bytes:
-        """Return "random" bytes that follow from the seed; never the same twice in a run."""
-        return self._entropy.randbytes(count)
 
     def native(self) -> ModuleType | None:
         """Return the compiled module for some processes: mixed clusters are the rule."""

@@ -1,0 +1,50 @@
+"""Whole clusters with keys, under all faults, while an operator changes who may come in."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from corfu.tools.lab.sim.options import KEY_KINDS, KEY_STEPS, KEYS, draw, draw_without_keys
+from corfu.tools.lab.sim.seed import simulate
+from tests.planted.keys import keys_with
+from tests.size import sized
+
+
+def test_draw_has_every_beginning_and_step_and_leaves_other_seeds_as_they_were():
+    drawn = [draw(seed) for seed in range(100)]
+    assert {options.keys for options in drawn} == set(KEYS)
+    assert {step for options in drawn for step in options.key_steps} == set(KEY_STEPS)
+    for seed, options in enumerate(drawn):
+        assert (options == draw_without_keys(seed)) == (options.keys == "off")
+
+
+@pytest.mark.rule("tag-first", "counts-once", "role-by-number", "nonce-once", "switch-in-any-order")
+@pytest.mark.parametrize("seed", range(sized(1, 1, 20)))
+@pytest.mark.parametrize("keys", ["half-way", "open"])
+def test_simulate_cluster_that_gets_keys_and_changes_them_breaks_no_rule(keys, seed):
+    steps = ("require", "revoke", "renew")
+    options = keys_with(*KEY_KINDS, keys=keys, key_steps=steps, replicas=3, native_share=0.5)
+    report = simulate(seed, replace(options, seconds=2.0, append_gap_s=0.1, read_gap_s=0.2))
+    assert report.problem is None
+    assert report.appended
+    assert {"keys required", "key revoked", "cluster key revoked"} <= report.faults.keys()
+
+
+@pytest.mark.more
+@pytest.mark.rule("three-times-at-most")
+@pytest.mark.parametrize("seed", range(sized(1, 1, 40)))
+@pytest.mark.parametrize("keys", ["half-way", "on"])
+def test_simulate_requests_from_silent_addresses_bring_them_three_times_at_most(keys, seed):
+    """Half-way, clients have no keys: their copied requests are carried out."""
+    busy = {"streams": True, "members": 1, "spread_share": 0.5, "clients": 2, "units_per_chain": 3}
+    report = simulate(seed, keys_with("from_nowhere", keys=keys, native_share=0.5, **busy))
+    assert report.problem is None
+    assert report.faults["from_nowhere"]
+
+
+@pytest.mark.more
+def test_simulate_with_keys_twice_gives_the_same_trace():
+    options = keys_with(*KEY_KINDS, key_steps=KEY_STEPS, native_share=0.5)
+    assert simulate(1, options).trace_hash == simulate(1, options).trace_hash
