@@ -539,6 +539,8 @@ class Driver:
                 for frames in opened:
                     self._take(frames, sender, now)
             elif not self.guard.sealer.has_news:
+                if self._filter is not None:
+                    self._filter.look(now)
                 return
             self._wake()
         except Exception as error:  # noqa: BLE001 - reported; the process ends

@@ -18,7 +18,7 @@ from corfu.keys import ClusterKey
 from corfu.runtime.disk import FileDisk
 from corfu.runtime.key_keeper import check_cluster
 from corfu.runtime.standard_streams import write_whole
-from corfu.runtime.udp import BoundDatagrams
+from corfu.runtime.udp import BoundDatagrams, overflows
 from corfu.types import Address, ClusterId
 
 LOCK_NAME = "lock"
@@ -109,24 +109,30 @@ def new_loop() -> asyncio.AbstractEventLoop:
 @contextlib.contextmanager
 def drops_told(datagrams: BoundDatagrams, warn: Callable[[str], None]) -> Iterator[None]:
     """Meanwhile tell, at most every `DROPS_TOLD_S`, what the kernel had no room for."""
-    watching = asyncio.get_running_loop().create_task(_tell_drops(datagrams, warn))
+    watching = asyncio.get_running_loop().create_task(_tell_drops(datagrams, overflows(), warn))
     try:
         yield
     finally:
         watching.cancel()
 
 
-async def _tell_drops(datagrams: BoundDatagrams, warn: Callable[[str], None]) -> None:
-    told = 0
+async def _tell_drops(
+    datagrams: BoundDatagrams, full: int | None, warn: Callable[[str], None]
+) -> None:
+    seen = told = 0
     while True:
         await asyncio.sleep(DROPS_TOLD_S)
-        drops = datagrams.drops()
-        if drops > told:
+        drops, full_before, full = datagrams.drops() - seen, full, overflows()
+        seen += drops
+        if full is not None and full_before is not None:
+            # A socket counts what its filter drops, too.
+            drops = min(drops, full - full_before)
+        if drops > 0:
+            told += drops
             warn(
-                f"the kernel dropped {drops - told} datagrams: the receive buffer was full "
-                f"({drops} since the start); they are sent again, but that takes time"
+                f"the kernel dropped {drops} datagrams: the receive buffer was full "
+                f"({told} since the start); they are sent again, but that takes time"
             )
-            told = drops
 
 
 def link_settings(bound: Address, datagram_bytes: int | None) -> LinkSettings:

@@ -18,7 +18,9 @@ from corfu.link import KeyPolicy
 from corfu.link.seal import MAGIC, NOTE_BYTES, PLAIN_BYTES_MAX, PLAIN_MAGIC, SECRET_S, make_room
 from corfu.types import Address
 
-LOOK_S = 0.1
+LOOK_S, SPAN_S = 0.005, 0.1
+"""How often junk is counted; and over how long, unless it is clearly too much before."""
+
 FLOOD_PER_S = 5000
 """More junk than this that gets through to the seal is a flood."""
 
@@ -128,7 +130,7 @@ class SocketFilter:
         """Until when each one counts at most."""
         self._attached = False
         self._junk = 0
-        self._looked_at = 0.0
+        self._look_at = self._since = 0.0
         self.set_policy(policy)
 
     def set_policy(self, policy: KeyPolicy) -> None:
@@ -148,12 +150,14 @@ class SocketFilter:
 
     def look(self, now: float) -> None:
         """Find out whether a flood has begun or ended. May be called at any rate."""
-        if now < self._looked_at + LOOK_S:
+        if now < self._look_at:
             return
-        drops = self._drops()
+        self._look_at, drops = now + LOOK_S, self._drops()
         junk = sum(drops.get(reason, 0) for reason in _JUNK)
-        load = (junk - self._junk) / (now - self._looked_at) / FLOOD_PER_S
-        self._junk, self._looked_at = junk, now
+        if now < self._since + SPAN_S and junk - self._junk <= FLOOD_PER_S * SPAN_S:
+            return
+        load = (junk - self._junk) / max(now - self._since, LOOK_S) / FLOOD_PER_S
+        self._junk, self._since = junk, now
         if not self._greetings:
             share = float(load > 1 and self._policy.required)
         elif load < SAMPLE:

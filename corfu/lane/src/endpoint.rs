@@ -14,6 +14,7 @@ use crate::outbox::Outbox;
 use crate::role::{Message, PlainRole};
 use crate::seal::Sealer;
 use crate::shared::Shared;
+use crate::sweep::FILL;
 
 /// From here on kinds are the link's own (`corfu/link/transfer.py`).
 pub const LINK_KINDS_MIN: u8 = 240;
@@ -206,7 +207,9 @@ fn take(
     now: f64,
     out: &mut Outbox,
 ) -> bool {
-    !seal.is_some_and(|seal| seal.with(|seal| seal.restricts(message.head)))
+    // A reader's Fill means less than it says, which the guard sees to.
+    let seal = seal.filter(|_| message.head.kind == FILL);
+    !seal.is_some_and(|seal| seal.with(|seal| seal.is_readers(message.head)))
         && role.as_mut().is_some_and(|role| role.take(message, now, out))
 }
 
@@ -222,7 +225,6 @@ mod tests {
     use super::*;
     use crate::frame::{HEADER_BYTES, take};
     use crate::sessions::derive;
-    use crate::sweep::FILL;
 
     const CLUSTER: [u8; 8] = [4; 8];
 

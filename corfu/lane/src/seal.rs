@@ -19,7 +19,6 @@ use crate::sessions::{
     Cached, Cipher, Envelope, HEAD_BYTES, Hearing, KeyName, SEAL_BYTES, SealHead, Sending,
     TAG_BYTES, Who, derive,
 };
-use crate::sweep::FILL;
 
 // The version, 1, and the direction. Notes go from guard to guard: greetings and their answers.
 const TO_SERVER: u8 = 0x10;
@@ -296,10 +295,10 @@ impl Sealer {
         }
     }
 
-    /// Tells whether a message means less for who asks, which Python sees to: a reader's Fill.
-    pub fn restricts(&self, head: &Head) -> bool {
+    /// Tells whether a request came under a reader's key.
+    pub fn is_readers(&self, head: &Head) -> bool {
         let name: KeyName = Fields(&head.request.client).array();
-        head.kind == FILL && name[4] == READER && self.keys.knows(&name)
+        name[4] == READER && self.keys.knows(&name)
     }
 
     // The way out.
