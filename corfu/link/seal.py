@@ -10,7 +10,7 @@ from __future__ import annotations
 import hmac
 import math
 import struct
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
 
 from cryptography.exceptions import InvalidTag
@@ -114,12 +114,13 @@ def make_room(table: dict[K, Any], key: K) -> None:
         del table[next(iter(table))]
 
 
-def _frames(plain: bytes) -> Iterator[tuple[int, bytes, bytes]]:
-    """Yield kind, key name and bytes of each frame. The link judges whether they are sound."""
-    at, size = 0, len(plain)
+def _frames(plain: bytes) -> list[tuple[int, bytes, bytes]]:
+    """Return kind, key name and bytes of each frame. The link judges whether they are sound."""
+    at, size, frames = 0, len(plain), []
     while at + HEADER_BYTES <= size:
         kind, length, name = _FRAME.unpack_from(plain, at)
-        yield kind, name, plain[at : (at := at + HEADER_BYTES + length)]
+        frames.append((kind, name, plain[at : (at := at + HEADER_BYTES + length)]))
+    return frames
 
 
 class Sealer:

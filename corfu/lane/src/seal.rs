@@ -404,7 +404,9 @@ impl Sealer {
         self.keep_time(now);
         if data.starts_with(&frame::MAGIC.to_be_bytes()) {
             let kept = self.take_plain(data, sender, now);
-            opened.extend((kept > 0).then_some(0..kept));
+            if kept > 0 {
+                opened.push_back(0..kept);
+            }
             return;
         }
         let (mut at, is_program) = (0, self.keys.held.is_some());
@@ -427,7 +429,9 @@ impl Sealer {
             };
             if frames.is_some() {
                 let kept = self.allowed(inside(datagram), &head.who.name, sender);
-                opened.extend((kept > 0).then_some(at + HEAD_BYTES..at + HEAD_BYTES + kept));
+                if kept > 0 {
+                    opened.push_back(at + HEAD_BYTES..at + HEAD_BYTES + kept);
+                }
             }
             at += head.length;
         }

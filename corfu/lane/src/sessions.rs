@@ -1,7 +1,7 @@
 //! What the seal is made of: derived keys, sessions, the window against copies, and bounded tables.
 
 use std::collections::{BTreeMap, HashMap};
-use std::hash::Hash;
+use std::hash::{Hash, Hasher};
 use std::net::SocketAddr;
 
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
@@ -39,12 +39,19 @@ pub fn derive(secret: &[u8], label: &[u8], fields: [&[u8]; 2]) -> [u8; 32] {
 }
 
 /// Names a session.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Who {
     /// Under which key it is.
     pub name: KeyName,
     /// What its sender has drawn.
     pub session: [u8; 8],
+}
+
+impl Hash for Who {
+    /// One number takes a hasher much less time than two rows of bytes.
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        state.write_u64(u64::from_ne_bytes(self.session));
+    }
 }
 
 /// What a sealed datagram says in the clear, but for the salt.
