@@ -342,3 +342,27 @@ def test_nobody_at_the_cluster_is_one_line_and_status_3(folder: Path) -> None:
     result = _bench(folder, "tokens", "--cluster", "127.0.0.1:9", "--seconds", "0.5")
     assert result.returncode == 3
     assert "no replica answers at 127.0.0.1:9" in complaint(result)
+
+
+TURNS = ("--serial", "--replicas", "1", "--seconds", "0.2", "-o", "json")
+
+
+@pytest.mark.long
+def test_keys_compares_two_clusters_in_turns(tmp_path):
+    found = _measured(tmp_path, "keys", "--rounds", "2", *TURNS)
+    assert [row["what"] for row in found["results"]] == ["without keys", "with keys"]
+    assert [len(row["rates"]) for row in found["results"]] == [2, 2]
+    assert 0.1 < found["ratios"]["p50 with keys against without"] < 10
+
+
+@pytest.mark.more
+def test_appends_go_on_under_every_kind_of_junk(tmp_path):
+    found = _measured(tmp_path, "flood", "--rounds", "1", "--rate", "20000", *TURNS)
+    assert len(found["results"]) == 2 + 4 * 2
+    assert found["ratios"]["junk sent against --rate, at least"] > 0.2
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["mixed", "tokens"])
+def test_own_cluster_may_require_keys(tmp_path, name):
+    assert _measured(tmp_path, name, "--sealed", *SHAPE, *SHORT)["target"]["sealed"]

@@ -96,6 +96,15 @@ def test_flood_favours_an_address_from_when_it_gets_a_pass(server):
     assert server.passed(REQUEST) == 100
 
 
+def test_strong_flood_is_noticed_at_once_and_a_short_burst_is_none(server):
+    server.junk = 200
+    server.filter.look(0.01)
+    assert server.passed(REQUEST) == 100
+    server.junk = 1000
+    server.filter.look(0.02)
+    assert server.passed(REQUEST) < 20
+
+
 def test_flood_that_goes_on_rations_greetings_until_it_ends(server):
     server.second()
     server.second()

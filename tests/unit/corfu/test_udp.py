@@ -9,6 +9,7 @@ import random
 import socket
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import uvloop
@@ -275,6 +276,18 @@ def test_kernel_drops_are_told_once(
 
 
 @pytest.mark.skipif(not socket.has_ipv6, reason="no IPv6 here")
+def test_drops_are_not_told_while_no_buffer_was_full(run, monkeypatch):
+    async def main():
+        looks, said = asyncio.Queue(), []
+        monkeypatch.setattr("corfu.runtime.serving.DROPS_TOLD_S", 0)
+        monkeypatch.setattr("corfu.runtime.serving.overflows", lambda: 7)
+        with drops_told(SimpleNamespace(drops=lambda: looks.put_nowait(1) or 100), said.append):
+            await looks.get()
+        assert said == []
+
+    run(main())
+
+
 def test_ipv6_loopback_works(run: Run, bind_udp: Bind) -> None:
     async def main() -> None:
         try:

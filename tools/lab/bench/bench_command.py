@@ -13,7 +13,7 @@ from rich.console import Console
 
 from corfu.client.cluster import ClientSettings
 from corfu.config import Scalar, parse_settings
-from corfu.tools.cli.connection import run
+from corfu.tools.cli.connection import key_option, run
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.main import LazyGroup
 from corfu.tools.cli.tables import table_console
@@ -32,6 +32,8 @@ COMMANDS: dict[str, str] = {
     "cursors": "corfu.tools.lab.bench.cursors:cursors",
     "mixed": "corfu.tools.lab.bench.load_commands:mixed",
     "group": "corfu.tools.lab.bench.group:group",
+    "keys": "corfu.tools.lab.bench.sealing:keys",
+    "flood": "corfu.tools.lab.bench.sealing:flood",
     "disk": "corfu.tools.lab.bench.disk:disk",
     "restart": "corfu.tools.lab.bench.restart:restart",
     "idle": "corfu.tools.lab.bench.idle:idle",
@@ -85,6 +87,9 @@ def target_options(command: Command) -> Command:
             help="A cluster that runs (CORFU_CLUSTER is not looked at: no load falls upon a log in "
             "service by mistake).  [one of its own, removed afterwards]",
         ),
+        key_option,
+        click.option("--sealed", is_flag=True, help="Its own cluster requires keys, as that of "
+                     "corfu dev --keys."),
         click.option("--sequencers", type=int, metavar="N", help="Replicas of its own cluster: "
                      "1, 3 or 5.  [default: 3]"),
         click.option("--chains", type=int, metavar="N", help="Its chains.  [default: 2]"),
@@ -171,6 +176,12 @@ def size_option(default: int = 1024, least: int = 1) -> Callable[[Command], Comm
     )
 
 
+def number_option(name: str, most: int, default: int, text: str) -> Callable[[Command], Command]:
+    """Return what adds an option that takes a number from 1 on."""
+    kind = click.IntRange(1, most)
+    return click.option(name, type=kind, default=default, show_default=True, metavar="N", help=text)
+
+
 def clients_option(text: str, default: int = 1) -> Callable[[Command], Command]:
     """Return what adds `--clients`."""
     return click.option(
@@ -227,6 +238,8 @@ def wanted_of(given: dict[str, Any]) -> Wanted:
     """
     names = ("sequencers", "chains", "replicas", "sync", "data")
     described = {name: value for name in names if (value := given.pop(name)) is not None}
+    if given.pop("sealed"):
+        described["sealed"] = True
     cluster = given.pop("cluster")
     if cluster is not None and described:
         option = "--" + next(iter(described))

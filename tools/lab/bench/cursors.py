@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import secrets
 import time
-from collections.abc import Callable
 from dataclasses import replace
 from itertools import count, pairwise
 from pathlib import Path
@@ -29,7 +28,14 @@ from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.group import Groups, expected
 from corfu.types import Offset, Position
 
-from .bench_command import Command, clients_option, finish, span_options, target_options, wanted_of
+from .bench_command import (
+    clients_option,
+    finish,
+    number_option,
+    span_options,
+    target_options,
+    wanted_of,
+)
 from .benchmark import Say, measure, plan_of
 from .figures import BenchResult, Meter
 from .jobs import Assignment, JobKind, LogJob
@@ -140,15 +146,10 @@ groups are removed afterwards; the stream {_STREAM} stays. Not for a cluster in 
 {STATUS_HELP}"""
 
 
-def _number_option(name: str, most: int, default: int, text: str) -> Callable[[Command], Command]:
-    kind = click.IntRange(1, most)
-    return click.option(name, type=kind, default=default, show_default=True, metavar="N", help=text)
-
-
 @click.command(epilog=EPILOG)
-@_number_option("--cursors", 40_000, 10_000, "Cursors a second that reach the leader.")
-@_number_option("--members", 500, 100, "Members that state them.")
-@_number_option("--rounds", 100, 3, "How often both are measured; the middle round is shown.")
+@number_option("--cursors", 40_000, 10_000, "Cursors a second that reach the leader.")
+@number_option("--members", 500, 100, "Members that state them.")
+@number_option("--rounds", 100, 3, "How often both are measured; the middle round is shown.")
 @clients_option("Clients that ask for tokens, one request each at a time.")
 @span_options
 @target_options

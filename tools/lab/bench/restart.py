@@ -20,6 +20,7 @@ from typing import NamedTuple
 import click
 
 from corfu.addresses import parse_addresses
+from corfu.tools.cli.connection import use_key
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.tables import table_console
 from corfu.types import Address
@@ -242,6 +243,7 @@ def _running(folder: Path) -> Iterator[_Running]:
         CommandError: It ended by itself, or took too long.
     """
     argv = [sys.executable, "-m", "corfu.storage_units", "start", str(folder)]
+    use_key(None)
     begun = time.perf_counter()
     with subprocess.Popen(  # noqa: S603 - our own command line
         [*argv, "--listen", "127.0.0.1:0"], stdout=subprocess.PIPE, stderr=subprocess.PIPE

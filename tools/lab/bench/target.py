@@ -16,7 +16,7 @@ from pathlib import Path
 from corfu.addresses import parse_addresses
 from corfu.health import Health
 from corfu.storage_units.settings import JOURNAL_MB_DEFAULT
-from corfu.tools.cli.connection import ask_health
+from corfu.tools.cli.connection import ask_health, own_key, use_key
 from corfu.tools.cli.local_cluster import LocalCluster, Shape, free_base_port, open_cluster
 from corfu.types import Address, SyncMode
 
@@ -205,6 +205,7 @@ class Wanted:
         sync: What an acknowledged append has reached.
         parent: Folder in which its own one is made and removed; None: that of temporary files.
         settings: What its replicas are started with, as `NAME=VALUE`.
+        sealed: Whether it requires keys.
     """
 
     cluster: str | None
@@ -214,6 +215,7 @@ class Wanted:
     sync: SyncMode = SyncMode.ALWAYS
     parent: Path | None = None
     settings: tuple[str, ...] = ()
+    sealed: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -251,11 +253,13 @@ async def target(wanted: Wanted, say: Callable[[str], None]) -> AsyncIterator[Ta
         replicas=wanted.replicas,
         sync=wanted.sync,
         journal_mb=JOURNAL_MB_DEFAULT,
+        keys=wanted.sealed,
     )
     folder = Path(tempfile.mkdtemp(prefix="corfu-bench-", dir=wanted.parent))
     try:
         say("starting a cluster")
         local = open_cluster(folder, lambda _known: shape, wanted.settings)
+        use_key(local.key)
         try:
             await local.start()
             await local.serving()
@@ -283,6 +287,8 @@ async def look_at(cluster: str) -> Servers:
         "replicas": max(map(len, chains), default=0),
         "sync": layout.sync.value,
     }
+    if own_key() is not None:
+        shape["sealed"] = True
     return Servers(shape, local_processes(_peers(health)))
 
 

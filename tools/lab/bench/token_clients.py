@@ -22,7 +22,7 @@ from corfu.messages import GetToken, Grant, Message, NotLeader, Rejected, Reject
 from corfu.ports import Effect
 from corfu.runtime.committer import CommitLog
 from corfu.runtime.endpoint import Asking, open_asking
-from corfu.tools.cli.connection import ask_health
+from corfu.tools.cli.connection import ask_health, own_key
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.types import Address, ClusterId, Epoch
 
@@ -297,7 +297,7 @@ async def _connect(aim: Aim, inflight: int) -> _Client:
             sessions.append(CompiledSession(module, link, aim, inflight))
         return sessions[0]
 
-    endpoint = await open_asking((aim.leader,), aim.cluster, core=begin)
+    endpoint = await open_asking((aim.leader,), aim.cluster, core=begin, key=own_key())
     (session,) = sessions
     if isinstance(session, CompiledSession):
         session.release = endpoint.driver.release

@@ -14,6 +14,7 @@ import corfu
 from corfu.client.packing import Submitted
 from corfu.log import Log
 from corfu.storage_units.settings import JOURNAL_MB_DEFAULT
+from corfu.tools.cli.connection import use_key
 from corfu.tools.cli.failure import CommandError
 from corfu.tools.cli.local_cluster import (
     LocalCluster,
@@ -87,6 +88,7 @@ class CorfuServers:
 
     def _make(self) -> LocalCluster | SpreadCluster:
         setup = self._setup
+        use_key(None)
         if any(host != HERE for host in setup.hosts):
             return SpreadCluster(setup.folder, setup.hosts, setup.sync)
         shape = Shape(

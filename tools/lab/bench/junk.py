@@ -1,0 +1,105 @@
+"""The process that sends the junk of `corfu bench flood`, only ever to 127.0.0.1."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import select
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+
+from corfu import codec
+from corfu.config import SEAL_BYTES
+from corfu.link.seal import HEAD, MAGIC, NOTE, NOTE_BYTES, PLAIN_MAGIC, TO_SERVER
+from corfu.tools.cli.failure import CommandError, Status
+from corfu.tools.cli.processes import dying_with_us
+
+HOST = "127.0.0.1"
+JUNK_BYTES = SEAL_BYTES + codec.HEADER_BYTES
+GAP_S = 0.0005
+"""What is due leaves together so often, each datagram by a system call of its own."""
+
+BURST_MAX = 1000
+
+
+def junk_of(kind: str, name: bytes) -> bytes:
+    """Return a datagram such as anybody can make who has seen this key name, but has no key."""
+    if kind in ("random", "plain"):
+        begin, size = (PLAIN_MAGIC if kind == "plain" else b""), JUNK_BYTES
+    else:
+        direction, size = (
+            (NOTE, SEAL_BYTES + NOTE_BYTES) if kind == "greeting" else (TO_SERVER, JUNK_BYTES)
+        )
+        pass_ = int.from_bytes(os.urandom(4))
+        begin = HEAD.pack(MAGIC, direction, size, name + os.urandom(8), pass_, os.urandom(6), 0)
+    return begin + os.urandom(size - len(begin))
+
+
+class JunkSender:
+    """That process, seen from its parent."""
+
+    def __init__(self, name: bytes, rate: int) -> None:
+        self.rates: list[float] = []
+        """Datagrams a second that really left, in each flood."""
+        self._process = subprocess.Popen(  # noqa: S603 - our own command line
+            [sys.executable, "-m", __name__, name.hex(), str(rate)],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            bufsize=0,
+            start_new_session=True,
+            preexec_fn=dying_with_us(),
+        )
+
+    @contextlib.contextmanager
+    def flooding(self, kind: str, port: int) -> Iterator[None]:
+        """Meanwhile send junk of this kind."""
+        self._ask(f"{kind} {port}")
+        yield
+        self.rates.append(float(self._ask("stop")))
+
+    def close(self) -> None:
+        """End the process."""
+        with self._process:
+            self._process.kill()
+
+    def _ask(self, line: str) -> bytes:
+        assert self._process.stdin is not None
+        assert self._process.stdout is not None
+        self._process.stdin.write(f"{line}\n".encode())
+        answer: bytes = self._process.stdout.readline()
+        if not answer:
+            raise CommandError("the process that sends the junk has ended", Status.LOCAL)
+        return answer
+
+
+def _flood(own: socket.socket, junk: Iterator[bytes], rate: int) -> float:
+    """Send until the parent speaks; return how many a second that were."""
+    begun, sent, send, wait_s = time.monotonic(), 0, own.send, 0.0
+    while not select.select([sys.stdin], [], [], wait_s)[0]:
+        due = min(int((time.monotonic() - begun) * rate) - sent, BURST_MAX)
+        for datagram in itertools.islice(junk, due):
+            send(datagram)
+        sent, wait_s = sent + due, GAP_S if due < BURST_MAX else 0.0
+    return sent / (time.monotonic() - begun)
+
+
+def main() -> None:
+    """Answer each line of the parent with one."""
+    name, rate = bytes.fromhex(sys.argv[1]), int(sys.argv[2])
+    for line in sys.stdin:
+        kind, port = line.split()
+        junk = itertools.cycle([junk_of(kind, name) for _ in range(2000)])
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as own:
+            own.connect((HOST, int(port)))
+            os.write(1, b"begun\n")
+            reached = _flood(own, junk, rate)
+        sys.stdin.readline()
+        os.write(1, b"%f\n" % reached)
+
+
+if __name__ == "__main__":
+    main()
