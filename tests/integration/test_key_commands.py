@@ -139,6 +139,15 @@ def test_revoke_has_a_dry_run_and_is_undone_with_the_cluster_key(keyed):
     assert keyed.run("laptop", "tail").returncode == 0
 
 
+def test_status_with_a_revoked_key_says_so_in_an_open_cluster_too(keyed):
+    keyed.create("reader", "lost")
+    keyed.told("key revoke lost")
+    keyed.told("key require --undo")
+    refused = keyed.run("lost", "status")
+    keyed.told("key require")
+    assert "revoked" in complaint(refused)
+
+
 def test_create_that_cannot_hand_out_a_key_makes_none(keyed):
     before = keyed.states()
     for words, status in (

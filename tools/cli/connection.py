@@ -194,6 +194,11 @@ class Asker:
         """What the procedures over ports ask with."""
         return self._driver
 
+    @property
+    def may_lack_key(self) -> bool:
+        """Whether a replica says that it does not know our key. A revoked one it knows."""
+        return any(not each.certain for each in self.denials.values())
+
     def new_request(self) -> RequestId:
         """Return the id for the next message."""
         return self._driver.new_request()
@@ -384,7 +389,7 @@ async def with_any_key(
 ) -> Result:
     """Look at a cluster whose replicas may not have our cluster key yet.
 
-    While one refuses, this tries the older cluster keys of the file, and at last no key. Somebody
+    While one lacks it, this tries the older cluster keys of the file, and at last no key. Somebody
     on the way could bring that about and forge the answer: so it is only for the health that a
     rolling restart waits for, never for records or orders.
 
@@ -403,12 +408,12 @@ async def with_any_key(
                 found = await look(asker)
             except (DeniedError, CommandError) as error:
                 errors.append(error)
-                if not asker.denials:
-                    break
             else:
                 if not asker.denials:
                     return found
                 partial.append(found)
+            if not asker.may_lack_key:
+                break
     if partial:
         return partial[0]
     raise errors[0]

@@ -52,7 +52,7 @@ Left = tuple[Departure, float | None]
 """A unit that left and has not come back, and when; None if nobody knows."""
 
 _ASKED_PLAINLY = (
-    "a replica does not take your key, so this was asked without one, and could be forged: "
+    "a replica does not know your key, so this was asked without one, and could be forged: "
     "if all servers have cluster.key by now, check your key"
 )
 
