@@ -171,8 +171,10 @@ def test_folders_for_machines_make_a_cluster(tmp_path: Path) -> None:
             argv = [str(Path(sys.executable).parent / command), *options.split()]
             words = " ".join(argv).split()
             running.enter_context(_process(words, tmp_path / f"{data.name}.log"))
-        status = _wait_until_healthy(cluster, tmp_path)
-        assert len(status["units"]) == 6
+        # It is healthy before its spares have registered.
+        give_up = time.monotonic() + DEADLINE_S
+        while len(units := _wait_until_healthy(cluster, tmp_path)["units"]) != 6:
+            assert time.monotonic() < give_up, units
     again = corfu("deploy", "init", str(description))
     assert (again.returncode, b"is there already" in again.stderr) == (5, True)
 
