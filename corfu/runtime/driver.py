@@ -601,14 +601,15 @@ class Driver:
         """End a program's requests. A server goes on asking, and tells its operator."""
         now = self._loop.time()
         for denial, requests in self.link.take_denials():
-            if self._core is None:
+            if self._core is None and self._log is None:
                 for request in requests:
                     if (future := self._asks.get(request)) is not None and not future.done():
                         future.set_result(denial)
             elif self._log is not None and now >= self._log_denial_at:
                 self._log_denial_at = now + _DENIAL_GAP_S
                 keyless = f"{denial.server} requires keys: start this server with --key cluster.key"
-                self._log(keyless if self.guard is None else denial.text)
+                why = keyless if self.guard is None else denial.text
+                self._log(f"another server refuses this one: {why}")
 
     def _arrivals_done(self) -> None:
         """Go on after all that has arrived was done."""

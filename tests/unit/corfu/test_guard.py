@@ -107,7 +107,7 @@ class Net:
             loop=self.loop,
             core=(lambda _link: Unit(self.got)) if address in (HEAD, TAIL) else None,
             native=self.module,
-            log=self.lines.append,
+            log=self.lines.append if address in (HEAD, TAIL) else None,
             key=key,
         )
 
