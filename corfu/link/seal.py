@@ -169,6 +169,9 @@ class Sealer:
         self._cluster_keys = {key.id: key for key in keys}
         self._revoked, self._required = frozenset(revoked), required
         self._ways = {to: way for to, way in self._ways.items() if self.counts(way.who[:9])}
+        for session in self._sessions.values():
+            # Its key is checked again with its next datagram.
+            session.pass_ = -1
 
     def close(self) -> None:
         """Seal nothing from now on: this is a forked child."""
@@ -356,7 +359,7 @@ class Sealer:
         name = who[:9]
         session = self._sessions.get(who)
         usual = session is not None and session.pass_ == pass_ and session.sender == sender
-        if not (self.counts(name) and (usual or self._is_pass(sender, pass_))):
+        if not (usual or (self.counts(name) and self._is_pass(sender, pass_))):
             if self._decrypt(self._try(TO_SERVER, who, False, now), datagram):
                 self._drop("pass" if self.counts(name) else "revoked")
                 self._tell(WRONG_PASS, sender, name, who[9:])
@@ -447,8 +450,10 @@ class Sealer:
     def _allowed(self, plain: bytes, name: bytes, sender: Address) -> bytes:
         """Return the frames that may come under this key."""
         kept: list[bytes] = []
-        role = name[4]
-        for kind, asker, frame in _frames(plain):
+        role, at, last = name[4], 0, len(plain) - HEADER_BYTES
+        while at <= last:
+            kind, length, asker = _FRAME.unpack_from(plain, at)
+            frame = plain[at : (at := at + HEADER_BYTES + length)]
             takes = self._roles[kind]
             if not takes or (role != _SERVER and asker != name):
                 self._drop("name" if takes else "role")
