@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from corfu.link.guard import Guard
 from corfu.link.peers import Gate
 from corfu.link.seal import Sealer
 from corfu.messages import KIND_OF, Trim
@@ -136,6 +137,25 @@ BUGS = (
             key_steps=("require",),
             seconds=3.0,
             fault_gap_s=0.4,
+        ),
+    ),
+    Bug(
+        name="diverted-greeting-believed",
+        broken="A server takes a pass that a third server gave to the address of the second.",
+        edits=(edit(Guard, "_was_diverted", ("about[8:16], about[16]", "b'', planted(0)")),),
+        options=keys_with("rerouted"),
+    ),
+    Bug(
+        name="greeting-and-question-at-once",
+        broken="An open server answers a copied greeting with a pass, a greeting and a question.",
+        edits=(edit(Guard, "_greet", ("= self._speaks_plainly", "= planted(False)")),),
+        options=keys_with(
+            "from_nowhere",
+            key_steps=("reopen", "require", "reopen"),
+            seconds=2.0,
+            fault_gap_s=0.05,
+            append_gap_s=0.3,
+            read_gap_s=0.3,
         ),
     ),
     Bug(

@@ -73,6 +73,7 @@ GROUP_KINDS = (
 
 KEY_KINDS = (
     "redirected",
+    "rerouted",
     "from_nowhere",
     "tampered",
     "copied_after_restart",
