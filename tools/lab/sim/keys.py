@@ -126,6 +126,9 @@ class KeyOperator:
     ) -> None:
         """Give an order, and hold each server to it that the leader says has confirmed it."""
         disks = {host.address: host.disk for host in self._world.hosts}
+        if "restore" in self._world.options.kinds:
+            # An old copy of a unit's folder rightly knows only the rules of its day.
+            disks = {host.address: host.disk for host in self._world.replicas}
         before = await self._answering()
         pending = (await self._command(order)).pending
         for server, address in (await self._answering()).items():
