@@ -10,7 +10,7 @@ from __future__ import annotations
 import hmac
 import math
 import struct
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, TypeVar
 
 from cryptography.exceptions import InvalidTag
@@ -114,13 +114,12 @@ def make_room(table: dict[K, Any], key: K) -> None:
         del table[next(iter(table))]
 
 
-def _frames(plain: bytes) -> list[tuple[int, bytes, bytes]]:
-    """Return kind, key name and bytes of each frame. The link judges whether they are sound."""
-    at, size, frames = 0, len(plain), []
+def _frames(plain: bytes) -> Iterator[tuple[int, bytes, bytes]]:
+    """Yield kind, key name and bytes of each frame. The link judges whether they are sound."""
+    at, size = 0, len(plain)
     while at + HEADER_BYTES <= size:
         kind, length, name = _FRAME.unpack_from(plain, at)
-        frames.append((kind, name, plain[at : (at := at + HEADER_BYTES + length)]))
-    return frames
+        yield kind, name, plain[at : (at := at + HEADER_BYTES + length)]
 
 
 class Sealer:
