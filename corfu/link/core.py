@@ -417,7 +417,7 @@ class Sending:
 
     def _send_fragments(self, transfer: BodyTransfer, peer: Peer, now: float) -> bool:
         """Send fragments as the window allows; False if some have to wait for it."""
-        sent, has_room = False, True
+        sent, sent_new, has_room = False, False, True
         while transfer.probe_sent_at is None and has_room and (size := transfer.next_size):
             has_room = peer.fits(size)
             if has_room:
@@ -425,9 +425,10 @@ class Sending:
                 peer.took_off(size)
                 self._counters.retransmits += again
                 self._outbox.put(transfer.to, frame)
-                sent = True
+                sent, sent_new = True, sent_new or not again
         if sent:
-            if peer.answers_within(transfer.budget_s, now):
+            # Repeating gains no time: a path may carry the probes and lose every fragment.
+            if sent_new and peer.answers_within(transfer.budget_s, now):
                 transfer.expires = now + transfer.budget_s
             self._watch(transfer, peer, now)
         return has_room

@@ -117,6 +117,18 @@ def test_fragments_lost_of_a_transfer_cost_about_one_more_trip(lost: set[int]) -
     assert (counters.probes, counters.retransmits) == (0, len(lost))
 
 
+@pytest.mark.parametrize("count", [1, 3])
+def test_transfers_are_given_up_on_a_path_that_carries_only_short_datagrams(count):
+    world = far()
+    a, transmit = world.hosts[A], world.transmit
+    world.transmit = lambda datagram, *way: len(datagram) < 500 and transmit(datagram, *way)
+    for offset in range(count):
+        a.ask(B, write(a, bytes(300_000), offset), 1.0)
+    world.run_for(count * 3.0)
+    assert len(a.expired) == count
+    assert a.link.deadline is None
+
+
 def test_transfer_goes_on_where_round_trips_have_become_longer_than_any_timeout() -> None:
     world = far()
     appended(world, 200_000)
