@@ -631,14 +631,8 @@ class Detector:
         dead = lost or context.core.is_dead(unit, now)
         if seen is None:
             return Condition(dead, silent_s, doubt=False, frozen=False)
-        unreachable = tuple(
-            each.unit
-            for each in seen.probed.silent
-            if each.silent_ms >= views.dead_s(now) * 1000 and silent_s < settings.unit_silent_s
-        )
-        return Condition(
-            dead, silent_s, seen.probed.doubt, seen.probed.frozen, unreachable
-        )  # fmt: skip
+        unreachable = views.unreachable(seen, now) if silent_s < settings.unit_silent_s else ()
+        return Condition(dead, silent_s, seen.probed.doubt, seen.probed.frozen, unreachable)
 
     def _spares(self) -> tuple[Unit, ...]:
         """Return the registered units that answer this leader and may hold the cluster's data."""

@@ -97,6 +97,7 @@ class UnitViews:
         """How often a unit gave reason to look at it: it is new or another process, missed, in
         trouble, or that no more."""
         self._seen: dict[Key, Seen] = {}
+        self._restarted_at: dict[UnitId, float] = {}
         self._told: dict[ReplicaId, tuple[float, tuple[UnitView, ...]]] = {}
 
     def heard(self, probed: Probed, asked_at: float, now: float) -> None:
@@ -107,6 +108,7 @@ class UnitViews:
             self._seen[key] = Seen(probed, asked_at, now)
             if last is None or last.probed.session != probed.session:
                 self.news += 1
+                self._restarted_at[probed.unit] = -math.inf if last is None else now
             troubled = probed.restarted or probed.doubt or probed.frozen or bool(probed.silent)
             if troubled != (key in self._troubled):
                 self._troubled ^= {key}
@@ -172,6 +174,16 @@ class UnitViews:
     def seen(self, unit: Unit) -> Seen | None:
         """Return a unit's last answer to this replica."""
         return self._seen.get((unit.id, unit.incarnation))
+
+    def unreachable(self, seen: Seen, now: float) -> tuple[UnitId, ...]:
+        """Return the next units that a unit has long missed; time before a restart is left out."""
+        least_s = self.dead_s(now)
+        return tuple(
+            each.unit
+            for each in seen.probed.silent
+            if each.silent_ms >= least_s * 1000
+            and seen.asked_at - self._restarted_at.get(each.unit, -math.inf) >= least_s
+        )
 
     def reached_by_others(self, unit: Unit, now: float, within_s: float) -> bool:
         """Tell if another replica has heard the unit in the last `within_s` seconds."""

@@ -85,6 +85,27 @@ def test_unit_that_is_restarted_at_once_keeps_its_place():
         between_hosts(steps, TRIPS_S[0], seed=seed)
 
 
+def test_time_of_a_restart_is_not_taken_for_a_broken_link():
+    async def steps(world):
+        await leader(world)
+        log, call = await client(world)
+        await call(log.append(b"units that store entries ping each other often"))
+        await asyncio.sleep(world.rng.uniform(0.1, 0.4))
+        head, middle = world.units[:2]
+        middle.kill()
+        # The head hears it again a little later than the leader does.
+        world.network.block([head.address], [middle.address])
+        await asyncio.sleep(0.6)
+        middle.start()
+        await asyncio.sleep(0.7)
+        world.network.heal()
+        await asyncio.sleep(2.0)
+        assert [line for line in world.events if "without the units" in line] == []
+
+    for seed in range(some(20)):
+        between_hosts(steps, TRIPS_S[0], seed=seed)
+
+
 @pytest.mark.timeout(sized(120, 120, 900))
 @pytest.mark.parametrize("trip_s", TRIPS_S)
 def test_lost_packets_alone_make_no_epoch_and_no_election(trip_s):
