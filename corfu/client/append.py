@@ -422,8 +422,12 @@ class Appender:
             self._update_compiled_path()
 
     def _carry_plainly(self) -> None:
-        """Let the compiled path have small entries carried, once that pays for all chains."""
-        if self._plain is not None and self._ways.carries:
+        """Let the compiled path have small entries carried, while that pays for all chains."""
+        if self._plain is None:
+            return
+        if not self._ways.pay:
+            self._plain.client.stop_carrying()
+        elif self._ways.carries:
             layout = self._cluster.layout
             chains = layout.open_segment.chains
             self._plain.client.carry(layout.epoch, chains, self._ways.longest_s)

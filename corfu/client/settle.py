@@ -674,6 +674,9 @@ client sends 100 Mbit/s."""
 _TIMES = 8
 """So often a unit is asked that seems to be far away: it may only have been busy."""
 
+_AGAIN_S, _AGAIN_S_MAX = 1.0, 60.0
+"""And again after pauses that double: one busy moment must not slow a client for a whole epoch."""
+
 
 class Ways:
     """What is known, in the newest epoch, of who takes spread writes and how far away he is."""
@@ -706,6 +709,7 @@ class Ways:
         """How long one takes, in seconds, to each unit that takes offers."""
         self._carries = False
         """Whether the leader sends entries on, and is far away."""
+        self._again_at, self._again_s = math.inf, _AGAIN_S
 
     def learn(self, offset: Offset) -> None:
         """Ask the units of the chain that a new offset belongs to, if they were not asked yet."""
@@ -714,6 +718,9 @@ class Ways:
             self._epoch, self.pay, self._carries = layout.epoch, False, False
             self._asked.clear()
             self._trips.clear()
+            self._again_at, self._again_s = self._cluster.endpoint.now() + _AGAIN_S, _AGAIN_S
+        if self.pay and self._least_s and self._cluster.endpoint.now() >= self._again_at:
+            self._ask_again(layout)
         chains = layout.open_segment.chains
         # There are none while no unit is left to make one of.
         number = offset % max(1, len(chains))
@@ -756,11 +763,20 @@ class Ways:
         """How long a trip takes to the unit that is farthest away."""
         return max(self._trips.values(), default=0.0)
 
+    def _ask_again(self, layout: Layout) -> None:
+        self._again_s = min(2 * self._again_s, _AGAIN_S_MAX)
+        self._again_at = self._cluster.endpoint.now() + self._again_s
+        for id_, trip_s in self._trips.items():
+            if trip_s > self._least_s:
+                self._spawn(self._ask_unit(layout.unit(id_), layout.epoch))
+
     async def _ask_unit(self, unit: Unit, epoch: Epoch) -> None:
         trip_s = await self._trip(unit.address, WAY_OFFERS)
-        if trip_s is not None and epoch == self._epoch:
+        if trip_s is None or epoch != self._epoch:
+            return
+        if unit.id not in self._trips or trip_s <= self._least_s:
             self._trips[unit.id] = trip_s
-            self.pay = self.pay or trip_s > self._least_s
+            self.pay = self.longest_s > self._least_s
             self._learnt()
 
     async def _ask_leader(self, leader: Address, epoch: Epoch) -> None:

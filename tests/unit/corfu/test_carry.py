@@ -15,6 +15,7 @@ from corfu.messages import (
     Carry,
     Fill,
     GetToken,
+    GetWays,
     Grant,
     Message,
     NotLeader,
@@ -75,6 +76,29 @@ def test_entry_goes_to_the_leader_with_the_question_for_its_offset() -> None:
         assert {unit.address for unit in cluster.layout.units} <= set(cluster.greeted)
 
     run(test, carrying(), **FAR)
+
+
+@pytest.mark.parametrize("carried", [False, True])
+def test_near_units_that_were_busy_when_first_asked_get_the_chain_back(carried):
+    async def busy(_to, message):
+        if isinstance(message, GetWays):
+            await asyncio.sleep(2 * TRIP_S)
+
+    async def test(cluster, log):
+        usual, cluster.script, cluster.carries = cluster.script, busy, carried
+        await ready(cluster, log)
+        await log.append(b"a")
+        assert ("Carry" if carried else "Spread") in asked(cluster)
+        cluster.script = usual
+        await asyncio.sleep(5)
+        # Without a pause, so that one is under way when the client changes its mind.
+        records = [b"%d" % number for number in range(20)]
+        for record in records:
+            await log.append(record)
+        assert asked(cluster)[-2:] == ["GetToken", "Write"]
+        assert records_written(cluster)[3:] == [(record,) for record in records]
+
+    run(test, spread_path_s=2 * TRIP_S)
 
 
 @pytest.mark.parametrize("case", ["near", "older leader", "large", "several"])

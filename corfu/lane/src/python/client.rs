@@ -267,6 +267,11 @@ impl Client {
         self.with(|part| part.way = Some(Way::new(epoch, chains, longest_s)))
     }
 
+    /// Lets them take the chain again; one that is under way is handed over.
+    fn stop_carrying(&self) -> PyResult<()> {
+        self.with(|part| part.way = None)
+    }
+
     /// Whether it lets small entries go that way now.
     #[getter]
     fn carries(&self) -> PyResult<bool> {
