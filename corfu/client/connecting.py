@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import random
 import socket
@@ -268,8 +269,10 @@ def connect(
         if isinstance(cache_bytes, bool) or not isinstance(cache_bytes, int) or cache_bytes < 0:
             raise UsageError(f"cache_bytes must be an integer of 0 or more, not {cache_bytes!r}")
         settings = replace(settings, cache_bytes=cache_bytes)
-    if link is None:
-        link = LinkSettings()
-        if all(map(is_loopback, sequencers)):
-            link = LinkSettings(datagram_bytes_max=LOOPBACK_DATAGRAM_BYTES_MAX)
+    if all(map(is_loopback, sequencers)):
+        link = link or LinkSettings(datagram_bytes_max=LOOPBACK_DATAGRAM_BYTES_MAX)
+        if settings.spread_path_s == ClientSettings().spread_path_s:
+            # On one machine a slow answer means busy, not far, and spreading would add to that.
+            settings = replace(settings, spread_path_s=math.inf)
+    link = link or LinkSettings()
     return Connecting(sequencers, settings, link, trace_of(tracing), find_key(key))

@@ -7,6 +7,7 @@ import math
 
 import pytest
 
+from corfu import ClientSettings, connect
 from corfu.client.log_client import LogClient
 from corfu.client.settle import _TIMES
 from corfu.layout import Segment
@@ -112,6 +113,15 @@ def test_distance_is_judged_right_by_a_clock_as_coarse_as_the_threshold(ticks, s
         assert {name for name, _ in sent(cluster)} == ({"Spread", "Offer"} if spread else {"Write"})
 
     run(test, spread_path_s=tick_s)
+
+
+def test_nothing_is_far_away_on_loopback_unless_the_program_says_so():
+    def path_s(cluster, settings=None):
+        return connect(cluster, settings=settings)._settings.spread_path_s
+
+    assert path_s("127.0.0.1:1") == math.inf
+    assert path_s("127.0.0.1:1", ClientSettings(spread_path_s=0.0)) == 0.0
+    assert path_s("192.0.2.1:1") == 0.001
 
 
 async def _later(log: LogClient, record: bytes) -> Position:
