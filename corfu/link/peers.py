@@ -26,7 +26,6 @@ from corfu.keys import KeyName
 from corfu.link.transfer import (
     FRAGMENT_PROBE,
     PASS,
-    PROBE_BYTES,
     Ask,
     BodyTransfer,
     FragmentProbe,
@@ -445,6 +444,9 @@ _PROVEN_MAX = 16_384
 _PASS_S = 60.0
 """Each such time has numbers of its own; those of the time before still count."""
 
+_NO_ENTRIES_BYTES = HEADER_BYTES + 20
+"""The frame of an `Entries` that lists nothing."""
+
 _ENTRIES = KIND_OF[Entries]
 _PROBED = KIND_OF[Probed]
 
@@ -475,6 +477,8 @@ class Gate:
         self._outbox = outbox
         self._proven_at: dict[Address, float] = {}
         self._waiting: dict[Address, _Waiting] = {}
+        self._read_from: dict[tuple[Address, RequestId], int] = {}
+        """Where the first answer to a Read began that was held back."""
         self.waiting_bytes = 0
         """What waiting answers take."""
 
@@ -486,16 +490,25 @@ class Gate:
             # Probe is so long that this and its answer are less than three times of it.
             self.ask(to, answer.request, now)
         if waiting is None or answer.request not in waiting.requests:
-            # A range is answered in parts, and long ones may follow a short one: that, and the
-            # probe for them, count together.
-            spared = HEADER_BYTES + PROBE_BYTES if answer.kind == _ENTRIES else 0
-            if HEADER_BYTES + answer.size <= ANSWER_BYTES_MAX - spared:
+            # One Read may get any number of answers that list something, however short each is.
+            most = _NO_ENTRIES_BYTES if answer.kind == _ENTRIES else ANSWER_BYTES_MAX
+            if HEADER_BYTES + answer.size <= most:
                 return True
-        self.ask(to, answer.request, now)
         if self._age(to, now) < PROVEN_S:
+            self.ask(to, answer.request, now)
             return True
+        if not self._continues(to, answer):
+            self.ask(to, answer.request, now)
         self._keep(to, answer, now)
         return False
+
+    def _continues(self, to: Address, answer: Encoded) -> bool:
+        """Tell whether this is a later answer to a Read, for which no request has paid a probe."""
+        if answer.kind != _ENTRIES:
+            return False
+        if len(self._read_from) >= _PROVEN_MAX:
+            del self._read_from[next(iter(self._read_from))]
+        return answer.offset > self._read_from.setdefault((to, answer.request), answer.offset)
 
     def ask(self, to: Address, cause: RequestId, now: float) -> None:
         """Probe an address that has no fresh proof; once for all that leaves together."""

@@ -33,7 +33,12 @@ impl Proven {
     /// from that address.
     pub fn takes(&self, to: SocketAddr, bodies: impl Iterator<Item = usize>, now: f64) -> bool {
         let size: usize = bodies.map(|body| HEADER_BYTES + body).sum();
-        size <= ANSWER_BYTES_MAX || self.0.get(&to).is_some_and(|until| now < *until)
+        size <= ANSWER_BYTES_MAX || self.has(to, now)
+    }
+
+    /// Tells whether an address has a proof that counts.
+    pub fn has(&self, address: SocketAddr, now: f64) -> bool {
+        self.0.get(&address).is_some_and(|until| now < *until)
     }
 }
 

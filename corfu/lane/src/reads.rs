@@ -230,7 +230,9 @@ impl Part {
 impl Replies {
     /// Tells whether who asked may get it now.
     pub fn may_leave(&self, now: f64, out: &Outbox) -> bool {
-        out.proven.takes(self.client, self.parts.iter().map(Part::size), now)
+        // A parked Read gets any number of answers that list something, however short each is.
+        let lists_nothing = self.parts.iter().all(|part| part.listed.is_empty());
+        (lists_nothing && self.parts.len() <= 1) || out.proven.has(self.client, now)
     }
 
     /// Sends all parts.

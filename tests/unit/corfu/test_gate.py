@@ -110,6 +110,23 @@ def test_address_that_answers_nothing_gets_three_times_what_came_in_its_name(
     assert 0 < sent[B] <= 3 * sent[A]
 
 
+@pytest.mark.rule("three-times-at-most")
+@pytest.mark.parametrize("size", [0, 100, MIB - 100])
+def test_parked_read_costs_a_silent_address_one_probe_however_much_is_pushed(size):
+    world = World(1)
+    parked, unit = read(world.host(A), MIB), world.host(B).link
+
+    def pushed(offset):
+        unit.send(A, entries(parked, offset, offset + 1, size), offset / 10)
+        return sum(len(datagram) for datagram, _ in unit.outgoing())
+
+    probe = pushed(0)
+    assert 0 < probe < 2 * HEADER_BYTES
+    assert not any(pushed(offset) for offset in range(1, 20))
+    # The Read came again: its probe may have been lost.
+    assert pushed(0) == probe
+
+
 def test_long_answer_waits_for_the_proof_and_then_leaves_whole() -> None:
     world = World(2)
     a, _ = world.host(A), world.host(B, handler=answer)

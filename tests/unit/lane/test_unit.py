@@ -380,7 +380,7 @@ def test_long_answers_to_who_may_not_hear_are_left_to_the_handlers(lane: ModuleT
         assert bench.give(message, sender)
         return bench.lane.offered - bench.lane.taken - before
 
-    for message, count in ((read(0), 0), (read(1), 1), (read(0, 2), 1), (fill(0, 2), 1)):
+    for message, count in ((read(9), 0), (read(0), 1), (read(0, 2), 1), (fill(0, 2), 1)):
         assert (left(message, CLIENT), left(message, stranger)) == (0, count)
     # One that is held is answered by the handlers, too.
     assert not bench.give(read(2, wait_ms=1000), stranger)
