@@ -26,6 +26,7 @@ from corfu.keys import KeyName
 from corfu.link.transfer import (
     FRAGMENT_PROBE,
     PASS,
+    PROBE_BYTES,
     Ask,
     BodyTransfer,
     FragmentProbe,
@@ -43,6 +44,8 @@ from corfu.messages import (
     Probed,
     Rejected,
     Rejection,
+    WordHeard,
+    WordWanted,
 )
 from corfu.types import Address, ClusterId, Epoch, Incarnation, Offset, RequestId
 
@@ -444,11 +447,16 @@ _PROVEN_MAX = 16_384
 _PASS_S = 60.0
 """Each such time has numbers of its own; those of the time before still count."""
 
-_NO_ENTRIES_BYTES = HEADER_BYTES + 20
-"""The frame of an `Entries` that lists nothing."""
-
 _ENTRIES = KIND_OF[Entries]
 _PROBED = KIND_OF[Probed]
+_WORD_HEARD, _WORD_WANTED = KIND_OF[WordHeard], KIND_OF[WordWanted]
+
+_UNPROVEN_BYTES_MAX = {
+    _ENTRIES: HEADER_BYTES + 20,  # lists nothing
+    _WORD_HEARD: ANSWER_BYTES_MAX - HEADER_BYTES - PROBE_BYTES,
+    _WORD_WANTED: 0,
+}
+"""In place of `ANSWER_BYTES_MAX`, where one request may get any number of answers."""
 
 
 class _Waiting(Struct):
@@ -485,13 +493,13 @@ class Gate:
     def opens(self, to: Address, answer: Encoded, now: float) -> bool:
         """Tell whether an answer may leave now; else it waits, or is dropped for lack of room."""
         waiting = self._waiting.get(to) if self._waiting else None
-        if answer.kind == _PROBED:
+        if answer.kind in (_PROBED, _WORD_HEARD):
             # A replica asks for long answers when a unit has died, and then every trip counts. A
             # Probe is so long that this and its answer are less than three times of it.
+            # A member is asked now, so that it can be called later.
             self.ask(to, answer.request, now)
         if waiting is None or answer.request not in waiting.requests:
-            # One Read may get any number of answers that list something, however short each is.
-            most = _NO_ENTRIES_BYTES if answer.kind == _ENTRIES else ANSWER_BYTES_MAX
+            most = _UNPROVEN_BYTES_MAX.get(answer.kind, ANSWER_BYTES_MAX)
             if HEADER_BYTES + answer.size <= most:
                 return True
         if self._age(to, now) < PROVEN_S:
@@ -503,9 +511,9 @@ class Gate:
         return False
 
     def _continues(self, to: Address, answer: Encoded) -> bool:
-        """Tell whether this is a later answer to a Read, for which no request has paid a probe."""
+        """Tell whether this is a later answer to a request, which has had its probe."""
         if answer.kind != _ENTRIES:
-            return False
+            return answer.kind == _WORD_WANTED
         if len(self._read_from) >= _PROVEN_MAX:
             del self._read_from[next(iter(self._read_from))]
         return answer.offset > self._read_from.setdefault((to, answer.request), answer.offset)

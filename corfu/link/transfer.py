@@ -44,6 +44,7 @@ PASS = 255
 """Stands for the kind in a probe whose serial proves that whoever returns it was reached."""
 
 _PROBE = struct.Struct(">BI")
+PROBE_BYTES = _PROBE.size
 _ACK = struct.Struct(">BBIHHH")
 ACK_BYTES_MIN = _ACK.size
 

@@ -21,6 +21,9 @@ from corfu.messages import (
     Probe,
     Probed,
     Read,
+    Stretch,
+    WordHeard,
+    WordWanted,
     WrongEpoch,
 )
 from corfu.types import (
@@ -125,6 +128,22 @@ def test_parked_read_costs_a_silent_address_one_probe_however_much_is_pushed(siz
     assert not any(pushed(offset) for offset in range(1, 20))
     # The Read came again: its probe may have been lost.
     assert pushed(0) == probe
+
+
+@pytest.mark.rule("three-times-at-most")
+def test_member_is_called_only_once_it_has_proven_its_address():
+    world = World(1)
+    member, leader = world.host(A), world.host(B)
+    request = member.link.new_request()
+    leader.link.send(A, WordHeard(request, 1, (), Stretch(0, 1), 7000, 1000), world.now)
+    for _ in range(5):
+        leader.link.send(A, WordWanted(request), world.now)
+    sent = leader.link.outgoing()
+    assert sum(len(datagram) for datagram, _ in sent) <= 3 * HEADER_BYTES
+    for datagram, to in sent:
+        world.transmit(datagram, B, to)
+    world.run_for(1.0)
+    assert member.received[-1] == WordWanted(request)
 
 
 def test_long_answer_waits_for_the_proof_and_then_leaves_whole() -> None:
