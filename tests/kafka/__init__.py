@@ -1,0 +1,1 @@
+"""Suites and programs that others wrote for Kafka, run against the gateway."""

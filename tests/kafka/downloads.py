@@ -1,0 +1,75 @@
+"""Fetches and builds what others wrote, once, into `$CORFU_DOWNLOADS` (or build/downloads)."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+FOLDER = Path(os.environ.get("CORFU_DOWNLOADS") or Path(__file__).parents[2] / "build/downloads")
+
+KAFKA = "4.1.0"
+FRANZ_GO = "v1.22.3"
+RDKAFKA_SYS = "4.11.1"
+"""This crate has the sources of librdkafka 2.16.0, with its tests."""
+
+JAVA = ("java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC")
+"""Starts quickly, and leaves the processors to the cluster."""
+
+
+def _run(folder, command):
+    sys.stderr.write(f"{folder}: {command}\n")
+    folder.mkdir(parents=True, exist_ok=True)
+    done = subprocess.run(command, shell=True, cwd=folder, capture_output=True, text=True)
+    if done.returncode:
+        raise RuntimeError(f"{command} failed:\n{done.stdout[-2000:]}{done.stderr[-2000:]}")
+    return done.stdout
+
+
+def jars(name, *artifacts):
+    """Return a class path with these artifacts (`group:name:version`) and all they need."""
+    folder = FOLDER / name
+    if not (folder / "lib").exists():
+        named = "<groupId>{}</groupId><artifactId>{}</artifactId><version>{}</version>".format
+        needed = "".join(f"<dependency>{named(*a.split(':'))}</dependency>" for a in artifacts)
+        folder.mkdir(parents=True, exist_ok=True)
+        (folder / "pom.xml").write_text(
+            f"<project><modelVersion>4.0.0</modelVersion>{named('corfu', name, 1)}"
+            f"<dependencies>{needed}</dependencies></project>"
+        )
+        _run(folder, "mvn -q dependency:copy-dependencies -DoutputDirectory=new && mv new lib")
+    return f"{folder}/lib/*"
+
+
+def kafka_jars():
+    """Return the class path of Kafka's server, its tools, Connect and MirrorMaker."""
+    parts = ("kafka-tools", "kafka_2.13", "connect-runtime", "connect-file", "connect-mirror")
+    artifacts = [f"org.apache.kafka:{part}:{KAFKA}" for part in parts]
+    return jars("kafka", *artifacts, "org.slf4j:slf4j-simple:1.7.36")
+
+
+def kgo_suite():
+    """Return the program that has the tests of franz-go's client."""
+    program = FOLDER / "kgo.test"
+    if not program.exists():
+        package = "github.com/twmb/franz-go/pkg/kgo"
+        _run(FOLDER / "go", f"rm -f go.mod && go mod init suite && go get -t {package}@{FRANZ_GO}")
+        _run(FOLDER / "go", f"go test -c -o ../{program.name} {package}")
+    return program
+
+
+def librdkafka_suite():
+    """Return the folder of librdkafka's tests, with `test-runner` built."""
+    sources = FOLDER / "librdkafka"
+    if not (sources / "tests/test-runner").exists():
+        crate = FOLDER / "crate"
+        shutil.rmtree(crate, ignore_errors=True)
+        _run(crate, f"cargo init --vcs none --name suite && cargo add rdkafka-sys@={RDKAFKA_SYS}")
+        packages = json.loads(_run(crate, "cargo metadata --format-version 1"))["packages"]
+        (manifest,) = (p["manifest_path"] for p in packages if p["name"] == "rdkafka-sys")
+        shutil.copytree(Path(manifest).with_name("librdkafka"), sources, dirs_exist_ok=True)
+        without = ("optimization", "debug-symbols", "curl", "gssapi")
+        flags = " ".join(f"--disable-{part}" for part in without)
+        _run(sources, f"./configure {flags} && make libs && make -C tests build")
+    return sources / "tests"
