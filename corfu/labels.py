@@ -12,13 +12,14 @@ u32 and the id u64 of a dictionary, if the codec needed one, what the codec made
     column number u8, its length u32, its bytes
 
 Columns of unknown numbers are skipped, and so is what stands behind the runs: both are room for
-later versions. Column 7 is kept for what a gateway for Kafka's clients has to say of a batch.
+later versions. Column 7 says that the records are batches of Kafka's clients (`corfu.batches`).
 """
 
 from __future__ import annotations
 
 import enum
 import struct
+import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import accumulate, chain, groupby, pairwise, repeat
 from operator import attrgetter
@@ -26,6 +27,7 @@ from typing import NamedTuple, final
 
 import xxhash
 from msgspec import Struct
+from msgspec.structs import astuple
 
 from corfu.entry import CODEC_NONE, Compressed, decode_sizes, encode_sizes
 from corfu.errors import WireError
@@ -42,11 +44,17 @@ RUNS_MAX = 64
 
 NO_STREAM = StreamId(0)
 
+BATCH_RECORDS_MAX = 1 << 20
+"""Most records of one batch: the indexes of a whole entry's then fit the u32 of a cursor."""
+
+BATCH_TRANSACTIONAL, BATCH_COPY = 1, 2
+
 _FORM = 1
 _GROUP_SLOTS = SLOTS // 64
 _PLAIN = struct.Struct(">BBHQ")
 _RUN = struct.Struct(">II")
 _COLUMN = struct.Struct(">BI")
+_BATCH = struct.Struct(">IHIQHQIIqqhiBQ")
 _NULL = 2**32 - 1
 """The length of a key or value that is not there, which is not the same as an empty one."""
 
@@ -60,6 +68,7 @@ class _Column(enum.IntEnum):
     HEADERS = 4
     TIMES = 5
     NULLS = 6
+    BATCHES = 7
 
 
 _LABELLED, _KEYED, _HEADED, _TIMED = 1, 2, 4, 8
@@ -69,8 +78,8 @@ _WIDTHS = [
 ]
 """Bytes for every record of an entry, once any of them has a key, headers or a time."""
 
-_FIXED_BYTES = _PLAIN.size + 1 + len(_Column) * _COLUMN.size + 2
-"""The beginning, the codec, the heads of all columns, and one slot for all records."""
+_FIXED_BYTES = _PLAIN.size + 1 + (len(_Column) - 1) * _COLUMN.size + 2
+"""The beginning, the codec, the heads of all columns but BATCHES, and one slot for all records."""
 
 Headers = tuple[tuple[str, bytes | None], ...]
 
@@ -93,6 +102,56 @@ class Label(Struct, frozen=True, gc=False):
     headers: Headers = ()
     time_us: int | None = None
     is_null: bool = False
+
+
+class BatchLabel(Struct, frozen=True, gc=False):
+    """What is said of a record that is a batch: all that it takes to count it unopened.
+
+    Attributes:
+        stream: Which one it stands in: its topic's, unless it waits for a transaction's end.
+        slot: The first of its partition.
+        topic: The stream of its topic.
+        generation: Tells its topic from deleted ones of the same name.
+        partition: Which one of the topic.
+        fence: By which its gateway led the partition.
+        count: How many records it holds.
+        size: How many bytes it has.
+        newest_ms: The newest time of its records.
+        producer: Its id, if it is idempotent.
+        epoch: The producer's.
+        sequence: The producer's number for the first record.
+        flags: BATCH_TRANSACTIONAL; BATCH_COPY: of a committed batch, for native readers.
+        origin: Which batch it is a copy of.
+    """
+
+    stream: StreamId
+    slot: int
+    topic: StreamId
+    generation: int
+    partition: int
+    fence: int
+    count: int
+    size: int
+    newest_ms: int
+    producer: int = -1
+    epoch: int = -1
+    sequence: int = -1
+    flags: int = 0
+    origin: int = 0
+
+
+class KeyHash(enum.IntEnum):
+    """How Kafka's producers find a key's partition: librdkafka by CRC32, the others by murmur2."""
+
+    MURMUR2 = 1
+    CRC32 = 2
+
+
+class Partitioning(NamedTuple):
+    """What a stream may name, so that native writers put keys where Kafka's producers do."""
+
+    partitions: int
+    hash: KeyHash
 
 
 @final
@@ -144,9 +203,36 @@ Pack = Callable[[bytes], tuple[int, int, bytes]]
 """Compresses columns: returns codec, dictionary and bytes."""
 
 
-def slot_of(key: bytes) -> int:
-    """Return the slot of a key: the same for everybody, for ever."""
-    return xxhash.xxh3_64_intdigest(key) % SLOTS
+def slot_of(key: bytes, partitioning: Partitioning | None = None) -> int:
+    """Return the slot of a key in a stream: the same for everybody, for ever."""
+    if partitioning is None:
+        return xxhash.xxh3_64_intdigest(key) % SLOTS
+    partitions, hash_ = partitioning
+    number = zlib.crc32(key) if hash_ == KeyHash.CRC32 else _murmur2(key) & 0x7FFF_FFFF
+    return first_slot(number % partitions, partitions)
+
+
+def first_slot(partition: int, partitions: int) -> int:
+    """Return where the slots of a partition begin."""
+    return -(-partition * SLOTS // partitions)
+
+
+def partition_of(slot: int, partitions: int) -> int:
+    """Return the partition that a slot belongs to."""
+    return slot * partitions // SLOTS
+
+
+def _murmur2(key: bytes) -> int:
+    """Return MurmurHash2 of 32 bits, with Kafka's seed."""
+    factor, mask, words = 0x5BD1_E995, 0xFFFF_FFFF, len(key) // 4
+    state = 0x9747_B28C ^ len(key)
+    for word in struct.unpack_from(f"<{words}I", key):
+        mixed = word * factor & mask
+        state = (state * factor ^ (mixed ^ mixed >> 24) * factor) & mask
+    if rest := key[4 * words :]:
+        state = (state ^ int.from_bytes(rest, "little")) * factor & mask
+    state = (state ^ state >> 13) * factor & mask
+    return state ^ state >> 15
 
 
 def new_record(
@@ -200,36 +286,52 @@ def labels_of(
 
 def encode_headers(labels: Sequence[Label], pack: Pack | None = None) -> bytes:
     """Return the headers of the entry whose records have these labels, in their order."""
-    runs = [(stream, len([*same])) for stream, same in groupby(labels, attrgetter("stream"))]
+    return _encode(labels, _columns(labels), pack)
+
+
+def encode_batch_headers(labels: Sequence[BatchLabel]) -> bytes:
+    """Return the headers of the entry whose records are batches; they are never compressed."""
+    rows = b"".join([_BATCH.pack(*astuple(label)) for label in labels])
+    return _encode(labels, [(_Column.BATCHES, bytes((_BATCH.size,)) + rows)], None)
+
+
+def batch_headers_bytes(count: int) -> int:
+    """Return how long the headers of an entry of so many batches are at most."""
+    return _FIXED_BYTES + (_RUN.size + 2 + _BATCH.size) * count
+
+
+def _encode(
+    labels: Sequence[Label | BatchLabel], more: list[tuple[_Column, bytes]], pack: Pack | None
+) -> bytes:
+    """Return headers that tell streams and slots, and `more`; an empty column is left out."""
+    streams = groupby(labels, attrgetter("stream"))
+    runs = [_RUN.pack(stream, len([*same])) for stream, same in streams]
     listed = runs if len(runs) <= RUNS_MAX else []
+    slots = [label.slot for label in labels]
+    # One for all, where all are the same.
+    slots = slots[:1] if len({*slots}) == 1 else slots
     length = _PLAIN.size + _RUN.size * len(listed)
-    plain = _PLAIN.pack(_FORM, len(listed), length, _slot_groups([each.slot for each in labels]))
-    columns = b"".join(
-        _COLUMN.pack(number, len(data)) + data for number, data in _columns(labels, runs) if data
-    )
+    plain = _PLAIN.pack(_FORM, len(listed), length, _slot_groups(slots))
+    every = [
+        (_Column.RUNS, b"" if listed else b"".join(runs)),
+        (_Column.SLOTS, b"" if slots == [0] else struct.pack(f">{len(slots)}H", *slots)),
+        *more,
+    ]
+    columns = b"".join([_COLUMN.pack(number, len(data)) + data for number, data in every if data])
     codec, dictionary, data = (CODEC_NONE, 0, columns) if pack is None else pack(columns)
     sizes = encode_sizes(codec, len(columns), dictionary)
-    return b"".join((plain, *(_RUN.pack(*run) for run in listed), bytes((codec,)), sizes, data))
+    return b"".join((plain, *listed, bytes((codec,)), sizes, data))
 
 
-def _columns(
-    labels: Sequence[Label], runs: Sequence[tuple[StreamId, int]]
-) -> list[tuple[_Column, bytes]]:
-    """Return all columns; an empty one says nothing, and is left out."""
-    count = len(labels)
+def _columns(labels: Sequence[Label]) -> list[tuple[_Column, bytes]]:
     keys = [label.key for label in labels]
     headers = [b"".join(map(_header, label.headers)) if label.headers else b"" for label in labels]
     times = [label.time_us for label in labels]
-    slots = [label.slot for label in labels]
     nulls = [number for number, label in enumerate(labels) if label.is_null]
-    # One for all, where all are the same.
-    slots = slots[:1] if len({*slots}) == 1 else slots
     times = times[:1] if len({*times}) == 1 else times
     assert None not in times or times == [None]
     return [
-        (_Column.RUNS, b"".join(_RUN.pack(*run) for run in runs) if len(runs) > RUNS_MAX else b""),
-        (_Column.SLOTS, b"" if slots == [0] else struct.pack(f">{len(slots)}H", *slots)),
-        (_Column.KEYS, b"" if keys == [None] * count else _pack_values(keys)),
+        (_Column.KEYS, b"" if keys == [None] * len(labels) else _pack_values(keys)),
         (_Column.HEADERS, _pack_values(headers) if any(headers) else b""),
         (_Column.TIMES, b"" if times == [None] else struct.pack(f">{len(times)}q", *times)),
         (_Column.NULLS, struct.pack(f">{len(nulls)}I", *nulls)),
@@ -302,17 +404,7 @@ def decode_columns(summary: Summary, columns: bytes, count: int) -> Columns:
     Raises:
         WireError: The columns are malformed, or do not fit the rest.
     """
-    found: dict[int, bytes] = {}
-    at = 0
-    while at < len(columns):
-        if at + _COLUMN.size > len(columns):
-            raise WireError("a column of an entry that is cut short")
-        number, length = _COLUMN.unpack_from(columns, at)
-        at += _COLUMN.size
-        if number in found or at + length > len(columns):
-            raise WireError(f"column {number} of an entry is there twice, or cut short")
-        found[number] = columns[at : at + length]
-        at += length
+    found = _by_number(columns)
     runs = _runs(found.get(_Column.RUNS, b"")) if summary.runs is None else summary.runs
     if sum(records for _, records in runs) != count:
         raise WireError(f"streams of an entry that have other records than its {count}")
@@ -326,6 +418,49 @@ def decode_columns(summary: Summary, columns: bytes, count: int) -> Columns:
         headers = [_headers(each) for each in _values(found[_Column.HEADERS], count)]
     times = _numbers("q", found[_Column.TIMES], count) if _Column.TIMES in found else None
     return Columns(runs, slots, keys, headers, times, nulls)
+
+
+def batch_labels(headers: bytes) -> list[BatchLabel]:
+    """Return the labels of an entry's batches, in their order; none if its records are native.
+
+    Raises:
+        WireError: The headers are malformed, or of a later form.
+    """
+    if not headers:
+        return []
+    at = int.from_bytes(headers[2:4])
+    if headers[0] != _FORM or not _PLAIN.size <= at < len(headers):
+        raise WireError("entry headers whose beginning is malformed, or of a later form")
+    if headers[at] != CODEC_NONE:
+        return []
+    column = _by_number(headers[at + 1 :]).get(_Column.BATCHES)
+    if column is None:
+        return []
+    # Rows say their width: a later version may add to them.
+    if len(column) < 2 or column[0] < _BATCH.size or (len(column) - 1) % column[0]:
+        raise WireError("labels of batches that are cut short")
+    labels = []
+    for row in range(1, len(column), column[0]):
+        label = BatchLabel(*_BATCH.unpack_from(column, row))
+        if label.slot >= SLOTS or not 0 < label.count <= BATCH_RECORDS_MAX:
+            raise WireError(f"a batch of {label.count} records in slot {label.slot}")
+        labels.append(label)
+    return labels
+
+
+def _by_number(columns: bytes) -> dict[int, bytes]:
+    found: dict[int, bytes] = {}
+    at = 0
+    while at < len(columns):
+        if at + _COLUMN.size > len(columns):
+            raise WireError("a column of an entry that is cut short")
+        number, length = _COLUMN.unpack_from(columns, at)
+        at += _COLUMN.size
+        if number in found or at + length > len(columns):
+            raise WireError(f"column {number} of an entry is there twice, or cut short")
+        found[number] = columns[at : at + length]
+        at += length
+    return found
 
 
 def _runs(data: bytes) -> tuple[tuple[StreamId, int], ...]:

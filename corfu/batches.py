@@ -1,0 +1,488 @@
+"""Records as Kafka's clients pack them, in batches of format 2: to check, to open, to make.
+
+Pure, but for the import of libraries when they are first needed. A gateway keeps each batch as it
+came, as one record of an entry. The head is big-endian and never compressed:
+
+    offset i64, length of the rest i32, leader epoch i32, format i8, CRC-32C of the rest u32,
+    attributes u16, count - 1 i32, first time i64, newest time i64, producer i64, epoch i16,
+    sequence i32, count i32
+
+The records follow, compressed together. Their numbers are zigzag varints, and a length of -1 is
+null:
+
+    length, one unused byte, time since the first, number in the batch, key, data,
+    header count, headers: name, value
+"""
+
+from __future__ import annotations
+
+import enum
+import importlib
+import struct
+import zlib
+from collections.abc import Callable, Iterator, Sequence
+from functools import cache
+from typing import Any, NamedTuple
+
+from msgspec import Struct
+
+from corfu.config import ENTRY_BYTES_MAX
+from corfu.entry import ENTRY_HEAD_BYTES, encode_entry, packed_bytes
+from corfu.errors import WireError
+from corfu.labels import (
+    BATCH_RECORDS_MAX,
+    HEADERS_BYTES_MAX,
+    BatchLabel,
+    Headers,
+    batch_headers_bytes,
+    encode_batch_headers,
+)
+
+_UNSIGNED = struct.Struct(">qiibI")
+_SIGNED = struct.Struct(">Hiqqqhii")
+_HEAD = struct.Struct(_UNSIGNED.format + _SIGNED.format[1:])
+_PLACE = struct.Struct(">qii")
+
+BATCH_HEAD_BYTES = _HEAD.size
+
+BATCH_BYTES_MAX = 1_048_000
+"""Largest batch: with its label it fits an entry."""
+
+OPENED_BYTES_MAX = 64 << 20
+"""Most that the records of one batch take when they are expanded."""
+
+_HEADERS_MAX = 1 << 22
+"""Of all records of a batch. Empty ones compress to nothing, and take a reader 64 bytes each."""
+
+_FORMAT, _FORMAT_AT = 2, 16
+_UNCOUNTED_BYTES = 12
+"""Offset and length, which the length leaves out."""
+
+_CODEC, _APPEND_TIME, _TRANSACTIONAL, _CONTROL = 7, 8, 16, 32
+
+_XERIAL, _XERIAL_HEAD_BYTES = b"\x82SNAPPY\0", 16
+_PIECE_BYTES = 256 << 10
+
+_ZSTD_FEED_BYTES = 1024
+"""zstandard cannot be told to stop; but so many bytes make no more than 32 MiB."""
+
+
+class Codec(enum.IntEnum):
+    """What compressed a batch, by Kafka's numbers."""
+
+    NONE = 0
+    GZIP = 1
+    SNAPPY = 2
+    LZ4 = 3
+    ZSTD = 4
+
+
+_CODECS = tuple(Codec)
+
+
+class Flaw(enum.IntEnum):
+    """What is wrong with a batch, as the code that Kafka answers."""
+
+    CORRUPT_MESSAGE = 2
+    MESSAGE_TOO_LARGE = 10
+    INVALID_TIMESTAMP = 32
+    INVALID_RECORD = 87
+
+
+class BadBatchError(WireError):
+    """Bytes that are no batch, or none that a producer may send."""
+
+    def __init__(self, text: str, flaw: Flaw = Flaw.INVALID_RECORD) -> None:
+        super().__init__(text)
+        self.flaw = flaw
+
+
+class BatchRecord(NamedTuple):
+    """A record of a batch. `time_ms` counts from 1970; -1: it has none."""
+
+    key: bytes | None
+    data: bytes | None
+    headers: Headers
+    time_ms: int
+
+
+Row = tuple[bytes | None, bytes | None, Headers, int]
+"""A `BatchRecord`, or a plain tuple of the same."""
+
+
+class Checked(Struct, frozen=True, gc=False):
+    """What a sound batch holds. The times are those of its records, whatever its head says.
+
+    `keyless` counts the records without a key. `producer` is negative unless it is idempotent.
+    """
+
+    count: int
+    oldest_ms: int
+    newest_ms: int
+    keyless: int
+    producer: int
+    epoch: int
+    sequence: int
+    codec: Codec
+    is_transactional: bool
+
+
+class Expanded(NamedTuple):
+    """The `records` of a batch: they stand in `data` from `at` on, timed from `first_ms`."""
+
+    data: bytes
+    at: int
+    records: int
+    first_ms: int
+
+
+class _Head(Struct, frozen=True, gc=False):
+    offset: int
+    length: int
+    leader_epoch: int
+    format: int
+    checksum: int
+    attributes: int
+    last: int
+    first_ms: int
+    newest_ms: int
+    producer: int
+    epoch: int
+    sequence: int
+    count: int
+
+
+def check_batch(batch: bytes | memoryview) -> Checked:
+    """Look at all that a producer sent for one partition; what passes, every reader can open.
+
+    Raises:
+        BadBatchError: It is not exactly one sound batch, or none that a producer may send.
+    """
+    batch = bytes(batch)
+    head = _head_of(batch)
+    if len(batch) > BATCH_BYTES_MAX:
+        text = f"a batch of {len(batch):,} bytes; the most is {BATCH_BYTES_MAX:,}"
+        raise BadBatchError(text, Flaw.MESSAGE_TOO_LARGE)
+    if _library("crc32c").crc32c(memoryview(batch)[_UNSIGNED.size :]) != head.checksum:
+        raise BadBatchError("a batch whose checksum is wrong", Flaw.CORRUPT_MESSAGE)
+    if head.offset:
+        raise BadBatchError(f"a batch that begins at offset {head.offset}, not at 0")
+    if head.attributes & _CONTROL:
+        raise BadBatchError("a control batch, which no producer may write")
+    if head.attributes & _APPEND_TIME:
+        raise BadBatchError("a batch that asks for LogAppendTime", Flaw.INVALID_TIMESTAMP)
+    if head.producer >= 0 > head.sequence:
+        raise BadBatchError(f"a batch of producer {head.producer} with sequence {head.sequence}")
+    expanded = _expanded(batch, head)
+    return Checked(
+        head.count,
+        *survey_records(expanded),
+        head.producer,
+        head.epoch,
+        head.sequence,
+        _CODECS[head.attributes & _CODEC],
+        bool(head.attributes & _TRANSACTIONAL),
+    )
+
+
+def expand_batch(batch: bytes) -> Expanded:
+    """Return the bytes of a batch's records. Its checksum is not looked at: entries have digests.
+
+    Raises:
+        BadBatchError: It is no batch, or too much would come out.
+        ImportError: The library of its codec is not installed.
+    """
+    return _expanded(batch, _head_of(batch))
+
+
+def open_batch(batch: bytes) -> list[BatchRecord]:
+    """Return the records of a batch; raises what `expand_batch` does."""
+    return list(decode_records(expand_batch(batch)))
+
+
+def make_batch(
+    records: Sequence[Row],
+    *,
+    offset: int = 0,
+    codec: Codec = Codec.NONE,
+    producer: int = -1,
+    epoch: int = -1,
+    sequence: int = -1,
+    is_transactional: bool = False,
+    is_control: bool = False,
+) -> bytes:
+    """Return the batch that holds `records`, at least one, the first of them at `offset`."""
+    plain, newest_ms = encode_records(records)
+    data, count = _compress(codec, plain), len(records)
+    attributes = codec | _TRANSACTIONAL * is_transactional | _CONTROL * is_control
+    times = records[0][3], newest_ms
+    signed = _SIGNED.pack(attributes, count - 1, *times, producer, epoch, sequence, count)
+    crc32c = _library("crc32c").crc32c
+    length = BATCH_HEAD_BYTES - _UNCOUNTED_BYTES + len(data)
+    unsigned = _UNSIGNED.pack(offset, length, -1, _FORMAT, crc32c(data, crc32c(signed)))
+    return b"".join((unsigned, signed, data))
+
+
+def make_marker(offset: int, producer: int, epoch: int, time_ms: int, *, commits: bool) -> bytes:
+    """Return the control batch that tells consumers how a producer's transaction has ended."""
+    # The key: version 0 and the outcome. The data: version 0 and a coordinator's epoch of 0.
+    rows = [(struct.pack(">hh", 0, commits), bytes(6), (), time_ms)]
+    return make_batch(
+        rows, offset=offset, producer=producer, epoch=epoch, is_transactional=True, is_control=True
+    )
+
+
+def at_offset(batch: bytes, offset: int) -> bytes:
+    """Return a sound batch as consumers get it: at its offset, and of no leader's epoch."""
+    place = _PLACE.pack(offset, len(batch) - _UNCOUNTED_BYTES, -1)
+    return place + memoryview(batch)[_PLACE.size :]
+
+
+def fit_entry(count: int, size: int) -> bool:
+    """Tell whether so many batches, of `size` bytes in all, fit one entry."""
+    headers = batch_headers_bytes(count)
+    whole = ENTRY_HEAD_BYTES + headers + count * packed_bytes(b"") + size
+    return headers <= HEADERS_BYTES_MAX and whole <= ENTRY_BYTES_MAX
+
+
+def encode_batches(
+    batches: Sequence[bytes], labels: Sequence[BatchLabel], timestamp_us: int
+) -> bytes:
+    """Return the entry whose records are these batches, which were checked and fit it."""
+    assert len(batches) == len(labels)
+    return encode_entry(batches, timestamp_us, encode_batch_headers(labels))
+
+
+def _head_of(batch: bytes) -> _Head:
+    if len(batch) > _FORMAT_AT and batch[_FORMAT_AT] != _FORMAT:
+        flaw = Flaw.INVALID_RECORD if batch[_FORMAT_AT] < _FORMAT else Flaw.CORRUPT_MESSAGE
+        raise BadBatchError(f"a batch of format {batch[_FORMAT_AT]}, not {_FORMAT}", flaw)
+    if len(batch) < BATCH_HEAD_BYTES:
+        raise BadBatchError(f"a batch of {len(batch)} bytes")
+    head = _Head(*_HEAD.unpack_from(batch))
+    if (told := head.length + _UNCOUNTED_BYTES) != len(batch):
+        flaw = Flaw.CORRUPT_MESSAGE if told < BATCH_HEAD_BYTES else Flaw.INVALID_RECORD
+        raise BadBatchError(f"{len(batch)} bytes that are not exactly one batch, of {told}", flaw)
+    return head
+
+
+def _expanded(batch: bytes, head: _Head) -> Expanded:
+    if not 0 < head.count == head.last + 1:
+        raise BadBatchError(f"a batch of {head.count} records and {head.last + 1} offsets")
+    if head.count > BATCH_RECORDS_MAX:
+        raise _too_large(BATCH_RECORDS_MAX, "records")
+    codec = head.attributes & _CODEC
+    if codec == Codec.NONE:
+        return Expanded(batch, BATCH_HEAD_BYTES, head.count, head.first_ms)
+    if codec not in _PIECES:
+        raise BadBatchError(f"a batch of the unknown codec {codec}")
+    pieces, size = [], 0
+    for piece in _PIECES[codec](batch[BATCH_HEAD_BYTES:]):
+        size += len(piece)
+        if size > OPENED_BYTES_MAX:
+            raise _too_large(OPENED_BYTES_MAX, "bytes")
+        pieces.append(piece)
+    return Expanded(b"".join(pieces), 0, head.count, head.first_ms)
+
+
+def _too_large(most: int, what: str) -> BadBatchError:
+    return BadBatchError(f"a batch that expands to over {most:,} {what}", Flaw.MESSAGE_TOO_LARGE)
+
+
+# The records. `corfu/lane/src/batches.rs` is the twin of this part.
+
+
+def survey_records(expanded: Expanded) -> tuple[int, int, int]:
+    """Return the oldest and the newest time of records, and how many of them have no key."""
+    times, keyless = [], 0
+    for record in decode_records(expanded):
+        times.append(record.time_ms)
+        keyless += record.key is None
+    return min(times), max(times), keyless
+
+
+def decode_records(expanded: Expanded) -> Iterator[BatchRecord]:
+    """Yield records; raises BadBatchError unless every byte and every record is accounted for."""
+    data, at, count, first_ms = expanded
+    headers_left = _HEADERS_MAX
+    for number in range(count):
+        length, at = _take_number(data, at)
+        end = at + length
+        since_ms, at = _take_number(data, at + 1, 64)
+        told, at = _take_number(data, at)
+        key, at = _take_bytes(data, at)
+        value, at = _take_bytes(data, at)
+        headers, at = _take_headers(data, at, headers_left)
+        headers_left -= len(headers)
+        if at != end or told != number or not -(2**63) <= first_ms + since_ms < 2**63:
+            raise BadBatchError(f"record {number} of a batch has a wrong length, offset or time")
+        yield BatchRecord(key, value, headers, first_ms + since_ms)
+    if at != len(data):
+        raise BadBatchError(f"a batch with bytes behind its {count} records")
+
+
+def _take_number(data: bytes, at: int, bits: int = 32) -> tuple[int, int]:
+    """Return a number and where it ends."""
+    found = shift = 0
+    while shift < bits and at < len(data):
+        byte = data[at]
+        found |= (byte & 127) << shift
+        at, shift = at + 1, shift + 7
+        if byte < 128:
+            if found >> bits:
+                break
+            return (found >> 1) ^ -(found & 1), at
+    raise BadBatchError("a batch whose records are cut short, or have a number that is too long")
+
+
+def _take_bytes(data: bytes, at: int) -> tuple[bytes | None, int]:
+    length, at = _take_number(data, at)
+    if length == -1:
+        return None, at
+    if not 0 <= length <= len(data) - at:
+        raise BadBatchError(f"a batch with a value of {length} bytes, which are not there")
+    return data[at : at + length], at + length
+
+
+def _take_headers(data: bytes, at: int, most: int) -> tuple[Headers, int]:
+    count, at = _take_number(data, at)
+    if not 0 <= count <= len(data) - at:
+        raise BadBatchError(f"a batch with a record of {count} headers, which are not there")
+    if count > most:
+        raise _too_large(_HEADERS_MAX, "headers")
+    headers = []
+    for _ in range(count):
+        name, at = _take_bytes(data, at)
+        value, at = _take_bytes(data, at)
+        if name is None:
+            raise BadBatchError("a batch with a header whose name is null")
+        # Kafka takes any bytes for a name, and Java reads them so.
+        headers.append((name.decode(errors="replace"), value))
+    return tuple(headers), at
+
+
+def encode_records(records: Sequence[Row]) -> tuple[bytes, int]:
+    """Return the bytes of records, and their newest time."""
+    first_ms = records[0][3]
+    parts: list[bytes] = []
+    for number, (key, data, headers, time_ms) in enumerate(records):
+        fields = [b"\0", _number(time_ms - first_ms), _number(number), _sized(key), _sized(data)]
+        fields.append(_number(len(headers)))
+        for name, value in headers:
+            fields += (_sized(name.encode()), _sized(value))
+        parts.append(_sized(b"".join(fields)))
+    return b"".join(parts), max([record[3] for record in records])
+
+
+def _number(value: int) -> bytes:
+    left, made = (value << 1) ^ (value >> 63), bytearray()
+    while left > 127:
+        made.append(left & 127 | 128)
+        left >>= 7
+    made.append(left)
+    return bytes(made)
+
+
+def _sized(value: bytes | None) -> bytes:
+    return _number(-1) if value is None else _number(len(value)) + value
+
+
+# The codecs. Each expands piece by piece, so that its caller can stop a bomb.
+
+
+@cache
+def _library(name: str) -> Any:
+    return importlib.import_module(name)
+
+
+def _compress(codec: Codec, plain: bytes) -> bytes:
+    match codec:
+        case Codec.NONE:
+            return plain
+        case Codec.GZIP:
+            return zlib.compress(plain, wbits=31)
+        case Codec.SNAPPY:
+            return bytes(_library("cramjam").snappy.compress_raw(plain))
+        case Codec.LZ4:
+            # Java reads no linked blocks.
+            return bytes(_library("lz4.frame").compress(plain, block_linked=False))
+        case Codec.ZSTD:
+            return bytes(_library("zstandard").compress(plain))
+
+
+def _unexpandable(codec: str, why: object) -> BadBatchError:
+    return BadBatchError(f"a batch that {codec} cannot expand: {why}")
+
+
+def _gzip_pieces(data: bytes) -> Iterator[bytes]:
+    frame = zlib.decompressobj(wbits=31)
+    try:
+        yield frame.decompress(data, OPENED_BYTES_MAX + 1)
+    except zlib.error as error:
+        raise _unexpandable("gzip", error) from error
+    # librdkafka would miss the records of a second member.
+    if not frame.eof or frame.unused_data:
+        raise _unexpandable("gzip", "it is not exactly one member")
+
+
+def _snappy_pieces(data: bytes) -> Iterator[bytes]:
+    cramjam = _library("cramjam")
+    try:
+        # Java frames its blocks as the library xerial does; librdkafka sends one bare block.
+        for block in _xerial_blocks(data) if data.startswith(_XERIAL) else (data,):
+            if cramjam.snappy.decompress_raw_len(block) > OPENED_BYTES_MAX:
+                raise _too_large(OPENED_BYTES_MAX, "bytes")
+            yield cramjam.snappy.decompress_raw(block)
+    except cramjam.DecompressionError as error:
+        raise _unexpandable("snappy", error) from error
+
+
+def _xerial_blocks(data: bytes) -> Iterator[bytes]:
+    end = _XERIAL_HEAD_BYTES
+    while end < len(data):
+        start = end + 4
+        end = start + int.from_bytes(data[end:start])
+        if end > len(data):
+            raise _unexpandable("snappy", "a block is cut short")
+        yield data[start:end]
+
+
+def _lz4_pieces(data: bytes) -> Iterator[bytes]:
+    lz4 = _library("lz4.frame")
+    context, left, ended = lz4.create_decompression_context(), memoryview(data), False
+    try:
+        if lz4.get_frame_info(data)["block_linked"]:
+            raise _unexpandable("Kafka's lz4", "its blocks are linked")
+        while not ended:
+            piece, used, ended = lz4.decompress_chunk(context, left, max_length=_PIECE_BYTES)
+            if not (piece or used):
+                break
+            left = left[used:]
+            yield piece
+    except RuntimeError as error:
+        raise _unexpandable("lz4", error) from error
+    if left or not ended:
+        raise _unexpandable("lz4", "it is not exactly one frame")
+
+
+def _zstd_pieces(data: bytes) -> Iterator[bytes]:
+    zstandard = _library("zstandard")
+    decompressor, at = zstandard.ZstdDecompressor(), 0
+    try:
+        while at < len(data):
+            frame = decompressor.decompressobj()
+            while not frame.eof:
+                if not (fed := data[at : at + _ZSTD_FEED_BYTES]):
+                    raise _unexpandable("zstd", "a frame is cut short")
+                yield frame.decompress(fed)
+                at += len(fed) - len(frame.unused_data)
+    except zstandard.ZstdError as error:
+        raise _unexpandable("zstd", error) from error
+
+
+_PIECES: dict[int, Callable[[bytes], Iterator[bytes]]] = {
+    Codec.GZIP: _gzip_pieces,
+    Codec.SNAPPY: _snappy_pieces,
+    Codec.LZ4: _lz4_pieces,
+    Codec.ZSTD: _zstd_pieces,
+}
