@@ -1,0 +1,355 @@
+"""The ledger's account of one partition: its offsets, its producers, and where its records stand.
+
+Pure. The offsets of a partition are cut into *pieces*, without gaps. The ledger holds only the
+newest: an index note takes older ones over and leaves one `Page` in their place, and pages are
+taken over in the same way. A note stands behind all that it lists, so no trim removes one that is
+still needed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from msgspec import Struct, field
+
+from corfu.labels import BATCH_TRANSACTIONAL, BatchLabel, Columns, partition_of
+from corfu.types import Offset, Position, StreamId
+
+from .messages import Code
+from .notes import At, Note, noted
+
+if TYPE_CHECKING:
+    from .ledger import Ledger
+
+Key = tuple[int, int]
+"""Names a partition: its topic's generation, and its number."""
+
+ALL_PRODUCERS = NEVER = 2**63 - 1
+NO_TIME = -1
+
+PAGE_PIECES = 128
+"""So many pieces of one level are worth an index note."""
+
+_PAGE_PIECES_MAX = 1024
+
+PRODUCER_IDLE_MS = 24 * 3600 * 1000
+"""Kafka's `producer.id.expiration.ms`."""
+
+PRODUCERS_MAX = 4096
+"""Of one partition. Beyond that, who has been silent for longest is forgotten."""
+
+_REMEMBERED = 5
+"""Batches of a producer: clients have no more in flight."""
+
+_SEQUENCES = 2**31
+
+
+class _Piece(Struct, frozen=True, array_like=True, gc=False):
+    """The offsets `[offset, end)`, of which the last was counted `at` this offset of the log."""
+
+    offset: int
+    end: int
+    at: Offset
+    newest_ms: int
+
+
+class Produced(_Piece, frozen=True, tag=1):
+    """A client's batch of `size` bytes: the record `index` of its entry."""
+
+    index: int
+    size: int
+
+
+class Native(_Piece, frozen=True, tag=2):
+    """All the records that an entry of a native writer has for the partition."""
+
+
+class Marker(_Piece, frozen=True, tag=3):
+    """The end of a transaction. `aborted_from` is the first offset that it aborts, or NEVER."""
+
+    producer: int
+    epoch: int
+    commits: bool
+    aborted_from: int
+
+
+class Gap(_Piece, frozen=True, tag=4):
+    """Offsets without records."""
+
+
+class Page(_Piece, frozen=True, tag=5):
+    """Many pieces, which the ledger no longer holds.
+
+    Attributes:
+        first_at: Where the first of them was counted.
+        size: Bytes of the clients' batches among them.
+        aborted_from: The lowest of their markers'.
+        note: Where they are listed. None: nowhere; all are native, and can be counted again.
+    """
+
+    first_at: Offset
+    size: int
+    aborted_from: int
+    note: Position | None
+
+
+Leaf = Produced | Native | Marker | Gap
+Piece = Leaf | Page
+
+
+def page_of(pieces: Sequence[Piece], note: Position | None) -> Page:
+    """Return what stands for neighbouring pieces."""
+    first, last = pieces[0], pieces[-1]
+    aborted = [each.aborted_from for each in pieces if isinstance(each, Marker | Page)]
+    return Page(
+        first.offset,
+        last.end,
+        last.at,
+        max([each.newest_ms for each in pieces]),
+        first.first_at if isinstance(first, Page) else first.at,
+        sum([each.size for each in pieces if isinstance(each, Produced | Page)]),
+        min(aborted, default=NEVER),
+        note,
+    )
+
+
+def sequence_after(sequence: int, count: int) -> int:
+    """Return a producer's number for the record so many later; the numbers wrap to 0."""
+    return (sequence + count) % _SEQUENCES
+
+
+class Producer(Struct, array_like=True):
+    """What a partition remembers of an idempotent producer.
+
+    Attributes:
+        epoch: The newest.
+        seen_ms: When it was last heard of.
+        expected: The sequence of its next batch. None: any, for some may have been missed.
+        batches: Sequence, count and offset of its last ones.
+    """
+
+    epoch: int
+    seen_ms: int
+    expected: int | None = 0
+    batches: list[tuple[int, int, int]] = field(default_factory=list)
+
+
+class Partition(Struct, array_like=True):
+    """One partition of one topic.
+
+    Attributes:
+        start: What lies below was deleted by DeleteRecords. A trim may have taken more.
+        end: The next offset.
+        producers: By id; who has been silent for longest comes first.
+        forgotten: Unknown producers up to this id may have written here before.
+        open: The first offset of each open transaction, by its producer.
+        levels: The newest pieces, then pages of older ones, then pages of pages, and so on.
+    """
+
+    start: int = 0
+    end: int = 0
+    producers: dict[int, Producer] = field(default_factory=dict)
+    forgotten: int = -1
+    open: dict[int, int] = field(default_factory=dict)
+    levels: list[list[Piece]] = field(default_factory=lambda: [[]])
+
+    @property
+    def stable(self) -> int:
+        """The last stable offset: no transaction below it is open."""
+        return max(self.start, min(self.open.values())) if self.open else self.end
+
+    def pieces(self) -> list[Piece]:
+        """Return the pieces of all offsets, in their order."""
+        return [piece for level in reversed(self.levels) for piece in level]
+
+    def judge(self, label: BatchLabel) -> int | Code | None:
+        """Return None for a new batch, the first offset of a repeated one, or why it is refused."""
+        if label.producer < 0:
+            return None
+        producer = self.producers.get(label.producer)
+        if producer is None:
+            # Else a first batch that met no leader would be overtaken by the second.
+            expected = None if label.producer <= self.forgotten else 0
+        elif label.epoch < producer.epoch:
+            return Code.INVALID_PRODUCER_EPOCH
+        elif label.epoch > producer.epoch:
+            expected = None if producer.expected is None else 0
+        else:
+            for sequence, count, offset in producer.batches:
+                if sequence == label.sequence and count == label.count:
+                    return offset
+            expected = producer.expected
+        if expected is not None and label.sequence != expected:
+            return Code.OUT_OF_ORDER_SEQUENCE_NUMBER
+        if label.producer in self.open and not label.flags & BATCH_TRANSACTIONAL:
+            return Code.INVALID_TXN_STATE
+        return None
+
+    def count(self, label: BatchLabel, at: Position, now_ms: int) -> int | Code:
+        """Give a batch its offsets if it is new; return the first one, or why it is refused."""
+        if (verdict := self.judge(label)) is not None:
+            return verdict
+        offset = self.end
+        end = offset + label.count
+        self._add(Produced(offset, end, at.offset, label.newest_ms, at.index, label.size))
+        if label.producer >= 0:
+            producer = self._hear(label.producer, label.epoch, now_ms)
+            producer.expected = sequence_after(label.sequence, label.count)
+            producer.batches.append((label.sequence, label.count, offset))
+            del producer.batches[:-_REMEMBERED]
+            if label.flags & BATCH_TRANSACTIONAL:
+                self.open.setdefault(label.producer, offset)
+        return offset
+
+    def count_native(self, count: int, newest_ms: int, at: Offset) -> None:
+        """Give offsets to the records that a native entry has for this partition."""
+        self._add(Native(self.end, self.end + count, at, newest_ms))
+        # No index notes were written while no gateway ran, however long that was.
+        newest = self.levels[0]
+        if len(newest) >= _PAGE_PIECES_MAX and type(newest[-_PAGE_PIECES_MAX]) is Native:
+            last = newest[-_PAGE_PIECES_MAX:]
+            if all(type(piece) is Native for piece in last):
+                newest[-_PAGE_PIECES_MAX:] = [page_of(last, None)]
+
+    def mark(self, producer: int, epoch: int, commit: bool, at: Offset, now_ms: int) -> None:
+        """End a producer's transaction with a marker. A higher epoch shuts out the older ones."""
+        first = self.open.pop(producer, NEVER)
+        aborted_from = NEVER if commit else first
+        self._add(Marker(self.end, self.end + 1, at, now_ms, producer, epoch, commit, aborted_from))
+        self._hear(producer, epoch, now_ms)
+
+    def jump(self, floor: int) -> None:
+        """Go on at `floor`, after entries that could not be counted."""
+        if floor > self.end:
+            # It is trimmed together with the records before it.
+            at = next((level[-1].at for level in self.levels if level), Offset(0))
+            self._add(Gap(self.end, floor, at, NO_TIME))
+        self.forgotten = ALL_PRODUCERS
+        for producer in self.producers.values():
+            producer.expected = None
+
+    def due_note(self, key: Key) -> IndexNote | None:
+        """Return the index note that the partition's leader should write now, if any."""
+        for level, pieces in enumerate(self.levels):
+            if len(pieces) >= PAGE_PIECES:
+                return IndexNote(*key, level, pieces[:_PAGE_PIECES_MAX])
+        return None
+
+    def take_note(self, note: IndexNote, at: Position) -> None:
+        """Put a page in the place of the pieces that a note lists, if they are still here."""
+        level, count = note.level, len(note.pieces)
+        if count < 2 or not 0 <= level < len(self.levels):
+            return
+        if self.levels[level][:count] == note.pieces:
+            del self.levels[level][:count]
+            if level + 1 == len(self.levels):
+                self.levels.append([])
+            self.levels[level + 1].append(page_of(note.pieces, at))
+
+    def _add(self, piece: Leaf) -> None:
+        self.levels[0].append(piece)
+        self.end = piece.end
+
+    def _hear(self, id_: int, epoch: int, now_ms: int) -> Producer:
+        producer = self.producers.pop(id_, None)
+        if producer is None:
+            self._forget_idle(now_ms)
+            producer = Producer(epoch, now_ms, None if id_ <= self.forgotten else 0)
+        elif epoch > producer.epoch:
+            producer = Producer(epoch, now_ms)
+        producer.seen_ms = now_ms
+        self.producers[id_] = producer
+        return producer
+
+    def _forget_idle(self, now_ms: int) -> None:
+        idle: list[int] = []
+        for id_, producer in self.producers.items():
+            has_room = len(self.producers) - len(idle) < PRODUCERS_MAX
+            if has_room and now_ms - producer.seen_ms < PRODUCER_IDLE_MS:
+                break
+            if id_ not in self.open:
+                idle.append(id_)
+        for id_ in idle:
+            del self.producers[id_]
+            self.forgotten = max(self.forgotten, id_)
+
+
+def native_indexes(columns: Columns, stream: StreamId, partitions: int) -> dict[int, list[int]]:
+    """Return which records of a native entry belong to each partition of a stream."""
+    found: dict[int, list[int]] = {}
+    end = 0
+    for each, count in columns.runs:
+        start, end = end, end + count
+        if each != stream:
+            continue
+        slots = columns.slots[start:end]
+        lists = {
+            slot: found.setdefault(partition_of(slot, partitions), []) for slot in sorted({*slots})
+        }
+        if len(lists) == 1:
+            lists[slots[0]] += range(start, end)
+        else:
+            for index, slot in enumerate(slots, start):
+                lists[slot].append(index)
+    return found
+
+
+def newest_ms_of(columns: Columns, indexes: Sequence[int], entry_ms: int) -> int:
+    """Return the newest time of some native records. Kafka knows none before 1970."""
+    if columns.times is None:
+        return entry_ms
+    return max(NO_TIME, max(map(columns.times.__getitem__, indexes)) // 1000)
+
+
+def count_native(
+    partitions: list[Partition], stream: StreamId, columns: Columns, at: Offset, now_ms: int
+) -> list[int]:
+    """Count what a native entry has for a topic; return the numbers of the partitions that grew."""
+    shares = native_indexes(columns, stream, len(partitions))
+    for number, indexes in shares.items():
+        partitions[number].count_native(len(indexes), newest_ms_of(columns, indexes, now_ms), at)
+    return list(shares)
+
+
+def partition_at(ledger: Ledger, generation: int, number: int) -> Partition | None:
+    """Return a partition, unless there is none or its topic was deleted."""
+    topic = ledger.topics.get(generation)
+    if topic is None or not 0 <= number < len(topic.partitions):
+        return None
+    return topic.partitions[number]
+
+
+@noted(20)
+class IndexNote(Note[None], frozen=True):
+    """Lists the oldest pieces of a level. It needs no fence: it counts only if it is true."""
+
+    generation: int
+    partition: int
+    level: int
+    pieces: list[Piece]
+
+    def apply(self, ledger: Ledger, at: At) -> None:
+        """See `Note`."""
+        if partition := partition_at(ledger, self.generation, self.partition):
+            partition.take_note(self, at.position)
+
+
+@noted(21)
+class StartNote(Note[Code], frozen=True):
+    """Deletes a partition's records below `start`, for Kafka's clients; -1: all of them."""
+
+    generation: int
+    partition: int
+    start: int
+
+    def apply(self, ledger: Ledger, at: At) -> Code:  # noqa: ARG002
+        """See `Note`."""
+        partition = partition_at(ledger, self.generation, self.partition)
+        if partition is None:
+            return Code.UNKNOWN_TOPIC_OR_PARTITION
+        if not -1 <= self.start <= partition.end:
+            return Code.OFFSET_OUT_OF_RANGE
+        partition.start = partition.end if self.start == -1 else max(partition.start, self.start)
+        ledger.grew(self.generation, self.partition)
+        return Code.NONE
