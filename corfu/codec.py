@@ -117,7 +117,7 @@ Check = Callable[[Any], None]
 """Raises WireError for a message that breaks a rule of its kind."""
 
 
-class Shape(NamedTuple):
+class BodyShape(NamedTuple):
     """How messages of one kind are written and read.
 
     Attributes:
@@ -137,7 +137,7 @@ class Shape(NamedTuple):
 
 
 @cache
-def shape_of(message: type[Message]) -> Shape:
+def shape_of(message: type[Message]) -> BodyShape:
     """Return how a message is written and read; made when it is first needed, for a quick start."""
     fields = body_fields(message)
     source = _Source()
@@ -151,7 +151,7 @@ def shape_of(message: type[Message]) -> Shape:
     names: dict[str, Any] = source.names | {"Made": message}
     exec(source.text(KIND_OF[message], field_names(message)), names)  # noqa: S102 - of our types
     check = _CHECKS.get(message)
-    return Shape(
+    return BodyShape(
         packed=packed,
         encode=names["encode"],
         decode=names["decode"],

@@ -169,12 +169,14 @@ class UnavailableError(CorfuError):
 
 
 class OldReplicaError(UnavailableError):
-    """Streams, groups and retention are refused until the `replicas` named are upgraded."""
+    """What is asked for is refused until the `replicas` named are upgraded."""
 
-    def __init__(self, replicas: tuple[str, ...]) -> None:
+    def __init__(
+        self, replicas: tuple[str, ...], lacking: str = "streams, groups and retention"
+    ) -> None:
         runs, them = ("runs", "it") if len(replicas) == 1 else ("run", "them")
         super().__init__(
-            f"{' and '.join(replicas)} {runs} a version without streams, groups and retention: "
+            f"{' and '.join(replicas)} {runs} a version without {lacking}: "
             f"upgrade {them} to use these"
         )
         self.replicas = replicas

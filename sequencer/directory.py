@@ -9,13 +9,21 @@ from __future__ import annotations
 
 import enum
 import struct
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from msgspec import Struct
 from xxhash import xxh3_64_intdigest
 
 from corfu.errors import LimitError, WireError
-from corfu.messages import GROUPS_MAX, RUNS_MAX, STREAMS_MAX, name_problem
+from corfu.messages import (
+    CELLS_MAX,
+    GATEWAYS_VERSION,
+    GROUPS_MAX,
+    RUNS_MAX,
+    STREAMS_MAX,
+    is_internal,
+    name_problem,
+)
 from corfu.types import Slot, StreamId
 
 
@@ -30,6 +38,9 @@ class Kind(enum.IntEnum):
     KEY = 5
     KEY_RULES = 6
     KEY_ORDER = 7
+    SHAPE = 8
+    COMPACTED = 9
+    CELL = 10
 
 
 KEYS_VERSION = 2
@@ -39,7 +50,10 @@ _LIMITS = {
     Kind.STREAM: ("streams", STREAMS_MAX),
     Kind.GROUP: ("groups", GROUPS_MAX),
     Kind.RUN: ("runs", RUNS_MAX),
+    Kind.CELL: ("cells", CELLS_MAX),
 }
+
+_INTERNAL_STREAMS = 8
 
 _ROW = struct.Struct("<BHI")
 """Before each row's name and value: its kind and their lengths."""
@@ -88,10 +102,11 @@ class Directory:
         """Put a value that is a u64."""
         self.put(kind, name, number.to_bytes(8, "little"))
 
-    def full(self, kind: Kind, more: int = 1) -> str | None:
+    def full(self, kind: Kind, more: int = 1, spare: int = 0) -> str | None:
         """Return the error's text if there is no room for so many more of a kind."""
         what, most = _LIMITS[kind]
-        return str(LimitError(what, most)) if len(self.entries(kind)) + more > most else None
+        lacks_room = more and len(self.entries(kind)) + more > most + spare
+        return str(LimitError(what, most)) if lacks_room else None
 
     def new_id(self) -> int:
         """Return an id that no stream and no group has had."""
@@ -105,7 +120,7 @@ class Directory:
 
     @property
     def opened_at(self) -> Slot:
-        """The slot of its first command, and later of the first about keys; 0 before that."""
+        """The slot of its first command, and later of each further opening; 0 before that."""
         return Slot(self.number(Kind.OWN, _OPENED_AT))
 
     @property
@@ -118,9 +133,21 @@ class Directory:
         """Tell if its commands may be proposed."""
         return bool(self.opened_at)
 
+    @property
+    def has_gateways(self) -> bool:
+        """Tell if the commands for gateways may be proposed."""
+        return self.version >= GATEWAYS_VERSION
+
+    def names_problem(self, names: Iterable[str]) -> str | None:
+        """Return why no stream can have one of these names; None if all are good."""
+        of_users = (name for name in names if not (is_internal(name) and self.has_gateways))
+        return next(filter(None, map(name_problem, of_users)), None)
+
     def execute(self, slot: Slot, command: DirectoryCommand) -> str | None:
         """Apply the command chosen at `slot`; returns why it is refused, None if it is not."""
-        if not self.is_open or (isinstance(command, OpenKeys) and self.version < command.version):
+        if not self.is_open or (
+            isinstance(command, OpenDirectory) and self.version < command.version
+        ):
             self.put_number(Kind.OWN, _OPENED_AT, slot)
         return command.apply(self)
 
@@ -177,7 +204,9 @@ class CreateStreams(DirectoryCommand, frozen=True):
     def apply(self, directory: Directory) -> str | None:
         """See `DirectoryCommand`."""
         new = [name for name in dict.fromkeys(self.names) if directory.stream_id(name) is None]
-        refusal = next(filter(None, map(name_problem, new)), directory.full(Kind.STREAM, len(new)))
+        # A directory that users have filled still has room for the streams of gateways.
+        spare = _INTERNAL_STREAMS if all(map(is_internal, new)) else 0
+        refusal = directory.names_problem(new) or directory.full(Kind.STREAM, len(new), spare)
         if refusal is None:
             for name in new:
                 directory.put_number(Kind.STREAM, name.encode(), directory.new_id())

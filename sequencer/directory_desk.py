@@ -6,36 +6,47 @@ Pure; a part of `ReplicaCore`, whose outbox takes its effects.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from corfu.messages import (
     DIRECTORY_VERSION,
+    GATEWAYS_VERSION,
     NAMES_PER_MESSAGE_MAX,
+    NOTES_STREAM,
+    SHAPES_PER_COMMAND_MAX,
+    CellsAre,
     CreateKey,
     DirectoryIs,
     FindStreams,
+    GetCells,
     GetDirectory,
     GetKeyStatus,
     GetKeyUses,
     GetRetention,
+    GetShapes,
     ListKeys,
     ListStreams,
     Message,
     NamedStream,
+    RaiseCell,
     Rejection,
     RequireKeys,
     RevokeKey,
     SetRetention,
+    ShapedStream,
+    ShapesAre,
+    ShapeStreams,
     StreamsAre,
     TakeRules,
-    name_problem,
 )
 from corfu.types import Address, Incarnation, RequestId
 
 from .directory import CreateStreams, DirectoryCommand, Kind, OpenDirectory
+from .gateways import ChangeCell, ChangeShapes, OpenGateways, cell_of, reshaped, shape_of
 from .member import KeysAsked, PendingEffects, RetentionAsked
+from .retention import retention_problem
 from .roles import Done
 from .state import Applied
 
@@ -49,8 +60,15 @@ SHOWN_S = 2.0
 """So long it counts that a replica knows the directory: it may be taken back to an old version."""
 
 
+class _Poll(NamedTuple):
+    """The question whether all replicas know an opening, and when each has shown that it does."""
+
+    request: RequestId
+    shown_at: dict[Incarnation, float]
+
+
 class DirectoryDesk:
-    """Takes the requests about streams, and serves the other desks that keep rows."""
+    """Takes the requests about streams and cells, and serves the other desks that keep rows."""
 
     def __init__(self, core: ReplicaCore, outbox: PendingEffects, waiting_max: int) -> None:
         self._core = core
@@ -58,14 +76,17 @@ class DirectoryDesk:
         self._waiting_max = waiting_max
         self._confirming: deque[tuple[int, Callable[[bool], None]]] = deque()
         self._proposed = 0
-        self._creating: set[RequestId] = set()
-        self._asked: RequestId | None = None
-        self._shown_at: dict[Incarnation, float] = {}
+        self._changing: set[RequestId] = set()
+        self._polls: dict[OpenDirectory, _Poll] = {}
         self.handlers: dict[type[Message], Handler] = {
             GetDirectory: self._on_get_directory,
             DirectoryIs: self._on_directory_is,
             FindStreams: self._on_find_streams,
             ListStreams: self._on_list_streams,
+            ShapeStreams: self._on_shape_streams,
+            GetShapes: self._on_get_shapes,
+            RaiseCell: self._on_raise_cell,
+            GetCells: self._on_get_cells,
             GetRetention: self._on_retention,
             SetRetention: self._on_retention,
             **dict.fromkeys((TakeRules, GetKeyUses, GetKeyStatus), self._on_keys),
@@ -80,7 +101,7 @@ class DirectoryDesk:
         if core.leads and (core.directory.is_open or not changes):
             return True
         if core.leads:
-            self._ask_replicas()
+            self._ask_replicas(OpenDirectory(DIRECTORY_VERSION))
         self.come_back(message, sender)
         return False
 
@@ -123,7 +144,9 @@ class DirectoryDesk:
         if not core.leads:
             core.not_leader(message.request, sender)
             return
-        why = "too many wait" if core.directory.is_open else "not every replica has answered it"
+        of_gateway = isinstance(message, ShapeStreams | RaiseCell)
+        is_open = core.directory.has_gateways if of_gateway else core.directory.is_open
+        why = "too many wait" if is_open else "not every replica has answered it"
         core.reject(message.request, sender, Rejection.BUSY, why)
 
     # What the core tells.
@@ -138,35 +161,35 @@ class DirectoryDesk:
 
     def deposed(self) -> None:
         """Confirm nothing any more."""
-        self._asked = None
+        self._polls.clear()
         while self._confirming:
             self._confirming.popleft()[1](False)
 
     # Opening. An old replica drops a command that it does not know, and applies nothing behind it.
 
-    def _ask_replicas(self) -> None:
+    def _ask_replicas(self, opening: OpenDirectory) -> None:
         group = self._core.group
-        self._asked = self._asked or group.new_request()
+        if opening not in self._polls:
+            self._polls[opening] = _Poll(group.new_request(), {})
         for member in group.state.replicas:
-            self.send(group.place_of(member), GetDirectory(self._asked))
+            self.send(group.place_of(member), GetDirectory(self._polls[opening].request))
 
     def _on_get_directory(self, message: GetDirectory, sender: Address, _now: float) -> None:
         own, is_open = self._core.identity.incarnation, self._core.directory.is_open
-        self.send(sender, DirectoryIs(message.request, own, DIRECTORY_VERSION, is_open))
+        self.send(sender, DirectoryIs(message.request, own, GATEWAYS_VERSION, is_open))
 
     def _on_directory_is(self, message: DirectoryIs, _sender: Address, now: float) -> None:
-        if message.request != self._asked or message.version < DIRECTORY_VERSION:
-            return
         members = {member.incarnation for member in self._core.state.replicas}
-        self._shown_at = {
-            who: at
-            for who, at in (*self._shown_at.items(), (message.incarnation, now))
-            if who in members and now - at < SHOWN_S
-        }
-        if len(self._shown_at) == len(members) and not self._core.directory.is_open:
-            self._asked, self._shown_at = None, {}
-            # Who waits for it asks again, whatever the outcome.
-            self.propose(OpenDirectory(DIRECTORY_VERSION), lambda _: None, now)
+        for opening, (request, shown_at) in list(self._polls.items()):
+            knows = message.request == request and message.version >= opening.version
+            if not knows or message.incarnation not in members:
+                continue
+            shown_at[message.incarnation] = now
+            if all(who in shown_at and now - shown_at[who] < SHOWN_S for who in members):
+                del self._polls[opening]
+                if self._core.directory.version < opening.version:
+                    # Who waits for it asks again, whatever the outcome.
+                    self.propose(opening, lambda _: None, now)
 
     # Retention, which `retaining` sees to.
 
@@ -174,10 +197,13 @@ class DirectoryDesk:
         self, message: GetRetention | SetRetention, sender: Address, now: float
     ) -> None:
         def go_on(leads: bool) -> None:
-            if leads:
-                self._out.notify(RetentionAsked(message, sender))
-            else:
+            trial = message.trial if isinstance(message, GetRetention) else None
+            if not leads:
                 self.come_back(message, sender)
+            elif trial and (problem := retention_problem(self._core.directory, trial)):
+                self.refuse(message, sender, problem)
+            else:
+                self._out.notify(RetentionAsked(message, sender))
 
         if self.admits(message, sender, changes=isinstance(message, SetRetention)):
             self.confirm(go_on, now)
@@ -203,15 +229,16 @@ class DirectoryDesk:
         if len(names) > NAMES_PER_MESSAGE_MAX:
             self.refuse(message, sender, f"more than {NAMES_PER_MESSAGE_MAX} names")
             return
-        if problem := next(filter(None, map(name_problem, names)), None):
+        # A follower may have yet to hear that there are gateways, and internal names.
+        if self._core.leads and (problem := directory.names_problem(names)):
             self.refuse(message, sender, problem)
             return
         if not self.admits(message, sender, changes=message.create and bool(names)):
             return
 
         def answer(is_newest: bool) -> None:
-            self._creating.discard(message.request)
-            self._tell_streams(message, sender, names, is_newest=is_newest)
+            self._changing.discard(message.request)
+            self._tell_streams(message, sender, (*names, NOTES_STREAM), is_newest=is_newest)
 
         new = tuple(name for name in names if directory.stream_id(name) is None)
         if not new:
@@ -220,8 +247,8 @@ class DirectoryDesk:
         elif not message.create:
             # A successor that this leader has not heard of may have made it.
             self.confirm(answer, now)
-        elif message.request not in self._creating:
-            self._creating.add(message.request)
+        elif message.request not in self._changing:
+            self._changing.add(message.request)
             self.propose(CreateStreams(new), lambda outcome: answer(outcome is not None), now)
 
     def _on_list_streams(self, message: ListStreams, sender: Address, now: float) -> None:
@@ -239,8 +266,84 @@ class DirectoryDesk:
         if not is_newest:
             self.come_back(message, sender)
             return
+        total = len(self._core.directory.entries(Kind.STREAM))
+        self.send(sender, StreamsAre(message.request, self._named(names), total))
+
+    def _named(self, names: Iterable[str]) -> tuple[NamedStream, ...]:
+        id_of = self._core.directory.stream_id
+        return tuple(NamedStream(name, id_) for name in names if (id_ := id_of(name)))
+
+    # What gateways keep.
+
+    def _on_shape_streams(self, message: ShapeStreams, sender: Address, now: float) -> None:
+        names = [each.name for each in message.streams]
+        if len(names) > SHAPES_PER_COMMAND_MAX:
+            self.refuse(message, sender, f"more than {SHAPES_PER_COMMAND_MAX} shapes")
+        else:
+            command = ChangeShapes(message.streams)
+            self._change(command, message, sender, lambda: self._shapes(message, names), now)
+
+    def _on_get_shapes(self, message: GetShapes, sender: Address, now: float) -> None:
+        if len(message.names) > NAMES_PER_MESSAGE_MAX:
+            self.refuse(message, sender, f"more than {NAMES_PER_MESSAGE_MAX} names")
+        else:
+            self._look(message, sender, lambda: self._shapes(message, message.names), now)
+
+    def _shapes(self, message: Message, names: Sequence[str]) -> ShapesAre:
         directory = self._core.directory
-        found = tuple(
-            NamedStream(name, id_) for name in names if (id_ := directory.stream_id(name))
-        )
-        self.send(sender, StreamsAre(message.request, found, len(directory.entries(Kind.STREAM))))
+        shapes = tuple(ShapedStream(n, shape) for n in names if (shape := shape_of(directory, n)))
+        streams = self._named((*names, NOTES_STREAM))
+        return ShapesAre(message.request, streams, shapes, reshaped(directory))
+
+    def _on_raise_cell(self, message: RaiseCell, sender: Address, now: float) -> None:
+        command, names = ChangeCell(message.cell), [message.cell.name]
+        self._change(command, message, sender, lambda: self._cells(message, names), now)
+
+    def _on_get_cells(self, message: GetCells, sender: Address, now: float) -> None:
+        def answer() -> CellsAre:
+            return self._cells(message, map(bytes.decode, self._core.directory.entries(Kind.CELL)))
+
+        self._look(message, sender, answer, now)
+
+    def _cells(self, message: Message, names: Iterable[str]) -> CellsAre:
+        cells = (cell_of(self._core.directory, name) for name in names)
+        return CellsAre(message.request, tuple(filter(None, cells)))
+
+    def _look(
+        self, message: Message, sender: Address, answer: Callable[[], Message], now: float
+    ) -> None:
+        def go_on(leads: bool) -> None:
+            if leads:
+                self.send(sender, answer())
+            else:
+                self.come_back(message, sender)
+
+        self.confirm(go_on, now)
+
+    def _change(
+        self,
+        command: ChangeShapes | ChangeCell,
+        message: Message,
+        sender: Address,
+        answer: Callable[[], Message],
+        now: float,
+    ) -> None:
+        def done(outcome: Applied | None) -> None:
+            self._changing.discard(message.request)
+            if outcome is None:
+                self.come_back(message, sender)
+            elif outcome.accepted:
+                self.send(sender, answer())
+            else:
+                self.refuse(message, sender, outcome.reason)
+
+        if not self.admits(message, sender, changes=False):
+            return
+        if problem := command.problem():
+            self.refuse(message, sender, problem)
+        elif not self._core.directory.has_gateways:
+            self._ask_replicas(OpenGateways(GATEWAYS_VERSION))
+            self.come_back(message, sender)
+        elif message.request not in self._changing:
+            self._changing.add(message.request)
+            self.propose(command, done, now)

@@ -10,6 +10,7 @@ from heapq import nsmallest
 from typing import TYPE_CHECKING, Any
 
 from corfu.messages import (
+    GATEWAYS_GROUP,
     GROUP_STREAMS_MAX,
     GetGroup,
     GroupDone,
@@ -104,7 +105,9 @@ class GroupDesk:
             return
         self.awake(now)
         refusal = None
-        if problem := name_problem(getattr(message, "name", "any"), "group"):
+        name = getattr(message, "name", "any")
+        of_gateways = name == GATEWAYS_GROUP and isinstance(message, Word | GetGroup)
+        if not of_gateways and (problem := name_problem(name, "group")):
             refusal = GroupRefusal.MALFORMED, problem
         elif isinstance(message, Word) and not (refusal := self._sharing.hear(message, sender)):
             return
@@ -195,7 +198,9 @@ class GroupDesk:
 
     def _list(self, message: ListGroups, sender: Address) -> None:
         after = message.after.encode()
-        later = [name for name in self._core.directory.entries(Kind.GROUP) if name > after]
+        # Not that of the gateways: it reads nothing, and its lag would raise alarms.
+        names, hidden = self._core.directory.entries(Kind.GROUP), GATEWAYS_GROUP.encode()
+        later = [name for name in names if name > after and name != hidden]
         page: list[GroupSummary] = []
         named = 0
         for name in nsmallest(_LISTED_MAX, later):

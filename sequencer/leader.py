@@ -15,6 +15,7 @@ from typing import Any
 
 from corfu.layout import Goal, GoalKind, GoalRecord, GoalStatus, Layout, Leader, Replica, Unit
 from corfu.messages import (
+    GATEWAYS_VERSION,
     DirectoryIs,
     GetDirectory,
     GetStatus,
@@ -594,6 +595,8 @@ class MemberChange:
             answer = await context.ask(new.address, ask, context.settings.seal_s)
             if not isinstance(answer, DirectoryIs):
                 return f"replica {new.id} runs a version without streams: upgrade it first"
+            if context.core.directory.has_gateways and answer.version < GATEWAYS_VERSION:
+                return f"replica {new.id} runs a version without Kafka gateways: upgrade it first"
         return await self._keys.refusal(new)
 
     def _say(self, text: str) -> None:

@@ -51,6 +51,18 @@ def retention_of(directory: Directory) -> Retention:
     )
 
 
+def retention_problem(directory: Directory, retention: Retention) -> str | None:
+    """Return why the log cannot have this retention: rule `compacted-or-retention`."""
+    compacted = directory.entries(Kind.COMPACTED)
+    if not (compacted and retention.trims):
+        return None
+    more = f" and {len(compacted) - 1:,} more" if len(compacted) > 1 else ""
+    return (
+        f"a retention would cut compacted Kafka topics ({next(iter(compacted)).decode()}{more}): "
+        "delete them first, or set their cleanup.policy to delete"
+    )
+
+
 class ChangeRetention(DirectoryCommand, frozen=True):
     """Put the next revision in the place of the present one: a late command undoes no later one."""
 
@@ -61,6 +73,8 @@ class ChangeRetention(DirectoryCommand, frozen=True):
         new, present = self.retention, retention_of(directory)
         if new != present and new.revision != present.revision + 1:
             return "somebody else has just changed the retention: see corfu retention show"
+        if problem := retention_problem(directory, new):
+            return problem
         directory.put(
             Kind.RETENTION, _KEEP, _RETENTION.pack(new.revision, new.time_s, new.size_bytes)
         )

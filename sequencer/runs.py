@@ -281,21 +281,26 @@ class CreateGroup(DirectoryCommand, frozen=True):
         """See `DirectoryCommand`."""
         if find_group(directory, self.name) is not None:
             return None
-        # Above those of all removed groups: a sink may still know the fences of one of this name.
-        fence = directory.number(Kind.OWN, _FENCE_FLOOR)
-        run = OwnedRun(0, GROUP_SLOTS, NOBODY, fence, self.start)
         fit = 0 < len(self.streams) <= GROUP_STREAMS_MAX and max(self.streams) < _U32_END
-        if not (fit and are_sound([run.told()])):
+        if not (fit and are_sound([SlotRun(0, GROUP_SLOTS, 0, self.start)])):
             return MALFORMED
         if refusal := name_problem(self.name, "group") or directory.full(Kind.GROUP):
             return refusal
         if room_for_runs(directory) < 1:
             return TOO_MANY_RUNS
-        group = GroupId(directory.new_id())
-        row = struct.pack(f"<{1 + len(self.streams)}I", group, *self.streams)
-        directory.put(Kind.GROUP, self.name.encode(), row)
-        RunTable(fence, 0, [run]).store(directory, group)
+        add_group(directory, self.name, self.streams, self.start)
         return None
+
+
+def add_group(
+    directory: Directory, name: str, streams: tuple[StreamId, ...], start: Position
+) -> None:
+    """Put a new group into the directory."""
+    group = GroupId(directory.new_id())
+    directory.put(Kind.GROUP, name.encode(), struct.pack(f"<{1 + len(streams)}I", group, *streams))
+    # Above those of all removed groups: a sink may still know the fences of one of this name.
+    fence = directory.number(Kind.OWN, _FENCE_FLOOR)
+    RunTable(fence, 0, [OwnedRun(0, GROUP_SLOTS, NOBODY, fence, start)]).store(directory, group)
 
 
 class ResetRuns(DirectoryCommand, frozen=True):

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from corfu.errors import LimitError
 from corfu.messages import (
+    GATEWAYS_GROUP,
     GROUP_SLOTS,
     IN_HAND_MAX,
     MEMBER_LABEL_MAX,
@@ -41,6 +42,7 @@ from .runs import (
     RunTable,
     Statement,
     are_sound,
+    find_group,
     leasing_ballot,
     packed_runs,
     room_for_runs,
@@ -60,6 +62,11 @@ _HEAD_BYTES = 32
 
 _LEASE_SHARE, _WORD_SHARE, _WORD_SHARE_MAX = 0.7, 0.1, 0.3
 """Of `member_dead_s`: the lease, and the time between words."""
+
+GATEWAY_DEAD_S = 3.0
+"""In place of a longer `member_dead_s`: all clients of a dead gateway wait for this."""
+
+_GATEWAY_WORD_SHARE = 0.2
 
 _MANY_MEMBERS = 250
 """With more members than this, in all groups, the time between words grows with their number."""
@@ -140,8 +147,9 @@ class Stretches:
 class LiveGroup:
     """A group as this leader knows it: its members, and its runs, unpacked once for each change."""
 
-    def __init__(self, id_: GroupId, row: bytes) -> None:
+    def __init__(self, id_: GroupId, row: bytes, *, of_gateways: bool) -> None:
         self.id = id_
+        self.of_gateways = of_gateways
         self.members: dict[MemberId, LiveMember] = {}
         self._row = b""
         self.read(row)
@@ -215,6 +223,7 @@ class Sharing:
         self.awake_s = 0.0
         """How long it has led, without the times in which it could hear nobody."""
         self._groups: dict[GroupId, LiveGroup] = {}
+        self._gateways: LiveGroup | None = None
         self._by_silence: OrderedDict[LiveMember, None] = OrderedDict()
         self._confirmed: dict[LiveMember, None] = {}
         """Whose word a majority has confirmed, and waits for a command."""
@@ -241,7 +250,10 @@ class Sharing:
             self._groups.pop(id_, None)
             return None
         if group is None:
-            group = self._groups[id_] = LiveGroup(id_, row)
+            gateways, _ = find_group(self._core.directory, GATEWAYS_GROUP) or (None, ())
+            group = self._groups[id_] = LiveGroup(id_, row, of_gateways=id_ == gateways)
+            if group.of_gateways:
+                self._gateways = group
             for owner in filter(None, group.owned):
                 member = group.members[owner] = LiveMember(group, owner)
                 self._by_silence[member] = None
@@ -265,15 +277,24 @@ class Sharing:
     def _drop_silent(self) -> None:
         # A lease began when its word was first sent: before that word was heard, and, if an earlier
         # leader gave it, before this term. So it is over (rule `lease-ends-first`).
-        while self._by_silence:
-            member = next(iter(self._by_silence))
-            if self.awake_s - member.heard_s < self._settings.member_dead_s:
-                return
-            del self._by_silence[member], member.group.members[member.id]
-            member.group.stretches.leave(member.id)
-            member.last = None
-            self._unsettled[member.group.id] = None
-            self._arm()
+        if self._gateways is not None:
+            for member in list(filter(self._is_dead, self._gateways.members.values())):
+                self._drop(member)
+        while self._by_silence and self._is_dead(member := next(iter(self._by_silence))):
+            self._drop(member)
+
+    def _dead_s(self, group: LiveGroup) -> float:
+        return min(self._settings.member_dead_s, GATEWAY_DEAD_S if group.of_gateways else math.inf)
+
+    def _is_dead(self, member: LiveMember) -> bool:
+        return self.awake_s - member.heard_s >= self._dead_s(member.group)
+
+    def _drop(self, member: LiveMember) -> None:
+        del self._by_silence[member], member.group.members[member.id]
+        member.group.stretches.leave(member.id)
+        member.last = None
+        self._unsettled[member.group.id] = None
+        self._arm()
 
     def tick(self, now: float) -> None:
         """Do what is due."""
@@ -299,7 +320,8 @@ class Sharing:
     def hear(self, word: Word, sender: Address) -> tuple[GroupRefusal, str] | None:
         """Take a word, and answer it in time; or return why it is refused."""
         group = self.group(word.group)
-        if group is None:
+        # The role that a word takes goes by its name.
+        if group is None or group.of_gateways != (word.name == GATEWAYS_GROUP):
             return _removed(word)
         if not _is_sound(word):
             return GroupRefusal.MALFORMED, "the member's word names slots that no group has"
@@ -379,8 +401,10 @@ class Sharing:
         if group is None:
             self._desk.send(sender, GroupRefused(word.request, *_removed(word)))
             return
-        dead_ms = self._settings.member_dead_s * 1000
+        dead_ms = self._dead_s(group) * 1000
         share = _WORD_SHARE * max(1.0, len(self._by_silence) / _MANY_MEMBERS)
+        if group.of_gateways:
+            share = _GATEWAY_WORD_SHARE
         heard = WordHeard(
             word.request,
             word.number,

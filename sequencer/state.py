@@ -33,6 +33,7 @@ from corfu.types import (
 )
 
 from .directory import CreateStreams, Directory, DirectoryCommand, OpenDirectory, OpenKeys
+from .gateways import ChangeCell, ChangeShapes, OpenGateways
 from .keys import ChangeKeys
 from .retention import ChangeRetention, StateTail
 from .runs import ChangeRuns, CreateGroup, DeleteGroup, ResetRuns
@@ -401,10 +402,14 @@ KINDS: dict[int, type[Command]] = {
     23: DeleteGroup,
     24: OpenKeys,
     25: ChangeKeys,
+    26: OpenGateways,
+    27: ChangeShapes,
+    28: ChangeCell,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}
 
 _OF_MEMBERS = frozenset({KIND_OF[ReplaceReplica], KIND_OF[MoveReplica]})
+_OPENINGS = frozenset(kind for kind, command in KINDS.items() if issubclass(command, OpenDirectory))
 
 
 def encode(command: Command) -> bytes:
@@ -419,7 +424,7 @@ def changes_members(value: bytes) -> bool:
 
 def opens_directory(value: bytes) -> bool:
     """Tell whether a Paxos value is the first one that old replicas do not know."""
-    return bool(value) and value[0] in (KIND_OF[OpenDirectory], KIND_OF[OpenKeys])
+    return bool(value) and value[0] in _OPENINGS
 
 
 def decode(value: bytes) -> Command:

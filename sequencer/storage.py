@@ -46,6 +46,8 @@ WITH_DIRECTORY_VERSION = 2
 """Of a folder that has a directory: programs that would go on without it refuse to start."""
 WITH_KEYS_VERSION = 3
 """Of one whose directory has keys, for the same reason."""
+WITH_GATEWAYS_VERSION = 4
+"""Of one whose directory is open to gateways."""
 
 _MAGIC = b"CORFUSEQ"
 _HEADER = struct.Struct("<8sHQ")
@@ -85,10 +87,10 @@ def read_identity(disk: Disk) -> ReplicaIdentity:
     if len(data) < _HEADER.size or not data.startswith(_MAGIC):
         raise CorruptionError(IDENTITY_NAME, "byte 0 on: not the identity of a sequencer replica")
     _, version, digest = _HEADER.unpack_from(data)
-    if version not in (FORMAT_VERSION, WITH_DIRECTORY_VERSION, WITH_KEYS_VERSION):
+    if not FORMAT_VERSION <= version <= WITH_GATEWAYS_VERSION:
         raise CorruptionError(
             IDENTITY_NAME,
-            f"format version {version}; this program knows up to {WITH_KEYS_VERSION}",
+            f"format version {version}; this program knows up to {WITH_GATEWAYS_VERSION}",
         )
     body = data[_HEADER.size :]
     if digest != xxhash.xxh3_64_intdigest(body):
@@ -437,6 +439,8 @@ def _keep_old_versions_out(
 
 
 def _version_with(directory: Directory) -> int:
+    if directory.has_gateways:
+        return WITH_GATEWAYS_VERSION
     return WITH_KEYS_VERSION if directory.version >= KEYS_VERSION else WITH_DIRECTORY_VERSION
 
 

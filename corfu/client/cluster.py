@@ -275,6 +275,7 @@ class Cluster:
         self._denials: dict[Address, DeniedError] = {}
         """Replicas that refuse this client."""
         self._refreshing = SharedRound(self._ask_layout)
+        self._background: list[asyncio.Task[None]] = []
         self._tails = SharedRound(self._ask_tail)
 
     @property
@@ -296,8 +297,14 @@ class Cluster:
         known = tuple(replica.address for replica in self._layout.replicas)
         return known + tuple(address for address in self._given if address not in known)
 
+    def run_until_closed(self, work: Coroutine[object, object, None]) -> None:
+        """Do something in the background."""
+        self._background.append(lasting_task(asyncio.get_running_loop(), work))
+
     def close(self) -> None:
-        """End the asks that are shared."""
+        """End the asks that are shared, and what runs in the background."""
+        for task in self._background:
+            task.cancel()
         self._refreshing.cancel()
         self._tails.cancel()
 

@@ -1,12 +1,13 @@
-"""A client's side of the sequencer's directory: the ids of streams, and the retention."""
+"""A client's side of the sequencer's directory: streams, the retention, and what gateways keep."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, TypeVar
 
 from corfu.errors import (
+    CorfuError,
     LimitError,
     OldReplicaError,
     UnavailableError,
@@ -15,24 +16,41 @@ from corfu.errors import (
 )
 from corfu.layout import Replica
 from corfu.messages import (
+    DIRECTORY_VERSION,
+    GATEWAYS_VERSION,
     NAMES_PER_MESSAGE_MAX,
+    NOTES_STREAM,
+    RETENTION_IS_SET,
+    SHAPES_PER_COMMAND_MAX,
     STREAMS_MAX,
+    Cell,
+    CellsAre,
     DirectoryIs,
     FindStreams,
+    GetCells,
     GetDirectory,
     GetRetention,
+    GetShapes,
     GetStatus,
     ListStreams,
     Message,
+    NamedStream,
+    RaiseCell,
     Rejected,
     Rejection,
     Retention,
     RetentionIs,
     SetRetention,
+    Shape,
+    ShapedStream,
+    ShapesAre,
+    ShapeStreams,
     StreamsAre,
+    is_internal,
     name_problem,
 )
 from corfu.ports import Network, UnansweredError
+from corfu.runtime.program import LOG
 from corfu.types import StreamId
 
 if TYPE_CHECKING:
@@ -45,6 +63,15 @@ _MEASURE_S = 5.0
 """How long a leader may take to ask the units for sizes, before another replica is tried."""
 
 _SURVEY_S, _SURVEY_TRIES = 0.3, 3
+
+SHAPES_EVERY_S = 10.0
+"""So often a client asks whether a topic was made again with other partitions."""
+
+_Reply = TypeVar("_Reply", bound=Message)
+
+
+class RetentionSetError(UsageError):
+    """No stream can be compacted while the log has a retention."""
 
 
 def checked_name(name: object, what: str = "stream") -> str:
@@ -66,9 +93,10 @@ def nearest(name: str, names: Iterable[str]) -> str | None:
 
 
 class Versions:
-    """Which replicas know the directory, as far as `survey` has found out."""
+    """Which replicas know a version of the directory, as far as `survey` has found out."""
 
-    def __init__(self) -> None:
+    def __init__(self, version: int = DIRECTORY_VERSION) -> None:
+        self.version = version
         self.old: list[Replica] = []
         self.silent: list[Replica] = []
         self.is_open = False
@@ -86,7 +114,10 @@ class Versions:
             for _ in range(_SURVEY_TRIES):
                 new, old = await asyncio.gather(ask(replica, GetDirectory), ask(replica, GetStatus))
                 if isinstance(new, DirectoryIs):
-                    self.is_open |= new.is_open
+                    # The answer tells of the first opening only.
+                    self.is_open |= new.is_open and self.version == DIRECTORY_VERSION
+                    if new.version < self.version:
+                        self.old.append(replica)
                     return
                 if old is None:
                     self.silent.append(replica)
@@ -108,6 +139,11 @@ class DirectoryClient:
         self._cluster = cluster
         self.known: dict[str, StreamId] = {}
         self.names: dict[StreamId, str] = {}
+        self.shapes: dict[str, Shape] = {}
+        """Of the known streams that have one. It is here before its stream is in `known`."""
+        self._reshaped = 0
+        """Partitions and hashes in `shapes` are no older than this `ShapesAre.reshaped`."""
+        self._watches = False
         self._listed = 0
         """How many of the oldest streams are known."""
         self._turn = asyncio.Lock()
@@ -134,13 +170,18 @@ class DirectoryClient:
         return tuple(self.known[name] for name in names)
 
     async def streams(self, deadline: float) -> dict[str, StreamId]:
-        """Return all streams that were made before this call; raises what `ask` raises."""
+        """Return all users' streams that were made before this call; raises what `ask` raises."""
+        skip = self._listed
+        found: list[NamedStream] = []
         while True:
-            message = ListStreams(self._cluster.endpoint.new_request(), self._listed)
-            reply = await self._learn(message, deadline, "list the streams")
-            self._listed = max(self._listed, message.skip + len(reply.streams))
-            if self._listed >= reply.total:
-                return dict(self.known)
+            message = ListStreams(self._cluster.endpoint.new_request(), skip + len(found))
+            reply = await self._expect(StreamsAre, message, deadline, "list the streams")
+            found += reply.streams
+            if skip + len(found) >= reply.total:
+                break
+        await self._learn(found, deadline)
+        self._listed = max(self._listed, skip + len(found))
+        return {name: id_ for name, id_ in self.known.items() if not is_internal(name)}
 
     async def retention(
         self, deadline: float, trial: Retention | None = None, *, measure: bool = False
@@ -148,10 +189,8 @@ class DirectoryClient:
         """Return what `GetRetention` asks for; raises what `ask` raises."""
         message = GetRetention(self._cluster.endpoint.new_request(), trial, measure)
         doing = "measure the log" if measure else "get the retention"
-        reply = await self.ask(message, deadline, doing, _MEASURE_S if measure else None)
-        if not isinstance(reply, RetentionIs):
-            raise UnavailableError(f"{doing}: the leader answered {type(reply).__name__}")
-        return reply
+        budget_s = _MEASURE_S if measure else None
+        return await self._expect(RetentionIs, message, deadline, doing, budget_s)
 
     async def set_retention(self, time_s: int, size_bytes: int, deadline: float) -> None:
         """Set both bounds, 0 for none; raises what `ask` raises."""
@@ -168,6 +207,51 @@ class DirectoryClient:
         except UnavailableError as error:
             raise UnavailableError(str(error), "unknown") from error
 
+    # For gateways. Each raises what `ask` raises.
+
+    async def has_gateways(self, deadline: float) -> bool:
+        """Tell if a gateway has ever run in this cluster."""
+        if NOTES_STREAM not in self.known:
+            await self._find((), deadline, "look for gateways", create=False)
+        return NOTES_STREAM in self.known
+
+    async def open_gateways(self, deadline: float) -> None:
+        """Make the gateways' stream and group. The first time, every replica must answer."""
+        message = ShapeStreams(self._cluster.endpoint.new_request(), ())
+        await self.has_gateways(deadline)
+        self._take(await self._expect(ShapesAre, message, deadline, "start a gateway"))
+
+    async def shape_streams(self, shapes: Mapping[str, Shape], deadline: float) -> None:
+        """Do what `ShapeStreams` says; then `known` and `shapes` tell what stands.
+
+        Raises:
+            LimitError: There is no room for more streams.
+            RetentionSetError: One is compacted, and the log has a retention.
+        """
+        streams = tuple(ShapedStream(*each) for each in shapes.items())
+        for at in range(0, len(streams), SHAPES_PER_COMMAND_MAX):
+            part = streams[at : at + SHAPES_PER_COMMAND_MAX]
+            message = ShapeStreams(self._cluster.endpoint.new_request(), part)
+            doing = f"shape stream {part[0].name!r}"
+            self._take(await self._expect(ShapesAre, message, deadline, doing))
+
+    async def refresh_shapes(self, deadline: float) -> None:
+        """Get the shapes of all known streams anew."""
+        self._reshaped = await self._get_shapes(tuple(self.known), deadline)
+
+    async def cells(self, deadline: float) -> dict[str, Cell]:
+        """Return all cells, with every change that was made before this call."""
+        message = GetCells(self._cluster.endpoint.new_request())
+        reply = await self._expect(CellsAre, message, deadline, "read the gateways' cells")
+        return {cell.name: cell for cell in reply.cells}
+
+    async def raise_cell(self, cell: Cell, deadline: float) -> Cell:
+        """Store a cell if it is new or has a higher number; return the one that stands."""
+        message = RaiseCell(self._cluster.endpoint.new_request(), cell)
+        return (await self._expect(CellsAre, message, deadline, f"store {cell.name}")).cells[0]
+
+    # Asking.
+
     async def ask(
         self, message: Message, deadline: float, doing: str, budget_s: float | None = None
     ) -> Message:
@@ -178,9 +262,11 @@ class DirectoryClient:
             UnavailableError: No answer in time. The request may have been carried out.
             UsageError: The leader refuses it.
         """
-        if self.known:
+        opens_gateways = isinstance(message, ShapeStreams) and NOTES_STREAM not in self.known
+        if self.known and not opens_gateways:
             return await self._ask(message, deadline, doing, budget_s)
-        versions, loop = Versions(), asyncio.get_running_loop()
+        versions = Versions(GATEWAYS_VERSION if opens_gateways else DIRECTORY_VERSION)
+        loop = asyncio.get_running_loop()
         asking = loop.create_task(self._ask(message, deadline, doing, budget_s))
         doubting = loop.create_task(self._raise_if_old(versions))
         try:
@@ -192,9 +278,10 @@ class DirectoryClient:
             most_answer = 2 * len(versions.silent) < len(self._cluster.layout.replicas)
             if versions.is_open or versions.old or not versions.silent or not most_answer:
                 raise
+            first = "gateway" if opens_gateways else "use of streams or retention"
             raise UnavailableError(
                 f"{doing}: no answer from {' and '.join(replica_names(versions.silent))}. The "
-                "first use of streams or retention needs every replica: start or replace it"
+                f"first {first} needs every replica: start or replace it"
             ) from error
         finally:
             asking.cancel()
@@ -210,7 +297,7 @@ class DirectoryClient:
             if not isinstance(reply, Rejected):
                 return reply
             if reply.reason is not Rejection.BUSY:
-                raise UsageError(reply.detail)
+                raise _error_of(reply)
             left_s = max(0.0, deadline - cluster.endpoint.now())
             await cluster.endpoint.sleep(min(backoff.next_s(), left_s))
             if cluster.endpoint.now() >= deadline:
@@ -221,12 +308,15 @@ class DirectoryClient:
         cluster = self._cluster
         await cluster.endpoint.sleep(_PATIENCE_S)
         await versions.survey(cluster.endpoint, cluster.layout.replicas)
+        if versions.old and versions.version == GATEWAYS_VERSION:
+            raise OldReplicaError(replica_names(versions.old), "Kafka gateways")
         if versions.old and not versions.is_open:
             self._refusal = OldReplicaError(replica_names(versions.old))
             raise self._refusal
 
     def _lacking(self, names: Sequence[str]) -> list[str]:
-        return [checked_name(name) for name in dict.fromkeys(names) if name not in self.known]
+        lacking = (name for name in dict.fromkeys(names) if name not in self.known)
+        return [name if is_internal(name) else checked_name(name) for name in lacking]
 
     async def _find_in_turn(self, names: Sequence[str], deadline: float, *, create: bool) -> None:
         """Ask for ids, one caller at a time: a thousand first appends to a stream ask once."""
@@ -243,16 +333,77 @@ class DirectoryClient:
             lacking = self._lacking(names)
             for at in range(0, len(lacking), NAMES_PER_MESSAGE_MAX):
                 part = tuple(lacking[at : at + NAMES_PER_MESSAGE_MAX])
-                await self._learn(
-                    FindStreams(endpoint.new_request(), part, create), deadline, doing
-                )
+                await self._find(part, deadline, doing, create=create)
         finally:
             self._turn.release()
 
-    async def _learn(self, message: Message, deadline: float, doing: str) -> StreamsAre:
-        reply = await self.ask(message, deadline, doing)
-        if not isinstance(reply, StreamsAre):
+    async def _find(
+        self, names: tuple[str, ...], deadline: float, doing: str, *, create: bool
+    ) -> None:
+        message = FindStreams(self._cluster.endpoint.new_request(), names, create)
+        reply = await self._expect(StreamsAre, message, deadline, doing)
+        await self._learn(reply.streams, deadline)
+
+    async def _expect(
+        self,
+        kind: type[_Reply],
+        message: Message,
+        deadline: float,
+        doing: str,
+        budget_s: float | None = None,
+    ) -> _Reply:
+        reply = await self.ask(message, deadline, doing, budget_s)
+        if not isinstance(reply, kind):
             raise UnavailableError(f"{doing}: the leader answered {type(reply).__name__}")
-        for stream in reply.streams:
-            self.known[stream.name], self.names[stream.id] = stream.id, stream.name
         return reply
+
+    # Remembering.
+
+    async def _learn(self, streams: Sequence[NamedStream], deadline: float) -> None:
+        new = tuple(each.name for each in streams if each.name not in self.known)
+        if new and (NOTES_STREAM in new or NOTES_STREAM in self.known):
+            await self._get_shapes(new, deadline)
+        else:
+            self._remember(streams)
+
+    def _remember(self, streams: Iterable[NamedStream]) -> None:
+        for stream in streams:
+            self.known[stream.name], self.names[stream.id] = stream.id, stream.name
+
+    async def _get_shapes(self, names: tuple[str, ...], deadline: float) -> int:
+        """Learn streams with their shapes; return the lowest `ShapesAre.reshaped`."""
+        told = []
+        for at in range(0, max(1, len(names)), NAMES_PER_MESSAGE_MAX):
+            part = names[at : at + NAMES_PER_MESSAGE_MAX]
+            message = GetShapes(self._cluster.endpoint.new_request(), part)
+            reply = await self._expect(ShapesAre, message, deadline, "get the shapes of streams")
+            self._take(reply)
+            told.append(reply.reshaped)
+        return min(told)
+
+    def _take(self, reply: ShapesAre) -> None:
+        for each in reply.shapes:
+            # Answers overtake each other.
+            if self.shapes.get(each.name, each.shape).revision <= each.shape.revision:
+                self.shapes[each.name] = each.shape
+        self._reshaped = min(self._reshaped, reply.reshaped)
+        self._remember(reply.streams)
+        if not self._watches:
+            self._watches = True
+            self._cluster.run_until_closed(self._watch_shapes())
+
+    async def _watch_shapes(self) -> None:
+        endpoint = self._cluster.endpoint
+        while True:
+            await endpoint.sleep(SHAPES_EVERY_S)
+            deadline = endpoint.now() + SHAPES_EVERY_S
+            try:
+                if await self._get_shapes((), deadline) != self._reshaped:
+                    await self.refresh_shapes(deadline)
+            except CorfuError as error:
+                LOG.info("%s", error)
+
+
+def _error_of(rejected: Rejected) -> UsageError:
+    known = RetentionSetError(RETENTION_IS_SET), LimitError("streams", STREAMS_MAX)
+    return next((e for e in known if str(e) == rejected.detail), UsageError(rejected.detail))

@@ -6,9 +6,10 @@ import asyncio
 import itertools
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractContextManager, nullcontext, suppress
+from typing import Protocol
 
 from corfu.client.cluster import Cluster
-from corfu.client.share import Share
+from corfu.client.share import Saying
 from corfu.errors import LimitError, UnavailableError, UsageError
 from corfu.messages import (
     GROUPS_MAX,
@@ -86,11 +87,27 @@ def error_of(refused: GroupRefused) -> UsageError:
     return UsageError(refused.detail)
 
 
+class Speaker(Protocol):
+    """For whom words are said: the `Share` of a member that reads, or a gateway."""
+
+    wake_words: Callable[[], None]
+    """It calls this when it has news."""
+
+    def now(self) -> float:
+        """Return the time by the clock of its lease."""
+
+    def word(self) -> Saying:
+        """Return all that there is to say now."""
+
+    def heard(self, answer: WordHeard, sent: float) -> None:
+        """Take the answer to the newest word, which first left at `sent`."""
+
+
 class Words:
     """The words of one member, one at a time. Made in the loop from which they leave."""
 
     def __init__(
-        self, cluster: Cluster, share: Share, who: tuple[str, GroupId, MemberId], label: str
+        self, cluster: Cluster, share: Speaker, who: tuple[str, GroupId, MemberId], label: str
     ) -> None:
         self._cluster = cluster
         self._share = share

@@ -8,6 +8,7 @@ the sequencer and what replicas tell each other. All that these files define is 
 
 from corfu.messages.data import *
 from corfu.messages.directory import *
+from corfu.messages.gateways import *
 from corfu.messages.groups import *
 from corfu.messages.keys import *
 from corfu.messages.kinds import NUMBERED

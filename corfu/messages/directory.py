@@ -96,6 +96,8 @@ class StreamsAre(SequencerMessage, frozen=True):
     """Leader to client: the streams asked for, of `total` in all.
 
     One that is left out does not exist: if it was to be made, then because there are too many.
+    In a cluster with gateways every answer to `FindStreams` also names `NOTES_STREAM`: so clients
+    ask for shapes only where there can be any, and never of a leader that is too old to answer.
     """
 
     streams: tuple[NamedStream, ...]
@@ -111,6 +113,11 @@ class Retention(Struct, frozen=True):
     revision: int
     time_s: int
     size_bytes: int
+
+    @property
+    def trims(self) -> bool:
+        """Whether it has a bound."""
+        return bool(self.time_s or self.size_bytes)
 
 
 @numbered(137, Role.READER)

@@ -11,8 +11,9 @@ from corfu import schema
 from corfu.config import WINDOW_OFFSETS_MAX
 from corfu.errors import WireError
 from corfu.layout import Goal, GoalKind, Layout, Leader, Replica, Unit, problems
-from corfu.messages import KeyRules, Retention, SlotRun
+from corfu.messages import Cell, KeyHash, KeyRules, Retention, Shape, ShapedStream, SlotRun
 from corfu.sequencer.directory import CreateStreams, OpenDirectory, OpenKeys
+from corfu.sequencer.gateways import ChangeCell, ChangeShapes, OpenGateways
 from corfu.sequencer.keys import ChangeKeys
 from corfu.sequencer.machine import apply
 from corfu.sequencer.retention import ChangeRetention, StateTail
@@ -515,6 +516,9 @@ def test_command_of_every_kind_survives_its_encoding() -> None:
         DeleteGroup("workers", 3),
         OpenKeys(2),
         ChangeKeys(1, KeyRules(2, True, b"ckey", (b"gone",)), (), (b"gone",), 9),
+        OpenGateways(3),
+        ChangeShapes((ShapedStream("a", Shape(4, KeyHash.MURMUR2, True, 9)),)),
+        ChangeCell(Cell("a", 9, b"b")),
     ]
     assert {type(command) for command in commands} == set(KINDS.values())
     for command in commands:

@@ -1,0 +1,120 @@
+"""What the directory keeps for Kafka gateways: their group, the shapes of streams, and cells.
+
+Pure. Each command may come late or twice. The bytes are in docs/formats.md.
+"""
+
+from __future__ import annotations
+
+import struct
+
+from corfu.messages import (
+    CELL_BYTES_MAX,
+    GATEWAYS_GROUP,
+    NOTES_STREAM,
+    PARTITIONS_MAX,
+    RETENTION_IS_SET,
+    Cell,
+    KeyHash,
+    Shape,
+    ShapedStream,
+    name_problem,
+)
+from corfu.types import Offset, Position, StreamId
+
+from .directory import CreateStreams, Directory, DirectoryCommand, Kind, OpenDirectory
+from .retention import retention_of
+from .runs import add_group
+
+_SHAPE = struct.Struct("<HBQ")
+_RESHAPED = b"reshaped"
+
+
+class OpenGateways(OpenDirectory, frozen=True):
+    """A third opening. It makes the gateways' stream and group, even in a full directory."""
+
+    def apply(self, directory: Directory) -> str | None:
+        """See `DirectoryCommand`."""
+        if directory.stream_id(NOTES_STREAM) is None:
+            notes = StreamId(directory.new_id())
+            directory.put_number(Kind.STREAM, NOTES_STREAM.encode(), notes)
+            add_group(directory, GATEWAYS_GROUP, (notes,), Position(Offset(0), 0))
+        return super().apply(directory)
+
+
+def shape_of(directory: Directory, name: str) -> Shape | None:
+    """Return the shape of a stream; None if no gateway has given it one."""
+    row = directory.get(Kind.SHAPE, name.encode())
+    if row is None:
+        return None
+    partitions, hash_, revision = _SHAPE.unpack(row)
+    compacted = name.encode() in directory.entries(Kind.COMPACTED)
+    return Shape(partitions, KeyHash(hash_), compacted, revision)
+
+
+def reshaped(directory: Directory) -> int:
+    """Return how often a stream that was there has got other partitions or another hash."""
+    return directory.number(Kind.OWN, _RESHAPED)
+
+
+class ChangeShapes(DirectoryCommand, frozen=True):
+    """What `ShapeStreams` asks for: for all of these streams, or for none."""
+
+    streams: tuple[ShapedStream, ...]
+
+    def problem(self) -> str | None:
+        """Return what is wrong with it, whatever the directory holds."""
+        if not all(1 <= each.shape.partitions <= PARTITIONS_MAX for each in self.streams):
+            return f"a stream has 1 to {PARTITIONS_MAX} partitions"
+        return next(filter(None, (name_problem(each.name) for each in self.streams)), None)
+
+    def apply(self, directory: Directory) -> str | None:
+        """See `DirectoryCommand`."""
+        shapes, changes = {}, 0
+        for each in self.streams:
+            old, new = shape_of(directory, each.name), each.shape
+            if old is None or old.revision <= new.revision:
+                shapes[each.name] = new
+                same = old is not None and (old.partitions, old.hash) == (new.partitions, new.hash)
+                changes += not same and directory.stream_id(each.name) is not None
+        # Rule `compacted-or-retention`.
+        if retention_of(directory).trims and any(each.compacted for each in shapes.values()):
+            return RETENTION_IS_SET
+        if refusal := self.problem() or CreateStreams(tuple(shapes)).apply(directory):
+            return refusal
+        for name, shape in shapes.items():
+            row = _SHAPE.pack(shape.partitions, shape.hash, shape.revision)
+            directory.put(Kind.SHAPE, name.encode(), row)
+            if shape.compacted:
+                directory.put(Kind.COMPACTED, name.encode(), b"")
+            else:
+                directory.remove(Kind.COMPACTED, name.encode())
+        directory.put_number(Kind.OWN, _RESHAPED, reshaped(directory) + changes)
+        return None
+
+
+def cell_of(directory: Directory, name: str) -> Cell | None:
+    """Return a cell; None if there is none of this name."""
+    row = directory.get(Kind.CELL, name.encode())
+    return None if row is None else Cell(name, int.from_bytes(row[:8], "little"), row[8:])
+
+
+class ChangeCell(DirectoryCommand, frozen=True):
+    """What `RaiseCell` asks for."""
+
+    cell: Cell
+
+    def problem(self) -> str | None:
+        """Return what is wrong with it, whatever the directory holds."""
+        if len(self.cell.value) > CELL_BYTES_MAX:
+            return f"a cell holds at most {CELL_BYTES_MAX:,} bytes"
+        return name_problem(self.cell.name, "cell")
+
+    def apply(self, directory: Directory) -> str | None:
+        """See `DirectoryCommand`."""
+        old, new = cell_of(directory, self.cell.name), self.cell
+        if refusal := self.problem() or directory.full(Kind.CELL, int(old is None)):
+            return refusal
+        if old is None or old.number < new.number:
+            row = new.number.to_bytes(8, "little") + new.value
+            directory.put(Kind.CELL, new.name.encode(), row)
+        return None

@@ -1,0 +1,284 @@
+"""What gateways need of the sequencer: its opening to them, shapes, cells, and their seats."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+
+import pytest
+from msgspec import structs
+
+from corfu.client.directory import SHAPES_EVERY_S, RetentionSetError
+from corfu.errors import LimitError, OldReplicaError, UnavailableError, UsageError
+from corfu.messages import (
+    CELL_BYTES_MAX,
+    CELLS_MAX,
+    GATEWAYS_GROUP,
+    GROUP_SLOTS,
+    NOTES_STREAM,
+    STREAMS_MAX,
+    Cell,
+    DirectoryIs,
+    GetShapes,
+    GroupRefused,
+    KeyHash,
+    ListGroups,
+    RemoveGroup,
+    Retention,
+    Shape,
+    Word,
+)
+from corfu.sequencer.runs import find_group
+from corfu.tools.kafka.seat import Seat, seated
+from tests.sim.test_directory import Scene
+from tests.size import sized
+
+
+def shape(partitions, revision=0, *, compacted=False):
+    return Shape(partitions, KeyHash.MURMUR2, compacted, revision)
+
+
+async def opened(world):
+    client = await world.directory()
+    await client.open_gateways(world.within())
+    return client
+
+
+def make_old(host):
+    desk = host.process.core.directory_desk
+    send = desk.send
+    desk.send = lambda to, m: send(
+        to, structs.replace(m, version=1) if type(m) is DirectoryIs else m
+    )
+
+
+@pytest.mark.rule("all-know-the-directory")
+def test_first_gateway_needs_every_replica_and_later_ones_a_majority():
+    async def story(world):
+        client, away = await world.directory(), world.follower
+        make_old(away)
+        refused, ids = await asyncio.gather(
+            client.open_gateways(world.within()),
+            client.stream_ids(["a"], world.within(), create=True),
+            return_exceptions=True,
+        )
+        assert (type(refused), ids) == (OldReplicaError, (1,))
+        assert f"{away.address} runs a version without Kafka gateways" in str(refused)
+        away.kill()
+        with pytest.raises(UnavailableError, match="first gateway needs every replica"):
+            await client.open_gateways(world.within(2))
+        with pytest.raises(UsageError, match="cannot be named"):
+            await client.stream_ids(["kafka:pending"], world.within(), create=True)
+        assert not await client.has_gateways(world.within())
+        away.start()
+        await opened(world)
+        world.leader.kill()
+        await opened(world)
+        assert await client.has_gateways(world.within())
+
+    Scene().play(story)
+
+
+def test_client_of_a_cluster_without_gateways_never_asks_for_shapes():
+    async def story(world):
+        client, asked = await world.directory(), []
+        for host in world.replicas:
+            host.process.core._handlers[GetShapes] = lambda *request: asked.append(request)
+        await client.stream_ids(["a"], world.within(), create=True)
+        assert await (await world.directory()).streams(world.within()) == {"a": 1}
+        await asyncio.sleep(SHAPES_EVERY_S + 1)
+        assert not asked
+
+    Scene(replicas=1).play(story)
+
+
+def test_streams_and_group_of_gateways_are_out_of_users_reach():
+    async def story(world):
+        client, log = await opened(world), await world.log()
+        await client.stream_ids(["kafka:pending", "a"], world.within(), create=True)
+        assert list(await log.directory.streams(world.within())) == ["a"]
+        with pytest.raises(UsageError, match="cannot be named"):
+            log.stream(NOTES_STREAM)
+        request, (group, _) = log.endpoint.new_request, find_group(world.agreed(), GATEWAYS_GROUP)
+        assert not (await log.directory.ask(ListGroups(request(), ""), world.within(), "")).groups
+        for message in (
+            RemoveGroup(request(), GATEWAYS_GROUP, group),
+            Word(request(), "mine", group, 7, 1, "", (), (), (), False),
+        ):
+            assert isinstance(await log.directory.ask(message, world.within(), ""), GroupRefused)
+
+    Scene(replicas=1).play(story)
+
+
+def test_shapes_come_with_the_ids_and_follow_a_topic_that_is_made_again():
+    async def story(world):
+        gateway, writer, lister = (
+            await opened(world),
+            await world.directory(),
+            await world.directory(),
+        )
+        shapes = {f"t{n}": shape(n, 5) for n in range(1, 250)}
+        began = world.loop.time()
+        await asyncio.gather(
+            *(
+                gateway.shape_streams({name: shapes[name]}, world.within())
+                for name in list(shapes)[:60]
+            )
+        )
+        await gateway.shape_streams(shapes, world.within())
+        assert world.loop.time() - began < 2
+        await writer.stream_ids(["t7", "native"], world.within(), create=True)
+        await lister.streams(world.within())
+        assert (writer.shapes, lister.shapes) == ({"t7": shape(7, 5)}, shapes)
+        await gateway.shape_streams({"t7": shape(3, 9), "native": shape(2, 9)}, world.within())
+        await lister.shape_streams({"t7": shape(7, 5)}, world.within())
+        assert lister.shapes["t7"] == shape(3, 9)
+        await asyncio.sleep(SHAPES_EVERY_S + 1)
+        assert writer.shapes == {"t7": shape(3, 9), "native": shape(2, 9)}
+        for bad in ({"a": shape(0)}, {"a": shape(1025)}, {NOTES_STREAM: shape(1)}):
+            with pytest.raises(UsageError, match=r"1 to 1024 partitions|cannot be named"):
+                await gateway.shape_streams(bad, world.within())
+
+    Scene().play(story)
+
+
+@pytest.mark.more
+def test_full_directory_opens_to_gateways_and_takes_no_further_topic():
+    async def story(world):
+        client = await world.directory()
+        await client.stream_ids([f"s{n}" for n in range(STREAMS_MAX)], world.within(), create=True)
+        await client.open_gateways(world.within())
+        await client.stream_ids(["kafka:pending"], world.within(), create=True)
+        with pytest.raises(LimitError):
+            await client.shape_streams({"s1": shape(3), "more": shape(2)}, world.within())
+        await client.shape_streams({"s2": shape(2)}, world.within())
+        await client.refresh_shapes(world.within())
+        assert client.shapes == {"s2": shape(2)}
+
+    Scene(replicas=1).play(story)
+
+
+@pytest.mark.rule("compacted-or-retention")
+def test_compacted_topics_and_a_retention_shut_each_other_out():
+    async def story(world):
+        client = await opened(world)
+        await client.shape_streams({"configs": shape(1, compacted=True)}, world.within())
+        with pytest.raises(UsageError, match=r"compacted Kafka topics \(configs\)"):
+            await client.set_retention(60, 0, world.within())
+        with pytest.raises(UsageError, match="compacted"):
+            await client.retention(world.within(), Retention(0, 0, 1 << 30))
+        await client.shape_streams({"configs": shape(1, 1)}, world.within())
+        await client.set_retention(60, 0, world.within())
+        with pytest.raises(RetentionSetError):
+            await client.shape_streams({"other": shape(1, compacted=True)}, world.within())
+        assert list(await client.streams(world.within())) == ["configs"]
+
+    Scene(replicas=1).play(story)
+
+
+def test_cells_only_rise_are_bounded_and_outlive_all_replicas():
+    async def story(world):
+        client, first = await opened(world), Cell("floor", 5, b"a")
+        for cell in (first, Cell("floor", 5, b"b"), Cell("floor", 4, b"c")):
+            assert await client.raise_cell(cell, world.within()) == first
+        for number in range(1, CELLS_MAX):
+            await client.raise_cell(Cell(f"c{number}", 0, bytes(CELL_BYTES_MAX)), world.within())
+        for bad in (Cell("more", 1, b""), Cell("floor", 9, bytes(CELL_BYTES_MAX + 1))):
+            with pytest.raises(UsageError, match="at most"):
+                await client.raise_cell(bad, world.within())
+        await client.raise_cell(Cell("floor", 6, b"d"), world.within())
+        for host in world.replicas:
+            host.kill()
+            host.start()
+        assert (await client.cells(world.within()))["floor"] == Cell("floor", 6, b"d")
+
+    Scene(replicas=1).play(story)
+
+
+class Bench:
+    """Seats, of which no two may ever lead or drain one slot."""
+
+    def __init__(self, world):
+        self.world, self.tasks, self.highest, self.draining = world, {}, {}, set()
+        self.drain_s = 0.05
+
+    async def join(self):
+        def changed(gained, _lost):
+            for slot, fence in gained.items():
+                assert fence > self.highest.get(slot, 0)
+                assert slot not in self.draining
+                assert all(other.fence(slot) is None for other in self.tasks if other is not seat)
+            self.highest |= gained
+
+        async def drain(slots):
+            self.draining |= slots
+            try:
+                await asyncio.sleep(self.drain_s)
+            finally:
+                self.draining -= slots
+
+        number = len(self.tasks) + 1
+        seat = Seat(await self.world.log(), number, f"g{number}", changed, drain)
+        self.tasks[seat] = asyncio.create_task(seat.run())
+        return seat
+
+    def counts(self, *seats):
+        assert not [
+            t.exception()
+            for t in self.tasks.values()
+            if t.done() and not t.cancelled() and t.exception()
+        ]
+        return [sum(s.fence(slot) is not None for slot in range(GROUP_SLOTS)) for s in seats]
+
+
+def test_slots_of_a_gateway_move_at_once_when_it_leaves_and_in_three_seconds_when_it_dies():
+    async def story(world):
+        await opened(world)
+        bench = Bench(world)
+        first, second, third = [await bench.join() for _ in range(3)]
+        await asyncio.sleep(0.5)
+        assert sorted(bench.counts(first, second, third)) == [256, 256, 512]
+        first.leave()
+        await asyncio.wait_for(bench.tasks[first], 0.3)
+        await asyncio.sleep(0.1)
+        assert sum(bench.counts(second, third)) == GROUP_SLOTS
+        bench.tasks[second].cancel()
+        await asyncio.sleep(3.4)
+        assert bench.counts(second, third) == [0, GROUP_SLOTS]
+        assert [each.label for each in await seated(await world.log(), world.within())] == ["g3"]
+        fences = dict(third.fences)
+        world.leader.kill()
+        await asyncio.sleep(5)
+        assert (third.fences, bench.counts(third)) == (fences, [GROUP_SLOTS])
+        bench.drain_s = 60
+        third.leave()
+        await asyncio.wait_for(bench.tasks[third], 1.5)
+
+    Scene().play(story)
+
+
+@pytest.mark.rule("lease-ends-first")
+@pytest.mark.parametrize("seed", range(sized(1, 5, 200)))
+def test_each_slot_has_one_gateway_while_gateways_and_leaders_come_and_go(seed):
+    async def story(world):
+        await opened(world)
+        bench, rng = Bench(world), random.Random(seed)
+        living = [await bench.join()]
+        for _ in range(15):
+            await asyncio.sleep(rng.choice((0, 0.01, 0.1, 1)))
+            match rng.randrange(5) if len(living) > 1 else None:
+                case 0:
+                    living.pop(rng.randrange(len(living))).leave()
+                case 1:
+                    bench.tasks[living.pop(rng.randrange(len(living)))].cancel()
+                case 2:
+                    (leader := world.leader).kill()
+                    leader.start()
+                case _:
+                    living.append(await bench.join())
+        await asyncio.sleep(7)
+        counts = bench.counts(*living)
+        assert all(counts)
+        assert sum(counts) == GROUP_SLOTS
+
+    Scene(seed).play(story)

@@ -1,0 +1,166 @@
+"""A gateway's place in the group `kafka:gateways`: which slots it leads, under which fences.
+
+It says a member's words, and reads nothing. They leave from the gateway's own loop: one that is
+too stuck to say them serves no client either.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
+from itertools import groupby
+
+from corfu.client.log_client import LogClient
+from corfu.client.share import Saying
+from corfu.client.words import Words
+from corfu.errors import UnavailableError, UsageError
+from corfu.messages import (
+    GATEWAYS_GROUP,
+    MEMBER_LABEL_MAX,
+    GetGroup,
+    GroupId,
+    GroupIs,
+    MemberId,
+    MemberStatus,
+    SlotRun,
+    WordHeard,
+)
+from corfu.runtime.program import LOG
+from corfu.types import Offset, Position
+
+_DRAIN_S = 1.0
+_ASK_S = 5.0
+_NO_CURSOR = Position(Offset(0), 0)
+
+
+class Seat:
+    """One gateway's membership. A slot keeps its fence for as long as it is held."""
+
+    def __init__(
+        self,
+        log: LogClient,
+        member: int,
+        label: str,
+        changed: Callable[[dict[int, int], frozenset[int]], None],
+        drain: Callable[[frozenset[int]], Awaitable[None]] | None = None,
+    ) -> None:
+        """Begin without slots.
+
+        Args:
+            log: Its directory is open to gateways.
+            member: 64 random bits, not 0.
+            label: What `seated` tells others about this gateway.
+            changed: Is told the slots that came, with their fences, and those that went. A slot
+                with a new fence is among both.
+            drain: Waits for the appends of slots that went; then, or after a second, the next
+                gateway gets them.
+        """
+        self.now = log.endpoint.now
+        self.wake_words: Callable[[], None] = lambda: None
+        self.fences: dict[int, int] = {}
+        self.lease_until = -math.inf
+        self._log = log
+        self._member = MemberId(member)
+        self._label = label[:MEMBER_LABEL_MAX]
+        self._changed = changed
+        self._drain = drain
+        self._heard: WordHeard | None = None
+        self._owned: dict[int, int] = {}
+        """As the leader has them: `fences`, and the slots that are being given up."""
+        self._highest: dict[int, int] = {}
+        self._draining: dict[asyncio.Task[None], frozenset[int]] = {}
+        self._leaving = False
+
+    def fence(self, slot: int) -> int | None:
+        """Return a slot's fence; None if it is another's, or may be because the lease is over."""
+        return self.fences.get(slot) if self.now() < self.lease_until else None
+
+    async def run(self) -> None:
+        """Stay a member, whoever answers or not, until `leave` has handed all slots over."""
+        who = GATEWAYS_GROUP, await self._group_id(), self._member
+        try:
+            await Words(self._log._backend.cluster, self, who, self._label).say_all(lambda: None)
+        finally:
+            for task in self._draining:
+                task.cancel()
+
+    def leave(self) -> None:
+        """Give up all slots, for good."""
+        self._leaving = True
+        self._hold({})
+        self.wake_words()
+
+    def word(self) -> Saying:
+        """See `Speaker`."""
+        for task in [each for each in self._draining if each.done()]:
+            del self._draining[task]
+            task.result()
+        gives = len(self._owned) > len(self.fences)
+        return Saying((), tuple(self._free()) if gives else (), (), self._leaving)
+
+    def heard(self, answer: WordHeard, sent: float) -> None:
+        """See `Speaker`."""
+        self.lease_until = sent + answer.lease_ms / 1e3
+        last, self._heard = self._heard, answer
+        if last is not None and (last.runs, last.stretch) == (answer.runs, answer.stretch):
+            return
+        self._owned = {slot: run.fence for run in answer.runs for slot in range(run.first, run.end)}
+        wanted = range(0) if self._leaving else range(*answer.stretch)
+        # Never again under a fence that was given up: the word that says so may be on its way.
+        held = {
+            slot: fence
+            for slot, fence in self._owned.items()
+            if slot in wanted and (slot in self.fences or fence > self._highest.get(slot, 0))
+        }
+        self._highest |= self._owned
+        self._hold(held)
+        if any(self._free()):
+            self.wake_words()
+
+    def _hold(self, fences: dict[int, int]) -> None:
+        before, self.fences = self.fences, fences
+        gained = {slot: fence for slot, fence in fences.items() if before.get(slot) != fence}
+        lost = frozenset(slot for slot, fence in before.items() if fences.get(slot) != fence)
+        if gained or lost:
+            self._changed(gained, lost)
+        if lost:
+            task = asyncio.create_task(self._drained(lost))
+            task.add_done_callback(lambda _: self.wake_words())
+            self._draining[task] = lost
+
+    async def _drained(self, slots: frozenset[int]) -> None:
+        if self._drain is not None:
+            # What lands later stands behind the next leader's claim, and counts for nothing.
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_DRAIN_S):
+                    await self._drain(slots)
+
+    def _free(self) -> Iterator[SlotRun]:
+        """Yield the runs that another gateway may have now."""
+        free = sorted(set(self._owned).difference(self.fences, *self._draining.values()))
+        alike = groupby(enumerate(free), lambda at: (at[1] - at[0], self._owned[at[1]]))
+        for (_, fence), neighbours in alike:
+            slots = [slot for _, slot in neighbours]
+            yield SlotRun(slots[0], slots[-1] + 1, fence, _NO_CURSOR)
+
+    async def _group_id(self) -> GroupId:
+        while True:
+            try:
+                return (await _group(self._log, self.now() + _ASK_S)).summary.group
+            except UnavailableError as error:
+                LOG.warning("%s", error)
+
+
+async def seated(log: LogClient, deadline: float) -> tuple[MemberStatus, ...]:
+    """Return the gateways that live. One that a new leader has yet to hear has no label."""
+    return (await _group(log, deadline)).members
+
+
+async def _group(log: LogClient, deadline: float) -> GroupIs:
+    message = GetGroup(log.endpoint.new_request(), GATEWAYS_GROUP)
+    answer = await log.directory.ask(message, deadline, "find the gateways")
+    if not isinstance(answer, GroupIs):
+        raise UsageError("no gateway has run in this cluster")
+    return answer
