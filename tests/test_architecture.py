@@ -55,6 +55,10 @@ SHELLS = (
 )
 """The only files that may touch the outside world."""
 
+GATEWAY = "tools/kafka/"
+GATEWAY_SHELLS = ("tools/kafka/command.py", "tools/kafka/server.py")
+"""The simulator runs all of a gateway but these."""
+
 
 class Module:
     """One source file: its dotted name as installed, and what it imports when it is loaded."""
@@ -210,18 +214,25 @@ def test_imports_at_load_time_make_no_cycle() -> None:
         visit(name, ())
 
 
-def test_asyncio_dgram_is_imported_by_one_file() -> None:
+@pytest.mark.parametrize(
+    ("package", "path"), [("asyncio_dgram", "corfu/runtime/udp.py"), ("kio", "tools/kafka/wire.py")]
+)
+def test_package_is_imported_by_one_file(package: str, path: str) -> None:
     users = {
         module.path
         for module in MODULES
-        if any(name.split(".")[0] == "asyncio_dgram" for name in module.imported)
+        if any(name.split(".")[0] == package for name in module.imported)
     }
-    assert users <= {"corfu/runtime/udp.py"}
+    assert users <= {path}
 
 
 @pytest.mark.parametrize(
     "module",
-    [m for m in MODULES if not m.path.startswith(SHELLS)],
+    [
+        m
+        for m in MODULES
+        if not m.path.startswith(GATEWAY_SHELLS if m.path.startswith(GATEWAY) else SHELLS)
+    ],
     ids=lambda module: module.path,
 )
 def test_logic_imports_nothing_of_the_outside_world(module: Module) -> None:
