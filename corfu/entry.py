@@ -38,6 +38,9 @@ CODEC_ZSTD = 1
 CODEC_LZ4 = 2
 CODEC_ZSTD_DICTIONARY = 3
 
+_LEFT_OUT = b"\xff"
+"""Stands for the codec in what `head_of` makes. No stored entry has it."""
+
 _HEAD = struct.Struct(">BBHHHIQ")
 _EXPANDED = struct.Struct(">I")
 _EXPANDED_DICTIONARY = struct.Struct(">IQ")
@@ -206,6 +209,17 @@ def records_at(data: bytes) -> int:
 def headers_of(data: bytes) -> bytes:
     """Return the headers of a sound entry."""
     return data[ENTRY_HEAD_BYTES : records_at(data)]
+
+
+def head_of(data: bytes) -> bytes:
+    """Return an entry without its records: like a compressed one that ends behind their length."""
+    at = records_at(data)
+    return b"".join((data[:1], _LEFT_OUT, data[2:at], _EXPANDED.pack(plain_bytes(data) - at)))
+
+
+def is_head(data: bytes) -> bool:
+    """Tell whether `head_of` made these bytes, which may be any."""
+    return data[1:2] == _LEFT_OUT and len(data) == records_at(data) + _EXPANDED.size
 
 
 def timestamp_us_of(data: bytes) -> int:

@@ -9,19 +9,26 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from corfu.entry import ENTRY_HEAD_BYTES, FORMAT_VERSION, headers_of
+from corfu.entry import ENTRY_HEAD_BYTES, FORMAT_VERSION, head_of, headers_of, records_at
 from corfu.errors import WireError
 from corfu.labels import SLOTS, summary_of
 from corfu.types import StreamId
 
 ALL_SLOTS = 2**64 - 1
 
+_KEPT_BYTES_MAX = 1024
+"""So few bytes of records are never left out: to send them costs nothing."""
+
 
 class Filter(NamedTuple):
-    """Streams, and a bit for each 16 neighbouring slots. No streams at all stand for any stream."""
+    """Streams, and a bit for each 16 neighbouring slots. No streams at all stand for any stream.
+
+    With `whole`, only entries of those streams are needed whole: of others the head will do.
+    """
 
     streams: frozenset[StreamId]
     slots: int = ALL_SLOTS
+    whole: frozenset[StreamId] | None = None
 
     def meets(self, other: Filter) -> bool:
         """Tell whether a record may belong to both."""
@@ -32,6 +39,13 @@ class Filter(NamedTuple):
     def wants(self, headers: bytes) -> bool:
         """Tell whether an entry with these headers may have a wanted record."""
         return self.meets(_told_by(headers))
+
+    def needed_of(self, entry: bytes) -> bytes:
+        """Return an entry itself, or its head if that will do. Takes any bytes."""
+        if self.whole is None or len(entry) <= records_at(entry) + _KEPT_BYTES_MAX:
+            return entry
+        streams = streams_in(entry).streams
+        return head_of(entry) if streams and streams.isdisjoint(self.whole) else entry
 
 
 _ANYTHING = Filter(frozenset())

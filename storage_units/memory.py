@@ -434,7 +434,7 @@ class RecentStreams:
 
     def put(self, offset: Offset, entry: bytes) -> None:
         """Note an entry that is being stored; those at the lowest offsets give way."""
-        streams, slots = streams_in(entry)
+        streams, slots, _ = streams_in(entry)
         if not slots or offset < self.start:
             return
         # One that takes another's place is found as both: too much does no harm.

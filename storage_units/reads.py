@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+import xxhash
 from msgspec import Struct
 from msgspec.structs import replace
 
 from corfu.config import ENTRY_BYTES_MAX, HELD_MAX, PART_BYTES_MAX
 from corfu.filters import Filter, streams_in
-from corfu.messages import Copy, Entries, Entry, Read, ReadFiltered, Reason, WrongEpoch
+from corfu.messages import READ_HEADS, Copy, Entries, Entry, Read, ReadFiltered, Reason, WrongEpoch
 from corfu.ports import Effect, Send
 from corfu.timers import Timers
 from corfu.types import JUNK_ID, OFFSET_MAX, Address, Digest, Epoch, Offset, State
@@ -54,6 +55,13 @@ def _passes(entry: Entry, only: Filter) -> bool:
     if entry.state is State.DATA:
         return only.meets(streams_in(entry.entry))
     return entry.state is not State.JUNK
+
+
+def _as_needed(entry: Entry, only: Filter) -> Entry:
+    needed = only.needed_of(entry.entry)
+    if needed is entry.entry:
+        return entry
+    return entry._replace(digest=Digest(xxhash.xxh3_64_intdigest(needed)), entry=needed)
 
 
 def _follows(message: Read) -> bool:
@@ -110,6 +118,7 @@ class Answering:
         *,
         is_head: bool,
         tentative: frozenset[Offset] = frozenset(),
+        only: Filter | None = None,
     ) -> _Found:
         store = self._context.store
         state_of = store.state_at_head if is_head else store.state
@@ -124,7 +133,10 @@ class Answering:
             if state in (State.EMPTY, State.TRIMMED):
                 continue
             size = _ENTRY_OVERHEAD_BYTES
-            if state is State.DATA:
+            held = store.memory.held(offset) if state is State.DATA else None
+            if held is not None and only is not None:
+                size += len(only.needed_of(held.entry))
+            elif state is State.DATA:
                 size += store.length_bound(offset)
             if listed and (total + size > bytes_max or len(listed) == _LISTED_MAX):
                 end = offset
@@ -133,12 +145,11 @@ class Answering:
             listed.append(offset)
             if state is State.DATA:
                 durable = durable and store.durable(offset)
-                held = store.memory.held(offset)
                 if held is None:
                     cold.append(offset)
                 else:
                     hot[offset] = held
-        return _Found(tuple(listed), total, end, hot, tuple(cold), durable, tentative)
+        return _Found(tuple(listed), total, end, hot, tuple(cold), durable, tentative, only)
 
     def _answer(
         self, message: Read | Copy, found: _Found, sender: Address, now: float
@@ -178,7 +189,7 @@ class Answering:
             if (entry := self._entry(offset, values, found.tentative)) is not None
         ]
         if found.only is not None:
-            listed = [entry for entry in listed if _passes(entry, found.only)]
+            listed = [_as_needed(each, found.only) for each in listed if _passes(each, found.only)]
         if found.behind is not None:
             listed.append(Entry(found.behind, State.EMPTY, JUNK_ID, Digest(0), b""))
         in_parts = isinstance(message, Read) and message.bytes_max > PART_BYTES_MAX
@@ -406,10 +417,12 @@ class FilteredReads(Answering):
         seat = self._admit(message, sender)
         if isinstance(seat, list):
             return seat
-        if message.flags:
+        if message.flags & ~READ_HEADS:
             return self._context.refuse(message, Reason.MALFORMED, sender)
         until = now + min(message.wait_ms / 1000, self._context.settings.park_s_max)
         only = Filter(frozenset(message.streams), message.slots)
+        if message.flags:
+            only = Filter(frozenset(), only.slots, whole=only.streams)
         return self._serve(ParkedRead(message, sender, until), only, now)
 
     def wake(self, now: float) -> list[Effect]:
@@ -460,8 +473,8 @@ class FilteredReads(Answering):
                 return []
         # What is left out may still wait for its fsync: a crash can make only junk of it.
         bytes_max = min(message.bytes_max, ENTRY_BYTES_MAX)
-        found = self._choose(offsets, end, bytes_max, is_head=seat.previous is None)
-        return self._answer(message, replace(found, only=only, behind=behind), parked.sender, now)
+        found = self._choose(offsets, end, bytes_max, is_head=seat.previous is None, only=only)
+        return self._answer(message, replace(found, behind=behind), parked.sender, now)
 
     def _may_wait(self, parked: ParkedRead, now: float) -> bool:
         context = self._context

@@ -15,6 +15,7 @@ from corfu.journal.format import journal_name
 from corfu.journal.planner import Journal
 from corfu.messages import (
     WAY_FILTERS,
+    WAY_HEADS,
     WAY_OFFERS,
     Copy,
     Deliver,
@@ -368,7 +369,8 @@ class StorageUnit:
         return [Send(sender, Measured(message.request, least_bytes(self._store.index, offsets)))]
 
     def _tell_ways(self, message: GetWays, sender: Address, _now: float) -> list[Effect]:
-        return [Send(sender, WaysAre(message.request, WAY_OFFERS | WAY_FILTERS), ordered=False)]
+        ways = WAY_OFFERS | WAY_FILTERS | WAY_HEADS
+        return [Send(sender, WaysAre(message.request, ways), ordered=False)]
 
     def _ping(self, message: Ping, sender: Address, _now: float) -> list[Effect]:
         return [Send(sender, Pong(message.request, self._store.standing.unit), ordered=False)]

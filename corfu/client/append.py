@@ -191,6 +191,22 @@ class Appender:
         self._schedule_pump()
         return await call.positions()
 
+    def begin_entry(self, body: bytes, deadline: float) -> asyncio.Future[Position]:
+        """Let a complete entry leave now, past the queue; return the future of its verdict."""
+        future: asyncio.Future[Position] = asyncio.get_running_loop().create_future()
+        plain = None if len(body) <= SPREAD_BYTES_MAX and self.spreads else self._plain
+        if plain is not None and plain.begin_entry(body, deadline, future):
+            return future
+        call = Call((), deadline, future, self._endpoint.now())
+        entry = OutgoingEntry(
+            [call], self._new_entry_id(), 0, ordered=False, encode=_as_it_is(body)
+        )
+        entry.alone = self.is_idle
+        self._put_in_flight(entry)
+        self._update_compiled_path()
+        self._watch(call)
+        return future
+
     def submit(self, record: AnyRecord, deadline: float) -> Submitted:
         """Queue a record, to be appended like those of `append`; return what to await.
 

@@ -19,12 +19,13 @@ from corfu.client.cluster import Cluster, Spawn
 from corfu.client.settle import Trouble, ask_fill, describe, without_chain
 from corfu.compression import EntryCodec, Missing
 from corfu.config import PART_BYTES_MAX
-from corfu.entry import headers_of, plain_bytes, timestamp_us_of
+from corfu.entry import headers_of, is_head, plain_bytes, record_count_of, timestamp_us_of
 from corfu.errors import ConflictError, WireError
 from corfu.filters import Filter
 from corfu.layout import Layout, Segment, Unit
 from corfu.messages import (
     FILTER_STREAMS_MAX,
+    READ_HEADS,
     Copy,
     Entries,
     Entry,
@@ -102,6 +103,7 @@ class Value(NamedTuple):
     was compressed, about. `timestamp_us` is what its client's clock said when it was packed.
     `missing` says what this process lacks to tell the records; the value is DATA all the same, and
     only who wants the records meets an error. `headers` are the entry's, for `corfu.labels`.
+    `left_out` is for an entry of which no records are here: their number, and its plain length.
     A tuple: one is made for every offset read.
     """
 
@@ -112,6 +114,17 @@ class Value(NamedTuple):
     timestamp_us: int = 0
     missing: Missing | None = None
     headers: bytes = b""
+    left_out: tuple[int, int] | None = None
+
+    @property
+    def record_count(self) -> int:
+        """How many records its entry has, whether they are here or not."""
+        return len(self.records) if self.left_out is None else self.left_out[0]
+
+    @property
+    def entry_bytes(self) -> int:
+        """How long its entry is without compression, whether all of it is here or not."""
+        return self.size if self.left_out is None else self.left_out[1]
 
 
 def data_value(offset: Offset, entry: bytes, codec: EntryCodec) -> Value:
@@ -123,10 +136,16 @@ def data_value(offset: Offset, entry: bytes, codec: EntryCodec) -> Value:
     body = codec.decode(entry)
     headers = headers_of(entry)
     if isinstance(body, Missing):
-        return Value(offset, State.DATA, (), len(entry), timestamp_us_of(entry), body, headers)
+        return _without_records(offset, entry, body)
     # Not the length of `entry`: what is kept in memory is what it expands to.
     size = plain_bytes(entry)
     return Value(offset, State.DATA, body.records, size, body.timestamp_us, None, headers)
+
+
+def _without_records(offset: Offset, entry: bytes, missing: Missing | None = None) -> Value:
+    left_out = record_count_of(entry), plain_bytes(entry)
+    time_us = timestamp_us_of(entry)
+    return Value(offset, State.DATA, (), len(entry), time_us, missing, headers_of(entry), left_out)
 
 
 _FILLS_AT_ONCE = 32
@@ -160,6 +179,7 @@ class Found(Struct):
     """Where those parts of an answer begin that came although one before them did not."""
     behind: Offset | None = None
     """Of a filtered Read: where something is held behind the EMPTY offset at which it ended."""
+    takes_heads: bool = False
 
     def holes(self, offsets: Iterable[int]) -> list[Offset]:
         """Return which of the offsets are neither found nor damaged."""
@@ -270,12 +290,16 @@ class ChainReader:
         self, span: ChainSpan, wanted: Range, only: Filter, bytes_max: int, wait_s: float
     ) -> tuple[Found, Offset]:
         """As `read`, of a unit that filters: up to where it stopped, what lacks is unwanted."""
-        # Too many to be named: then the unit filters by slots alone.
-        streams = tuple(sorted(only.streams)) if len(only.streams) <= FILTER_STREAMS_MAX else ()
+        flags, named = (0, only.streams) if only.whole is None else (READ_HEADS, only.whole)
+        if len(named) > FILTER_STREAMS_MAX:
+            # Too many to be named: then the unit filters by slots alone.
+            flags, named = 0, frozenset()
         request, epoch = self._endpoint.new_request(), span.layout.epoch
         wait_ms = int(wait_s * 1000)
-        message = ReadFiltered(request, epoch, *wanted, bytes_max, wait_ms, 0, only.slots, streams)
-        return await self._read_parts(span, message, Found())
+        message = ReadFiltered(
+            request, epoch, *wanted, bytes_max, wait_ms, flags, only.slots, tuple(sorted(named))
+        )
+        return await self._read_parts(span, message, Found(takes_heads=bool(flags)))
 
     async def _read_parts(
         self, span: ChainSpan, message: Read, found: Found
@@ -502,7 +526,11 @@ def _take(found: Found, entry: Entry, codec: EntryCodec) -> None:
         case State.DATA:
             if xxhash.xxh3_64_intdigest(entry.entry) != entry.digest:
                 raise Retry(f"offset {entry.offset} came with a wrong digest")
-            value = found.values[entry.offset] = _decode(entry, codec)
+            if found.takes_heads and is_head(entry.entry):
+                value = _without_records(entry.offset, entry.entry)
+            else:
+                value = _decode(entry, codec)
+            found.values[entry.offset] = value
             found.size += value.size
         case State.JUNK | State.TRIMMED | State.LOST:
             found.values[entry.offset] = Value(entry.offset, entry.state)

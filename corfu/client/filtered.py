@@ -21,7 +21,7 @@ from corfu.client.read import Reader, cost_of
 from corfu.config import PART_BYTES_MAX
 from corfu.errors import UnavailableError
 from corfu.filters import Filter
-from corfu.messages import WAY_FILTERS, GetWays, WaysAre
+from corfu.messages import WAY_FILTERS, WAY_HEADS, GetWays, WaysAre
 from corfu.ports import UnansweredError
 from corfu.types import OFFSET_MAX, Epoch, Offset, Range, State, UnitId
 
@@ -37,11 +37,11 @@ be needed, and both would bring the same entries."""
 
 
 class _Ways(Struct):
-    """Whether a unit filters in an epoch. Another version of it begins with another epoch."""
+    """How a unit filters in an epoch. Another version of it begins with another epoch."""
 
     epoch: Epoch
     asked_at: float = -math.inf
-    filters: bool = False
+    offered: int = 0
     answered: asyncio.Event = field(default_factory=asyncio.Event)
 
 
@@ -88,14 +88,14 @@ class FilteredReader:
                 trouble = retry
                 await self.reader.pause(retry, backoff, deadline)
 
-    async def filters(self, span: ChainSpan) -> bool:
-        """Tell whether a chain's tail unit is known to filter."""
+    async def ways(self, span: ChainSpan) -> int:
+        """Return the ways that a chain's tail unit is known to take."""
         if not span.units:
-            return False
+            return 0
         ways, now = self._ways.get(span.tail_unit.id), self.cluster.endpoint.now()
         if ways is None or ways.epoch < span.layout.epoch:
             ways = self._ways[span.tail_unit.id] = _Ways(span.layout.epoch)
-        if not ways.filters and now >= ways.asked_at + _WAYS_AGAIN_S:
+        if not ways.offered & WAY_FILTERS and now >= ways.asked_at + _WAYS_AGAIN_S:
             ways.asked_at = now
             self._spawn(self._ask_ways(span, ways))
         if not ways.answered.is_set():
@@ -103,14 +103,14 @@ class FilteredReader:
                 async with asyncio.timeout(_WAYS_S):
                     await ways.answered.wait()
             ways.answered.set()
-        return ways.filters
+        return ways.offered
 
     async def _ask_ways(self, span: ChainSpan, ways: _Ways) -> None:
         endpoint, budget_s = self.cluster.endpoint, self.cluster.settings.unit_budget_s
         with suppress(UnansweredError):
             question = GetWays(endpoint.new_request())
             reply = await endpoint.ask(span.tail_unit.address, question, budget_s)
-            ways.filters = isinstance(reply, WaysAre) and bool(reply.ways & WAY_FILTERS)
+            ways.offered = reply.ways if isinstance(reply, WaysAre) else 0
         ways.answered.set()
 
 
@@ -300,8 +300,10 @@ class _Search:
         """Ask a chain once, and take what it holds before its first EMPTY offset."""
         span, chains, asked = chain.span, self._reader.chains, Range(chain.reached, end)
         bytes_max = min(chain.bytes_max, self._share)
-        if await self._shared.filters(span):
-            found, reached = await chains.read_filtered(span, asked, self._only, bytes_max, wait_s)
+        ways = await self._shared.ways(span)
+        if ways & WAY_FILTERS:
+            only = self._only if ways & WAY_HEADS else self._only._replace(whole=None)
+            found, reached = await chains.read_filtered(span, asked, only, bytes_max, wait_s)
         else:
             found, reached = await self._read_plain(
                 span, asked, bytes_max, 0.0 if chain.is_busy else wait_s

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import aclosing
 from copy import copy
 from datetime import datetime
@@ -135,6 +135,12 @@ class ClusterBackend(Backend):
         if self._only_reads:
             raise _no_writer(Write)
         return self.appender.submit(record, deadline)
+
+    def begin_entry(self, entry: bytes, deadline: float) -> asyncio.Future[Position]:
+        """See `LogClient.append_entry`."""
+        if self._only_reads:
+            raise _no_writer(Write)
+        return self.appender.begin_entry(entry, deadline)
 
     async def drain(self) -> None:
         """See `Backend`."""
@@ -416,6 +422,34 @@ class LogClient(Log):
         """See `Log`."""
         if self._client is None or not self._client.takes_more():
             await super().drain()
+
+    async def append_entry(self, entry: bytes, *, timeout: float | None = None) -> Offset:
+        """Append what `corfu.entry.encode_entry` made, byte for byte; for gateways.
+
+        It leaves at once, whatever is queued or in flight: order and bounds are the caller's.
+        Cancelling ends the waiting, not the entry. Raises what `append` raises.
+        """
+        return (await self._backend.begin_entry(entry, self._deadline(timeout))).offset
+
+    async def entry_at(self, offset: Offset, *, timeout: float | None = None) -> Value:
+        """Return what an offset below the tail holds, its entry unopened; for gateways."""
+        return await self._read_value(offset, self._deadline(timeout))
+
+    def heads(
+        self,
+        start: Offset,
+        end: Offset | None = None,
+        *,
+        whole: Iterable[StreamId] = (),
+        timeout: float | None = None,
+    ) -> AsyncGenerator[list[Value], None]:
+        """Yield the entries of all streams as `Backend.scan` does; for gateways.
+
+        Their records may be left out, except in entries of the streams `whole`.
+        """
+        self._enter()
+        only = Filter(frozenset(), whole=frozenset(whole))
+        return self._backend.scan(start, end, self._patience(timeout), only)
 
     async def trim_counting(self, offset: int, *, timeout: float | None = None) -> TrimReached:
         """Trim as `trim` does, wait for units to free files, and return what the leader counted."""

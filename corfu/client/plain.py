@@ -194,6 +194,16 @@ class Plain:
             raise
         return positions_from(first, len(records))
 
+    def begin_entry(self, body: bytes, deadline: float, future: asyncio.Future[Position]) -> bool:
+        """Let a complete entry leave, if it may go this way; tell whether it does."""
+        client, fits = self.client, _WRITE_BYTES + len(body) <= BURST_BYTES_MAX
+        if not (
+            fits and client.open and client.put_entry(self._new_ids(1), body, deadline, future)
+        ):
+            return False
+        self.pump()
+        return True
+
     def look(self) -> None:
         """Take over what is known of the cluster."""
         self._loop = asyncio.get_running_loop()

@@ -232,6 +232,10 @@ class Read(DataMessage, frozen=True):
 
 FILTER_STREAMS_MAX = 64
 
+READ_HEADS = 1
+"""A flag of `ReadFiltered`: entries of any stream pass, and `streams` names those that are needed
+whole. Of others the unit may send `corfu.entry.head_of`, with the digest of that."""
+
 
 @numbered(21, Role.READER)
 class ReadFiltered(Read, frozen=True):
@@ -242,7 +246,7 @@ class ReadFiltered(Read, frozen=True):
     reached; it gets one answer. Where `end` is `OFFSET_MAX`, a wanted entry behind an undecided
     offset ends the wait, too: its offset is listed as EMPTY, beyond the answer's end.
 
-    `flags` are for later versions: a unit refuses those that it does not know.
+    A unit refuses `flags` that it does not know.
     """
 
     flags: Annotated[int, U32]

@@ -358,6 +358,9 @@ WAY_CARRIES = 2
 WAY_FILTERS = 4
 """Of `WaysAre`: the unit takes `ReadFiltered`."""
 
+WAY_HEADS = 8
+"""Of `WaysAre`: the unit knows the flag `READ_HEADS`."""
+
 
 @numbered(50, Role.READER)
 class GetWays(UnitMessage, frozen=True):

@@ -9,6 +9,7 @@ from contextlib import suppress
 import pytest
 
 from corfu.client.cluster import ClientSettings
+from corfu.entry import headers_of
 from corfu.errors import UnavailableError
 from corfu.journal.format import journal_name
 from corfu.ports import UnansweredError
@@ -89,6 +90,23 @@ def test_holes_wait_once_together_and_a_slow_writer_is_not_passed(chains, older_
         assert seen.offsets == [slow.offset, own]
 
     run(steps, chains=chains, older_share=older_share)
+
+
+@EITHER_VERSION
+def test_ready_made_entries_stand_as_they_are_and_their_heads_count_them(older_share):
+    entries = [entry_of(1, size=5000), entry_of(2, 3, size=200_000), entry_of(2), entry_of()]
+
+    async def steps(_world, writer, reader):
+        assert [await writer.append_entry(entry) for entry in entries] == [0, 1, 2, 3]
+        heads = [value async for values in reader.heads(0, 4, whole=[1]) for value in values]
+        assert [value.headers for value in heads] == [headers_of(entry) for entry in entries]
+        assert [value.record_count for value in heads] == [1, 2, 1, 0]
+        assert [value.entry_bytes for value in heads[:3]] == [len(each) for each in entries[:3]]
+        assert list(heads[0].records) == [bytes(5000)]
+        assert bool(heads[1].records) == bool(older_share)
+        assert list((await reader.entry_at(1)).records) == [bytes(200_000)] * 2
+
+    run(steps, older_share=older_share)
 
 
 @pytest.mark.rule("left-out-not-kept")

@@ -327,11 +327,21 @@ impl<C> Client<C> {
         self.tail = self.tail.max(tail);
     }
 
+    /// Takes a complete entry, past the queue: `pump` is to follow at once.
+    pub fn put_entry(&mut self, entry: Entry<C>) {
+        self.entries += 1;
+        self.bytes += entry.size();
+        self.complete.push(entry);
+    }
+
     /// Makes entries of all that may leave now, and asks for a token for each; `release` lets the
     /// requests leave. `oldest` is the first request for tokens that Python has under way.
     ///
     /// Returns false if ids ran out before: take more, and call it again.
     pub fn pump(&mut self, now: f64, timestamp_us: u64, oldest: Option<u64>) -> bool {
+        if self.requests.end - self.requests.start < 2 * self.complete.len() as u64 {
+            return false;
+        }
         let done = self.make_entries(timestamp_us);
         self.ask(now, oldest);
         done
@@ -355,10 +365,7 @@ impl<C> Client<C> {
             let calls = self.queue.take(self.settings.entry_bytes_target);
             let lone = self.entries == 0 && calls.len() == 1 && calls[0].records.count() == 1;
             self.lone = if lone { self.lone.saturating_add(1) } else { 0 };
-            let entry = Entry::new(calls, id, timestamp_us);
-            self.entries += 1;
-            self.bytes += entry.size();
-            self.complete.push(entry);
+            self.put_entry(Entry::new(calls, id, timestamp_us));
         }
         true
     }

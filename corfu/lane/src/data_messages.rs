@@ -35,6 +35,9 @@ pub const READ_FILTERED: u8 = 21;
 /// Most streams that it names.
 const FILTER_STREAMS_MAX: usize = 64;
 
+/// Its flag for heads alone.
+const READ_HEADS: u32 = 1;
+
 /// The kind of an Entries.
 pub const ENTRIES: u8 = 11;
 
@@ -132,17 +135,19 @@ impl Read {
         Self::of_parts(message.head, message.body.try_into().ok()?)
     }
 
-    /// Reads the body of a ReadFiltered; none if it is none, or has flags.
+    /// Reads the body of a ReadFiltered; none if it is none, or has unknown flags.
     pub fn filtered(message: &Message<'_>) -> Option<(Self, Filter)> {
         let (plain, rest) = message.body.split_first_chunk()?;
         let (fixed, streams) = rest.split_at_checked(14)?;
         let mut fixed = Fields(fixed);
         let (flags, slots, count) = (fixed.u32(), fixed.u64(), usize::from(fixed.u16()));
-        if flags != 0 || count > FILTER_STREAMS_MAX || streams.len() != 4 * count {
+        if flags > READ_HEADS || count > FILTER_STREAMS_MAX || streams.len() != 4 * count {
             return None;
         }
         let streams = streams.chunks_exact(4).map(|stream| Fields(stream).u32()).collect();
-        Some((Self::of_parts(message.head, plain)?, Filter { streams, slots }))
+        let (streams, whole) =
+            if flags == 0 { (streams, None) } else { (Vec::new(), Some(streams)) };
+        Some((Self::of_parts(message.head, plain)?, Filter { streams, slots, whole }))
     }
 
     fn of_parts(head: &Head, body: &[u8; 16]) -> Option<Self> {

@@ -208,6 +208,17 @@ impl<C> Entry<C> {
         Self { id, calls: packed, head, records }
     }
 
+    /// Takes one that has its bytes already; `places` are what `entry::records` says of them.
+    pub fn ready(body: &[u8], places: &[u32], id: [u8; 16], caller: C, deadline: f64) -> Self {
+        let count = places.len() - 1;
+        let (front, data) = body.split_at(places[0] as usize);
+        let (head, lengths) = front.split_at(front.len() - LENGTH_BYTES * count);
+        let bulk = Bulk { packed: lengths.len() + data.len(), count, ..Bulk::default() };
+        let records =
+            Records { lengths: lengths.into(), data: data.into(), labels: Labels::default(), bulk };
+        Self { id, calls: vec![Packed { caller, deadline, count }], head: head.into(), records }
+    }
+
     /// Returns when the first of its calls is given up.
     pub fn deadline(&self) -> f64 {
         self.calls.iter().map(|call| call.deadline).fold(f64::INFINITY, f64::min)

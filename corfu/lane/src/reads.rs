@@ -13,7 +13,7 @@ use crate::planted::planted;
 use crate::recent::{HeldEntry, Memory};
 use crate::recent_streams::Filter;
 use crate::seat::Seat;
-use crate::store::Store;
+use crate::store::{self, Store};
 
 /// What one listed offset takes in a reply beside its entry, and a little more.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
@@ -48,6 +48,11 @@ impl Listed {
     }
 }
 
+fn as_needed(held: &HeldEntry, only: Option<&Filter>) -> HeldEntry {
+    let head = only.and_then(|only| only.head_of(&held.entry));
+    head.map_or_else(|| held.clone(), |head| store::held(held.name.entry_id, &head))
+}
+
 /// Tells whether a Read is answered part by part, as values come.
 pub fn follows(read: &Read) -> bool {
     read.wait_ms > 0 && read.bytes_max as usize > PART_BYTES_MAX
@@ -80,7 +85,9 @@ impl Found {
             let mut found = Self { end, durable, listed: Vec::new() };
             let offsets = (first..looked_at.min(horizon)).step_by(seat.step as usize);
             let bytes_max = ENTRY_BYTES_MAX.min(read.bytes_max as usize);
-            store.memory.with(|memory| found.list(index, memory, seat, offsets, bytes_max))?;
+            store
+                .memory
+                .with(|memory| found.list(index, memory, seat, offsets, bytes_max, None))?;
             Some(found)
         })
     }
@@ -116,9 +123,9 @@ impl Found {
         let mut found = Self { end, durable, listed: Vec::new() };
         let bytes_max = ENTRY_BYTES_MAX.min(read.bytes_max as usize);
         store.index.with(|index| {
-            store
-                .memory
-                .with(|memory| found.list(index, memory, seat, offsets.into_iter(), bytes_max))
+            store.memory.with(|memory| {
+                found.list(index, memory, seat, offsets.into_iter(), bytes_max, Some(only))
+            })
         })?;
         Some(found)
     }
@@ -130,13 +137,14 @@ impl Found {
         seat: &Seat,
         offsets: impl Iterator<Item = u64>,
         bytes_max: usize,
+        only: Option<&Filter>,
     ) -> Option<()> {
         let mut total = 0;
         for offset in offsets {
             let held = match index.get(offset) & STATE_MASK {
                 // Rule `tentative-hidden`.
                 0 | TENTATIVE if offset >= seat.closed_until => continue,
-                DATA => Some(memory.held(offset)?.clone()),
+                DATA => Some(as_needed(memory.held(offset)?, only)),
                 JUNK => None,
                 _ => return None,
             };

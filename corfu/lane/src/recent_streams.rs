@@ -19,6 +19,12 @@ const PLAIN_BYTES: usize = 12;
 const RUN_BYTES: usize = 8;
 const RUNS_MAX: usize = 64;
 
+/// So few bytes of records are never left out.
+const KEPT_BYTES_MAX: usize = 1024;
+
+/// Stands for the codec in an entry without its records.
+const LEFT_OUT: u8 = 255;
+
 /// Streams and slots.
 #[derive(Clone, Debug)]
 pub struct Filter {
@@ -26,9 +32,25 @@ pub struct Filter {
     pub streams: Vec<u32>,
     /// A bit for each 16 neighbouring slots.
     pub slots: u64,
+    /// Only entries of these streams are needed whole; none: all are.
+    pub whole: Option<Vec<u32>>,
 }
 
 impl Filter {
+    /// Returns the head of an entry, if that will do: `head_of` in `corfu/entry.py`.
+    pub fn head_of(&self, entry: &[u8]) -> Option<Vec<u8>> {
+        let whole = self.whole.as_ref()?;
+        let streams = Self::told_by(entry)?.streams;
+        let at = ENTRY_HEAD_BYTES + usize::from(Fields(&entry[4..]).u16());
+        let (head, rest) = entry.split_at_checked(at)?;
+        let needed = streams.is_empty() || streams.iter().any(|stream| whole.contains(stream));
+        if needed || rest.len() <= KEPT_BYTES_MAX {
+            return None;
+        }
+        let expanded = if head[1] == 0 { rest.len() as u32 } else { Fields(rest).u32() };
+        Some([&[head[0], LEFT_OUT], &head[2..], &expanded.to_be_bytes()].concat())
+    }
+
     /// Returns what an entry says of its records; none if that cannot be read.
     fn told_by(entry: &[u8]) -> Option<Self> {
         let (head, rest) = entry.split_at_checked(ENTRY_HEAD_BYTES)?;
@@ -37,7 +59,7 @@ impl Filter {
         }
         let headers = &rest[..rest.len().min(Fields(&head[4..]).u16().into())];
         if headers.is_empty() {
-            return Some(Self { streams: Vec::new(), slots: 0 });
+            return Some(Self { streams: Vec::new(), slots: 0, whole: None });
         }
         let mut plain = Fields(headers.get(..PLAIN_BYTES)?);
         let (form, count) = (plain.u8(), usize::from(plain.u8()));
@@ -51,7 +73,7 @@ impl Filter {
             let (stream, records) = (run.u32(), run.u32());
             (records > 0).then_some(stream)
         });
-        Some(Self { streams: runs.collect::<Option<_>>()?, slots })
+        Some(Self { streams: runs.collect::<Option<_>>()?, slots, whole: None })
     }
 
     fn entry_keys(&self) -> impl Iterator<Item = u64> {
@@ -91,7 +113,7 @@ impl RecentStreams {
 
     /// Notes an entry that is being stored; those at the lowest offsets give way.
     pub fn put(&mut self, offset: u64, entry: &[u8]) {
-        let anything = Filter { streams: Vec::new(), slots: u64::MAX };
+        let anything = Filter { streams: Vec::new(), slots: u64::MAX, whole: None };
         let told = Filter::told_by(entry).unwrap_or(anything);
         if told.slots == 0 || offset < self.start {
             return;

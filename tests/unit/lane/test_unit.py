@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from corfu.journal.recovery import allocate_spares
 from corfu.messages import (
+    READ_HEADS,
     Deliver,
     Durable,
     Entries,
@@ -393,14 +394,16 @@ def test_filtered_reads_are_answered_alike(lane: ModuleType, seed: int) -> None:
     rng = random.Random(seed)
     pair = Pair(lane, parallel=seed % 3 > 0, chains=1 + seed % 2)
     for offset in OFFSETS:
-        pair._writes[offset, 1, 1] = write(offset, 1, entry=entry_of(rng.randint(1, 3)))
+        entry = entry_of(rng.randint(1, 3), size=rng.choice((1, 1020, 1021)))
+        pair._writes[offset, 1, 1] = write(offset, 1, entry=entry)
     for _ in range(200):
         pair.step(rng.choice(KINDS[:-1]), rng.choice(PLACES))
         if rng.random() < 0.2:
             span = rng.choice(PLACES), rng.choice((3, 8, OFFSET_MAX))
             limits = rng.choice((1, 1 << 20)), rng.choice((0, 20, 99))
             streams = rng.choice(((), (1,), (1,), (2, 1, 2)))
-            pair.give(3, ReadFiltered(request(), 1, *span, *limits, 0, 1, streams), CLIENT)
+            flags = rng.choice((0, READ_HEADS))
+            pair.give(3, ReadFiltered(request(), 1, *span, *limits, flags, 1, streams), CLIENT)
 
 
 def _settle(pair: Pair) -> None:

@@ -6,9 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 from corfu import codec
-from corfu.entry import encode_entry
+from corfu.entry import encode_entry, head_of
 from corfu.filters import ALL_SLOTS, slot_bits
-from corfu.messages import Durable, Entries, Forward, ReadFiltered, Reason, WrongEpoch
+from corfu.messages import READ_HEADS, Durable, Entries, Forward, ReadFiltered, Reason, WrongEpoch
 from corfu.ports import Fetch, Send
 from corfu.storage_units.settings import UnitSettings
 from corfu.types import OFFSET_MAX, Range, State
@@ -219,8 +219,16 @@ def test_reads_beyond_the_room_to_park_are_answered_at_once():
     assert [said(bench.give(asked(wait_ms=50))) for _ in range(2)] == [None, ({}, 0)]
 
 
+@WHERE
+def test_heads_come_of_large_entries_whose_streams_are_not_needed_whole(where):
+    large = [entry_of(*streams, size=2000) for streams in ([1], [2, 1], [2, 3] * 33, [2], [])]
+    sends = holding(OTHER, *large, where=where).give(asked(flags=READ_HEADS))
+    sent = [each.entry for send in sends for each in send.message.entries]
+    assert sent == [OTHER, *large[:3], head_of(large[3])]
+
+
 def test_unknown_flags_and_too_many_streams_are_refused():
-    assert holding().reply(asked(flags=1)).reason is Reason.MALFORMED
+    assert holding().reply(asked(flags=2)).reason is Reason.MALFORMED
     wire = codec.encode(asked(streams=tuple(range(64))))
     body = bytearray(b"".join(wire.parts) + bytes(4))
     body[29] += 1

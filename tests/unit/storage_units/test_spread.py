@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from corfu.layout import Segment
 from corfu.messages import (
     WAY_FILTERS,
+    WAY_HEADS,
     WAY_OFFERS,
     AlreadyWritten,
     Copy,
@@ -152,7 +153,9 @@ def give_all(chain: Chain, message: Write, *, to: tuple[int, ...] = (1, 2, 3)) -
 
 def test_unit_tells_its_ways_and_one_without_them_says_nothing() -> None:
     question = GetWays(request())
-    assert Bench.fresh(1).reply(question) == WaysAre(question.request, WAY_OFFERS | WAY_FILTERS)
+    assert Bench.fresh(1).reply(question) == WaysAre(
+        question.request, WAY_OFFERS | WAY_FILTERS | WAY_HEADS
+    )
     older = Bench.fresh(1, replace(SETTINGS, offers=False))
     older.epoch(THREE)
     message = write(7, 1)

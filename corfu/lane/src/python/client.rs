@@ -21,7 +21,7 @@ use crate::carriage::Way;
 use crate::client::{self, Appended, HandedOver, Settings, View};
 use crate::labels::Label;
 use crate::outbox::Outbox;
-use crate::packing::{Bulk, Call, Records};
+use crate::packing::{Bulk, Call, Entry, Records};
 use crate::peer::LinkSettings;
 use crate::role::{self, Message};
 use crate::shared::Shared;
@@ -232,6 +232,22 @@ impl Client {
         }
         let caller = self.waiting(py, future, self.now(py)?);
         self.put(py, Call { caller, deadline, collecting: false, records: packed })?;
+        Ok(true)
+    }
+
+    /// Takes a complete entry, past the queue: `pump` is to follow at once. False, and nothing is
+    /// done: it is no plain one.
+    fn put_entry(
+        &self,
+        py: Python<'_>,
+        id: [u8; 16],
+        body: &[u8],
+        deadline: f64,
+        future: Py<PyAny>,
+    ) -> PyResult<bool> {
+        let Some((_, places)) = crate::entry::records(body) else { return Ok(false) };
+        let caller = self.waiting(py, future, self.now(py)?);
+        self.with(|part| part.put_entry(Entry::ready(body, &places, id, caller, deadline)))?;
         Ok(true)
     }
 

@@ -71,9 +71,11 @@ impl<'py> FromPyObject<'_, 'py> for Filter {
     type Error = PyErr;
 
     fn extract(filter: Borrowed<'_, 'py, PyAny>) -> PyResult<Self> {
-        let (streams, slots): (Bound<'py, PyAny>, u64) = filter.extract()?;
-        let streams = streams.try_iter()?.map(|stream| stream?.extract::<u32>());
-        Ok(Self { streams: streams.collect::<PyResult<_>>()?, slots })
+        let ids = |set: Bound<'py, PyAny>| -> PyResult<Vec<u32>> {
+            set.try_iter()?.map(|stream| stream?.extract()).collect()
+        };
+        let (streams, slots, whole): (_, u64, Option<_>) = filter.extract()?;
+        Ok(Self { streams: ids(streams)?, slots, whole: whole.map(ids).transpose()? })
     }
 }
 
@@ -110,7 +112,8 @@ impl RecentStreams {
         let only = self.0.with(|streams| streams.filter_of(&request));
         let only = only.ok_or_else(|| PyKeyError::new_err("not watched"))?;
         let streams = PyFrozenSet::new(py, only.streams)?;
-        FILTER.import(py, "corfu.filters", "Filter")?.call1((streams, only.slots))
+        let whole = only.whole.map(|whole| PyFrozenSet::new(py, whole)).transpose()?;
+        FILTER.import(py, "corfu.filters", "Filter")?.call1((streams, only.slots, whole))
     }
 
     fn unwatch(&self, request: Request) {
