@@ -22,7 +22,7 @@ import struct
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 from functools import cache
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar, TypeVarTuple
 
 from msgspec import Struct
 
@@ -37,6 +37,10 @@ from corfu.labels import (
     batch_headers_bytes,
     encode_batch_headers,
 )
+from corfu.lane import native
+
+T = TypeVar("T")
+Given = TypeVarTuple("Given")
 
 _UNSIGNED = struct.Struct(">qiibI")
 _SIGNED = struct.Struct(">Hiqqqhii")
@@ -109,6 +113,9 @@ class BatchRecord(NamedTuple):
 Row = tuple[bytes | None, bytes | None, Headers, int]
 """A `BatchRecord`, or a plain tuple of the same."""
 
+Fields = tuple[list[bytes | None], list[bytes | None], list[Headers], list[int]]
+"""Records as lists of their keys, their data, their headers and their times."""
+
 
 class Checked(Struct, frozen=True, gc=False):
     """What a sound batch holds. The times are those of its records, whatever its head says.
@@ -173,10 +180,9 @@ def check_batch(batch: bytes | memoryview) -> Checked:
         raise BadBatchError("a batch that asks for LogAppendTime", Flaw.INVALID_TIMESTAMP)
     if head.producer >= 0 > head.sequence:
         raise BadBatchError(f"a batch of producer {head.producer} with sequence {head.sequence}")
-    expanded = _expanded(batch, head)
     return Checked(
         head.count,
-        *survey_records(expanded),
+        *_by_twin(survey_records, *_expanded(batch, head)),
         head.producer,
         head.epoch,
         head.sequence,
@@ -197,7 +203,12 @@ def expand_batch(batch: bytes) -> Expanded:
 
 def open_batch(batch: bytes) -> list[BatchRecord]:
     """Return the records of a batch; raises what `expand_batch` does."""
-    return list(decode_records(expand_batch(batch)))
+    return list(map(BatchRecord, *fields_of(expand_batch(batch))))
+
+
+def fields_of(expanded: Expanded) -> Fields:
+    """Return the records of an expanded batch; raises BadBatchError if they are malformed."""
+    return _by_twin(record_fields, *expanded)
 
 
 def make_batch(
@@ -212,7 +223,7 @@ def make_batch(
     is_control: bool = False,
 ) -> bytes:
     """Return the batch that holds `records`, at least one, the first of them at `offset`."""
-    plain, newest_ms = encode_records(records)
+    plain, newest_ms = _by_twin(encode_records, records)
     data, count = _compress(codec, plain), len(records)
     attributes = codec | _TRANSACTIONAL * is_transactional | _CONTROL * is_control
     times = records[0][3], newest_ms
@@ -292,18 +303,29 @@ def _too_large(most: int, what: str) -> BadBatchError:
 # The records. `corfu/lane/src/batches.rs` is the twin of this part.
 
 
-def survey_records(expanded: Expanded) -> tuple[int, int, int]:
+def _by_twin(function: Callable[[*Given], T], *given: *Given) -> T:
+    """Call the compiled twin of a function, or without the compiled module the function itself."""
+    found: T | None = getattr(native(), function.__name__, function)(*given)
+    if found is None:
+        # Python would say more, but might take seconds to come to the place.
+        raise BadBatchError("a batch whose records are malformed, or not as many as it says")
+    return found
+
+
+def survey_records(data: bytes, at: int, count: int, first_ms: int) -> tuple[int, int, int]:
     """Return the oldest and the newest time of records, and how many of them have no key."""
-    times, keyless = [], 0
-    for record in decode_records(expanded):
-        times.append(record.time_ms)
-        keyless += record.key is None
-    return min(times), max(times), keyless
+    keys, _, _, times = record_fields(data, at, count, first_ms)
+    return min(times), max(times), keys.count(None)
 
 
-def decode_records(expanded: Expanded) -> Iterator[BatchRecord]:
+def record_fields(data: bytes, at: int, count: int, first_ms: int) -> Fields:
+    """Return all that `decode_records` yields."""
+    keys, values, headers, times = zip(*decode_records(data, at, count, first_ms), strict=True)
+    return list(keys), list(values), list(headers), list(times)
+
+
+def decode_records(data: bytes, at: int, count: int, first_ms: int) -> Iterator[BatchRecord]:
     """Yield records; raises BadBatchError unless every byte and every record is accounted for."""
-    data, at, count, first_ms = expanded
     headers_left = _HEADERS_MAX
     for number in range(count):
         length, at = _take_number(data, at)
@@ -346,10 +368,8 @@ def _take_bytes(data: bytes, at: int) -> tuple[bytes | None, int]:
 
 def _take_headers(data: bytes, at: int, most: int) -> tuple[Headers, int]:
     count, at = _take_number(data, at)
-    if not 0 <= count <= len(data) - at:
-        raise BadBatchError(f"a batch with a record of {count} headers, which are not there")
-    if count > most:
-        raise _too_large(_HEADERS_MAX, "headers")
+    if not 0 <= count <= most:
+        raise BadBatchError(f"a record of {count} headers; a batch may have {_HEADERS_MAX:,}")
     headers = []
     for _ in range(count):
         name, at = _take_bytes(data, at)

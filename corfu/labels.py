@@ -448,6 +448,14 @@ def batch_labels(headers: bytes) -> list[BatchLabel]:
     return labels
 
 
+def batch_indexes(labels: Sequence[BatchLabel]) -> list[range]:
+    """Return, for each batch of an entry, the indexes of the records inside it."""
+    # To readers of the whole log, and to earlier versions, the batches are the records. Counting
+    # on behind them lets no position mean two things, and no cursor of theirs pass a record.
+    ends = accumulate([label.count for label in labels], initial=len(labels))
+    return [range(*span) for span in pairwise(ends)]
+
+
 def _by_number(columns: bytes) -> dict[int, bytes]:
     found: dict[int, bytes] = {}
     at = 0

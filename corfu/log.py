@@ -60,7 +60,14 @@ from corfu.places import (
     trim_end,
 )
 from corfu.stats import Appends, LogStats, Tally, stats_of
-from corfu.streams import Picker, Stream, StreamBatch, StreamRecord, checked_streams
+from corfu.streams import (
+    Picker,
+    Stream,
+    StreamBatch,
+    StreamRecord,
+    checked_streams,
+    record_in_batch,
+)
 from corfu.types import Offset, Position, Record, State, StreamId
 
 T = TypeVar("T")
@@ -220,6 +227,9 @@ class Log:
     ) -> Record | tuple[Record, ...]:
         """Return the record at a position, or all records of the entry at an offset.
 
+        Of an entry from Kafka's producers those are its batches, unopened. The positions that
+        readers of streams see give the records inside them.
+
         Raises:
             UnwrittenError: Nothing is there, by a tail confirmed after the call began; or the
                 entry has no such record.
@@ -235,9 +245,12 @@ class Log:
             batch = Batch([_from(0, value)])
             self._count_read(batch)
             return tuple(batch)
-        if place.index >= len(value.records):
+        if place.index < len(value.records):
+            data = value.records[place.index]
+        elif (inner := record_in_batch(value, place.index)) is not None:
+            data = inner.data or b""
+        else:
             raise UnwrittenError(offset, f"its entry has {len(value.records)} records")
-        data = value.records[place.index]
         self._read.add(self._now(), 1, 1, len(data))
         return Record(place, data, time=value.timestamp_us / 1e6)
 
@@ -716,11 +729,12 @@ class Log:
     ) -> AsyncGenerator[StreamBatch, None]:
         """Scan or follow streams, or some slots of them; also tell how far nothing was found."""
         self._enter()
-        timeout_s, stop = self._patience(timeout), None
-        if follow:
-            begin = await self._follow_begin(start)
-        else:
-            begin, stop = await self._scan_range(start, end, timeout_s)
+        timeout_s = self._patience(timeout)
+        begin, stop = (
+            (await self._follow_begin(start), None)
+            if follow
+            else await self._scan_range(start, end, timeout_s)
+        )
         wanted = dict(zip(await self._ids_of(names, timeout_s, waits=follow), names, strict=True))
         if stop is not None and begin >= stop:
             return
@@ -736,10 +750,11 @@ class Log:
                             may_skip_trimmed = False
                         elif not _stepped_over(value.state, on_lost, may_skip_trimmed):
                             self._require_data(value)
-                        pick.take(value)
+                        while not pick.take(value):
+                            yield pick.batch(self._read, self._now())
                     except CorfuError:
                         # What comes before the bad offset is good, and comes first.
-                        if value is not found[0]:
+                        if value is not found[0] or pick.has_found:
                             yield pick.batch(self._read, self._now())
                         raise
                 if found:

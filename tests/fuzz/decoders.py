@@ -10,6 +10,7 @@ from itertools import pairwise
 from xxhash import xxh3_64_intdigest
 
 from corfu import codec, schema
+from corfu.batches import BadBatchError, Codec, check_batch, make_batch, open_batch
 from corfu.compression import Compression, EntryCodec, Missing
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.entry import CODEC_ZSTD_DICTIONARY, decode_entry, encode_entry, headers_of, plain_bytes
@@ -23,7 +24,13 @@ from corfu.journal.format import (
     encode_record,
 )
 from corfu.journal.recovery import scan_file
-from corfu.labels import HEADERS_BYTES_MAX, Label, encode_headers
+from corfu.labels import (
+    HEADERS_BYTES_MAX,
+    Label,
+    batch_labels,
+    encode_batch_headers,
+    encode_headers,
+)
 from corfu.layout import Layout, problems
 from corfu.link import Link
 from corfu.messages import (
@@ -44,6 +51,7 @@ from corfu.storage_units.index import decode_index
 from corfu.tools.lab.history.files import HistoryFormatError, decode_history, encode_history
 from corfu.tools.lab.history.operations import Append, Mark, Operation, Outcome, Read
 from corfu.types import Address, Epoch, Incarnation, Offset, RequestId, Slot, StreamId, UnitId
+from tests.unit.corfu.batching import RECORDS, entry_of, signed, xerial
 from tests.unit.corfu.compressing import clicks, dictionary, every_compression
 from tests.unit.corfu.fake_disk import FakeDisk
 from tests.unit.storage_units.unit_bench import Bench
@@ -135,6 +143,25 @@ def check_compressed_entry(data: bytes) -> None:
     if not isinstance(body, Missing):
         assert 20 + sum(4 + len(record) for record in body.records) <= ENTRY_BYTES_MAX
         assert _CODEC.decode(_CODEC.encode(body.records, body.timestamp_us)) == body
+
+
+def check_kafka_batch(data: bytes) -> None:
+    """What a producer sends, with the length and checksum that let it be looked into."""
+    try:
+        checked = check_batch(signed(data))
+    except BadBatchError:
+        return
+    records = open_batch(signed(data))
+    assert len(records) == checked.count
+    assert max(record.time_ms for record in records) == checked.newest_ms
+
+
+def check_batch_labels(data: bytes) -> None:
+    try:
+        labels = batch_labels(data)
+    except WireError:
+        return
+    assert not labels or batch_labels(encode_batch_headers(labels)) == labels
 
 
 def check_labels(data: bytes) -> None:
@@ -246,6 +273,8 @@ DECODERS: dict[str, Check] = {
     "compressed": check_compressed_entry,
     "compressed-records": check_compressed_records,
     "labels": check_labels,
+    "batch": check_kafka_batch,
+    "batch-labels": check_batch_labels,
     "record": check_record,
     "journal": check_journal_file,
     "standing": check_standing,
@@ -271,6 +300,10 @@ def seeds_of(name: str) -> list[bytes]:
             for number, kind in enumerate(kinds)
             for _ in range(4)
         ]
+    if name == "batch":
+        return [*(make_batch(RECORDS, codec=each) for each in Codec), xerial(RECORDS)]
+    if name == "batch-labels":
+        return [headers_of(entry_of((1, 0, RECORDS), (2, 256, RECORDS)))]
     return _other_seeds(name, maker)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 import click
@@ -25,7 +25,7 @@ from corfu.entry import (
 )
 from corfu.errors import WireError
 from corfu.health import Health, moment_text
-from corfu.labels import NO_STREAM, summary_of
+from corfu.labels import NO_STREAM, BatchLabel, batch_indexes, batch_labels, summary_of
 from corfu.layout import Layout, Unit
 from corfu.messages import (
     Copy,
@@ -119,6 +119,7 @@ class Content:
     codec: str
     timestamp_us: int
     streams: tuple[tuple[StreamId, int], ...] | None = ()
+    batches: tuple[BatchLabel, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,12 +151,14 @@ def content_of(entry: bytes) -> Content | None:
             decode_compressed(entry)
     except (IndexError, WireError):
         return None
+    streams = _streams_of(entry)
     return Content(
         record_count_of(entry),
         len(entry),
         _CODECS.get(codec, str(codec)),
         timestamp_us_of(entry),
-        _streams_of(entry),
+        streams,
+        tuple(batch_labels(headers_of(entry))) if streams else (),
     )
 
 
@@ -163,7 +166,9 @@ def _streams_of(entry: bytes) -> tuple[tuple[StreamId, int], ...] | None:
     counts: Counter[StreamId] = Counter()
     try:
         runs = summary_of(headers).runs if (headers := headers_of(entry)) else ()
-        if runs is None:
+        if batches := batch_labels(headers):
+            runs = tuple((batch.stream, batch.count) for batch in batches)
+        elif runs is None:
             labels = EntryCodec(Compression()).decode_labels(entry)
             if isinstance(labels, Missing):
                 return None
@@ -183,6 +188,15 @@ def streams_text(content: Content, names: Mapping[StreamId, str]) -> str:
     return ", ".join(
         f"{named.get(id_, f'stream #{id_}')}: {counted(count, 'record')}"
         for id_, count in content.streams
+    )
+
+
+def batches_text(offset: Offset, batches: Sequence[BatchLabel]) -> str:
+    """Say, a line for each, where the records inside an entry's batches stand."""
+    return "\n".join(
+        f"{offset}.{number} is a Kafka batch of partition {batch.partition}, "
+        f"and holds {offset}.{indexes[0]} to {offset}.{indexes[-1]}"
+        for number, (batch, indexes) in enumerate(zip(batches, batch_indexes(batches), strict=True))
     )
 
 
@@ -400,6 +414,8 @@ def _print(found: Found) -> None:
         )
         if streams := streams_text(content, found.names):
             console.print(streams, soft_wrap=True)
+        if content.batches:
+            console.print(batches_text(offset, content.batches), soft_wrap=True)
         console.print(f"client {found.client or _NO_CLIENT}", soft_wrap=True)
     if found.units:
         table = plain_table("unit", "place", "state", "entry id", "digest", "durable")

@@ -31,6 +31,7 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 import corfu
+from corfu.batches import BadBatchError, decode_records, expand_batch
 from corfu.errors import AccessError, CorfuError, UsageError
 from corfu.tools.cli.failure import CommandError
 from corfu.tools.cli.reading import last_place, place_before, time_text
@@ -143,6 +144,7 @@ RECORDS_MAX = 200
 _SHOWN_BYTES = 16 << 10
 """So much of a record is handed to the page; it says how long it is."""
 
+_SHOWN_OF_BATCH = 10
 _LOOKED_FOR_S = 5.0
 _WISH_BYTES_MAX = 1 << 10
 
@@ -287,10 +289,10 @@ async def _records(log: corfu.Log, request: Request) -> dict[str, object]:
     try:
         async with asyncio.timeout(_LOOKED_FOR_S):
             async for batch in log.scan_batches(place, end, on_lost="skip"):
-                for record, at in islice(
-                    zip(batch, batch.times(), strict=True), count - len(found)
-                ):
-                    found.append(_as_json(record, at))
+                for record in islice(batch, count - len(found)):
+                    found.append(_as_json(record))
+                    # Opening Kafka's batches takes time: the timeout and other pages get a turn.
+                    await asyncio.sleep(0)
                 if len(found) == count:
                     break
     except TimeoutError:
@@ -302,13 +304,25 @@ async def _records(log: corfu.Log, request: Request) -> dict[str, object]:
     return {"records": found, "tail": tail}
 
 
-def _as_json(record: corfu.Record, at: float) -> dict[str, object]:
+def _as_json(record: corfu.Record) -> dict[str, object]:
     return {
         "position": str(record.position),
-        "time": time_text(at),
+        "time": time_text(record.time),
         "bytes": len(record.data),
         "data": base64.b64encode(record.data[:_SHOWN_BYTES]).decode(),
+        **_inside(record.data),
     }
+
+
+def _inside(data: bytes) -> dict[str, object]:
+    """Return how the data of a Kafka batch begin; nothing if it is none that can be opened here."""
+    try:
+        expanded = expand_batch(data)
+        records = list(islice(decode_records(*expanded), _SHOWN_OF_BATCH))
+    except (BadBatchError, ImportError):
+        return {}
+    shown = [(record.data or b"")[: _SHOWN_BYTES // len(records)] for record in records]
+    return {"holds": expanded.records, "first": [base64.b64encode(each).decode() for each in shown]}
 
 
 # Serving it until a signal ends it.

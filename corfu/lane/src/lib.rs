@@ -3,6 +3,7 @@
 //! Each file has a twin in Python with the same names and the same rules. Logic is free of clocks,
 //! randomness and system calls, and knows nothing of Python: that is in `python`.
 
+pub mod batches;
 pub mod carriage;
 pub mod carries;
 pub mod client;

@@ -39,15 +39,22 @@ function draw() {
   const view = VIEW[$("view").value];
   const newestFirst = $("live").checked ? [...shown].reverse() : shown;
   $("records").tBodies[0].replaceChildren(...newestFirst.map((each) => {
-    const bytes = Uint8Array.from(atob(each.data), (character) => character.charCodeAt(0));
-    const cut = bytes.length < each.bytes ? `\n… the first ${number(bytes.length)} of ${number(each.bytes)} bytes` : "";
-    const data = el("div", { tabIndex: 0 }, ...seen(view(bytes)), el("small", { textContent: cut }));
+    const parts = (each.first ?? [each.data]).map((part) => Uint8Array.from(atob(part), (one) => one.charCodeAt(0)));
+    const text = parts.map((bytes) => view(bytes)).join("\n");
+    const data = el("div", { tabIndex: 0 }, ...seen(text), el("small", { textContent: remark(each, parts[0]) }));
     const made = row(cell(each.position), cell(when(new Date(each.time))), cell(number(each.bytes), "count"),
       el("td", { className: "data" }, data));
     made.dataset.position = each.position;
     made.classList.toggle("open", opened.has(each.position));
     return made;
   }));
+}
+
+function remark(record, bytes) {
+  if (record.holds) {
+    return `\n… from a Kafka batch of ${number(record.holds)}`;
+  }
+  return bytes.length < record.bytes ? `\n… the first ${number(bytes.length)} of ${number(record.bytes)} bytes` : "";
 }
 
 // What cannot be seen, or would turn the text around it, is shown by its number, and not as text of the record.

@@ -1,6 +1,7 @@
 //! What Python sees of all this.
 
 mod address;
+mod batches;
 mod client;
 mod confirmations;
 mod disk_thread;
@@ -79,6 +80,9 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<client::Client>()?;
     module.add_class::<client::StreamWriter>()?;
     module.add_function(wrap_pyfunction!(labels::stream_records, module)?)?;
+    module.add_function(wrap_pyfunction!(batches::survey_records, module)?)?;
+    module.add_function(wrap_pyfunction!(batches::record_fields, module)?)?;
+    module.add_function(wrap_pyfunction!(batches::encode_records, module)?)?;
     module.add_class::<submitted::Submitted>()?;
     module.add_class::<disk_thread::DiskThread>()?;
     module.add_class::<disk_thread::Durable>()?;

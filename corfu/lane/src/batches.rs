@@ -1,0 +1,106 @@
+//! The records of Kafka's batches. The twin of that part of `corfu/batches.py`, which has their
+//! bytes.
+
+const HEADERS_MAX: usize = 1 << 22;
+
+/// A name, which need not be UTF-8, and a value that may be null.
+pub type Header<'a> = (&'a [u8], Option<&'a [u8]>);
+
+/// A record of a batch.
+pub struct Record<'a> {
+    /// What it is about.
+    pub key: Option<&'a [u8]>,
+    /// None: it is null.
+    pub data: Option<&'a [u8]>,
+    /// Names and values, in order.
+    pub headers: &'a [Header<'a>],
+    /// Milliseconds since 1970.
+    pub time_ms: i64,
+}
+
+/// Hands records to `take`; None unless every byte and every record is accounted for.
+pub fn decode_records(
+    mut rest: &[u8],
+    count: u32,
+    first_ms: i64,
+    mut take: impl FnMut(Record<'_>),
+) -> Option<()> {
+    let (mut headers, mut headers_left) = (Vec::new(), HEADERS_MAX);
+    for number in 0..count {
+        let own = &mut take_bytes(&mut rest)??.get(1..)?;
+        let time_ms = first_ms.checked_add(take_number(own, 64)?)?;
+        let told = take_number(own, 32)?;
+        let (key, data) = (take_bytes(own)?, take_bytes(own)?);
+        let header_count = usize::try_from(take_number(own, 32)?).ok()?;
+        headers_left = headers_left.checked_sub(header_count)?;
+        headers.clear();
+        for _ in 0..header_count {
+            headers.push((take_bytes(own)??, take_bytes(own)?));
+        }
+        if !own.is_empty() || told != i64::from(number) {
+            return None;
+        }
+        take(Record { key, data, headers: &headers, time_ms });
+    }
+    rest.is_empty().then_some(())
+}
+
+#[inline(always)]
+fn take_number(rest: &mut &[u8], bits: u32) -> Option<i64> {
+    let (mut found, mut shift) = (0_u64, 0);
+    loop {
+        let byte = u64::from(*rest.split_off_first()?);
+        if shift + 7 > bits && byte >> (bits - shift) != 0 {
+            return None;
+        }
+        found |= (byte & 127) << shift;
+        if byte < 128 {
+            return Some((found >> 1) as i64 ^ -((found & 1) as i64));
+        }
+        shift += 7;
+    }
+}
+
+#[inline(always)]
+fn take_bytes<'a>(rest: &mut &'a [u8]) -> Option<Option<&'a [u8]>> {
+    match take_number(rest, 32)? {
+        -1 => Some(None),
+        length => rest.split_off(..usize::try_from(length).ok()?).map(Some),
+    }
+}
+
+/// Writes the record of this number in its batch; `own` is room to work in.
+pub fn encode_record(
+    record: &Record<'_>,
+    number: i64,
+    first_ms: i64,
+    own: &mut Vec<u8>,
+    out: &mut Vec<u8>,
+) {
+    own.clear();
+    own.push(0);
+    push_number(own, record.time_ms - first_ms);
+    push_number(own, number);
+    push_bytes(own, record.key);
+    push_bytes(own, record.data);
+    push_number(own, record.headers.len() as i64);
+    for (name, value) in record.headers {
+        push_bytes(own, Some(name));
+        push_bytes(own, *value);
+    }
+    push_bytes(out, Some(own));
+}
+
+fn push_number(out: &mut Vec<u8>, value: i64) {
+    let mut left = ((value << 1) ^ (value >> 63)) as u64;
+    while left > 127 {
+        out.push(left as u8 | 128);
+        left >>= 7;
+    }
+    out.push(left as u8);
+}
+
+fn push_bytes(out: &mut Vec<u8>, value: Option<&[u8]>) {
+    push_number(out, value.map_or(-1, |value| value.len() as i64));
+    out.extend_from_slice(value.unwrap_or_default());
+}

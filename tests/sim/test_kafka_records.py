@@ -1,0 +1,129 @@
+"""Native programs meet the records of Kafka's producers, on a cluster in virtual time."""
+
+import base64
+import sys
+from types import SimpleNamespace
+
+import pytest
+
+import corfu
+from corfu import Position, batches, streams
+from corfu.batches import Codec
+from corfu.errors import ConflictError
+from corfu.tools.console.app import _records
+from tests.sim.test_member import join, produce, rest, simulated
+from tests.unit.corfu.batching import RECORDS, entry_of
+
+
+def numbered(numbers):
+    return [(None, b"%d" % n, (), 7000) for n in numbers]
+
+
+async def mixed(log):
+    """Append the numbers below 10 to "s": in batches beside another stream's, and natively."""
+    own = log.directory.known["s"]
+    await produce(log, [0])
+    parts = (own, 0, numbered([1, 2, 3])), (99, 0, RECORDS), (own, 512, numbered([4, 5]))
+    offset = await log.append_entry(entry_of(*parts, codec=Codec.GZIP))
+    await log.append_entry(entry_of((own, 0, numbered([6, 7, 8]))))
+    await produce(log, [9])
+    return offset
+
+
+async def scanned(log, *span):
+    return [record async for record in log.stream("s").scan(*span)]
+
+
+@simulated
+async def test_follower_gets_keys_nulls_headers_and_times_of_every_codec(log, world):
+    following = log.stream("s").follow(corfu.EARLIEST)
+    for codec in Codec:
+        await log.append_entry(entry_of((log.directory.known["s"], 256, RECORDS), codec=codec))
+        found = [await anext(following) for _ in RECORDS]
+        assert [(r.key, r.data, r.headers, round(r.time * 1e3)) for r in found] == RECORDS
+        assert {(r.stream, r.slot) for r in found} == {("s", 256)}
+    await following.aclose()
+
+
+@simulated
+async def test_record_without_a_sound_time_has_that_of_its_entry(log, world):
+    records = [(None, b"", (), time_ms) for time_ms in (-1, 2**62, 0)]
+    await log.append_entry(entry_of((log.directory.known["s"], 0, records)))
+    assert [record.time for record in await scanned(log)] == [5, 5, 0]
+
+
+@simulated
+async def test_every_position_names_one_record_for_read_and_for_both_ends_of_a_scan(log, world):
+    offset = await mixed(log)
+    records = await scanned(log)
+    assert [int(record.data) for record in records] == list(range(10))
+    assert [record.position.index for record in records[1:6]] == [3, 4, 5, 9, 10]
+    for number, record in enumerate(records):
+        assert await scanned(log, record.position) == records[number:]
+        assert await scanned(log, 0, record.position) == records[:number]
+    whole = [record async for record in log.scan()]
+    assert len(whole) == 6
+    for record in (*records, *whole):
+        assert (await log.read(record.position)).data == record.data
+    with pytest.raises(corfu.UnwrittenError):
+        await log.read(Position(offset, 11))
+    # Where an earlier version stands that has been handed all three batches.
+    assert await scanned(log, Position(offset, 3)) == records[1:]
+
+
+@simulated
+async def test_group_goes_on_in_the_middle_of_a_batch(log, world):
+    await mixed(log)
+    seen = []
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(streams, "_OPENED_BYTES", 1)
+        for _ in range(7):
+            async with join(log) as member:
+                seen.append(int((await anext(aiter(member))).data))
+                member.done()
+    assert sorted(seen + await rest(log)) == list(range(10))
+
+
+@simulated
+async def test_small_entry_that_opens_to_much_comes_in_parts_that_say_how_far_they_reach(
+    log, world
+):
+    own, large = log.directory.known["s"], [(None, bytes(3 << 20), (), 0)]
+    parts = [(own, slot, large) for slot in (0, 0, 1, 0, 0, 0)]
+    offset = await log.append_entry(entry_of(*parts, codec=Codec.ZSTD))
+    found = [
+        ([record.position.index for record in records], reached)
+        async for records, reached in log._read_streams(["s"], offset, follow=False, slots={0})
+    ]
+    assert found == [([6, 7], (offset, 9)), ([9, 10], (offset, 11)), ([11], (offset + 1, 0))]
+
+
+@simulated
+async def test_label_that_miscounts_is_an_error(log, world):
+    offset = await log.append_entry(entry_of((log.directory.known["s"], 0, RECORDS), miscount=1))
+    for reading in (scanned(log), log.read(Position(offset, 4))):
+        with pytest.raises(ConflictError, match="4 records are told of a batch that has 3"):
+            await reading
+
+
+@simulated
+async def test_missing_codec_is_named_and_stops_only_readers_of_that_stream(log, world):
+    await log.append_entry(entry_of((99, 0, RECORDS), codec=Codec.SNAPPY))
+    await produce(log, [0])
+    await log.append_entry(entry_of((log.directory.known["s"], 0, RECORDS), codec=Codec.SNAPPY))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(sys.modules, "cramjam", None)
+        batches._library.cache_clear()
+        scan = log.stream("s").scan()
+        assert (await anext(scan)).data == b"0"
+        with pytest.raises(corfu.MissingCodecError, match="the package cramjam"):
+            await anext(scan)
+        assert len([record async for record in log.scan()]) == 3
+
+
+@simulated
+async def test_console_shows_the_data_inside_a_batch(log, world):
+    await mixed(log)
+    shown = (await _records(log, SimpleNamespace(query_params={})))["records"]
+    assert [each.get("holds") for each in shown] == [None, 3, 3, 2, 3, None]
+    assert [base64.b64decode(each) for each in shown[1]["first"]] == [b"1", b"2", b"3"]
