@@ -1,0 +1,567 @@
+"""The ledger: all that gateways know, worked out from the log's entries in their order.
+
+Pure and deterministic: no clock, no directory, no setting of one gateway. So all gateways agree at
+each offset, and a new leader has nothing to load. Field names are a stored format: a checkpoint is
+the whole ledger as MessagePack.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from msgspec import Struct, field, msgpack
+from msgspec.structs import astuple
+
+from corfu.client.chain_reader import Value
+from corfu.compression import EntryCodec, Missing
+from corfu.config import ENTRY_BYTES_MAX
+from corfu.errors import MissingCodecError, WireError
+from corfu.labels import (
+    BATCH_COPY,
+    NO_STREAM,
+    SLOTS,
+    BatchLabel,
+    Columns,
+    batch_labels,
+    columns_of,
+    decode_columns,
+    first_slot,
+    slot_of,
+    summary_of,
+)
+from corfu.messages import STREAMS_MAX, KeyHash, name_problem
+from corfu.types import Offset, Position, StreamId
+
+from .groups import Groups
+from .messages import Code
+from .notes import At, Note, Part, decode_note, noted
+from .partitions import ALL_PRODUCERS, Partition, count_native
+
+NATIVE_PARTITIONS = 4
+"""Of a stream that no gateway made."""
+
+NO_NODE = -1
+
+FENCED = object()
+"""The verdict of a note that stands behind a newer claim."""
+
+SERIAL = struct.Struct(">QQ")
+"""The key of an entry's first note: its writer's member id, and the entry's number."""
+
+NOTE_BYTES_MAX = 64 << 20
+
+_LIFE = 1 << 32
+_NODE_MAX = 2**31 - 1
+_REMEMBERED_MAX = 256
+"""Most writers, and most nodes without slots: the oldest are forgotten."""
+
+_WORK_BYTES = 32 << 10
+
+
+def slot_of_name(name: str) -> int:
+    """Return the slot whose leader coordinates a group or a transactional id."""
+    return slot_of(name.encode())
+
+
+def stream_of(generation: int) -> StreamId:
+    """Return the stream of a topic."""
+    return StreamId(generation % _LIFE)
+
+
+class Topic(Struct):
+    """One life of a topic. `generation` is its stream's id, plus 2^32 for each time it was made."""
+
+    name: str
+    generation: int
+    id: bytes
+    partitions: list[Partition]
+    hash: KeyHash
+    configs: dict[str, str]
+
+    @property
+    def stream(self) -> StreamId:
+        """Where its records stand."""
+        return stream_of(self.generation)
+
+    def slot(self, partition: int) -> int:
+        """Return the slot whose leader leads a partition."""
+        # 633 / 1024 is the golden ratio: topics made one after the other lie far apart.
+        return (633 * self.generation + first_slot(partition, len(self.partitions))) % SLOTS
+
+
+class Node(Struct, frozen=True):
+    """A gateway as clients know it; `member` is the process that took the id at offset `since`."""
+
+    id: int
+    host: str
+    port: int
+    member: int
+    since: int
+
+
+class OwnStreams(NamedTuple):
+    """The gateways' streams, which are no topics."""
+
+    notes: StreamId = NO_STREAM
+    checkpoints: StreamId = NO_STREAM
+    pending: StreamId = NO_STREAM
+
+
+class Writer(Struct):
+    """A process's last entry of notes, and what has come of a long note."""
+
+    serial: int = 0
+    pieces: list[bytes] = []
+
+
+class Opened(NamedTuple):
+    """What an entry's head says. No partition grows by more than `offsets` through it."""
+
+    value: Value
+    offsets: int = 0
+    batches: Sequence[BatchLabel] = ()
+    columns: Columns | None = None
+    problem: str = ""
+
+    def generations(self) -> list[int]:
+        """Return the topics that it has records for; for native records, their first lives."""
+        runs = () if self.columns is None else self.columns.runs
+        return [label.generation for label in self.batches] + [stream for stream, _ in runs]
+
+
+class Applied(Struct):
+    """What one entry did.
+
+    Attributes:
+        verdicts: One for each batch or note; none if it repeats an entry of notes.
+        grown: Generation and number of each partition that grew.
+        notes: Those that counted.
+        problem: Why some of it could not be read.
+    """
+
+    value: Value
+    verdicts: list[object] = []
+    grown: list[tuple[int, int]] = []
+    notes: list[Note[object]] = []
+    problem: str = ""
+
+
+class Ledger(Struct, kw_only=True):
+    """See the module.
+
+    Attributes:
+        at: All entries below this offset are applied.
+        era: See `Anchor`.
+        is_closed: A `Recount` has ended its era.
+        work: Rises with each entry, by about what it costs to read it again.
+        highest: The highest end that any partition has had.
+        first_offset: Where new topics begin: 0, but the floor during a recount.
+        dictionaries: The zstd dictionaries that any gateway was started with. Entries that need
+            another one are skipped, by all alike.
+        fences: By slot, that of its newest claim.
+        leaders: By slot, the id of the node that made it.
+        topics: By generation.
+        names: The generation of each topic.
+        unnamed: Native streams that are being counted, until a `TopicMade` tells their names.
+        generations: By stream, its newest, also if that was deleted.
+        topics_revision: Rises when a topic comes or goes.
+        grown: `Applied.grown` of the entry in hand.
+    """
+
+    cluster: bytes = bytes(8)
+    streams: OwnStreams = field(default_factory=OwnStreams)
+    at: Offset = Offset(0)
+    era: int = 0
+    is_closed: bool = False
+    work: int = 0
+    highest: int = 0
+    first_offset: int = 0
+    dictionaries: list[int] = []
+    writers: dict[int, Writer] = {}
+    nodes: dict[int, Node] = {}
+    fences: list[int] = field(default_factory=lambda: [0] * SLOTS)
+    leaders: list[int] = field(default_factory=lambda: [NO_NODE] * SLOTS)
+    topics: dict[int, Topic] = {}
+    names: dict[str, int] = {}
+    unnamed: dict[StreamId, Topic] = {}
+    generations: dict[StreamId, int] = {}
+    topics_revision: int = 0
+    groups: Groups = field(default_factory=Groups)
+    grown: list[tuple[int, int]] = []
+
+    def pack(self) -> bytes:
+        """Return the bytes of a checkpoint."""
+        return msgpack.encode(self)
+
+    @staticmethod
+    def unpack(packed: bytes) -> Ledger:
+        """Return the ledger that was packed."""
+        return msgpack.decode(packed, type=Ledger)
+
+    # Questions.
+
+    def topic(self, name: str) -> Topic | None:
+        """Return the topic of this name."""
+        return self.topics.get(self.names.get(name, 0))
+
+    def topic_by_id(self, id_: bytes) -> Topic | None:
+        """Return the topic of this id."""
+        topic = self.topics.get(int.from_bytes(id_[8:]))
+        return topic if topic is not None and topic.id == id_ else None
+
+    def topic_of(self, stream: StreamId) -> Topic | None:
+        """Return the topic of this stream."""
+        return self.topics.get(self.generations.get(stream, 0))
+
+    def next_generation(self, stream: StreamId) -> int:
+        """Return the generation that a stream's topic gets if it is made now."""
+        return self.generations.get(stream, stream) + _LIFE
+
+    def is_new(self, generation: int) -> bool:
+        """Tell whether a topic of this generation can still come."""
+        stream = stream_of(generation)
+        is_later = self.generations.get(stream, 0) < generation < 2**63
+        return is_later and stream not in (NO_STREAM, *self.streams)
+
+    def leader(self, slot: int) -> Node | None:
+        """Return who claimed a slot last, unless it has left since. It may have died."""
+        return self.nodes.get(self.leaders[slot])
+
+    def living(self) -> list[Node]:
+        """Return the gateways that lead any slot, by id."""
+        return [self.nodes[id_] for id_ in sorted({*self.leaders} - {NO_NODE})]
+
+    def is_fenced(self, slot: int, fence: int) -> bool:
+        """Tell whether what is written under this fence counts for nothing."""
+        # Not "another fence": the claim itself may have been lost.
+        return fence < self.fences[slot]
+
+    def judge(self, label: BatchLabel) -> int | Code | None:
+        """Return None if a batch would be counted now, its offset if it is a repeat, or why not."""
+        topic = self.topics.get(label.generation)
+        if topic is None or label.partition >= len(topic.partitions):
+            return Code.UNKNOWN_TOPIC_OR_PARTITION
+        if self.is_fenced(topic.slot(label.partition), label.fence):
+            return Code.NOT_LEADER_OR_FOLLOWER
+        return topic.partitions[label.partition].judge(label)
+
+    # Entries.
+
+    def open(self, value: Value, codec: EntryCodec) -> Opened:
+        """Read the head of the next entry; changes nothing.
+
+        Raises:
+            MissingCodecError: Other gateways can read it, and this one cannot.
+        """
+        headers, count = value.headers, value.record_count
+        if not headers:
+            return Opened(value)
+        try:
+            if batches := batch_labels(headers):
+                if len(batches) != count:
+                    return Opened(value, problem="its labels do not fit its batches")
+                return Opened(value, sum([label.count for label in batches]), batches)
+            if not 0 < count <= ENTRY_BYTES_MAX // 4:
+                return Opened(value, problem="no entry has so many records")
+            summary, needed = summary_of(headers), columns_of(headers).dictionary
+            if needed and needed not in self.dictionaries:
+                problem = f"no gateway was started with the zstd dictionary {needed:016x}"
+                return Opened(value, problem=problem)
+            columns = codec.columns(headers)
+            if isinstance(columns, Missing):
+                raise MissingCodecError(value.offset, columns.library, columns.dictionary)
+            return Opened(value, count, columns=decode_columns(summary, columns, count))
+        except WireError as error:
+            return Opened(value, problem=str(error))
+
+    def apply(self, opened: Opened) -> Applied:
+        """Apply the next entry; raises NewerFormatError."""
+        value, columns = opened.value, opened.columns
+        applied = Applied(value, problem=opened.problem)
+        time_ms = value.timestamp_us // 1000
+        first_stream = NO_STREAM if columns is None else columns.runs[0][0]
+        if columns is None:
+            applied.verdicts = [
+                self._count_batch(label, At(Position(value.offset, index), time_ms))
+                for index, label in enumerate(opened.batches)
+            ]
+        elif first_stream == self.streams.notes:
+            self._apply_notes(applied, columns.keys[0] or b"", time_ms)
+        else:
+            self._count_native(columns, value.offset, time_ms)
+        if opened.offsets and first_stream != self.streams.checkpoints:
+            self.work += 1 + value.entry_bytes // _WORK_BYTES
+        self.at = Offset(value.offset + 1)
+        applied.grown, self.grown = self.grown, []
+        return applied
+
+    def _count_batch(self, label: BatchLabel, at: At) -> int | Code:
+        if label.flags & BATCH_COPY:
+            return Code.NONE
+        verdict = self.judge(label)
+        if verdict is None:
+            partition = self.topics[label.generation].partitions[label.partition]
+            verdict = partition.count(label, at.position, at.time_ms)
+            self.grew(label.generation, label.partition)
+        return verdict
+
+    def _count_native(self, columns: Columns, offset: Offset, time_ms: int) -> None:
+        for stream in dict(columns.runs):
+            if (topic := self.native_topic(stream)) is not None:
+                for number in count_native(topic.partitions, stream, columns, offset, time_ms):
+                    self.highest = max(self.highest, topic.partitions[number].end)
+                    if topic.name:
+                        self.grown.append((topic.generation, number))
+
+    def grew(self, generation: int, partition: int) -> None:
+        """Note that the entry in hand has made a partition longer."""
+        self.highest = max(self.highest, self.topics[generation].partitions[partition].end)
+        self.grown.append((generation, partition))
+
+    def _apply_notes(self, applied: Applied, key: bytes, time_ms: int) -> None:
+        writer = Writer()
+        if len(key) == SERIAL.size:
+            member, serial = SERIAL.unpack(key)
+            writer = self.writers[member] = self.writers.pop(member, writer)
+            if len(self.writers) > _REMEMBERED_MAX:
+                del self.writers[next(iter(self.writers))]
+            # An entry of unknown fate is appended again: only the first one counts.
+            if serial <= writer.serial:
+                return
+            writer.serial = serial
+        for index, record in enumerate(applied.value.records):
+            try:
+                note, slot, fence = decode_note(record)
+                if isinstance(note, Piece) and (whole := note.joined(writer)):
+                    note, slot, fence = decode_note(whole)
+            except WireError as error:
+                applied.problem = str(error)
+                applied.verdicts.append(error)
+                continue
+            if slot is not None and self.is_fenced(slot, fence):
+                applied.verdicts.append(FENCED)
+            else:
+                at = At(Position(applied.value.offset, index), time_ms)
+                applied.verdicts.append(note.apply(self, at))
+                applied.notes.append(note)
+
+    def jump(self, floor: int, at: At) -> None:
+        """Go on after entries that could not be counted, at an offset that nobody was told."""
+        if not floor:
+            return
+        self.first_offset, self.highest = floor, max(self.highest, floor)
+        for topic in (*self.topics.values(), *self.unnamed.values()):
+            for partition in topic.partitions:
+                partition.jump(floor)
+        for part in self._parts():
+            part.jumped(self, at)
+        self.grown.clear()
+
+    # Topics.
+
+    def native_topic(self, stream: StreamId) -> Topic | None:
+        """Return what counts a stream's native records, from its first one on; None: deleted."""
+        is_first = stream not in self.unnamed and self.is_new(stream)
+        if is_first and len(self.unnamed) < STREAMS_MAX:
+            self.unnamed[stream] = self._new_topic(TopicMade("", stream, NATIVE_PARTITIONS))
+        return self.topic_of(stream) or self.unnamed.get(stream)
+
+    def add_topic(self, made: TopicMade) -> None:
+        """Add a topic that `is_new`. It replaces one whose deletion was lost."""
+        stream = stream_of(made.generation)
+        for old in (self.generations.get(stream, 0), self.names.get(made.name, 0)):
+            self.remove_topic(old)
+        topic = self.unnamed.pop(stream, None)
+        if topic is None or topic.generation != made.generation:
+            topic = self._new_topic(made)
+        topic.name = made.name
+        self.topics[made.generation] = topic
+        self.names[made.name] = self.generations[stream] = made.generation
+        self.topics_revision += 1
+        self.grown += [(made.generation, n) for n, each in enumerate(topic.partitions) if each.end]
+
+    def remove_topic(self, generation: int) -> bool:
+        """Forget a topic, and all that is kept about it; tell whether it was there."""
+        topic = self.topics.pop(generation, None)
+        if topic is not None:
+            del self.names[topic.name]
+            self.topics_revision += 1
+            self.grown = [each for each in self.grown if each[0] != generation]
+            for part in self._parts():
+                part.forget_topic(generation)
+        return topic is not None
+
+    def _new_topic(self, made: TopicMade) -> Topic:
+        is_again = stream_of(made.generation) in self.generations
+        partitions = [
+            Partition(forgotten=ALL_PRODUCERS) if is_again else Partition()
+            for _ in range(made.partitions)
+        ]
+        if self.first_offset:
+            for partition in partitions:
+                partition.jump(self.first_offset)
+        # Tools show ids in base64, and take one that begins with a dash for a flag.
+        id_ = b"k" + self.cluster[:7] + made.generation.to_bytes(8)
+        return Topic(made.name, made.generation, id_, partitions, made.hash, dict(made.configs))
+
+    def _parts(self) -> Iterator[Part]:
+        return (each for each in astuple(self) if isinstance(each, Part))
+
+    def vacate(self, node: int) -> None:
+        """Leave a node's slots without a leader."""
+        self.leaders = [NO_NODE if each == node else each for each in self.leaders]
+
+
+@noted(1)
+class Joined(Note[bool], frozen=True):
+    """A process takes a node id, unless another one has done so since the offset `seen`."""
+
+    node: int
+    host: str
+    port: int
+    member: int
+    seen: int
+    dictionaries: tuple[int, ...]
+
+    def apply(self, ledger: Ledger, at: At) -> bool:
+        """See `Note`."""
+        old = ledger.nodes.get(self.node)
+        is_sound = 0 <= self.node <= _NODE_MAX and 0 < self.port < 2**16 and len(self.host) < 256
+        if not is_sound or (old is not None and old.since >= self.seen):
+            return False
+        ledger.vacate(self.node)
+        ledger.nodes.pop(self.node, None)
+        leading = {*ledger.leaders}
+        for id_ in [each for each in ledger.nodes if each not in leading][:-_REMEMBERED_MAX]:
+            del ledger.nodes[id_]
+        since = at.position.offset
+        ledger.nodes[self.node] = Node(self.node, self.host, self.port, self.member, since)
+        ledger.dictionaries = sorted({*ledger.dictionaries, *self.dictionaries})
+        return True
+
+
+@noted(2)
+class Claimed(Note[None], frozen=True):
+    """A gateway leads the slots of `runs` (first, end, fence), except those with a newer fence."""
+
+    node: int
+    member: int
+    runs: tuple[tuple[int, int, int], ...]
+
+    def apply(self, ledger: Ledger, at: At) -> None:
+        """See `Note`."""
+        node = ledger.nodes.get(self.node)
+        if node is None or node.member != self.member:
+            return
+        for first, end, fence in self.runs[:SLOTS]:
+            for slot in range(max(first, 0), min(end, SLOTS)):
+                if fence >= ledger.fences[slot]:
+                    ledger.fences[slot], ledger.leaders[slot] = fence, self.node
+
+
+@noted(3)
+class Left(Note[None], frozen=True):
+    """A gateway has stopped: clients are no longer sent to it."""
+
+    node: int
+    member: int
+
+    def apply(self, ledger: Ledger, at: At) -> None:
+        """See `Note`."""
+        node = ledger.nodes.get(self.node)
+        if node is not None and node.member == self.member:
+            ledger.vacate(self.node)
+
+
+@noted(4)
+class Recount(Note[None], frozen=True):
+    """A gateway could count only up to `reached`. This ends the era; see `keeper.py`."""
+
+    era: int
+    member: int
+    reached: int
+
+    def apply(self, ledger: Ledger, at: At) -> None:
+        """See `Note`."""
+        ledger.is_closed |= self.era == ledger.era
+
+
+@noted(5)
+class Piece(Note[None], frozen=True):
+    """One of the `count` pieces of a note that is longer than an entry; it counts at the last."""
+
+    number: int
+    count: int
+    data: bytes
+
+    def joined(self, writer: Writer) -> bytes:
+        """Add it to its writer's pieces, and return the note if it is whole now.
+
+        Raises:
+            WireError: The piece before it is missing.
+        """
+        pieces, writer.pieces = writer.pieces if self.number else [], []
+        if self.number != len(pieces) or sum(map(len, pieces)) > NOTE_BYTES_MAX:
+            raise WireError("a piece of a note whose beginning is missing")
+        pieces.append(self.data)
+        if len(pieces) == self.count:
+            return b"".join(pieces)
+        writer.pieces = pieces
+        return b""
+
+    def apply(self, ledger: Ledger, at: At) -> None:
+        """A piece does nothing by itself."""
+
+
+@noted(6)
+class TopicMade(Note[bool], frozen=True):
+    """A topic begins, unless another gateway has made it or named it first."""
+
+    name: str
+    generation: int
+    partitions: int
+    hash: KeyHash = KeyHash.NATIVE
+    configs: dict[str, str] = field(default_factory=dict)
+
+    def apply(self, ledger: Ledger, at: At) -> bool:
+        """See `Note`."""
+        is_sound = 0 < self.partitions <= SLOTS and name_problem(self.name) is None
+        is_native = stream_of(self.generation) in ledger.topics
+        if not is_sound or is_native or not ledger.is_new(self.generation):
+            return False
+        ledger.add_topic(self)
+        return True
+
+
+@noted(7)
+class TopicDeleted(Note[bool], frozen=True):
+    """A topic is gone for Kafka's clients, with its commits. Its stream stays."""
+
+    generation: int
+
+    def apply(self, ledger: Ledger, at: At) -> bool:
+        """See `Note`."""
+        return ledger.remove_topic(self.generation)
+
+
+@noted(8)
+class TopicConfigured(Note[bool], frozen=True):
+    """Configs are set, or removed by None; if it `replaces`, so are all that it does not name."""
+
+    generation: int
+    changes: dict[str, str | None]
+    replaces: bool
+
+    def changed(self, configs: dict[str, str]) -> dict[str, str]:
+        """Return what becomes of these configs."""
+        merged = self.changes if self.replaces else configs | self.changes
+        return {name: value for name, value in merged.items() if value is not None}
+
+    def apply(self, ledger: Ledger, at: At) -> bool:
+        """See `Note`."""
+        topic = ledger.topics.get(self.generation)
+        if topic is not None:
+            topic.configs = self.changed(topic.configs)
+        return topic is not None
