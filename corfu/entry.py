@@ -217,9 +217,12 @@ def head_of(data: bytes) -> bytes:
     return b"".join((data[:1], _LEFT_OUT, data[2:at], _EXPANDED.pack(plain_bytes(data) - at)))
 
 
-def is_head(data: bytes) -> bool:
-    """Tell whether `head_of` made these bytes, which may be any."""
-    return data[1:2] == _LEFT_OUT and len(data) == records_at(data) + _EXPANDED.size
+def has_sound_head(data: bytes) -> bool:
+    """Tell whether what the head says could be true. The same for an entry and its `head_of`."""
+    at = records_at(data)
+    if len(data) < at + _EXPANDED.size:
+        return False
+    return 0 < _LENGTH_BYTES * record_count_of(data) <= plain_bytes(data) - at < ENTRY_BYTES_MAX
 
 
 def timestamp_us_of(data: bytes) -> int:

@@ -10,6 +10,7 @@ import asyncio
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import NamedTuple
 
 import xxhash
@@ -19,7 +20,14 @@ from corfu.client.cluster import Cluster, Spawn
 from corfu.client.settle import Trouble, ask_fill, describe, without_chain
 from corfu.compression import EntryCodec, Missing
 from corfu.config import PART_BYTES_MAX
-from corfu.entry import headers_of, is_head, plain_bytes, record_count_of, timestamp_us_of
+from corfu.entry import (
+    FORMAT_VERSION,
+    has_sound_head,
+    headers_of,
+    plain_bytes,
+    record_count_of,
+    timestamp_us_of,
+)
 from corfu.errors import ConflictError, WireError
 from corfu.filters import Filter
 from corfu.layout import Layout, Segment, Unit
@@ -142,6 +150,24 @@ def data_value(offset: Offset, entry: bytes, codec: EntryCodec) -> Value:
     return Value(offset, State.DATA, body.records, size, body.timestamp_us, None, headers)
 
 
+def head_value(offset: Offset, entry: bytes, codec: EntryCodec) -> Value:
+    """Return a value for who counts entries by their heads, whether they come whole or not.
+
+    So records that are malformed are as good as left out. A malformed head is of no stream.
+
+    Raises:
+        WireError: The entry is of a later format.
+    """
+    if entry[:1] <= bytes((FORMAT_VERSION,)) and not has_sound_head(entry):
+        return Value(offset, State.DATA)
+    try:
+        return data_value(offset, entry, codec)
+    except WireError:
+        if entry[0] > FORMAT_VERSION:
+            raise
+        return _without_records(offset, entry)
+
+
 def _without_records(offset: Offset, entry: bytes, missing: Missing | None = None) -> Value:
     left_out = record_count_of(entry), plain_bytes(entry)
     time_us = timestamp_us_of(entry)
@@ -179,7 +205,6 @@ class Found(Struct):
     """Where those parts of an answer begin that came although one before them did not."""
     behind: Offset | None = None
     """Of a filtered Read: where something is held behind the EMPTY offset at which it ended."""
-    takes_heads: bool = False
 
     def holes(self, offsets: Iterable[int]) -> list[Offset]:
         """Return which of the offsets are neither found nor damaged."""
@@ -239,11 +264,11 @@ class _Parts:
 class ChainReader:
     """Reads spans. Every method may raise `Retry`."""
 
-    def __init__(self, cluster: Cluster, spawn: Spawn) -> None:
+    def __init__(self, cluster: Cluster, spawn: Spawn, *, heads: bool = False) -> None:
         self._cluster = cluster
         self._endpoint = cluster.endpoint
         self._settings = cluster.settings
-        self._codec = cluster.codec
+        self._value_of = partial(head_value if heads else data_value, codec=cluster.codec)
         self._spawn = spawn
         self._turns = defaultdict[UnitId, asyncio.Semaphore](
             lambda: asyncio.Semaphore(_RANGES_AT_ONCE)
@@ -299,7 +324,7 @@ class ChainReader:
         message = ReadFiltered(
             request, epoch, *wanted, bytes_max, wait_ms, flags, only.slots, tuple(sorted(named))
         )
-        return await self._read_parts(span, message, Found(takes_heads=bool(flags)))
+        return await self._read_parts(span, message, Found())
 
     async def _read_parts(
         self, span: ChainSpan, message: Read, found: Found
@@ -391,7 +416,7 @@ class ChainReader:
         end = reply.end
         for entry in reply.entries:
             if reply.offset <= entry.offset < end:
-                _take(found, entry, self._codec)
+                _take(found, entry, self._value_of)
                 if found.size > _EXPANDED_BYTES_MAX:
                     end = Offset(entry.offset + 1)
         if reply.entries:
@@ -506,7 +531,7 @@ class ChainReader:
                     continue
                 for entry in reply.entries:
                     if _is_copy_of(entry, damaged):
-                        return _decode(entry, self._codec)
+                        return _decode(entry, self._value_of)
         # In doubt, or no other copy is to be had: nothing may be returned before the repair.
         raise Retry(f"offset {damaged.offset} is damaged at unit {span.tail_unit.id}")
 
@@ -521,16 +546,12 @@ class ChainReader:
             raise Retry(f"the unit at {to} did not answer") from None
 
 
-def _take(found: Found, entry: Entry, codec: EntryCodec) -> None:
+def _take(found: Found, entry: Entry, value_of: Callable[[Offset, bytes], Value]) -> None:
     match entry.state:
         case State.DATA:
             if xxhash.xxh3_64_intdigest(entry.entry) != entry.digest:
                 raise Retry(f"offset {entry.offset} came with a wrong digest")
-            if found.takes_heads and is_head(entry.entry):
-                value = _without_records(entry.offset, entry.entry)
-            else:
-                value = _decode(entry, codec)
-            found.values[entry.offset] = value
+            value = found.values[entry.offset] = _decode(entry, value_of)
             found.size += value.size
         case State.JUNK | State.TRIMMED | State.LOST:
             found.values[entry.offset] = Value(entry.offset, entry.state)
@@ -549,9 +570,9 @@ def _is_copy_of(entry: Entry, damaged: Entry) -> bool:
     )
 
 
-def _decode(entry: Entry, codec: EntryCodec) -> Value:
+def _decode(entry: Entry, value_of: Callable[[Offset, bytes], Value]) -> Value:
     try:
-        return data_value(entry.offset, entry.entry, codec)
+        return value_of(entry.offset, entry.entry)
     except WireError as error:
         # Its digest is right: it was appended like this, by something that is no client of this
         # format. No other copy will read better.

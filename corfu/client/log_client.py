@@ -73,6 +73,8 @@ class ClusterBackend(Backend):
         self.cache = ValueCache(cluster.settings.cache_bytes)
         self.reader = Reader(cluster, self._spawn, self.cache)
         self._filtered = FilteredReader(cluster, self.reader, self._spawn)
+        heads = Reader(cluster, self._spawn, ValueCache(0), heads=True)
+        self._heads = FilteredReader(cluster, heads, self._spawn)
         self._endpoint = cluster.endpoint
         self._settings = cluster.settings
         self._on_close = on_close
@@ -155,7 +157,8 @@ class ClusterBackend(Backend):
     ) -> AsyncGenerator[list[Value], None]:
         """See `Backend`."""
         if only is not None:
-            return self._each(self._filtered.scan(start, end, timeout_s, only))
+            reader = self._filtered if only.whole is None else self._heads
+            return self._each(reader.scan(start, end, timeout_s, only))
         if end is None:
             return self._each(follow(self.cluster, self.reader, start))
         return self._each(self.reader.windows(start, end, timeout_s))

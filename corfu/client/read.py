@@ -237,8 +237,11 @@ class _Window(Struct):
 class Reader:
     """The read side of a client: asks until there is an answer, or time is over."""
 
-    def __init__(self, cluster: Cluster, spawn: Spawn, cache: ValueCache) -> None:
-        self.chains = ChainReader(cluster, spawn)
+    def __init__(
+        self, cluster: Cluster, spawn: Spawn, cache: ValueCache, *, heads: bool = False
+    ) -> None:
+        """Make one; with `heads`, its values are those of `head_value`."""
+        self.chains = ChainReader(cluster, spawn, heads=heads)
         self._cluster = cluster
         self._endpoint = cluster.endpoint
         self._settings = cluster.settings

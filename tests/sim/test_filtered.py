@@ -109,6 +109,20 @@ def test_ready_made_entries_stand_as_they_are_and_their_heads_count_them(older_s
     run(steps, older_share=older_share)
 
 
+@EITHER_VERSION
+def test_malformed_entries_count_by_their_heads_whether_they_come_whole_or_not(older_share):
+    sound = entry_of(2, size=5000)
+    too_many, other_codec = sound[:8] + b"\xff" + sound[9:], b"\x01\x77" + sound[2:]
+
+    async def steps(_world, writer, reader):
+        for entry in (b"\x01", sound[:30], too_many, other_codec, sound[:-1], sound):
+            await put(writer, entry)
+        heads = [value async for values in reader.heads(0, 6) for value in values if value.headers]
+        assert [(value.offset, value.record_count) for value in heads] == [(3, 1), (4, 1), (5, 1)]
+
+    run(steps, older_share=older_share)
+
+
 @pytest.mark.rule("left-out-not-kept")
 def test_what_was_left_out_can_be_read_afterwards():
     async def steps(_world, writer, reader):
