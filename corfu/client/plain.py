@@ -31,6 +31,10 @@ _WRITE_BYTES = 24
 _IDS = 64
 """Ids for entries that are made at once."""
 
+_TRANSFERS_MIN, _TRANSFERS_MAX = 32, 4096
+"""So many long entries are transferred after a burst has failed. A failure costs as much time as
+the least of these gains."""
+
 _TIMER_SLACK_S = 0.0005
 """uvloop rounds timers to milliseconds."""
 
@@ -86,6 +90,33 @@ def may_be_plain(settings: ClientSettings) -> bool:
     """Tell whether anything is plain with these settings: entries as they are, in one burst."""
     fits = settings.entry_bytes_target + _WRITE_BYTES <= BURST_BYTES_MAX
     return settings.compression.codec is None and fits
+
+
+def _is_long(body: bytes) -> bool:
+    return _WRITE_BYTES + len(body) > BURST_BYTES_MAX
+
+
+class _LongBursts:
+    """Says which long entries leave in one burst, not as a transfer: rule `long-burst-first`."""
+
+    def __init__(self) -> None:
+        self._doubt = 0
+        """Doubles with each burst that fails, and wears off by one with each that is tried."""
+        self._transfers = 0
+        """So many of the next ones are transferred."""
+
+    def take(self) -> bool:
+        """Tell whether the next one does."""
+        if self._transfers:
+            self._transfers -= 1
+            return False
+        self._doubt = max(0, self._doubt - 1)
+        return True
+
+    def failed(self) -> None:
+        """Note that one had no answer in time. Those that were under way together count once."""
+        if not self._transfers:
+            self._transfers = self._doubt = min(_TRANSFERS_MAX, 2 * self._doubt + _TRANSFERS_MIN)
 
 
 class Plain:
@@ -172,6 +203,7 @@ class Plain:
         """Those of what is in flight, by epoch."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
+        self._bursts = _LongBursts()
         self.known = False
         """Whether so much is known of the cluster that something can be plain."""
         compiled.endpoint.attach(self._role, self._looked)
@@ -196,10 +228,10 @@ class Plain:
 
     def begin_entry(self, body: bytes, deadline: float, future: asyncio.Future[Position]) -> bool:
         """Let a complete entry leave, if it may go this way; tell whether it does."""
-        client, fits = self.client, _WRITE_BYTES + len(body) <= BURST_BYTES_MAX
-        if not (
-            fits and client.open and client.put_entry(self._new_ids(1), body, deadline, future)
-        ):
+        client = self.client
+        if not client.open or (_is_long(body) and not (client.is_near() and self._bursts.take())):
+            return False
+        if not client.put_entry(self._new_ids(1), body, deadline, future):
             return False
         self.pump()
         return True
@@ -289,6 +321,8 @@ class Plain:
             if token is not None:
                 own = Token(Epoch(epoch), Offset(token[0]))
                 granted = GrantedToken(own, self._layouts[epoch], Offset(token[1]))
+                if sequence is not None and _is_long(entries[0][1]):
+                    self._bursts.failed()
             request = None if sequence is None else RequestId(self._session, sequence)
             handed_over.append(
                 HandedOver(

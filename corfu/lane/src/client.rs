@@ -28,6 +28,9 @@ const READY_ENTRIES: usize = 4;
 /// After so many lone records in a row the next one is taken for one more of them.
 const LONE_MIN: u8 = 3;
 
+/// A Write is waited for once more for each so many bytes: shorter ones may have measured the trip.
+const INTERVAL_BYTES: usize = 256 << 10;
+
 /// What of `ClientSettings` counts here.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
@@ -322,6 +325,11 @@ impl<C> Client<C> {
         way.zip(view).is_some_and(|(way, view)| way.suits(view.epoch, 0))
     }
 
+    /// Tells whether the leader is known to be near.
+    pub fn is_near(&self) -> bool {
+        !self.leader.is_far()
+    }
+
     /// Notes that offsets below this one were granted.
     pub fn saw(&mut self, tail: u64) {
         self.tail = self.tail.max(tail);
@@ -554,8 +562,9 @@ impl<C> Client<C> {
                 let window_end = token.window_end.to_be_bytes();
                 out.send(*to, &head, &[&entry.id, &window_end, entry_head, lengths, data]);
                 ask.number = peer.took_off(entry.size());
+                let intervals = (1 + entry.size() / INTERVAL_BYTES) as f64;
                 ask.sent_at = now;
-                ask.due = ask.due.min(now + peer.interval());
+                ask.due = ask.due.min(now + peer.interval() * intervals);
                 self.due = self.due.min(ask.due);
             }
             waiting.pop_front();

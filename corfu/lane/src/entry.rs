@@ -3,8 +3,10 @@
 
 use crate::frame::Fields;
 
+/// The largest entry.
+pub const ENTRY_BYTES_MAX: usize = 1 << 20;
+
 const HEAD_BYTES: usize = 20;
-const ENTRY_BYTES_MAX: usize = 1 << 20;
 const LENGTH_BYTES: usize = 4;
 
 /// Returns an entry's timestamp, where each of its records begins, and where the last one ends; none

@@ -138,7 +138,8 @@ impl Peer {
         self.is_far() && self.mean.is_some_and(|mean| mean > self.shortest + QUEUE_S_MAX)
     }
 
-    fn is_far(&self) -> bool {
+    /// Tells whether no round trip was ever short.
+    pub fn is_far(&self) -> bool {
         self.nearest > FAR_S
     }
 

@@ -6,6 +6,7 @@
 use std::net::SocketAddr;
 
 use crate::data_messages::{BURST_BYTES_MAX, ENTRIES, OFFSET_MAX, Read};
+use crate::entry::ENTRY_BYTES_MAX;
 use crate::frame::{Head, Request};
 use crate::index::{DATA, JUNK, OffsetIndex, STATE_MASK, TENTATIVE};
 use crate::outbox::Outbox;
@@ -23,8 +24,6 @@ const LISTED_MAX: usize = 1024;
 
 /// Among recent entries a filtered Read looks at so many times the usual number of offsets.
 const RECENT_REACH: u64 = 16;
-
-const ENTRY_BYTES_MAX: usize = 1 << 20;
 
 /// What one part of an answer takes, beside its head.
 const PART_BYTES_MAX: usize = BURST_BYTES_MAX - 256;

@@ -8,11 +8,12 @@ use std::net::SocketAddr;
 
 use crate::confirmations::{Confirmation, Confirmations};
 use crate::data_messages::{
-    BURST_BYTES_MAX, DELIVER, DURABLE, FORWARD, Forward, NOTICE_ENTRIES_MAX, Noted, OFFER,
-    OFFSET_MAX, READ, READ_FILTERED, Read, SPREAD, WRITE, Write, read_durable, send_durable,
-    send_stored, send_written,
+    DELIVER, DURABLE, FORWARD, Forward, NOTICE_ENTRIES_MAX, Noted, OFFER, OFFSET_MAX, READ,
+    READ_FILTERED, Read, SPREAD, WRITE, Write, read_durable, send_durable, send_stored,
+    send_written,
 };
 use crate::early_notices::EarlyNotices;
+use crate::entry::ENTRY_BYTES_MAX;
 use crate::frame::{Head, Request};
 use crate::index::{DATA, STATE_MASK, TENTATIVE};
 use crate::outbox::Outbox;
@@ -31,9 +32,6 @@ use crate::tentative::ConfirmTo;
 
 /// The id of junk.
 const JUNK_ID: [u8; 16] = [0; 16];
-
-/// Longer entries are Python's: what passes them on might not leave in one burst.
-const BYTES_MAX: usize = BURST_BYTES_MAX - 64;
 
 /// So far a token or a forward may raise the end of the window at once.
 const WINDOW_OFFSETS_MAX: u64 = 1 << 20;
@@ -74,7 +72,8 @@ struct Arrived {
 }
 
 impl Arrived {
-    /// Takes an entry that may stand here, and may be sent on in one burst.
+    /// Takes an entry that may stand here. It came in one burst, and is sent on in one, however
+    /// long: rule `long-burst-first`.
     fn admit(
         seat: &Seat,
         head: &Head,
@@ -83,7 +82,7 @@ impl Arrived {
         entry: &[u8],
     ) -> Option<Self> {
         let here = seat.holds(head.offset) && head.offset >= seat.first_offset;
-        let plain = here && entry_id != JUNK_ID && entry.len() <= BYTES_MAX;
+        let plain = here && entry_id != JUNK_ID && entry.len() <= ENTRY_BYTES_MAX;
         plain.then(|| Self { head: *head, client, held: held(entry_id, entry) })
     }
 

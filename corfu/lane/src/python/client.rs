@@ -294,6 +294,11 @@ impl Client {
         self.with(|part| part.carries())
     }
 
+    /// Tells whether the leader is known to be near.
+    fn is_near(&self) -> PyResult<bool> {
+        self.with(|part| part.is_near())
+    }
+
     /// Notes that offsets below this one were granted.
     fn saw(&self, tail: u64) -> PyResult<()> {
         self.with(|part| part.saw(tail))

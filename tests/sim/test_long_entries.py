@@ -1,0 +1,60 @@
+"""Ready-made entries that are longer than a usual burst."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from corfu.errors import AppendError
+from corfu.lane import native
+from corfu.tools.lab.sim.network import NetworkSettings
+from tests.filtering import entry_of
+from tests.sim.test_filtered import run
+
+LONG = entry_of(1, size=100_000)
+
+
+@pytest.mark.rule("long-burst-first")
+@pytest.mark.skipif(native() is None, reason="needs the compiled path")
+@pytest.mark.parametrize(
+    ("network", "bursts"),
+    [
+        ({}, 4),
+        ({"buffer_datagrams_max": 40}, 1),
+        ({"delay_s_min": 0.01, "delay_s_max": 0.01}, 0),
+    ],
+    ids=["near", "small buffers", "far"],
+)
+def test_long_entries_leave_in_bursts_only_while_those_get_through(network, bursts):
+    async def steps(world, writer, reader):
+        await asyncio.sleep(1)
+        world.network.settings = NetworkSettings(**{"delay_s_max": 50e-6, **network})
+        for _ in range(2):
+            await writer.append(b"measures the way")
+        offsets, compiled = [], 0
+        for _ in range(4):
+            appending = asyncio.create_task(writer.append_entry(LONG))
+            await asyncio.sleep(0)
+            compiled += writer._backend.appender.plain.load.entries
+            offsets.append(await appending)
+        assert compiled == bursts
+        heads = reader.heads(0, offsets[-1] + 1)
+        assert [each.offset async for some in heads for each in some if each.headers] == offsets
+
+    run(steps, native_share=1.0, chains=1)
+
+
+@pytest.mark.parametrize("native_share", [0.0, 1.0])
+def test_ready_made_entry_ends_at_its_deadline_and_leaves_nothing_in_flight(native_share):
+    async def steps(world, writer, _reader):
+        await writer.append(b"finds the leader")
+        world.network.settings = NetworkSettings(loss=1.0)
+        began = world.loop.now
+        with pytest.raises(AppendError):
+            await writer.append_entry(LONG, timeout=0.2)
+        assert world.loop.now - began < 0.21
+        await asyncio.sleep(0.001)
+        assert not writer.appending
+
+    run(steps, native_share=native_share)
