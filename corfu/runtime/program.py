@@ -179,6 +179,9 @@ LOG = logging.getLogger("corfu.client")
 """Nobody hears it before the program has logging set up."""
 LOG.addHandler(logging.NullHandler())
 
+GATEWAY_LOG = logging.getLogger("corfu.gateway")
+GATEWAY_LOG.addHandler(logging.NullHandler())
+
 
 def say_opened(client_id: str, log: str) -> None:
     """Say which client of which log this process is from now on."""

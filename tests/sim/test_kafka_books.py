@@ -154,9 +154,13 @@ async def test_node_id_of_a_living_gateway_is_refused_and_a_frozen_one_loses_it(
     a.freeze()
     b = await start(world, "b", node=1)
     a.wake()
-    with pytest.raises(UsageError, match="another gateway runs as node 1, at b:9092"):
-        await a.task
-    await b.leads(SLOTS)
+    await a.leads(512)
+    assert a.books.node == 2
+    b.freeze()
+    await start(world, "c", 512, node=1)
+    b.wake()
+    with pytest.raises(UsageError, match="another gateway runs as node 1, at c:9092"):
+        await b.task
 
 
 @simulated

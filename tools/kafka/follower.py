@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import heapq
 import itertools
-import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import aclosing
 from typing import TypeVar
@@ -18,6 +17,7 @@ from corfu.client.chain_reader import Value
 from corfu.client.log_client import LogClient
 from corfu.compression import EntryCodec
 from corfu.errors import AppendError, UnavailableError
+from corfu.runtime.program import GATEWAY_LOG
 from corfu.types import Offset, State
 
 from .checkpoints import PATIENCE_S, Checkpoints
@@ -25,7 +25,7 @@ from .ledger import Applied, Ledger, Opened
 
 T = TypeVar("T")
 
-LOG = logging.getLogger("corfu.gateway")
+LOG = GATEWAY_LOG
 
 LOOK_S = 0.25
 """The pause before the cluster is asked the same again."""
