@@ -31,6 +31,7 @@ from msgspec.structs import astuple
 
 from corfu.entry import CODEC_NONE, Compressed, decode_sizes, encode_sizes
 from corfu.errors import WireError
+from corfu.messages import KeyHash, Shape
 from corfu.types import StreamId
 
 SLOTS = 1024
@@ -140,20 +141,6 @@ class BatchLabel(Struct, frozen=True, gc=False):
     origin: int = 0
 
 
-class KeyHash(enum.IntEnum):
-    """How Kafka's producers find a key's partition: librdkafka by CRC32, the others by murmur2."""
-
-    MURMUR2 = 1
-    CRC32 = 2
-
-
-class Partitioning(NamedTuple):
-    """What a stream may name, so that native writers put keys where Kafka's producers do."""
-
-    partitions: int
-    hash: KeyHash
-
-
 @final
 class NewRecord(Struct, frozen=True, gc=False):
     """A record for a stream, checked and not yet appended. `Stream.record` makes it.
@@ -203,13 +190,13 @@ Pack = Callable[[bytes], tuple[int, int, bytes]]
 """Compresses columns: returns codec, dictionary and bytes."""
 
 
-def slot_of(key: bytes, partitioning: Partitioning | None = None) -> int:
-    """Return the slot of a key in a stream: the same for everybody, for ever."""
-    if partitioning is None:
+def slot_of(key: bytes, shape: Shape | None = None) -> int:
+    """Return the slot of a key in a stream of this shape: the same for everybody, for ever."""
+    if shape is None or shape.hash == KeyHash.NATIVE:
         return xxhash.xxh3_64_intdigest(key) % SLOTS
-    partitions, hash_ = partitioning
-    number = zlib.crc32(key) if hash_ == KeyHash.CRC32 else _murmur2(key) & 0x7FFF_FFFF
-    return first_slot(number % partitions, partitions)
+    # As Kafka's producers do: librdkafka by CRC32, the others by murmur2.
+    number = zlib.crc32(key) if shape.hash == KeyHash.CRC32 else _murmur2(key) & 0x7FFF_FFFF
+    return first_slot(number % shape.partitions, shape.partitions)
 
 
 def first_slot(partition: int, partitions: int) -> int:
@@ -263,7 +250,11 @@ def frame_bytes(columns: int, count: int, runs: int) -> int:
 
 
 def labels_of(
-    records: Sequence[bytes | NewRecord], ids: Mapping[str, StreamId], slot: int, now_us: int
+    records: Sequence[bytes | NewRecord],
+    ids: Mapping[str, StreamId],
+    shapes: Mapping[str, Shape],
+    slot: int,
+    now_us: int,
 ) -> list[Label]:
     """Return the labels of an entry's records; `slot` and `now_us` are for those that have none."""
     is_timed = any(isinstance(each, NewRecord) and each.time_us is not None for each in records)
@@ -272,7 +263,7 @@ def labels_of(
     return [
         Label(
             ids[each.stream],
-            slot if each.key is None else slot_of(each.key),
+            slot if each.key is None else slot_of(each.key, shapes.get(each.stream)),
             each.key,
             each.headers,
             time_us if each.time_us is None else each.time_us,

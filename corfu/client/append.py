@@ -90,7 +90,9 @@ class Appender:
         self._cluster = cluster
         self._settings = cluster.settings
         self._naming = Naming(names, self._spawn, moved=self._moved, refuse=self._refuse)
-        self._encode: Encode = partial(encode_calls, cluster.codec, names.known)
+        self._encode: Encode = partial(
+            encode_calls, cluster.codec, names.known, shapes=names.shapes
+        )
         self._endpoint = cluster.endpoint
         self._ids = ids
         self._wall_us = wall_us

@@ -23,6 +23,7 @@ from corfu.entry import ENTRY_HEAD_BYTES, packed_bytes
 from corfu.errors import AppendError, CorfuError, NotAppendedError, UnavailableError
 from corfu.labels import HEADERS_BYTES_MAX, NewRecord, frame_bytes, labels_of, slot_of
 from corfu.layout import Layout
+from corfu.messages import Shape
 from corfu.types import Digest, EntryId, Offset, Position, RequestId, StreamId, Token
 
 AnyRecord = bytes | NewRecord
@@ -213,13 +214,18 @@ def data_of(calls: Sequence[Call]) -> list[bytes]:
 
 
 def encode_calls(
-    codec: EntryCodec, ids: Mapping[str, StreamId], calls: Sequence[Call], id_: bytes, now_us: int
+    codec: EntryCodec,
+    ids: Mapping[str, StreamId],
+    calls: Sequence[Call],
+    id_: bytes,
+    now_us: int,
+    shapes: Mapping[str, Shape] | None = None,
 ) -> bytes:
     """Return the entry of calls. Its records without a key get the slot of `id_`: any one."""
     if not any(map(attrgetter("columns"), calls)):
         return codec.encode(data_of(calls), now_us)
     records = [record for call in calls for record in call.records]
-    labels = labels_of(records, ids, slot_of(id_), now_us)
+    labels = labels_of(records, ids, shapes or {}, slot_of(id_), now_us)
     return codec.encode_labelled(data_of(calls), now_us, labels)
 
 
@@ -492,6 +498,9 @@ class StreamNames(Protocol):
 
     known: dict[str, StreamId]
     """The ids that were told so far. They never change."""
+
+    shapes: dict[str, Shape]
+    """Of those among them that a gateway has given one."""
 
     async def stream_ids(
         self, names: Sequence[str], deadline: float, *, create: bool

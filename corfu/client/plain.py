@@ -188,6 +188,7 @@ class Plain:
             self._session,
             patience_s=settings.timeout_s,
             streams=directory.known,
+            shapes=directory.shapes,
             here=here,
             create_future=self._create_future,
             clock=compiled.endpoint.now,

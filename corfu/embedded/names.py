@@ -21,7 +21,7 @@ from corfu.errors import (
     UsageError,
 )
 from corfu.journal.planner import replace_file
-from corfu.messages import STREAMS_MAX
+from corfu.messages import STREAMS_MAX, Shape
 from corfu.ports import Disk, DiskWorker
 from corfu.types import StreamId
 
@@ -71,6 +71,7 @@ class LocalNames:
     def __init__(self, known: Mapping[str, StreamId], worker: DiskWorker) -> None:
         """Take the streams that are there, and who writes their file."""
         self.known = dict(known)
+        self.shapes: dict[str, Shape] = {}
         self._ids = dict(known)
         """Those that are not durable yet, too."""
         self._taken = set(known.values())

@@ -5,6 +5,7 @@ from array import array
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from typing import Protocol, final
 
+from corfu.batches import Fields, Row
 from corfu.client.chain_reader import Value
 from corfu.entry import EntryBody
 from corfu.filters import Filter
@@ -12,7 +13,7 @@ from corfu.journal.format import JournalTail as TwinTail
 from corfu.labels import Headers, NewRecord, Summary
 from corfu.layout import Layout
 from corfu.link.seal import Sealer as TwinSealer
-from corfu.messages import Entries, GetToken, Read
+from corfu.messages import Entries, GetToken, Read, Shape
 from corfu.stats import SpanFields
 from corfu.streams import StreamRecord
 from corfu.types import Address, ClusterId, Position, Range, RequestId, StreamId
@@ -30,6 +31,11 @@ class Submitted:
     def done(self) -> bool: ...
     def __await__(self) -> Generator[object, None, Position]: ...
 
+def survey_records(
+    data: bytes, at: int, count: int, first_ms: int
+) -> tuple[int, int, int] | None: ...
+def record_fields(data: bytes, at: int, count: int, first_ms: int) -> Fields | None: ...
+def encode_records(records: Sequence[Row]) -> tuple[bytes, int]: ...
 def stream_records(
     value: Value, summary: Summary, columns: bytes, names: dict[StreamId, str], slots: bytes
 ) -> list[StreamRecord] | None: ...
@@ -60,6 +66,7 @@ class Client:
         *,
         patience_s: float,
         streams: dict[str, StreamId],
+        shapes: dict[str, Shape],
         here: Callable[[], bool],
         create_future: Callable[[], _Future],
         clock: Callable[[], float],

@@ -1,15 +1,20 @@
 """Native programs meet the records of Kafka's producers, on a cluster in virtual time."""
 
 import base64
+import random
 import sys
+import zlib
 from types import SimpleNamespace
 
 import pytest
+from aiokafka.partitioner import DefaultPartitioner
 
 import corfu
 from corfu import Position, batches, streams
 from corfu.batches import Codec
 from corfu.errors import ConflictError
+from corfu.labels import partition_of, slot_of
+from corfu.messages import KeyHash, Shape
 from corfu.tools.console.app import _records
 from tests.sim.test_member import join, produce, rest, simulated
 from tests.unit.corfu.batching import RECORDS, entry_of
@@ -127,3 +132,22 @@ async def test_console_shows_the_data_inside_a_batch(log, world):
     shown = (await _records(log, SimpleNamespace(query_params={})))["records"]
     assert [each.get("holds") for each in shown] == [None, 3, 3, 2, 3, None]
     assert [base64.b64decode(each) for each in shown[1]["first"]] == [b"1", b"2", b"3"]
+
+
+@simulated
+async def test_native_writer_puts_keys_where_kafkas_producers_do(log, world):
+    keys = [random.Random(length).randbytes(length) for length in range(40)]
+    first_slots = [min(n for n in range(1024) if partition_of(n, 7) == p) for p in range(7)]
+    wanted = {
+        KeyHash.MURMUR2: [DefaultPartitioner()(key, first_slots, first_slots) for key in keys],
+        KeyHash.CRC32: [first_slots[zlib.crc32(key) % 7] for key in keys],
+        KeyHash.NATIVE: [slot_of(key) for key in keys],
+    }
+    for revision, (hash_, slots) in enumerate(wanted.items(), 1):
+        shape, start = Shape(7, hash_, False, revision), await log.tail()
+        await log.directory.open_gateways(log._deadline(None))
+        await log.directory.shape_streams({"s": shape}, log._deadline(None))
+        for submitted in [log.stream("s").submit(b"", key=key) for key in keys]:
+            await submitted
+        assert [record.slot for record in await scanned(log, start)] == slots
+        assert [slot_of(key, shape) for key in keys] == slots

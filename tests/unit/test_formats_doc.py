@@ -21,10 +21,12 @@ import corfu.storage_units.recovery
 import corfu.storage_units.standing
 import corfu.types
 from corfu import codec, schema
+from corfu.batches import check_batch, encode_batches, open_batch
 from corfu.compression import CodecName, Compression, EntryCodec
 from corfu.config import LinkSettings
 from corfu.embedded.names import encode_names, read_names
 from corfu.journal.recovery import create, scan_file
+from corfu.labels import batch_labels
 from corfu.link.core import Link
 from corfu.messages import Message
 from corfu.runtime.disk import execute_all
@@ -45,7 +47,7 @@ from tests.unit.formats_document import (
 CHECKED = {
     *("written", "get-tail", "fragments", "probe", "ack", "bodies", "layout", "entry", "journal"),
     *("index", "unit-identity", "replica-identity", "embedded-identity", "commands", "votes"),
-    *("snapshot", "entry-zstd", "entry-lz4", "entry-labels", "embedded-streams"),
+    *("snapshot", "entry-zstd", "entry-lz4", "entry-labels", "entry-batches", "embedded-streams"),
 }
 """Names of the examples that a test below looks at."""
 
@@ -146,6 +148,16 @@ def test_labels_example_agrees() -> None:
     assert body.records == (b"add tea", b"", b"paid")
     assert codec.decode_labels(data) == labels
     assert codec.encode_labelled(body.records, body.timestamp_us, labels) == data
+
+
+def test_batches_example_agrees() -> None:
+    labels, data = value_of("entry-batches"), hex_of("entry-batches")
+    body = corfu.entry.decode_entry(data)
+    (batch,) = body.records
+    assert check_batch(batch).sequence == 40
+    assert open_batch(batch) == [(b"k", b"tea", (("h", None),), 1000), (None, None, (), 1001)]
+    assert batch_labels(corfu.entry.headers_of(data)) == labels
+    assert encode_batches([batch], labels, body.timestamp_us) == data
 
 
 def test_layout_example_agrees() -> None:

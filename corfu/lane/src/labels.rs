@@ -34,11 +34,53 @@ enum Column {
 /// A name, and a value that may be null.
 pub type Header<'a> = (&'a str, Option<&'a [u8]>);
 
+/// How a stream's keys get their slots; by one of Kafka's hashes, for so many partitions.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Shape {
+    /// As in any stream.
+    #[default]
+    Native,
+    /// As Java's producer does.
+    Murmur2(u16),
+    /// As librdkafka does.
+    Crc32(u16),
+}
+
+impl Shape {
+    #[inline]
+    fn slot_of(self, key: &[u8]) -> u16 {
+        let (number, partitions) = match self {
+            Shape::Native => return slot_of(key),
+            Shape::Murmur2(partitions) => (murmur2(key) & 0x7FFF_FFFF, u32::from(partitions)),
+            Shape::Crc32(partitions) => (crc32fast::hash(key), u32::from(partitions)),
+        };
+        (number % partitions * u32::from(SLOTS)).div_ceil(partitions) as u16
+    }
+}
+
+/// Returns MurmurHash2 of 32 bits, with Kafka's seed.
+fn murmur2(key: &[u8]) -> u32 {
+    let times = |number: u32| number.wrapping_mul(0x5BD1_E995);
+    let (words, rest) = key.as_chunks();
+    let mut state = 0x9747_B28C ^ key.len() as u32;
+    for word in words {
+        let mixed = times(u32::from_le_bytes(*word));
+        state = times(state) ^ times(mixed ^ (mixed >> 24));
+    }
+    if !rest.is_empty() {
+        state = times(state ^ rest.iter().rfold(0, |word, byte| word << 8 | u32::from(*byte)));
+    }
+    state = times(state ^ (state >> 13));
+    state ^ (state >> 15)
+}
+
 /// What is said of one record; by default, that it is of no stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Label<'a> {
     /// Which one it belongs to; 0: none.
     pub stream: u32,
+    /// That of its stream, until it is pushed: only the key's slot is kept.
+    pub shape: Shape,
     /// What it is about.
     pub key: Option<&'a [u8]>,
     /// Names and values, as `push_header` writes them.
@@ -114,7 +156,7 @@ impl Labels {
             stream: label.stream,
             key_bytes: label.key.map_or(NULL, |key| key.len() as u32),
             headers_bytes: label.headers.len() as u32,
-            slot: label.key.map_or(SLOTS, slot_of),
+            slot: label.key.map_or(SLOTS, |key| label.shape.slot_of(key)),
             is_null: label.is_null,
             time_us: label.time_us,
         });
@@ -151,6 +193,7 @@ impl Labels {
         let (mut keys, mut headers) = (&self.keys[..], &self.headers[..]);
         self.rows.iter().map(move |row| Label {
             stream: row.stream,
+            shape: Shape::Native,
             key: take_value(&mut keys, row.key_bytes).flatten(),
             headers: take_value(&mut headers, row.headers_bytes).flatten().unwrap_or_default(),
             time_us: row.time_us,

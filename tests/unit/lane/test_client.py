@@ -11,7 +11,7 @@ import pytest
 from corfu import codec
 from corfu.entry import decode_entry
 from corfu.errors import AppendUnknownError
-from corfu.messages import GetToken, Grant, Message, Write, Written
+from corfu.messages import GetToken, Grant, KeyHash, Message, Shape, Write, Written
 from corfu.types import Address, ClusterId, Epoch, Incarnation, Offset, Position, RequestId
 
 if TYPE_CHECKING:
@@ -22,6 +22,7 @@ SESSION = Incarnation(b"s" * 16)
 LEADER, HEAD = Address("127.0.0.1", 1), Address("127.0.0.1", 2)
 SETTINGS = (False, 1000, 8, 100_000, 64, 0.0, 0.005, 200_000)
 STREAMS = {"a": 1, "b": 2, "c": 2**32 - 1}
+SHAPES = {"b": Shape(7, KeyHash.MURMUR2, False, 1), "c": Shape(1000, KeyHash.CRC32, False, 1)}
 LINK = (0.1, 0.03, 2.0, 100_000, 10_000, 200_000)
 
 
@@ -40,6 +41,7 @@ class World:
             SESSION,
             patience_s=30.0,
             streams=STREAMS,
+            shapes=SHAPES,
             here=lambda: self.here,
             create_future=lambda: (self.loop or asyncio.get_running_loop()).create_future(),
             clock=lambda: 0.0,

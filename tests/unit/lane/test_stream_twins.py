@@ -11,7 +11,7 @@ from corfu.compression import Compression, EntryCodec
 from corfu.errors import WireError
 from corfu.labels import SLOTS, new_record, summary_of
 from corfu.streams import stream_records
-from tests.unit.lane.test_client import SETTINGS, STREAMS, World
+from tests.unit.lane.test_client import SETTINGS, SHAPES, STREAMS, World
 
 CODEC = EntryCodec(Compression())
 NAMES = {id_: name for name, id_ in STREAMS.items()}
@@ -27,7 +27,7 @@ def records(rng):
         labelled = new_record(
             rng.choice(names),
             None if rng.random() < null else data,
-            (b"%d" % rng.randrange(kinds))[1:] if rng.random() < keyed else None,
+            (b"%d" % rng.randrange(kinds) ** 4)[1:] if rng.random() < keyed else None,
             tuple(pairs) if rng.random() < headed else (),
             rng.randrange(kinds) if rng.random() < timed else None,
         )
@@ -68,7 +68,9 @@ async def test_twins_make_the_same_entries_and_hand_back_the_same_records(lane, 
                 give(rng, record, queue, world.client)
             assert world.client.load()[0] == queue.packed, seed
             write, calls = world.append(offset), queue.take(SETTINGS[1])
-            assert write.entry == encode_calls(CODEC, STREAMS, calls, write.entry_id, 5), seed
+            assert write.entry == encode_calls(CODEC, STREAMS, calls, write.entry_id, 5, SHAPES), (
+                seed
+            )
             assert len(write.entry) <= max(SETTINGS[1], calls[0].entry_bytes), seed
         world.client.end()
         left = [

@@ -19,7 +19,7 @@ use super::submitted::{Lost, Waiting, take_lost};
 use super::tuples::position;
 use crate::carriage::Way;
 use crate::client::{self, Appended, HandedOver, Settings, View};
-use crate::labels::Label;
+use crate::labels::{Label, Shape};
 use crate::outbox::Outbox;
 use crate::packing::{Bulk, Call, Entry, Records};
 use crate::peer::LinkSettings;
@@ -83,6 +83,7 @@ pub struct Client {
     untold: Mutex<VecDeque<(Py<PyAny>, u64, usize)>>,
     tally: Mutex<Tally>,
     streams: Py<PyDict>,
+    shapes: Py<PyDict>,
     here: Py<PyAny>,
     create_future: Py<PyAny>,
     clock: Py<PyAny>,
@@ -98,13 +99,13 @@ impl Client {
     /// Makes one that is not open.
     ///
     /// `settings` is what `client::Settings` has, `link` what `LinkSettings` has, in their order.
-    /// `streams` has their ids by their names, as they become known.
+    /// `streams` has their ids by their names, as they become known, and `shapes` their shapes.
     /// `here` tells whether the log's event loop runs the caller, `create_future` is that loop's,
     /// `clock` returns the time, `pump` calls the method of that name, `wake` sees to it that it does
     /// after so many seconds, and `otherwise` is `submit` for all that is not plain. `failed` is called once with what was
     /// wrong, if nothing here is to be trusted any more: then `abandon` it.
     #[new]
-    #[pyo3(signature = (settings, link, session, *, patience_s, streams, here, create_future, clock, pump, wake, otherwise, failed))]
+    #[pyo3(signature = (settings, link, session, *, patience_s, streams, shapes, here, create_future, clock, pump, wake, otherwise, failed))]
     #[allow(clippy::too_many_arguments)]
     fn new(
         settings: (bool, usize, usize, usize, usize, f64, f64, usize),
@@ -112,6 +113,7 @@ impl Client {
         session: [u8; 16],
         patience_s: f64,
         streams: Py<PyDict>,
+        shapes: Py<PyDict>,
         here: Py<PyAny>,
         create_future: Py<PyAny>,
         clock: Py<PyAny>,
@@ -150,6 +152,7 @@ impl Client {
             untold: Mutex::default(),
             tally: Mutex::default(),
             streams,
+            shapes,
             here,
             create_future,
             clock,
@@ -512,8 +515,10 @@ impl Client {
         let py = record.py();
         let field = |name| record.getattr(name).ok();
         let (data, key) = (field(intern!(py, "data"))?, field(intern!(py, "key"))?);
+        let name = field(intern!(py, "stream"))?;
         let label = Label {
-            stream: self.stream_id(&field(intern!(py, "stream"))?)?,
+            stream: self.stream_id(&name)?,
+            shape: self.shape(&name)?,
             key: bytes_of(Some(&key))?,
             headers: &headers_of(Some(&field(intern!(py, "headers"))?))?,
             time_us: field(intern!(py, "time_us"))?.extract().ok()?,
@@ -521,6 +526,19 @@ impl Client {
         };
         records.push(bytes_of(Some(&data))?.unwrap_or_default(), Some(&label));
         Some(())
+    }
+
+    /// Looks it up anew each time: it changes when a topic is deleted and made again.
+    #[inline]
+    fn shape(&self, name: &Bound<'_, PyAny>) -> Option<Shape> {
+        let py = name.py();
+        let Some(shape) = self.shapes.bind(py).get_item(name).ok()? else {
+            return Some(Shape::Native);
+        };
+        let number = |field| shape.getattr(field).ok()?.extract().ok();
+        let partitions: u16 = number(intern!(py, "partitions"))?;
+        let by_hash = [Shape::Native, Shape::Murmur2(partitions), Shape::Crc32(partitions)];
+        by_hash.get(usize::from(number(intern!(py, "hash"))?)).copied()
     }
 
     fn stream_id(&self, name: &Bound<'_, PyAny>) -> Option<u32> {
@@ -680,6 +698,7 @@ impl StreamWriter {
         let record = bytes_of(Some(data))?.unwrap_or_default();
         let label = Label {
             stream: self.id.load(Relaxed),
+            shape: key.map_or(Some(Shape::Native), |_| client.shape(self.name.bind(data.py())))?,
             key: bytes_of(key)?,
             headers,
             time_us: time_us_of(time)?,
