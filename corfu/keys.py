@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import base64
 import enum
+import hashlib
+import hmac
 import zlib
 from collections.abc import Callable
 from typing import NewType
@@ -22,6 +24,9 @@ CLUSTER_KEYS_MAX = 8
 """Lines of one file."""
 
 TEXT_PREFIX = "corfu-key-"
+
+SCRAM_ITERATIONS = 4096
+"""The least that clients take. A key's text is random: more would protect nothing."""
 
 ClusterKeyId = NewType("ClusterKeyId", bytes)
 """4 bytes that name a cluster key and tell nothing about it."""
@@ -83,6 +88,26 @@ def number_of(name: KeyName) -> int:
 def show_key_name(name: KeyName) -> str:
     """Return a key name as people see it: `writer-1a2b3c4d-9f00e1c7`."""
     return f"{role_of(name)}-{name[:4].hex()}-{name[5:].hex()}"
+
+
+class ScramHash(enum.IntEnum):
+    """With which hash a client of the Kafka gateway proves that it has a key's text (RFC 5802)."""
+
+    SHA256 = 1
+    SHA512 = 2
+
+    def of(self, data: bytes) -> bytes:
+        """Return the hash."""
+        return hashlib.new(self.name.lower(), data).digest()
+
+    def sign(self, key: bytes, data: bytes) -> bytes:
+        """Return the HMAC."""
+        return hmac.digest(key, data, self.name.lower())
+
+    def verifiers(self, password: bytes, salt: bytes) -> tuple[bytes, bytes]:
+        """Return StoredKey and ServerKey (section 3): they check a password, and do not tell it."""
+        salted = hashlib.pbkdf2_hmac(self.name.lower(), password, salt, SCRAM_ITERATIONS)
+        return self.of(self.sign(salted, b"Client Key")), self.sign(salted, b"Server Key")
 
 
 class _Secret(Struct, frozen=True):

@@ -8,17 +8,27 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Awaitable, Callable, Hashable
-from functools import partial
+from functools import lru_cache, partial
 
 from msgspec import Struct
 
 from corfu.errors import UsageError
-from corfu.keys import ClusterKeyId, KeyName, cluster_key_of, number_of, role_of
+from corfu.keys import (
+    AccessKey,
+    ClusterKeyId,
+    KeyName,
+    ScramHash,
+    cluster_key_of,
+    number_of,
+    role_of,
+)
 from corfu.layout import Layout, Replica, Unit
 from corfu.messages import (
+    KEYS_MAX,
     CreateKey,
     GetKeyStatus,
     GetKeyUses,
+    GetLogins,
     GetStatus,
     KeyRules,
     KeysAre,
@@ -27,6 +37,8 @@ from corfu.messages import (
     KeyUsesAre,
     ListedKey,
     ListKeys,
+    Login,
+    LoginsAre,
     Message,
     Presence,
     Probed,
@@ -48,7 +60,7 @@ from corfu.types import Address, Incarnation, Offset, RequestId
 
 from .context import TermContext
 from .directory import KEYS_VERSION, OpenKeys
-from .keys import Census, KeyOrder, KeyPlan, describe, is_done, revision_of, rules_of
+from .keys import Census, KeyOrder, KeyPlan, describe, is_done, names_of, revision_of, rules_of
 from .roles import majority
 from .views import known_units, probe_of
 
@@ -128,6 +140,8 @@ class KeyDesk:
             self._keeper.take(message, sender)
         elif isinstance(message, GetKeyStatus | ListKeys):
             self._answer(message, sender, partial(self._status, message))
+        elif isinstance(message, GetLogins):
+            self._context.shell.send(sender, self._logins(message))
         elif isinstance(message, KeyOrder) and term is not None:
             asker = self._asker(message.request)
             if task := self._answer(message, sender, partial(term.carry_out, message, asker)):
@@ -162,6 +176,22 @@ class KeyDesk:
         task.add_done_callback(lambda _: self._asked.discard(message.request))
         return task
 
+    def _logins(self, message: GetLogins) -> LoginsAre:
+        context, keeper = self._context, self._keeper
+        salt = ScramHash.SHA256.of(context.state.cluster + message.label.encode())[:16]
+        names = names_of(context.core.directory, message.label, keeper.ids)
+        # While keys are not required, a request without one passes for an admin's.
+        usable = keeper.usable(keeper.rules) if self._asker(message.request) else ()
+        logins = tuple(
+            _login(key.key(role_of(name), number_of(name)), message.hash, salt)
+            for name in names
+            for key in keeper.keys
+            if key.id == cluster_key_of(name)
+            and key.id in usable
+            and name not in keeper.rules.revoked
+        )
+        return LoginsAre(message.request, keeper.rules.revision, salt, logins)
+
     async def _status(self, message: GetKeyStatus | ListKeys) -> KeysAre:
         census, rules = await take_census(self._context), self._keeper.rules
         keys: tuple[ListedKey, ...] = ()
@@ -172,6 +202,12 @@ class KeyDesk:
             message.request, rules.required, rules.current, retired,
             census.servers, census.keyless, census.watched_s, keys,
         )  # fmt: skip
+
+
+@lru_cache(len(ScramHash) * KEYS_MAX)
+def _login(key: AccessKey, hash_: ScramHash, salt: bytes) -> Login:
+    """Return what checks a key's text. That takes a millisecond or two, while tokens wait."""
+    return Login(key.name, *hash_.verifiers(key.text().encode(), salt))
 
 
 def _order_text(order: Message) -> str | None:

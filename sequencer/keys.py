@@ -42,6 +42,7 @@ KeyOrder = CreateKey | RequireKeys | RevokeKey
 _ORDERS_KEPT = 256
 _NAMED_MAX = 20
 _OWN_LABEL = "cluster.key"
+_FIRST_LABEL = "admin"
 
 
 class MadeKey(Struct, frozen=True):
@@ -91,6 +92,17 @@ def rules_of(directory: Directory) -> KeyRules | None:
     """Return the rules; None before the first order."""
     packed = directory.get(Kind.KEY_RULES, b"rules")
     return None if packed is None else schema.unpack(KeyRules, packed)
+
+
+def names_of(directory: Directory, label: str, held: Iterable[ClusterKeyId]) -> list[KeyName]:
+    """Return the keys that people call so, revoked ones too; `held`: the leader's cluster keys."""
+    # Anybody who reaches a gateway can have this asked: unpack only what may fit.
+    sought, stored = schema.pack(label), directory.entries(Kind.KEY).values()
+    made = (schema.unpack(MadeKey, packed) for packed in stored if sought in packed)
+    names = [key.name for key in made if key.label == label]
+    if label == _FIRST_LABEL:
+        names += [key_name(id_, Role.ADMIN, FIRST_ADMIN_NUMBER) for id_ in held]
+    return list(dict.fromkeys(names))
 
 
 def order_id(request: RequestId) -> int:
@@ -167,7 +179,7 @@ class KeyPlan:
         self._keys = [schema.unpack(MadeKey, packed) for packed in stored.values()]
         self._stored = len(stored)
         first = (key_name(id_, Role.ADMIN, FIRST_ADMIN_NUMBER) for id_ in self._usable)
-        self._keys += [MadeKey(name, "admin", None) for name in first if name not in stored]
+        self._keys += [MadeKey(name, _FIRST_LABEL, None) for name in first if name not in stored]
 
     def command(self, order: RequestId | None = None) -> ChangeKeys:
         """Return the command that carries the plan out."""

@@ -9,7 +9,7 @@ import enum
 
 from msgspec import Struct
 
-from corfu.keys import Role
+from corfu.keys import KeyName, Role, ScramHash
 from corfu.messages.directory import NamedStream, name_problem
 from corfu.messages.groups import GROUP_SLOTS
 from corfu.messages.kinds import numbered
@@ -115,3 +115,31 @@ class CellsAre(SequencerMessage, frozen=True):
     """Leader to gateway: the cells asked about, as they are now."""
 
     cells: tuple[Cell, ...]
+
+
+@numbered(196, Role.WRITER)
+class GetLogins(SequencerMessage, frozen=True):
+    """Gateway to leader: what checks the text of the key that people call `label`."""
+
+    label: str
+    hash: ScramHash
+
+
+class Login(Struct, frozen=True):
+    """A key that is not revoked, and `ScramHash.verifiers` of its text."""
+
+    name: KeyName
+    stored_key: bytes
+    server_key: bytes
+
+
+@numbered(197, reply=True)
+class LoginsAre(SequencerMessage, frozen=True):
+    """Leader to gateway: up to one for each cluster key, as of this `KeyRules.revision`.
+
+    None if the request came without a key.
+    """
+
+    revision: int
+    salt: bytes
+    logins: tuple[Login, ...]
