@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from . import chain, paxos
+from . import chain, consumers, paxos
 from .model import Model
 from .trips import model as trips
 
 
 def models() -> dict[str, Model]:
     """Return all models by name."""
-    return {**paxos.models(), **chain.models(), **trips.models()}
+    return {**paxos.models(), **chain.models(), **trips.models(), **consumers.models()}
 
 
 def chosen(prefixes: tuple[str, ...], faults: dict[str, int]) -> list[Model]:

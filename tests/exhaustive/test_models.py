@@ -6,6 +6,7 @@ import pytest
 
 from tests.size import SIZE, sized
 
+from . import consumers
 from .explorer import STATES_MAX, Explorer
 from .model import Report
 from .models import models
@@ -90,8 +91,9 @@ def test_model_far_beyond_its_bound_keeps_every_rule(name: str) -> None:
 
 
 def test_models_are_all_explored_by_more_than_a_million_states() -> None:
-    # Those of `trips` have tests of their own.
-    assert EXHAUSTED.keys() | BOUNDED.keys() == models().keys() - trips.models().keys()
+    # These have tests of their own.
+    apart = trips.models() | consumers.models()
+    assert EXHAUSTED.keys() | BOUNDED.keys() == models().keys() - apart.keys()
     assert sum(EXHAUSTED.values()) + sum(BOUNDED.values()) > 1_000_000
 
 

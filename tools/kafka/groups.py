@@ -24,6 +24,11 @@ METADATA_MAX = 4096
 CONSUMER = "consumer"
 """The protocol type of programs that share partitions; Connect, say, has another."""
 
+SESSION_CONFIG, INTERVAL_CONFIG = "consumer.session.timeout.ms", "consumer.heartbeat.interval.ms"
+SESSIONS_MS = range(6000, 1_800_001)
+CONFIGS = {SESSION_CONFIG: (45_000, SESSIONS_MS), INTERVAL_CONFIG: (5000, range(100, 15_001))}
+"""What can be set for a group whose coordinator assigns: the default, and what is allowed."""
+
 Share = dict[bytes, tuple[int, ...]]
 """Partitions by the id of their topic: sorted, and no topic without any."""
 
@@ -166,12 +171,18 @@ class Groups(Part):
     """The ledger's part."""
 
     named: dict[str, Group] = field(default_factory=dict)
-    configs: dict[str, dict[str, str]] = field(default_factory=dict)
+    configs: dict[str, dict[str, int]] = field(default_factory=dict)
     """By group, which need not exist."""
 
     def roster(self, group: str) -> Roster:
         """Return a group's roster; an empty one if there is no such group."""
         return self.named[group].roster if group in self.named else Roster()
+
+    def config(self, group: str, name: str) -> int:
+        """Return the value of one of `CONFIGS` for a group."""
+        default, allowed = CONFIGS[name]
+        value = self.configs.get(group, {}).get(name, default)
+        return value if value in allowed else default
 
     def commit(self, group: str, commits: Iterable[Commit], topics: Container[int]) -> None:
         """Keep the commits whose topic is among `topics`."""
@@ -206,6 +217,34 @@ class Groups(Part):
         for group in self.named.values():
             phase = Phase.EMPTY if group.roster.classic else Phase.ASSIGNING
             group.roster = replace(group.roster, phase=phase, protocol="", leader="", members={})
+
+
+class Overview(Struct, frozen=True):
+    """A group, as operators are shown it."""
+
+    name: str
+    kind: str
+    protocol_type: str
+    state: str
+    members: tuple[Member, ...]
+    lag: dict[tuple[str, int], int]
+    """By topic and partition, where there is a commit: the offsets from there to the end."""
+
+
+def overview(ledger: Ledger) -> list[Overview]:
+    """Return all groups, by name."""
+    found = []
+    for name, group in sorted(ledger.groups.named.items()):
+        lag = {}
+        for generation, commits in group.commits.items():
+            topic = ledger.topics[generation]
+            for number, partition in enumerate(topic.partitions):
+                if number in commits and commits[number].offset >= 0:
+                    lag[topic.name, number] = max(partition.end - commits[number].offset, 0)
+        roster = group.roster
+        members = tuple(roster.members.values())
+        found.append(Overview(name, roster.kind, roster.protocol_type, roster.state, members, lag))
+    return found
 
 
 class Regrouped(Struct, frozen=True, array_like=True, tag=1):
@@ -280,7 +319,7 @@ class GroupConfigured(Note[None], frozen=True):
     """Configs of a group were set, or deleted (None)."""
 
     group: str
-    changes: dict[str, str | None]
+    changes: dict[str, int | None]
 
     def apply(self, ledger: Ledger, at: At) -> None:
         """Keep those that are set."""

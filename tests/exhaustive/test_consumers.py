@@ -1,0 +1,82 @@
+"""The models of `group.protocol=consumer` keep their rules, and show bugs planted in the code."""
+
+from __future__ import annotations
+
+import pytest
+
+from corfu.tools.kafka.consumers import Consumers, LiveGroup
+from corfu.tools.kafka.groups import Regrouped
+from tests.planted.planting import edit, plant
+from tests.size import SIZE, sized
+
+from .consumers import models
+from .explorer import STATES_MAX, Explorer
+
+TWO, STUCK = "two members hold one partition", "the group never settles"
+
+BUGS = {
+    "a partition is given while it is being revoked": (
+        *("failover", TWO),
+        edit(Consumers, "_free", (" | places(other.revoking)", "")),
+    ),
+    "a silent member counts as having let go": (
+        *("failover", TWO),
+        edit(Consumers, "_reconciled", ("(owned, places(", "(owned or set(), places(")),
+    ),
+    "a lost assignment is not told again": (
+        *("failover", STUCK),
+        edit(Consumers, "beat", ("request.rebalance_timeout_ms >= 0 or ", "")),
+    ),
+    "a lost answer fences the member": (
+        *("failover", "FENCED_MEMBER_EPOCH"),
+        edit(Consumers, "_sender", (" and not missed_answer", "")),
+    ),
+    "two lost answers fence the member": (
+        *("changes", "FENCED_MEMBER_EPOCH"),
+        edit(Consumers, "_reconciled", ("previous_epoch=epoch", "previous_epoch=member.epoch")),
+    ),
+    "the notes lack what is being revoked": (
+        *("failover", TWO),
+        edit(Regrouped, "after", ("each.id: each", "each.id: replace(each, revoking={})")),
+    ),
+    "a new topic is not noticed": (
+        *("changes", STUCK),
+        edit(Consumers, "_assign", (" and self._assigned_from is self._catalog.topics", "")),
+    ),
+    "a static member's last process stays": (
+        *("static", STUCK),
+        edit(Consumers, "_admit", ("self._drop(before.id)", "pass")),
+    ),
+    "a dropped classic member returns with its partitions": (
+        *("mixed", TWO),
+        edit(Consumers, "join", (" or owned", "")),
+    ),
+    "the group becomes classic before all have one epoch": (
+        *("moving", "ILLEGAL_GENERATION"),
+        edit(LiveGroup, "heartbeat", ("roster.settled", "not roster.classic")),
+    ),
+    "what a cooperative member still holds is forgotten": (
+        *("moving", TWO),
+        edit(LiveGroup, "_converted", ("subscription.owned", "{}")),
+    ),
+}
+
+
+@pytest.mark.sized
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("name", models())
+def test_model_keeps_every_rule(name):
+    report = Explorer(models()[name]).run(sized(4000, 15_000, STATES_MAX))
+    assert report.violation is None, str(report.violation)
+    assert report.at_rest > 50
+    assert report.exhausted or SIZE != "full"
+
+
+@pytest.mark.sized
+@pytest.mark.parametrize("name", list(BUGS)[: sized(4, None, None)])
+def test_planted_bug_is_found(name):
+    model, finding, change = BUGS[name]
+    with plant([change]):
+        violation = Explorer(models()[f"consumers-{model}"]).run(500_000).violation
+    assert violation is not None
+    assert finding in violation.what, str(violation)
