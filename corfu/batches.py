@@ -243,10 +243,21 @@ def make_marker(offset: int, producer: int, epoch: int, time_ms: int, *, commits
     )
 
 
-def at_offset(batch: bytes, offset: int) -> bytes:
-    """Return a sound batch as consumers get it: at its offset, and of no leader's epoch."""
-    place = _PLACE.pack(offset, len(batch) - _UNCOUNTED_BYTES, -1)
-    return place + memoryview(batch)[_PLACE.size :]
+def make_empty() -> bytes:
+    """Return a batch of one offset and no record, as compaction leaves them in Kafka."""
+    signed = _SIGNED.pack(0, 0, -1, -1, -1, -1, -1, 0)
+    length = BATCH_HEAD_BYTES - _UNCOUNTED_BYTES
+    return _UNSIGNED.pack(0, length, -1, _FORMAT, _library("crc32c").crc32c(signed)) + signed
+
+
+def at_offset(batch: bytes, offset: int) -> tuple[bytes, memoryview]:
+    """Return a sound batch as consumers get it, uncopied: at its offset, of no leader's epoch."""
+    return _PLACE.pack(offset, len(batch) - _UNCOUNTED_BYTES, -1), memoryview(batch)[_PLACE.size :]
+
+
+def is_transactional(batch: bytes) -> bool:
+    """Tell whether a sound batch belongs to a transaction."""
+    return bool(batch[_UNSIGNED.size + 1] & _TRANSACTIONAL)
 
 
 def fit_entry(count: int, size: int) -> bool:

@@ -48,7 +48,7 @@ NO_STREAM = StreamId(0)
 BATCH_RECORDS_MAX = 1 << 20
 """Most records of one batch: the indexes of a whole entry's then fit the u32 of a cursor."""
 
-BATCH_TRANSACTIONAL, BATCH_COPY = 1, 2
+BATCH_TRANSACTIONAL, BATCH_COPY, BATCH_JOINS = 1, 2, 4
 
 _FORM = 1
 _GROUP_SLOTS = SLOTS // 64

@@ -140,8 +140,8 @@ class Books:
         self.ready = asyncio.Event()
         self.on_slots: list[Callable[[frozenset[int], frozenset[int]], None]] = []
         self.on_applied: list[Callable[[Applied], None]] = []
-        self._settings = settings or BooksSettings()
-        self._keeper = Keeper(log, self.member, wall_ms, self._settings)
+        self.settings = settings or BooksSettings()
+        self._keeper = Keeper(log, self.member, wall_ms, self.settings)
         self._keeper.on_applied.append(self._applied)
         self._keeper.on_counting = self._slots_changed
         self._seat = Seat(
@@ -214,7 +214,7 @@ class Books:
         fence = 0 if slot is None else self.fence(slot)
         if fence is None:
             raise FencedError
-        records, size = [encode_note(note, slot, fence)], self._settings.part_bytes
+        records, size = [encode_note(note, slot, fence)], self.settings.part_bytes
         if len(whole := records[0]) > NOTE_BYTES_MAX:
             raise UnavailableError(f"a note of {len(whole):,} bytes is too long")
         if len(whole) > size:
@@ -283,7 +283,7 @@ class Books:
                 self._has_notes.clear()
                 await self._has_notes.wait()
             taken = [queue.popleft()]
-            room = self._settings.part_bytes - len(taken[0].record)
+            room = self.settings.part_bytes - len(taken[0].record)
             while queue and len(taken) < _NOTES_MAX and (room := room - len(queue[0].record)) >= 0:
                 taken.append(queue.popleft())
             verdicts = await self._send_notes([each.record for each in taken], serial)
@@ -466,7 +466,7 @@ class Books:
 
     async def _do_chores(self) -> None:
         """What one gateway does for all: the leader of slot 0."""
-        keeper, settings = self._keeper, self._settings
+        keeper, settings = self._keeper, self.settings
         due, wrong = self.now() + settings.chores_s, frozenset[str]()
         while True:
             await self.log.endpoint.sleep(settings.look_s)

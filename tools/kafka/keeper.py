@@ -48,6 +48,7 @@ class BooksSettings:
         checkpoint_work: After so much `Ledger.work` a checkpoint is written at once.
         chores_s: After any work, within this time. Retention is looked at as often.
         look_s: How often it is looked whether a checkpoint is due.
+        page_pieces: So many pieces of a partition are worth an index note; at least 2.
     """
 
     floor_step: int = 1 << 22
@@ -55,6 +56,7 @@ class BooksSettings:
     checkpoint_work: int = 20_000
     chores_s: float = 30.0
     look_s: float = 1.0
+    page_pieces: int = 128
 
 
 class Keeper(Follower):

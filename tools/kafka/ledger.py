@@ -37,7 +37,7 @@ from corfu.types import Offset, Position, StreamId
 from .groups import Groups
 from .messages import Code
 from .notes import At, Note, Part, decode_note, noted
-from .partitions import ALL_PRODUCERS, Partition, count_native
+from .partitions import ALL_PRODUCERS, Partition, native_shares
 
 NATIVE_PARTITIONS = 4
 """Of a stream that no gateway made."""
@@ -290,7 +290,7 @@ class Ledger(Struct, kw_only=True):
         elif first_stream == self.streams.notes:
             self._apply_notes(applied, columns.keys[0] or b"", time_ms)
         else:
-            self._count_native(columns, value.offset, time_ms)
+            self._count_native(value, columns)
         if opened.offsets and first_stream != self.streams.checkpoints:
             self.work += 1 + value.entry_bytes // _WORK_BYTES
         self.at = Offset(value.offset + 1)
@@ -307,10 +307,12 @@ class Ledger(Struct, kw_only=True):
             self.grew(label.generation, label.partition)
         return verdict
 
-    def _count_native(self, columns: Columns, offset: Offset, time_ms: int) -> None:
+    def _count_native(self, value: Value, columns: Columns) -> None:
         for stream in dict(columns.runs):
             if (topic := self.native_topic(stream)) is not None:
-                for number in count_native(topic.partitions, stream, columns, offset, time_ms):
+                shares = native_shares(value, columns, stream, len(topic.partitions))
+                for number, share in shares.items():
+                    topic.partitions[number].count_native(share, value.offset)
                     self.highest = max(self.highest, topic.partitions[number].end)
                     if topic.name:
                         self.grown.append((topic.generation, number))

@@ -8,12 +8,17 @@ still needed.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from functools import cache
+from itertools import accumulate, pairwise
+from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
-from corfu.labels import BATCH_TRANSACTIONAL, BatchLabel, Columns, partition_of
+from corfu.client.chain_reader import Value
+from corfu.labels import BATCH_TRANSACTIONAL, SLOTS, BatchLabel, Columns, partition_of
 from corfu.types import Offset, Position, StreamId
 
 from .messages import Code
@@ -28,10 +33,10 @@ Key = tuple[int, int]
 ALL_PRODUCERS = NEVER = 2**63 - 1
 NO_TIME = -1
 
-PAGE_PIECES = 128
-"""So many pieces of one level are worth an index note."""
+PAGE_PIECES_MAX = 1024
 
-_PAGE_PIECES_MAX = 1024
+_LISTED_BYTES_MAX = 90
+"""Of one piece in an index note, and of all else in it."""
 
 PRODUCER_IDLE_MS = 24 * 3600 * 1000
 """Kafka's `producer.id.expiration.ms`."""
@@ -62,7 +67,9 @@ class Produced(_Piece, frozen=True, tag=1):
 
 
 class Native(_Piece, frozen=True, tag=2):
-    """All the records that an entry of a native writer has for the partition."""
+    """All the records that a native entry has for the partition; about `size` bytes."""
+
+    size: int
 
 
 class Marker(_Piece, frozen=True, tag=3):
@@ -83,7 +90,7 @@ class Page(_Piece, frozen=True, tag=5):
 
     Attributes:
         first_at: Where the first of them was counted.
-        size: Bytes of the clients' batches among them.
+        size: The sum of their sizes.
         aborted_from: The lowest of their markers'.
         note: Where they are listed. None: nowhere; all are native, and can be counted again.
     """
@@ -97,6 +104,9 @@ class Page(_Piece, frozen=True, tag=5):
 Leaf = Produced | Native | Marker | Gap
 Piece = Leaf | Page
 
+STORED = Produced, Native
+SIZED = Produced, Native, Page
+
 
 def page_of(pieces: Sequence[Piece], note: Position | None) -> Page:
     """Return what stands for neighbouring pieces."""
@@ -108,10 +118,84 @@ def page_of(pieces: Sequence[Piece], note: Position | None) -> Page:
         last.at,
         max([each.newest_ms for each in pieces]),
         first.first_at if isinstance(first, Page) else first.at,
-        sum([each.size for each in pieces if isinstance(each, Produced | Page)]),
+        sum([each.size for each in pieces if isinstance(each, SIZED)]),
         min(aborted, default=NEVER),
         note,
     )
+
+
+def recounted(page: Page, found: Sequence[Leaf]) -> list[Leaf]:
+    """Return the pieces of a page without its note; a gap where their offsets are not certain.
+
+    `found` is what the log has for the partition from `first_at` to `at`, each piece at offset 0,
+    with a gap for every entry that is gone.
+    """
+    whole: list[Leaf] = [Gap(page.offset, page.end, page.at, NO_TIME)]
+    if page.note is None:
+        found = [each for each in found if not isinstance(each, Produced)]
+    gone = [n for n, each in enumerate(found) if isinstance(each, Gap)]
+    there = _numbered([each for each in found if not isinstance(each, Gap)], page.offset)
+    if page.note is not None or not gone:
+        # A batch may have been refused, and markers stand nowhere: then the sums differ.
+        return there if there and page_of(there, page.note) == page else whole
+    before, behind = there[: gone[0]], found[gone[-1] + 1 :]
+    offset = before[-1].end if before else page.offset
+    end = page.end - sum([each.end for each in behind])
+    if there and there[-1].end >= page.end:
+        return there if there[-1].end == page.end else whole
+    return [*before, Gap(offset, end, found[gone[-1]].at, NO_TIME), *_numbered(behind, end)]
+
+
+def _numbered(pieces: Sequence[Leaf], offset: int) -> list[Leaf]:
+    ends = pairwise(accumulate([each.end for each in pieces], initial=offset))
+    return [replace(each, offset=a, end=b) for each, (a, b) in zip(pieces, ends, strict=True)]
+
+
+class Share(NamedTuple):
+    """Which records of a native entry belong to one partition, their newest time and their size."""
+
+    indexes: list[int]
+    newest_ms: int
+    size: int
+
+    def piece(self, offset: int, at: Offset) -> Native:
+        """Return what they are in the partition, from `offset` on."""
+        return Native(offset, offset + len(self.indexes), at, self.newest_ms, self.size)
+
+
+def native_shares(
+    value: Value, columns: Columns, stream: StreamId, partitions: int
+) -> dict[int, Share]:
+    """Return what a native entry has for the partitions of a stream; its head is enough."""
+    found: defaultdict[int, list[int]] = defaultdict(list)
+    end = 0
+    for each, count in columns.runs:
+        start, end = end, end + count
+        if each != stream:
+            continue
+        slots = columns.slots[start:end]
+        if slots.count(slots[0]) == count:
+            found[partition_of(slots[0], partitions)] += range(start, end)
+        else:
+            numbers = _partitions_by_slot(partitions)
+            for index, slot in enumerate(slots, start):
+                found[numbers[slot]].append(index)
+    shares, times = {}, columns.times
+    for number, indexes in found.items():
+        time_us = value.timestamp_us if times is None else max(map(times.__getitem__, indexes))
+        size = value.entry_bytes * len(indexes) // end
+        shares[number] = Share(indexes, time_ms_of(time_us), size)
+    return shares
+
+
+@cache
+def _partitions_by_slot(partitions: int) -> list[int]:
+    return [partition_of(slot, partitions) for slot in range(SLOTS)]
+
+
+def time_ms_of(time_us: int) -> int:
+    """Return a native record's time for Kafka's clients, which know none before 1970."""
+    return max(NO_TIME, time_us // 1000)
 
 
 def sequence_after(sequence: int, count: int) -> int:
@@ -133,6 +217,14 @@ class Producer(Struct, array_like=True):
     seen_ms: int
     expected: int | None = 0
     batches: list[tuple[int, int, int]] = field(default_factory=list)
+
+    @property
+    def last_sequence(self) -> int:
+        """Its number for its last record in this epoch; -1 if there is none."""
+        if not self.batches:
+            return -1
+        sequence, count, _ = self.batches[-1]
+        return sequence_after(sequence, count - 1)
 
 
 class Partition(Struct, array_like=True):
@@ -202,15 +294,15 @@ class Partition(Struct, array_like=True):
                 self.open.setdefault(label.producer, offset)
         return offset
 
-    def count_native(self, count: int, newest_ms: int, at: Offset) -> None:
+    def count_native(self, share: Share, at: Offset) -> None:
         """Give offsets to the records that a native entry has for this partition."""
-        self._add(Native(self.end, self.end + count, at, newest_ms))
+        self._add(share.piece(self.end, at))
         # No index notes were written while no gateway ran, however long that was.
         newest = self.levels[0]
-        if len(newest) >= _PAGE_PIECES_MAX and type(newest[-_PAGE_PIECES_MAX]) is Native:
-            last = newest[-_PAGE_PIECES_MAX:]
+        if len(newest) >= PAGE_PIECES_MAX and type(newest[-PAGE_PIECES_MAX]) is Native:
+            last = newest[-PAGE_PIECES_MAX:]
             if all(type(piece) is Native for piece in last):
-                newest[-_PAGE_PIECES_MAX:] = [page_of(last, None)]
+                newest[-PAGE_PIECES_MAX:] = [page_of(last, None)]
 
     def mark(self, producer: int, epoch: int, commit: bool, at: Offset, now_ms: int) -> None:
         """End a producer's transaction with a marker. A higher epoch shuts out the older ones."""
@@ -229,23 +321,27 @@ class Partition(Struct, array_like=True):
         for producer in self.producers.values():
             producer.expected = None
 
-    def due_note(self, key: Key) -> IndexNote | None:
+    def due_note(self, key: Key, pieces_min: int, bytes_max: int) -> IndexNote | None:
         """Return the index note that the partition's leader should write now, if any."""
-        for level, pieces in enumerate(self.levels):
-            if len(pieces) >= PAGE_PIECES:
-                return IndexNote(*key, level, pieces[:_PAGE_PIECES_MAX])
+        count = max(2, min(PAGE_PIECES_MAX, bytes_max // _LISTED_BYTES_MAX - 1))
+        for level, pieces in reversed(list(enumerate(self.levels))):
+            if len(pieces) >= pieces_min:
+                return IndexNote(*key, level, pieces[:count])
         return None
 
-    def take_note(self, note: IndexNote, at: Position) -> None:
+    def take_note(self, note: IndexNote, at: Position) -> Page | None:
         """Put a page in the place of the pieces that a note lists, if they are still here."""
         level, count = note.level, len(note.pieces)
         if count < 2 or not 0 <= level < len(self.levels):
-            return
-        if self.levels[level][:count] == note.pieces:
-            del self.levels[level][:count]
-            if level + 1 == len(self.levels):
-                self.levels.append([])
-            self.levels[level + 1].append(page_of(note.pieces, at))
+            return None
+        if self.levels[level][:count] != note.pieces:
+            return None
+        del self.levels[level][:count]
+        if level + 1 == len(self.levels):
+            self.levels.append([])
+        page = page_of(note.pieces, at)
+        self.levels[level + 1].append(page)
+        return page
 
     def _add(self, piece: Leaf) -> None:
         self.levels[0].append(piece)
@@ -275,43 +371,6 @@ class Partition(Struct, array_like=True):
             self.forgotten = max(self.forgotten, id_)
 
 
-def native_indexes(columns: Columns, stream: StreamId, partitions: int) -> dict[int, list[int]]:
-    """Return which records of a native entry belong to each partition of a stream."""
-    found: dict[int, list[int]] = {}
-    end = 0
-    for each, count in columns.runs:
-        start, end = end, end + count
-        if each != stream:
-            continue
-        slots = columns.slots[start:end]
-        lists = {
-            slot: found.setdefault(partition_of(slot, partitions), []) for slot in sorted({*slots})
-        }
-        if len(lists) == 1:
-            lists[slots[0]] += range(start, end)
-        else:
-            for index, slot in enumerate(slots, start):
-                lists[slot].append(index)
-    return found
-
-
-def newest_ms_of(columns: Columns, indexes: Sequence[int], entry_ms: int) -> int:
-    """Return the newest time of some native records. Kafka knows none before 1970."""
-    if columns.times is None:
-        return entry_ms
-    return max(NO_TIME, max(map(columns.times.__getitem__, indexes)) // 1000)
-
-
-def count_native(
-    partitions: list[Partition], stream: StreamId, columns: Columns, at: Offset, now_ms: int
-) -> list[int]:
-    """Count what a native entry has for a topic; return the numbers of the partitions that grew."""
-    shares = native_indexes(columns, stream, len(partitions))
-    for number, indexes in shares.items():
-        partitions[number].count_native(len(indexes), newest_ms_of(columns, indexes, now_ms), at)
-    return list(shares)
-
-
 def partition_at(ledger: Ledger, generation: int, number: int) -> Partition | None:
     """Return a partition, unless there is none or its topic was deleted."""
     topic = ledger.topics.get(generation)
@@ -321,7 +380,7 @@ def partition_at(ledger: Ledger, generation: int, number: int) -> Partition | No
 
 
 @noted(20)
-class IndexNote(Note[None], frozen=True):
+class IndexNote(Note[Page | None], frozen=True):
     """Lists the oldest pieces of a level. It needs no fence: it counts only if it is true."""
 
     generation: int
@@ -329,10 +388,15 @@ class IndexNote(Note[None], frozen=True):
     level: int
     pieces: list[Piece]
 
-    def apply(self, ledger: Ledger, at: At) -> None:
+    @property
+    def key(self) -> Key:
+        """Its partition."""
+        return self.generation, self.partition
+
+    def apply(self, ledger: Ledger, at: At) -> Page | None:
         """See `Note`."""
-        if partition := partition_at(ledger, self.generation, self.partition):
-            partition.take_note(self, at.position)
+        partition = partition_at(ledger, self.generation, self.partition)
+        return partition.take_note(self, at.position) if partition else None
 
 
 @noted(21)
@@ -343,7 +407,7 @@ class StartNote(Note[Code], frozen=True):
     partition: int
     start: int
 
-    def apply(self, ledger: Ledger, at: At) -> Code:  # noqa: ARG002
+    def apply(self, ledger: Ledger, at: At) -> Code:
         """See `Note`."""
         partition = partition_at(ledger, self.generation, self.partition)
         if partition is None:

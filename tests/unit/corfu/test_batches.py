@@ -72,7 +72,7 @@ def test_batch_of_a_client_library_is_checked_and_opened(twin, codec):
 
 @pytest.mark.parametrize("codec", Codec)
 def test_batch_made_here_is_read_by_a_client_library_at_its_offset(twin, codec):
-    batch = DefaultRecordBatch(at_offset(make_batch(RECORDS, codec=codec), 2**40))
+    batch = DefaultRecordBatch(b"".join(at_offset(make_batch(RECORDS, codec=codec), 2**40)))
     assert batch.validate_crc()
     assert batch.max_timestamp == RECORDS[1][3]
     found = [(r.offset, (r.key, r.value, tuple(r.headers), r.timestamp)) for r in batch]
@@ -94,7 +94,7 @@ FORGED = {
     "two": (SOUND * 2, Flaw.INVALID_RECORD),
     "flipped": (SOUND[:-1] + b"\1", Flaw.CORRUPT_MESSAGE),
     "old format": (changed(16, "b", 1), Flaw.INVALID_RECORD),
-    "placed": (at_offset(SOUND, 1), Flaw.INVALID_RECORD),
+    "placed": (b"".join(at_offset(SOUND, 1)), Flaw.INVALID_RECORD),
     "codec 5": (changed(21, "H", 5), Flaw.INVALID_RECORD),
     "append time": (changed(21, "H", 8), Flaw.INVALID_TIMESTAMP),
     "no sequence": (changed(43, "q", 7), Flaw.INVALID_RECORD),
