@@ -102,6 +102,7 @@ class Dev:
         self.popen = popen
         description = json.loads((folder / "cluster.json").read_text())
         self.cluster: str = description["cluster"]
+        self.kafka: str = description.get("kafka", "")
         self.processes: list[dict[str, object]] = description["processes"]
 
     @property
@@ -169,6 +170,8 @@ async def local_cluster(
     replicas: int = 3,
     spares: int = 0,
     keys: bool = False,
+    gateways: int = 0,
+    gateway_options: tuple[str, ...] = (),
     sync: SyncMode = SyncMode.ALWAYS,
     settings: tuple[str, ...] = ("change_gap_s=1",),
     alter: Callable[[Program], Program] = lambda program: program,
@@ -191,6 +194,7 @@ async def local_cluster(
     )
     cluster = _Altered(open_cluster(folder, lambda known: known or shape, settings), alter)
     try:
+        cluster.add_gateways(gateways, more=gateway_options)
         await cluster.start()
         await cluster.serving()
         yield cluster

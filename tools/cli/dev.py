@@ -26,6 +26,8 @@ from .processes import ending, last_line
 from .tables import counted
 
 DEFAULT_FOLDER = Path("corfu-dev")
+KAFKA_PORT = 9092
+KAFKA_VARIABLE = "KAFKA_BOOTSTRAP_SERVERS"
 COMMAND_INTERRUPT_S = 3.0
 """Ctrl-C reaches the command from the terminal too: it has this long to end by itself."""
 COMMAND_TERMINATE_S = 5.0
@@ -37,6 +39,8 @@ Examples:
   corfu dev --data /tmp/log --sync os     faster: acknowledged from the page cache
   corfu dev --spares 2                    a dead unit's place is taken without your doing
   corfu dev --keys                        nobody gets in without a key; yours is DIR/admin.key
+  corfu dev --kafka                       Kafka's clients connect to 127.0.0.1:9092
+  corfu dev --gateways 3                  the same with three gateways, from that port on
   corfu dev --sequencers 1 --chains 1 --replicas 1
   corfu dev -- python my_program.py       run a program with CORFU_CLUSTER set, then stop
   corfu dev -o json                       for programs: one line of JSON once the cluster serves
@@ -87,6 +91,19 @@ output of each goes to DIR/<role>-<id>.log. With -o json that is what is printed
     help="Length of a unit's journal files, in MiB; an empty unit takes three.  [default: 8]",
 )
 @click.option("--keys", is_flag=True, help="Make a cluster that requires keys (see corfu key).")
+@click.option("--kafka", is_flag=True, help=f"Run a Kafka gateway too; sets {KAFKA_VARIABLE}.")
+@click.option(
+    "--gateways",
+    type=click.IntRange(1, 16),
+    metavar="N",
+    help="Kafka gateways; implies --kafka.  [default: 1]",
+)
+@click.option(
+    "--kafka-port",
+    type=click.IntRange(0, 65520),
+    metavar="N",
+    help=f"First TCP port of the gateways, 0 for any; implies --kafka.  [default: {KAFKA_PORT}]",
+)
 @set_option
 @output_option
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
@@ -100,6 +117,9 @@ def dev(
     sync: str | None,
     journal_mb: int | None,
     keys: bool,
+    kafka: bool,
+    gateways: int | None,
+    kafka_port: int | None,
     settings: tuple[str, ...],
     output: str,
     command: tuple[str, ...],
@@ -117,11 +137,18 @@ def dev(
     }
     if command and shutil.which(command[0]) is None:
         raise CommandError(f"cannot run {command[0]}: there is no such command", Status.USAGE)
+    kafka = kafka or gateways is not None or kafka_port is not None
+    if kafka:
+        from corfu.tools.kafka.command import require_extra
+
+        require_extra()
     cluster = open_cluster(
         folder.absolute(), lambda known: _shape(folder, known, _given(asked)), settings
     )
     use_key(cluster.key)
     try:
+        if kafka:
+            cluster.add_gateways(gateways or 1, KAFKA_PORT if kafka_port is None else kafka_port)
         status = asyncio.run(_run(cluster, command, as_json=output == "json"))
     finally:
         cluster.close()
@@ -230,6 +257,8 @@ def _announce(cluster: LocalCluster, *, quiet: bool) -> None:
         click.echo(f"export CORFU_CLUSTER={cluster.cluster}")
         if cluster.key is not None:
             click.echo(f"export CORFU_KEY={shlex.quote(str(cluster.key))}")
+        if cluster.kafka:
+            click.echo(f"export {KAFKA_VARIABLE}={cluster.kafka}")
         click.echo("Ctrl-C stops it")
 
 
@@ -252,8 +281,9 @@ async def _run_command(
     cluster: LocalCluster, command: tuple[str, ...], stopped: asyncio.Future[int]
 ) -> int:
     """Run the command to its end, or until we are told to stop; returns its exit status."""
+    kafka = {KAFKA_VARIABLE: cluster.kafka} if cluster.kafka else {}
     try:
-        popen = _spawn(command, _environment(cluster.cluster))
+        popen = _spawn(command, _environment(cluster.cluster) | kafka)
     except OSError as error:
         raise CommandError(f"cannot run {command[0]}: {error.strerror}", Status.USAGE) from error
     # In a thread, for the system tells only who waits for it that a process has ended.

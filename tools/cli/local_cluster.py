@@ -182,6 +182,7 @@ def _new_disk(path: Path) -> Iterator[FileDisk]:
 
 
 HOST = "127.0.0.1"
+_PROTOCOLS = {socket.SOCK_DGRAM: "UDP", socket.SOCK_STREAM: "TCP"}
 FORMAT = 1
 WAITING = "serving nothing until the cluster has dropped it"
 """What a unit says when it is ready and its folder may have lost entries."""
@@ -294,6 +295,25 @@ class LocalCluster:
         self._settings = settings
         self.processes: list[Process] = []
         self._lock = lock
+        self._gateways: list[Program] = []
+
+    def add_gateways(self, count: int, first_port: int = 0, more: Sequence[str] = ()) -> None:
+        """Have `start` run Kafka gateways too, with `more` options; port 0 takes free ones."""
+        first_port = first_port or free_base_port(count, socket.SOCK_STREAM)
+        key = () if self.key is None else ("--key", str(self.key))
+        for port in range(first_port, first_port + count):
+            id_, address = len(self._gateways) + 1, Address(HOST, port)
+            _check_port(address, "another --kafka-port may be free", socket.SOCK_STREAM)
+            argv = (
+                *(sys.executable, "-m", "corfu.tools", "gateway", "kafka", "--node", str(id_)),
+                *("--listen", str(address), "--cluster", self.cluster, *key, *more),
+            )
+            self._gateways.append(Program("gateway", id_, address, self.folder, argv))
+
+    @property
+    def kafka(self) -> str:
+        """What Kafka's clients connect to; empty without gateways."""
+        return ",".join(str(program.address) for program in self._gateways)
 
     @property
     def cluster(self) -> str:
@@ -318,7 +338,7 @@ class LocalCluster:
             server_program(self.folder, "sequencer", id_, address, chosen + key)
             for id_, address in self.shape.sequencer_addresses().items()
         ]
-        return storage + sequencers
+        return storage + sequencers + self._gateways
 
     async def start(self) -> None:
         """Start every process and wait until each is ready; on failure none is left running.
@@ -327,7 +347,7 @@ class LocalCluster:
             CommandError: a port is in use, a process did not come up, or a data folder is not
                 this cluster's.
         """
-        programs = self.programs()
+        programs = [each for each in self.programs() if each.role != "gateway"]
         hint = f"{self.folder} was made with --base-port {self.shape.base_port}"
         for program in programs:
             _check_port(program.address, hint)
@@ -337,10 +357,19 @@ class LocalCluster:
                 await process.ready()
             self._require_own_folders()
             self._require_a_serving_unit()
+            await self._start_gateways()
         except BaseException:
             await self.stop()
             raise
         self._write_description()
+
+    async def _start_gateways(self) -> None:
+        if self._gateways:
+            await self.serving()
+        started = [Process(p, self._log(p)) for p in self.programs() if p.role == "gateway"]
+        self.processes += started
+        for process in started:
+            await process.ready()
 
     def _require_own_folders(self) -> None:
         """Refuse a data folder that somebody has put in the place of another.
@@ -415,7 +444,12 @@ class LocalCluster:
         for process in self.processes:
             # Its end is our doing: no death to report.
             process.death_reported = process.death_reported or process.status is None
-        killed = await stop_all(self.processes)
+        killed = []
+        try:
+            # Gateways first: they need the cluster to leave it.
+            killed += await stop_all([p for p in self.processes if p.program.role == "gateway"])
+        finally:
+            killed += await stop_all(self.processes)
         self.processes = []
         self._write_description()
         return killed
@@ -437,6 +471,7 @@ class LocalCluster:
         return {
             "cluster": self.cluster,
             **({} if self.key is None else {"key": str(self.key)}),
+            **({"kafka": self.kafka} if self.kafka else {}),
             "processes": [
                 {
                     "role": program.role,
@@ -444,7 +479,7 @@ class LocalCluster:
                     "pid": pids.get(program.name),
                     "argv": list(program.argv),
                     "address": str(program.address),
-                    "data": str(program.data),
+                    **({} if program.role == "gateway" else {"data": str(program.data)}),
                 }
                 for program in self.programs()
             ],
@@ -496,15 +531,17 @@ def open_cluster(
     return LocalCluster(folder, shape, lock, settings)
 
 
-def free_base_port(count: int) -> int:
+def free_base_port(count: int, kind: socket.SocketKind = socket.SOCK_DGRAM) -> int:
     """Return a port so that it and the `count - 1` after it are free now (not for long, maybe)."""
+    # TCP ports stay below those that the system gives to outgoing connections.
+    span = 30000 if kind == socket.SOCK_DGRAM else 9000
     for _ in range(200):
-        base = 20000 + secrets.randbelow(30000 - count)
+        base = 20000 + secrets.randbelow(span - count)
         with contextlib.suppress(CommandError):
             for port in range(base, base + count):
-                _check_port(Address(HOST, port), "")
+                _check_port(Address(HOST, port), "", kind)
             return base
-    raise CommandError(f"found no {count} free UDP ports in a row", Status.LOCAL)
+    raise CommandError(f"found no {count} free {_PROTOCOLS[kind]} ports in a row", Status.LOCAL)
 
 
 def _take(lock: IO[str], folder: Path) -> None:
@@ -565,13 +602,15 @@ def _identity(output: str) -> tuple[int, str]:
     return int(found[1]), found[2]
 
 
-def _check_port(address: Address, hint: str) -> None:
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+def _check_port(address: Address, hint: str, kind: socket.SocketKind = socket.SOCK_DGRAM) -> None:
+    with socket.socket(socket.AF_INET, kind) as probe:
+        # Connections of the last run may still linger at a TCP port.
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, kind == socket.SOCK_STREAM)
         try:
             probe.bind(address)
         except OSError as error:
             raise CommandError(
-                f"cannot use UDP port {address}: {error.strerror}; {hint}",
+                f"cannot use {_PROTOCOLS[kind]} port {address}: {error.strerror}; {hint}",
                 Status.LOCAL,
             ) from error
 

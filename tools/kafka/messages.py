@@ -133,6 +133,8 @@ class Session(Struct, eq=False, weakref=True):
     close: Callable[[], None]
     """Ends the connection once the requests that have started are answered."""
     user: str = ""
+    opened: int = 0
+    """Higher for a connection that this gateway accepted later."""
 
 
 class Caller(Struct, frozen=True):
@@ -1012,13 +1014,7 @@ class IncrementalAlterConfigsRequest(Request):
 
 
 class IncrementalAlterConfigsResponse(Response):
-    class Result(Struct):
-        error_code: Code = Code.NONE
-        error_message: str | None = None
-        resource_type: int = 0
-        resource_name: str = ""
-
-    responses: Sequence[IncrementalAlterConfigsResponse.Result] = ()
+    responses: Sequence[AlterConfigsResponse.Result] = ()
 
 
 class ListPartitionReassignmentsRequest(Request):

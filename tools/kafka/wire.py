@@ -98,9 +98,11 @@ def read_request(kind: type[Request], header: Header, frame: memoryview) -> Requ
 
 def write_response(kind: type[Request], header: Header, response: Response) -> list[Buffer]:
     """Return the buffers to send, one after the other, with the size in front."""
-    message = _as_of(response, header.version)
+    # ApiVersions is answered whatever its version: an unknown one in version 0, which all can read.
+    version = header.version if 0 <= header.version <= kind.versions[1] else 0
+    message = _as_of(response, version)
     start = bytearray(_RESPONSE_START.size)
-    buffers = _writer(kind, header.version, type(message))(message, start)
+    buffers = _writer(kind, version, type(message))(message, start)
     _RESPONSE_START.pack_into(start, 0, sum(map(len, buffers)) - _SIZE.size, header.correlation_id)
     return buffers
 

@@ -176,7 +176,7 @@ def test_help_of_every_command_of_the_servers_has_an_example(
         assert parser.parse_args(example[2:]).command == name
 
 
-PRINTS_NO_RESULT = {"console", "alive"}
+PRINTS_NO_RESULT = {"console", "alive", "gateway kafka"}
 """One runs until it is ended, the other says all by its exit status."""
 
 WRITES_WHAT_O_NAMES = {"deploy init", "dict train", "debug bundle"}

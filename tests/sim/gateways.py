@@ -1,0 +1,105 @@
+"""A simulated cluster with Kafka gateways, for a test to act in."""
+
+import asyncio
+import functools
+import inspect
+from dataclasses import replace
+
+from corfu.labels import SLOTS
+from corfu.tools.kafka import messages as m
+from corfu.tools.lab.sim.gateways import GatewayHost
+from corfu.tools.lab.sim.options import Options
+from corfu.tools.lab.sim.world import World
+
+OPTIONS = Options(replicas=1, chains=1, units_per_chain=1, spares=0)
+STORY_S_MAX = 3600
+
+
+class Scene(World):
+    def __init__(self, gateways=1, *, seed=1, settings=None, defaults=None, **options):
+        super().__init__(seed, replace(OPTIONS, **options))
+        self.gateways = [
+            GatewayHost(self, f"gateway{n + 1}", settings, defaults) for n in range(gateways)
+        ]
+
+    def play(self, story):
+        async def whole():
+            self.start()
+            for host in self.gateways:
+                host.start()
+            await self.settled()
+            async with asyncio.timeout(STORY_S_MAX):
+                await story(self)
+
+        try:
+            self.loop.run(whole())
+        finally:
+            self.loop.close()
+            self.check()
+
+    async def settled(self):
+        """Wait until the gateways that run, and only they, lead all slots, and it stays so."""
+        before = None
+        for _ in range(60):
+            await asyncio.sleep(0.7)
+            self.check()
+            hosts = self.awake()
+            if all(host.serves for host in hosts):
+                ledger = hosts[0].gateway.books.ledger
+                leaders = [getattr(ledger.leader(slot), "host", None) for slot in range(SLOTS)]
+                if leaders == before and set(leaders) == {host.name for host in hosts}:
+                    return
+                before = leaders
+        raise AssertionError("the gateways do not settle")
+
+    def awake(self):
+        return [host for host in self.gateways if host.group and not host.group.paused]
+
+    async def log(self):
+        """Return a native client."""
+        return await self.client()[0].open(timeout=20)
+
+    async def ask(self, request, version=None):
+        """Ask the first gateway that runs, on a connection of its own."""
+        line = self.awake()[0].connect()
+        try:
+            return await line.ask(request, version)
+        finally:
+            line.close()
+
+    async def create(self, name, partitions=1, configs=None):
+        """Make a topic; return its id."""
+        given = [m.CreateTopicsRequest.Config(*each) for each in (configs or {}).items()]
+        topic = m.CreateTopicsRequest.Topic(name, partitions, -1, configs=given)
+        (made,) = (await self.ask(m.CreateTopicsRequest([topic]))).topics
+        assert not made.error_code, made
+        return made.topic_id
+
+    async def leader(self, topic, partition=0):
+        told = await self.ask(m.MetadataRequest([m.MetadataRequest.Topic(name=topic)], False))
+        node = told.topics[0].partitions[partition].leader_id
+        return self._named(next(each.host for each in told.brokers if each.node_id == node))
+
+    async def coordinator(self, name):
+        """Return the host that answers for a group or a transactional id."""
+        told = await self.ask(m.FindCoordinatorRequest(coordinator_keys=[name]))
+        return self._named(told.coordinators[0].host)
+
+    def _named(self, name):
+        return next(host for host in self.gateways if host.name == name)
+
+
+def played(gateways=1, **options):
+    """Turn `async def test_x(scene, ...)` into a test that runs in a new `Scene`."""
+
+    def decorate(story):
+        @functools.wraps(story)
+        def test(**arguments):
+            Scene(gateways, **options).play(functools.partial(story, **arguments))
+
+        del test.__wrapped__
+        _, *others = inspect.signature(story).parameters.values()
+        test.__signature__ = inspect.Signature(others)
+        return test
+
+    return decorate

@@ -1,0 +1,169 @@
+"""Metadata, topics and configs, asked of whole gateways."""
+
+import asyncio
+
+from corfu.keys import Role
+from corfu.tools.kafka import messages as m
+from corfu.tools.kafka.configs import Resource, TopicDefaults
+from corfu.tools.kafka.messages import Code
+from tests.sim.gateways import played
+
+New = m.CreateTopicsRequest.Topic
+SET, DELETE, APPEND, SUBTRACT = range(4)
+
+
+def about(*names, make=False):
+    return m.MetadataRequest([m.MetadataRequest.Topic(name=name) for name in names], make)
+
+
+def codes(results):
+    return [each.error_code for each in results]
+
+
+async def names(line):
+    return sorted(topic.name for topic in (await line.ask(m.MetadataRequest())).topics)
+
+
+async def configs(line, name, kind=Resource.TOPIC):
+    resource = m.DescribeConfigsRequest.Resource(kind, name)
+    (result,) = (await line.ask(m.DescribeConfigsRequest([resource], True))).results
+    return result.error_code or {each.name: each for each in result.configs}
+
+
+async def alter(line, name, *changes, dry=False, kind=Resource.TOPIC):
+    request = m.IncrementalAlterConfigsRequest
+    resource = request.Resource(kind, name, [request.Config(*each) for each in changes])
+    return (await line.ask(request([resource], dry))).responses[0].error_code
+
+
+@played(gateways=3)
+async def test_metadata_is_the_same_everywhere_and_follows_deaths_and_stops(scene):
+    topic_id = await scene.create("t", 12)
+    by_id = m.MetadataRequest([m.MetadataRequest.Topic(topic_id)])
+    for end in (scene.gateways[0].kill, scene.gateways[1].stop, scene.gateways[0].start, None):
+        told = await scene.ask(about("t"))
+        assert {each.host for each in told.brokers} == {host.name for host in scene.awake()}
+        assert await scene.coordinator("g") in scene.awake()
+        nodes = {each.node_id for each in told.brokers}
+        assert told.controller_id in nodes
+        assert {each.leader_id for each in told.topics[0].partitions} == nodes
+        assert all(set(each.isr_nodes) == nodes for each in told.topics[0].partitions)
+        for host in scene.awake():
+            assert (await host.connect().ask(by_id)).topics == told.topics
+            cluster = await host.connect().ask(m.DescribeClusterRequest())
+            assert (cluster.cluster_id, len(cluster.brokers)) == (told.cluster_id, len(nodes))
+        if end:
+            end()
+            await scene.settled()
+
+
+@played(gateways=2)
+async def test_first_use_makes_a_topic_once_and_only_for_a_writer_that_allows_it(scene):
+    reader = scene.gateways[0].connect(role=Role.READER)
+    for told in (await scene.ask(about("t")), await reader.ask(about("t", make=True))):
+        assert codes(told.topics) == [Code.UNKNOWN_TOPIC_OR_PARTITION]
+    request = about("t", "t", "kafka:notes", "..", "", make=True)
+    one, other = await asyncio.gather(*(host.connect().ask(request) for host in scene.gateways))
+    assert one.topics == other.topics
+    assert codes(one.topics) == [Code.NONE, *[Code.INVALID_TOPIC_EXCEPTION] * 3]
+    assert len(one.topics[0].partitions) == 4
+    assert [len((await scene.ask(about(), version)).topics) for version in (0, 1)] == [1, 0]
+
+
+@played(defaults=TopicDefaults(partitions=7, auto_create=False))
+async def test_defaults_are_used_and_told(scene):
+    assert codes((await scene.ask(about("t", make=True))).topics) == [
+        Code.UNKNOWN_TOPIC_OR_PARTITION
+    ]
+    await scene.create("t", -1)
+    assert len((await scene.ask(about("t"))).topics[0].partitions) == 7
+    own = await configs(scene, "1", Resource.BROKER)
+    assert (own["num.partitions"].value, own["auto.create.topics.enable"].value) == ("7", "false")
+    assert await configs(scene, "2", Resource.BROKER) is Code.INVALID_REQUEST
+
+
+@played()
+async def test_create_topics_judges_each_by_itself(scene):
+    await (await scene.log()).stream("native").append(b"x")
+    config, place = m.CreateTopicsRequest.Config, m.CreateTopicsRequest.Assignment
+    cases = [
+        (New("good", 1024, 3, configs=[config("corfu.key.hash", "crc32")]), Code.NONE),
+        (New("placed", -1, -1, [place(1, [1]), place(0, [1])]), Code.NONE),
+        (New("native", 1, 1), Code.TOPIC_ALREADY_EXISTS),
+        (New("a b", 1, 1), Code.INVALID_TOPIC_EXCEPTION),
+        (New("none", 0, 1), Code.INVALID_PARTITIONS),
+        (New("many", 2**31 - 1, 1), Code.INVALID_PARTITIONS),
+        (New("nowhere", 1, 0), Code.INVALID_REPLICATION_FACTOR),
+        (New("gap", -1, -1, [place(1, [1])]), Code.INVALID_REPLICA_ASSIGNMENT),
+        (New("both", 1, 1, [place(0, [1])]), Code.INVALID_REQUEST),
+        (New("odd", 1, 1, configs=[config("colour", "red")]), Code.INVALID_CONFIG),
+        (New("null", 1, 1, configs=[config("segment.ms")]), Code.INVALID_CONFIG),
+        (New("twice", 1, 1), Code.INVALID_REQUEST),
+    ]
+    topics, expected = map(list, zip(*cases, strict=True))
+    for dry, there in [(True, ["native"]), (False, ["good", "native", "placed"])]:
+        told = await scene.ask(m.CreateTopicsRequest([*topics, topics[-1]], validate_only=dry))
+        assert codes(told.topics) == expected
+        assert [each.num_partitions for each in told.topics[:2]] == [1024, 2]
+        assert await names(scene) == there
+    assert (await configs(scene, "good"))["corfu.key.hash"].value == "crc32"
+    flood = m.CreateTopicsRequest([New(f"t{n}", 1024, 1) for n in range(10)])
+    assert codes((await scene.ask(flood)).topics) == [Code.POLICY_VIOLATION] * 10
+
+
+@played()
+async def test_delete_topics_by_an_old_id_spares_the_topic_made_again(scene):
+    old = await scene.create("t")
+    told = await scene.ask(m.DeleteTopicsRequest(topic_names=["t", "u"]), 5)
+    assert codes(told.responses) == [Code.NONE, Code.UNKNOWN_TOPIC_OR_PARTITION]
+    new = await scene.create("t")
+    for topic_id, code, left in [(old, Code.UNKNOWN_TOPIC_ID, ["t"]), (new, Code.NONE, [])]:
+        told = await scene.ask(m.DeleteTopicsRequest([m.DeleteTopicsRequest.Topic(None, topic_id)]))
+        assert (codes(told.responses), await names(scene)) == ([code], left)
+
+
+@played(gateways=2)
+async def test_configs_altered_at_one_gateway_are_told_by_another(scene):
+    await scene.create("t", configs={"segment.ms": "5", "flush.ms": "6"})
+    other = scene.gateways[1].connect()
+
+    async def own():
+        told = await configs(other, "t")
+        return {name: each.value for name, each in told.items() if each.config_source == 1}
+
+    assert not await alter(scene, "t", ("cleanup.policy", APPEND, "compact"), ("flush.ms", DELETE))
+    assert not await alter(scene, "t", ("segment.ms", SET, "9"), dry=True)
+    for bad in [
+        ("flush.ms", SET, "soon"),
+        ("flush.ms", APPEND, "1"),
+        ("min.cleanable.dirty.ratio", SET, "nan"),
+        ("message.timestamp.type", SET, "LogAppendTime"),
+        ("corfu.key.hash", SET, "crc32"),
+    ]:
+        assert await alter(scene, "t", ("segment.ms", SET, "9"), bad) is Code.INVALID_CONFIG
+    assert await own() == {"cleanup.policy": "delete,compact", "segment.ms": "5"}
+    assert not await alter(scene, "t", ("cleanup.policy", SUBTRACT, "delete"))
+    assert await own() == {"cleanup.policy": "compact", "segment.ms": "5"}
+    whole = m.AlterConfigsRequest
+    await scene.ask(whole([whole.Resource(2, "t", [whole.Config("preallocate", "TRUE")])]))
+    assert await own() == {"preallocate": "true"}
+    assert await alter(scene, "u") is await configs(scene, "u") is Code.UNKNOWN_TOPIC_OR_PARTITION
+
+
+@played()
+async def test_retention_told_is_the_logs_and_rules_out_compaction(scene):
+    await scene.create("t", configs={"retention.ms": "5"})
+    assert (await configs(scene, "t"))["retention.ms"].value == "-1"
+    await (await scene.log()).directory.set_retention(7200, 0, scene.loop.time() + 10)
+    told = (await configs(scene, "t"))["retention.ms"]
+    assert (told.value, told.synonyms[0].value) == ("7200000", "5")
+    assert await alter(scene, "t", ("cleanup.policy", SET, "compact")) is Code.POLICY_VIOLATION
+
+
+@played()
+async def test_cluster_away_never_makes_a_topic_unknown(scene):
+    await scene.create("t")
+    scene.replicas[0].kill()
+    assert codes((await scene.ask(about("t", "u"))).topics) == [0, Code.LEADER_NOT_AVAILABLE]
+    assert await names(scene) == ["t"]
+    assert await configs(scene, "u") is Code.REQUEST_TIMED_OUT

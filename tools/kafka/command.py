@@ -1,0 +1,124 @@
+"""The command `corfu gateway kafka`."""
+
+from __future__ import annotations
+
+import importlib.util
+
+import click
+
+from corfu.addresses import is_unspecified, parse_address, parse_addresses, parse_reachable
+from corfu.keys import Role
+from corfu.labels import SLOTS
+from corfu.messages import KeyHash
+from corfu.tools.cli.appending import dictionary_option
+from corfu.tools.cli.connection import cluster_option, own_key, require_role
+from corfu.tools.cli.failure import CommandError, Status
+
+_EXTRA = ("kio", "crc32c", "cramjam", "lz4", "re2", "zstandard")
+
+
+def require_extra() -> None:
+    """Refuse at the start if a package is missing that some client would need later."""
+    for name in _EXTRA:
+        if importlib.util.find_spec(name) is None:
+            raise CommandError(f"{name} is missing: pip install 'corfu-log[kafka]'", Status.USAGE)
+
+
+@click.group(epilog="Example: corfu gateway kafka --listen 127.0.0.1:9092")
+def gateway() -> None:
+    """Serve the log to programs that were written for Kafka."""
+
+
+@gateway.command(
+    epilog="""\
+\b
+Examples:
+  corfu gateway kafka                              for clients on this machine
+  corfu gateway kafka --listen 0.0.0.0:9092 --advertise kafka1:9092
+  kcat -b 127.0.0.1:9092 -P -t clicks <<< hello    then: corfu read --stream clicks
+
+A topic is a stream. A gateway keeps all it knows in the log and needs no folder. Start several:
+they share partitions and groups, and take over from one that dies.
+
+It prints a line that begins with "ready" when it serves, and logs to stderr. Ctrl-C (or SIGTERM)
+hands its work to the others and exits with 0.
+"""
+)
+@click.option(
+    "--listen",
+    default="127.0.0.1:9092",
+    show_default=True,
+    metavar="HOST:PORT",
+    help="Where to listen; port 0 takes a free one.",
+)
+@click.option(
+    "--advertise",
+    metavar="HOST:PORT",
+    help="Where clients reach this very gateway.  [default: where it listens]",
+)
+@click.option(
+    "--node",
+    type=click.IntRange(0, 2**31 - 1),
+    metavar="ID",
+    help="Its broker id.  [default: the one this address had, else the lowest free one]",
+)
+@click.option(
+    "--partitions",
+    type=click.IntRange(1, SLOTS),
+    default=4,
+    show_default=True,
+    metavar="N",
+    help="Of a new topic whose maker does not say.",
+)
+@click.option(
+    "--key-hash",
+    type=click.Choice(["murmur2", "crc32"]),
+    default="murmur2",
+    show_default=True,
+    help="How native writers find a key's partition in a new topic: as Java or as librdkafka does.",
+)
+@click.option(
+    "--auto-create/--no-auto-create",
+    default=True,
+    show_default=True,
+    help="Make a topic when it is first used.",
+)
+@dictionary_option
+@cluster_option
+def kafka(
+    listen: str,
+    advertise: str | None,
+    node: int | None,
+    partitions: int,
+    key_hash: str,
+    auto_create: bool,
+    dictionaries: tuple[bytes, ...],
+    cluster: str,
+) -> None:
+    """Speak Kafka's protocol, until Ctrl-C."""
+    parse_addresses(cluster)
+    address = parse_address(listen, port_min=0)
+    advertised = None if advertise is None else parse_reachable(advertise)
+    if advertised is None and is_unspecified(address):
+        raise CommandError(
+            f"clients cannot be sent to {address}: say where they reach this gateway, "
+            "with --advertise HOST:PORT",
+            Status.USAGE,
+        )
+    require_role(Role.WRITER, "a gateway")
+    require_extra()
+    # Here: `corfu --help` loads this module, and these take long.
+    from .configs import TopicDefaults
+    from .server import Options, serve
+
+    serve(
+        Options(
+            cluster=cluster,
+            listen=address,
+            advertise=advertised,
+            node=node,
+            defaults=TopicDefaults(partitions, KeyHash[key_hash.upper()], auto_create),
+            dictionaries=dictionaries,
+            anonymous=Role.ADMIN if own_key() is None else None,
+        )
+    )

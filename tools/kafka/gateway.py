@@ -1,0 +1,118 @@
+"""A whole gateway without its sockets: the desks, and which of them answers which request."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from corfu.keys import Role
+
+from . import messages as m
+from .books import Books
+from .configs import ConfigDesk, TopicDefaults
+from .connection import Connection, Connections, DismissedError
+from .follower import first_of
+from .messages import Caller, Code, RefusedError, Request, Response
+from .metadata import MetadataDesk
+
+Handler = Callable[[Any, Caller], Awaitable[Response]]
+"""Is called in the order in which requests came; may return a future, which saves a task."""
+
+
+class Gateway:
+    """Answers Kafka's clients from the books."""
+
+    def __init__(self, books: Books, defaults: TopicDefaults) -> None:
+        self.books = books
+        self._work: list[Callable[[], Awaitable[None]]] = []
+        """The `run` of each desk that has one."""
+        self._table: dict[type[Request], tuple[Handler, Role | None]] = {
+            m.ApiVersionsRequest: (self._api_versions, None)
+        }
+        """Who answers each request, and the least role that may ask; None: before a login too."""
+        self._add_topics(defaults)
+        self.connections = Connections(self._table, self._answer)
+
+    def _add_topics(self, defaults: TopicDefaults) -> None:
+        configs = ConfigDesk(self.books, defaults)
+        desk = MetadataDesk(self.books, defaults)
+        self._table |= {
+            m.MetadataRequest: (desk.metadata, Role.READER),
+            m.FindCoordinatorRequest: (desk.find_coordinator, Role.READER),
+            m.DescribeClusterRequest: (desk.describe_cluster, Role.READER),
+            m.CreateTopicsRequest: (desk.create_topics, Role.WRITER),
+            m.DeleteTopicsRequest: (desk.delete_topics, Role.ADMIN),
+            m.CreatePartitionsRequest: (desk.create_partitions, Role.ADMIN),
+            m.ElectLeadersRequest: (desk.elect_leaders, Role.ADMIN),
+            m.ListPartitionReassignmentsRequest: (desk.list_reassignments, Role.READER),
+            m.DescribeAclsRequest: (desk.describe_acls, Role.READER),
+            m.DescribeConfigsRequest: (configs.describe, Role.READER),
+            m.ListConfigResourcesRequest: (configs.list_resources, Role.READER),
+            m.AlterConfigsRequest: (configs.alter, Role.ADMIN),
+            m.IncrementalAlterConfigsRequest: (configs.alter_incrementally, Role.ADMIN),
+        }
+
+    def connect(self, role: Role | None) -> Connection:
+        """Return the protocol for a new connection, which has `role` without logging in."""
+        return Connection(self.connections, role)
+
+    async def run(self) -> None:
+        """Work until `books.stop()` has handed everything over.
+
+        Raises:
+            CorfuError: The gateway cannot go on.
+        """
+        try:
+            await first_of(self.books.run(), *map(self._when_ready, self._work))
+        finally:
+            for connection in self.connections.open:
+                connection.close()
+
+    async def _when_ready(self, work: Callable[[], Awaitable[None]]) -> None:
+        await self.books.ready.wait()
+        await work()
+
+    def _answer(self, request: Request, caller: Caller) -> Awaitable[Response]:
+        handler, least = self._table[type(request)]
+        role = caller.session.role
+        if least is not None:
+            if role is None:
+                raise DismissedError("it did not log in; this port takes SASL")
+            if role < least:
+                raise RefusedError(_denial(request), f"this takes the role {least}, not {role}")
+        return handler(request, caller)
+
+    async def _api_versions(self, request: m.ApiVersionsRequest, caller: Caller) -> Response:
+        oldest, newest = request.versions
+        if not oldest <= caller.version <= newest:
+            own = m.ApiVersionsResponse.Api(request.api_key, oldest, newest)
+            return m.ApiVersionsResponse(Code.UNSUPPORTED_VERSION, [own])
+        return m.ApiVersionsResponse(
+            api_keys=[
+                # Older librdkafka compresses only if Produce 0 is listed. Kafka lists it too, and
+                # does not take it either.
+                m.ApiVersionsResponse.Api(
+                    key, 0 if kind is m.ProduceRequest else kind.versions[0], kind.versions[1]
+                )
+                for key, kind in sorted(self.connections.offered.items())
+            ]
+        )
+
+
+def _denial(request: Request) -> Code:
+    """Return the code by which a client understands that its role is too low for a request."""
+    match request:
+        case m.DeleteGroupsRequest() | m.OffsetDeleteRequest():
+            return Code.GROUP_AUTHORIZATION_FAILED
+        case m.InitProducerIdRequest(transactional_id=None) | m.ElectLeadersRequest():
+            return Code.CLUSTER_AUTHORIZATION_FAILED
+        case (
+            m.InitProducerIdRequest()
+            | m.AddPartitionsToTxnRequest()
+            | m.AddOffsetsToTxnRequest()
+            | m.TxnOffsetCommitRequest()
+            | m.EndTxnRequest()
+        ):
+            return Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+        case _:
+            return Code.TOPIC_AUTHORIZATION_FAILED

@@ -1,0 +1,148 @@
+"""A gateway as a process: its socket, clock, randomness, signals and log."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import logging
+import os
+import random
+import resource
+import signal
+import socket
+import time
+from dataclasses import dataclass
+
+import corfu
+from corfu.client.log_client import LogClient
+from corfu.keys import Role
+from corfu.runtime.serving import new_loop
+from corfu.runtime.standard_streams import LogHandler, LogLines
+from corfu.tools.cli.connection import TIMEOUT_S
+from corfu.tools.cli.failure import CommandError, Status
+from corfu.types import Address
+
+from .books import Books
+from .configs import TopicDefaults
+from .follower import LOG, first_of
+from .gateway import Gateway
+
+STOP_S_MAX = 5.0
+"""Longest wait to hand over. By then the others take over anyway."""
+
+_BACKLOG = 1024
+_KEEPALIVE_S = 300
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Options:
+    """What `corfu gateway kafka` was told."""
+
+    cluster: str
+    listen: Address
+    advertise: Address | None
+    node: int | None
+    defaults: TopicDefaults
+    dictionaries: tuple[bytes, ...]
+    anonymous: Role | None
+    """The role of a client that has not logged in."""
+
+
+def serve(options: Options) -> None:
+    """Run a gateway until SIGINT or SIGTERM.
+
+    Raises:
+        CommandError: The port cannot be used.
+        CorfuError: The cluster does not answer at the start, or the gateway cannot go on.
+    """
+    # Each connection is an open file, and the usual soft limit is 1024.
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    with (
+        _bound(options.listen) as bound,
+        LogLines() as lines,
+        asyncio.Runner(loop_factory=new_loop) as runner,
+    ):
+        handler = LogHandler(lines)
+        handler.setLevel(logging.INFO)
+        LOG.setLevel(logging.INFO)
+        logging.basicConfig(handlers=[handler], format="%(message)s")
+        runner.run(_Server(options, bound, lines).run())
+
+
+def _bound(address: Address) -> socket.socket:
+    """Take the port without listening yet: until we are ready, clients should try another."""
+    bound = socket.socket(socket.AF_INET6 if ":" in address.host else socket.AF_INET)
+    try:
+        bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        bound.bind(address)
+    except OSError as error:
+        bound.close()
+        raise CommandError(f"cannot listen at {address}: {error.strerror}", Status.LOCAL) from error
+    # Connections inherit these. They find clients whose machine is gone.
+    bound.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    bound.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_S)
+    bound.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return bound
+
+
+class _Server:
+    def __init__(self, options: Options, bound: socket.socket, lines: LogLines) -> None:
+        self._options = options
+        self._bound = bound
+        self._lines = lines
+        self._address = options.advertise or Address(options.listen.host, bound.getsockname()[1])
+        self._serving: Books | None = None
+
+    async def run(self) -> None:
+        work = asyncio.create_task(self._work())
+        for number in (signal.SIGINT, signal.SIGTERM):
+            asyncio.get_running_loop().add_signal_handler(number, self._stop, work)
+        await asyncio.wait([work])
+        if not work.cancelled():
+            work.result()
+
+    def _stop(self, work: asyncio.Task[None]) -> None:
+        """Hand over; at a second signal, or with nothing to hand over, end at once."""
+        books, self._serving = self._serving, None
+        if books is None:
+            work.cancel()
+        else:
+            books.stop()
+            asyncio.get_running_loop().call_later(STOP_S_MAX, work.cancel)
+
+    async def _work(self) -> None:
+        options = self._options
+        log = await corfu.connect(
+            options.cluster, timeout=TIMEOUT_S, dictionary=options.dictionaries or None
+        )
+        assert isinstance(log, LogClient)
+        try:
+            books = Books(
+                log,
+                *self._address,
+                rng=random.Random(os.urandom(16)),  # noqa: S311 - for ids, not for secrets
+                wall_ms=lambda: time.time_ns() // 1_000_000,
+                node=options.node,
+            )
+            gateway = Gateway(books, options.defaults)
+            await first_of(gateway.run(), self._listen(gateway))
+        finally:
+            # Nobody waits for what is still on its way.
+            await log.close(timeout=0.1)
+
+    async def _listen(self, gateway: Gateway) -> None:
+        books = gateway.books
+        await books.ready.wait()
+        server = await asyncio.get_running_loop().create_server(
+            lambda: gateway.connect(self._options.anonymous), sock=self._bound, backlog=_BACKLOG
+        )
+        with contextlib.closing(server):
+            self._serving = books
+            gc.freeze()
+            self._lines.announce(
+                f"ready: gateway {books.node} of cluster {books.log.cluster} "
+                f"since {self._lines.now()} at {self._address}"
+            )
+            await asyncio.Future()

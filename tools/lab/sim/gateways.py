@@ -1,0 +1,218 @@
+"""Whole Kafka gateways in a simulated world, and connections to them: bytes in, bytes out."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+from corfu.errors import UnavailableError
+from corfu.keys import Role
+from corfu.tools.kafka import wire
+from corfu.tools.kafka.books import Books, BooksSettings
+from corfu.tools.kafka.configs import TopicDefaults
+from corfu.tools.kafka.connection import Connection
+from corfu.tools.kafka.gateway import Gateway
+from corfu.tools.kafka.messages import Buffer, ProduceRequest, Request
+from corfu.types import Address
+
+from .loop import ProcessTasks
+from .world import RuleBroken, World
+
+PORT = 9092
+TRIP_S = 0.0001
+"""From a client to its gateway."""
+
+
+class GatewayHost:
+    """A machine with at most one gateway at a time. Clients know it by its name."""
+
+    def __init__(
+        self,
+        world: World,
+        name: str,
+        settings: BooksSettings | None = None,
+        defaults: TopicDefaults | None = None,
+    ) -> None:
+        self.world = world
+        self.name = name
+        self.settings = settings or BooksSettings()
+        self.defaults = defaults or TopicDefaults()
+        self.gateway: Gateway | None = None
+        self.group: ProcessTasks | None = None
+        self.address: Address | None = None
+        """Of its log client, in the world's network."""
+        self.lines: dict[Line, None] = {}
+        self._starts = 0
+
+    @property
+    def serves(self) -> bool:
+        """Whether it takes connections."""
+        return self.gateway is not None and self.gateway.books.ready.is_set()
+
+    def start(self) -> None:
+        """Start the process; does nothing if one runs."""
+        if self.group is None:
+            self._starts += 1
+            self.world.note(self.name, "starts")
+            self.group = self.world.loop.group(f"{self.name}#{self._starts}")
+            task = self.group.run(self.world.loop.create_task, self._run())
+            self.group.run(task.add_done_callback, self._ended)
+
+    async def _run(self) -> None:
+        world = self.world
+        log, _ = world.open_client(ordered=False)
+        self.address = world.client_addresses[-1]
+        await log.open()
+        books = Books(
+            log,
+            self.name,
+            PORT,
+            rng=random.Random(world.entropy(8)),  # noqa: S311
+            wall_ms=lambda: int(world.loop.now * 1000),
+            settings=self.settings,
+        )
+        self.gateway = Gateway(books, self.defaults)
+        await self.gateway.run()
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        """Fail the run if the gateway failed, unless it found no cluster at its start."""
+        error = None if task.cancelled() else task.exception()
+        self.world.note(self.name, f"ends: {error!r}")
+        if error is not None and (self.serves or not isinstance(error, UnavailableError)):
+            self.world.fail(error)
+        self.world.loop.call_soon(self.kill, context=self.world.network.context)
+
+    def stop(self) -> None:
+        """SIGTERM."""
+        if self.group is not None and self.gateway is not None and self.serves:
+            self.world.note(self.name, "stops")
+            self.group.run(self.world.loop.call_soon, self.gateway.books.stop)
+        else:
+            self.kill()
+
+    def kill(self) -> None:
+        """SIGKILL."""
+        if self.group is not None:
+            self.world.note(self.name, "killed")
+            self.resume()
+            self.group.kill()
+            self.group = self.gateway = None
+            for line in list(self.lines):
+                line.close()
+
+    def pause(self) -> None:
+        """SIGSTOP."""
+        if self.group is not None and self.address is not None and not self.group.paused:
+            self.world.note(self.name, "paused")
+            self.group.pause()
+            self.world.network.pause(self.address)
+
+    def resume(self) -> None:
+        """SIGCONT."""
+        if self.group is not None and self.address is not None and self.group.paused:
+            self.world.note(self.name, "resumed")
+            self.group.resume()
+            self.world.network.resume(self.address)
+
+    def connect(self, client_id: str = "client", role: Role | None = Role.ADMIN) -> Line:
+        """Open a connection that begins with `role`; raises ConnectionRefusedError."""
+        if self.group is None or self.gateway is None or not self.serves:
+            raise ConnectionRefusedError(self.name)
+        line = Line(self.group.run(self.gateway.connect, role), self.group, client_id)
+        self.lines = {each: None for each in (*self.lines, line) if not each.is_closing()}
+        return line
+
+
+class Line(asyncio.Transport):
+    """A TCP connection: a client calls `ask`, `send` and `close`, the gateway all the rest."""
+
+    def __init__(self, connection: Connection, process: ProcessTasks, client_id: str) -> None:
+        super().__init__({"peername": ("10.0.9.1", 0)})
+        self.connection = connection
+        self._process = process
+        self._client_id = client_id
+        self._loop = asyncio.get_running_loop()
+        self._sent = bytearray()
+        self._asked: deque[tuple[int, type[Request], int, asyncio.Future[Any]]] = deque()
+        self._count = 0
+        self._reading = True
+        self._closed = False
+        process.run(connection.connection_made, self)
+
+    def ask(self, request: Request, version: int | None = None) -> asyncio.Future[Any]:
+        """Send a request now, by default in the newest version.
+
+        The future has its response (None for acks=0), or ConnectionResetError.
+        """
+        version = request.versions[1] if version is None else version
+        answer = self._loop.create_future()
+        self._count += 1
+        if self._closed:
+            answer.set_exception(ConnectionResetError())
+        elif isinstance(request, ProduceRequest) and request.acks == 0:
+            answer.set_result(None)
+        else:
+            self._asked.append((self._count, type(request), version, answer))
+        self.send(wire.write_request(request, version, self._count, self._client_id))
+        return answer
+
+    def send(self, data: bytes) -> None:
+        """Send any bytes."""
+        if not self._closed:
+            self._sent += data
+            self._at_gateway(self._deliver)
+
+    def close(self) -> None:
+        """End the connection, from either side."""
+        if not self._closed:
+            self._closed = True
+            self._at_gateway(self._end)
+            for *_, answer in self._asked:
+                if not answer.done():
+                    answer.set_exception(ConnectionResetError())
+
+    abort = close
+
+    def is_closing(self) -> bool:
+        """See `asyncio.Transport`."""
+        return self._closed
+
+    def pause_reading(self) -> None:
+        """See `asyncio.Transport`."""
+        self._reading = False
+
+    def resume_reading(self) -> None:
+        """See `asyncio.Transport`."""
+        self._reading = True
+        self._at_gateway(self._deliver)
+
+    def write(self, data: Buffer) -> None:
+        """Take whole answers."""
+        rest = memoryview(data)
+        while rest:
+            end = 4 + int.from_bytes(rest[:4])
+            frame, rest = rest[4:end], rest[end:]
+            number, kind, version, answer = self._asked.popleft()
+            if int.from_bytes(frame[:4]) != number:
+                raise RuleBroken(f"the answer to request {number} is another one's")
+            if not answer.done():
+                answer.set_result(wire.read_response(kind, version, frame))
+
+    def _at_gateway(self, call: Callable[[], None]) -> None:
+        self._loop.call_later(TRIP_S, call, context=self._process.context.copy())
+
+    def _deliver(self) -> None:
+        while self._sent and self._reading:
+            buffer = self.connection.get_buffer(-1)
+            count = min(len(buffer), len(self._sent))
+            buffer[:count] = self._sent[:count]
+            del self._sent[:count]
+            self.connection.buffer_updated(count)
+
+    def _end(self) -> None:
+        self._deliver()
+        self._sent.clear()
+        self.connection.connection_lost(None)
