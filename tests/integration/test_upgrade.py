@@ -21,6 +21,8 @@ from pathlib import Path
 import pytest
 
 from corfu import connect
+from corfu.errors import OldReplicaError
+from corfu.messages import KeyHash, Shape
 from corfu.tools.cli.local_cluster import free_base_port
 from corfu.tools.cli.processes import Process, Program, stop_all
 from corfu.types import Address
@@ -234,6 +236,53 @@ async def test_streams_wait_for_the_last_old_replica_and_then_shut_old_versions_
         await cluster.replace("sequencer-3", old=False)
         assert (await cluster.ask("sequencer", "transfer", "3")).returncode == 0
         assert b"".join((await cluster.ask("stream", "ls")).stdout.split()) == b"abcdefghijklmno"
+    finally:
+        await stop_all(list(cluster.running.values()))
+
+
+OLD_READER = """
+import sys, corfu.sync
+with corfu.sync.connect(sys.argv[1]) as log:
+    log.stream("topic").append(b"old")
+    with log.group("readers", streams=["topic"]) as member:
+        print(next(iter(member)).data)
+"""
+
+
+@pytest.mark.rule("all-know-the-directory", "old-versions-stay-out")
+@pytest.mark.long
+async def test_gateways_wait_for_the_last_old_replica_and_old_clients_go_on(tmp_path):
+    cluster = Cluster(tmp_path, unpacked("4e09e03_servers", tmp_path / "old"))
+    await asyncio.to_thread(cluster.format)
+    last = f"^replica 3 at {cluster.replicas[3]} runs a version without Kafka gateways"
+    try:
+        await asyncio.gather(
+            *(cluster.start(f"storage-{id_}", old=True) for id_ in cluster.units),
+            *(cluster.start(f"sequencer-{id_}", old=id_ == 3) for id_ in cluster.replicas),
+        )
+        await cluster.whole()
+        async with connect(cluster.cluster) as log:
+            deadline = log.endpoint.now() + 4 * DEADLINE_S
+            for leader in "31":
+                assert (await cluster.ask("sequencer", "transfer", leader)).returncode == 0
+                await log.stream(f"under-{leader}").append(b"x", key=b"k")
+                with pytest.raises(OldReplicaError, match=last):
+                    await log.directory.open_gateways(deadline)
+            await cluster.replace("sequencer-3", old=False)
+            await log.directory.open_gateways(deadline)
+            await log.directory.shape_streams(
+                {"topic": Shape(3, KeyHash.CRC32, False, 0)}, deadline
+            )
+        argv = [sys.executable, "-c", OLD_READER, cluster.cluster]
+        told = await asyncio.to_thread(
+            subprocess.check_output, argv, env=cluster.old, timeout=DEADLINE_S
+        )
+        assert told == b"b'old'\n"
+        assert await cluster.running["sequencer-3"].terminate() == 0
+        with pytest.raises(AssertionError, match="identity: format version 4"):
+            cluster._old(
+                "sequencer", "start", tmp_path / "sequencer-3", "--listen", cluster.replicas[3]
+            )
     finally:
         await stop_all(list(cluster.running.values()))
 

@@ -10,6 +10,7 @@ from msgspec import structs
 
 from corfu.client.directory import SHAPES_EVERY_S, RetentionSetError
 from corfu.errors import LimitError, OldReplicaError, UnavailableError, UsageError
+from corfu.layout import Goal, GoalKind
 from corfu.messages import (
     CELL_BYTES_MAX,
     CELLS_MAX,
@@ -29,6 +30,7 @@ from corfu.messages import (
     Word,
 )
 from corfu.sequencer.runs import find_group
+from corfu.tools.cli.goals import set_goal
 from corfu.tools.kafka.seat import Seat, seated
 from tests.sim.test_directory import Scene
 from tests.size import sized
@@ -75,6 +77,19 @@ def test_first_gateway_needs_every_replica_and_later_ones_a_majority():
         world.leader.kill()
         await opened(world)
         assert await client.has_gateways(world.within())
+
+    Scene().play(story)
+
+
+@pytest.mark.rule("old-versions-stay-out")
+def test_old_replica_cannot_join_a_cluster_with_gateways():
+    async def story(world):
+        client, before = await opened(world), list(world.hosts)
+        new = world.join_replica(world.leader.process.core)
+        await asyncio.sleep(1)
+        make_old(next(host for host in world.hosts if host not in before))
+        goal = Goal(world.entropy(16), GoalKind.REPLACE_REPLICA, (), new, 1)
+        assert "without Kafka gateways" in (await set_goal(client._cluster, goal, 8.0)).reason
 
     Scene().play(story)
 
