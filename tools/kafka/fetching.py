@@ -172,7 +172,7 @@ class FetchDesk:
 
     def _take(self, fetch: _Fetch, part: _Part) -> Piece | None:
         """Add batches to the answer; return the piece that does not fit, or is not in memory."""
-        led, shelf, trim_mark = part.led, self._shelf, self._shelf.trim_mark
+        led, shelf, trim_mark = part.led, self._shelf, self._books.trim_mark
         loaded, part.loading = part.loading, None
         if loaded is not None and not loaded.result():
             raise RefusedError(Code.KAFKA_STORAGE_ERROR)

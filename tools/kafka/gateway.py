@@ -11,9 +11,13 @@ from . import messages as m
 from .books import Books
 from .configs import ConfigDesk, TopicDefaults
 from .connection import Connection, Connections, DismissedError
+from .fetching import FetchDesk
 from .follower import first_of
 from .messages import Caller, Code, RefusedError, Request, Response
 from .metadata import MetadataDesk
+from .offsets import OffsetDesk
+from .producing import ProduceDesk
+from .shelf import Shelf
 
 Handler = Callable[[Any, Caller], Awaitable[Response]]
 """Is called in the order in which requests came; may return a future, which saves a task."""
@@ -30,8 +34,22 @@ class Gateway:
             m.ApiVersionsRequest: (self._api_versions, None)
         }
         """Who answers each request, and the least role that may ask; None: before a login too."""
+        self._add_records()
         self._add_topics(defaults)
         self.connections = Connections(self._table, self._answer)
+
+    def _add_records(self) -> None:
+        shelf = Shelf(self.books)
+        producing, offsets = ProduceDesk(self.books, shelf), OffsetDesk(self.books, shelf)
+        self._work += [shelf.run, producing.run]
+        self._table |= {
+            m.ProduceRequest: (producing.produce, Role.WRITER),
+            m.FetchRequest: (FetchDesk(self.books, shelf).fetch, Role.READER),
+            m.ListOffsetsRequest: (offsets.list_offsets, Role.READER),
+            m.OffsetForLeaderEpochRequest: (offsets.end_of_epoch, Role.READER),
+            m.DescribeProducersRequest: (offsets.describe_producers, Role.READER),
+            m.DeleteRecordsRequest: (offsets.delete_records, Role.ADMIN),
+        }
 
     def _add_topics(self, defaults: TopicDefaults) -> None:
         configs = ConfigDesk(self.books, defaults)

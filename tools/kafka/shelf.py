@@ -143,14 +143,8 @@ class Shelf:
         self._bytes = 0
         self._loading: dict[_Name, Loading] = {}
         self._rounds: asyncio.Queue[_Round] = asyncio.Queue()
-        self._trimmed_below = 0
         self._warned = ""
         books.on_applied.append(self._keep_new)
-
-    @property
-    def trim_mark(self) -> int:
-        """The highest that was heard of."""
-        return max(self._books.trim_mark, self._trimmed_below)
 
     async def run(self) -> None:
         """Do what `load` asks for, until cancelled."""
@@ -259,7 +253,7 @@ class Shelf:
 
     def _look_for_start(self, led: Led) -> tuple[int, Page | None]:
         """Return the start as far as it is known, and the page that would tell more."""
-        mark, partition = self.trim_mark, led.partition
+        mark, partition = self._books.trim_mark, led.partition
         for level in reversed(partition.levels):
             if level and level[-1].at >= mark:
                 break
@@ -328,7 +322,7 @@ class Shelf:
         return decode_columns(summary, packed, value.record_count)
 
     def _report_loss(self, led: Led, piece: Piece) -> None:
-        if piece.at >= self.trim_mark:
+        if piece.at >= self._books.trim_mark:
             where = f"partition {led.key[1]} of {led.topic.name}"
             self._warn(f"consumers skip lost offsets {piece.offset} to {piece.end - 1} in {where}")
 
@@ -380,17 +374,11 @@ class Shelf:
 
     def _keep_read(self, value: Value, round_: _Round) -> None:
         round_.room -= value.size
-        self._mind_trim(value)
         self._keep(value.offset, _Entry(cost_of(value), value))
-
-    def _mind_trim(self, value: Value) -> None:
-        if value.state is State.TRIMMED:
-            self._trimmed_below = max(self._trimmed_below, value.offset + 1)
 
     async def _pieces_of(self, led: Led, page: Page) -> Sequence[Piece]:
         if page.note is not None:
             value = await self._books.log.entry_at(page.note.offset, timeout=_PATIENCE_S)
-            self._mind_trim(value)
             if value.state is State.DATA:
                 note = decode_note(value.records[page.note.index]).note
                 if isinstance(note, IndexNote):
@@ -408,7 +396,6 @@ class Shelf:
         async with aclosing(scan):
             async for values in scan:
                 for value in values:
-                    self._mind_trim(value)
                     found += self._leaves_in(led, value)
                 if len(found) > _RECOUNTED_MAX:
                     return []
