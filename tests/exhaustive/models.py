@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from . import chain, consumers, paxos
+from . import chain, consumers, paxos, transactions
 from .model import Model
 from .trips import model as trips
 
 
 def models() -> dict[str, Model]:
     """Return all models by name."""
-    return {**paxos.models(), **chain.models(), **trips.models(), **consumers.models()}
+    kinds = (paxos, chain, trips, consumers, transactions)
+    return {name: model for kind in kinds for name, model in kind.models().items()}
 
 
 def chosen(prefixes: tuple[str, ...], faults: dict[str, int]) -> list[Model]:

@@ -16,6 +16,7 @@ from .models import models
 from .planted_chain import CHAIN_BUGS
 from .planted_paxos import PAXOS_BUGS
 from .planting import Patch
+from .transactions import TRANSACTION_BUGS
 from .trips.planted import TRIPS_BUGS
 
 STATES_MAX = 150_000
@@ -62,5 +63,5 @@ def _planted(patch: Patch) -> Iterator[None]:
 
 PLANTED = {
     name: Planted(name, model, patches)
-    for name, (model, patches) in {**PAXOS_BUGS, **CHAIN_BUGS, **TRIPS_BUGS}.items()
+    for name, (model, patches) in (PAXOS_BUGS | CHAIN_BUGS | TRIPS_BUGS | TRANSACTION_BUGS).items()
 }

@@ -8,14 +8,15 @@ from tests.size import sized
 
 from .explorer import Explorer
 from .planted import PLANTED, STATES_MAX
+from .transactions import TRANSACTION_BUGS
 from .trips.planted import TRIPS_BUGS
 
 SOON = 20_000
 """All of them are found within so many states."""
 
 
-IN_CORES = [name for name in PLANTED if name not in TRIPS_BUGS]
-"""Those of `trips` have a test of their own."""
+IN_CORES = [name for name in PLANTED if name not in TRIPS_BUGS | TRANSACTION_BUGS]
+"""The others have tests of their own."""
 
 
 @pytest.mark.parametrize("name", IN_CORES[:: sized(8, 4, 1)])

@@ -20,6 +20,7 @@ from corfu.config import ENTRY_BYTES_MAX
 from corfu.errors import MissingCodecError, WireError
 from corfu.labels import (
     BATCH_COPY,
+    BATCH_TRANSACTIONAL,
     NO_STREAM,
     SLOTS,
     BatchLabel,
@@ -38,6 +39,7 @@ from .groups import Groups
 from .messages import Code
 from .notes import At, Note, Part, decode_note, noted
 from .partitions import ALL_PRODUCERS, Partition, native_shares
+from .transactions import Transactions
 
 NATIVE_PARTITIONS = 4
 """Of a stream that no gateway made."""
@@ -189,6 +191,7 @@ class Ledger(Struct, kw_only=True):
     generations: dict[StreamId, int] = {}
     topics_revision: int = 0
     groups: Groups = field(default_factory=Groups)
+    transactions: Transactions = field(default_factory=Transactions)
     grown: list[tuple[int, int]] = []
 
     def pack(self) -> bytes:
@@ -299,12 +302,20 @@ class Ledger(Struct, kw_only=True):
 
     def _count_batch(self, label: BatchLabel, at: At) -> int | Code:
         if label.flags & BATCH_COPY:
+            # Whatever its fence: native readers get it.
+            self.transactions.copied((label.generation, label.partition), label.origin)
             return Code.NONE
-        verdict = self.judge(label)
-        if verdict is None:
-            partition = self.topics[label.generation].partitions[label.partition]
-            verdict = partition.count(label, at.position, at.time_ms)
-            self.grew(label.generation, label.partition)
+        if (verdict := self.judge(label)) is not None:
+            return verdict
+        topic = self.topics[label.generation]
+        partition = topic.partitions[label.partition]
+        if label.flags & BATCH_TRANSACTIONAL:
+            # Not in `judge`: before it appends, a leader may not have met the coordinator's note.
+            if refusal := self.transactions.judge_batch(topic.name, label):
+                return refusal
+            self.transactions.take_batch(topic.name, label, partition.end, at)
+        verdict = partition.count(label, at.position, at.time_ms)
+        self.grew(label.generation, label.partition)
         return verdict
 
     def _count_native(self, value: Value, columns: Columns) -> None:

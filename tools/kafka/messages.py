@@ -159,7 +159,7 @@ class Response(Struct):
 
 
 class ProduceRequest(Request):
-    api_key, versions = 0, (3, 11)
+    api_key, versions = 0, (3, 12)
 
     class Partition(Struct):
         index: int = 0
@@ -770,7 +770,7 @@ class AddOffsetsToTxnResponse(Response):
 
 
 class EndTxnRequest(Request):
-    api_key, versions = 26, (0, 4)
+    api_key, versions = 26, (0, 5)
 
     transactional_id: str = ""
     producer_id: int = 0
@@ -780,10 +780,12 @@ class EndTxnRequest(Request):
 
 class EndTxnResponse(Response):
     error_code: Code = Code.NONE
+    producer_id: int = -1
+    producer_epoch: int = -1
 
 
 class TxnOffsetCommitRequest(Request):
-    api_key, versions = 28, (0, 4)
+    api_key, versions = 28, (0, 5)
 
     class Partition(Struct):
         partition_index: int = 0

@@ -44,20 +44,25 @@ class Listed(NamedTuple):
     partitions: int
 
 
+def compile_regex(text: str, field: str) -> re2._Regexp:
+    """Compile the regex in a field of a request, or raise RefusedError."""
+    options = re2.Options()
+    options.max_mem, options.log_errors, options.never_capture = REGEX_BYTES_MAX, False, True
+    try:
+        return re2.compile(text, options)
+    except re2.error as error:
+        why = error.args[0].decode(errors="replace")
+        raise RefusedError(
+            Code.INVALID_REGULAR_EXPRESSION,
+            f"{field} `{text}` is not a valid regular expression: {why}.",
+        ) from None
+
+
 class _Regex:
     """A client's regex, and what is known of the names that it matches."""
 
     def __init__(self, text: str) -> None:
-        options = re2.Options()
-        options.max_mem, options.log_errors, options.never_capture = REGEX_BYTES_MAX, False, True
-        try:
-            self._compiled = re2.compile(text, options)
-        except re2.error as error:
-            why = error.args[0].decode(errors="replace")
-            raise RefusedError(
-                Code.INVALID_REGULAR_EXPRESSION,
-                f"SubscribedTopicRegex `{text}` is not a valid regular expression: {why}.",
-            ) from None
+        self._compiled = compile_regex(text, "SubscribedTopicRegex")
         self.matching: set[str] = set()
         self._topics: Mapping[str, Listed] = {}
         self._untried: list[str] = []

@@ -1,0 +1,97 @@
+"""The desk that copies committed batches into their topics' streams, for native readers.
+
+Those know nothing of transactions, and so must meet only what is committed. A partition's leader
+copies; the ledger strikes off each copy that it meets, and so the next leader knows what is left.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from corfu.batches import fit_entry
+from corfu.labels import BATCH_COPY, BatchLabel, batch_labels
+from corfu.types import State
+
+from .books import Books
+from .follower import LOG, patiently
+from .ledger import Ledger
+from .partitions import Key
+from .transactions import Pending, SkipCopies
+
+_READS_MAX = 64
+"""Entries that are read for one entry of copies. Each may have a megabyte."""
+
+
+def due_copies(
+    ledger: Ledger, fence: Callable[[int], int | None]
+) -> list[tuple[Key, int, Pending]]:
+    """Return what a gateway copies with its next entry: partition, fence and batch."""
+    due: list[tuple[Key, int, Pending]] = []
+    entries: set[int] = set()
+    size = 0
+    uncopied = ledger.transactions.uncopied
+    # The oldest first, so that a busy partition starves no other.
+    for key in sorted(uncopied, key=lambda key: next(iter(uncopied[key].values())).at):
+        held = fence(ledger.topics[key[0]].slot(key[1]))
+        if held is None:
+            continue
+        for batch in uncopied[key].values():
+            size += batch.size
+            entries.add(batch.at.offset)
+            if due and (len(entries) > _READS_MAX or not fit_entry(len(due) + 1, size)):
+                return due
+            due.append((key, held, batch))
+    return due
+
+
+class Copier:
+    """See the module."""
+
+    def __init__(self, books: Books) -> None:
+        self._books = books
+        self._has_news = asyncio.Event()
+        books.on_applied.append(self._wake)
+        books.on_slots.append(self._wake)
+
+    async def run(self) -> None:
+        """Copy, one entry at a time: what the last one did is known before the next is made."""
+        while True:
+            await self._has_news.wait()
+            self._has_news.clear()
+            await patiently(self._books.log, self._copy_all)
+
+    def _wake(self, *_: object) -> None:
+        if self._books.ledger.transactions.uncopied:
+            self._has_news.set()
+
+    async def _copy_all(self) -> None:
+        while due := due_copies(self._books.ledger, self._books.fence):
+            await self._copy(due)
+
+    async def _copy(self, due: list[tuple[Key, int, Pending]]) -> None:
+        books = self._books
+        offsets = sorted({batch.at.offset for _, _, batch in due})
+        entries = {
+            value.offset: (batch_labels(value.headers), value.records)
+            for value in await asyncio.gather(*map(books.log.entry_at, offsets))
+            if value.state is State.DATA
+        }
+        copies: list[tuple[BatchLabel, bytes]] = []
+        gone: list[tuple[Key, int]] = []
+        for key, fence, batch in due:
+            labels, records = entries.get(batch.at.offset, ((), ()))
+            index = batch.at.index
+            if index < len(records) and len(records[index]) == batch.size:
+                flags = labels[index].flags | BATCH_COPY
+                label = replace(labels[index], fence=fence, flags=flags, origin=batch.offset)
+                copies.append((label, records[index]))
+            else:
+                gone.append((key, batch.offset))
+        # Under the fences from before the reads: if another leader came between, nothing leaves.
+        await books.append(copies)
+        if gone:
+            await books.write(SkipCopies(tuple(gone)))
+            LOG.warning("%d committed batches were trimmed or lost before their copy", len(gone))
