@@ -1,4 +1,4 @@
-"""Transactions are all or nothing in every schedule, and without any of their rules they are not."""
+"""Transactions are all or nothing in every schedule, and each of their rules is needed."""
 
 from __future__ import annotations
 

@@ -164,16 +164,13 @@ class Gateway:
         self.ledger, self.on_slots = ledger, []
         self.held, self.clock = None, 0
         self.queue = []
-        self.desk = TransactionDesk(self)
+        self.desk = TransactionDesk(self, lambda: self.clock)
 
     def lead(self, clock):
         self.held = self.clock = clock
         self.ledger.fences = [clock] * SLOTS
         for callback in self.on_slots:
             callback(Journal.SLOTS, frozenset())
-
-    def now(self):
-        return self.clock
 
     def fence(self, _):
         return self.held

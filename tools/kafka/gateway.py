@@ -11,6 +11,7 @@ from . import messages as m
 from .books import Books
 from .configs import ConfigDesk, TopicDefaults
 from .connection import Connection, Connections, DismissedError
+from .copies import Copier
 from .fetching import FetchDesk
 from .follower import first_of
 from .messages import Caller, Code, RefusedError, Request, Response
@@ -18,6 +19,7 @@ from .metadata import MetadataDesk
 from .offsets import OffsetDesk
 from .producing import ProduceDesk
 from .shelf import Shelf
+from .transaction_desk import TransactionDesk
 
 Handler = Callable[[Any, Caller], Awaitable[Response]]
 """Is called in the order in which requests came; may return a future, which saves a task."""
@@ -35,6 +37,7 @@ class Gateway:
         }
         """Who answers each request, and the least role that may ask; None: before a login too."""
         self._add_records()
+        self._add_transactions()
         self._add_topics(defaults)
         self.connections = Connections(self._table, self._answer)
 
@@ -49,6 +52,19 @@ class Gateway:
             m.OffsetForLeaderEpochRequest: (offsets.end_of_epoch, Role.READER),
             m.DescribeProducersRequest: (offsets.describe_producers, Role.READER),
             m.DeleteRecordsRequest: (offsets.delete_records, Role.ADMIN),
+        }
+
+    def _add_transactions(self) -> None:
+        desk = TransactionDesk(self.books, lambda: self.connections.accepted)
+        self._work += [desk.run, Copier(self.books).run]
+        self._table |= {
+            m.InitProducerIdRequest: (desk.init_producer_id, Role.WRITER),
+            m.AddPartitionsToTxnRequest: (desk.add_partitions, Role.WRITER),
+            m.AddOffsetsToTxnRequest: (desk.add_offsets, Role.WRITER),
+            m.TxnOffsetCommitRequest: (desk.commit_offsets, Role.WRITER),
+            m.EndTxnRequest: (desk.end, Role.WRITER),
+            m.DescribeTransactionsRequest: (desk.describe, Role.READER),
+            m.ListTransactionsRequest: (desk.list_all, Role.READER),
         }
 
     def _add_topics(self, defaults: TopicDefaults) -> None:

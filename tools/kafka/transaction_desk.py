@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import math
-from collections.abc import Collection, Container, Iterable
+from collections.abc import Callable, Collection, Container, Iterable
 from contextlib import suppress
 from itertools import count
 from typing import TypeVar
@@ -79,26 +78,26 @@ class Stragglers:
     """
 
     def __init__(self) -> None:
-        self._led_since: dict[int, float] = {}
-        self._newest: dict[tuple[str, str | None], tuple[Identity, float]] = {}
+        self._led_since: dict[int, int] = {}
+        self._newest: dict[tuple[str, str | None], tuple[Identity, int]] = {}
 
-    def lead(self, slots: Iterable[int], now: float) -> None:
-        """Note that this gateway leads these slots from now on."""
-        self._led_since.update(dict.fromkeys(slots, now))
+    def lead(self, slots: Iterable[int], accepted: int) -> None:
+        """Note that this gateway leads these slots, after it has `accepted` so many connections."""
+        self._led_since.update(dict.fromkeys(slots, accepted))
 
-    def hear(self, name: str, by: Identity, opened: float, group: str | None = None) -> bool:
+    def hear(self, name: str, by: Identity, opened: int, group: str | None = None) -> bool:
         """Note a request, and tell if it may be a straggler.
 
         Args:
             name: Its transactional id.
             by: Who signed it.
-            opened: When its connection was accepted.
+            opened: The number of its connection.
             group: Whose offsets it has; these have a connection of their own.
         """
         newest = max(self._newest.get((name, group), (by, opened)), (by, opened))
         self._newest[name, group] = newest
-        led_since = self._led_since.get(slot_of_name(name if group is None else group), -math.inf)
-        return opened < led_since or (by == newest[0] and opened < newest[1])
+        led_since = self._led_since.get(slot_of_name(name if group is None else group), 0)
+        return opened <= led_since or (by == newest[0] and opened < newest[1])
 
     def keep(self, names: Container[str]) -> None:
         """Forget all other transactional ids."""
@@ -108,10 +107,11 @@ class Stragglers:
 class TransactionDesk:
     """Answers for the transactional ids whose slots this gateway leads."""
 
-    def __init__(self, books: Books) -> None:
+    def __init__(self, books: Books, accepted: Callable[[], int]) -> None:
+        """`accepted` returns the number of the newest connection."""
         self._books = books
         self._stragglers = Stragglers()
-        books.on_slots.append(lambda gained, _: self._stragglers.lead(gained, books.now()))
+        books.on_slots.append(lambda gained, _: self._stragglers.lead(gained, accepted()))
 
     async def init_producer_id(
         self, request: InitProducerIdRequest, caller: Caller

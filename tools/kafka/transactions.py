@@ -378,7 +378,7 @@ class SkipCopies(Note[None], frozen=True):
 
     batches: tuple[tuple[Key, int], ...]
 
-    def apply(self, ledger: Ledger, at: At) -> None:  # noqa: ARG002
+    def apply(self, ledger: Ledger, at: At) -> None:
         """See `Note`."""
         for key, offset in self.batches:
             ledger.transactions.copied(key, offset)
