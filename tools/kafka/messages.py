@@ -21,6 +21,8 @@ NO_ID = bytes(16)
 """In place of a topic's id."""
 NOT_ASKED = -(2**31)
 """In place of the operations that a client is allowed."""
+FEATURES = {"group.version": 1, "transaction.version": 2}
+"""Told with ApiVersions. Clients choose the version of their transactions by it."""
 
 
 class Code(enum.IntEnum):

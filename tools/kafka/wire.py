@@ -12,15 +12,21 @@ import contextlib
 import dataclasses
 import datetime
 import functools
+import io
 import struct
 import typing
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from kio.index import load_request_schema, load_response_schema
+from kio.schema.api_versions.v3 import response as api_versions
+from kio.schema.errors import ErrorCode
+from kio.serial import entity_writer
+from kio.static.primitive import i16, i32Timedelta, i64
 from msgspec import Struct
 
 from .messages import (
+    FEATURES,
     NO_ID,
     RESPONSES,
     ApiVersionsRequest,
@@ -103,8 +109,40 @@ def write_response(kind: type[Request], header: Header, response: Response) -> l
     message = _as_of(response, version)
     start = bytearray(_RESPONSE_START.size)
     buffers = _writer(kind, version, type(message))(message, start)
+    if kind is ApiVersionsRequest and version >= 3:
+        start[-1:] = _feature_tags()
     _RESPONSE_START.pack_into(start, 0, sum(map(len, buffers)) - _SIZE.size, header.correlation_id)
     return buffers
+
+
+@functools.cache
+def _feature_tags() -> bytes:
+    """Return the end of an answer to ApiVersions: the only tagged fields that are ever written."""
+    plain = api_versions.ApiVersionsResponse(
+        error_code=ErrorCode.none,
+        api_keys=(),
+        throttle_time=i32Timedelta.parse(datetime.timedelta()),
+    )
+    levels = [(name, i16(level)) for name, level in FEATURES.items()]
+    tagged = dataclasses.replace(
+        plain,
+        supported_features=tuple(
+            api_versions.SupportedFeatureKey(name=name, min_version=i16(1), max_version=level)
+            for name, level in levels
+        ),
+        finalized_features_epoch=i64(1),
+        finalized_features=tuple(
+            api_versions.FinalizedFeatureKey(
+                name=name, min_version_level=level, max_version_level=level
+            )
+            for name, level in levels
+        ),
+    )
+    without, with_tags = io.BytesIO(), io.BytesIO()
+    write = entity_writer(api_versions.ApiVersionsResponse)
+    write(without, plain)
+    write(with_tags, tagged)
+    return with_tags.getvalue()[without.tell() - 1 :]
 
 
 def write_request(request: Request, version: int, correlation_id: int, client_id: str) -> bytes:

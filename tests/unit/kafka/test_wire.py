@@ -144,6 +144,14 @@ def test_refusal_of_each_version_carries_the_code(kind):
                 assert "policy_violation" in repr(answered(kind, version, refusal))
 
 
+@pytest.mark.parametrize("version", [3, 4])
+def test_api_versions_tell_the_features(version):
+    told = answered(m.ApiVersionsRequest, version, m.ApiVersionsResponse())
+    assert {each.name: each.max_version_level for each in told.finalized_features} == m.FEATURES
+    assert {each.name: each.max_version for each in told.supported_features} == m.FEATURES
+    assert told.finalized_features_epoch >= 0
+
+
 def test_refusal_names_each_partition():
     topic = m.FetchRequest.Topic("t", [m.FetchRequest.Partition(3)])
     code = Code.TOPIC_AUTHORIZATION_FAILED
