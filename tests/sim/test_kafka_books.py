@@ -5,15 +5,25 @@ import random
 
 import pytest
 
-from corfu.errors import UsageError
-from corfu.labels import SLOTS, BatchLabel
+from corfu.client.chain_reader import Value
+from corfu.entry import encode_entry
+from corfu.errors import AppendUnknownError, UsageError
+from corfu.labels import SLOTS, BatchLabel, Label, encode_headers
+from corfu.messages import KeyHash, Shape
+from corfu.sequencer.settings import SequencerSettings
 from corfu.tools.kafka.books import Books, BooksSettings, FencedError
+from corfu.tools.kafka.follower import Follower
 from corfu.tools.kafka.ledger import TopicConfigured
 from corfu.tools.kafka.messages import Code, RefusedError
+from corfu.tools.kafka.notes import NewerFormatError, encode_note
 from corfu.tools.kafka.topics import configure_topic, delete_topic, find_topics, make_topic
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World
+from corfu.types import State
 
+OPTIONS = Options(
+    replicas=1, units_per_chain=1, spares=0, sequencer=SequencerSettings(sample_s=0.5)
+)
 SETTINGS = BooksSettings(floor_step=1000, part_bytes=2000, chores_s=2.0, look_s=0.5)
 
 
@@ -91,11 +101,22 @@ async def agree(*processes):
     assert len({each.books.ledger.pack() for each in processes}) == 1
 
 
+def lose(process, offset):
+    """Let an offset be LOST for a gateway that has yet to read it."""
+    heads = process.log.heads
+
+    async def without(*args, **more):
+        async for values in heads(*args, **more):
+            yield [Value(offset, State.LOST) if each.offset == offset else each for each in values]
+
+    process.log.heads = without
+
+
 def simulated(steps):
     """Make a test of what is done with a log, and a gateway whose topic "t" has 7 records."""
 
     def test():
-        world = World(7, Options(replicas=1, chains=2, units_per_chain=1, spares=0))
+        world = World(7, OPTIONS)
 
         async def main():
             async with asyncio.timeout(200):
@@ -206,3 +227,152 @@ async def test_native_streams_are_topics_until_deleted_and_begin_anew_when_made(
     new = await make_topic(a.books, "n", 2, {})
     assert a.ends("n") == [0, 0]
     assert [a.books.ledger.topic_by_id(each.id) for each in (old, new)] == [None, new]
+
+
+@simulated
+async def test_entry_lost_after_one_gateway_counted_it_changes_no_offset(world, log, a):
+    b = Process(world, "b")
+    lose(b, a.books.ledger.at - 1)
+    a.freeze()
+    await asyncio.sleep(1.5)
+    a.wake()
+    await b.leads(512)
+    await agree(a, b)
+    assert (b.books.ledger.era, b.ends()) == (2, [7])
+
+
+@simulated
+async def test_entry_lost_with_all_who_counted_it_moves_later_ones_above_the_floor(world, log, a):
+    lost = a.books.ledger.at - 1
+    assert await a.produce(3) == 7
+    a.kill()
+    b, c = Process(world, "b"), Process(world, "c")
+    lose(b, lost)
+    lose(c, lost)
+    await b.leads(512)
+    await c.leads(512)
+    await agree(b, c)
+    assert (b.books.ledger.era, b.ends()) == (2, [SETTINGS.floor_step + 3])
+    assert b.books.ledger.topic("t").configs == {"a": "b"}
+
+
+@simulated
+async def test_trim_ahead_of_all_gateways_keeps_what_the_furthest_knew(world, log, a):
+    b = await start(world, "b", 512)
+    b.freeze()
+    await configure_topic(a.books, a.books.ledger.topic("t"), {"a": "c"})
+    a.freeze()
+    await log.trim((await log.stream("t").append(b"unseen")).offset + 1)
+    b.wake()
+    await asyncio.sleep(1)
+    a.wake()
+    await agree(a, b)
+    assert (b.ends(), b.books.ledger.topic("t").configs) == ([SETTINGS.floor_step], {"a": "c"})
+
+
+@simulated
+async def test_checkpoint_torn_by_a_crash_is_not_read(world, log, a):
+    await configure_topic(a.books, a.books.ledger.topic("t"), {"c": "d" * 20_000})
+    before, anchor = a.books.ledger.at, a.books._keeper.checkpoints.anchor
+    await a.books._keeper.reached(before + 3)
+    a.kill()
+    b = await start(world, "b")
+    assert b.books._keeper.checkpoints.anchor == anchor
+    assert (b.ends(), len(b.books.ledger.topic("t").configs)) == ([7], 2)
+
+
+@simulated
+async def test_idle_gateway_appends_only_what_keeps_it_ahead_of_retention(world, log, a):
+    await asyncio.sleep(3)
+    tail = await log.tail()
+    await asyncio.sleep(5)
+    assert await log.tail() == tail
+    await log.directory.set_retention(16, 0, log.endpoint.now() + 5)
+    while a.books.trim_mark <= tail:
+        await asyncio.sleep(0.1)
+        assert world.states()[0].trim_mark <= a.books._keeper.checkpoints.anchor.at
+    a.kill()
+    b = await start(world, "b")
+    assert (b.books.ledger.era, b.ends()) == (1, [7])
+
+
+@simulated
+async def test_append_of_unknown_fate_counts_once_whether_it_landed_or_not(world, log, a):
+    append, held = a.log.append_entry, []
+
+    def fail_once(lands):
+        async def unknown(entry, **more):
+            a.log.append_entry = append
+            held.append(entry)
+            if lands:
+                await append(entry, **more)
+            raise AppendUnknownError("no answer")
+
+        a.log.append_entry = unknown
+
+    generation = a.books.ledger.topic("t").generation
+    for offset, lands in enumerate((True, False), 7):
+        fail_once(lands)
+        assert await a.produce(1) == offset
+        fail_once(lands)
+        assert await a.books.write(TopicConfigured(generation, {"a": "old"}, False))
+    await a.books.write(TopicConfigured(generation, {"a": "new"}, False))
+    await log.append_entry(held[-1])
+    await a.books.catch_up()
+    assert (a.ends(), a.books.ledger.topic("t").configs) == ([9], {"a": "new"})
+
+
+@simulated
+async def test_malformed_entries_are_skipped_and_a_newer_note_stops_the_gateway(world, log, a):
+    notes = encode_headers([Label(a.books.ledger.streams.notes)])
+    native = encode_headers([Label(a.books.ledger.topic("t").stream)])
+    note = encode_note(TopicConfigured(1, {}, False))
+    for entry in (
+        encode_entry([b"x"], 0, b"\x01nonsense"),
+        encode_entry([b"x", b"y"], 0, native),
+        encode_entry([note[:-1]], 0, notes),
+        encode_entry([note], 0, notes)[:-1],
+    ):
+        await log.append_entry(entry)
+    assert await a.produce(1) == 7
+    await log.append_entry(encode_entry([note[:2] + b"\xff" + note[3:]], 0, notes))
+    with pytest.raises(NewerFormatError, match="upgrade"):
+        await a.task
+
+
+@simulated
+async def test_compacted_topics_and_retention_shut_each_other_out(world, log, a):
+    compact, deadline = {"cleanup.policy": "compact"}, log.endpoint.now() + 60
+    topic = await make_topic(a.books, "c", 1, compact)
+    with pytest.raises(UsageError, match="compact"):
+        await log.directory.set_retention(600, 0, deadline)
+    await delete_topic(a.books, topic)
+    # What a gateway leaves that dies before its note.
+    left = Shape(9, KeyHash.CRC32, True, a.books.ledger.at)
+    await log.directory.shape_streams({"t": left, "never": left}, deadline)
+    await asyncio.sleep(3 * SETTINGS.chores_s + 1)
+    await log.directory.set_retention(600, 0, deadline)
+    assert (list(a.books.ledger.names), a.log.directory.shapes["t"].partitions) == (["t"], 1)
+    with pytest.raises(RefusedError) as refused:
+        await configure_topic(a.books, a.books.ledger.topic("t"), compact)
+    assert refused.value.code is Code.POLICY_VIOLATION
+
+
+@simulated
+async def test_topic_made_at_two_gateways_at_once_has_the_shape_of_the_first(world, log, a):
+    b = await start(world, "b", 512)
+    both = make_topic(a.books, "n", 2, {}), make_topic(b.books, "n", 3, {})
+    ends = await asyncio.gather(*both, return_exceptions=True)
+    (made,) = [each for each in ends if not isinstance(each, RefusedError)]
+    await log.directory.streams(log.endpoint.now() + 5)
+    assert log.directory.shapes["n"].partitions == len(made.partitions)
+
+
+@simulated
+async def test_follower_that_only_reads_has_the_ledger_also_after_a_trim(world, log, a):
+    await log.trim(await log.tail())
+    follower = Follower(log)
+    following = asyncio.create_task(follower.run())
+    await follower.catch_up()
+    assert follower.ledger.topics == a.books.ledger.topics
+    following.cancel()

@@ -402,7 +402,7 @@ class Books:
             if found.label and watched_s - found.silent_ms / 1e3 > _HEARD_SINCE_S:
                 raise UsageError(
                     f"another gateway runs as node {old.id}, at {old.host}:{old.port}: "
-                    "give each one its own --advertise and --node-id"
+                    "give each one its own --advertise and --node"
                 )
             await self.log.endpoint.sleep(LOOK_S)
 
