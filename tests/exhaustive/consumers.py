@@ -132,7 +132,7 @@ class Coordinator:
         tell(Code.NONE, answer.member_epoch, given)
 
     def _join(self, ask, tell):
-        member = Member(ask.member, ask.instance, "", "", 1000, 1000, (("p", _subscription(ask)),))
+        member = Member(ask.member, ask.instance, "", "", 1000, 6000, (("p", _subscription(ask)),))
         self.group.join(
             Join(member, CONSUMER, new=ask.epoch == JOINS, version=3),
             lambda told: tell(told.error_code, told.generation_id, None, _plan(told.members)),

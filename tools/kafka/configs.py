@@ -1,4 +1,4 @@
-"""The configs of topics and gateways, and the desk that describes and alters them.
+"""The configs of topics, groups and gateways, and the desk that describes and alters them.
 
 A topic takes every config that Kafka knows, because programs set them unasked. Most are about a
 broker's files and do nothing here; each says so in its documentation.
@@ -22,6 +22,7 @@ from corfu.messages import KeyHash, Retention
 
 from .books import Books
 from .connection import CONNECTIONS_MAX, HELD_BYTES_MAX, REQUEST_BYTES_MAX
+from .groups import CONFIGS, GroupConfigured
 from .ledger import Topic
 from .messages import (
     AlterConfigsRequest,
@@ -73,6 +74,7 @@ class _Source(enum.IntEnum):
     TOPIC = 1
     STATIC = 4
     DEFAULT = 5
+    GROUP = 8
 
 
 class _Operation(enum.IntEnum):
@@ -103,8 +105,14 @@ class _Key(Struct, frozen=True):
     at_broker: str = ""
     """The name of its default among a broker's configs, where programs look for that."""
     effect: str = "Taken, but it has no effect in this log."
+    most: int | None = None
+    """None: what its type holds."""
 
 
+_GROUP_KEYS = {
+    name: _Key(_Type.INT, default, allowed[0], most=allowed[-1])
+    for name, (default, allowed) in CONFIGS.items()
+}
 _SWITCH = _Key(_Type.BOOLEAN, "false", choices=("true", "false"))
 _RETENTION = "The whole log's, whatever a topic asks for: see corfu retention."
 _TOPIC_KEYS = {
@@ -272,8 +280,9 @@ def _checked(keys: Mapping[str, _Key], name: str, value: str | None) -> str:
             number = float(value) if key.type is _Type.DOUBLE else int(value)
         except ValueError:
             number = math.nan
-        if not key.least <= number <= _MOST[key.type]:
-            text = f"{name} must be a number from {key.least} to {_MOST[key.type]}, not {value!r}"
+        most = key.most or _MOST[key.type]
+        if not key.least <= number <= most:
+            text = f"{name} must be a number from {key.least} to {most}, not {value!r}"
             raise RefusedError(Code.INVALID_CONFIG, text)
         return str(number)
     value = value.lower() if key.type is _Type.BOOLEAN else value
@@ -341,6 +350,8 @@ class ConfigDesk:
                 check_name(name)
                 topic = existing(self._books, name)
                 return described(topic.configs, topic.hash, retention)
+            case Resource.GROUP:
+                return self._group_configs(name)
             case Resource.BROKER if name == str(self._books.node):
                 return self._own_configs(retention)
             case Resource.BROKER if name:
@@ -350,6 +361,13 @@ class ConfigDesk:
                 return []
             case _:
                 raise RefusedError(Code.INVALID_REQUEST, f"unknown type of resource: {kind}")
+
+    def _group_configs(self, group: str) -> list[Config]:
+        groups, told = self._books.ledger.groups, []
+        for name in CONFIGS:
+            source = _Source.GROUP if name in groups.configs.get(group, ()) else _Source.DEFAULT
+            told.append(Config(name, str(groups.config(group, name)), False, source, (), _Type.INT))
+        return told
 
     def _own_configs(self, retention: Retention) -> list[Config]:
         own = {
@@ -386,6 +404,7 @@ class ConfigDesk:
         found = [
             *(told(topic.name, Resource.TOPIC) for topic in ledger.topics.values()),
             *(told(str(node.id), Resource.BROKER) for node in ledger.living()),
+            *(told(group, Resource.GROUP) for group in ledger.groups.configs),
         ]
         return ListConfigResourcesResponse(
             config_resources=[each for each in found if each.resource_type in kinds]
@@ -436,6 +455,14 @@ class ConfigDesk:
     async def _alter(
         self, kind: int, name: str, changes: Sequence[Change], *, dry: bool, replace: bool
     ) -> None:
+        if kind == Resource.GROUP and name:
+            numbers: dict[str, int | None] = dict.fromkeys(CONFIGS if replace else ())
+            for each in changes:
+                value = _changed(_GROUP_KEYS, {}, each)
+                numbers[each.name] = None if value is None else int(value)
+            if not dry:
+                await self._books.write(GroupConfigured(name, numbers))
+            return
         if kind != Resource.TOPIC:
             text = "these configs cannot be altered; a gateway's are the options it is started with"
             raise RefusedError(Code.INVALID_REQUEST, text)

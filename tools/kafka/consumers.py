@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from .assignors import ASSIGNORS, assign
 from .classic import Classic, Join, Rules, TellJoined, TellSynced, check_sync, synced
-from .groups import CONSUMER, Member, Phase, Roster
+from .groups import CONSUMER, SESSIONS_MS, Member, Phase, Roster
 from .messages import (
     Code,
     ConsumerGroupHeartbeatRequest,
@@ -316,6 +316,8 @@ class LiveGroup:
 
     def join(self, join: Join, tell: TellJoined, now: float) -> None:
         """Take a JoinGroup; `tell` is called once, maybe much later."""
+        if join.member.session_ms not in SESSIONS_MS:
+            raise RefusedError(Code.INVALID_SESSION_TIMEOUT)
         roster = self.rules.roster
         if not roster.classic and not roster.members:
             self.rules = Classic(replace(roster, phase=Phase.EMPTY), now)

@@ -11,9 +11,11 @@ from . import messages as m
 from .books import Books
 from .configs import ConfigDesk, TopicDefaults
 from .connection import Connection, Connections, DismissedError
+from .coordinator import Coordinator
 from .copies import Copier
 from .fetching import FetchDesk
 from .follower import first_of
+from .group_admin import GroupAdmin
 from .messages import Caller, Code, RefusedError, Request, Response
 from .metadata import MetadataDesk
 from .offsets import OffsetDesk
@@ -36,13 +38,14 @@ class Gateway:
             m.ApiVersionsRequest: (self._api_versions, None)
         }
         """Who answers each request, and the least role that may ask; None: before a login too."""
-        self._add_records()
+        shelf = Shelf(books)
+        self._add_records(shelf)
+        self._add_groups(shelf)
         self._add_transactions()
         self._add_topics(defaults)
         self.connections = Connections(self._table, self._answer)
 
-    def _add_records(self) -> None:
-        shelf = Shelf(self.books)
+    def _add_records(self, shelf: Shelf) -> None:
         producing, offsets = ProduceDesk(self.books, shelf), OffsetDesk(self.books, shelf)
         self._work += [shelf.run, producing.run]
         self._table |= {
@@ -65,6 +68,25 @@ class Gateway:
             m.EndTxnRequest: (desk.end, Role.WRITER),
             m.DescribeTransactionsRequest: (desk.describe, Role.READER),
             m.ListTransactionsRequest: (desk.list_all, Role.READER),
+        }
+
+    def _add_groups(self, shelf: Shelf) -> None:
+        desk = Coordinator(self.books)
+        admin = GroupAdmin(self.books, desk, shelf)
+        self._work += [desk.run, admin.run]
+        self._table |= {
+            m.JoinGroupRequest: (desk.join, Role.READER),
+            m.SyncGroupRequest: (desk.sync, Role.READER),
+            m.HeartbeatRequest: (desk.heartbeat, Role.READER),
+            m.LeaveGroupRequest: (desk.leave, Role.READER),
+            m.ConsumerGroupHeartbeatRequest: (desk.beat, Role.READER),
+            m.OffsetCommitRequest: (desk.commit, Role.READER),
+            m.OffsetFetchRequest: (desk.committed, Role.READER),
+            m.ListGroupsRequest: (admin.list_groups, Role.READER),
+            m.DescribeGroupsRequest: (admin.describe, Role.READER),
+            m.ConsumerGroupDescribeRequest: (admin.describe_consumers, Role.READER),
+            m.DeleteGroupsRequest: (admin.delete, Role.ADMIN),
+            m.OffsetDeleteRequest: (admin.uncommit, Role.ADMIN),
         }
 
     def _add_topics(self, defaults: TopicDefaults) -> None:
