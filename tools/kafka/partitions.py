@@ -136,8 +136,9 @@ def recounted(page: Page, found: Sequence[Leaf]) -> list[Leaf]:
     gone = [n for n, each in enumerate(found) if isinstance(each, Gap)]
     there = _numbered([each for each in found if not isinstance(each, Gap)], page.offset)
     if page.note is not None or not gone:
-        # A batch may have been refused, and markers stand nowhere: then the sums differ.
-        return there if there and page_of(there, page.note) == page else whole
+        # A batch may have been refused, and markers stand nowhere: then the sums differ. With an
+        # entry gone as well they could agree by chance.
+        return there if there and not gone and page_of(there, page.note) == page else whole
     before, behind = there[: gone[0]], found[gone[-1] + 1 :]
     offset = before[-1].end if before else page.offset
     end = page.end - sum([each.end for each in behind])

@@ -51,6 +51,7 @@ from .partitions import (
 )
 
 SHELF_BYTES = 128 << 20
+"""Far more than a request reads ahead: else that would drive out what it waits for."""
 
 _ROUND_BYTES = 8 << 20
 """One call of `load` begins no further read once it has brought so much."""
@@ -354,7 +355,9 @@ class Shelf:
     async def _read(self, needs: list[Need], round_: _Round) -> None:
         (led, piece), log = needs[0], self._books.log
         if isinstance(piece, Page):
-            self.keep_page(led.key, piece, await self._pieces_of(led, piece))
+            pieces = await self._pieces_of(led, piece)
+            round_.room -= _PIECE_BYTES * len(pieces)
+            self.keep_page(led.key, piece, pieces)
             return
         left = {each.at for _, each in needs}
         if len(needs) > 1:
@@ -373,7 +376,7 @@ class Shelf:
             self._keep_read(await log.entry_at(piece.at, timeout=_PATIENCE_S), round_)
 
     def _keep_read(self, value: Value, round_: _Round) -> None:
-        round_.room -= value.size
+        round_.room -= cost_of(value)
         self._keep(value.offset, _Entry(cost_of(value), value))
 
     async def _pieces_of(self, led: Led, page: Page) -> Sequence[Piece]:

@@ -1,0 +1,466 @@
+"""Produce, Fetch and the requests about offsets, at whole gateways in virtual time."""
+
+import asyncio
+import random
+from contextlib import aclosing
+
+import pytest
+from aiokafka.record.memory_records import MemoryRecords
+from msgspec.structs import replace
+
+from corfu.batches import BATCH_BYTES_MAX, Codec, make_batch
+from corfu.client.chain_reader import Value
+from corfu.compression import Compression
+from corfu.labels import partition_of, slot_of
+from corfu.tools.kafka import messages as m
+from corfu.tools.kafka import fetching, partitions, shelf
+from corfu.tools.kafka.books import BooksSettings
+from corfu.tools.kafka.messages import Code
+from corfu.tools.kafka.offsets import EARLIEST, LATEST, NEWEST_TIME
+from corfu.types import State
+from tests.sim.gateways import OPTIONS, played
+
+PAGED = BooksSettings(page_pieces=3)
+
+
+def batch(*values, times=None, **more):
+    times = times or [0] * len(values)
+    rows = [(None, b"%a" % value, (), ms) for value, ms in zip(values, times, strict=True)]
+    return make_batch(rows, **more)
+
+
+def numbered(sequence, **more):
+    return batch(sequence, **{"producer": 7, "epoch": 0, "sequence": sequence} | more)
+
+
+def producing(records, partition=0, acks=-1):
+    part = m.ProduceRequest.Partition(partition, memoryview(records))
+    return m.ProduceRequest(acks=acks, topic_data=[m.ProduceRequest.Topic("t", [part])])
+
+
+def verdict(response):
+    (answer,) = response.responses[0].partition_responses
+    return answer.error_code.name if answer.error_code else answer.base_offset
+
+
+async def produce(asker, *batches, partition=0):
+    return [verdict(await asker.ask(producing(each, partition))) for each in batches]
+
+
+async def fetch_all(asker, offsets, room=1 << 20, **more):
+    parts = [
+        m.FetchRequest.Partition(number, fetch_offset=offset, partition_max_bytes=room)
+        for number, offset in offsets.items()
+    ]
+    request = m.FetchRequest(topics=[m.FetchRequest.Topic("t", parts)], **{"min_bytes": 1} | more)
+    return (await asker.ask(request)).responses[0].partitions
+
+
+async def fetch(asker, offset, partition=0, **more):
+    return (await fetch_all(asker, {partition: offset}, **more))[0]
+
+
+def batches_in(answer):
+    """Open an answer with a client's own code."""
+    assert answer.error_code == Code.NONE
+    found = list(iter(MemoryRecords(b"".join(answer.records)).next_batch, None))
+    assert all(each.validate_crc() for each in found)
+    return found
+
+
+def offsets_in(answer):
+    return [record.offset for each in batches_in(answer) for record in each]
+
+
+async def consume(asker, offset=0, partition=0, **more):
+    records = []
+    while found := batches_in(answer := await fetch(asker, offset, partition, **more)):
+        records += [record for each in found for record in each if record.offset >= offset]
+        offset = found[-1].next_offset
+    assert offset == answer.high_watermark
+    return records
+
+
+async def numbers(asker, offset=0, **more):
+    """Consume a partition in which each record holds its own offset."""
+    records = await consume(asker, offset, **more)
+    assert [int(each.value) for each in records] == [each.offset for each in records]
+    return [each.offset for each in records]
+
+
+async def listed(asker, time_ms, partition=0, version=None, **more):
+    part = m.ListOffsetsRequest.Partition(partition, timestamp=time_ms)
+    request = m.ListOffsetsRequest(topics=[m.ListOffsetsRequest.Topic("t", [part])], **more)
+    (answer,) = (await asker.ask(request, version)).topics[0].partitions
+    return answer.error_code.name if answer.error_code else (answer.offset, answer.timestamp)
+
+
+async def delete(asker, offset):
+    topic = m.DeleteRecordsRequest.Topic("t", [m.DeleteRecordsRequest.Partition(0, offset)])
+    (answer,) = (await asker.ask(m.DeleteRecordsRequest([topic]))).topics[0].partitions
+    return answer.error_code.name if answer.error_code else answer.low_watermark
+
+
+def books_of(scene):
+    return scene.gateways[0].gateway.books
+
+
+def pieces_of(scene):
+    return books_of(scene).ledger.topic("t").partitions[0].pieces()
+
+
+async def restart(scene, meanwhile=None):
+    """Have a gateway with nothing in memory."""
+    scene.gateways[0].stop()
+    await asyncio.sleep(1)
+    if meanwhile is not None:
+        await meanwhile
+    scene.gateways[0].start()
+    await scene.settled()
+
+
+def lose(scene, *offsets):
+    """Let the gateway's log tell that these entries are lost."""
+    log = books_of(scene).log
+    entry_at, heads = log.entry_at, log.heads
+
+    def told(value):
+        return Value(value.offset, State.LOST) if value.offset in offsets else value
+
+    async def one(*given, **more):
+        return told(await entry_at(*given, **more))
+
+    async def many(*given, **more):
+        async with aclosing(heads(*given, **more)) as scan:
+            async for values in scan:
+                yield list(map(told, values))
+
+    log.entry_at, log.heads = one, many
+
+
+async def natively(scene):
+    return [record async for record in (await scene.log()).stream("t").scan()]
+
+
+# Produce.
+
+
+@pytest.mark.parametrize("acks", [0, 1, -1])
+@played(chains=2, settings=PAGED)
+async def test_pipelined_batches_keep_their_order_and_share_entries(scene, acks):
+    await scene.create("t", 2)
+    line, asked = scene.gateways[0].connect(), []
+    for n in range(80):
+        asked.append(line.ask(producing(batch(n // 2), n % 2, acks)))
+        await asyncio.sleep(0.0001)
+    if acks:
+        assert list(map(verdict, await asyncio.gather(*asked))) == [n // 2 for n in range(80)]
+    line.close()
+    await asyncio.sleep(1)
+    assert await numbers(scene) == await numbers(scene, partition=1) == list(range(40))
+    assert 2 < len({record.position.offset for record in await natively(scene)}) < 40
+
+
+@played()
+async def test_request_that_waits_for_a_fresh_ledger_is_not_overtaken(scene):
+    await scene.create("t")
+    line, first = scene.gateways[0].connect(), producing(batch(0))
+    first.topic_data.append(replace(first.topic_data[0], name="none"))
+    answers = await asyncio.gather(*map(line.ask, [first, producing(batch(1))]))
+    assert list(map(verdict, answers)) == [0, 1]
+    (unknown,) = answers[0].responses[1].partition_responses
+    assert unknown.error_code == Code.UNKNOWN_TOPIC_OR_PARTITION
+
+
+@played()
+async def test_repeated_and_refused_batches_never_reach_native_readers(scene):
+    await scene.create("t")
+    line = scene.gateways[0].connect()
+    asked = [line.ask(producing(numbered(n))) for n in (0, 1, 0, 1, 3, 2, 2)]
+    told = list(map(verdict, await asyncio.gather(*asked)))
+    assert told == [0, 1, 0, 1, "OUT_OF_ORDER_SEQUENCE_NUMBER", 2, 2]
+    assert [record.data for record in await natively(scene)] == [b"0", b"1", b"2"]
+    request = m.DescribeProducersRequest([m.DescribeProducersRequest.Topic("t", [0])])
+    (producer,) = (await line.ask(request)).topics[0].partitions[0].active_producers
+    assert (producer.producer_id, producer.last_sequence) == (7, 2)
+
+
+@played(gateways=2)
+async def test_next_leader_knows_repeats_and_deposed_one_ends_no_producer(scene):
+    await scene.create("t")
+    old = await scene.leader("t")
+    (new,) = [host.connect() for host in scene.gateways if host is not old]
+    line = old.connect()
+    assert await produce(new, numbered(0)) == ["NOT_LEADER_OR_FOLLOWER"]
+    assert await produce(line, numbered(0)) == [0]
+    old.pause()
+    await scene.settled()
+    assert await produce(new, numbered(0), numbered(1)) == [0, 1]
+    late = asyncio.gather(produce(line, numbered(2)), fetch(old.connect(), 2))
+    await asyncio.sleep(0.01)
+    old.resume()
+    (produced,), fetched = await late
+    assert produced == fetched.error_code.name == "NOT_LEADER_OR_FOLLOWER"
+
+
+@played(unit_journal_bytes=4 << 20, datagram_bytes_max=60_000)
+async def test_largest_batches_pass_one_entry_each(scene):
+    await scene.create("t", configs={"max.message.bytes": "5000000"})
+    fits, over = (make_batch([(None, bytes(BATCH_BYTES_MAX - n), (), 0)]) for n in (72, 71))
+    assert len(fits) == BATCH_BYTES_MAX
+    line = scene.gateways[0].connect()
+    answers = await asyncio.gather(*[line.ask(producing(each)) for each in (fits, over, fits)])
+    assert list(map(verdict, answers)) == [0, "MESSAGE_TOO_LARGE", 1]
+    assert [len(each.value) for each in await consume(scene)] == [BATCH_BYTES_MAX - 72] * 2
+
+
+@played()
+async def test_batch_against_the_rules_is_refused_with_kafkas_code(scene):
+    await scene.create("t", configs={"max.message.bytes": "200", "cleanup.policy": "compact"})
+    keyed = (b"k", b"", (), 0)
+    for request, version, code, indexes in [
+        (producing(batch("x" * 200)), 9, "MESSAGE_TOO_LARGE", []),
+        (producing(batch(1)[:-2] + b"2\0"), 9, "CORRUPT_MESSAGE", []),
+        (producing(b""), 9, "INVALID_RECORD", []),
+        (producing(make_batch([keyed, (None, b"", (), 0)])), 9, "INVALID_RECORD", [1]),
+        (producing(make_batch([(b"k", b"", (), 2**50), keyed])), 9, "INVALID_TIMESTAMP", [0]),
+        (producing(make_batch([keyed], is_transactional=True)), 9, "INVALID_RECORD", []),
+        (producing(make_batch([keyed], codec=Codec.ZSTD)), 6, "UNSUPPORTED_COMPRESSION_TYPE", []),
+        (producing(make_batch([keyed]), acks=2), 9, "INVALID_REQUIRED_ACKS", []),
+        (producing(make_batch([keyed]), partition=-1), 9, "UNKNOWN_TOPIC_OR_PARTITION", []),
+    ]:
+        (answer,) = (await scene.ask(request, version)).responses[0].partition_responses
+        assert answer.error_code.name == code
+        assert [each.batch_index for each in answer.record_errors] == indexes
+    assert await natively(scene) == []
+    assert await delete(scene, 0) == "POLICY_VIOLATION"
+
+
+# Fetch.
+
+
+@played()
+async def test_fetch_gives_whole_batches_and_only_the_first_above_a_limit(scene):
+    await scene.create("t", 2)
+    for partition in (0, 1):
+        await produce(scene, batch(0, 1), batch(2, 3), batch(4, 5), partition=partition)
+    size = len(batch(0, 1))
+    for limits, expected in [
+        ({}, [[2, 3, 4, 5], [0, 1, 2, 3, 4, 5]]),
+        ({"room": 1}, [[2, 3], []]),
+        ({"room": 2 * size - 1}, [[2, 3], [0, 1]]),
+        ({"max_bytes": 3 * size}, [[2, 3, 4, 5], [0, 1]]),
+        ({"max_bytes": 0}, [[2, 3], []]),
+    ]:
+        assert list(map(offsets_in, await fetch_all(scene, {0: 3, 1: 0}, **limits))) == expected
+    answers = await fetch_all(scene, {0: 7, 1: -1, 2: 0}, max_wait_ms=10**9)
+    codes = [each.error_code for each in answers]
+    assert codes == [*[Code.OFFSET_OUT_OF_RANGE] * 2, Code.UNKNOWN_TOPIC_OR_PARTITION]
+
+
+@played()
+async def test_fetch_waits_for_enough_bytes_or_its_time(scene):
+    await scene.create("t")
+    began = scene.loop.now
+    waiting = [
+        asyncio.create_task(fetch(scene, 0, max_wait_ms=3000, min_bytes=n)) for n in (1, 100, 999)
+    ]
+    for n in range(2):
+        await asyncio.sleep(1)
+        await produce(scene, batch(n))
+        assert offsets_in(await waiting[n]) == list(range(n + 1))
+        assert scene.loop.now - began == pytest.approx(n + 1, abs=0.1)
+    assert offsets_in(await waiting[2]) == [0, 1]
+    assert scene.loop.now - began == pytest.approx(3, abs=0.01)
+
+
+@pytest.mark.parametrize("stops", [False, True])
+@played()
+async def test_waiting_fetch_ends_with_its_topic_or_leader(scene, stops):
+    await scene.create("t")
+    waiting = asyncio.create_task(fetch(scene, 0, max_wait_ms=10**9))
+    await asyncio.sleep(1)
+    if stops:
+        scene.gateways[0].stop()
+    else:
+        await scene.ask(m.DeleteTopicsRequest([m.DeleteTopicsRequest.Topic(name="t")]))
+    assert (await waiting).error_code == Code.NOT_LEADER_OR_FOLLOWER
+
+
+@pytest.mark.parametrize("shelf_bytes", [shelf.SHELF_BYTES, 12_000])
+@played(chains=2, settings=PAGED)
+async def test_old_records_are_found_from_any_offset(scene, shelf_bytes, monkeypatch):
+    monkeypatch.setattr(shelf, "SHELF_BYTES", shelf_bytes)
+    monkeypatch.setattr(shelf, "_ROUND_BYTES", shelf_bytes // 16)
+    monkeypatch.setattr(fetching, "_AHEAD_PIECES", shelf_bytes // 3000)
+    await scene.create("t")
+    await produce(scene, *[batch(2 * n, 2 * n + 1, codec=Codec(n % 5)) for n in range(40)])
+    await restart(scene)
+    assert len(pieces_of(scene)) < 9
+    for offset in (79, 41, 0):
+        assert await numbers(scene, offset, room=300) == list(range(offset, 80))
+
+
+@played()
+async def test_records_behind_a_fetch_are_read_ahead(scene):
+    await scene.create("t")
+    await produce(scene, *[batch("x" * 20_000)] * 4)
+    await restart(scene)
+    assert offsets_in(await fetch(scene, 0, room=1)) == [0]
+    await asyncio.sleep(0.1)
+    scene.units[0].pause()
+    assert offsets_in(await fetch(scene, 1)) == [1, 2, 3]
+
+
+@played()
+async def test_units_out_of_reach_make_a_consumer_try_again(scene):
+    await scene.create("t")
+    await produce(scene, batch(0))
+    await restart(scene)
+    scene.units[0].pause()
+    assert (await fetch(scene, 0)).error_code == Code.KAFKA_STORAGE_ERROR
+    scene.units[0].resume()
+    await scene.settled()
+    assert await numbers(scene) == [0]
+
+
+@played(client=replace(OPTIONS.client, compression=Compression("zstd")))
+async def test_compressed_native_entry_of_several_streams_is_packed_by_partition(scene):
+    log = await scene.log()
+    rows = [
+        (b"%d" % n, None if n % 3 else b"x" * n, [("h", None), ("h", b"")], 1000 * (n - 2))
+        for n in range(90)
+    ]
+    records = [
+        log.stream(name).record(data, key=key, headers=headers, time=ms / 1000)
+        for key, data, headers, ms in rows
+        for name in ("t", "other")
+    ]
+    assert len({each.offset for each in await log.append_many(records)}) == 1
+    await scene.leader("t")
+    for number in range(4):
+        own = [row for row in rows if partition_of(slot_of(row[0]), 4) == number]
+        got = await consume(scene, partition=number)
+        assert [
+            (each.offset, each.key, each.value, each.headers, each.timestamp) for each in got
+        ] == [(n, *row[:3], max(-1, row[3])) for n, row in enumerate(own)]
+        assert await listed(scene, NEWEST_TIME, number) == (len(own) - 1, own[-1][3])
+
+
+@played()
+async def test_native_records_from_a_time_without_gateways_keep_offsets_through_a_trim(
+    scene, monkeypatch
+):
+    monkeypatch.setattr(partitions, "PAGE_PIECES_MAX", 8)
+    await scene.create("t")
+    log, places = await scene.log(), []
+
+    async def append():
+        places.extend([await log.stream("t").append(b"%d" % n) for n in range(17)])
+
+    await restart(scene, append())
+    assert len(pieces_of(scene)) == 3
+    await log.trim(places[3].offset)
+    assert await listed(scene, EARLIEST) == (3, -1)
+    assert await numbers(scene, 3) == list(range(3, 17))
+
+
+@played(settings=PAGED)
+async def test_lost_entries_are_skipped_and_a_lost_index_note_costs_nothing(scene, caplog):
+    await scene.create("t")
+    await produce(scene, *map(batch, range(22)))
+    places = [record.position.offset for record in await natively(scene)]
+    await restart(scene)
+    lose(scene, pieces_of(scene)[0].note.offset, places[19], places[21])
+    assert await numbers(scene, room=1) == [*range(19), 20]
+    assert "consumers skip lost offsets 19 to 19 in partition 0 of t" in caplog.text
+
+
+@played(settings=PAGED)
+async def test_abort_far_behind_its_records_is_listed_and_never_guessed(scene):
+    await scene.create("t")
+    request = m.InitProducerIdRequest(transactional_id="x", transaction_timeout_ms=60_000)
+    named = await scene.ask(request)
+    id_, epoch = named.producer_id, named.producer_epoch
+    aborted = numbered(0, producer=id_, epoch=epoch, is_transactional=True)
+    assert await produce(scene, batch(0), aborted, *map(batch, range(2, 10))) == list(range(10))
+    assert offsets_in(await fetch(scene, 0, isolation_level=1)) == [0]
+    assert await listed(scene, LATEST, isolation_level=1) == (1, -1)
+    waiting = asyncio.create_task(fetch(scene, 1, isolation_level=1, max_wait_ms=10**9))
+    await asyncio.sleep(1)
+    await scene.ask(m.EndTxnRequest("x", id_, epoch, committed=False))
+    assert [each.is_control_batch for each in batches_in(await waiting)] == [False] * 9 + [True]
+    await produce(scene, *map(batch, range(11, 15)))
+    await restart(scene)
+    answer = await fetch(scene, 1, isolation_level=1, room=1)
+    assert list(answer.aborted_transactions) == [m.FetchResponse.Aborted(id_, 1)]
+    await restart(scene)
+    lose(scene, next(each for each in pieces_of(scene) if each.end > 10).note.offset)
+    answer = await fetch(scene, 1, isolation_level=1, room=1)
+    assert (answer.error_code, b"".join(answer.records)) == (Code.KAFKA_STORAGE_ERROR, b"")
+
+
+# Offsets.
+
+
+@played(settings=PAGED)
+async def test_start_follows_trims(scene):
+    await scene.create("t")
+    await produce(scene, *map(batch, range(22)))
+    log = await scene.log()
+    places = [*(record.position.offset for record in await natively(scene)), await log.tail()]
+    await restart(scene)
+    for start in (1, 13, 21, 22):
+        await log.trim(places[start])
+        assert await listed(scene, EARLIEST) == (start, -1)
+        assert (await fetch(scene, start - 1)).error_code == Code.OFFSET_OUT_OF_RANGE
+        assert (await fetch(scene, start)).log_start_offset == start
+        assert await numbers(scene, start) == list(range(start, 22))
+    assert await produce(scene, batch(22)) == [22]
+
+
+@pytest.mark.parametrize("count", [2, 10])
+@played(settings=PAGED)
+async def test_fetch_that_meets_a_trimmed_entry_or_index_note_is_out_of_range(scene, count):
+    await scene.create("t")
+    await produce(scene, *map(batch, range(count)))
+    log = await scene.log()
+    end = await log.tail()
+    await restart(scene)
+    await log.trim(end)
+    assert (await fetch(scene, 0)).error_code == Code.OFFSET_OUT_OF_RANGE
+
+
+@played(settings=PAGED)
+async def test_times_find_the_exact_record_among_those_not_deleted(scene):
+    await scene.create("t")
+    assert await listed(scene, NEWEST_TIME) == await listed(scene, 0) == (-1, -1)
+    rng = random.Random(1)
+    times = [n + rng.randrange(20) for n in range(45)]
+    times[9] = times[21] = 70
+    for n in range(0, 45, 3):
+        await produce(scene, batch(n, n + 1, n + 2, times=times[n : n + 3], codec=Codec.GZIP))
+    await restart(scene)
+    for start in (0, 10, 22):
+        assert await delete(scene, start) == start
+        left = list(enumerate(times))[start:]
+        assert await listed(scene, NEWEST_TIME) == max(left, key=lambda each: each[1])
+        for time_ms in range(0, 75, 3):
+            expected = next((each for each in left if each[1] >= time_ms), (-1, -1))
+            assert await listed(scene, time_ms) == expected
+    assert await listed(scene, NEWEST_TIME, version=6) == "UNSUPPORTED_VERSION"
+
+
+@played()
+async def test_deleted_records_stay_deleted(scene):
+    await scene.create("t")
+    await produce(scene, batch(0, 1, 2))
+    assert [await delete(scene, n) for n in (2, 1, 4, -2)] == [2, 2, *["OFFSET_OUT_OF_RANGE"] * 2]
+    await restart(scene)
+    assert (await fetch(scene, 1)).error_code == Code.OFFSET_OUT_OF_RANGE
+    assert await numbers(scene, 2) == [2]
+    assert await delete(scene, -1) == 3
+    assert await listed(scene, EARLIEST) == await listed(scene, LATEST) == (3, -1)
+    part = m.OffsetForLeaderEpochRequest.Partition(0, leader_epoch=5)
+    request = m.OffsetForLeaderEpochRequest([m.OffsetForLeaderEpochRequest.Topic("t", [part])])
+    assert (await scene.ask(request)).topics[0].partitions[0].end_offset == 3

@@ -1,0 +1,170 @@
+"""What the ledger keeps of a partition: offsets, producers, pages."""
+
+import pytest
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from corfu.labels import BATCH_TRANSACTIONAL, BatchLabel
+from corfu.tools.kafka.messages import Code
+from corfu.tools.kafka.notes import encode_note
+from corfu.tools.kafka.partitions import (
+    ALL_PRODUCERS,
+    NEVER,
+    PAGE_PIECES_MAX,
+    PRODUCER_IDLE_MS,
+    PRODUCERS_MAX,
+    Gap,
+    IndexNote,
+    Native,
+    Page,
+    Partition,
+    Produced,
+    Share,
+    page_of,
+    recounted,
+)
+from corfu.types import Position
+
+KEY, HERE = (1, 0), Position(9, 0)
+OUT_OF_ORDER = Code.OUT_OF_ORDER_SEQUENCE_NUMBER
+
+
+def count(partition, sequence=0, records=1, *, producer=7, epoch=0, flags=0, now_ms=0):
+    label = BatchLabel(1, 0, 1, *KEY, 1, records, 100, 5, producer, epoch, sequence, flags)
+    return partition.count(label, HERE, now_ms)
+
+
+def test_batches_of_no_producer_all_count():
+    partition = Partition()
+    assert [count(partition, -1, 3, producer=-1) for _ in range(3)] == [0, 3, 6]
+    assert not partition.producers
+
+
+def test_last_five_batches_repeated_get_their_first_offsets():
+    partition = Partition()
+    told = [count(partition, 2 * n, 2) for n in range(6)]
+    assert [count(partition, 2 * n, 2) for n in range(6)] == [OUT_OF_ORDER, *told[1:]]
+    assert count(partition, 10, 3) is count(partition, 13) is OUT_OF_ORDER
+    assert partition.end == 12
+
+
+def test_new_producer_or_epoch_begins_at_sequence_zero_and_old_epoch_is_shut_out():
+    partition = Partition()
+    assert count(partition, 1) is OUT_OF_ORDER
+    assert count(partition, 0) == 0
+    assert count(partition, 1, epoch=1) is OUT_OF_ORDER
+    assert count(partition, 0, epoch=1) == 1
+    assert count(partition, 0) is Code.INVALID_PRODUCER_EPOCH
+
+
+@pytest.mark.parametrize(("records", "last", "following"), [(2, 2**31 - 1, 0), (5, 2, 3)])
+def test_sequence_wraps_behind_or_inside_a_batch(records, last, following):
+    partition = Partition(forgotten=ALL_PRODUCERS)
+    assert count(partition, 2**31 - 2, records) == 0
+    assert partition.producers[7].last_sequence == last
+    assert count(partition, following) == records
+
+
+def test_idle_producer_is_forgotten_and_goes_on_with_any_sequence():
+    partition = Partition()
+    count(partition, producer=1, flags=BATCH_TRANSACTIONAL)
+    count(partition, producer=2)
+    count(partition, producer=3)
+    count(partition, 1, producer=2, now_ms=1)
+    count(partition, producer=4, now_ms=PRODUCER_IDLE_MS)
+    assert list(partition.producers) == [1, 2, 4]
+    assert count(partition, 1, producer=3) == 5
+    assert count(partition, 1, producer=5) is OUT_OF_ORDER
+
+
+def test_producers_are_bounded():
+    partition = Partition()
+    for producer in range(PRODUCERS_MAX + 5):
+        count(partition, producer=producer)
+    assert list(partition.producers) == list(range(5, PRODUCERS_MAX + 5))
+
+
+def test_jump_keeps_repeats_known_and_takes_one_gap_in_sequences():
+    partition = Partition()
+    count(partition)
+    partition.jump(1000)
+    assert [count(partition, n) for n in (0, 8, 10, 9)] == [0, 1000, OUT_OF_ORDER, 1001]
+
+
+def test_stable_offset_waits_for_the_oldest_open_transaction():
+    partition = Partition()
+    for producer in (1, 2):
+        count(partition, producer=producer, flags=BATCH_TRANSACTIONAL)
+    assert count(partition, 1, producer=1) is Code.INVALID_TXN_STATE
+    assert partition.stable == 0
+    partition.mark(1, 0, True, 9, 0)
+    assert partition.stable == 1
+    partition.mark(2, 1, False, 9, 0)
+    assert partition.stable == partition.end == 4
+    assert [piece.aborted_from for piece in partition.pieces()[2:]] == [NEVER, 1]
+    assert count(partition, 1, producer=2) is Code.INVALID_PRODUCER_EPOCH
+
+
+def test_index_notes_keep_a_partition_small_and_its_pieces_without_gaps():
+    partition = Partition()
+    for sequence in range(999):
+        count(partition, sequence)
+        while note := partition.due_note(KEY, 10, 10**6):
+            assert partition.take_note(note, HERE)
+            assert partition.take_note(note, HERE) is None
+    pieces = partition.pieces()
+    assert [len(level) for level in partition.levels] == [9, 9, 9]
+    assert [0, *(each.end for each in pieces)] == [*(each.offset for each in pieces), 999]
+    assert msgpack.decode(msgpack.encode(partition), type=Partition) == partition
+
+
+@pytest.mark.parametrize(("level", "listed"), [(0, slice(0)), (0, slice(1, 3)), (-1, slice(3))])
+def test_untrue_index_note_changes_nothing(level, listed):
+    partition = Partition()
+    for sequence in range(3):
+        count(partition, sequence)
+    before = partition.pieces()
+    assert partition.take_note(IndexNote(*KEY, level, before[listed]), HERE) is None
+    assert partition.levels == [before]
+
+
+def test_index_note_of_the_largest_pieces_fits_its_room():
+    partition = Partition(levels=[[Page(*[NEVER] * 7, Position(NEVER, 4095))] * 200])
+    assert 4000 < len(encode_note(partition.due_note((NEVER, 1023), 2, 5000))) <= 5000
+
+
+def test_native_pieces_are_folded_while_nobody_writes_index_notes():
+    partition = Partition()
+    count(partition)
+    for at in range(10, 3 * PAGE_PIECES_MAX + 11):
+        partition.count_native(Share([0, 1], 5, 10), at)
+    assert [type(each) for each in partition.pieces()] == [Produced, Page, Page, Page, Native]
+
+
+NATIVES = [Native(100 + 2 * n, 102 + 2 * n, 10 * n, 5, 9) for n in range(1, 6)]
+
+
+def found(pieces, gone=()):
+    there = [replace(each, offset=0, end=2) for each in pieces if each.at not in gone]
+    return sorted([*there, *(Gap(0, 0, at, -1) for at in gone)], key=lambda each: each.at)
+
+
+@pytest.mark.parametrize(
+    ("gone", "expected"),
+    [
+        ([], NATIVES),
+        ([15, 35], NATIVES),
+        ([10, 20], [Gap(102, 106, 20, -1), *NATIVES[2:]]),
+        ([20, 40], [NATIVES[0], Gap(104, 110, 40, -1), NATIVES[4]]),
+        ([10, 20, 30, 40, 50], [Gap(102, 112, 50, -1)]),
+    ],
+)
+def test_folded_page_is_counted_again_from_both_ends(gone, expected):
+    assert recounted(page_of(NATIVES, None), found(NATIVES, gone)) == expected
+
+
+def test_page_whose_note_is_lost_is_counted_again_only_if_the_sums_agree():
+    page, refused = page_of(NATIVES, HERE), Produced(0, 2, 15, 5, 0, 9)
+    assert recounted(page, found(NATIVES)) == NATIVES
+    for doubtful in (found([*NATIVES, refused]), found([*NATIVES, refused], gone=[30])):
+        assert recounted(page, doubtful) == [Gap(102, 112, 50, -1)]
