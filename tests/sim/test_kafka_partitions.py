@@ -12,8 +12,8 @@ from corfu.batches import BATCH_BYTES_MAX, Codec, make_batch
 from corfu.client.chain_reader import Value
 from corfu.compression import Compression
 from corfu.labels import partition_of, slot_of
-from corfu.tools.kafka import messages as m
 from corfu.tools.kafka import fetching, partitions, shelf
+from corfu.tools.kafka import messages as m
 from corfu.tools.kafka.books import BooksSettings
 from corfu.tools.kafka.messages import Code
 from corfu.tools.kafka.offsets import EARLIEST, LATEST, NEWEST_TIME
