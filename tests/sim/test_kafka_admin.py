@@ -2,6 +2,10 @@
 
 import asyncio
 
+import pytest
+from aiokafka.partitioner import murmur2
+
+from corfu.batches import make_batch, open_batch
 from corfu.keys import Role
 from corfu.tools.kafka import messages as m
 from corfu.tools.kafka.configs import Resource, TopicDefaults
@@ -167,3 +171,96 @@ async def test_cluster_away_never_makes_a_topic_unknown(scene):
     assert codes((await scene.ask(about("t", "u"))).topics) == [0, Code.LEADER_NOT_AVAILABLE]
     assert await names(scene) == ["t"]
     assert await configs(scene, "u") is Code.REQUEST_TIMED_OUT
+
+
+@played()
+async def test_broker_configs_are_kept_but_what_is_in_force_is_told(scene):
+    broker = Resource.BROKER
+    wishes = ("log.retention.ms", SET, "5"), ("background.threads", SET, "9")
+    assert not await alter(scene, "1", *wishes, kind=broker)
+    told = await configs(scene, "1", broker)
+    assert [told[name].value for name, *_ in wishes] == ["-1", "9"]
+    assert not await alter(scene, "1", ("background.threads", DELETE), kind=broker)
+    assert "background.threads" not in await configs(scene, "1", broker)
+    assert (
+        await alter(scene, "", ("ssl.key.password", SET, "x"), kind=broker) is Code.INVALID_CONFIG
+    )
+    assert await configs(scene, "", broker) == {}
+
+
+async def widen(scene, count, *, dry=False):
+    request = m.CreatePartitionsRequest([m.CreatePartitionsRequest.Topic("t", count)], 0, dry)
+    return (await scene.ask(request)).results[0].error_code
+
+
+async def produce(scene, partition, data):
+    part = m.ProduceRequest.Partition(partition, make_batch([(None, data, (), 0)]))
+    request = m.ProduceRequest(acks=-1, topic_data=[m.ProduceRequest.Topic("t", [part])])
+    told = await (await scene.leader("t", partition)).connect().ask(request)
+    assert codes(told.responses[0].partition_responses) == [Code.NONE]
+
+
+async def held(scene, partition):
+    line = (await scene.leader("t", partition)).connect()
+    earliest = m.ListOffsetsRequest.Partition(partition, timestamp=-2)
+    told = await line.ask(
+        m.ListOffsetsRequest(topics=[m.ListOffsetsRequest.Topic("t", [earliest])])
+    )
+    start = told.topics[0].partitions[0].offset
+    part = m.FetchRequest.Partition(partition, fetch_offset=start, partition_max_bytes=1 << 20)
+    told = await line.ask(m.FetchRequest(topics=[m.FetchRequest.Topic("t", [part])]))
+    rest, found = b"".join(told.responses[0].partitions[0].records), []
+    while rest:
+        end = 12 + int.from_bytes(rest[8:12])
+        found += [record.data for record in open_batch(rest[:end])]
+        rest = rest[end:]
+    return found
+
+
+@played(gateways=3)
+async def test_more_partitions_move_no_record_and_no_leader_and_native_keys_follow(scene):
+    await scene.create("t", 3)
+    log, keys = await scene.log(), [b"%d" % n for n in range(50)]
+
+    def share(partition, count):
+        return [key for key in keys if (murmur2(key) & 0x7FFFFFFF) % count == partition]
+
+    await log.append_many([log.stream("t").record(key, key=key) for key in keys])
+    before = (await scene.ask(about("t"))).topics[0].partitions
+    assert [await widen(scene, count) for count in (2, 3, 1025)] == [Code.INVALID_PARTITIONS] * 3
+    assert not await widen(scene, 9, dry=True)
+    both = await asyncio.gather(widen(scene, 7), widen(scene, 7))
+    assert sorted(both) == [Code.NONE, Code.INVALID_PARTITIONS]
+    assert (await scene.ask(about("t"))).topics[0].partitions[:3] == before
+    await asyncio.sleep(11)
+    await log.append_many([log.stream("t").record(key, key=key) for key in keys])
+    scene.gateways[0].kill()
+    scene.gateways[0].start()
+    await scene.settled()
+    for number in range(7):
+        await produce(scene, number, b"last")
+        assert await held(scene, number) == [*share(number, 3), *share(number, 7), b"last"]
+
+
+@pytest.mark.parametrize("remembered", [True, False])
+@played(gateways=2)
+async def test_more_partitions_keep_their_records_when_the_note_is_trimmed(scene, remembered):
+    await scene.create("t", 2)
+    log, (first, second) = await scene.log(), scene.gateways
+    await asyncio.sleep(0.1)
+    second.pause() if remembered else second.kill()
+    await scene.settled()
+    assert not await widen(scene, 8)
+    mark = await log.tail()
+    if not remembered:
+        second.start()
+        await scene.settled()
+    for number in range(8):
+        await produce(scene, number, b"kept")
+    for host in scene.awake():
+        host.kill()
+    await log.trim(mark)
+    second.resume() if remembered else first.start()
+    await asyncio.sleep(5)
+    await scene.settled()
+    assert [await held(scene, number) for number in range(8)] == [[b"kept"]] * 8

@@ -23,7 +23,7 @@ from corfu.messages import KeyHash, Retention
 from .books import Books
 from .connection import CONNECTIONS_MAX, HELD_BYTES_MAX, REQUEST_BYTES_MAX
 from .groups import CONFIGS, GroupConfigured
-from .ledger import Topic
+from .ledger import BrokerConfigured, Topic
 from .messages import (
     AlterConfigsRequest,
     AlterConfigsResponse,
@@ -49,6 +49,8 @@ KEY_HASH = "corfu.key.hash"
 
 _ASK_S = 10.0
 _VALUE_CHARACTERS_MAX = 4096
+_NO_EFFECT = "Taken, but it has no effect in this log."
+_SECRET = re.compile(r"password|secret|jaas|\.key$")
 _NAME = re.compile(r"[A-Za-z0-9._-]{1,249}")
 
 
@@ -72,6 +74,8 @@ class Resource(enum.IntEnum):
 
 class _Source(enum.IntEnum):
     TOPIC = 1
+    BROKER = 2
+    ALL_BROKERS = 3
     STATIC = 4
     DEFAULT = 5
     GROUP = 8
@@ -104,7 +108,7 @@ class _Key(Struct, frozen=True):
     choices: tuple[str, ...] = ()
     at_broker: str = ""
     """The name of its default among a broker's configs, where programs look for that."""
-    effect: str = "Taken, but it has no effect in this log."
+    effect: str = _NO_EFFECT
     most: int | None = None
     """None: what its type holds."""
 
@@ -269,6 +273,14 @@ def _key(keys: Mapping[str, _Key], name: str) -> _Key:
     return keys[name]
 
 
+def _broker_key(name: str) -> _Key:
+    if _SECRET.search(name):
+        text = f"{name} would have no effect, and every reader of the log could see it"
+        raise RefusedError(Code.INVALID_CONFIG, text)
+    known = (key for key in _TOPIC_KEYS.values() if key.at_broker == name)
+    return next(known, _Key(_Type.STRING, ""))
+
+
 def _checked(keys: Mapping[str, _Key], name: str, value: str | None) -> str:
     """Return a value as it is stored, or refuse it."""
     key = _key(keys, name)
@@ -352,11 +364,8 @@ class ConfigDesk:
                 return described(topic.configs, topic.hash, retention)
             case Resource.GROUP:
                 return self._group_configs(name)
-            case Resource.BROKER if name == str(self._books.node):
-                return self._own_configs(retention)
-            case Resource.BROKER if name:
-                text = f"this is gateway {self._books.node}, not {name}"
-                raise RefusedError(Code.INVALID_REQUEST, text)
+            case Resource.BROKER:
+                return self._broker_configs(name, retention)
             case _ if kind in list(Resource):
                 return []
             case _:
@@ -368,6 +377,26 @@ class ConfigDesk:
             source = _Source.GROUP if name in groups.configs.get(group, ()) else _Source.DEFAULT
             told.append(Config(name, str(groups.config(group, name)), False, source, (), _Type.INT))
         return told
+
+    def _wished(self, broker: str) -> dict[str, str]:
+        """Return what admins have set for a gateway, or with "" for all."""
+        ledger = self._books.ledger
+        if broker and broker not in map(str, ledger.nodes):
+            raise RefusedError(Code.INVALID_REQUEST, f"there is no gateway {broker}")
+        return ledger.broker_configs.get(broker, {})
+
+    def _broker_configs(self, broker: str, retention: Retention) -> list[Config]:
+        if broker not in ("", str(self._books.node)):
+            text = f"this is gateway {self._books.node}, not {broker}"
+            raise RefusedError(Code.INVALID_REQUEST, text)
+        in_force = {each.name: each for each in self._own_configs(retention)}
+        told = dict(in_force) if broker else {}
+        source = _Source.BROKER if broker else _Source.ALL_BROKERS
+        for name, wish in self._wished(broker).items():
+            value = in_force[name].value if name in in_force else wish
+            synonyms = [DescribeConfigsResponse.Synonym(name, wish, source)]
+            told[name] = Config(name, value, False, source, synonyms, _Type.STRING, _NO_EFFECT)
+        return list(told.values())
 
     def _own_configs(self, retention: Retention) -> list[Config]:
         own = {
@@ -455,18 +484,25 @@ class ConfigDesk:
     async def _alter(
         self, kind: int, name: str, changes: Sequence[Change], *, dry: bool, replace: bool
     ) -> None:
-        if kind == Resource.GROUP and name:
-            numbers: dict[str, int | None] = dict.fromkeys(CONFIGS if replace else ())
-            for each in changes:
-                value = _changed(_GROUP_KEYS, {}, each)
-                numbers[each.name] = None if value is None else int(value)
-            if not dry:
-                await self._books.write(GroupConfigured(name, numbers))
-            return
-        if kind != Resource.TOPIC:
-            text = "these configs cannot be altered; a gateway's are the options it is started with"
-            raise RefusedError(Code.INVALID_REQUEST, text)
-        topic = existing(self._books, name)
-        values = {each.name: _changed(_TOPIC_KEYS, topic.configs, each) for each in changes}
-        if not dry:
-            await configure_topic(self._books, topic, values, replace=replace)
+        books = self._books
+        match kind:
+            case Resource.TOPIC:
+                topic = existing(books, name)
+                values = {each.name: _changed(_TOPIC_KEYS, topic.configs, each) for each in changes}
+                if not dry:
+                    await configure_topic(books, topic, values, replace=replace)
+            case Resource.GROUP if name:
+                numbers: dict[str, int | None] = dict.fromkeys(CONFIGS if replace else ())
+                for each in changes:
+                    value = _changed(_GROUP_KEYS, {}, each)
+                    numbers[each.name] = None if value is None else int(value)
+                if not dry:
+                    await books.write(GroupConfigured(name, numbers))
+            case Resource.BROKER:
+                keys = {each.name: _broker_key(each.name) for each in changes}
+                values = {each.name: _changed(keys, self._wished(name), each) for each in changes}
+                if not dry:
+                    await books.write(BrokerConfigured(name, values, replace))
+            case _:
+                text = "only the configs of a topic, a group or a broker can be altered"
+                raise RefusedError(Code.INVALID_REQUEST, text)

@@ -15,6 +15,8 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from functools import partial
 
+from msgspec.structs import replace
+
 from corfu.client.chain_reader import Value
 from corfu.client.log_client import LogClient
 from corfu.compression import dictionary_id
@@ -226,6 +228,7 @@ class _Recounting:
         self._draft = draft
         self._anchor = anchor
         self._has_missed = True
+        self._guessed: set[int] = set()
 
     async def go_on(self) -> None:
         log, draft = self._keeper.log, self._draft
@@ -252,7 +255,12 @@ class _Recounting:
             self._jump()
         for generation in opened.generations():
             self._guess(generation)
-        applied = self._draft.apply(opened)
+        # A guessed topic may have begun with fewer partitions, and so under other slots' fences.
+        batches = [
+            replace(label, fence=2**64 - 1) if label.generation in self._guessed else label
+            for label in opened.batches
+        ]
+        applied = self._draft.apply(opened._replace(batches=batches))
         self._keeper._report(applied)
         for note in applied.notes:
             if isinstance(note, Recount) and note.era == self._anchor.era:
@@ -270,6 +278,9 @@ class _Recounting:
             configs = {"cleanup.policy": "compact"} if shape.compacted else {}
             made = TopicMade(name, generation, shape.partitions, shape.hash, configs)
             self._draft.add_topic(made)
+            self._guessed.add(generation)
+        elif shape is not None and (topic := self._draft.topic(name)) is not None:
+            self._draft.widen_topic(topic, shape.partitions, self._draft.at)
 
     def _at(self) -> At:
         return At(Position(self._draft.at, 0), self._keeper._wall_ms())

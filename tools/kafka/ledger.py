@@ -81,6 +81,8 @@ class Topic(Struct):
     partitions: list[Partition]
     hash: KeyHash
     configs: dict[str, str]
+    earlier: list[tuple[Offset, int]] = []
+    """For each time it got more partitions: where in the log, and how many it had until then."""
 
     @property
     def stream(self) -> StreamId:
@@ -90,7 +92,14 @@ class Topic(Struct):
     def slot(self, partition: int) -> int:
         """Return the slot whose leader leads a partition."""
         # 633 / 1024 is the golden ratio: topics made one after the other lie far apart.
-        return (633 * self.generation + first_slot(partition, len(self.partitions))) % SLOTS
+        first = self.earlier[0][1] if self.earlier else len(self.partitions)
+        # Fences are by slot, so a partition keeps its slot when the topic gets more.
+        apart = first_slot(partition, first) if partition < first else 633 * partition
+        return (633 * self.generation + apart) % SLOTS
+
+    def partitions_at(self, offset: Offset) -> int:
+        """Return over how many partitions the native records of an entry were shared."""
+        return next((count for end, count in self.earlier if offset < end), len(self.partitions))
 
 
 class Node(Struct, frozen=True):
@@ -168,7 +177,8 @@ class Ledger(Struct, kw_only=True):
         names: The generation of each topic.
         unnamed: Native streams that are being counted, until a `TopicMade` tells their names.
         generations: By stream, its newest, also if that was deleted.
-        topics_revision: Rises when a topic comes or goes.
+        topics_revision: Rises when a topic comes, goes or gets more partitions.
+        broker_configs: What admins have set, by node id or "" for all. It has no effect.
         grown: `Applied.grown` of the entry in hand.
     """
 
@@ -190,6 +200,7 @@ class Ledger(Struct, kw_only=True):
     unnamed: dict[StreamId, Topic] = {}
     generations: dict[StreamId, int] = {}
     topics_revision: int = 0
+    broker_configs: dict[str, dict[str, str]] = {}
     groups: Groups = field(default_factory=Groups)
     transactions: Transactions = field(default_factory=Transactions)
     grown: list[tuple[int, int]] = []
@@ -406,15 +417,29 @@ class Ledger(Struct, kw_only=True):
                 part.forget_topic(generation)
         return topic is not None
 
-    def _new_topic(self, made: TopicMade) -> Topic:
-        is_again = stream_of(made.generation) in self.generations
+    def widen_topic(self, topic: Topic, partitions: int, at: Offset) -> bool:
+        """Give a topic more partitions from an entry on; False if it has that many."""
+        had = len(topic.partitions)
+        if not had < partitions <= SLOTS:
+            return False
+        topic.earlier.append((at, had))
+        is_again = topic.generation >= 2 * _LIFE
+        topic.partitions += self._new_partitions(partitions - had, is_again=is_again)
+        self.topics_revision += 1
+        return True
+
+    def _new_partitions(self, count: int, *, is_again: bool) -> list[Partition]:
         partitions = [
-            Partition(forgotten=ALL_PRODUCERS) if is_again else Partition()
-            for _ in range(made.partitions)
+            Partition(forgotten=ALL_PRODUCERS) if is_again else Partition() for _ in range(count)
         ]
         if self.first_offset:
             for partition in partitions:
                 partition.jump(self.first_offset)
+        return partitions
+
+    def _new_topic(self, made: TopicMade) -> Topic:
+        is_again = stream_of(made.generation) in self.generations
+        partitions = self._new_partitions(made.partitions, is_again=is_again)
         # Tools show ids in base64, and take one that begins with a dash for a flag.
         id_ = b"k" + self.cluster[:7] + made.generation.to_bytes(8)
         return Topic(made.name, made.generation, id_, partitions, made.hash, dict(made.configs))
@@ -569,8 +594,7 @@ class TopicConfigured(Note[bool], frozen=True):
 
     def changed(self, configs: dict[str, str]) -> dict[str, str]:
         """Return what becomes of these configs."""
-        merged = self.changes if self.replaces else configs | self.changes
-        return {name: value for name, value in merged.items() if value is not None}
+        return _changed(configs, self)
 
     def apply(self, ledger: Ledger, at: At) -> bool:
         """See `Note`."""
@@ -578,3 +602,35 @@ class TopicConfigured(Note[bool], frozen=True):
         if topic is not None:
             topic.configs = self.changed(topic.configs)
         return topic is not None
+
+
+@noted(9)
+class TopicWidened(Note[bool], frozen=True):
+    """A topic gets more partitions, `partitions` in all. Its records stay where they are."""
+
+    generation: int
+    partitions: int
+
+    def apply(self, ledger: Ledger, at: At) -> bool:
+        """See `Note`."""
+        topic = ledger.topics.get(self.generation)
+        return topic is not None and ledger.widen_topic(topic, self.partitions, at.position.offset)
+
+
+@noted(10)
+class BrokerConfigured(Note[None], frozen=True):
+    """As `TopicConfigured`, for `Ledger.broker_configs`."""
+
+    broker: str
+    changes: dict[str, str | None]
+    replaces: bool
+
+    def apply(self, ledger: Ledger, at: At) -> None:
+        """See `Note`."""
+        if configs := _changed(ledger.broker_configs.pop(self.broker, {}), self):
+            ledger.broker_configs[self.broker] = configs
+
+
+def _changed(configs: dict[str, str], note: TopicConfigured | BrokerConfigured) -> dict[str, str]:
+    merged = note.changes if note.replaces else configs | note.changes
+    return {name: value for name, value in merged.items() if value is not None}

@@ -49,7 +49,7 @@ from .messages import (
     MetadataResponse,
     RefusedError,
 )
-from .topics import delete_topic, find_topics, make_topic
+from .topics import delete_topic, find_topics, make_topic, widen_topic
 
 NEW_PARTITIONS_MAX = 10_000
 """In one request, as in Kafka."""
@@ -287,15 +287,25 @@ class MetadataDesk:
     async def create_partitions(
         self, request: CreatePartitionsRequest, caller: Caller
     ) -> CreatePartitionsResponse:
-        """Refuse, and say why: a topic's partitions are fixed shares of its stream's slots."""
+        """Give topics more partitions. As in Kafka, keys then fall into other ones than before."""
         with refusing():
             await find_topics(self._books)
-        results = [CreatePartitionsResponse.Result(each.name) for each in request.topics]
-        for each in results:
-            with refusing(each):
-                count = len(existing(self._books, each.name).partitions)
-                text = f"the topic keeps its {count} partitions: make a new topic for more"
-                raise RefusedError(Code.INVALID_PARTITIONS, text)
+        named = Counter(each.name for each in request.topics)
+        results = []
+        for asked in {each.name: each for each in request.topics}.values():
+            results.append(CreatePartitionsResponse.Result(asked.name))
+            with refusing(results[-1]):
+                _check_once(named[asked.name])
+                topic = existing(self._books, asked.name)
+                had = len(topic.partitions)
+                if not had < asked.count <= SLOTS:
+                    text = f"the topic has {had} partitions, and can only get more, up to {SLOTS}"
+                    raise RefusedError(Code.INVALID_PARTITIONS, text)
+                if asked.assignments and len(asked.assignments) != asked.count - had:
+                    text = "an assignment must name each new partition"
+                    raise RefusedError(Code.INVALID_REPLICA_ASSIGNMENT, text)
+                if not request.validate_only:
+                    await widen_topic(self._books, topic, asked.count)
         return CreatePartitionsResponse(results)
 
     async def elect_leaders(

@@ -426,7 +426,7 @@ class Shelf:
 
 
 def _shares(led: Led, value: Value, columns: Columns) -> dict[int, Share]:
-    return native_shares(value, columns, led.topic.stream, len(led.topic.partitions))
+    return native_shares(value, columns, led.topic.stream, led.topic.partitions_at(value.offset))
 
 
 def _reads_for(needs: list[Need]) -> list[list[Need]]:

@@ -20,7 +20,7 @@ from corfu.messages import KeyHash, Shape
 
 from .checkpoints import deadline_of
 from .follower import LOG
-from .ledger import NATIVE_PARTITIONS, Topic, TopicConfigured, TopicDeleted, TopicMade
+from .ledger import NATIVE_PARTITIONS, Topic, TopicConfigured, TopicDeleted, TopicMade, TopicWidened
 from .messages import Code, RefusedError
 
 if TYPE_CHECKING:
@@ -75,6 +75,15 @@ async def delete_topic(books: Books, topic: Topic) -> None:
     """Delete a topic for Kafka's clients; raises RefusedError if it is gone already."""
     if not await books.write(TopicDeleted(topic.generation)):
         raise _unknown(topic.name)
+    await mend_shapes(books, [topic.name])
+
+
+async def widen_topic(books: Books, topic: Topic, partitions: int) -> None:
+    """Give a topic more partitions; raises RefusedError."""
+    if not await books.write(TopicWidened(topic.generation, partitions)):
+        if topic.generation not in books.ledger.topics:
+            raise _unknown(topic.name)
+        raise RefusedError(Code.INVALID_PARTITIONS, f"Topic already has {partitions} partitions.")
     await mend_shapes(books, [topic.name])
 
 
