@@ -175,7 +175,7 @@ class DirectoryClient:
         found: list[NamedStream] = []
         while True:
             message = ListStreams(self._cluster.endpoint.new_request(), skip + len(found))
-            reply = await self._expect(StreamsAre, message, deadline, "list the streams")
+            reply = await self.expect(StreamsAre, message, deadline, "list the streams")
             found += reply.streams
             if skip + len(found) >= reply.total:
                 break
@@ -190,7 +190,7 @@ class DirectoryClient:
         message = GetRetention(self._cluster.endpoint.new_request(), trial, measure)
         doing = "measure the log" if measure else "get the retention"
         budget_s = _MEASURE_S if measure else None
-        return await self._expect(RetentionIs, message, deadline, doing, budget_s)
+        return await self.expect(RetentionIs, message, deadline, doing, budget_s)
 
     async def set_retention(self, time_s: int, size_bytes: int, deadline: float) -> None:
         """Set both bounds, 0 for none; raises what `ask` raises."""
@@ -219,7 +219,7 @@ class DirectoryClient:
         """Make the gateways' stream and group. The first time, every replica must answer."""
         message = ShapeStreams(self._cluster.endpoint.new_request(), ())
         await self.has_gateways(deadline)
-        self._take(await self._expect(ShapesAre, message, deadline, "start a gateway"))
+        self._take(await self.expect(ShapesAre, message, deadline, "start a gateway"))
 
     async def shape_streams(self, shapes: Mapping[str, Shape], deadline: float) -> None:
         """Do what `ShapeStreams` says; then `known` and `shapes` tell what stands.
@@ -233,7 +233,7 @@ class DirectoryClient:
             part = streams[at : at + SHAPES_PER_COMMAND_MAX]
             message = ShapeStreams(self._cluster.endpoint.new_request(), part)
             doing = f"shape stream {part[0].name!r}"
-            self._take(await self._expect(ShapesAre, message, deadline, doing))
+            self._take(await self.expect(ShapesAre, message, deadline, doing))
 
     async def refresh_shapes(self, deadline: float) -> None:
         """Get the shapes of all known streams anew."""
@@ -242,13 +242,13 @@ class DirectoryClient:
     async def cells(self, deadline: float) -> dict[str, Cell]:
         """Return all cells, with every change that was made before this call."""
         message = GetCells(self._cluster.endpoint.new_request())
-        reply = await self._expect(CellsAre, message, deadline, "read the gateways' cells")
+        reply = await self.expect(CellsAre, message, deadline, "read the gateways' cells")
         return {cell.name: cell for cell in reply.cells}
 
     async def raise_cell(self, cell: Cell, deadline: float) -> Cell:
         """Store a cell if it is new or has a higher number; return the one that stands."""
         message = RaiseCell(self._cluster.endpoint.new_request(), cell)
-        return (await self._expect(CellsAre, message, deadline, f"store {cell.name}")).cells[0]
+        return (await self.expect(CellsAre, message, deadline, f"store {cell.name}")).cells[0]
 
     # Asking.
 
@@ -341,10 +341,10 @@ class DirectoryClient:
         self, names: tuple[str, ...], deadline: float, doing: str, *, create: bool
     ) -> None:
         message = FindStreams(self._cluster.endpoint.new_request(), names, create)
-        reply = await self._expect(StreamsAre, message, deadline, doing)
+        reply = await self.expect(StreamsAre, message, deadline, doing)
         await self._learn(reply.streams, deadline)
 
-    async def _expect(
+    async def expect(
         self,
         kind: type[_Reply],
         message: Message,
@@ -352,6 +352,7 @@ class DirectoryClient:
         doing: str,
         budget_s: float | None = None,
     ) -> _Reply:
+        """Like `ask`, for an answer that must be of this `kind`."""
         reply = await self.ask(message, deadline, doing, budget_s)
         if not isinstance(reply, kind):
             raise UnavailableError(f"{doing}: the leader answered {type(reply).__name__}")
@@ -376,7 +377,7 @@ class DirectoryClient:
         for at in range(0, max(1, len(names)), NAMES_PER_MESSAGE_MAX):
             part = names[at : at + NAMES_PER_MESSAGE_MAX]
             message = GetShapes(self._cluster.endpoint.new_request(), part)
-            reply = await self._expect(ShapesAre, message, deadline, "get the shapes of streams")
+            reply = await self.expect(ShapesAre, message, deadline, "get the shapes of streams")
             self._take(reply)
             told.append(reply.reshaped)
         return min(told)

@@ -13,7 +13,11 @@ from corfu.messages import KeyHash
 from corfu.tools.cli.appending import dictionary_option
 from corfu.tools.cli.connection import cluster_option, own_key, require_role
 from corfu.tools.cli.failure import CommandError, Status
+from corfu.tools.console.command import HERE
 
+MECHANISMS = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512")
+
+_FILE = click.Path(exists=True, dir_okay=False)
 _EXTRA = ("kio", "crc32c", "cramjam", "lz4", "re2", "zstandard")
 
 
@@ -35,10 +39,14 @@ def gateway() -> None:
 Examples:
   corfu gateway kafka                              for clients on this machine
   corfu gateway kafka --listen 0.0.0.0:9092 --advertise kafka1:9092
+  corfu gateway kafka --key gateway.key --tls-cert kafka1.crt --tls-key kafka1.key
   kcat -b 127.0.0.1:9092 -P -t clicks <<< hello    then: corfu read --stream clicks
 
 A topic is a stream. A gateway keeps all it knows in the log and needs no folder. Start several:
 they share partitions and groups, and take over from one that dies.
+
+In a cluster with keys it needs a writer's. Its clients then log in by SASL: the user is a key's
+name, the password its text, and they get its role. Without a key it lets in whoever reaches it.
 
 It prints a line that begins with "ready" when it serves, and logs to stderr. Ctrl-C (or SIGTERM)
 hands its work to the others and exits with 0.
@@ -83,6 +91,27 @@ hands its work to the others and exits with 0.
     show_default=True,
     help="Make a topic when it is first used.",
 )
+@click.option(
+    "--tls-cert", type=_FILE, help="Speak TLS with this PEM chain; SIGHUP reads it again."
+)
+@click.option("--tls-key", type=_FILE, help="Its private key.  [default: in the same file]")
+@click.option(
+    "--tls-client-ca",
+    type=_FILE,
+    help="Take only clients with a certificate that one of these has signed.",
+)
+@click.option(
+    "--sasl",
+    type=click.Choice(MECHANISMS),
+    multiple=True,
+    help="Offer this mechanism; may be repeated.  [default: all, but PLAIN only with TLS or on "
+    "loopback]",
+)
+@click.option(
+    "--anonymous",
+    type=click.Choice(["reader", "writer", "admin"]),
+    help="The role of clients that do not log in.  [default: none with a key, else admin]",
+)
 @dictionary_option
 @cluster_option
 def kafka(
@@ -92,6 +121,11 @@ def kafka(
     partitions: int,
     key_hash: str,
     auto_create: bool,
+    tls_cert: str | None,
+    tls_key: str | None,
+    tls_client_ca: str | None,
+    sasl: tuple[str, ...],
+    anonymous: str | None,
     dictionaries: tuple[bytes, ...],
     cluster: str,
 ) -> None:
@@ -106,10 +140,15 @@ def kafka(
             Status.USAGE,
         )
     require_role(Role.WRITER, "a gateway")
+    if tls_cert is None and (tls_key or tls_client_ca):
+        raise CommandError("TLS needs the gateway's certificate: add --tls-cert", Status.USAGE)
+    role, mechanisms = _admission(
+        anonymous, sasl, is_private=bool(tls_cert) or address.host in HERE
+    )
     require_extra()
     # Here: `corfu --help` loads this module, and these take long.
     from .configs import TopicDefaults
-    from .server import Options, serve
+    from .server import Options, Tls, serve
 
     serve(
         Options(
@@ -119,6 +158,23 @@ def kafka(
             node=node,
             defaults=TopicDefaults(partitions, KeyHash[key_hash.upper()], auto_create),
             dictionaries=dictionaries,
-            anonymous=Role.ADMIN if own_key() is None else None,
+            anonymous=role,
+            mechanisms=mechanisms,
+            tls=None if tls_cert is None else Tls(tls_cert, tls_key, tls_client_ca),
         )
     )
+
+
+def _admission(
+    anonymous: str | None, sasl: tuple[str, ...], *, is_private: bool
+) -> tuple[Role | None, tuple[str, ...]]:
+    """Return the role of clients that do not log in, and the mechanisms for those that do."""
+    role = None if anonymous is None else Role[anonymous.upper()]
+    if own_key() is not None:
+        # PLAIN sends the key itself, which also opens the servers.
+        return role, sasl or tuple(each for each in MECHANISMS if is_private or each != "PLAIN")
+    if sasl:
+        raise CommandError(
+            "--sasl checks the cluster's keys, so the gateway needs one: add --key", Status.USAGE
+        )
+    return role or Role.ADMIN, ()

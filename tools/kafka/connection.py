@@ -28,6 +28,8 @@ from .messages import (
     RefusedError,
     Request,
     Response,
+    SaslAuthenticateRequest,
+    SaslAuthenticateResponse,
     Session,
 )
 
@@ -49,6 +51,7 @@ _OVERHEAD_BYTES = 4096
 """About what a request takes beside its bytes."""
 _TLS_HELLO = b"\x16\x03"
 _COMPLAINT_GAP_S = 1.0
+_BARE_SASL = wire.Header(SaslAuthenticateRequest.api_key, 0, 0, "", 0)
 
 
 class DismissedError(Exception):
@@ -277,7 +280,7 @@ class Connection(asyncio.BufferedProtocol):
 
     def _start(self, frame: memoryview, held: int) -> None:
         try:
-            header = wire.read_header(frame)
+            header = _BARE_SASL if self.session.sends_bare_sasl else wire.read_header(frame)
             request = self._read(header, frame)
             answer = self._ask(request, header)
         except BaseException:
@@ -287,6 +290,8 @@ class Connection(asyncio.BufferedProtocol):
         answer.add_done_callback(self.advance)
 
     def _read(self, header: wire.Header, frame: memoryview) -> Request:
+        if header is _BARE_SASL:
+            return SaslAuthenticateRequest(bytes(frame))
         kind = self._all.offered.get(header.api_key)
         if kind is not None and kind.versions[0] <= header.version <= kind.versions[1]:
             return wire.read_request(kind, header, frame)
@@ -339,6 +344,11 @@ class Connection(asyncio.BufferedProtocol):
             response = started.answer.result()
         except RefusedError as error:
             response = wire.refusal(request, error)
+        if started.header is _BARE_SASL:
+            assert isinstance(response, SaslAuthenticateResponse)
+            # There is no way to tell an error: the connection just ends.
+            said = response.auth_bytes
+            return [] if response.error_code else [len(said).to_bytes(_SIZE_BYTES) + said]
         if not isinstance(request, ProduceRequest) or request.acks != 0:
             return wire.write_response(type(request), started.header, response)
         assert isinstance(response, ProduceResponse)

@@ -20,6 +20,7 @@ from .messages import Caller, Code, RefusedError, Request, Response
 from .metadata import MetadataDesk
 from .offsets import OffsetDesk
 from .producing import ProduceDesk
+from .sasl import SaslDesk, SaslSettings
 from .shelf import Shelf
 from .transaction_desk import TransactionDesk
 
@@ -30,7 +31,7 @@ Handler = Callable[[Any, Caller], Awaitable[Response]]
 class Gateway:
     """Answers Kafka's clients from the books."""
 
-    def __init__(self, books: Books, defaults: TopicDefaults) -> None:
+    def __init__(self, books: Books, defaults: TopicDefaults, sasl: SaslSettings) -> None:
         self.books = books
         self._work: list[Callable[[], Awaitable[None]]] = []
         """The `run` of each desk that has one."""
@@ -43,6 +44,7 @@ class Gateway:
         self._add_groups(shelf)
         self._add_transactions()
         self._add_topics(defaults)
+        self._add_logins(sasl)
         self.connections = Connections(self._table, self._answer)
 
     def _add_records(self, shelf: Shelf) -> None:
@@ -106,6 +108,19 @@ class Gateway:
             m.ListConfigResourcesRequest: (configs.list_resources, Role.READER),
             m.AlterConfigsRequest: (configs.alter, Role.ADMIN),
             m.IncrementalAlterConfigsRequest: (configs.alter_incrementally, Role.ADMIN),
+        }
+
+    def _add_logins(self, settings: SaslSettings) -> None:
+        desk = SaslDesk(
+            self.books.log,
+            settings,
+            lambda: [each.session for each in self.connections.open],
+            lambda host, why: self.connections.complain(host, DismissedError(why)),
+        )
+        self._work.append(desk.run)
+        self._table |= {
+            m.SaslHandshakeRequest: (desk.handshake, None),
+            m.SaslAuthenticateRequest: (desk.authenticate, None),
         }
 
     def connect(self, role: Role | None) -> Connection:

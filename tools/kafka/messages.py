@@ -137,6 +137,8 @@ class Session(Struct, eq=False, weakref=True):
     user: str = ""
     opened: int = 0
     """Higher for a connection that this gateway accepted later."""
+    sends_bare_sasl: bool = False
+    """After SaslHandshake 0, until the login: frames are SASL's messages, without a header."""
 
 
 class Caller(Struct, frozen=True):

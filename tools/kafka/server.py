@@ -11,6 +11,7 @@ import random
 import resource
 import signal
 import socket
+import ssl
 import time
 from dataclasses import dataclass
 
@@ -25,14 +26,54 @@ from corfu.types import Address
 
 from .books import Books
 from .configs import TopicDefaults
+from .connection import PATIENCE_S
 from .follower import LOG, first_of
 from .gateway import Gateway
+from .sasl import SaslSettings
 
 STOP_S_MAX = 5.0
 """Longest wait to hand over. By then the others take over anyway."""
 
 _BACKLOG = 1024
 _KEEPALIVE_S = 300
+
+
+class Tls:
+    """The certificate of a gateway, from PEM files that may be renewed while it runs."""
+
+    def __init__(self, certificate: str, key: str | None, client_ca: str | None) -> None:
+        """Read the files; raises CommandError."""
+        self._files = certificate, key, client_ca
+        self.context = self._newest = self._read()
+        self.context.sni_callback = self._choose
+
+    def reload(self) -> None:
+        """Read the files again, for connections to come; if they are no good, change nothing."""
+        try:
+            self._newest = self._read()
+        except CommandError as error:
+            LOG.warning("keeping the old certificate: %s", error)
+        else:
+            LOG.info("read the certificate again")
+
+    def _choose(self, connection: ssl.SSLObject, _name: str | None, _first: object) -> None:
+        connection.context = self._newest
+
+    def _read(self) -> ssl.SSLContext:
+        certificate, key, client_ca = self._files
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        wanted = f"a certificate in {certificate} and its key, unencrypted, in {key or certificate}"
+        try:
+            # With no password at all, OpenSSL would ask the terminal for one.
+            context.load_cert_chain(certificate, key, password="")
+            if client_ca is not None:
+                wanted = f"certificates in {client_ca}"
+                context.load_verify_locations(client_ca)
+                context.verify_mode = ssl.CERT_REQUIRED
+        except OSError as error:
+            why = (error.reason or "not PEM") if isinstance(error, ssl.SSLError) else error.strerror
+            raise CommandError(f"TLS needs {wanted}: {why}", Status.USAGE) from error
+        return context
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,6 +88,8 @@ class Options:
     dictionaries: tuple[bytes, ...]
     anonymous: Role | None
     """The role of a client that has not logged in."""
+    mechanisms: tuple[str, ...]
+    tls: Tls | None
 
 
 def serve(options: Options) -> None:
@@ -99,6 +142,8 @@ class _Server:
         work = asyncio.create_task(self._work())
         for number in (signal.SIGINT, signal.SIGTERM):
             asyncio.get_running_loop().add_signal_handler(number, self._stop, work)
+        if self._options.tls is not None:
+            asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, self._options.tls.reload)
         await asyncio.wait([work])
         if not work.cancelled():
             work.result()
@@ -126,20 +171,26 @@ class _Server:
                 wall_ms=lambda: time.time_ns() // 1_000_000,
                 node=options.node,
             )
-            gateway = Gateway(books, options.defaults)
+            gateway = Gateway(books, options.defaults, SaslSettings(options.mechanisms, os.urandom))
             await first_of(gateway.run(), self._listen(gateway))
         finally:
             # Nobody waits for what is still on its way.
             await log.close(timeout=0.1)
 
     async def _listen(self, gateway: Gateway) -> None:
-        books = gateway.books
+        books, tls = gateway.books, self._options.tls
         await books.ready.wait()
         server = await asyncio.get_running_loop().create_server(
-            lambda: gateway.connect(self._options.anonymous), sock=self._bound, backlog=_BACKLOG
+            lambda: gateway.connect(self._options.anonymous),
+            sock=self._bound,
+            backlog=_BACKLOG,
+            ssl=None if tls is None else tls.context,
+            ssl_handshake_timeout=None if tls is None else PATIENCE_S,
         )
         with contextlib.closing(server):
             self._serving = books
+            if mechanisms := ", ".join(self._options.mechanisms):
+                LOG.info("clients log in by SASL (%s) with a key's name and text", mechanisms)
             gc.freeze()
             self._lines.announce(
                 f"ready: gateway {books.node} of cluster {books.log.cluster} "

@@ -12,10 +12,12 @@ from corfu.errors import UnavailableError
 from corfu.keys import Role
 from corfu.tools.kafka import wire
 from corfu.tools.kafka.books import Books, BooksSettings
+from corfu.tools.kafka.command import MECHANISMS
 from corfu.tools.kafka.configs import TopicDefaults
 from corfu.tools.kafka.connection import Connection
 from corfu.tools.kafka.gateway import Gateway
 from corfu.tools.kafka.messages import Buffer, ProduceRequest, Request
+from corfu.tools.kafka.sasl import SaslSettings
 from corfu.types import Address
 
 from .loop import ProcessTasks
@@ -74,7 +76,7 @@ class GatewayHost:
             wall_ms=lambda: int(world.loop.now * 1000),
             settings=self.settings,
         )
-        self.gateway = Gateway(books, self.defaults)
+        self.gateway = Gateway(books, self.defaults, SaslSettings(MECHANISMS, world.entropy))
         await self.gateway.run()
 
     def _ended(self, task: asyncio.Task[None]) -> None:

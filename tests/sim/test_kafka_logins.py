@@ -1,0 +1,213 @@
+"""Clients log in to a gateway with the cluster's keys, and get their roles."""
+
+import asyncio
+import random
+
+import pytest
+from scramp import ScramClient
+
+from corfu.batches import make_batch
+from corfu.errors import AccessError
+from corfu.keys import Role, ScramHash
+from corfu.messages import GATEWAYS_GROUP, GetLogins, Word
+from corfu.sequencer.runs import find_group
+from corfu.tools.kafka import messages as m
+from corfu.tools.kafka.command import MECHANISMS
+from corfu.tools.kafka.messages import Code
+from corfu.tools.kafka.sasl import CHECK_EVERY_S
+from corfu.tools.lab.sim.gateways import GatewayHost
+from tests.sim.test_key_orders import played
+from tests.size import sized
+
+FAILED = Code.SASL_AUTHENTICATION_FAILED
+
+
+async def started(world):
+    host = GatewayHost(world, "gateway")
+    host.start()
+    await asyncio.sleep(1)
+    return host
+
+
+async def greeted(host, mechanism, role=None):
+    line = host.connect(role=role)
+    assert (await line.ask(m.SaslHandshakeRequest(mechanism))).error_code == Code.NONE
+    return line
+
+
+def say(line, text):
+    return line.ask(m.SaslAuthenticateRequest(text.encode("latin-1")))
+
+
+async def challenged(host, user, password, mechanism="SCRAM-SHA-256"):
+    line = await greeted(host, mechanism)
+    client = ScramClient([mechanism], user, password, c_nonce="the-nonce-of-every-client-here")
+    client.set_server_first((await say(line, client.get_client_first())).auth_bytes.decode())
+    return line, client
+
+
+async def log_in(host, user, password, mechanism="PLAIN"):
+    """Return the connection; None if it was refused, and closed."""
+    if mechanism == "PLAIN":
+        line = await greeted(host, mechanism)
+        answer = await say(line, f"\0{user}\0{password}")
+    else:
+        line, client = await challenged(host, user, password, mechanism)
+        answer = await say(line, client.get_client_final())
+        if not answer.error_code:
+            client.set_server_final(answer.auth_bytes.decode())
+    assert (answer.error_code, await is_served(line)) in ((Code.NONE, True), (FAILED, False))
+    return None if answer.error_code else line
+
+
+async def is_served(line):
+    try:
+        return bool((await line.ask(m.MetadataRequest([]))).brokers)
+    except ConnectionResetError:
+        return False
+
+
+@played(replicas=1)
+async def test_only_a_keys_own_name_and_text_log_in(world):
+    host, shop, other = (
+        await started(world),
+        await world.create("shop"),
+        await world.create("other"),
+    )
+    forged = type(shop)(shop.cluster, bytes(32), shop.name)
+    for mechanism in MECHANISMS:
+        line = await log_in(host, "shop", shop.text(), mechanism)
+        assert line.connection.session.role is Role.WRITER
+        for user, password in (
+            ("shop", other.text()),
+            ("shop", forged.text()),
+            ("shop", "secret"),
+            ("nobody", shop.text()),
+            ("admin", world.first.text()),
+        ):
+            assert await log_in(host, user, password, mechanism) is None
+    assert await log_in(host, shop.text(), "shop") is None
+    assert await log_in(host, "shop", shop.text() + "\n")
+
+
+@played(replicas=1)
+async def test_steps_out_of_order_and_changed_messages_let_nobody_in(world):
+    host, text = await started(world), (await world.create("shop")).text()
+    assert not await is_served(host.connect(role=None))
+    assert not await is_served((await challenged(host, "shop", text))[0])
+    assert (
+        await say(host.connect(role=None), f"\0shop\0{text}")
+    ).error_code == Code.ILLEGAL_SASL_STATE
+    assert (await say(await greeted(host, "PLAIN"), f"admin\0shop\0{text}")).error_code == FAILED
+    told = await host.connect(role=None).ask(m.SaslHandshakeRequest("GSSAPI"))
+    assert (told.error_code, *told.mechanisms) == (Code.UNSUPPORTED_SASL_MECHANISM, *MECHANISMS)
+    guest = await greeted(host, "PLAIN", Role.READER)
+    assert (await say(guest, "")).error_code == FAILED
+    assert not await is_served(guest)
+
+    line, client = await challenged(host, "shop", text)
+    recorded = client.get_client_final()
+    assert not (await say(line, recorded)).error_code
+    assert (await say(line, recorded)).error_code == Code.ILLEGAL_SASL_STATE
+    assert (await line.ask(m.SaslHandshakeRequest("PLAIN"))).error_code == Code.ILLEGAL_SASL_STATE
+    assert (await say((await challenged(host, "shop", text))[0], recorded)).error_code == FAILED
+    rng = random.Random(1)
+    for _ in range(sized(10, 40, 1000)):
+        line, client = await challenged(host, "shop", text)
+        final = client.get_client_final()
+        at = rng.randrange(len(final) - 2)
+        changed = final[:at] + rng.choice(("", *(odd + final[at:] for odd in "\0,\xffA")))
+        assert (await say(line, changed)).error_code == FAILED, changed
+
+
+@played(replicas=1)
+async def test_roles_say_what_a_client_may_do(world):
+    host = await started(world)
+    reader = await log_in(host, "r", (await world.create("r", Role.READER)).text())
+    writer = await log_in(host, "w", (await world.create("w")).text())
+    admin = await log_in(host, "admin", world.first.first_admin().text())
+    use = m.MetadataRequest([m.MetadataRequest.Topic(name="t")], True)
+    batch = m.ProduceRequest.Partition(0, make_batch([(None, b"x", (), 1)]))
+    produce = m.ProduceRequest(acks=-1, topic_data=[m.ProduceRequest.Topic("t", [batch])])
+    delete = m.DeleteTopicsRequest([m.DeleteTopicsRequest.Topic("t")])
+    assert (await reader.ask(use)).topics[0].error_code
+    assert not host.gateway.books.ledger.topics
+    await writer.ask(use)
+    produced = [
+        (await each.ask(produce)).responses[0].partition_responses[0] for each in (reader, writer)
+    ]
+    deleted = [(await each.ask(delete)).responses[0] for each in (writer, admin)]
+    for answers in (produced, deleted):
+        assert [each.error_code for each in answers] == [Code.TOPIC_AUTHORIZATION_FAILED, Code.NONE]
+
+
+@played()
+async def test_revoked_key_loses_its_connections_even_one_that_was_logging_in(world):
+    host, shop, other = (
+        await started(world),
+        await world.create("shop"),
+        await world.create("other"),
+    )
+    early, stays = (
+        await log_in(host, "shop", shop.text()),
+        await log_in(host, "other", other.text()),
+    )
+    late, client = await challenged(host, "shop", shop.text())
+    await world.order("revoke", "shop")
+    assert await log_in(host, "shop", shop.text()) is None
+    again = await log_in(host, "shop", (await world.create("shop")).text())
+    await asyncio.sleep(CHECK_EVERY_S + 0.1)
+    assert early.is_closing()
+    assert (await say(late, client.get_client_final())).error_code == FAILED
+    world.leader.kill()
+    await asyncio.sleep(3)
+    assert [await is_served(each) for each in (late, stays, again)] == [False, True, True]
+
+
+@played(replicas=1)
+async def test_login_without_a_leader_is_no_refusal(world):
+    host, shop, replica = await started(world), await world.create("shop"), world.leader
+    inside = await log_in(host, "shop", shop.text())
+    replica.kill()
+    with pytest.raises(ConnectionResetError):
+        await log_in(host, "shop", shop.text())
+    await asyncio.sleep(2)
+    replica.start()
+    assert await log_in(host, "shop", shop.text())
+    assert not inside.is_closing()
+
+
+@played(replicas=1)
+async def test_both_keys_of_a_name_log_in_until_the_old_cluster_key_is_revoked(world):
+    old, admin = await world.create("shop"), world.second.first_admin()
+    for server in world.hosts:
+        await world.restart(server, world.first, world.second)
+    await asyncio.sleep(3)
+    new, world.clients_key = await world.create("shop", by=admin), world.second
+    host = await started(world)
+    lines = [await log_in(host, "shop", key.text(), "SCRAM-SHA-512") for key in (old, new)]
+    await world.order("revoke", world.first.id.hex(), by=admin)
+    await asyncio.sleep(CHECK_EVERY_S + 0.1)
+    assert [await is_served(each) for each in lines] == [False, True]
+
+
+@played("open", replicas=1)
+async def test_only_a_writers_key_gets_verifiers_or_a_seat(world):
+    reader, writer = await world.create("r", Role.READER), await world.create("w")
+
+    async def is_denied(kind, *fields):
+        driver = world.asking(reader)
+        driver.guard.check = lambda _: None  # It is the server that must refuse.
+        with pytest.raises(AccessError, match="takes a writer's key"):
+            await driver.ask(world.leader.address, kind(driver.new_request(), *fields), 1)
+
+    ask = GetLogins, "admin", ScramHash.SHA256
+    assert (await world.answers(world.leader, None, *ask)).logins == ()
+    await world.order("require")
+    await is_denied(*ask)
+    assert len((await world.answers(world.leader, writer, *ask)).logins) == 1
+    await started(world)
+    group, _ = find_group(world.agreed(), GATEWAYS_GROUP)
+    word = Word, GATEWAYS_GROUP, group, 7, 1, "", (), (), (), False
+    await is_denied(*word)
+    assert (await world.answers(world.leader, writer, *word)).lease_ms == 2100
