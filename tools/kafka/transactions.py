@@ -338,10 +338,13 @@ class End(Note[Identity | Code], frozen=True):
             return Code.INVALID_PRODUCER_ID_MAPPING
         phase = Phase.COMMITTED if self.commits else Phase.ABORTED
         is_done = transactor.phase is phase
-        # Asked again after the bump. Flink repeats a commit from another process, in either
-        # version. But after an abort the client goes on, so it must be able to learn its epoch.
-        if is_done and self.by == transactor.before and (self.bumps or self.commits):
-            return transactor.identity
+        if self.by == transactor.before and transactor.phase is not Phase.EMPTY:
+            if self.bumps:
+                return transactor.identity if is_done else Code.INVALID_TXN_STATE
+            # Flink repeats a commit from another process, which may speak the first version. Not
+            # so an abort: its client would go on, and that version cannot tell it the new epoch.
+            if is_done and self.commits:
+                return transactor.identity
         if refusal := transactions.judge(self.name, self.by):
             return refusal
         # An abort bumps even if nothing has come yet: a batch may still be on its way.

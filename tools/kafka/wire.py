@@ -117,7 +117,7 @@ def write_response(kind: type[Request], header: Header, response: Response) -> l
 
 @functools.cache
 def _feature_tags() -> bytes:
-    """Return the end of an answer to ApiVersions: the only tagged fields that are ever written."""
+    """Return how the answer to ApiVersions ends: with the only tagged fields that are written."""
     plain = api_versions.ApiVersionsResponse(
         error_code=ErrorCode.none,
         api_keys=(),
