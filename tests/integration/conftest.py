@@ -21,6 +21,7 @@ FIRST = {
     "test_dev_with_a_command_ends_with_its_status_and_leaves_nobody",
     "test_dev_with_keys_lets_in_only_who_has_one",
     "test_leader_killed_during_appends_loses_nothing",
+    "test_librdkafka_produces_and_a_group_and_corfu_read_get_it",
     "test_network_that_loses_and_doubles_datagrams_does_no_harm",
     "test_output_that_cannot_be_written_is_one_line_and_status_5",
     "test_reader_who_pauses_for_longer_than_the_timeout_gets_all",

@@ -325,7 +325,7 @@ class Connection(asyncio.BufferedProtocol):
             try:
                 written = self._written(started)
             except asyncio.CancelledError:
-                failed = True
+                failed |= self._transport is not None
             except Exception as error:  # noqa: BLE001 - logged; it must not harm other clients
                 self._all.complain(self._host, error)
                 failed = True
