@@ -209,7 +209,7 @@ class Gateway:
 
 
 class Cluster:
-    """See the module. All entries stand at one offset, so that equal ledgers are one state."""
+    """See the module. Entries share their offsets, so that equal ledgers are one state."""
 
     def __init__(self, owners, *, copies, epoch):
         self.journal = Journal(step=0)
@@ -298,7 +298,7 @@ class Cluster:
         ]
         kept = msgpack.encode((ledger.topics, ledger.groups, ledger.transactions))
         rest = self.clock, self.leader, self.holder, self.copying, self.stream
-        return repr((kept, gateways, rest, self.journal.writers))
+        return repr((kept, gateways, rest, self.journal.writers, self.journal.offset))
 
     def facts(self):
         is_held_up = any(each.stable < each.end for each in self.ledger.topic(TOPIC).partitions)

@@ -1,4 +1,4 @@
-"""The ledger's account of transactions, and of the producer ids that were handed out.
+"""The ledger's account of transactions and their producers.
 
 Pure. A transaction's batches get their offsets at once, but stand in a stream of their own. One
 note ends it: markers, the groups' offsets and what is to be copied for native readers all follow
@@ -36,8 +36,8 @@ IDLE_MS = 7 * 24 * 3600 * 1000
 EPOCH_MAX = 2**15 - 2
 """The highest that a client gets; the one above is left for the markers that shut it out."""
 
-_PRODUCERS_PER_ENTRY = 2**16
-"""More than an entry of notes hands out."""
+_PRODUCERS_PER_ENTRY = 2**18
+"""No entry has more records."""
 
 
 class Identity(NamedTuple):
@@ -45,6 +45,11 @@ class Identity(NamedTuple):
 
     producer: int
     epoch: int
+
+
+def new_producer(at: At) -> Identity:
+    """Return the id that a note may hand out: its position, so no recount gives one out twice."""
+    return Identity(at.position.offset * _PRODUCERS_PER_ENTRY + at.position.index, 0)
 
 
 class Phase(enum.Enum):
@@ -107,7 +112,6 @@ class Transactions(Part):
     """All transactions.
 
     Attributes:
-        next_producer: No producer has this id, or a higher one.
         transactors: By transactional id.
         names: The transactional id of each producer that holds one.
         open: By transactional id.
@@ -115,7 +119,6 @@ class Transactions(Part):
             the order of their commits.
     """
 
-    next_producer: int = 0
     transactors: dict[str, Transactor] = field(default_factory=dict)
     names: dict[int, str] = field(default_factory=dict)
     open: dict[str, Transaction] = field(default_factory=dict)
@@ -161,12 +164,6 @@ class Transactions(Part):
         if batches.pop(offset, None) and not batches:
             del self.uncopied[key]
 
-    def new_producer(self, at: At) -> Identity:
-        """Hand out a producer id: above those of all entries before, read or not."""
-        producer = max(self.next_producer, at.position.offset * _PRODUCERS_PER_ENTRY)
-        self.next_producer = producer + 1
-        return Identity(producer, 0)
-
     def begin(self, name: str, at: At) -> Transaction:
         """Return the open transaction of an id, which begins now if there is none."""
         if name not in self.open:
@@ -180,7 +177,7 @@ class Transactions(Part):
         """Bring an id into `phase`. Its open transaction is aborted, unless that is COMMITTED."""
         transactor = self.transactors[name]
         producer, epoch = transactor.identity
-        after = Identity(producer, epoch + bumps)
+        after = Identity(producer, min(epoch + bumps, EPOCH_MAX + 1))
         if transaction := self.open.pop(name, None):
             _mark(ledger, transaction, after, at, commits=phase is Phase.COMMITTED)
             if phase is Phase.COMMITTED:
@@ -190,8 +187,9 @@ class Transactions(Part):
             transactor.began_ms = NO_TIME
         if bumps:
             transactor.before, transactor.identity = transactor.identity, after
-        if after.epoch > EPOCH_MAX:
-            self._renumber(name, at)
+            if after.epoch > EPOCH_MAX:
+                transactor.identity = new_producer(at)
+                self.names[transactor.identity.producer] = self.names.pop(producer)
 
     def forget_topic(self, generation: int, /) -> None:
         """See `Part`. Transactions that wrote to it go on without it."""
@@ -202,8 +200,8 @@ class Transactions(Part):
         for name, transactor in self.transactors.items():
             self.end(ledger, name, at, Phase.EMPTY, bumps=False)
             # No bump would do: nobody knows which epochs were handed out meanwhile.
-            transactor.before = Identity(transactor.identity.producer, EPOCH_MAX + 1)
-            self._renumber(name, at)
+            transactor.identity = Identity(transactor.identity.producer, EPOCH_MAX + 1)
+            transactor.before = None
 
     def _commit(self, ledger: Ledger, transaction: Transaction) -> None:
         for group, commits in transaction.groups.items():
@@ -214,12 +212,6 @@ class Transactions(Part):
                 for each in batches:
                     if each.generation in ledger.topics:
                         self.uncopied.setdefault((each.generation, number), {})[each.offset] = each
-
-    def _renumber(self, name: str, at: At) -> None:
-        transactor = self.transactors[name]
-        del self.names[transactor.identity.producer]
-        transactor.identity = self.new_producer(at)
-        self.names[transactor.identity.producer] = name
 
 
 def _mark(ledger: Ledger, transaction: Transaction, by: Identity, at: At, *, commits: bool) -> None:
@@ -237,7 +229,7 @@ class NewProducer(Note[Identity], frozen=True):
 
     def apply(self, ledger: Ledger, at: At) -> Identity:
         """See `Note`."""
-        return ledger.transactions.new_producer(at)
+        return new_producer(at)
 
 
 @noted(61)
@@ -259,7 +251,7 @@ class TakeId(Note[Identity | Code], frozen=True):
         transactions = ledger.transactions
         transactor = transactions.transactors.get(self.name)
         if transactor is None:
-            transactor = Transactor(transactions.new_producer(at), self.timeout_ms, at.time_ms)
+            transactor = Transactor(new_producer(at), self.timeout_ms, at.time_ms)
             transactions.transactors[self.name] = transactor
             transactions.names[transactor.identity.producer] = self.name
         elif self.had is None or self.had == transactor.identity:

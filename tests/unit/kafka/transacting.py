@@ -7,7 +7,7 @@ from corfu.labels import BATCH_JOINS, BATCH_TRANSACTIONAL, BatchLabel
 from corfu.tools.kafka.ledger import FENCED, Ledger, Opened, TopicMade, slot_of_name
 from corfu.tools.kafka.notes import At, decode_note, encode_note
 from corfu.tools.kafka.partitions import Marker, Produced
-from corfu.tools.kafka.transactions import TakeId
+from corfu.tools.kafka.transactions import TakeId, new_producer
 from corfu.types import Position, State
 
 TOPIC, NAME, GROUP = "orders", "billing-1", "billing"
@@ -32,7 +32,11 @@ class Journal:
     def write(self, note, slot=None, fence=0, time_ms=0):
         if slot is not None and self.ledger.is_fenced(slot, fence):
             return FENCED
-        return decode_note(encode_note(note)).note.apply(self.ledger, self.at(time_ms))
+        at = self.at(time_ms)
+        verdict = decode_note(encode_note(note)).note.apply(self.ledger, at)
+        # Even with a step of 0, no two producers may get their ids from one position.
+        self.offset += new_producer(at).producer in self.ledger.transactions.names
+        return verdict
 
     def make_topic(self, partitions=4):
         assert self.write(TopicMade(TOPIC, self.ledger.next_generation(STREAM), partitions))
