@@ -2,7 +2,7 @@
 FROM python:3.13-slim
 
 COPY . /usr/src/corfu-log
-RUN pip install --no-cache-dir "/usr/src/corfu-log[compression,console]" \
+RUN pip install --no-cache-dir "/usr/src/corfu-log[compression,console,kafka]" \
     && install -m 755 /usr/src/corfu-log/deploy/bootstrap.sh /usr/local/bin/corfu-bootstrap \
     && rm -rf /usr/src/corfu-log \
     && groupadd --gid 10001 corfu \

@@ -13,6 +13,8 @@ import yaml
 from corfu.runtime.udp import BUFFER_BYTES
 from corfu.sequencer import server as sequencer
 from corfu.storage_units import server as storage
+from corfu.tools.cli.failure import Status
+from corfu.tools.kafka.command import kafka
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 COMPOSE: dict[str, Any] = yaml.safe_load((DEPLOY / "compose.yaml").read_text())
@@ -87,6 +89,29 @@ def test_systemd_example_options_are_ones_that_the_server_takes(role: str) -> No
     parser = sequencer.parser() if role == "sequencer" else storage._parser()
     parsed = parser.parse_args(["start", "/var/lib/corfu/x", *options.split()])
     assert parsed.listen is not None
+
+
+def test_gateways_of_compose_are_published_on_loopback_where_they_advertise():
+    services = yaml.safe_load((DEPLOY / "compose.kafka.yaml").read_text())["services"]
+    assert len({each["ports"][0] for each in services.values()}) == 2
+    for service in services.values():
+        given = kafka.make_context("kafka", [*service["command"][3:], "--cluster", REPLICAS]).params
+        assert given["advertise"].startswith("127.0.0.1:")
+        assert service["ports"] == [f"{given['advertise']}:{given['listen'].split(':')[1]}"]
+        assert service["environment"]["CORFU_CLUSTER"] == REPLICAS
+
+
+def test_gateway_under_systemd_takes_its_options_and_never_gets_the_cluster_key():
+    text, settings = (
+        (DEPLOY / "systemd" / "corfu-gateway.env").read_text(),
+        _unit_file("corfu-gateway"),
+    )
+    (options,) = re.findall(r"^CORFU_OPTIONS=(.*)$", text, re.MULTILINE)
+    (cluster,) = re.findall(r"^CORFU_CLUSTER=(.*)$", text, re.MULTILINE)
+    given = kafka.make_context("kafka", [*options.split(), "--cluster", cluster]).params
+    assert given["advertise"]
+    assert "cluster.key" not in settings["LoadCredential"]
+    assert int(settings["RestartPreventExitStatus"]) == Status.USAGE
 
 
 def test_sysctls_allow_the_buffers_that_are_asked_for() -> None:
