@@ -245,6 +245,7 @@ class ReplicaCore:
         issued = self._issued_before + (0 if self._desk is None else self._desk.issued)
         retention = retention_of(self.directory)
         return {
+            "has_gateways": int(self.directory.has_gateways),
             "retention_s": retention.time_s,
             "retention_bytes": retention.size_bytes,
             "tokens_issued": issued,

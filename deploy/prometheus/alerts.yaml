@@ -43,6 +43,17 @@ groups:
         for: 5m
         annotations:
           summary: Group {{ $labels.group }} is {{ $value | humanizeDuration }} behind (corfu group show)
+      - alert: CorfuKafkaLeaderless
+        expr: corfu_kafka_leaderless_partitions > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: No Kafka gateway leads {{ $value }} partitions (corfu top)
+      - alert: CorfuKafkaUnknown
+        expr: corfu_kafka_known == 0
+        for: 5m
+        annotations:
+          summary: The console cannot tell how the Kafka gateways are (its page says why)
       - alert: CorfuAppendsSlow
         expr: corfu_write_p99_seconds > 1
         for: 5m

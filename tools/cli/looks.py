@@ -9,11 +9,14 @@ from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+import corfu
 from corfu.addresses import parse_addresses
+from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError
 from corfu.health import Health, departure_text, is_up, percent, with_filling, with_refused
+from corfu.keys import AccessKey
 from corfu.layout import GoalStatus
 from corfu.messages import CountsAre, GetCounts, GetHoles, GetTail, HolesAre, TailIs, UnitStatus
 from corfu.types import Address, ClusterId, Offset, Range
@@ -27,6 +30,9 @@ from .sequencer import lines_of
 from .status import Left, missed
 from .unit import places_of
 from .unit import state_of as doing
+
+if TYPE_CHECKING:
+    from corfu.tools.kafka.sight import Lookout, Sight
 
 DROPPED = "dropped_"
 """Begins the names of counts of what was received and was no use, by reason."""
@@ -84,6 +90,11 @@ class Look:
         return (counts or {}).get("write_p50_us", 0) / 1e6 or None
 
     @property
+    def has_gateways(self) -> bool:
+        """Whether a Kafka gateway has ever run in this cluster."""
+        return any((each.counts or {}).get("has_gateways") for each in self.servers)
+
+    @property
     def whose(self) -> ClusterId:
         """Which cluster was seen."""
         return self.health.best.layout.cluster
@@ -138,6 +149,51 @@ class Onlooker:
         if self._open is not None:
             (_, stack), self._open = self._open, None
             await stack.aclose()
+
+
+KAFKA_S = 1.0
+"""What is shown every second waits no longer than this for the gateways' ledger."""
+
+
+class KafkaOnlooker:
+    """Looks at Kafka gateways, with a log of its own. Where there are none it does nothing."""
+
+    def __init__(self, cluster: str, dictionaries: tuple[bytes, ...] = ()) -> None:
+        """Take the cluster's addresses, and the zstd dictionaries that its gateways have."""
+        self._cluster = cluster
+        self._dictionaries = dictionaries
+        self._open: tuple[tuple[ClusterId, AccessKey | None], LogClient, Lookout] | None = None
+
+    async def look(self, at: Look, key: AccessKey | None, patience_s: float) -> Sight | None:
+        """Look at the cluster that `at` has seen; None if it has no gateways. One at a time."""
+        if self._open is not None and self._open[0] != (at.whose, key):
+            await self.close()
+        if self._open is None and not at.has_gateways:
+            return None
+        from corfu.tools.kafka.sight import Lookout, Sight
+
+        if at.health.leader is None:
+            return Sight(problem="no replica leads")
+        if self._open is None:
+            connecting = corfu.connect(
+                self._cluster,
+                timeout=STATUS_TIMEOUT_S,
+                key=key,
+                dictionary=self._dictionaries or None,
+            )
+            try:
+                log = await connecting.__aenter__()
+            except CorfuError as error:
+                return Sight(problem=str(error))
+            self._open = (at.whose, key), log, Lookout(log)
+        return await self._open[2].look(patience_s)
+
+    async def close(self) -> None:
+        """Close what was opened."""
+        if self._open is not None:
+            (_, log, lookout), self._open = self._open, None
+            await lookout.close()
+            await log.close()
 
 
 async def _look(asker: Asker, cluster: str, budget_s: float, before: Look | None) -> Look:

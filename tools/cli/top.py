@@ -11,6 +11,7 @@ import termios
 import tty
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 import click
 from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
@@ -25,26 +26,32 @@ from corfu.health import departure_text, duration_text, rebuild_problems
 from corfu.layout import GoalStatus
 from corfu.messages import StatusIs
 
+from .appending import dictionary_option
 from .chain import chain_units, rebuild_text, rebuilds_of
-from .connection import cluster_option, output_option, run
+from .connection import TIMEOUT_S, cluster_option, output_option, run
 from .failure import CommandError
 from .goals import progress
 from .holes import hole_text
-from .looks import DROPPED, Look, Onlooker, answer_times, entries_rate, rate
+from .looks import DROPPED, KAFKA_S, KafkaOnlooker, Look, Onlooker, answer_times, entries_rate, rate
 from .looks import state_of as values_of
-from .tables import chain_text, gigabytes, plain_table, table_console
+from .tables import chain_text, counted, gigabytes, plain_table, table_console
 from .unit import state_of
 
+if TYPE_CHECKING:
+    from corfu.tools.kafka.sight import Sight
+
 _SCROLLED = 5
+_KAFKA_ROWS = 20
 
 _KEYS = "c chains  u units  s servers  p problems in full  j k scroll  space halt  q end"
+_KEYS_WITH_KAFKA = _KEYS.replace("p problems in full", "g Kafka  p problems")
 
 
 @dataclass(slots=True)
 class View:
     """What whoever looks wants to see."""
 
-    parts: set[str] = field(default_factory=lambda: {"chains"})
+    parts: set[str] = field(default_factory=lambda: {"chains", "kafka"})
     halted: bool = False
     ended: bool = False
     skipped: int = 0
@@ -63,6 +70,8 @@ class View:
                 self.parts ^= {"units"}
             case "s":
                 self.parts ^= {"servers"}
+            case "g":
+                self.parts ^= {"kafka"}
             case "p":
                 self.parts ^= {"problems"}
             case "j":
@@ -89,7 +98,7 @@ class Window:
             yield Segment.line()
 
 
-def screen(looks: Sequence[Look], view: View) -> RenderableType:
+def screen(looks: Sequence[Look], view: View, kafka: Sight | None = None) -> RenderableType:
     """Return what is shown of the last looks: the newest, with rates since the one before."""
     after = looks[-1]
     before = looks[-2] if len(looks) > 1 else after
@@ -99,6 +108,7 @@ def screen(looks: Sequence[Look], view: View) -> RenderableType:
         _title(after),
         Text(_appends(before, after)),
         Text(_network(before, after, passed_s)),
+        *([] if kafka is None else [_kafka_summary(kafka)]),
         *_troubles(after, in_full="problems" in view.parts),
         *(Text(rebuild_text(*each)) for each in rebuilds_of(before.health.best, best, passed_s)),
         *(
@@ -112,6 +122,8 @@ def screen(looks: Sequence[Look], view: View) -> RenderableType:
             lines += [Text(""), table(best)]
     if "servers" in view.parts:
         lines += [Text(""), _servers(looks, before, passed_s)]
+    if kafka is not None and "kafka" in view.parts:
+        lines += [each for t in _kafka_tables(kafka) if t.rows for each in (Text(""), t)]
     return Group(*lines)
 
 
@@ -218,6 +230,44 @@ def _servers(looks: Sequence[Look], before: Look, passed_s: float) -> Table:
     return table
 
 
+def _kafka_summary(kafka: Sight) -> Text:
+    if kafka.problem:
+        return Text(f"Kafka: {kafka.problem}", "yellow")
+    up = sum(each.up for each in kafka.gateways)
+    text = f"Kafka: {counted(up, 'gateway')}, {counted(len(kafka.topics), 'topic')}, "
+    text += counted(len(kafka.groups), "group")
+    if kafka.leaderless:
+        return Text(f"{text}; no leader for {counted(kafka.leaderless, 'partition')}", "red")
+    return Text(text)
+
+
+def _kafka_tables(kafka: Sight) -> tuple[Table, ...]:
+    gateways = _table("gateway", "address", "state", "partitions>", "groups>")
+    for each in kafka.gateways:
+        state = "up" if each.up else "down"
+        gateways.add_row(
+            str(each.id), _harmless(each.address), state, f"{each.partitions:,}", f"{each.groups:,}"
+        )
+    heading = "topic" if len(kafka.topics) <= _KAFKA_ROWS else "busiest topics"
+    topics = _table(heading, "partitions>", "offsets>", "records/s>")
+    for topic in kafka.busiest(_KAFKA_ROWS):
+        pace = "" if topic.records_s is None else f"{topic.records_s:,.0f}"
+        topics.add_row(topic.name, f"{len(topic.ends):,}", f"{sum(topic.ends):,}", pace)
+    heading = "group" if len(kafka.groups) <= _KAFKA_ROWS else "groups furthest behind"
+    groups = _table(heading, "state", "members>", "lag>", "most in partition")
+    for group in kafka.furthest_behind(_KAFKA_ROWS):
+        lag = sum(group.lag.values())
+        worst = "{} {}".format(*max(group.lag, key=group.lag.__getitem__)) if lag else ""
+        members, behind = f"{len(group.members):,}", f"{lag:,}" if group.lag else ""
+        groups.add_row(_harmless(group.name), group.state, members, behind, worst)
+    return gateways, topics, groups
+
+
+def _harmless(name: str) -> Text:
+    """Return a name that any client may choose: it is no markup, and does not steer a terminal."""
+    return Text("".join(each if each.isprintable() else repr(each)[1:-1] for each in name[:249]))
+
+
 @click.command(
     epilog="""\
 \b
@@ -227,8 +277,8 @@ Examples:
   corfu top -n 1           one look, for a script or a bug report
   corfu top -o json        a line a second
 
-Keys: c chains, u units, s servers, p problems in full, j and k scroll, space halts and goes on,
-q ends.
+Keys: c chains, u units, s servers, g Kafka's gateways, topics and groups, p problems in full,
+j and k scroll, space halts and goes on, q ends.
 
 The p50 and p99 of appends are those of writes, as clients report them; "answers" is the median of
 how long a server took to answer this command, and "commit" how long its disk took lately. "Not
@@ -238,28 +288,49 @@ second, and those that wait for something are listed.
 )
 @click.option("--every", type=click.FloatRange(0.2), default=1.0, show_default=True, metavar="S")
 @click.option("-n", "count", type=click.IntRange(1), metavar="N", help="End after N looks.")
+@dictionary_option
 @cluster_option
 @output_option
-def top(every: float, count: int | None, cluster: str, output: str) -> None:
+def top(
+    every: float, count: int | None, dictionaries: tuple[bytes, ...], cluster: str, output: str
+) -> None:
     """Watch rates, latencies, chains and rebuilds, until q."""
-    run(_watch(cluster, every, count, as_json=output == "json"))
+    run(
+        _watch(
+            Onlooker(cluster),
+            KafkaOnlooker(cluster, dictionaries),
+            every,
+            count,
+            as_json=output == "json",
+        )
+    )
 
 
-async def _watch(cluster: str, every_s: float, count: int | None, *, as_json: bool) -> None:
-    alone, onlooker = table_console(), Onlooker(cluster)
+async def _look(onlooker: Onlooker, gateways: KafkaOnlooker, patience_s: float) -> Sight | None:
+    return await gateways.look(await onlooker.look(), (await onlooker.asker()).key, patience_s)
+
+
+async def _watch(
+    onlooker: Onlooker, gateways: KafkaOnlooker, every_s: float, count: int | None, *, as_json: bool
+) -> None:
+    alone = table_console()
     try:
-        await onlooker.look()
         if alone.is_terminal and sys.stdin.isatty() and not as_json:
-            await _draw(onlooker, every_s, count)
+            await _draw(onlooker, gateways, every_s, count)
             return
+        # A script may take one look only: it waits for the first reading of the ledger.
+        await _look(onlooker, gateways, TIMEOUT_S)
         for _ in range(count or sys.maxsize):
             await asyncio.sleep(every_s)
-            await onlooker.look()
+            kafka = await _look(onlooker, gateways, KAFKA_S)
             if as_json:
-                click.echo(json.dumps(values_of(onlooker.looks)))
+                state = {**values_of(onlooker.looks), "kafka": kafka and kafka.as_json()}
+                click.echo(json.dumps(state))
             else:
-                alone.print(screen(onlooker.looks, View({"chains", "servers", "problems"})))
+                view = View({"chains", "servers", "kafka", "problems"})
+                alone.print(screen(onlooker.looks, view, kafka))
     finally:
+        await gateways.close()
         await onlooker.close()
 
 
@@ -268,8 +339,11 @@ def _screen(whole: Layout) -> Live:
     return Live(whole, console=Console(highlight=False), screen=True, auto_refresh=False)
 
 
-async def _draw(onlooker: Onlooker, every_s: float, count: int | None) -> None:
+async def _draw(
+    onlooker: Onlooker, gateways: KafkaOnlooker, every_s: float, count: int | None
+) -> None:
     """Draw the screen anew with each look and each key, until whoever looks ends it."""
+    kafka = await _look(onlooker, gateways, KAFKA_S)
     view, pressed, trouble = View(), asyncio.Event(), ""
     whole = Layout()
     whole.split_column(Layout(name="all"), Layout(name="keys", size=1))
@@ -278,9 +352,10 @@ async def _draw(onlooker: Onlooker, every_s: float, count: int | None) -> None:
     with _keys(view, pressed), _screen(whole) as live:
         while not view.ended and count != 0:
             said = [Text(trouble, "bold red")] if trouble else []
-            whole["all"].update(Window(Group(*said, screen(onlooker.looks, view)), view))
+            whole["all"].update(Window(Group(*said, screen(onlooker.looks, view, kafka)), view))
             halted = "  (halted)" if view.halted else ""
-            whole["keys"].update(Text(_KEYS + halted, "dim", no_wrap=True))
+            keys = _KEYS if kafka is None else _KEYS_WITH_KAFKA
+            whole["keys"].update(Text(keys + halted, "dim", no_wrap=True))
             live.refresh()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(due):
@@ -292,7 +367,7 @@ async def _draw(onlooker: Onlooker, every_s: float, count: int | None) -> None:
             if not view.halted:
                 count = None if count is None else count - 1
                 try:
-                    await onlooker.look()
+                    kafka = await _look(onlooker, gateways, KAFKA_S)
                     trouble = ""
                 except (CommandError, CorfuError) as error:
                     # It may come back; what was seen last stays on the screen.

@@ -180,7 +180,8 @@ def application(
 
     async def metrics(_request: Request) -> Response:
         looks = await watcher.looks()
-        text = exposition(looks[-1], await watcher.listing(), await watcher.keys())
+        listing, keys = await watcher.listing(), await watcher.keys()
+        text = exposition(looks[-1], listing, keys, await watcher.kafka())
         return Response(text, headers={"content-type": CONTENT_TYPE})
 
     async def live(_request: Request) -> Response:
@@ -353,10 +354,15 @@ class _Server(uvicorn.Server):
 
 
 async def serve(
-    cluster: str, listening: socket.socket, token: str | None, *, allow_admin: bool
+    cluster: str,
+    listening: socket.socket,
+    token: str | None,
+    *,
+    allow_admin: bool,
+    dictionaries: tuple[bytes, ...] = (),
 ) -> None:
     """Serve what there is to know of a cluster at a socket that listens."""
-    watcher = Watcher(cluster)
+    watcher = Watcher(cluster, dictionaries)
     deeds = Deeds(watcher, lambda line: click.echo(line, err=True)) if allow_admin else None
     config = uvicorn.Config(
         application(watcher, token, deeds),

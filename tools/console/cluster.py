@@ -12,7 +12,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Annotated, Any, assert_never
+from typing import TYPE_CHECKING, Annotated, Any, assert_never
 
 from msgspec import Meta, Struct
 
@@ -32,6 +32,7 @@ from corfu.messages import (
     ListStreams,
     StatusIs,
     StreamsAre,
+    is_internal,
 )
 from corfu.tools.cli.connection import KEYS_S, SERVER_S, STATUS_TIMEOUT_S, TIMEOUT_S, Asker, asking
 from corfu.tools.cli.failure import CommandError, Status
@@ -48,13 +49,16 @@ from corfu.tools.cli.goals import (
 from corfu.tools.cli.group import summary_json
 from corfu.tools.cli.key_status import has_keys, key_lines, listed_json
 from corfu.tools.cli.layout import history_json, remembered
-from corfu.tools.cli.looks import Look, Onlooker, state_of
+from corfu.tools.cli.looks import KAFKA_S, KafkaOnlooker, Look, Onlooker, state_of
 from corfu.tools.cli.records import plan_sentence, prefix_sentence, reached_sentence
 from corfu.tools.cli.scrub import begin, scrub_text
 from corfu.tools.cli.sequencer import have_lead, transfer_plan
 from corfu.types import OFFSET_MAX, Address, ClusterId, Offset, ReplicaId
 
 from .metrics import Listing
+
+if TYPE_CHECKING:
+    from corfu.tools.kafka.sight import Sight
 
 _FRESH_S = 0.9
 _KEYS_FRESH_S = 5.0
@@ -66,7 +70,7 @@ _SHOWN_MAX = 200
 class Watcher:
     """Shares each look among all who ask: a page left open costs the same as ten."""
 
-    def __init__(self, cluster: str) -> None:
+    def __init__(self, cluster: str, dictionaries: tuple[bytes, ...] = ()) -> None:
         """Watch a cluster, given by its addresses; nothing is asked before somebody wants it."""
         self.cluster = cluster
         self.closing = asyncio.Event()
@@ -79,6 +83,11 @@ class Watcher:
         self._listing_until = 0.0
         self._keys: KeysAre | None = None
         self._keys_until = 0.0
+        self._dictionaries = dictionaries
+        self._gateways = KafkaOnlooker(cluster, dictionaries)
+        self._kafka_turn = asyncio.Lock()
+        self._kafka: Sight | None = None
+        self._kafka_until = 0.0
 
     async def looks(self) -> tuple[Look, ...]:
         """Return the last looks, ascending, the newest of them less than a second old.
@@ -99,11 +108,13 @@ class Watcher:
             state = state_of(await self.looks())
             listing = await self.listing()
             keys = await self.keys()
+            kafka = await self.kafka()
         except (CommandError, CorfuError) as error:
             return {"error": str(error)}
         return {
             **state,
             "listing": listing and _listing_json(listing, state["trimmed"]),
+            "kafka": kafka and kafka.as_json(),
             "keys": keys
             and {"summary": key_lines(keys), "used": has_keys(keys), "listed": listed_json(keys)},
         }
@@ -135,6 +146,16 @@ class Watcher:
                 self._listing_until = time.monotonic() + max(_FRESH_S, count / _SHOWN_MAX)
             return self._listing
 
+    async def kafka(self) -> Sight | None:
+        """Return the Kafka gateways, their topics and groups; None if none has ever run."""
+        async with self._kafka_turn:
+            if time.monotonic() >= self._kafka_until:
+                async with self._turn:
+                    look, key = self._onlooker.looks[-1], (await self._onlooker.asker()).key
+                self._kafka = await self._gateways.look(look, key, KAFKA_S)
+                self._kafka_until = time.monotonic() + _FRESH_S
+            return self._kafka
+
     async def history(self) -> list[dict[str, object]]:
         """Return the layouts that were active, newest first, with what each changed."""
         health = (await self.looks())[-1].health
@@ -158,13 +179,19 @@ class Watcher:
             if self._log is not None and self._log[0] != now:
                 await self._close_log()
             if self._log is None:
-                log = corfu.connect(self.cluster, timeout=STATUS_TIMEOUT_S, key=key)
+                log = corfu.connect(
+                    self.cluster,
+                    timeout=STATUS_TIMEOUT_S,
+                    key=key,
+                    dictionary=self._dictionaries or None,
+                )
                 self._log = now, await log.__aenter__()
             return self._log[1]
 
     async def close(self) -> None:
         """Close what was opened."""
         await self._close_log()
+        await self._gateways.close()
         await self._onlooker.close()
 
     async def _close_log(self) -> None:
@@ -192,7 +219,7 @@ async def _ask_listing(asker: Asker, leader: Address) -> Listing | None:
             return None
         groups += page.groups
         more = page.more
-    return Listing(tuple(sorted(streams)), tuple(groups))
+    return Listing(tuple(sorted(each for each in streams if not is_internal(each))), tuple(groups))
 
 
 def _listing_json(listing: Listing, trim_mark: Offset) -> dict[str, object]:

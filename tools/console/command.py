@@ -9,6 +9,7 @@ import click
 from corfu.addresses import parse_address, parse_addresses
 from corfu.errors import UsageError
 from corfu.keys import Role
+from corfu.tools.cli.appending import dictionary_option
 from corfu.tools.cli.connection import cluster_option, require_role, run
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.types import Address
@@ -51,8 +52,11 @@ In a cluster with keys it needs a reader's. With an admin's it also lists the ke
     help="What whoever looks has to know.",
 )
 @click.option("--allow-admin", is_flag=True, help="Let whoever knows the token change the cluster.")
+@dictionary_option
 @cluster_option
-def console(listen: str, token: str | None, allow_admin: bool, cluster: str) -> None:
+def console(
+    listen: str, token: str | None, allow_admin: bool, dictionaries: tuple[bytes, ...], cluster: str
+) -> None:
     """Serve a web page and metrics of the cluster, until Ctrl-C."""
     try:
         parse_addresses(cluster)
@@ -71,10 +75,17 @@ def console(listen: str, token: str | None, allow_admin: bool, cluster: str) -> 
         )
     # Also finds a key file that cannot be read.
     require_role(Role.ADMIN if allow_admin else Role.READER, "--allow-admin")
-    run(_serve(cluster, address, token, allow_admin=allow_admin))
+    run(_serve(cluster, address, token, dictionaries, allow_admin=allow_admin))
 
 
-async def _serve(cluster: str, address: Address, token: str | None, *, allow_admin: bool) -> None:
+async def _serve(
+    cluster: str,
+    address: Address,
+    token: str | None,
+    dictionaries: tuple[bytes, ...],
+    *,
+    allow_admin: bool,
+) -> None:
     try:
         from .app import serve
     except ImportError as error:
@@ -85,4 +96,4 @@ async def _serve(cluster: str, address: Address, token: str | None, *, allow_adm
     with socket.create_server((address.host, address.port), family=family) as listening:
         host = f"[{address.host}]" if ":" in address.host else address.host
         click.echo(f"http://{host}:{listening.getsockname()[1]}")
-        await serve(cluster, listening, token, allow_admin=allow_admin)
+        await serve(cluster, listening, token, allow_admin=allow_admin, dictionaries=dictionaries)

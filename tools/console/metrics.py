@@ -5,14 +5,23 @@ No label has an offset, a key or a client in it: each combination of labels is a
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from itertools import islice
 from math import isinf
+from typing import TYPE_CHECKING
 
 from corfu.health import is_up, may_be_off
 from corfu.messages import GroupSummary, KeysAre, RebuildStatus
 from corfu.tools.cli.chain import chain_units
 from corfu.tools.cli.looks import DROPPED, Look
+
+if TYPE_CHECKING:
+    from corfu.tools.kafka.sight import Sight
+
+PARTITION_SERIES_MAX = 10_000
+"""A metric that would have more series, one for each partition, has none: the sums remain."""
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -43,12 +52,18 @@ class Listing:
     groups: tuple[GroupSummary, ...]
 
 
-def exposition(look: Look, listing: Listing | None = None, keys: KeysAre | None = None) -> str:
+def exposition(
+    look: Look,
+    listing: Listing | None = None,
+    keys: KeysAre | None = None,
+    kafka: Sight | None = None,
+) -> str:
     """Return all metrics as Prometheus reads them; no `listing`: no leader has told it."""
     gauges = [
         *_gauges(look),
         *_group_gauges(listing, look.health.best.trim_mark),
         *_key_gauges(keys),
+        *([] if kafka is None else _gateway_gauges(kafka) + _consumer_gauges(kafka)),
     ]
     lines = [line for each in gauges for line in _family(*each, kind="gauge")]
     for counted, (name, meaning) in _COUNTED.items():
@@ -241,6 +256,86 @@ def _key_gauges(keys: KeysAre | None) -> list[tuple[str, str, list[Sample]]]:
             _known(None if keys is None else len(keys.keyless)),
         ),
     ]
+
+
+def _gateway_gauges(kafka: Sight) -> list[tuple[str, str, list[Sample]]]:
+    gateways = [({"gateway": str(g.id), "address": g.address}, g) for g in kafka.gateways if g.up]
+    topics = [({"topic": each.name}, each) for each in kafka.topics]
+    ends = (
+        ({**name, "partition": str(number)}, end)
+        for name, each in topics
+        for number, end in enumerate(each.ends)
+    )
+    return [
+        (
+            "corfu_kafka_known",
+            "Whether the gateways' ledger could be read; if not, no other Kafka metric is told.",
+            [({}, not kafka.problem)],
+        ),
+        (
+            "corfu_kafka_gateways",
+            "Gateways that live.",
+            [] if kafka.problem else [({}, len(gateways))],
+        ),
+        (
+            "corfu_kafka_gateway_partitions",
+            "Partitions that a living gateway leads.",
+            [(name, each.partitions) for name, each in gateways],
+        ),
+        (
+            "corfu_kafka_leaderless_partitions",
+            "Partitions that no living gateway leads.",
+            [] if kafka.problem else [({}, kafka.leaderless)],
+        ),
+        (
+            "corfu_kafka_topic_partitions",
+            "Partitions of a topic.",
+            [(name, len(each.ends)) for name, each in topics],
+        ),
+        (
+            "corfu_kafka_topic_offsets",
+            "The sum of the end offsets of a topic's partitions.",
+            [(name, sum(each.ends)) for name, each in topics],
+        ),
+        ("corfu_kafka_partition_end_offset", "A partition's next offset.", _if_few(ends)),
+    ]
+
+
+def _consumer_gauges(kafka: Sight) -> list[tuple[str, str, list[Sample]]]:
+    lags = [(each.name, *at, lag) for each in kafka.groups for at, lag in each.lag.items()]
+    sums: Counter[tuple[str, str]] = Counter()
+    for group, topic, _, lag in lags:
+        sums[group, topic] += lag
+    return [
+        (
+            "corfu_kafka_group_members",
+            "Members of a consumer group.",
+            [({"group": each.name}, len(each.members)) for each in kafka.groups],
+        ),
+        (
+            "corfu_kafka_group_rebalancing",
+            "Whether a consumer group is sharing out its partitions anew.",
+            [({"group": g.name}, g.state not in ("Stable", "Empty")) for g in kafka.groups],
+        ),
+        (
+            "corfu_kafka_group_lag_offsets",
+            "End minus committed offset, summed over the partitions where a group has a commit.",
+            [({"group": group, "topic": topic}, lag) for (group, topic), lag in sums.items()],
+        ),
+        (
+            "corfu_kafka_partition_lag_offsets",
+            "End minus committed offset of a group in one partition.",
+            _if_few(
+                ({"group": group, "topic": topic, "partition": str(number)}, lag)
+                for group, topic, number, lag in lags
+            ),
+        ),
+    ]
+
+
+def _if_few(samples: Iterable[Sample]) -> list[Sample]:
+    first = list(islice(samples, PARTITION_SERIES_MAX + 1))
+    return first if len(first) <= PARTITION_SERIES_MAX else []
 
 
 def _known(value: float | None) -> list[Sample]:

@@ -16,6 +16,7 @@ from corfu.messages import RebuildStatus
 from corfu.tools.cli.holes import Age, HoleRun, HoleState, Verdict
 from corfu.tools.cli.looks import state_of
 from corfu.tools.console.metrics import exposition
+from corfu.tools.kafka.sight import Sight
 from corfu.types import Offset, UnitId
 from tests.rules import ROOT
 from tests.unit.tools.test_top import look_at
@@ -103,7 +104,8 @@ def test_alerts_and_dashboard_use_metrics_that_exist() -> None:
     panels = json.loads((folder / "grafana.json").read_text())["panels"]
     wanted = [rule["expr"] for rule in rules]
     wanted += [target["expr"] for panel in panels for target in panel["targets"]]
-    there = set(re.findall(r"^# TYPE (\S+)", exposition(look_at(1.0, 300, {})), re.MULTILINE))
+    text = exposition(look_at(1.0, 300, {}), kafka=Sight())
+    there = set(re.findall(r"^# TYPE (\S+)", text, re.MULTILINE))
     used = {name for each in wanted for name in re.findall(r"corfu_\w+", each)}
     assert {name.removesuffix("_bucket") for name in used} <= there
     assert len(used) > 10
@@ -112,7 +114,7 @@ def test_alerts_and_dashboard_use_metrics_that_exist() -> None:
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="needs promtool: install prometheus")
 def test_prometheus_takes_metrics_and_rules() -> None:
     counts = {"datagrams_in": 7, "dropped_late": 2, "version_0.1.0": 1, "commit_total_us": 9}
-    text = exposition(look_at(1.0, 300, {**counts, "commit_within_us_inf": 1}))
+    text = exposition(look_at(1.0, 300, {**counts, "commit_within_us_inf": 1}), kafka=Sight())
     for arguments in (
         ["check", "metrics"],
         ["check", "rules", str(ROOT / "deploy" / "prometheus" / "alerts.yaml")],

@@ -125,7 +125,7 @@ def test_arrows_are_no_escape(typed: str, keys: str) -> None:
 
 def test_keys_show_halt_and_end() -> None:
     view = View()
-    for key in "cs x":
+    for key in "gcs x":
         view.press(key)
     assert (view.parts, view.halted, view.ended) == ({"servers"}, True, False)
     view.press("q")

@@ -1,6 +1,7 @@
 // How the cluster is: told once a second by the console, as long as this page is open.
 
-import { $, cell, duration, el, number, put, row, when } from "./dom.js";
+import { $, box, cell, duration, el, number, perSecond, put, row, when } from "./dom.js";
+import { showKafka } from "./kafka.js";
 import { refresh, turn } from "./records.js";
 
 const LATE_MS = 700;
@@ -42,6 +43,7 @@ function show(state) {
   showChains(state);
   showOlderChains(state);
   showListing(state.listing);
+  showKafka(state.kafka);
   showKeys(state.keys);
   showServers(state);
   if (layout !== `${state.cluster} ${state.epoch}`) {
@@ -62,7 +64,6 @@ function say(kind, text) {
 
 // Rates.
 
-const perSecond = (value) => (value > 0 && value < 9.95 ? value.toFixed(1) : number(value));
 const milliseconds = (value) => `${value < 9.95 ? value.toFixed(1) : number(value)} ms`;
 const bytesRate = (bytes) => (bytes < 1e5 ? `${number(bytes / 1e3)} KB/s` : `${(bytes / 1e6).toFixed(1)} MB/s`);
 const gigabytes = (bytes) => `${(bytes / 1e9).toFixed(1)} GB`;
@@ -124,12 +125,6 @@ const line = (name, boxes, kind = "") => el("div", { className: "chain" },
 
 const linked = (boxes) => boxes.flatMap((each, index) =>
   index ? [el("span", { className: "arrow", textContent: "→" }), each] : [each]);
-
-function box(kind, name, state, title, ...facts) {
-  return el("div", { className: `box ${kind}`, title }, el("b", { textContent: name }), " ",
-    el("i", { textContent: state }),
-    ...facts.filter((fact) => fact).map((fact) => (fact instanceof Node ? fact : el("span", { textContent: fact }))));
-}
 
 function unit(each) {
   const spare = ["spare", "drained", "old entries"].includes(each.state);

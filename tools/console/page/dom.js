@@ -19,7 +19,14 @@ export function put(parent, ...children) {
 export const row = (...cells) => el("tr", {}, ...cells);
 export const cell = (textContent, className = "") => el("td", { textContent, className });
 
+export function box(kind, name, state, title, ...facts) {
+  return el("div", { className: `box ${kind}`, title }, el("b", { textContent: name }), " ",
+    el("i", { textContent: state }),
+    ...facts.filter((fact) => fact).map((fact) => (fact instanceof Node ? fact : el("span", { textContent: fact }))));
+}
+
 export const number = (value) => Math.round(value).toLocaleString("en");
+export const perSecond = (value) => (value > 0 && value < 9.95 ? value.toFixed(1) : number(value));
 
 export function duration(seconds) {
   const rounded = Math.round(seconds);

@@ -1,0 +1,273 @@
+"""A gateway with TLS and a writer's key: real clients log in, and a reader's key watches it."""
+
+import contextlib
+import json
+import os
+import shutil
+import signal
+import socket
+import ssl
+import subprocess
+from types import SimpleNamespace
+
+import pytest
+from aiokafka import AIOKafkaProducer
+from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
+from confluent_kafka.admin import AdminClient
+from scramp import ScramClient
+
+from corfu.tools.cli.local_cluster import free_base_port
+from corfu.tools.kafka import messages as m
+from corfu.tools.kafka import wire
+from corfu.tools.kafka.command import MECHANISMS, _admission
+from tests.integration.browser import CHROMIUM, browser
+from tests.integration.running import (
+    DEADLINE_S,
+    command,
+    complaint,
+    corfu,
+    dev,
+    environment,
+    shape_options,
+    until,
+)
+from tests.integration.test_console import MARKUP, console, get
+from tests.kafka.downloads import JAVA, kafka_jars
+
+pytestmark = [
+    pytest.mark.processes,
+    pytest.mark.more,
+    pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl"),
+]
+
+
+def certify(stem):
+    """Make a certificate for 127.0.0.1 that signs itself; return its file and its key's."""
+    files = f"{stem}.crt", f"{stem}.pem"
+    words = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=test"
+    more = "-addext", "subjectAltName=IP:127.0.0.1", "-out", files[0], "-keyout", files[1]
+    subprocess.run([*words.split(), *more], check=True, capture_output=True)
+    return files
+
+
+@contextlib.contextmanager
+def gateway(site, name, *options):
+    certificate, key = certify(site.folder / name)
+    own = "--listen", "127.0.0.1:0", "--key", site.keys["shop"], "--tls-cert", certificate
+    log = site.folder / f"{name}.log"
+    with (
+        log.open("w") as err,
+        subprocess.Popen(
+            command("gateway", "kafka", *own, "--tls-key", key, *options),
+            env=environment(site.cluster),
+            stdout=subprocess.PIPE,
+            stderr=err,
+            text=True,
+        ) as process,
+    ):
+        try:
+            ready = process.stdout.readline()
+            assert ready, log.read_text()
+            yield SimpleNamespace(
+                address=ready.split()[-1], certificate=certificate, process=process, log=log
+            )
+        finally:
+            process.terminate()
+    assert process.returncode == 0
+    assert "Traceback" not in log.read_text()
+    assert "corfu-key-" not in log.read_text()
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("kafka")
+    with dev(folder / "log", "--keys", *shape_options(free_base_port(2))) as running:
+        keys = {"admin": folder / "log" / "admin.key"}
+        for role, name in (("writer", "shop"), ("reader", "viewer")):
+            made = corfu(
+                "key", "create", role, name, "--key", keys["admin"], cluster=running.cluster
+            )
+            keys[name] = folder / f"{name}.key"
+            keys[name].touch(0o600)
+            keys[name].write_bytes(made.stdout)
+        site = SimpleNamespace(folder=folder, cluster=running.cluster, keys=keys)
+        with gateway(site, "first") as site.gateway:
+            yield site
+
+
+def text(site, user):
+    return site.keys[user].read_text().strip()
+
+
+def settings(site, user, mechanism="SCRAM-SHA-256"):
+    return {
+        "bootstrap.servers": site.gateway.address,
+        "security.protocol": "SASL_SSL",
+        "ssl.ca.location": site.gateway.certificate,
+        "sasl.mechanism": mechanism,
+        "sasl.username": user,
+        "sasl.password": text(site, user),
+    }
+
+
+def produce(config, topic, values):
+    """Return the codes of the errors."""
+    producer, errors = Producer(config), []
+    for value in values:
+        producer.produce(topic, value, partition=0, on_delivery=lambda e, _: errors.append(e))
+    assert producer.flush(DEADLINE_S) == 0
+    return [each.code() for each in errors if each]
+
+
+@contextlib.contextmanager
+def connection(to, *own):
+    """Yield a call that sends a frame over TLS and returns the answer; empty if it is closed."""
+    context, (host, port) = ssl.create_default_context(cafile=to.certificate), to.address.split(":")
+    if own:
+        context.load_cert_chain(*own)
+    plain = socket.create_connection((host, port), DEADLINE_S)
+    with context.wrap_socket(plain, server_hostname=host) as tls, tls.makefile("rb") as answers:
+
+        def ask(frame):
+            try:
+                tls.sendall(frame)
+                return answers.read(int.from_bytes(answers.read(4)))
+            except (ssl.SSLError, ConnectionError):
+                return b""
+
+        yield ask
+
+
+METADATA = wire.write_request(m.MetadataRequest([]), 1, 1, "test")
+
+
+@pytest.mark.parametrize("mechanism", MECHANISMS)
+def test_librdkafka_writes_and_reads_within_its_role(site, mechanism):
+    values = [os.urandom(size) for size in (1, 70_000, 900_000) * 4]
+    assert produce(settings(site, "shop", mechanism), mechanism, values) == []
+    reader = settings(site, "viewer", mechanism)
+    assert produce(reader, mechanism, [b"x"]) == [KafkaError.TOPIC_AUTHORIZATION_FAILED]
+    with contextlib.closing(
+        Consumer({**reader, "group.id": "g", "enable.auto.commit": False})
+    ) as consumer:
+        consumer.assign([TopicPartition(mechanism, 0, 0)])
+        assert [each.value() for each in consumer.consume(len(values), DEADLINE_S)] == values
+    writer, admin = (AdminClient(settings(site, user, mechanism)) for user in ("shop", "admin"))
+    with pytest.raises(KafkaException, match="TOPIC_AUTHORIZATION_FAILED"):
+        writer.delete_topics([mechanism])[mechanism].result(DEADLINE_S)
+    admin.delete_topics([mechanism])[mechanism].result(DEADLINE_S)
+
+
+async def test_librdkafka_is_told_what_user_and_password_are(site):
+    errors = []
+    swapped = {"sasl.username": text(site, "shop"), "sasl.password": "shop"}
+    producer = Producer({**settings(site, "shop"), **swapped, "error_cb": errors.append})
+    await until(
+        lambda: producer.poll(0) and "user is a key's name" in str([e.str() for e in errors])
+    )
+
+
+async def test_aiokafka_logs_in(site):
+    async with AIOKafkaProducer(
+        bootstrap_servers=site.gateway.address,
+        security_protocol="SASL_SSL",
+        ssl_context=ssl.create_default_context(cafile=site.gateway.certificate),
+        sasl_mechanism="SCRAM-SHA-512",
+        sasl_plain_username="shop",
+        sasl_plain_password=text(site, "shop"),
+    ) as producer:
+        assert (await producer.send_and_wait("aio", b"x")).offset == 0
+
+
+@pytest.mark.parametrize("user", ["shop", "viewer"])
+def test_oldest_handshake_is_followed_by_bare_messages(site, user):
+    client = ScramClient(["SCRAM-SHA-256"], user, text(site, "shop"))
+    with connection(site.gateway) as ask:
+
+        def say(message):
+            return ask(len(message).to_bytes(4) + message.encode()).decode()
+
+        ask(wire.write_request(m.SaslHandshakeRequest("SCRAM-SHA-256"), 0, 1, "test"))
+        client.set_server_first(say(client.get_client_first()))
+        if answer := say(client.get_client_final()):
+            client.set_server_final(answer)
+        assert bool(answer) == bool(ask(METADATA)) == (user == "shop")
+
+
+def test_client_that_does_not_log_in_gets_nothing(site):
+    with connection(site.gateway) as ask:
+        assert not ask(METADATA)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mechanism", MECHANISMS)
+def test_java_logs_in_or_says_why_not(site, mechanism):
+    module = "plain.Plain" if mechanism == "PLAIN" else "scram.Scram"
+    file = site.folder / "client.properties"
+    tool = *JAVA, "-cp", kafka_jars(), "org.apache.kafka.tools.VerifiableProducer"
+    options = f"--bootstrap-server {site.gateway.address} --topic java --max-messages 3".split()
+    for user, expected in (("shop", '"acked":3'), ("viewer", "wrong user or password")):
+        file.write_text(
+            f"security.protocol=SASL_SSL\nsasl.mechanism={mechanism}\nretries=9\n"
+            f"ssl.truststore.type=PEM\nssl.truststore.location={site.gateway.certificate}\n"
+            f"sasl.jaas.config=org.apache.kafka.common.security.{module}LoginModule required "
+            f'username="{user}" password="{text(site, "shop")}";\n'
+        )
+        argv = *tool, *options, "--producer.config", file
+        assert expected in subprocess.check_output(argv, text=True, timeout=2 * DEADLINE_S)
+
+
+@pytest.mark.skipif(CHROMIUM is None, reason="needs a browser: install chromium")
+async def test_page_metrics_and_top_need_only_a_readers_key_and_no_extra(
+    site, tmp_path, monkeypatch
+):
+    assert produce(settings(site, "shop"), "seen", [b"x"] * 10) == []
+    with contextlib.closing(Consumer({**settings(site, "viewer"), "group.id": MARKUP})) as consumer:
+        consumer.commit(offsets=[TopicPartition("seen", 0, 3)], asynchronous=False)
+    for name in ("kio", "crc32c", "cramjam", "re2", "lz4", "zstandard"):
+        (tmp_path / f"{name}.py").write_text("raise ImportError(name=__name__)")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    monkeypatch.setenv("CORFU_KEY", str(site.keys["viewer"]))
+    top = corfu("top", "-n1", "--every=0.2", "-ojson", cluster=site.cluster)
+    assert [each["lag"] for each in json.loads(top.stdout)["kafka"]["groups"]] == [7]
+    async with console(site.cluster) as url, browser(tmp_path / "profile") as page:
+        await page.open(url)
+        name = "document.querySelector('#kafka-groups button')"
+        await page.until(f"{name}?.textContent == {json.dumps(MARKUP)}")
+        await page.evaluate(f"{name}.click()")
+        await page.until("kafka.textContent.includes('seen 0: lag 7')")
+        assert site.gateway.address in await page.evaluate("gateways.textContent")
+        assert "kafka:" not in await page.evaluate("listing.textContent")
+        assert b'topic="seen",partition="0"} 7' in await get(f"{url}/metrics")
+
+
+async def test_clients_certificates_are_checked_and_sighup_renews_the_gateways(site):
+    own, strangers = certify(site.folder / "client"), certify(site.folder / "stranger")
+    with gateway(site, "second", "--tls-client-ca", own[0], "--anonymous", "reader") as second:
+
+        def is_served(*certificate):
+            with connection(second, *certificate) as ask:
+                return bool(ask(METADATA))
+
+        (site.folder / "second.pem").write_text("half written")
+        for said in ("keeping the old certificate", "read the certificate again"):
+            second.process.send_signal(signal.SIGHUP)
+            await until(lambda said=said: said in second.log.read_text())
+            assert [is_served(*own), is_served(), is_served(*strangers)] == [True, False, False]
+            certify(site.folder / "second")
+
+
+def test_wrong_options_are_refused_in_one_line(site):
+    for options, said in (
+        (("--tls-key", __file__), "add --tls-cert"),
+        (("--tls-cert", site.gateway.certificate), "and its key, unencrypted"),
+        (("--sasl", "PLAIN"), "add --key"),
+    ):
+        done = corfu("gateway", "kafka", "--listen=127.0.0.1:0", *options, cluster=site.cluster)
+        assert (done.returncode, said in complaint(done)) == (2, True)
+
+
+def test_plain_is_not_offered_in_the_clear_unless_asked_for(site, monkeypatch):
+    monkeypatch.setenv("CORFU_KEY", str(site.keys["shop"]))
+    assert _admission(None, (), is_private=False) == (None, ("SCRAM-SHA-256", "SCRAM-SHA-512"))
+    assert _admission(None, ("PLAIN",), is_private=False) == (None, ("PLAIN",))

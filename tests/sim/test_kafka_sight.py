@@ -1,0 +1,105 @@
+"""What `corfu top`, the console and its metrics tell of gateways, topics and groups."""
+
+import asyncio
+import json
+
+from rich.console import Console
+
+from corfu.keys import Role
+from corfu.tools.cli.looks import KafkaOnlooker
+from corfu.tools.cli.top import View, screen
+from corfu.tools.console.metrics import exposition
+from corfu.tools.kafka import messages as m
+from corfu.tools.kafka import sight
+from corfu.tools.kafka.sight import Lookout, SeenTopic, Sight
+from tests.sim.gateways import played
+from tests.unit.tools.test_top import look_at
+
+LOOK = look_at(1.0, 300, {})
+ODD = '[/bold]\x1b[2J"\n'
+
+
+def shown(seen):
+    console = Console(width=80)
+    with console.capture() as captured:
+        console.print(screen([LOOK], View(), seen))
+    return " ".join(captured.get().split())
+
+
+def metrics(seen):
+    return [
+        line for line in exposition(LOOK, kafka=seen).splitlines() if line.startswith("corfu_kafka")
+    ]
+
+
+async def lookout_of(scene):
+    return Lookout(await scene.open_client(ordered=False, role=Role.READER)[0].open())
+
+
+@played(2, keys="on")
+async def test_reader_sees_rates_and_lag_even_when_all_gateways_are_dead(scene):
+    lookout, stream = await lookout_of(scene), (await scene.log()).stream("clicks")
+    await scene.create("clicks")
+    await scene.create("wide", 8)
+    commit = m.OffsetCommitRequest.Topic("clicks", [m.OffsetCommitRequest.Partition(0, 3)])
+    await (await scene.coordinator(ODD)).connect().ask(m.OffsetCommitRequest(ODD, topics=[commit]))
+    assert [each.records_s for each in (await lookout.look(1)).topics] == [None, None]
+    await stream.append_many([b"x"] * 10)
+    await asyncio.sleep(2)
+    seen = await lookout.look(1)
+    assert sorted(each.partitions for each in seen.gateways) == [4, 5]
+    for text in (
+        "Kafka: 2 gateways, 2 topics, 1 group",
+        "clicks 1 10 5",
+        r'[/bold]\x1b[2J"\n Empty 0 7 clicks 0',
+    ):
+        assert text in shown(seen)
+    assert json.loads(json.dumps(seen.as_json()))["groups"][0]["partitions"] == [
+        {"topic": "clicks", "partition": 0, "lag": 7}
+    ]
+    for host in scene.gateways:
+        host.kill()
+    await stream.append(b"x")
+    await asyncio.sleep(4)
+    seen = await lookout.look(1)
+    assert [each.up for each in seen.gateways] == [False, False]
+    assert "no leader for 9 partitions" in shown(seen)
+    assert set(metrics(seen)) >= {
+        "corfu_kafka_gateways 0",
+        "corfu_kafka_leaderless_partitions 9",
+        'corfu_kafka_partition_end_offset{topic="clicks",partition="0"} 11',
+        'corfu_kafka_group_lag_offsets{group="[/bold]\x1b[2J\\"\\n",topic="clicks"} 8',
+    }
+
+
+@played()
+async def test_following_ends_unwatched_and_what_cannot_be_known_is_not_told(scene, monkeypatch):
+    monkeypatch.setattr(sight, "UNWATCHED_S", 5)
+    lookout, log, (host,) = await lookout_of(scene), await scene.log(), scene.gateways
+    await scene.create("clicks")
+    assert (await lookout.look(1)).topics
+    host.kill()
+    await asyncio.sleep(7)
+    assert lookout._following.done()
+    await log.trim(await log.tail())
+    seen = await lookout.look(1)
+    assert "checkpoint" in shown(seen)
+    assert metrics(seen) == ["corfu_kafka_known 0"]
+    host.start()
+    await scene.settled()
+    assert "corfu_kafka_gateways 1" in metrics(await lookout.look(1))
+
+
+def test_very_many_partitions_are_told_as_sums():
+    seen = Sight(
+        topics=tuple(SeenTopic(f"t{n}", n, False, (1,) * 100, (1,) * 100, n) for n in range(300))
+    )
+    assert len(metrics(seen)) == 3 + 2 * 300
+    assert len(json.dumps(seen.as_json())) < 250_000
+    assert "t299" in shown(seen)
+    assert "t100" not in shown(seen)
+
+
+async def test_cluster_without_gateways_is_asked_and_told_nothing():
+    assert await KafkaOnlooker("no address").look(LOOK, None, 1) is None
+    assert "kafka" not in (shown(None) + exposition(LOOK)).lower()

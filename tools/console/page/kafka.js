@@ -1,0 +1,70 @@
+// Kafka gateways, their topics and their consumer groups. A name opens its partitions.
+
+import { $, box, cell, el, number, perSecond, put, row } from "./dom.js";
+
+const opened = new Set();
+let last = null;
+
+export function showKafka(kafka) {
+  $("kafka").hidden = !kafka;
+  if (!kafka) {
+    return;
+  }
+  $("kafka-said").textContent = kafka.problem ? `Not up to date: ${kafka.problem}.`
+    : !kafka.gateways.some((each) => each.up) ? "No gateway runs: corfu gateway kafka starts one."
+    : kafka.leaderless ? `No gateway leads ${counted(kafka.leaderless, "partition")}.` : "";
+  if (!kafka.problem) {
+    last = kafka;
+    draw();
+  }
+}
+
+const counted = (count, noun) => `${number(count)} ${noun}${count === 1 ? "" : "s"}`;
+
+function draw() {
+  put($("gateways"), ...last.gateways.map((each) => box(each.up ? "" : "bad", `gateway ${each.id}`,
+    each.up ? "up" : "down", each.address, each.address,
+    each.up ? `${counted(each.partitions, "partition")}, ${counted(each.groups, "group")}` : "")));
+  fill("topics", last.topics, (each) => [
+    cell(number(each.partition_count), "count"), cell(number(each.offsets), "count"),
+    cell(each.records_s === null ? "" : perSecond(each.records_s), "count"), cell(each.compacted ? "compacted" : ""),
+  ], (each) => `${each.partition}: ends at ${number(each.end)}, ${each.leader === null ? "no leader" : `gateway ${each.leader}`}`);
+  fill("kafka-groups", last.groups, (each) => [
+    cell(each.topics.join(", "), "wraps"), cell(each.protocol), cell(number(each.member_count), "count"),
+    cell(each.lag === null ? "no commits" : number(each.lag), "count"),
+    cell(each.state, { Stable: "good", Empty: "" }[each.state] ?? "late"),
+  ], (each) => `${each.topic} ${each.partition}: lag ${number(each.lag)}`);
+  $("kafka-unlisted").textContent = [
+    last.topic_count > last.topics.length ? `These are the busiest of ${number(last.topic_count)} topics.` : "",
+    last.group_count > last.groups.length ? `These are furthest behind, of ${number(last.group_count)} groups.` : "",
+  ].join(" ").trim();
+}
+
+function fill(table, all, cells, partitionText) {
+  const focused = document.activeElement.id;
+  $(table).hidden = !all.length;
+  put($(table).tBodies[0], ...all.flatMap((each) => {
+    const id = `${table}:${encodeURIComponent(each.name)}`;
+    const button = el("button", { id, textContent: each.name, ariaExpanded: String(opened.has(id)) });
+    const first = row(el("td", { className: "wraps" }, button), ...cells(each));
+    if (!opened.has(id)) {
+      return [first];
+    }
+    const more = each.partition_count - each.partitions.length;
+    const texts = [...each.partitions.map(partitionText), ...(more ? [`and ${number(more)} more`] : [])];
+    return [first, row(el("td", { colSpan: first.cells.length },
+      el("ul", {}, ...texts.map((textContent) => el("li", { textContent })))))];
+  }));
+  if (focused.startsWith(`${table}:`)) {
+    $(focused)?.focus({ preventScroll: true });
+  }
+}
+
+$("kafka").addEventListener("click", ({ target }) => {
+  if (target.matches("button")) {
+    if (!opened.delete(target.id)) {
+      opened.add(target.id);
+    }
+    draw();
+  }
+});
