@@ -30,7 +30,9 @@ from corfu.messages import (
 from corfu.runtime.program import LOG
 from corfu.types import Offset, Position
 
-_DRAIN_S = 1.0
+_DRAIN_S = 2.5
+"""Longer than a lease, within which an append gives up."""
+
 _ASK_S = 5.0
 _NO_CURSOR = Position(Offset(0), 0)
 
@@ -54,7 +56,7 @@ class Seat:
             label: What `seated` tells others about this gateway.
             changed: Is told the slots that came, with their fences, and those that went. A slot
                 with a new fence is among both.
-            drain: Waits for the appends of slots that went; then, or after a second, the next
+            drain: Waits for the appends of slots that went; then, or after `_DRAIN_S`, the next
                 gateway gets them.
         """
         self.now = log.endpoint.now
