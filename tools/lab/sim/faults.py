@@ -505,6 +505,9 @@ class Nemesis:
             has_key_faults = options.keys != "off" and options.key_kinds
             if has_key_faults and self._rng.random() < options.key_fault_share:
                 kind = self._rng.choice(options.key_kinds)
+            has_gateway_faults = options.gateways and options.gateway_kinds
+            if has_gateway_faults and self._rng.random() < options.gateway_fault_share:
+                kind = self._rng.choice(options.gateway_kinds)
             number += 1
             if options.only_faults is not None and number not in options.only_faults:
                 continue

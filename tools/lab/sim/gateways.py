@@ -47,6 +47,8 @@ class GatewayHost:
         self.address: Address | None = None
         """Of its log client, in the world's network."""
         self.lines: dict[Line, None] = {}
+        self.on_books: Callable[[Books], None] = lambda books: None
+        """Is given the books of each process before they run."""
         self._starts = 0
 
     @property
@@ -76,6 +78,7 @@ class GatewayHost:
             wall_ms=lambda: int(world.loop.now * 1000),
             settings=self.settings,
         )
+        self.on_books(books)
         self.gateway = Gateway(books, self.defaults, SaslSettings(MECHANISMS, world.entropy))
         await self.gateway.run()
 

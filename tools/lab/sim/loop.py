@@ -517,6 +517,10 @@ for _name in (
     setattr(VirtualLoop, _name, _refusal(_name))
 
 
+class _Abandoned(BaseException):
+    """Unwinds a task of a closed loop."""
+
+
 def _close(task: asyncio.Task[Any]) -> None:
     """End a task that is never resumed.
 
@@ -528,6 +532,9 @@ def _close(task: asyncio.Task[Any]) -> None:
     if asyncio.iscoroutine(coroutine):
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", RuntimeWarning)
+            # `close` alone does not reach into an async generator that the task waits for.
+            with contextlib.suppress(RuntimeError, _Abandoned):
+                coroutine.throw(_Abandoned())
             # The error keeps what was made on the way: gone before warnings count again.
             with contextlib.suppress(RuntimeError):
                 coroutine.close()

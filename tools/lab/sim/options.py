@@ -71,6 +71,17 @@ GROUP_KINDS = (
     "other_streams",
 )
 
+GATEWAY_KINDS = (
+    "gateway_stops",
+    "gateway_killed",
+    "gateway_frozen",
+    "gateway_sleeps",
+    "gateway_cut_off",
+    "gateway_without_units",
+    "all_gateways_killed",
+    "connections_reset",
+)
+
 KEY_KINDS = (
     "redirected",
     "rerouted",
@@ -184,6 +195,14 @@ class Options:
     group_fault_share: float = 0.7
     """Share of the faults that are of `group_kinds`, where there are members."""
 
+    gateways: int = 0
+    """How many Kafka gateways there are, with clients of their own."""
+
+    produce_gap_s: float = 0.8
+    gateway_kinds: tuple[str, ...] = GATEWAY_KINDS
+    gateway_fault_share: float = 0.7
+    """Share of the faults that are of `gateway_kinds`, where there are gateways."""
+
     keys: str = "off"
     """How a run begins. half-way: some servers have a key, no client has. open: all have one, but
     none is required. on: required."""
@@ -284,6 +303,26 @@ def draw(seed: int) -> Options:
     keys = random.Random(f"keys-{seed}").choices(KEYS, KEYS_SHARES)[0]  # noqa: S311
     options = draw_without_keys(seed)
     return options if keys == "off" else with_keys(options, seed, keys)
+
+
+def draw_with_gateways(seed: int) -> Options:
+    """Return the options of a seed with Kafka gateways, and long enough for them to fail over."""
+    rng, options = random.Random(f"kafka-{seed}"), draw(seed)  # noqa: S311
+    some = tuple(rng.sample(GATEWAY_KINDS, rng.randint(1, 3)))
+    return replace(
+        options,
+        gateways=rng.choice((1, 2, 2, 3)),
+        gateway_kinds=rng.choice((GATEWAY_KINDS, some)),
+        gateway_fault_share=rng.choice((0.3, 0.7, 1.0)),
+        seconds=rng.uniform(3, 8),
+        fault_gap_s=rng.choice((0.5, 1.0, 2.0)),
+        # Trims make offsets jump, and after a jump few promises are left to check.
+        trim_clients=rng.choice((0.0, 0.0, 1.0)),
+        clients=1,
+        members=0,
+        append_gap_s=0.3,
+        read_gap_s=0.5,
+    )
 
 
 def with_keys(options: Options, seed: int, keys: str) -> Options:

@@ -10,6 +10,7 @@ import asyncio
 import re
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING
 
 from corfu.client.cluster import ClientSettings
 from corfu.client.log_client import LogClient
@@ -43,6 +44,9 @@ from .options import CALM, Options, draw
 from .wiretap import Wiretap
 from .world import Host, RuleBroken, World
 
+if TYPE_CHECKING:
+    from .kafka import Gateways
+
 GO_ON_S = 10.0
 """So long clients may take to go on, in virtual seconds, once a minority has stopped.
 
@@ -74,7 +78,7 @@ class SeedReport:
     injected: tuple[Fault, ...] = ()
     event_list: tuple[str, ...] = ()
     handled: int = 0
-    """Records that members of groups were handed."""
+    """Records that members of groups were handed, or that Kafka's clients fetched."""
 
 
 def simulate(seed: int, options: Options | None = None) -> SeedReport:
@@ -98,10 +102,17 @@ def simulate(seed: int, options: Options | None = None) -> SeedReport:
         tap = world.network.tap = Wiretap(world)
         kinds |= KeyFaults(world, tap).kinds()
         keys = KeyOperator(world, tap)
+    gateways = None
+    if options.gateways:
+        # Only these runs need the extra `kafka`.
+        from .kafka import Gateways
+
+        gateways = Gateways(world)
+        kinds |= gateways.kinds()
     nemesis = Nemesis(world, kinds)
     problem: str | None = None
     try:
-        world.loop.run(_run(world, nemesis, groups, keys, recorder, history))
+        world.loop.run(_run(world, nemesis, groups, keys, gateways, history))
     except (RuleBroken, FinalLogError, SimulationError) as error:
         problem = f"{type(error).__name__}: {error}"
     except Exception as error:  # noqa: BLE001 - the boundary: whatever escapes is the finding
@@ -121,7 +132,8 @@ def simulate(seed: int, options: Options | None = None) -> SeedReport:
         faults=world.faults,
         injected=tuple(nemesis.injected),
         event_list=tuple(world.events),
-        handled=sum(isinstance(operation, Handling) for operation in history),
+        handled=sum(isinstance(operation, Handling) for operation in history)
+        + (0 if gateways is None else len(gateways.told.places)),
     )
     world.loop.close()
     return report
@@ -132,14 +144,16 @@ async def _run(
     nemesis: Nemesis,
     groups: Groups,
     keys: KeyOperator | None,
-    recorder: Recorder,
+    gateways: Gateways | None,
     history: list[Operation],
 ) -> None:
-    loop, options = asyncio.get_running_loop(), world.options
+    options, recorder = world.options, groups.recorder
     world.start()
     await _alone(world, world.rng.uniform(0, options.alone_s))
     if options.streams and options.streams_first:
         await _create_streams(world)
+    if gateways is not None:
+        await gateways.begin()
     groups.begin()
     workloads = [_begin_client(world, recorder, n) for n in range(1, options.clients + 1)]
     nemesis.begin()
@@ -152,17 +166,11 @@ async def _run(
     await nemesis.heal()
     try:
         async with asyncio.timeout(options.settle_s):
-            finishing = None if operator is None else loop.create_task(operator.finish())
-            if finishing is not None:
-                # Epochs of goals under load, too; but not all of them, or a run takes too long.
-                await asyncio.wait({finishing}, timeout=options.goal_load_s)
-            for workload, _task in workloads:
-                workload.end()
-            await asyncio.gather(*(task for _, task in workloads))
-            if finishing is not None:
-                await finishing
+            await _end_work(options, workloads, operator)
             if keys is not None:
                 await keys.finish()
+            if gateways is not None:
+                await gateways.finish()
             await groups.finish()
             await _redundancy(world)
             await _healed(nemesis.rotten)
@@ -178,9 +186,36 @@ async def _run(
         pending = ", ".join([*world.loop.pending(), lacking, *nemesis.rotten.left()])
         raise RuleBroken(f"liveness: not settled in {options.settle_s} s: {pending}") from None
     _compare_replicas(world)
-    gone = () if operator is None else operator.lost_chains()
+    _check_history(history, final, groups, operator)
+    if gateways is not None:
+        gateways.check(final)
+
+
+async def _end_work(
+    options: Options,
+    workloads: list[tuple[Workload, asyncio.Task[None]]],
+    operator: Operator | None,
+) -> None:
+    finishing = None if operator is None else asyncio.create_task(operator.finish())
+    if finishing is not None:
+        # Epochs of goals under load, too; but not all of them, or a run takes too long.
+        await asyncio.wait({finishing}, timeout=options.goal_load_s)
+    for workload, _task in workloads:
+        workload.end()
+    await asyncio.gather(*(task for _, task in workloads))
+    if finishing is not None:
+        await finishing
+
+
+def _check_history(
+    history: list[Operation], final: FinalLog, groups: Groups, operator: Operator | None
+) -> None:
+    options = groups.world.options
     known = CheckOptions(
-        allow_lost_unshown=options.may_lose, lost_chains=gone, leases_hold=groups.leases_hold
+        allow_lost_unshown=options.may_lose,
+        lost_chains=() if operator is None else operator.lost_chains(),
+        leases_hold=groups.leases_hold,
+        appends_complete=not options.gateways,
     )
     violations = check(history, final, options=known)
     if violations:
@@ -555,6 +590,7 @@ def _simpler(options: Options) -> Iterator[Callable[[Options], Options]]:
         "key_steps": ((),),
         "members": (0, 1, 2),
         "groups": (1,),
+        "gateways": (0, 1, 2),
         "streams": (False,),
         "minority_stops": (False,),
         "visits": (False,),

@@ -22,8 +22,17 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.processes import interrupts_held, pool_worker
+from corfu.tools.kafka.command import require_extra
 
-from .options import Options, OverrideError, apply_overrides, draw, override_texts, parse_overrides
+from .options import (
+    Options,
+    OverrideError,
+    apply_overrides,
+    draw,
+    draw_with_gateways,
+    override_texts,
+    parse_overrides,
+)
 from .seed import SeedReport, Shrunk, shrink
 from .seed import simulate as run_seed
 
@@ -75,10 +84,15 @@ class Wishes:
 
     mode: str
     sets: tuple[str, ...]
+    kafka: bool = False
+
+    def drawn(self, seed: int) -> Options:
+        """Return the options of a seed before anything is set."""
+        return draw_with_gateways(seed) if self.kafka else draw(seed)
 
     def options(self, seed: int) -> Options:
         """Return the options of a seed."""
-        options = draw(seed)
+        options = self.drawn(seed)
         if self.mode != "both":
             options = replace(options, minority_stops=self.mode == "liveness")
         return apply_overrides(options, parse_overrides(self.sets))
@@ -86,6 +100,7 @@ class Wishes:
     def arguments(self) -> str:
         """Return what a command needs for the same."""
         words = [] if self.mode == "both" else ["--mode", self.mode]
+        words += ["--kafka"] * self.kafka
         return "".join(f" {shlex.quote(word)}" for word in [*words, *_set_words(self.sets)])
 
 
@@ -101,6 +116,7 @@ Examples:
   corfu simulate --seeds 100 --start 5000 --jobs 1
   corfu simulate --seeds 1 --start 17 --trace         replay seed 17, with its event list
   corfu simulate --set keys=on                        or off, half-way, open; else drawn
+  corfu simulate --kafka                              with Kafka gateways and their clients
   corfu simulate --hours 2                            until the time is over
   corfu simulate --shrink 17                          the least of seed 17 that still fails
 
@@ -133,6 +149,7 @@ that broke one is shrunk to the fewest faults, machines and knobs that still bre
     metavar="NAME=VALUE",
     help="Set an option of every seed; VALUE is JSON, or `default`.",
 )
+@click.option("--kafka", is_flag=True, help="Add Kafka gateways, their clients and their faults.")
 @click.option("--shrink", "to_shrink", type=int, metavar="SEED", help="Make a failing seed small.")
 @click.option("--no-shrink", is_flag=True, help="Leave a seed that fails as it is.")
 @click.option("--trace", is_flag=True, help="Print every run's event list and trace hash.")
@@ -148,11 +165,14 @@ def simulate(
     no_shrink: bool,
     trace: bool,
     output: str,
+    kafka: bool = False,
 ) -> None:
     """Run whole clusters in virtual time, with faults, and check every promise of the log."""
     if seeds is not None and hours is not None:
         raise click.UsageError("--seeds and --hours exclude each other")
-    wishes = Wishes(mode, sets)
+    if kafka:
+        require_extra()
+    wishes = Wishes(mode, sets, kafka)
     try:
         wishes.options(start)
     except (OverrideError, ValueError) as error:
@@ -220,13 +240,14 @@ def _shrink(seed: int, wishes: Wishes) -> None:
         shrunk = shrink(seed, wishes.options(seed), progress=tell)
     if shrunk is None:
         raise CommandError(f"seed {seed} breaks no rule", Status.NO)
-    for line in _told(seed, shrunk):
+    for line in _told(seed, shrunk, wishes):
         click.echo(line)
 
 
-def _told(seed: int, shrunk: Shrunk) -> Iterable[str]:
+def _told(seed: int, shrunk: Shrunk, wishes: Wishes) -> Iterable[str]:
     report = shrunk.report
-    words = shlex.join(_set_words(override_texts(shrunk.options, draw(seed))))
+    sets = override_texts(shrunk.options, wishes.drawn(seed))
+    words = shlex.join(["--kafka"] * wishes.kafka + _set_words(sets))
     yield f"seed {seed}, shrunk in {shrunk.runs} runs to {len(report.injected)} faults:"
     yield from report.event_list
     yield f"broken: {report.problem}"

@@ -1,0 +1,42 @@
+"""Kafka gateways and their clients under each of their faults, and in drawn clusters."""
+
+import pytest
+from click.testing import CliRunner
+
+from corfu.tools.lab.sim.options import GATEWAY_KINDS, draw_with_gateways
+from corfu.tools.lab.sim.simulate_command import simulate
+from tests.planted.kafka import gateways_with
+from tests.sim.test_group_faults import sound
+from tests.size import sized
+
+
+def test_simulate_same_seed_with_gateways_gives_the_same_run():
+    options = gateways_with(*GATEWAY_KINDS, seconds=1.0, fault_gap_s=0.3)
+    report = sound(1, options)
+    assert report.injected
+    assert report.handled > 10
+    assert report == sound(1, options)
+
+
+@pytest.mark.more
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("kind", GATEWAY_KINDS)
+def test_simulate_gateways_with_one_kind_of_fault_breaks_no_rule(kind):
+    options = gateways_with(kind, seconds=4.0, fault_gap_s=1.0)
+    reports = [sound(seed, options) for seed in range(sized(1, 1, 10))]
+    assert any(kind in each.faults and each.handled > 10 for each in reports)
+
+
+@pytest.mark.more
+def test_simulate_command_with_kafka_runs_gateways():
+    words = "--kafka --seeds 1 --jobs 1 --set seconds=0.5 --trace"
+    result = CliRunner().invoke(simulate, words.split())
+    assert result.exit_code == 0
+    assert "gateway1  starts" in result.output
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("seed", range(sized(10, 10, 200)))
+def test_simulate_drawn_cluster_with_gateways_breaks_no_rule(seed):
+    sound(seed, draw_with_gateways(seed))

@@ -1,0 +1,357 @@
+"""Kafka's clients in a simulated cluster. They retry as real ones do, and check every answer."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import math
+import random
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from corfu.batches import BATCH_HEAD_BYTES, make_batch, open_batch
+from corfu.tools.kafka import messages as m
+from corfu.tools.kafka.messages import Code
+
+from .gateways import GatewayHost, Line
+from .world import RuleBroken, World
+
+TOPIC, GROUP = "orders", "readers"
+
+KEYS = (b"f", b"a", b"b")
+"""A key for each partition, by murmur2."""
+
+PARTITIONS = range(len(KEYS))
+EARLIEST, LATEST = -2, -1
+
+_ANSWER_S = 1.5
+_PAUSE_S = 0.2
+_SESSION_MS, _REBALANCE_MS = 6000, 1000
+
+_RETRIED = (
+    Code.NOT_LEADER_OR_FOLLOWER,
+    Code.LEADER_NOT_AVAILABLE,
+    Code.NOT_COORDINATOR,
+    Code.COORDINATOR_NOT_AVAILABLE,
+    Code.COORDINATOR_LOAD_IN_PROGRESS,
+    Code.REQUEST_TIMED_OUT,
+    Code.KAFKA_STORAGE_ERROR,
+)
+_REJOIN = (Code.UNKNOWN_MEMBER_ID, Code.ILLEGAL_GENERATION, Code.REBALANCE_IN_PROGRESS)
+
+Target = tuple[str, int] | str | None
+"""Whom a request is for: a partition's leader, a group's coordinator, or any gateway."""
+
+
+class Again(Exception):  # noqa: N818 - a turn of a client's loop
+    """No answer came, or one after which a client looks for the right gateway again."""
+
+
+class _Commit(NamedTuple):
+    began: float
+    ended: float = math.inf
+
+
+@dataclass(slots=True)
+class Told:
+    """All that clients were told about `TOPIC` and `GROUP`. A record's data is its name.
+
+    Attributes:
+        has_jumped: A recount has made offsets jump. Since then records may have a second offset,
+            and commits may be gone.
+        ends: By partition, the highest end that any answer has implied.
+        commits: By their metadata.
+        committed_at: By partition, when the newest acknowledged commit began.
+        generation: The newest in which a member was given partitions.
+    """
+
+    world: World
+    has_jumped: bool = False
+    names: dict[tuple[int, int], bytes] = field(default_factory=dict)
+    places: dict[bytes, tuple[int, int]] = field(default_factory=dict)
+    ends: Counter[int] = field(default_factory=Counter)
+    commits: dict[str, _Commit] = field(default_factory=lambda: {"": _Commit(0, 0)})
+    committed_at: dict[int, float] = field(default_factory=dict)
+    generation: int = 0
+
+    def record(self, partition: int, offset: int, name: bytes) -> None:
+        """Take down where Produce or Fetch has put a record."""
+        place = partition, offset
+        if (other := self.names.setdefault(place, name)) != name:
+            raise RuleBroken(f"one-offset: {place} is {other!r} and {name!r}")
+        before = self.places.setdefault(name, place)
+        self.expect(before == place, f"once: {name!r} is at {before} and {place}")
+        self.ends[partition] = max(self.ends[partition], offset + 1)
+
+    def expect(self, holds: bool, broken: str) -> None:
+        """Raise RuleBroken unless it holds, or a jump explains it."""
+        if not (holds or self.has_jumped):
+            raise RuleBroken(broken)
+
+
+class Client:
+    """One program's connections, and whom it takes for leader and coordinator."""
+
+    def __init__(self, name: str, hosts: Sequence[GatewayHost], told: Told) -> None:
+        self.name = name
+        self.told = told
+        self.rng = random.Random(f"{name}-{told.world.seed}")  # noqa: S311
+        self.ends = False
+        """Once set, it finishes what it has begun."""
+        self._hosts = {host.name: host for host in hosts}
+        self._lines: dict[Target, Line] = {}
+        self._numbers = itertools.count()
+
+    async def ask(
+        self,
+        target: Target,
+        requests: Sequence[m.Request],
+        part: Callable[[Any], Any] = lambda response: response,
+        *,
+        allowed: Sequence[Code] = (),
+        wait_s: float = _ANSWER_S,
+    ) -> list[Any]:
+        """Send requests without waiting in between; return a `part` of each answer, or raise Again.
+
+        An error that is neither `allowed` nor retried by real clients breaks a rule.
+        """
+        answers: list[asyncio.Future[Any]] = []
+        try:
+            if target not in self._lines:
+                self._lines[target] = self._hosts[await self._find(target)].connect(self.name)
+            answers = [self._lines[target].ask(request) for request in requests]
+            async with asyncio.timeout(wait_s):
+                parts = [part(each) for each in await asyncio.gather(*answers)]
+            codes = [e.error_code for e in parts if e.error_code not in (Code.NONE, *allowed)]
+            if not codes:
+                return parts
+            what = f"{type(requests[0]).__name__} of {self.name} gets {codes[0].name}"
+            self.told.expect(codes[0] in _RETRIED, f"answer: {what}")
+        except (ConnectionError, TimeoutError):
+            for answer in answers:
+                answer.cancel()
+        if (line := self._lines.pop(target, None)) is not None:
+            line.close()
+        await asyncio.sleep(_PAUSE_S)
+        raise Again
+
+    async def _find(self, target: Target) -> str:
+        if target is None:
+            return self.rng.choice(list(self._hosts))
+        if isinstance(target, str):
+            find = m.FindCoordinatorRequest(coordinator_keys=[target])
+            return str((await self.ask(None, [find], lambda r: r.coordinators[0]))[0].host)
+        hosts: dict[int, str] = {}
+
+        def partition(response: m.MetadataResponse) -> object:
+            hosts.update((each.node_id, each.host) for each in response.brokers)
+            topic = response.topics[0]
+            return topic if topic.error_code else topic.partitions[target[1]]
+
+        request = m.MetadataRequest([m.MetadataRequest.Topic(name=target[0])], False)
+        (found,) = await self.ask(None, [request], partition)
+        return hosts[found.leader_id]
+
+    # Requests.
+
+    async def create(self, topic: str, *allowed: Code) -> None:
+        """Make a topic."""
+        request = m.CreateTopicsRequest([m.CreateTopicsRequest.Topic(topic, len(PARTITIONS), -1)])
+        await self.ask(None, [request], lambda r: r.topics[0], allowed=allowed, wait_s=10)
+
+    async def produce(self, topic: str, partition: int, batches: Sequence[bytes]) -> list[int]:
+        """Send batches, all in flight at once; return their offsets."""
+        kind = m.ProduceRequest
+        parts = [kind.Partition(partition, memoryview(batch)) for batch in batches]
+        requests = [kind(None, -1, 30_000, [kind.Topic(topic, [each])]) for each in parts]
+        answers = await self.ask(
+            (topic, partition), requests, lambda r: r.responses[0].partition_responses[0]
+        )
+        return [each.base_offset for each in answers]
+
+    async def offset(self, partition: int, which: int, topic: str = TOPIC) -> int:
+        """Return a partition's `EARLIEST` or `LATEST` offset."""
+        kind, known = m.ListOffsetsRequest, self.told.ends[partition]
+        request = kind(topics=[kind.Topic(topic, [kind.Partition(partition, timestamp=which)])])
+        (found,) = await self.ask(
+            (topic, partition), [request], lambda r: r.topics[0].partitions[0], wait_s=5
+        )
+        if (topic, which) == (TOPIC, LATEST):
+            if found.offset < known:
+                raise RuleBroken(f"end: {partition} ends at {found.offset}, after {known} was told")
+            self.told.ends[partition] = max(self.told.ends[partition], found.offset)
+        return int(found.offset)
+
+    async def fetch(self, partition: int, offset: int) -> tuple[list[bytes], int]:
+        """Return the next records from an offset on, and where to go on after them."""
+        kind, size = m.FetchRequest, self.rng.choice((1, 500, 1 << 20))
+        asked = kind.Partition(partition, fetch_offset=offset, partition_max_bytes=size)
+        (found,) = await self.ask(
+            (TOPIC, partition),
+            [kind(50, 1, topics=[kind.Topic(TOPIC, [asked])])],
+            lambda r: r.responses[0].partitions[0],
+            allowed=[Code.OFFSET_OUT_OF_RANGE],
+            wait_s=5,
+        )
+        if found.error_code:
+            start = await self.offset(partition, EARLIEST)
+            if start <= offset:
+                raise RuleBroken(f"end: {partition} has no offset {offset}, and begins at {start}")
+            return [], start
+        names = []
+        for first, end, batch in _batches(b"".join(found.records)):
+            records = open_batch(batch) if len(batch) > BATCH_HEAD_BYTES else []
+            if records and first > offset:
+                raise RuleBroken(f"dense: a fetch of {partition} goes from {offset} to {first}")
+            for at, record in enumerate(records, first):
+                self.told.record(partition, at, record.data or b"")
+                if record.key != KEYS[partition]:
+                    raise RuleBroken(f"key: {record.key!r} is in partition {partition}")
+            names += [record.data or b"" for record in records[offset - first :]]
+            offset = end
+        return names, offset
+
+    async def commit(
+        self, group: str, topic: str, partition: int, offset: int, member: tuple[int, str]
+    ) -> Code:
+        """Commit as a member of a generation; return NONE, or why it has to join again."""
+        kind, told, mark = m.OffsetCommitRequest, self.told, self._new_name().decode()
+        asked = kind.Partition(partition, offset, committed_metadata=mark)
+        began, newest = told.world.loop.now, told.generation
+        told.commits[mark] = _Commit(began)
+        (found,) = await self.ask(
+            group,
+            [kind(group, *member, topics=[kind.Topic(topic, [asked])])],
+            lambda r: r.topics[0].partitions[0],
+            allowed=_REJOIN if group == GROUP else [Code.UNKNOWN_TOPIC_OR_PARTITION],
+        )
+        if found.error_code:
+            del told.commits[mark]
+        elif group == GROUP:
+            told.expect(member[0] >= newest, f"commit: {member} commits in generation {newest}")
+            told.commits[mark] = _Commit(began, told.world.loop.now)
+            told.committed_at[partition] = max(began, told.committed_at.get(partition, 0))
+        return Code(found.error_code)
+
+    async def committed(self, partition: int, group: str = GROUP, topic: str = TOPIC) -> int:
+        """Return a group's offset; -1 if it has none."""
+        kind, newest = m.OffsetFetchRequest, self.told.committed_at.get(partition, 0)
+        request = kind([kind.Group(group, topics=[kind.Topic(topic, [partition])])])
+        (answer,) = await self.ask(group, [request], lambda r: r.groups[0], wait_s=5)
+        found = answer.topics[0].partitions[0]
+        commit = self.told.commits.get(found.metadata or "")
+        is_newest = group != GROUP or (commit is not None and commit.ended >= newest)
+        self.told.expect(is_newest, f"commit: {found} was refused, or replaced by a later one")
+        return int(found.committed_offset)
+
+    # Programs.
+
+    async def producing(self) -> None:
+        """Be an idempotent producer, with up to five batches in flight for each partition."""
+        while not self.ends:
+            with suppress(Again):
+                (own,) = await self.ask(None, [m.InitProducerIdRequest()])
+                await asyncio.gather(*(self._feed(n, own.producer_id) for n in PARTITIONS))
+
+    async def _feed(self, partition: int, producer: int) -> None:
+        sequence, gap_s = 0, self.told.world.options.produce_gap_s
+        flying: deque[tuple[list[bytes], bytes]] = deque()
+        while flying or not self.ends:
+            for _ in range(0 if flying else self.rng.choice((1, 1, 2, 5))):
+                names = [self._new_name() for _ in range(self.rng.randint(1, 4))]
+                records = [(KEYS[partition], name, (), 0) for name in names]
+                batch = make_batch(records, producer=producer, epoch=0, sequence=sequence)
+                flying.append((names, batch))
+                sequence += len(names)
+            with suppress(Again):
+                for first in await self.produce(TOPIC, partition, [each for _, each in flying]):
+                    for offset, name in enumerate(flying.popleft()[0], first):
+                        self.told.record(partition, offset, name)
+                await asyncio.sleep(self.rng.expovariate(1 / gap_s))
+            if self.told.has_jumped and len(flying) > 1:
+                # A real producer begins a new epoch if its first batches were forgotten.
+                flying.popleft()
+
+    async def consuming(self) -> None:
+        """Be a member of `GROUP`: read from its commits on, and commit."""
+        member = ""
+        while not self.ends:
+            with suppress(Again):
+                kind = m.JoinGroupRequest
+                join = kind(GROUP, _SESSION_MS, _REBALANCE_MS, member, None, "own")
+                join.protocols = [kind.Protocol("turns")]
+                allowed = (*_REJOIN, Code.MEMBER_ID_REQUIRED)
+                (joined,) = await self.ask(GROUP, [join], allowed=allowed, wait_s=4)
+                is_unknown = joined.error_code is Code.UNKNOWN_MEMBER_ID
+                member = "" if is_unknown else joined.member_id or member
+                if not joined.error_code:
+                    await self._consume(joined)
+
+    async def _consume(self, joined: m.JoinGroupResponse) -> None:
+        kind, member = m.SyncGroupRequest, (joined.generation_id, joined.member_id)
+        shares = [
+            kind.Assignment(each.member_id, bytes(PARTITIONS[turn :: len(joined.members)]))
+            for turn, each in enumerate(joined.members)
+        ]
+        sync = kind(GROUP, *member, None, "own", "turns", shares)
+        (synced,) = await self.ask(GROUP, [sync], allowed=_REJOIN)
+        code, positions = synced.error_code, dict[int, int]()
+        if not code:
+            self.told.generation = max(self.told.generation, joined.generation_id)
+        while not (code or self.ends):
+            await asyncio.sleep(self.rng.uniform(0, 2 * _PAUSE_S))
+            with suppress(Again):
+                beat = m.HeartbeatRequest(GROUP, *member)
+                code = (await self.ask(GROUP, [beat], allowed=_REJOIN))[0].error_code
+                if synced.assignment:
+                    n = self.rng.choice(synced.assignment)
+                    if n not in positions:
+                        positions[n] = max(0, await self.committed(n))
+                    _, positions[n] = await self.fetch(n, positions[n])
+                    code = await self.commit(GROUP, TOPIC, n, positions[n], member) or code
+
+    async def watching(self) -> None:
+        """Ask for lag as tools do, and read from anywhere, also from the middle of a batch."""
+        while not self.ends:
+            await asyncio.sleep(self.rng.uniform(0, 3 * _PAUSE_S))
+            with suppress(Again):
+                partition = self.rng.choice(PARTITIONS)
+                await self.committed(partition)
+                end = await self.offset(partition, LATEST)
+                await self.fetch(partition, self.rng.randint(0, end))
+
+    async def remaking(self) -> None:
+        """Delete topics while a commit for them is on its way, and make them again."""
+        while not self.ends:
+            # A new name each time: a request that got no answer may still be carried out.
+            topic, nobody = self._new_name().decode(), (-1, "")
+            with suppress(Again):
+                await self.create(topic)
+                await self.produce(topic, 0, [make_batch([(None, b"old", (), 0)])])
+                await self.commit(topic, topic, 0, 1, nobody)
+                delete = m.DeleteTopicsRequest([m.DeleteTopicsRequest.Topic(topic)], 10_000)
+                await asyncio.gather(
+                    self.ask(None, [delete], lambda r: r.responses[0]), self._commit_soon(topic)
+                )
+                await self.create(topic)
+                found = await self.offset(0, LATEST, topic), await self.committed(0, topic, topic)
+                self.told.expect(found == (0, -1), f"deleted: {topic} is made again with {found}")
+            await asyncio.sleep(self.rng.uniform(0, 2))
+
+    async def _commit_soon(self, topic: str) -> None:
+        await asyncio.sleep(self.rng.uniform(0, 0.003))
+        await self.commit(topic, topic, 0, 1, (-1, ""))
+
+    def _new_name(self) -> bytes:
+        return f"{self.name}-{next(self._numbers)}".encode()
+
+
+def _batches(data: bytes) -> Iterator[tuple[int, int, bytes]]:
+    """Yield the first offset, the end and the bytes of each batch of an answer."""
+    while data:
+        first, size = int.from_bytes(data[:8]), 12 + int.from_bytes(data[8:12])
+        yield first, first + int.from_bytes(data[23:27]) + 1, data[:size]
+        data = data[size:]
