@@ -50,13 +50,13 @@ def kafka_jars():
 
 
 def kgo_suite():
-    """Return the program that has the tests of franz-go's client."""
+    """Return the program that has the tests of franz-go's client, and the folder to run it in."""
     program = FOLDER / "kgo.test"
+    package = "github.com/twmb/franz-go/pkg/kgo"
     if not program.exists():
-        package = "github.com/twmb/franz-go/pkg/kgo"
         _run(FOLDER / "go", f"rm -f go.mod && go mod init suite && go get -t {package}@{FRANZ_GO}")
         _run(FOLDER / "go", f"go test -c -o ../{program.name} {package}")
-    return program
+    return program, Path(_run(FOLDER / "go", "go list -f '{{.Dir}}' " + package).strip())
 
 
 def librdkafka_suite():

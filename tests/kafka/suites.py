@@ -4,6 +4,7 @@
     python -m tests.kafka.suites librdkafka 0030 0081 --protocol consumer --brokers 127.0.0.1:9092
 
 The suites expect three brokers, and 4 partitions for a topic that is made by its first use.
+librdkafka skips 0098, its test of consumers of transactions, unless it is built with RapidJSON.
 Exit status 1: a test failed for which left_out.toml has no reason.
 """
 
@@ -34,6 +35,7 @@ SCRIPTS = {
     "kafka-topics.sh": "org.apache.kafka.tools.TopicCommand",
     "kafka-acls.sh": "org.apache.kafka.tools.AclCommand",
     "kafka-configs.sh": "kafka.admin.ConfigCommand",
+    "kafka-run-class.sh": "",
 }
 """Kafka's tools that librdkafka's tests call."""
 
@@ -49,11 +51,11 @@ class Case:
 
 
 def kgo_cases(options):
-    program = downloads.kgo_suite()
+    program, sources = downloads.kgo_suite()
     environment = {"KGO_SEEDS": options.brokers, "KGO_TEST_RECORDS": str(options.records)}
     for name in subprocess.check_output([program, "-test.list", "^Test"], text=True).split():
         command = [program, "-test.v", "-test.run", f"^{name}$"]
-        yield Case(name, command, environment, f"--- PASS: {name} ")
+        yield Case(name, command, environment, f"--- PASS: {name} ", sources)
 
 
 def librdkafka_cases(options):
@@ -92,9 +94,9 @@ def _librdkafka_environment(folder, options):
     settings.write_text(f"bootstrap.servers={options.brokers}\n")
     (options.logs / "bin").mkdir(exist_ok=True)
     for name, main_class in SCRIPTS.items():
-        java = shlex.join([*downloads.JAVA, "-cp", downloads.kafka_jars(), main_class])
+        java = shlex.join([*downloads.JAVA, "-cp", f"{downloads.kafka_jars()}:{folder}/java"])
         script = options.logs / "bin" / name
-        script.write_text(f'#!/bin/sh\nexec {java} "$@"\n')
+        script.write_text(f'#!/bin/sh\nexec {java} {main_class} "$@"\n')
         script.chmod(0o755)
     return {
         "LD_LIBRARY_PATH": f"{folder}/../src:{folder}/../src-cpp",
@@ -102,6 +104,7 @@ def _librdkafka_environment(folder, options):
         "TEST_CONSUMER_GROUP_PROTOCOL": options.protocol,
         "TEST_KAFKA_VERSION": downloads.KAFKA,
         "KAFKA_PATH": str(options.logs),
+        "KAFKA_JARS": shlex.quote(downloads.kafka_jars()),
         "BROKERS": options.brokers,
         # The suite's own switch for shared machines: some bounds on time only warn.
         "CI": "true",
