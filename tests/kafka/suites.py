@@ -104,7 +104,7 @@ def _librdkafka_environment(folder, options):
         "TEST_CONSUMER_GROUP_PROTOCOL": options.protocol,
         "TEST_KAFKA_VERSION": downloads.KAFKA,
         "KAFKA_PATH": str(options.logs),
-        "KAFKA_JARS": shlex.quote(downloads.kafka_jars()),
+        "KAFKA_JARS": str(Path(downloads.kafka_jars()).parent),
         "BROKERS": options.brokers,
         # The suite's own switch for shared machines: some bounds on time only warn.
         "CI": "true",
