@@ -14,7 +14,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from operator import lt
-from typing import TypeVar
 
 import xxhash
 
@@ -31,10 +30,9 @@ from corfu.tools.lab.history.operations import FinalLog
 from .faults import Step
 from .gateways import GatewayHost
 from .groups import LEASE_SHARE
-from .kafka_clients import EARLIEST, KEYS, LATEST, PARTITIONS, TOPIC, Again, Client, Told
+from .kafka_clients import EARLIEST, KEYS, LATEST, PARTITIONS, TOPIC, Client, Told, at_last
+from .kafka_transactions import Counting
 from .world import Host, RuleBroken, World
-
-T = TypeVar("T")
 
 RULES = {
     "ledger": "all ledgers of an era are equal at equal offsets, from a checkpoint or not",
@@ -49,6 +47,9 @@ RULES = {
     "key": "native writers put a key where Kafka's producers do",
     "native": "native readers and Kafka's get the same records",
     "answer": "clients meet no error but those that they retry",
+    "aborted": "nobody who reads what is committed gets a record of any other transaction",
+    "whole": "a committed transaction is there once, with all its records and offsets",
+    "copy": "native readers get each committed record once",
 }
 
 _RESTART_S = 0.5
@@ -73,6 +74,7 @@ class Gateways:
         for host in self.hosts:
             host.on_books = self._watch
         self.told = Told(world)
+        self._counting = Counting(self.hosts) if world.options.transactions else None
         self._digests: dict[tuple[int, int], int] = {}
         self._fences: dict[int, list[int]] = {}
         """By era, as of the highest offset that any gateway has applied."""
@@ -86,12 +88,14 @@ class Gateways:
     async def begin(self) -> None:
         """Start the gateways, make the topic, and start the clients."""
         self._supervising = asyncio.create_task(self._supervise(), name="supervisor")
-        await _at_last(partial(self._client("admin").create, TOPIC, Code.TOPIC_ALREADY_EXISTS))
+        await at_last(partial(self._client("admin").create, TOPIC, Code.TOPIC_ALREADY_EXISTS))
         log = await self._world.client()[0].open()
         programs = [*[Client.producing, Client.consuming] * 2, Client.watching, Client.remaking]
         for number, program in enumerate(programs):
             self.launch(f"{program.__name__}{number}", program)
         self.launch("native", partial(_appending, log))
+        if self._counting is not None:
+            await self._counting.begin(self._client("admin"), self.launch)
 
     def launch(self, name: str, program: Callable[[Client], Awaitable[None]]) -> None:
         """Run a client's program; `finish` sets its `ends`, and waits for it."""
@@ -112,10 +116,12 @@ class Gateways:
         self._world.check()
         client = self._client("last")
         for partition in PARTITIONS:
-            self._fetched += await _at_last(partial(_read_whole, client, partition))
+            self._fetched += await at_last(partial(_read_whole, client, partition))
         async with await self._world.client()[0].open() as log:
             records = log.scan(streams=[TOPIC], on_lost="skip")
             self._scanned = [record.data or b"" async for record in records]
+            if self._counting is not None:
+                await self._counting.finish(client, log)
         assert self._supervising is not None
         self._supervising.cancel()
         for host in self.hosts:
@@ -129,14 +135,19 @@ class Gateways:
         fetched, scanned = Counter(self._fetched), Counter(self._scanned)
         if told.has_jumped:
             world.count("offsets jump")
+        # Only the lease keeps a fenced batch from native readers, and that needs sound clocks.
+        leases_held = (
+            "gateway_sleeps" not in world.faults and world.fastest_replica_clock * LEASE_SHARE < 1
+        )
+        if self._counting is not None:
+            self._counting.check(final, leases_held=leases_held)
         if final.lost:
             return
         if not final.trimmed_below and (told.has_jumped or len(fetched) != told.ends.total()):
             raise RuleBroken(f"dense: {len(fetched)} records, but the ends are {told.ends}")
         missed, more = list(fetched - scanned), list(scanned - fetched)
         told.expect(not missed, f"native: only Kafka's readers get {missed[:3]}")
-        # Only the lease keeps a fenced batch from native readers, and that needs sound clocks.
-        if "gateway_sleeps" not in world.faults and world.fastest_replica_clock * LEASE_SHARE < 1:
+        if leases_held:
             told.expect(not more, f"native: native readers get {more[:3]} once more")
 
     def _client(self, name: str) -> Client:
@@ -292,12 +303,6 @@ def _counted_under(ledger: Ledger, applied: Applied) -> list[tuple[int, int]]:
         for label, said in zip(batch_labels(applied.value.headers), applied.verdicts, strict=False)
         if not isinstance(said, Code) and not label.flags & BATCH_COPY
     ]
-
-
-async def _at_last(work: Callable[[], Awaitable[T]]) -> T:
-    while True:
-        with suppress(Again):
-            return await work()
 
 
 async def _appending(log: LogClient, client: Client) -> None:

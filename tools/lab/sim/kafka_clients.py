@@ -7,10 +7,10 @@ import itertools
 import math
 import random
 from collections import Counter, deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from corfu.batches import BATCH_HEAD_BYTES, make_batch, open_batch
 from corfu.tools.kafka import messages as m
@@ -18,6 +18,8 @@ from corfu.tools.kafka.messages import Code
 
 from .gateways import GatewayHost, Line
 from .world import RuleBroken, World
+
+T = TypeVar("T")
 
 TOPIC, GROUP = "orders", "readers"
 
@@ -113,6 +115,7 @@ class Client:
         *,
         allowed: Sequence[Code] = (),
         wait_s: float = _ANSWER_S,
+        version: int | None = None,
     ) -> list[Any]:
         """Send requests without waiting in between; return a `part` of each answer, or raise Again.
 
@@ -122,7 +125,7 @@ class Client:
         try:
             if target not in self._lines:
                 self._lines[target] = self._hosts[await self._find(target)].connect(self.name)
-            answers = [self._lines[target].ask(request) for request in requests]
+            answers = [self._lines[target].ask(request, version) for request in requests]
             async with asyncio.timeout(wait_s):
                 parts = [part(each) for each in await asyncio.gather(*answers)]
             codes = [e.error_code for e in parts if e.error_code not in (Code.NONE, *allowed)]
@@ -202,7 +205,7 @@ class Client:
                 raise RuleBroken(f"end: {partition} has no offset {offset}, and begins at {start}")
             return [], start
         names = []
-        for first, end, batch in _batches(b"".join(found.records)):
+        for first, end, batch in batches_of(b"".join(found.records)):
             records = open_batch(batch) if len(batch) > BATCH_HEAD_BYTES else []
             if records and first > offset:
                 raise RuleBroken(f"dense: a fetch of {partition} goes from {offset} to {first}")
@@ -349,7 +352,14 @@ class Client:
         return f"{self.name}-{next(self._numbers)}".encode()
 
 
-def _batches(data: bytes) -> Iterator[tuple[int, int, bytes]]:
+async def at_last(work: Callable[[], Awaitable[T]]) -> T:
+    """Try until it does not raise Again."""
+    while True:
+        with suppress(Again):
+            return await work()
+
+
+def batches_of(data: bytes) -> Iterator[tuple[int, int, bytes]]:
     """Yield the first offset, the end and the bytes of each batch of an answer."""
     while data:
         first, size = int.from_bytes(data[:8]), 12 + int.from_bytes(data[8:12])

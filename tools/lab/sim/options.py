@@ -198,6 +198,9 @@ class Options:
     gateways: int = 0
     """How many Kafka gateways there are, with clients of their own."""
 
+    transactions: bool = False
+    """Whether some of those clients use transactions."""
+
     produce_gap_s: float = 0.8
     gateway_kinds: tuple[str, ...] = GATEWAY_KINDS
     gateway_fault_share: float = 0.7
@@ -318,6 +321,7 @@ def draw_with_gateways(seed: int) -> Options:
         fault_gap_s=rng.choice((0.5, 1.0, 2.0)),
         # Trims make offsets jump, and after a jump few promises are left to check.
         trim_clients=rng.choice((0.0, 0.0, 1.0)),
+        transactions=rng.random() < 0.5,
         clients=1,
         members=0,
         append_gap_s=0.3,

@@ -1,0 +1,206 @@
+"""Transactions at whole gateways: what consumers, native readers and tools get to see."""
+
+import asyncio
+
+import pytest
+
+from corfu.tools.kafka import copies, transaction_desk, transactions
+from corfu.tools.kafka import messages as m
+from corfu.tools.kafka.copies import Copier
+from corfu.tools.kafka.messages import Code
+from corfu.tools.lab.sim.kafka_clients import Client, Told
+from corfu.tools.lab.sim.kafka_transactions import (
+    TOPIC,
+    Fenced,
+    Producer,
+    read_committed,
+    stable_offset,
+)
+from tests.sim.gateways import played
+
+each_version = pytest.mark.parametrize("version", [1, 2])
+
+
+def client(scene):
+    return Client("test", scene.awake(), Told(scene))
+
+
+async def started(scene, name="a", version=2, timeout_ms=60_000):
+    producer = Producer(client(scene), name, version)
+    await producer.client.create(TOPIC, Code.TOPIC_ALREADY_EXISTS)
+    await producer.start(timeout_ms)
+    return producer
+
+
+async def consumed(scene, offset=0):
+    await asyncio.sleep(0.1)
+    return await read_committed(client(scene), 0, offset)
+
+
+async def native(scene):
+    await asyncio.sleep(1)
+    return [record.data async for record in (await scene.log()).scan(streams=[TOPIC])]
+
+
+@each_version
+@played(gateways=2)
+async def test_open_transaction_holds_up_consumers_but_no_native_reader(scene, version):
+    slow, quick = await started(scene, "slow", version), await started(scene, "quick", version)
+    assert await slow.write(0, b"slow") == 0
+    await slow.hold(5)
+    for data in (b"aborted", b"quick"):
+        await quick.write(0, data)
+        await quick.hold(len(data))
+        await quick.end(commits=data == b"quick")
+    assert (await consumed(scene), await native(scene)) == ({}, [b"quick"])
+    assert [await stable_offset(slow.client, each) for each in ("slow", "quick")] == [None, 5]
+    await slow.end(commits=True)
+    assert await consumed(scene) == {0: b"slow", 3: b"quick"}
+    assert await native(scene) == [b"quick", b"slow"]
+    assert await stable_offset(slow.client, "slow") == 5
+
+
+@each_version
+@played()
+async def test_another_process_commits_after_the_gateway_was_killed(scene, version):
+    first = await started(scene, version=version)
+    await first.write(0, b"x")
+    scene.gateways[0].kill()
+    scene.gateways[0].start()
+    for _ in range(2):
+        resumed = Producer(client(scene), "a", version)
+        resumed.by = first.by
+        await resumed.end(commits=True)
+    assert (await consumed(scene), await native(scene)) == ({0: b"x"}, [b"x"])
+
+
+@played()
+async def test_commit_that_comes_late_on_an_old_connection_ends_no_later_transaction(scene):
+    old = scene.gateways[0].connect()
+    producer = await started(scene, version=1)
+    await producer.write(0, b"whole")
+    await producer.end(commits=True)
+    await producer.write(0, b"half")
+    late = await old.ask(m.EndTxnRequest("a", *producer.by, True), 3)
+    assert late.error_code is Code.NOT_COORDINATOR
+    await producer.end(commits=False)
+    assert await consumed(scene) == {0: b"whole"}
+    assert old.is_closing()
+
+
+@played(gateways=2)
+async def test_next_coordinator_aborts_on_time_and_forgets_the_idle_id(scene, monkeypatch):
+    monkeypatch.setattr(transactions, "IDLE_MS", 4000)
+    monkeypatch.setattr(transaction_desk, "_LOOKS_PER_SWEEP", 2)
+    producer = await started(scene, timeout_ms=3000)
+    await producer.write(0, b"x")
+    await producer.hold(1)
+    (await scene.coordinator("a")).stop()
+    await asyncio.sleep(2.5)
+    assert await stable_offset(client(scene), "a") is None
+    await asyncio.sleep(2)
+    assert await stable_offset(client(scene), "a") == 0
+    with pytest.raises(Fenced):
+        await producer.end(commits=True)
+    await asyncio.sleep(6)
+    assert not (await scene.ask(m.ListTransactionsRequest())).transaction_states
+
+
+@played()
+async def test_transaction_commits_what_a_trim_has_left_of_it(scene, caplog):
+    producer, log = await started(scene), await scene.log()
+    await producer.write(0, b"trimmed")
+    await log.trim(await log.tail())
+    await producer.write(0, b"left")
+    await asyncio.sleep(3)
+    await producer.end(commits=True)
+    assert (await consumed(scene), await native(scene)) == ({1: b"left"}, [b"left"])
+    assert not scene.gateways[0].gateway.books.ledger.transactions.uncopied
+    assert "trimmed or lost before their copy" in caplog.text
+
+
+@played(gateways=2)
+async def test_next_leader_copies_the_rest_of_a_large_transaction(scene, monkeypatch):
+    producer, copy = await started(scene), Copier._copy
+    records = [b"1", b"2", b"3"]
+    leader = await scene.leader(TOPIC)
+
+    async def copy_and_hang(self, due):
+        await copy(self, due)
+        monkeypatch.undo()
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(copies, "_READS_MAX", 1)
+    monkeypatch.setattr(Copier, "_copy", copy_and_hang)
+    for record in records:
+        await producer.write(0, record)
+    await producer.end(commits=True)
+    assert await native(scene) == records[:1]
+    leader.kill()
+    await scene.settled()
+    assert await native(scene) == records
+
+
+@played(gateways=2)
+async def test_tools_list_each_id_once_and_describe_it(scene):
+    producers = {name: await started(scene, name) for name in ("a1", "a2", "b1", "b2")}
+    await producers["a2"].write(2, b"x")
+
+    async def listed(**filters):
+        request = m.ListTransactionsRequest(**filters)
+        told = [await host.connect().ask(request) for host in scene.gateways]
+        return sorted(each.transactional_id for one in told for each in one.transaction_states)
+
+    assert await listed() == list(producers)
+    assert await listed(transactional_id_pattern=".1") == ["a1", "b1"]
+    assert await listed(producer_id_filters=[producers["b2"].by[0]]) == ["b2"]
+    assert await listed(state_filters=["Ongoing"], duration_filter=500) == []
+    await asyncio.sleep(1)
+    assert await listed(state_filters=["Ongoing"], duration_filter=500) == ["a2"]
+    told = await scene.ask(m.ListTransactionsRequest(["Dead", "Asleep"]))
+    assert (told.unknown_state_filters, told.transaction_states) == (["Asleep"], [])
+    told = await scene.ask(m.ListTransactionsRequest(transactional_id_pattern="("))
+    assert told.error_code is Code.INVALID_REGULAR_EXPRESSION
+    one, none = (await scene.ask(m.DescribeTransactionsRequest(["a2", "c"]))).transaction_states
+    assert (one.producer_id, one.producer_epoch) == producers["a2"].by
+    assert one.topics == [m.DescribeTransactionsResponse.Topic(TOPIC, [2])]
+    assert none.error_code is Code.TRANSACTIONAL_ID_NOT_FOUND
+
+
+@played(gateways=2)
+async def test_wrong_requests_get_the_codes_of_their_versions(scene):
+    old, by = (await started(scene)).by, (await started(scene)).by
+    host = await scene.coordinator("a")
+    line, (other,) = host.connect(), [each.connect() for each in scene.gateways if each is not host]
+    init = m.InitProducerIdRequest
+    for request, version, code in (
+        (init("", 1000), 4, Code.INVALID_REQUEST),
+        (init("a", 1000, 5, -1), 4, Code.INVALID_REQUEST),
+        (init("a", 1000, *old), 3, Code.INVALID_PRODUCER_EPOCH),
+        (init("a", 1000, *old), 4, Code.PRODUCER_FENCED),
+        (m.EndTxnRequest("a", *old), 1, Code.INVALID_PRODUCER_EPOCH),
+        (m.AddOffsetsToTxnRequest("a", *old, "g"), 2, Code.PRODUCER_FENCED),
+        (m.EndTxnRequest("a", 1, 0), 5, Code.INVALID_PRODUCER_ID_MAPPING),
+    ):
+        assert (await line.ask(request, version)).error_code is code
+    assert (await other.ask(init("a", 1000))).error_code is Code.NOT_COORDINATOR
+    add = m.AddPartitionsToTxnRequest
+    (told,) = (
+        await line.ask(add("a", *by, [add.Topic(TOPIC, [0, 3])]))
+    ).results_by_topic_v3_and_below
+    assert [each.partition_error_code for each in told.results_by_partition] == [
+        Code.OPERATION_NOT_ATTEMPTED,
+        Code.UNKNOWN_TOPIC_OR_PARTITION,
+    ]
+    hold = m.TxnOffsetCommitRequest
+    asked = [
+        hold.Partition(0),
+        hold.Partition(1, committed_metadata="x" * 4097),
+        hold.Partition(-1),
+    ]
+    (told,) = (await line.ask(hold("a", "a", *by, topics=[hold.Topic(TOPIC, asked)]))).topics
+    assert [each.error_code for each in told.partitions] == [
+        Code.NONE,
+        Code.OFFSET_METADATA_TOO_LARGE,
+        Code.UNKNOWN_TOPIC_OR_PARTITION,
+    ]

@@ -1,0 +1,243 @@
+"""Transactions in a simulated cluster: programs that count, exactly once, and what must hold.
+
+A count is a group's offset. A transaction writes it to every partition, and commits the next one.
+Two programs take each transactional id from each other. So whatever is aborted, fenced or repeated,
+each partition must have 0, 1, 2 ... for each id, and from the same transactions.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple
+
+from corfu.batches import BATCH_HEAD_BYTES, make_batch, open_batch
+from corfu.client.log_client import LogClient
+from corfu.tools.kafka import messages as m
+from corfu.tools.kafka.messages import Code
+from corfu.tools.lab.history.operations import FinalLog
+
+from .gateways import GatewayHost
+from .kafka_clients import EARLIEST, LATEST, PARTITIONS, Client, Target, at_last, batches_of
+from .world import RuleBroken
+
+TOPIC = "counts"
+NAMES = {1: "first", 2: "second"}
+"""A transactional id, and a group, for each version of transactions."""
+
+_FIRST_VERSIONS = {m.ProduceRequest: 9, m.TxnOffsetCommitRequest: 3, m.EndTxnRequest: 3}
+_OVER = (Code.PRODUCER_FENCED, Code.INVALID_PRODUCER_EPOCH, Code.INVALID_TXN_STATE)
+_FORGOTTEN = (Code.INVALID_PRODUCER_ID_MAPPING, Code.OUT_OF_ORDER_SEQUENCE_NUMBER)
+_CONTROL = 0x20
+
+
+class Fenced(Exception):  # noqa: N818
+    """Another producer has the id, or the transaction's time is over."""
+
+
+class Producer:
+    """A transactional producer. It repeats each request until it has a verdict."""
+
+    def __init__(self, client: Client, name: str, version: int) -> None:
+        self.client, self.name, self.version = client, name, version
+        self.by = (-1, -1)
+        self._sequences = Counter[tuple[int, int, int]]()
+
+    async def start(self, timeout_ms: int = 60_000) -> None:
+        """Take the id."""
+        told = await self._ask(self.name, m.InitProducerIdRequest(self.name, timeout_ms))
+        self.by = told.producer_id, told.producer_epoch
+
+    async def write(self, partition: int, data: bytes) -> int:
+        """Write a record; return its offset."""
+        if self.version == 1:
+            add = m.AddPartitionsToTxnRequest
+            request = add(self.name, *self.by, [add.Topic(TOPIC, [partition])])
+            await self._ask(self.name, request, _announced)
+        kind, (producer, epoch) = m.ProduceRequest, self.by
+        sequence = self._sequences[producer, epoch, partition]
+        self._sequences[producer, epoch, partition] += 1
+        batch = make_batch(
+            [(None, data, (), 0)],
+            producer=producer,
+            epoch=epoch,
+            sequence=sequence,
+            is_transactional=True,
+        )
+        topics = [kind.Topic(TOPIC, [kind.Partition(partition, memoryview(batch))])]
+        told = await self._ask(
+            (TOPIC, partition),
+            kind(self.name, -1, 30_000, topics),
+            lambda r: r.responses[0].partition_responses[0],
+        )
+        return int(told.base_offset)
+
+    async def hold(self, offset: int) -> None:
+        """Give the transaction an offset of the group that is named as the id."""
+        if self.version == 1:
+            await self._ask(self.name, m.AddOffsetsToTxnRequest(self.name, *self.by, self.name))
+        kind = m.TxnOffsetCommitRequest
+        topics = [kind.Topic(TOPIC, [kind.Partition(0, offset)])]
+        request = kind(self.name, self.name, *self.by, topics=topics)
+        await self._ask(self.name, request, lambda r: r.topics[0].partitions[0])
+
+    async def end(self, *, commits: bool) -> None:
+        """Commit or abort."""
+        told = await self._ask(self.name, m.EndTxnRequest(self.name, *self.by, commits))
+        if self.version == 2:
+            self.by = told.producer_id, told.producer_epoch
+
+    async def _ask(
+        self, target: Target, request: m.Request, part: Callable[[Any], Any] = lambda r: r
+    ) -> Any:
+        version = _FIRST_VERSIONS.get(type(request)) if self.version == 1 else None
+        ask = partial(self.client.ask, allowed=_OVER + _FORGOTTEN, version=version)
+        (told,) = await at_last(lambda: ask(target, [request], part))
+        if code := told.error_code:
+            self.client.told.expect(code in _OVER, f"answer: {self.client.name} gets {code.name}")
+            raise Fenced(code.name)
+        return told
+
+
+class _Verdict(NamedTuple):
+    error_code: Code
+
+
+def _announced(response: m.AddPartitionsToTxnResponse) -> _Verdict:
+    (topic,) = response.results_by_topic_v3_and_below
+    return _Verdict(topic.results_by_partition[0].partition_error_code)
+
+
+async def stable_offset(client: Client, group: str) -> int | None:
+    """Return a group's offset, at first 0; None while a transaction holds a newer one."""
+    kind = m.OffsetFetchRequest
+    request = kind([kind.Group(group, topics=[kind.Topic(TOPIC, [0])])], require_stable=True)
+    (told,) = await at_last(lambda: client.ask(group, [request], lambda r: r.groups[0], wait_s=5))
+    found = told.topics[0].partitions[0]
+    return None if found.error_code else max(0, int(found.committed_offset))
+
+
+async def read_committed(client: Client, partition: int, offset: int = 0) -> dict[int, bytes]:
+    """Return records by offset, as a consumer gets them, up to the last stable offset."""
+    kind, found = m.FetchRequest, dict[int, bytes]()
+    ask = partial(client.ask, (TOPIC, partition), allowed=[Code.OFFSET_OUT_OF_RANGE], wait_s=5)
+    while True:
+        size = client.rng.choice((1, 500, 1 << 20))
+        asked = kind.Partition(partition, fetch_offset=offset, partition_max_bytes=size)
+        request = kind(isolation_level=1, topics=[kind.Topic(TOPIC, [asked])])
+        (told,) = await at_last(partial(ask, [request], lambda r: r.responses[0].partitions[0]))
+        if told.error_code:
+            offset = await at_last(partial(client.offset, partition, EARLIEST, TOPIC))
+            continue
+        aborted = {(e.first_offset, e.producer_id) for e in told.aborted_transactions or ()}
+        for first, end, batch in batches_of(b"".join(told.records)):
+            offset, producer = end, int.from_bytes(batch[43:51])
+            begun = {each for each in aborted if each[0] < end and each[1] == producer}
+            if batch[22] & _CONTROL:
+                aborted -= begun
+            elif not begun and len(batch) > BATCH_HEAD_BYTES:
+                found |= {at: each.data or b"" for at, each in enumerate(open_batch(batch), first)}
+        if offset >= told.last_stable_offset:
+            return found
+
+
+def _is_copying(host: GatewayHost) -> bool:
+    return host.gateway is not None and bool(host.gateway.books.ledger.transactions.uncopied)
+
+
+class Counting:
+    """The programs of one run, and what they were told. A record is `id count program-attempt`."""
+
+    def __init__(self, hosts: Sequence[GatewayHost]) -> None:
+        self._hosts = hosts
+        self._asked: set[bytes] = set()
+        self._committed: set[bytes] = set()
+        """Acknowledged, or handed to a consumer."""
+        self._counts: dict[str, int | None] = {}
+        self._fetched: list[list[bytes]] = []
+        self._scanned = Counter[bytes]()
+
+    async def begin(
+        self, admin: Client, launch: Callable[[str, Callable[[Client], Awaitable[None]]], None]
+    ) -> None:
+        """Make the topic, and `launch` each program."""
+        await at_last(partial(admin.create, TOPIC, Code.TOPIC_ALREADY_EXISTS))
+        for number, version in enumerate([*NAMES] * 2):
+            launch(f"counting{number}", partial(self._counting, version))
+        launch("reading", self._reading)
+
+    async def _counting(self, version: int, client: Client) -> None:
+        """Count until fenced, rest, and take the id back."""
+        producer = Producer(client, NAMES[version], version)
+        rng, attempts = client.rng, itertools.count()
+        while not client.ends:
+            with suppress(Fenced):
+                await producer.start(rng.choice((300, 60_000)))
+                count = await stable_offset(client, producer.name)
+                while count is not None and not client.ends:
+                    record = f"{producer.name} {count} {client.name}-{next(attempts)}".encode()
+                    count += await self._transact(producer, record, count)
+            await asyncio.sleep(rng.uniform(0, 4))
+
+    async def _transact(self, producer: Producer, record: bytes, count: int) -> bool:
+        rng = producer.client.rng
+        for partition in PARTITIONS:
+            await producer.write(partition, record)
+            await asyncio.sleep(rng.expovariate(10))
+        await producer.hold(count + 1)
+        commits = rng.random() < 0.7
+        if commits:
+            self._asked.add(record)
+        await producer.end(commits=commits)
+        if commits:
+            self._committed.add(record)
+        return commits
+
+    async def _reading(self, client: Client) -> None:
+        """Read the newest records, also from the middle of a transaction."""
+        while not client.ends:
+            await asyncio.sleep(client.rng.uniform(0, 1))
+            await self._read(client, client.rng.choice(PARTITIONS), client.rng.randint(1, 12))
+
+    async def _read(self, client: Client, partition: int, newest: int | None) -> list[bytes]:
+        end = await at_last(partial(client.offset, partition, LATEST, TOPIC))
+        found = await read_committed(client, partition, max(0, end - newest) if newest else 0)
+        if unasked := sorted({*found.values()} - self._asked):
+            raise RuleBroken(f"aborted: a consumer gets {unasked[:3]}")
+        self._committed.update(found.values())
+        return list(found.values())
+
+    async def finish(self, client: Client, log: LogClient) -> None:
+        """Once the programs have ended, read all that they have committed."""
+        for version, name in NAMES.items():
+            await Producer(client, name, version).start()
+            self._counts[name] = await stable_offset(client, name)
+        self._fetched = [await self._read(client, partition, None) for partition in PARTITIONS]
+        while any(map(_is_copying, self._hosts)):  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+        records = log.scan(streams=[TOPIC], on_lost="skip")
+        self._scanned = Counter([record.data or b"" async for record in records])
+
+    def check(self, final: FinalLog, *, leases_held: bool) -> None:
+        """Compare the last readings with what the programs were told; raises RuleBroken."""
+        if unasked := sorted(self._scanned.keys() - self._asked):
+            raise RuleBroken(f"aborted: native readers get {unasked[:3]}")
+        if final.lost or final.trimmed_below:
+            return
+        for records in self._fetched:
+            if lacking := sorted(self._committed - {*records}):
+                raise RuleBroken(f"whole: a partition lacks {lacking[:3]}")
+            for name, count in self._counts.items():
+                counted = [int(e.split()[1]) for e in records if e.startswith(name.encode())]
+                if count is None or counted != list(range(count)):
+                    raise RuleBroken(f"whole: {name} is at {count}, and has written {counted}")
+        fetched = Counter(itertools.chain(*self._fetched))
+        if lacking := sorted(fetched - self._scanned):
+            raise RuleBroken(f"copy: native readers lack {lacking[:3]}")
+        extra = self._scanned - fetched if leases_held else self._scanned.keys() - fetched.keys()
+        if extra:
+            raise RuleBroken(f"copy: native readers get {sorted(extra)[:3]} too often")
