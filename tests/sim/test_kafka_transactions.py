@@ -3,7 +3,10 @@
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
+from corfu.entry import encode_entry
+from corfu.labels import batch_labels, encode_batch_headers
 from corfu.tools.kafka import copies, transaction_desk, transactions
 from corfu.tools.kafka import messages as m
 from corfu.tools.kafka.copies import Copier
@@ -116,7 +119,21 @@ async def test_transaction_commits_what_a_trim_has_left_of_it(scene, caplog):
     await producer.end(commits=True)
     assert (await consumed(scene), await native(scene)) == ({1: b"left"}, [b"left"])
     assert not scene.gateways[0].gateway.books.ledger.transactions.uncopied
-    assert "trimmed or lost before their copy" in caplog.text
+    assert "no copy of 1 committed" in caplog.text
+
+
+@played()
+async def test_malformed_entry_in_a_transaction_stops_no_copies(scene):
+    producer, log = await started(scene), await scene.log()
+    await producer.write(0, b"before")
+    value = await log.entry_at(await log.tail() - 1)
+    (label,) = batch_labels(value.headers)
+    headers = encode_batch_headers([replace(label, partition=1)])
+    await log.append_entry(encode_entry(value.records, value.timestamp_us + 1, headers)[:-1])
+    await producer.write(0, b"after")
+    assert scene.gateways[0].gateway.books.ledger.topic(TOPIC).partitions[1].open
+    await producer.end(commits=True)
+    assert await native(scene) == [b"before", b"after"]
 
 
 @played(gateways=2)

@@ -7,17 +7,18 @@ copies; the ledger strikes off each copy that it meets, and so the next leader k
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
 
-from corfu.batches import fit_entry
+from corfu.batches import BATCH_BYTES_MAX, fit_entry
+from corfu.errors import ConflictError
 from corfu.labels import BATCH_COPY, BatchLabel, batch_labels
-from corfu.types import State
+from corfu.types import Offset
 
 from .books import Books
 from .follower import LOG, patiently
-from .ledger import Ledger
+from .ledger import Applied, Ledger
 from .partitions import Key
 from .transactions import Pending, SkipCopies
 
@@ -53,8 +54,8 @@ class Copier:
     def __init__(self, books: Books) -> None:
         self._books = books
         self._has_news = asyncio.Event()
-        books.on_applied.append(self._wake)
-        books.on_slots.append(self._wake)
+        books.on_applied.append(self._applied)
+        books.on_slots.append(lambda *_: self._has_news.set())
 
     async def run(self) -> None:
         """Copy, one entry at a time: what the last one did is known before the next is made."""
@@ -63,8 +64,8 @@ class Copier:
             self._has_news.clear()
             await patiently(self._books.log, self._copy_all)
 
-    def _wake(self, *_: object) -> None:
-        if self._books.ledger.transactions.uncopied:
+    def _applied(self, applied: Applied) -> None:
+        if applied.notes and self._books.ledger.transactions.uncopied:
             self._has_news.set()
 
     async def _copy_all(self) -> None:
@@ -74,17 +75,13 @@ class Copier:
     async def _copy(self, due: list[tuple[Key, int, Pending]]) -> None:
         books = self._books
         offsets = sorted({batch.at.offset for _, _, batch in due})
-        entries = {
-            value.offset: (batch_labels(value.headers), value.records)
-            for value in await asyncio.gather(*map(books.log.entry_at, offsets))
-            if value.state is State.DATA
-        }
+        entries = dict(zip(offsets, await asyncio.gather(*map(self._read, offsets)), strict=True))
         copies: list[tuple[BatchLabel, bytes]] = []
         gone: list[tuple[Key, int]] = []
         for key, fence, batch in due:
-            labels, records = entries.get(batch.at.offset, ((), ()))
+            labels, records = entries[batch.at.offset]
             index = batch.at.index
-            if index < len(records) and len(records[index]) == batch.size:
+            if index < len(records) and len(records[index]) == batch.size <= BATCH_BYTES_MAX:
                 flags = labels[index].flags | BATCH_COPY
                 label = replace(labels[index], fence=fence, flags=flags, origin=batch.offset)
                 copies.append((label, records[index]))
@@ -94,4 +91,12 @@ class Copier:
         await books.append(copies)
         if gone:
             await books.write(SkipCopies(tuple(gone)))
-            LOG.warning("%d committed batches were trimmed or lost before their copy", len(gone))
+            LOG.warning("no copy of %d committed batches: trimmed, lost or malformed", len(gone))
+
+    async def _read(self, offset: Offset) -> tuple[Sequence[BatchLabel], Sequence[bytes]]:
+        """Return an entry's labels and batches; none if it is gone, or only its head is sound."""
+        try:
+            value = await self._books.log.entry_at(offset)
+        except ConflictError:
+            return (), ()
+        return (batch_labels(value.headers), value.records) if value.records else ((), ())

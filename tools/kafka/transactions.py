@@ -369,7 +369,7 @@ class Expire(Note[bool], frozen=True):
 
 @noted(66)
 class SkipCopies(Note[None], frozen=True):
-    """Gives up committed batches, by partition and offset, that were trimmed or lost uncopied."""
+    """Gives up committed batches, by partition and offset, that cannot be read for their copy."""
 
     batches: tuple[tuple[Key, int], ...]
 
