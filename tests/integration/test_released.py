@@ -88,6 +88,33 @@ def test_folder_with_a_directory_opens_with_its_streams_group_and_retention(comm
     assert told.splitlines() == ["True", "604800", "[b'a', b'b']", "b'b'"]
 
 
+WITH_SHAPES = """
+import asyncio, os, corfu
+from corfu.messages import Cell, Shape
+
+async def main():
+    async with corfu.connect(os.environ["CORFU_CLUSTER"]) as log:
+        directory, deadline = log.directory, log.endpoint.now() + 20
+        await directory.streams(deadline)
+        print(directory.shapes == dict(configs=Shape(3, 2, True, 7), late=Shape(2, 1, False, 8)))
+        cells = await directory.cells(deadline)
+        print(list(cells.values()) == [Cell("kept", 5, b"five"), Cell("late", 1, b"")])
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("commit", ["778f5b1"])
+def test_folder_that_is_open_to_gateways_keeps_its_shapes_and_cells(commit, tmp_path):
+    folder = unpacked(commit, tmp_path) / "cluster"
+    script = '"$0" -c "$1" && corfu stream show configs && corfu trim 0 --dry-run 2>&1'
+    told = run_dev(folder, "--", "sh", "-c", script, sys.executable, WITH_SHAPES)
+    assert told.startswith("True\nTrue\n")
+    assert "3 partitions, keys by crc32, compacted" in told
+    assert "compacted Kafka topics (configs)" in told
+
+
 @pytest.mark.more
 @pytest.mark.parametrize("commit", ["05bcbc2"])
 def test_folder_with_keys_opens_and_keeps_out_whom_it_kept_out(commit, tmp_path):

@@ -13,7 +13,7 @@ import click
 
 import corfu
 from corfu.client.directory import checked_name
-from corfu.client.log_client import Prefix
+from corfu.client.log_client import LogClient, Prefix
 from corfu.health import moment_text
 from corfu.messages import StatusIs, TrimReached
 from corfu.places import OnLost, trim_end
@@ -446,8 +446,10 @@ def trim(offset: int, dry_run: bool, yes: bool, cluster: str, timeout: float, ou
         before, mark = planned(status, Offset(offset))
         told: dict[str, object] = {"dry_run": True, "mark_before": before, "mark": mark}
         sentence = plan_sentence(before, mark)
+        run(_warn(cluster, timeout))
     else:
         if not yes and on_terminal():
+            run(_warn(cluster, timeout))
             confirm(run(_prefix(cluster, Offset(offset), timeout)))
         reached = run(_trim(cluster, Offset(offset), timeout))
         told, sentence = as_json(reached), reached_sentence(reached)
@@ -462,6 +464,33 @@ async def _trim(cluster: str, offset: Offset, timeout_s: float) -> TrimReached:
 async def _prefix(cluster: str, offset: Offset, timeout_s: float) -> Prefix:
     async with corfu.connect(cluster, timeout=timeout_s) as log:
         return await log.prefix(offset)
+
+
+async def _warn(cluster: str, timeout_s: float) -> None:
+    async with corfu.connect(cluster, timeout=timeout_s) as log:
+        for warning in await trim_warnings(log, timeout_s):
+            click.echo(f"warning: {warning}", err=True)
+
+
+async def trim_warnings(log: LogClient, timeout_s: float) -> list[str]:
+    """Return what a trim does to Kafka's clients; nothing in a cluster without gateways."""
+    directory, deadline = log.directory, log.endpoint.now() + timeout_s
+    try:
+        if not await directory.has_gateways(deadline):
+            return []
+    except corfu.OldReplicaError:
+        # A cluster that cannot have streams has no gateways.
+        return []
+    await directory.refresh_shapes(deadline)
+    await directory.streams(deadline)
+    warnings = ["keep a Kafka gateway running during a trim, or groups may lose their commits"]
+    if names := sorted(name for name, shape in directory.shapes.items() if shape.compacted):
+        more = f" and {len(names) - 1:,} more" if len(names) > 1 else ""
+        warnings.append(
+            f"a trim also cuts compacted Kafka topics ({names[0]}{more}), "
+            "in which programs keep their state"
+        )
+    return warnings
 
 
 def confirm(prefix: Prefix) -> None:

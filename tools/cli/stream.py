@@ -13,6 +13,7 @@ from corfu.client.directory import checked_name
 from corfu.client.log_client import LogClient
 from corfu.errors import TrimmedError
 from corfu.health import duration_text, moment_text, retention_text, size_text
+from corfu.messages import Shape
 
 from .connection import cluster_option, output_option, run, timeout_option
 from .group import Groups
@@ -96,6 +97,10 @@ def show(name: str, count: bool, cluster: str, timeout: float, output: str) -> N
         return
     kept = told["retention"]
     click.echo(f"stream {name}, id {told['id']}")
+    if shape := told.get("kafka"):
+        compacted = ", compacted" if shape["compacted"] else ""
+        partitions = counted(shape["partitions"], "partition")
+        click.echo(f"for Kafka: {partitions}, keys by {shape['hash']}{compacted}")
     if count:
         click.echo(f"{counted(told['records'], 'record')}, {size_text(told['bytes'])} of data")
     if last := told["last"]:
@@ -107,7 +112,9 @@ def show(name: str, count: bool, cluster: str, timeout: float, output: str) -> N
         members, lag = counted(group["members"], "member"), duration_text(group["lag_s"])
         click.echo(f"group {group['name']} reads it: {members}, {lag} behind")
     if not told["groups"]:
-        click.echo("no group reads it")
+        click.echo(
+            "no native group reads it; `corfu top` shows Kafka's" if shape else "no group reads it"
+        )
 
 
 async def _show(name: str, cluster: str, timeout_s: float, *, count: bool) -> dict[str, Any]:
@@ -118,6 +125,7 @@ async def _show(name: str, cluster: str, timeout_s: float, *, count: bool) -> di
         return {
             "name": name,
             "id": id_,
+            **_shape_json(log.directory.shapes.get(name)),
             "retention": {
                 "time_s": kept.retention.time_s or None,
                 "bytes": kept.retention.size_bytes or None,
@@ -131,6 +139,13 @@ async def _show(name: str, cluster: str, timeout_s: float, *, count: bool) -> di
                 _count(log, name, kept.trim_mark) if count else _last(log, name, kept.trim_mark)
             ),
         }
+
+
+def _shape_json(shape: Shape | None) -> dict[str, Any]:
+    if shape is None:
+        return {}
+    hash_ = shape.hash.name.lower()
+    return {"kafka": {"partitions": shape.partitions, "hash": hash_, "compacted": shape.compacted}}
 
 
 async def _count(log: LogClient, name: str, start: int, end: int | None = None) -> dict[str, Any]:

@@ -50,7 +50,7 @@ from corfu.tools.cli.group import summary_json
 from corfu.tools.cli.key_status import has_keys, key_lines, listed_json
 from corfu.tools.cli.layout import history_json, remembered
 from corfu.tools.cli.looks import KAFKA_S, KafkaOnlooker, Look, Onlooker, state_of
-from corfu.tools.cli.records import plan_sentence, prefix_sentence, reached_sentence
+from corfu.tools.cli.records import plan_sentence, prefix_sentence, reached_sentence, trim_warnings
 from corfu.tools.cli.scrub import begin, scrub_text
 from corfu.tools.cli.sequencer import have_lead, transfer_plan
 from corfu.types import OFFSET_MAX, Address, ClusterId, Offset, ReplicaId
@@ -360,10 +360,11 @@ class Deeds:
                     "an entry that is there stays, and is completed on all units of its chain",
                 )
             case Trim(offset):
-                prefix = await (await self._watcher.log()).prefix(Offset(offset))
+                log = await self._watcher.log()
+                prefix = await log.prefix(Offset(offset))
                 if prefix.start == prefix.end:
                     raise CommandError(plan_sentence(prefix.start, prefix.end), Status.NO)
-                return (prefix_sentence(prefix),)
+                return prefix_sentence(prefix), *await trim_warnings(log, TIMEOUT_S)
             case _:
                 assert_never(wish)
 
