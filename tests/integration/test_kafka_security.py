@@ -51,7 +51,7 @@ def certify(stem):
 
 
 @contextlib.contextmanager
-def gateway(site, name, *options):
+def gateway(site, name, *options, status=0):
     certificate, key = certify(site.folder / name)
     own = "--listen", "127.0.0.1:0", "--key", site.keys["shop"], "--tls-cert", certificate
     log = site.folder / f"{name}.log"
@@ -73,7 +73,7 @@ def gateway(site, name, *options):
             )
         finally:
             process.terminate()
-    assert process.returncode == 0
+    assert process.returncode == status
     assert "Traceback" not in log.read_text()
     assert "corfu-key-" not in log.read_text()
 
@@ -271,3 +271,13 @@ def test_plain_is_not_offered_in_the_clear_unless_asked_for(site, monkeypatch):
     monkeypatch.setenv("CORFU_KEY", str(site.keys["shop"]))
     assert _admission(None, (), is_private=False) == (None, ("SCRAM-SHA-256", "SCRAM-SHA-512"))
     assert _admission(None, ("PLAIN",), is_private=False) == (None, ("PLAIN",))
+
+
+@pytest.mark.long
+def test_gateway_whose_own_key_is_revoked_ends_and_says_so(site):
+    admin, key = ("--key", site.keys["admin"]), site.folder / "doomed.key"
+    key.write_bytes(corfu("key", "create", "writer", "doomed", *admin, cluster=site.cluster).stdout)
+    with gateway(site, "third", "--key", key, status=2) as third:
+        assert corfu("key", "revoke", "doomed", *admin, cluster=site.cluster).returncode == 0
+        third.process.wait(DEADLINE_S)
+    assert "was revoked" in third.log.read_text().splitlines()[-1]

@@ -6,11 +6,14 @@ import json
 from rich.console import Console
 
 from corfu.keys import Role
+from corfu.messages import NOTES_STREAM
 from corfu.tools.cli.looks import KafkaOnlooker
 from corfu.tools.cli.top import View, screen
 from corfu.tools.console.metrics import exposition
 from corfu.tools.kafka import messages as m
 from corfu.tools.kafka import sight
+from corfu.tools.kafka.ledger import TopicConfigured
+from corfu.tools.kafka.notes import encode_note
 from corfu.tools.kafka.sight import Lookout, SeenTopic, Sight
 from tests.sim.gateways import played
 from tests.unit.tools.test_top import look_at
@@ -103,3 +106,14 @@ def test_very_many_partitions_are_told_as_sums():
 async def test_cluster_without_gateways_is_asked_and_told_nothing():
     assert await KafkaOnlooker("no address").look(LOOK, None, 1) is None
     assert "kafka" not in (shown(None) + exposition(LOOK)).lower()
+
+
+@played()
+async def test_what_ends_the_following_is_told_at_every_look(scene):
+    lookout, log = await lookout_of(scene), await scene.log()
+    assert (await lookout.look(1)).gateways
+    scene.gateways[0].kill()
+    note = encode_note(TopicConfigured(1, {}, False))
+    await log._new_stream(NOTES_STREAM).append(note[:2] + b"\xff" + note[3:])
+    for _ in range(3):
+        assert "upgrade" in (await lookout.look(1)).problem
