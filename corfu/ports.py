@@ -283,6 +283,8 @@ class Send(Struct, frozen=True):
     to: Address
     message: Message
     ordered: bool = True
+    burst: bool = False
+    """It is an answer that may leave in one burst, however long: its receiver asked for that."""
 
 
 class Persist(Struct, frozen=True):

@@ -10,7 +10,17 @@ from msgspec.structs import replace
 
 from corfu.config import ENTRY_BYTES_MAX, HELD_MAX, PART_BYTES_MAX
 from corfu.filters import Filter, streams_in
-from corfu.messages import READ_HEADS, Copy, Entries, Entry, Read, ReadFiltered, Reason, WrongEpoch
+from corfu.messages import (
+    READ_BURST,
+    READ_HEADS,
+    Copy,
+    Entries,
+    Entry,
+    Read,
+    ReadFiltered,
+    Reason,
+    WrongEpoch,
+)
 from corfu.ports import Effect, Send
 from corfu.timers import Timers
 from corfu.types import JUNK_ID, OFFSET_MAX, Address, Digest, Epoch, Offset, State
@@ -211,8 +221,9 @@ class Answering:
         request, epoch = message.request, message.epoch
         # Nothing is read from a record that waits for its fsync: then the reply waits, too.
         ordered = not found.durable
+        burst = isinstance(message, ReadFiltered) and bool(message.flags & READ_BURST)
         return [
-            Send(sender, Entries(request, epoch, first, last, mark, tuple(group)), ordered)
+            Send(sender, Entries(request, epoch, first, last, mark, tuple(group)), ordered, burst)
             for first, last, group in parts
         ]
 
@@ -417,11 +428,11 @@ class FilteredReads(Answering):
         seat = self._admit(message, sender)
         if isinstance(seat, list):
             return seat
-        if message.flags & ~READ_HEADS:
+        if message.flags & ~(READ_HEADS | READ_BURST):
             return self._context.refuse(message, Reason.MALFORMED, sender)
         until = now + min(message.wait_ms / 1000, self._context.settings.park_s_max)
         only = Filter(frozenset(message.streams), message.slots)
-        if message.flags:
+        if message.flags & READ_HEADS:
             only = Filter(frozenset(), only.slots, whole=only.streams)
         return self._serve(ParkedRead(message, sender, until), only, now)
 

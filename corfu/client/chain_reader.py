@@ -29,10 +29,11 @@ from corfu.entry import (
     timestamp_us_of,
 )
 from corfu.errors import ConflictError, WireError
-from corfu.filters import Filter
+from corfu.filters import ALL_SLOTS, Filter
 from corfu.layout import Layout, Segment, Unit
 from corfu.messages import (
     FILTER_STREAMS_MAX,
+    READ_BURST,
     READ_HEADS,
     Copy,
     Entries,
@@ -187,6 +188,9 @@ _EXPANDED_BYTES_MAX = 8 << 20
 Compressed, thousands of the largest entries fit one answer; all at once they would fill memory.
 """
 
+_BURST_S = 0.2
+"""An entry that was asked for in one burst is taken for lost after so long."""
+
 _NEXT_S = 0.03
 """A follower that got a value asks again if no other comes within this time: one may be lost."""
 
@@ -325,6 +329,21 @@ class ChainReader:
             request, epoch, *wanted, bytes_max, wait_ms, flags, only.slots, tuple(sorted(named))
         )
         return await self._read_parts(span, message, Found())
+
+    async def read_in_burst(self, span: ChainSpan, offset: Offset) -> Value | None:
+        """Ask once for a stream's entry in one burst; None if the unit has nothing to show."""
+        request, epoch = self._endpoint.new_request(), span.layout.epoch
+        # The link does not repeat a Read while it may wait.
+        limits = offset, Offset(offset + 1), 1, int(_BURST_S * 1000)
+        message = ReadFiltered(request, epoch, *limits, READ_BURST, ALL_SLOTS, ())
+        try:
+            reply = await self._endpoint.ask(span.tail_unit.address, message, _BURST_S)
+        except UnansweredError:
+            raise Retry(f"the unit at {span.tail_unit.address} did not answer") from None
+        found = Found()
+        if isinstance(reply, Entries) and reply.epoch == epoch:
+            self._take_listed(reply, found)
+        return found.values.get(offset)
 
     async def _read_parts(
         self, span: ChainSpan, message: Read, found: Found

@@ -17,8 +17,9 @@ from msgspec import Struct, field
 
 from corfu.client.chain_reader import ChainSpan, Found, HoleWait, Retry, Value, spans_of
 from corfu.client.cluster import Backoff, Cluster, Spawn
+from corfu.client.plain import LongBursts
 from corfu.client.read import Reader, cost_of
-from corfu.config import PART_BYTES_MAX
+from corfu.config import ENTRY_BYTES_MAX, PART_BYTES_MAX
 from corfu.errors import UnavailableError
 from corfu.filters import Filter
 from corfu.messages import WAY_FILTERS, WAY_HEADS, GetWays, WaysAre
@@ -53,6 +54,26 @@ class FilteredReader:
         self.reader = reader
         self._spawn = spawn
         self._ways: dict[UnitId, _Ways] = {}
+        self._bursts = LongBursts()
+        # `ahead_bytes` is at most half of what the socket holds.
+        room = 2 * cluster.settings.ahead_bytes // ENTRY_BYTES_MAX
+        self._room = asyncio.Semaphore(room) if room else None
+
+    async def read_in_burst(self, offset: Offset) -> Value | None:
+        """Return a stream's entry by rule `long-burst-first`; None: read it in the plain way."""
+        layout = self.cluster.layout
+        spans = spans_of(layout, layout.segment_of(offset))
+        if self._room is None or not spans:
+            return None
+        span = spans[offset % len(spans)]
+        if await self.ways(span) & WAY_HEADS:
+            async with self._room:
+                try:
+                    if self._bursts.take():
+                        return await self.reader.chains.read_in_burst(span, offset)
+                except Retry:
+                    self._bursts.failed()
+        return None
 
     async def scan(
         self, start: Offset, end: Offset | None, timeout_s: float, only: Filter

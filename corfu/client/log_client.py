@@ -152,6 +152,13 @@ class ClusterBackend(Backend):
         """See `Backend`."""
         return await self._run(self.reader.read_offset(offset, deadline))
 
+    async def read_in_burst(self, offset: Offset) -> Value | None:
+        """See `FilteredReader`; only with the compiled path, and near the cluster."""
+        plain = self.appender.plain
+        if plain is None or not plain.client.is_near():
+            return None
+        return await self._run(self._filtered.read_in_burst(offset))
+
     def scan(
         self, start: Offset, end: Offset | None, timeout_s: float, only: Filter | None = None
     ) -> AsyncGenerator[list[Value], None]:
@@ -436,7 +443,8 @@ class LogClient(Log):
 
     async def entry_at(self, offset: Offset, *, timeout: float | None = None) -> Value:
         """Return what an offset below the tail holds, its entry unopened; for gateways."""
-        return await self._read_value(offset, self._deadline(timeout))
+        deadline = self._deadline(timeout)
+        return await self._backend.read_in_burst(offset) or await self._read_value(offset, deadline)
 
     def heads(
         self,

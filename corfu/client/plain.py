@@ -96,8 +96,8 @@ def _is_long(body: bytes) -> bool:
     return _WRITE_BYTES + len(body) > BURST_BYTES_MAX
 
 
-class _LongBursts:
-    """Says which long entries leave in one burst, not as a transfer: rule `long-burst-first`."""
+class LongBursts:
+    """Says which long entries travel in one burst, not as a transfer: rule `long-burst-first`."""
 
     def __init__(self) -> None:
         self._doubt = 0
@@ -204,7 +204,7 @@ class Plain:
         """Those of what is in flight, by epoch."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
-        self._bursts = _LongBursts()
+        self._bursts = LongBursts()
         self.known = False
         """Whether so much is known of the cluster that something can be plain."""
         compiled.endpoint.attach(self._role, self._looked)

@@ -236,6 +236,9 @@ READ_HEADS = 1
 """A flag of `ReadFiltered`: entries of any stream pass, and `streams` names those that are needed
 whole. Of others the unit may send `corfu.entry.head_of`, with the digest of that."""
 
+READ_BURST = 2
+"""Another: the reader has room for a long entry in one burst, and copes if that is lost."""
+
 
 @numbered(21, Role.READER)
 class ReadFiltered(Read, frozen=True):

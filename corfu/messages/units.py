@@ -359,7 +359,7 @@ WAY_FILTERS = 4
 """Of `WaysAre`: the unit takes `ReadFiltered`."""
 
 WAY_HEADS = 8
-"""Of `WaysAre`: the unit knows the flag `READ_HEADS`."""
+"""Of `WaysAre`: the unit knows the flags `READ_HEADS` and `READ_BURST`."""
 
 
 @numbered(50, Role.READER)

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, assert_never
 from msgspec import structs
 
 from corfu.addresses import Names
+from corfu.codec import encode
 from corfu.link import Link, LinkCounters
 from corfu.link.access import ROLE_BY_FIELDS, Denial, KeyPolicy
 from corfu.link.peers import Stranger
@@ -514,7 +515,11 @@ class Driver:
         at = self._names.numeric.get(send.to) or self.place(send.to)
         # Else it is lost, as a datagram may be: who sent it sends it again.
         if at is not None:
-            self.link.send(at, send.message, self._loop.time())
+            lane, now = self._lane if send.burst else None, self._loop.time()
+            if lane is not None and lane.answer(at, encode(send.message), now):
+                self._send_waiting()
+            else:
+                self.link.send(at, send.message, now)
 
     def _fetch(self, fetch: Fetch) -> None:
         assert self._worker is not None

@@ -45,6 +45,25 @@ def test_long_entries_leave_in_bursts_only_while_those_get_through(network, burs
     run(steps, native_share=1.0, chains=1)
 
 
+@pytest.mark.rule("long-burst-first")
+@pytest.mark.skipif(native() is None, reason="needs the compiled path")
+@pytest.mark.parametrize("buffer", [4096, 20])
+def test_long_entries_are_read_in_bursts_only_while_those_get_through(buffer):
+    async def steps(world, log, _reader):
+        await asyncio.sleep(1)
+        offsets = [await log.append_entry(entry) for entry in (entry_of(), entry_of(), LONG, LONG)]
+        assert list((await log.entry_at(offsets[0])).records) == [bytes(1)]
+        world.network.settings = NetworkSettings(delay_s_max=50e-6, buffer_datagrams_max=buffer)
+        before = log.endpoint.counters().frames_out
+        for offset in offsets[2:]:
+            assert list((await log.entry_at(offset)).records) == [bytes(100_000)]
+        counted = log.endpoint.counters()
+        is_transferred = counted.frames_out - before > 10
+        assert (is_transferred, counted.expired) == ((True, 1) if buffer == 20 else (False, 0))
+
+    run(steps, native_share=1.0, chains=1)
+
+
 @pytest.mark.parametrize("native_share", [0.0, 1.0])
 def test_ready_made_entry_ends_at_its_deadline_and_leaves_nothing_in_flight(native_share):
     async def steps(world, writer, _reader):

@@ -135,7 +135,7 @@ impl Read {
         Self::of_parts(message.head, message.body.try_into().ok()?)
     }
 
-    /// Reads the body of a ReadFiltered; none if it is none, or has unknown flags.
+    /// Reads the body of a ReadFiltered; none if it is none, or has flags that are Python's.
     pub fn filtered(message: &Message<'_>) -> Option<(Self, Filter)> {
         let (plain, rest) = message.body.split_first_chunk()?;
         let (fixed, streams) = rest.split_at_checked(14)?;

@@ -3,6 +3,7 @@
 //! Messages are taken in the order in which they came. One that is not plain is handed out whole,
 //! and nothing goes on before the caller asks for the next.
 
+use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -36,12 +37,29 @@ struct Received {
 /// Frames that are to be taken by Python.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Rest {
-    /// One or more frames, as they came, or whatever follows a frame that is none.
-    pub data: Vec<u8>,
-    /// Of the one frame that this is, if it was checked and is a whole message.
+    /// One or more frames, as they came, or whatever follows a frame that is none. Of a message that
+    /// was joined, its body alone.
+    data: Vec<u8>,
+    /// If this is one whole message, and was checked: of its last frame.
     pub head: Option<Head>,
     /// Who sent them.
     pub sender: SocketAddr,
+}
+
+impl Rest {
+    /// Returns head and body, if this is one whole message.
+    pub fn message(&self) -> Option<(Head, &[u8])> {
+        let start = |head: Head| if head.fragments > 1 { 0 } else { frame::HEADER_BYTES };
+        self.head.map(|head| (head, &self.data[start(head)..]))
+    }
+
+    /// Returns the frames; a joined body as the one frame that it could have been.
+    pub fn frames(&self) -> Cow<'_, [u8]> {
+        match self.head.filter(|head| head.fragments > 1) {
+            Some(head) => whole(&head, &self.data).into(),
+            None => Cow::from(&self.data),
+        }
+    }
 }
 
 /// What was done without Python.
@@ -180,7 +198,7 @@ impl Endpoint {
                     let message = Message { head: &frame.head, body: &body, sender };
                     if !take(&mut role, self.seal.as_ref(), &message, now, &mut self.outbox) {
                         let head = Some(frame.head);
-                        return Some(Rest { data: whole(&frame.head, &body), head, sender });
+                        return Some(Rest { data: body, head, sender });
                     }
                     self.counters.messages += 1;
                 } else if let Some((head, payload)) = self.joiner.gaps(&frame, sender) {
@@ -213,7 +231,6 @@ fn take(
         && role.as_mut().is_some_and(|role| role.take(message, now, out))
 }
 
-/// Returns a joined body as the one frame that it could have been.
 fn whole(head: &Head, body: &[u8]) -> Vec<u8> {
     let mut data = Vec::new();
     frame::put(&mut data, &Head { fragment: 0, fragments: 1, ..*head }, &[body]);
@@ -325,7 +342,7 @@ mod tests {
                 endpoint.arrived(&datagram, peer());
             }
             let rest = endpoint.next(Some(&mut Echo), 0.0);
-            assert_eq!(rest.map(|rest| take(&rest.data).unwrap().0.payload.to_vec()), left);
+            assert_eq!(rest.map(|rest| take(&rest.frames()).unwrap().0.payload.to_vec()), left);
         }
     }
 

@@ -32,7 +32,9 @@ impl Key {
 
 /// A body of which not all fragments are here.
 struct Partial {
+    // As far as the highest fragment: what comes in order is written once.
     body: Vec<u8>,
+    total: usize,
     received: Vec<bool>,
     missing: u16,
     chunk: usize,
@@ -52,7 +54,8 @@ impl Partial {
     fn new(head: &Head) -> Self {
         let count = head.fragments;
         Self {
-            body: vec![0; head.total as usize],
+            body: Vec::with_capacity(head.total as usize),
+            total: head.total as usize,
             received: vec![false; count.into()],
             missing: count,
             chunk: 0,
@@ -67,12 +70,12 @@ impl Partial {
     }
 
     fn cost(&self) -> usize {
-        self.body.len() + self.received.len() + PARTIAL_BYTES_MIN
+        self.total + self.received.len() + PARTIAL_BYTES_MIN
     }
 
     /// Stores a fragment; false if it contradicts the others.
     fn take(&mut self, frame: &Frame<'_>) -> bool {
-        let (length, total) = (frame.payload.len(), self.body.len());
+        let (length, total) = (frame.payload.len(), self.total);
         let (index, last) = (usize::from(frame.head.fragment), self.received.len() - 1);
         if frame.head.total as usize != total || frame.head.fragments as usize != last + 1 {
             return false;
@@ -93,7 +96,12 @@ impl Partial {
         self.fresh = !self.received[index];
         if self.fresh {
             let start = if index < last { index * length } else { total - length };
-            self.body[start..start + length].copy_from_slice(frame.payload);
+            if start < self.body.len() {
+                self.body[start..start + length].copy_from_slice(frame.payload);
+            } else {
+                self.body.resize(start, 0);
+                self.body.extend_from_slice(frame.payload);
+            }
             self.received[index] = true;
             self.disordered |= index < self.highest && !self.asked;
             self.highest = self.highest.max(index);

@@ -350,7 +350,7 @@ mod tests {
             let mut endpoint = Endpoint::new(None, 1200, Joiner::new(1000, 1.0));
             Socket::new(peer.as_raw_fd(), true).receive(&mut endpoint);
             let found: Vec<_> = std::iter::from_fn(|| endpoint.next(None, 0.0)).collect();
-            let lengths: Vec<_> = found.iter().map(|rest| rest.data.len()).collect();
+            let lengths: Vec<_> = found.iter().map(|rest| rest.frames().len()).collect();
             assert_eq!(lengths, [20, 20, 20, 7, 500]);
             assert!(found.iter().all(|rest| rest.sender == from));
         }

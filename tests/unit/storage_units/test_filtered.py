@@ -228,7 +228,7 @@ def test_heads_come_of_large_entries_whose_streams_are_not_needed_whole(where):
 
 
 def test_unknown_flags_and_too_many_streams_are_refused():
-    assert holding().reply(asked(flags=2)).reason is Reason.MALFORMED
+    assert holding().reply(asked(flags=4)).reason is Reason.MALFORMED
     wire = codec.encode(asked(streams=tuple(range(64))))
     body = bytearray(b"".join(wire.parts) + bytes(4))
     body[29] += 1

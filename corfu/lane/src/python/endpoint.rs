@@ -12,7 +12,7 @@ use super::seal::Sealer;
 use super::{address, entries};
 use crate::data_messages::ENTRIES;
 use crate::endpoint::{self, Rest};
-use crate::frame::HEADER_BYTES;
+use crate::frame::{Head, Request};
 use crate::join::Joiner;
 use crate::outbox::Datagram;
 use crate::role;
@@ -124,7 +124,7 @@ impl Endpoint {
             };
             touched = true;
             let message = Self::decoded(slf, &rest)?;
-            let what = message.unwrap_or_else(|| PyBytes::new(slf.py(), &rest.data).into_any());
+            let what = message.unwrap_or_else(|| PyBytes::new(slf.py(), &rest.frames()).into_any());
             let sender = address::to_python(slf.py(), rest.sender)?;
             if !left.call1((what, sender, now))?.is_truthy()? {
                 return Ok(None);
@@ -140,8 +140,27 @@ impl Endpoint {
     ) -> PyResult<Option<Sent<'py>>> {
         let py = slf.py();
         Self::rest(slf, role, now)?
-            .map(|rest| Ok((PyBytes::new(py, &rest.data), address::to_python(py, rest.sender)?)))
+            .map(|rest| {
+                Ok((PyBytes::new(py, &rest.frames()), address::to_python(py, rest.sender)?))
+            })
             .transpose()
+    }
+
+    /// Lets an answer leave in one burst, however long: `wire` is what `corfu.codec.encode` made.
+    /// False, and nothing is done: its receiver has not shown that it hears us.
+    fn answer(
+        &mut self,
+        to: &Bound<'_, PyAny>,
+        wire: (u8, Request, u64, u64, Vec<Bound<'_, PyBytes>>, usize),
+        now: f64,
+    ) -> PyResult<bool> {
+        let (outbox, (kind, request, epoch, offset, parts, _)) = (&mut self.endpoint.outbox, wire);
+        let Some(to) = address::from_python(to)?.filter(|to| outbox.proven.has(*to, now)) else {
+            return Ok(false);
+        };
+        let parts: Vec<_> = parts.iter().map(|part| part.as_bytes()).collect();
+        outbox.send(to, &Head { kind, request, epoch, offset, ..Head::default() }, &parts);
+        Ok(true)
     }
 
     /// Lets the role begin a commit, if it may.
@@ -231,8 +250,10 @@ impl Endpoint {
 
     /// Returns an answer to a Read, which is long and comes often; none: Python decodes the rest.
     fn decoded<'py>(slf: &Bound<'py, Self>, rest: &Rest) -> PyResult<Option<Bound<'py, PyAny>>> {
-        let Some(head) = rest.head.filter(|head| head.kind == ENTRIES) else { return Ok(None) };
-        let message = entries::decode(slf.py(), &head, &rest.data[HEADER_BYTES..])?;
+        let Some((head, body)) = rest.message().filter(|(head, _)| head.kind == ENTRIES) else {
+            return Ok(None);
+        };
+        let message = entries::decode(slf.py(), &head, body)?;
         if message.is_some() {
             let counters = &mut slf.borrow_mut().endpoint.counters;
             counters.frames += 1;
