@@ -29,6 +29,9 @@ _ANSWER_BYTES = 16 << 20
 _AHEAD_BYTES, _AHEAD_PIECES, _AHEAD_PAGES = 8 << 20, 2048, 8
 """How far one request looks ahead, for all its partitions together."""
 
+_AHEAD_REQUESTS = 4
+"""And in each partition no further than so many requests like it would get."""
+
 _LINGER_S = 0.01
 """An answer that has enough waits so long for partitions of which nothing has been read yet."""
 
@@ -207,7 +210,9 @@ class FetchDesk:
     def _needs(self, part: _Part, sharers: int) -> list[Need]:
         """Return what is not in memory of the pieces that come next."""
         needs: list[Need] = []
-        room, pieces = _AHEAD_BYTES // sharers, self._shelf.walk(part.led, part.offset)
+        asked_bytes = max(part.room, 0) + sum(map(len, part.records))
+        room = min(_AHEAD_BYTES // sharers, _AHEAD_REQUESTS * asked_bytes)
+        pieces = self._shelf.walk(part.led, part.offset)
         for piece in islice(pieces, _AHEAD_PIECES // sharers + 1):
             if not self._shelf.has(piece):
                 needs.append((part.led, piece))
