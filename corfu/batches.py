@@ -135,12 +135,16 @@ class Checked(Struct, frozen=True, gc=False):
 
 
 class Expanded(NamedTuple):
-    """The `records` of a batch: they stand in `data` from `at` on, timed from `first_ms`."""
+    """The `records` of a batch: they stand in `data` from `at` on, timed from `first_ms`.
+
+    `stamp_ms`, if the batch was `stamped`, is the time of all of them instead.
+    """
 
     data: bytes
     at: int
     records: int
     first_ms: int
+    stamp_ms: int | None
 
 
 class _Head(Struct, frozen=True, gc=False):
@@ -182,7 +186,7 @@ def check_batch(batch: bytes | memoryview) -> Checked:
         raise BadBatchError(f"a batch of producer {head.producer} with sequence {head.sequence}")
     return Checked(
         head.count,
-        *_by_twin(survey_records, *_expanded(batch, head)),
+        *_by_twin(survey_records, *_expanded(batch, head)[:4]),
         head.producer,
         head.epoch,
         head.sequence,
@@ -208,7 +212,10 @@ def open_batch(batch: bytes) -> list[BatchRecord]:
 
 def fields_of(expanded: Expanded) -> Fields:
     """Return the records of an expanded batch; raises BadBatchError if they are malformed."""
-    return _by_twin(record_fields, *expanded)
+    fields = _by_twin(record_fields, *expanded[:4])
+    if expanded.stamp_ms is None:
+        return fields
+    return *fields[:3], [expanded.stamp_ms] * expanded.records
 
 
 def make_batch(
@@ -228,10 +235,7 @@ def make_batch(
     attributes = codec | _TRANSACTIONAL * is_transactional | _CONTROL * is_control
     times = records[0][3], newest_ms
     signed = _SIGNED.pack(attributes, count - 1, *times, producer, epoch, sequence, count)
-    crc32c = _library("crc32c").crc32c
-    length = BATCH_HEAD_BYTES - _UNCOUNTED_BYTES + len(data)
-    unsigned = _UNSIGNED.pack(offset, length, -1, _FORMAT, crc32c(data, crc32c(signed)))
-    return b"".join((unsigned, signed, data))
+    return _signed(offset, signed, data)
 
 
 def make_marker(offset: int, producer: int, epoch: int, time_ms: int, *, commits: bool) -> bytes:
@@ -245,9 +249,21 @@ def make_marker(offset: int, producer: int, epoch: int, time_ms: int, *, commits
 
 def make_empty() -> bytes:
     """Return a batch of one offset and no record, as compaction leaves them in Kafka."""
-    signed = _SIGNED.pack(0, 0, -1, -1, -1, -1, -1, 0)
-    length = BATCH_HEAD_BYTES - _UNCOUNTED_BYTES
-    return _UNSIGNED.pack(0, length, -1, _FORMAT, _library("crc32c").crc32c(signed)) + signed
+    return _signed(0, _SIGNED.pack(0, 0, -1, -1, -1, -1, -1, 0), b"")
+
+
+def stamped(batch: bytes, time_ms: int) -> bytes:
+    """Return a sound batch with one time for all its records: Kafka's LogAppendTime."""
+    attributes, last, first_ms, _, *rest = _SIGNED.unpack_from(batch, _UNSIGNED.size)
+    signed = _SIGNED.pack(attributes | _APPEND_TIME, last, first_ms, time_ms, *rest)
+    return _signed(0, signed, batch[BATCH_HEAD_BYTES:])
+
+
+def _signed(offset: int, signed: bytes, data: bytes) -> bytes:
+    crc32c = _library("crc32c").crc32c
+    length = BATCH_HEAD_BYTES - _UNCOUNTED_BYTES + len(data)
+    unsigned = _UNSIGNED.pack(offset, length, -1, _FORMAT, crc32c(data, crc32c(signed)))
+    return b"".join((unsigned, signed, data))
 
 
 def at_offset(batch: bytes, offset: int) -> tuple[bytes, memoryview]:
@@ -294,8 +310,9 @@ def _expanded(batch: bytes, head: _Head) -> Expanded:
     if head.count > BATCH_RECORDS_MAX:
         raise _too_large(BATCH_RECORDS_MAX, "records")
     codec = head.attributes & _CODEC
+    stamp_ms = head.newest_ms if head.attributes & _APPEND_TIME else None
     if codec == Codec.NONE:
-        return Expanded(batch, BATCH_HEAD_BYTES, head.count, head.first_ms)
+        return Expanded(batch, BATCH_HEAD_BYTES, head.count, head.first_ms, stamp_ms)
     if codec not in _PIECES:
         raise BadBatchError(f"a batch of the unknown codec {codec}")
     pieces, size = [], 0
@@ -304,7 +321,7 @@ def _expanded(batch: bytes, head: _Head) -> Expanded:
         if size > OPENED_BYTES_MAX:
             raise _too_large(OPENED_BYTES_MAX, "bytes")
         pieces.append(piece)
-    return Expanded(b"".join(pieces), 0, head.count, head.first_ms)
+    return Expanded(b"".join(pieces), 0, head.count, head.first_ms, stamp_ms)
 
 
 def _too_large(most: int, what: str) -> BadBatchError:

@@ -141,7 +141,7 @@ async def test_configs_altered_at_one_gateway_are_told_by_another(scene):
         ("flush.ms", SET, "soon"),
         ("flush.ms", APPEND, "1"),
         ("min.cleanable.dirty.ratio", SET, "nan"),
-        ("message.timestamp.type", SET, "LogAppendTime"),
+        ("message.timestamp.type", SET, "NoTime"),
         ("corfu.key.hash", SET, "crc32"),
     ]:
         assert await alter(scene, "t", ("segment.ms", SET, "9"), bad) is Code.INVALID_CONFIG

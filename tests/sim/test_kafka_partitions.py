@@ -236,6 +236,22 @@ async def test_batch_against_the_rules_is_refused_with_kafkas_code(scene):
     assert await delete(scene, 0) == "POLICY_VIOLATION"
 
 
+@played()
+async def test_log_append_time_is_the_same_for_producers_consumers_and_native_readers(scene):
+    await scene.create("t", configs={"message.timestamp.type": "LogAppendTime"})
+    records = batch(0, 1, times=[5, 2**50], producer=7, epoch=0, sequence=0, codec=Codec.LZ4)
+    now_ms = scene.loop.now * 1000
+    first = await scene.ask(producing(records))
+    time_ms = first.responses[0].partition_responses[0].log_append_time_ms
+    assert time_ms == pytest.approx(now_ms, abs=2)
+    await asyncio.sleep(1)
+    assert await scene.ask(producing(records)) == first
+    got = await consume(scene)
+    assert [(each.timestamp_type, each.timestamp) for each in got] == [(1, time_ms)] * 2
+    assert [record.time for record in await natively(scene)] == [time_ms / 1000] * 2
+    assert await listed(scene, 6) == await listed(scene, NEWEST_TIME) == (0, time_ms)
+
+
 # Fetch.
 
 

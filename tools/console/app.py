@@ -319,7 +319,7 @@ def _inside(data: bytes) -> dict[str, object]:
     """Return how the data of a Kafka batch begin; nothing if it is none that can be opened here."""
     try:
         expanded = expand_batch(data)
-        records = list(islice(decode_records(*expanded), _SHOWN_OF_BATCH))
+        records = list(islice(decode_records(*expanded[:4]), _SHOWN_OF_BATCH))
     except (BadBatchError, ImportError):
         return {}
     shown = [(record.data or b"")[: _SHOWN_BYTES // len(records)] for record in records]

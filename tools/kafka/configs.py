@@ -161,9 +161,9 @@ _TOPIC_KEYS = {
     "message.timestamp.type": _Key(
         _Type.STRING,
         "CreateTime",
-        choices=("CreateTime",),
+        choices=("CreateTime", "LogAppendTime"),
         at_broker="log.message.timestamp.type",
-        effect="Records keep the time that their producer gave them.",
+        effect="Whose time records get: the producer's or the gateway's. Native ones keep theirs.",
     ),
     "min.cleanable.dirty.ratio": _Key(_Type.DOUBLE, 0.5),
     "min.compaction.lag.ms": _Key(_Type.LONG, 0),
@@ -188,6 +188,8 @@ _TOPIC_KEYS = {
     "segment.ms": _Key(_Type.LONG, 604_800_000, 1),
     "unclean.leader.election.enable": _SWITCH,
 }
+TOPIC_CONFIGS = {name: str(key.default) for name, key in _TOPIC_KEYS.items()}
+"""What a topic has unless it says otherwise."""
 
 
 class _Result(Protocol):

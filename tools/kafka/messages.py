@@ -188,6 +188,7 @@ class ProduceResponse(Response):
         index: int = 0
         error_code: Code = Code.NONE
         base_offset: int = -1
+        log_append_time_ms: int = -1
         log_start_offset: int = -1
         record_errors: Sequence[ProduceResponse.RecordError] = ()
         error_message: str | None = None

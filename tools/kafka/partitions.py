@@ -211,20 +211,20 @@ class Producer(Struct, array_like=True):
         epoch: The newest.
         seen_ms: When it was last heard of.
         expected: The sequence of its next batch. None: any, for some may have been missed.
-        batches: Sequence, count and offset of its last ones.
+        batches: Sequence, count, offset and newest time of its last ones.
     """
 
     epoch: int
     seen_ms: int
     expected: int | None = 0
-    batches: list[tuple[int, int, int]] = field(default_factory=list)
+    batches: list[tuple[int, int, int, int]] = field(default_factory=list)
 
     @property
     def last_sequence(self) -> int:
         """Its number for its last record in this epoch; -1 if there is none."""
         if not self.batches:
             return -1
-        sequence, count, _ = self.batches[-1]
+        sequence, count, *_ = self.batches[-1]
         return sequence_after(sequence, count - 1)
 
 
@@ -269,7 +269,7 @@ class Partition(Struct, array_like=True):
         elif label.epoch > producer.epoch:
             expected = None if producer.expected is None else 0
         else:
-            for sequence, count, offset in producer.batches:
+            for sequence, count, offset, _ in producer.batches:
                 if sequence == label.sequence and count == label.count:
                     return offset
             expected = producer.expected
@@ -289,7 +289,7 @@ class Partition(Struct, array_like=True):
         if label.producer >= 0:
             producer = self._hear(label.producer, label.epoch, now_ms)
             producer.expected = sequence_after(label.sequence, label.count)
-            producer.batches.append((label.sequence, label.count, offset))
+            producer.batches.append((label.sequence, label.count, offset, label.newest_ms))
             del producer.batches[:-_REMEMBERED]
             if label.flags & BATCH_TRANSACTIONAL:
                 self.open.setdefault(label.producer, offset)

@@ -13,12 +13,14 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from msgspec import Struct
+from msgspec.structs import replace
 
-from corfu.batches import BadBatchError, Checked, Codec, check_batch, fit_entry, open_batch
+from corfu.batches import BadBatchError, Checked, Codec, check_batch, fit_entry, open_batch, stamped
 from corfu.errors import UnavailableError
 from corfu.labels import BATCH_JOINS, BATCH_TRANSACTIONAL, BatchLabel, first_slot
 
 from .books import Books
+from .configs import TOPIC_CONFIGS
 from .follower import first_of
 from .ledger import Applied
 from .messages import Caller, Code, ProduceRequest, ProduceResponse, RefusedError, Session
@@ -42,6 +44,7 @@ class _Rules(NamedTuple):
 
     bytes_max: int
     needs_keys: bool
+    stamps: bool
     before_ms_max: int
     after_ms_max: int
 
@@ -73,7 +76,7 @@ class _Waiting(Struct):
 
     def settle(self, verdict: int | Code) -> None:
         if isinstance(verdict, Code):
-            self.answer.error_code = verdict
+            self.answer.error_code, self.answer.log_append_time_ms = verdict, NO_TIME
         else:
             self.answer.base_offset = verdict
         self.call.left -= 1
@@ -165,14 +168,19 @@ class ProduceDesk:
             return ProduceResponse.Partition(asked.index, led)
         answer = ProduceResponse.Partition(asked.index, log_start_offset=self._shelf.start(led))
         batch = bytes(asked.records or b"")
+        rules = _rules_in(led.topic.configs) if led.topic.configs else _USUAL_RULES
+        now_ms = self._books.wall_ms()
         try:
-            checked = _checked(batch, _rules_of(led), caller.version, self._books.wall_ms())
+            checked = _checked(batch, rules, caller.version, now_ms)
         except RefusedError as error:
             answer.error_code, answer.error_message = error.code, error.text
             if isinstance(error, _BadRecordsError):
                 indexes = error.indexes[:_RECORD_ERRORS_MAX]
                 answer.record_errors = [ProduceResponse.RecordError(n, error.text) for n in indexes]
             return answer
+        if rules.stamps:
+            batch, checked = stamped(batch, now_ms), replace(checked, newest_ms=now_ms)
+            answer.log_append_time_ms = now_ms
         if led.key not in self._queues:
             self._queues[led.key] = deque()
             self._ready.append(led.key)
@@ -218,6 +226,7 @@ class ProduceDesk:
             keys.append(self._ready.popleft())
             size = self._take(key, entry, size)
             if not entry and self._queues[key]:
+                # Its first batch waits for `_freshen`, which is to hold up no other partition.
                 break
         return keys, entry
 
@@ -244,8 +253,17 @@ class ProduceDesk:
             elif is_led and isinstance(verdict, Code) and not queue[0].is_fresh:
                 break
             else:
-                queue.popleft().settle(verdict)
+                self._turn_away(key, queue.popleft(), verdict)
         return size
+
+    def _turn_away(self, key: Key, waiting: _Waiting, verdict: int | Code) -> None:
+        """Answer a batch that is not appended: a repeat as the first time, or a refusal."""
+        if waiting.answer.log_append_time_ms != NO_TIME and not isinstance(verdict, Code):
+            partition = self._books.ledger.topics[key[0]].partitions[key[1]]
+            for *_, offset, newest_ms in partition.producers[waiting.label.producer].batches:
+                if offset == verdict:
+                    waiting.answer.log_append_time_ms = newest_ms
+        waiting.settle(verdict)
 
     async def _freshen(self, keys: list[Key]) -> None:
         """Catch up before a refusal: one from an outdated ledger could end a sound producer."""
@@ -305,14 +323,18 @@ def _follows(label: BatchLabel, before: BatchLabel) -> bool:
     return label.sequence == sequence_after(before.sequence, before.count)
 
 
-def _rules_of(led: Led) -> _Rules:
-    configs = led.topic.configs
+def _rules_in(own: dict[str, str]) -> _Rules:
+    configs = TOPIC_CONFIGS | own
     return _Rules(
-        int(configs.get("max.message.bytes", 1048588)),
-        "compact" in configs.get("cleanup.policy", ""),
-        int(configs.get("message.timestamp.before.max.ms", 2**63 - 1)),
-        int(configs.get("message.timestamp.after.max.ms", 3600000)),
+        int(configs["max.message.bytes"]),
+        "compact" in configs["cleanup.policy"],
+        configs["message.timestamp.type"] == "LogAppendTime",
+        int(configs["message.timestamp.before.max.ms"]),
+        int(configs["message.timestamp.after.max.ms"]),
     )
+
+
+_USUAL_RULES = _rules_in({})
 
 
 def _checked(batch: bytes, rules: _Rules, version: int, now_ms: int) -> Checked:
@@ -329,7 +351,7 @@ def _checked(batch: bytes, rules: _Rules, version: int, now_ms: int) -> Checked:
     if checked.is_transactional and checked.producer < 0:
         raise RefusedError(Code.INVALID_RECORD, "a transactional batch of no producer")
     oldest_ms, newest_ms = now_ms - rules.before_ms_max, now_ms + rules.after_ms_max
-    if checked.oldest_ms < oldest_ms or checked.newest_ms > newest_ms:
+    if not rules.stamps and (checked.oldest_ms < oldest_ms or checked.newest_ms > newest_ms):
         times = enumerate([record.time_ms for record in open_batch(batch)])
         if bad := [n for n, ms in times if ms != NO_TIME and not oldest_ms <= ms <= newest_ms]:
             text = f"a time outside of [{oldest_ms}, {newest_ms}]: see message.timestamp.*.max.ms"

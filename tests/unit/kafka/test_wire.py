@@ -87,7 +87,9 @@ def assert_same(ours, theirs, met):
         for name in ours.__struct_fields__:
             there = hasattr(theirs, name.removesuffix("_ms"))
             met[type(ours), name] = there or met.get((type(ours), name), False)
-            if there:
+            if name == "log_append_time_ms" and theirs.log_append_time is None:
+                assert ours.log_append_time_ms == -1
+            elif there:
                 assert_same(getattr(ours, name), getattr(theirs, name.removesuffix("_ms")), met)
     elif isinstance(theirs, tuple):
         for pair in zip(ours, theirs, strict=True):
