@@ -31,7 +31,7 @@ from corfu.messages import (
 )
 from corfu.sequencer.runs import find_group
 from corfu.tools.cli.goals import set_goal
-from corfu.tools.kafka.seat import Seat, seated
+from corfu.tools.kafka.seat import _DRAIN_S, Seat, seated
 from tests.sim.test_directory import Scene
 from tests.size import sized
 
@@ -267,7 +267,7 @@ def test_slots_of_a_gateway_move_at_once_when_it_leaves_and_in_three_seconds_whe
         assert (third.fences, bench.counts(third)) == (fences, [GROUP_SLOTS])
         bench.drain_s = 60
         third.leave()
-        await asyncio.wait_for(bench.tasks[third], 1.5)
+        await asyncio.wait_for(bench.tasks[third], _DRAIN_S + 0.5)
 
     Scene().play(story)
 
