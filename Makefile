@@ -11,7 +11,7 @@ SPREAD := -q -rfEs --dist loadgroup
 .DEFAULT_GOAL := help
 # Hundreds of processes are started by the tests: none is to compile the sources anew.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help setup test test-more test-all check check-python check-lane rules demo recommender clean
+.PHONY: help setup test test-more test-all check check-python check-lane rules demo recommender kafka-example clean
 
 help: ## Show this list
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST)
@@ -68,6 +68,10 @@ demo: $(INSTALLED) ## A cluster, the standard library's sources as records, a ki
 recommender: $(INSTALLED) ## A shop whose recommendations follow every click (docs/recommender.md)
 	@data=$$(mktemp -d) && trap 'rm -rf "$$data"' EXIT && trap : INT TERM HUP && \
 		$(BIN)/corfu dev --data "$$data" $(DEV) -- $(BIN)/python -m examples.recommender $(SHOP)
+
+kafka-example: $(INSTALLED) ## Kafka's Python client, its console tools and Spark, unchanged, on this log
+	@data=$$(mktemp -d) && trap 'rm -rf "$$data"' EXIT && trap : INT TERM HUP && \
+		PYTHON="$(CURDIR)/$(BIN)/python" $(BIN)/corfu dev --kafka --data "$$data" $(DEV) -- sh examples/kafka/run.sh
 
 clean: ## Remove .venv and everything else that was built
 	rm -rf $(VENV) build dist corfu/lane/target corfu/lane/*.so *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis

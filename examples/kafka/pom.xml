@@ -1,0 +1,34 @@
+<!-- The jars that run.sh fetches. Spark brings its own version of Kafka's client, so they are kept apart. -->
+<project>
+  <modelVersion>4.0.0</modelVersion>
+  <groupId>corfu</groupId>
+  <artifactId>kafka-example</artifactId>
+  <version>1</version>
+  <profiles>
+    <profile>
+      <id>tools</id>
+      <dependencies>
+        <dependency>
+          <groupId>org.apache.kafka</groupId>
+          <artifactId>kafka-tools</artifactId>
+          <version>4.1.0</version>
+        </dependency>
+      </dependencies>
+    </profile>
+    <profile>
+      <id>spark</id>
+      <dependencies>
+        <dependency>
+          <groupId>org.apache.spark</groupId>
+          <artifactId>spark-sql_2.13</artifactId>
+          <version>4.3.0</version>
+        </dependency>
+        <dependency>
+          <groupId>org.apache.spark</groupId>
+          <artifactId>spark-sql-kafka-0-10_2.13</artifactId>
+          <version>4.3.0</version>
+        </dependency>
+      </dependencies>
+    </profile>
+  </profiles>
+</project>
