@@ -21,9 +21,9 @@ from corfu.batches import BATCH_HEAD_BYTES, make_batch, make_marker
 from corfu.client.chain_reader import Value
 from corfu.client.read import cost_of
 from corfu.compression import EntryCodec, Missing
-from corfu.errors import CorfuError, MissingCodecError, WireError
+from corfu.errors import CorfuError, MissingCodecError
 from corfu.filters import Filter
-from corfu.labels import BATCH_COPY, Columns, batch_labels, decode_columns, summary_of
+from corfu.labels import BATCH_COPY, Columns, decode_columns, summary_of
 from corfu.types import Offset, State
 
 from .books import Books
@@ -410,18 +410,14 @@ class Shelf:
             return [Gap(0, 0, at, NO_TIME)]
         if not Filter(frozenset([led.topic.stream])).wants(value.headers):
             return []
-        try:
-            if labels := batch_labels(value.headers):
-                return [
-                    Produced(0, label.count, at, label.newest_ms, index, label.size)
-                    for index, label in enumerate(labels)
-                    if (label.generation, label.partition) == led.key
-                    and not label.flags & BATCH_COPY
-                ]
-            share = _shares(led, value, self._columns(value)).get(led.key[1])
-        except WireError:
-            # The ledger has skipped it, too.
-            return []
+        opened = self._books.ledger.open(value, self._codec)
+        if opened.columns is None:
+            return [
+                Produced(0, label.count, at, label.newest_ms, index, label.size)
+                for index, label in enumerate(opened.batches)
+                if (label.generation, label.partition) == led.key and not label.flags & BATCH_COPY
+            ]
+        share = _shares(led, value, opened.columns).get(led.key[1])
         return [share.piece(0, at)] if share else []
 
 
