@@ -7,6 +7,7 @@ import time
 from dataclasses import dataclass
 
 from corfu.tools.lab.history.checker import RULES
+from corfu.tools.lab.sim.kafka import RULES as KAFKA_RULES
 from corfu.tools.lab.sim.seed import simulate
 from corfu.tools.lab.sim.wiretap import RULES as KEY_RULES
 
@@ -52,7 +53,7 @@ def violation_of(problem: str) -> str:
     match = _RAISED.match(text)
     word = match[1] if match else ""
     rule = text.split(":")[0]
-    if rule in (*RULES, *GROUP_RULES, *KEY_RULES, "liveness", "alarm"):
+    if rule in (*RULES, *GROUP_RULES, *KEY_RULES, *KAFKA_RULES, "liveness", "alarm"):
         return rule
     if word == "UnavailableError":
         # The healed cluster did not answer.

@@ -10,7 +10,7 @@ from corfu.tools.kafka.ledger import Claimed, Ledger
 from corfu.tools.kafka.offsets import OffsetDesk
 from corfu.tools.kafka.shelf import Shelf
 
-from .bug import NEVER_S, Bug, run_of
+from .bug import LOSSY, NEVER_S, Bug, run_of
 from .planting import edit
 
 
@@ -51,7 +51,7 @@ BUGS = (
                 ),
             ),
         ),
-        options=_SLEEPS,
+        options=gateways_with(produce_gap_s=0.05, seconds=2.0, network=LOSSY),
     ),
     Bug(
         name="batch-behind-a-claim",

@@ -260,13 +260,13 @@ class Client:
                 await asyncio.gather(*(self._feed(n, own.producer_id) for n in PARTITIONS))
 
     async def _feed(self, partition: int, producer: int) -> None:
-        sequence, gap_s = 0, self.told.world.options.produce_gap_s
+        epoch, sequence, gap_s = 0, 0, self.told.world.options.produce_gap_s
         flying: deque[tuple[list[bytes], bytes]] = deque()
         while flying or not self.ends:
             for _ in range(0 if flying else self.rng.choice((1, 1, 2, 5))):
                 names = [self._new_name() for _ in range(self.rng.randint(1, 4))]
                 records = [(KEYS[partition], name, (), 0) for name in names]
-                batch = make_batch(records, producer=producer, epoch=0, sequence=sequence)
+                batch = make_batch(records, producer=producer, epoch=epoch, sequence=sequence)
                 flying.append((names, batch))
                 sequence += len(names)
             with suppress(Again):
@@ -274,9 +274,10 @@ class Client:
                     for offset, name in enumerate(flying.popleft()[0], first):
                         self.told.record(partition, offset, name)
                 await asyncio.sleep(self.rng.expovariate(1 / gap_s))
-            if self.told.has_jumped and len(flying) > 1:
-                # A real producer begins a new epoch if its first batches were forgotten.
-                flying.popleft()
+            if self.told.has_jumped and flying:
+                # As a real producer does whose batches were forgotten.
+                epoch, sequence = epoch + 1, 0
+                flying.clear()
 
     async def consuming(self) -> None:
         """Be a member of `GROUP`: read from its commits on, and commit."""
