@@ -7,7 +7,7 @@ import pytest
 
 from corfu.client.chain_reader import Value
 from corfu.entry import encode_entry
-from corfu.errors import AppendUnknownError, UsageError
+from corfu.errors import AppendUnknownError, ConflictError, UsageError
 from corfu.labels import SLOTS, BatchLabel, Label, encode_headers
 from corfu.messages import KeyHash, Shape
 from corfu.sequencer.settings import SequencerSettings
@@ -16,7 +16,13 @@ from corfu.tools.kafka.follower import Follower
 from corfu.tools.kafka.ledger import TopicConfigured
 from corfu.tools.kafka.messages import Code, RefusedError
 from corfu.tools.kafka.notes import NewerFormatError, encode_note
-from corfu.tools.kafka.topics import configure_topic, delete_topic, find_topics, make_topic
+from corfu.tools.kafka.topics import (
+    PARTITIONS_MAX,
+    configure_topic,
+    delete_topic,
+    find_topics,
+    make_topic,
+)
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World
 from corfu.types import State
@@ -376,3 +382,31 @@ async def test_follower_that_only_reads_has_the_ledger_also_after_a_trim(world, 
     await follower.catch_up()
     assert follower.ledger.topics == a.books.ledger.topics
     following.cancel()
+
+
+@simulated
+async def test_large_ledger_is_not_written_anew_for_a_few_changes(world, log, a):
+    await configure_topic(a.books, a.books.ledger.topic("t"), {"c": "d" * 20_000})
+    await asyncio.sleep(3)
+    tail = await log.tail()
+    await a.produce(1)
+    await asyncio.sleep(3)
+    assert await log.tail() == tail + 1
+
+
+@simulated
+async def test_malformed_checkpoint_is_an_error_until_a_gateway_writes_the_next(world, log, a):
+    offset = (await log.append(b"no checkpoint")).offset
+    await a.books._keeper.checkpoints.change(lambda anchor: anchor._replace(last_part=offset))
+    with pytest.raises(ConflictError, match=f"checkpoint at offset {offset} is malformed"):
+        await start(world, "b")
+    await a.stop()
+    assert (await start(world, "b")).ends() == [7]
+
+
+@simulated
+async def test_topic_beyond_the_most_partitions_of_all_is_refused(world, log, a):
+    a.books.ledger.topic("t").partitions *= PARTITIONS_MAX - 2
+    with pytest.raises(RefusedError, match="at most 100,000 partitions"):
+        await asyncio.gather(*(make_topic(a.books, name, 2, {}) for name in "xy"))
+    assert len(a.books.ledger.topics) == 2

@@ -194,7 +194,8 @@ class Books:
 
     async def _keep(self) -> None:
         await self._keeper.open()
-        await first_of(self._keeper.run(), self._write_notes(), self._lead())
+        tail = await self.log.tail(timeout=PATIENCE_S)
+        await first_of(self._keeper.run(), self._write_notes(), self._lead(tail))
 
     async def _stopped_late(self) -> None:
         await self._stops.wait()
@@ -355,8 +356,9 @@ class Books:
 
     # Leading.
 
-    async def _lead(self) -> None:
-        await self._keeper.reached(0)
+    async def _lead(self, tail: Offset) -> None:
+        # This may take long, and `catch_up` would read it all a second time.
+        await self._keeper.reached(tail)
         await patiently(self.log, self._join)
         await first_of(
             self._seat.run(),

@@ -11,8 +11,11 @@ import zlib
 from collections.abc import Callable
 from typing import NamedTuple
 
+from msgspec import DecodeError
+
 from corfu.client.log_client import LogClient
 from corfu.entry import encode_entry
+from corfu.errors import ConflictError
 from corfu.labels import Label, encode_headers
 from corfu.messages import Cell
 from corfu.types import Offset, State, StreamId
@@ -90,16 +93,27 @@ class Checkpoints:
         return previous
 
     async def read(self, last_part: int) -> Ledger | None:
-        """Return the ledger of a checkpoint; None if any of it was trimmed or lost."""
+        """Return the ledger of a checkpoint; None if any of it was trimmed or lost.
+
+        Raises:
+            ConflictError: It is malformed. A recount would hide that, and forget what it held.
+        """
         parts: list[bytes] = []
         offset = last_part
-        while offset != _NO_PART:
-            value = await self._log.entry_at(Offset(offset), timeout=PATIENCE_S)
-            if value.state is not State.DATA:
-                return None
-            (offset,) = _PREVIOUS.unpack_from(value.records[0])
-            parts.append(zlib.decompress(value.records[0][_PREVIOUS.size :]))
-        return Ledger.unpack(b"".join(reversed(parts)))
+        try:
+            while offset != _NO_PART:
+                value = await self._log.entry_at(Offset(offset), timeout=PATIENCE_S)
+                if value.state is not State.DATA:
+                    return None
+                part = b"".join(value.records)
+                offset = min(offset - 1, _PREVIOUS.unpack_from(part)[0])
+                parts.append(zlib.decompress(part[_PREVIOUS.size :]))
+            return Ledger.unpack(b"".join(reversed(parts)))
+        except (struct.error, zlib.error, DecodeError) as error:
+            raise ConflictError(
+                f"the gateways' checkpoint at offset {last_part} is malformed ({error}): "
+                "stop a running gateway, which writes a new one"
+            ) from error
 
 
 def deadline_of(log: LogClient) -> float:

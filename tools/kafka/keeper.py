@@ -36,6 +36,9 @@ PENDING_STREAM = "kafka:pending"
 _OFFER_S = 30.0
 """How long a recount waits for a living gateway that may know more."""
 
+_SMALL_BYTES, _BYTES_PER_WORK = 16 << 10, 64
+"""A larger ledger is written less often, so that checkpoints stay a small part of the log."""
+
 _PASSED_OFFSETS = 1 << 20
 """So many offsets without any stream's entry are worth a checkpoint, too: a start reads them."""
 
@@ -131,15 +134,18 @@ class Keeper(Follower):
 
     def needs_checkpoint(self) -> bool:
         """Tell whether the newest checkpoint was trimmed, or is far behind."""
-        anchor = self.checkpoints.anchor
-        # A large ledger is written less often, so that checkpoints stay a small part of the log.
-        work = self._settings.checkpoint_work * (1 + (self._checkpoint_bytes >> 20))
-        return self.trim_mark > anchor.at or self.ledger.work - anchor.work >= work
+        is_trimmed = self.trim_mark > self.checkpoints.anchor.at
+        return is_trimmed or self._spare_work() >= self._settings.checkpoint_work
+
+    def _spare_work(self) -> int:
+        """Return the work since the newest checkpoint, less what pays for the next one's size."""
+        price = max(0, self._checkpoint_bytes - _SMALL_BYTES) // _BYTES_PER_WORK
+        return self.ledger.work - self.checkpoints.anchor.work - price
 
     async def wants_checkpoint(self) -> bool:
-        """Tell whether anything has changed, or retention is halfway to the newest checkpoint."""
+        """Tell whether enough has changed, or retention is halfway to the newest checkpoint."""
         anchor, directory = await self.checkpoints.look(), self.log.directory
-        if self.ledger.work > anchor.work or self.ledger.at - anchor.at > _PASSED_OFFSETS:
+        if self._spare_work() > 0 or self.ledger.at - anchor.at > _PASSED_OFFSETS:
             return True
         kept = (await directory.retention(deadline_of(self.log))).retention
         if not (kept.time_s or kept.size_bytes):

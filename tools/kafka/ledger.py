@@ -44,6 +44,9 @@ from .transactions import Transactions
 NATIVE_PARTITIONS = 4
 """Of a stream that no gateway made."""
 
+PARTITIONS_MAX = 100_000
+"""Of all topics together: every gateway has each of them in memory."""
+
 NO_NODE = -1
 
 FENCED = object()
@@ -239,6 +242,11 @@ class Ledger(Struct, kw_only=True):
         is_later = self.generations.get(stream, 0) < generation < 2**63
         return is_later and stream not in (NO_STREAM, *self.streams)
 
+    def has_room(self, partitions: int) -> bool:
+        """Tell whether clients may add so many partitions."""
+        had = sum([len(each.partitions) for each in self.topics.values()])
+        return had + partitions <= PARTITIONS_MAX
+
     def leader(self, slot: int) -> Node | None:
         """Return who claimed a slot last, unless it has left since. It may have died."""
         return self.nodes.get(self.leaders[slot])
@@ -420,7 +428,7 @@ class Ledger(Struct, kw_only=True):
     def widen_topic(self, topic: Topic, partitions: int, at: Offset) -> bool:
         """Give a topic more partitions from an entry on; False if it has that many."""
         had = len(topic.partitions)
-        if not had < partitions <= SLOTS:
+        if not (had < partitions <= SLOTS and self.has_room(partitions - had)):
             return False
         topic.earlier.append((at, had))
         is_again = topic.generation >= 2 * _LIFE
@@ -568,6 +576,9 @@ class TopicMade(Note[bool], frozen=True):
         is_sound = 0 < self.partitions <= SLOTS and name_problem(self.name) is None
         is_native = stream_of(self.generation) in ledger.topics
         if not is_sound or is_native or not ledger.is_new(self.generation):
+            return False
+        # A native stream is counted in any case.
+        if self.generation >= _LIFE and not ledger.has_room(self.partitions):
             return False
         ledger.add_topic(self)
         return True

@@ -20,7 +20,15 @@ from corfu.messages import KeyHash, Shape
 
 from .checkpoints import deadline_of
 from .follower import LOG
-from .ledger import NATIVE_PARTITIONS, Topic, TopicConfigured, TopicDeleted, TopicMade, TopicWidened
+from .ledger import (
+    NATIVE_PARTITIONS,
+    PARTITIONS_MAX,
+    Topic,
+    TopicConfigured,
+    TopicDeleted,
+    TopicMade,
+    TopicWidened,
+)
 from .messages import Code, RefusedError
 
 if TYPE_CHECKING:
@@ -58,6 +66,7 @@ async def make_topic(
     await find_topics(books)
     if name in books.ledger.names:
         raise exists
+    _check_room(books, partitions)
     await _set_shape(books, name, Shape(partitions, hash, _is_compacted(configs), books.ledger.at))
     generation = books.ledger.next_generation(books.log.directory.known[name])
     note = TopicMade(name, generation, partitions, hash, dict(configs))
@@ -65,6 +74,7 @@ async def make_topic(
     topic = books.ledger.topics.get(generation)
     await mend_shapes(books, [name])
     if not is_made:
+        _check_room(books, partitions)
         raise exists
     if topic is None:
         raise _unknown(name)
@@ -83,6 +93,7 @@ async def widen_topic(books: Books, topic: Topic, partitions: int) -> None:
     if not await books.write(TopicWidened(topic.generation, partitions)):
         if topic.generation not in books.ledger.topics:
             raise _unknown(topic.name)
+        _check_room(books, partitions - len(topic.partitions))
         raise RefusedError(Code.INVALID_PARTITIONS, f"Topic already has {partitions} partitions.")
     await mend_shapes(books, [topic.name])
 
@@ -133,6 +144,14 @@ async def _set_shape(books: Books, name: str, shape: Shape) -> None:
         await books.log.directory.shape_streams({name: shape}, deadline_of(books.log))
     except (LimitError, RetentionSetError) as error:
         raise RefusedError(Code.POLICY_VIOLATION, str(error)) from error
+
+
+def _check_room(books: Books, more: int) -> None:
+    if not books.ledger.has_room(more):
+        raise RefusedError(
+            Code.POLICY_VIOLATION,
+            f"All topics together have at most {PARTITIONS_MAX:,} partitions.",
+        )
 
 
 def _is_compacted(configs: Mapping[str, str]) -> bool:
