@@ -73,6 +73,9 @@ _STOP_S = 3.0
 
 _LEASE_LOOK_S = 0.02
 
+_CUT_OFF_S = 1.0
+"""So long after the lease, the others take a gateway for dead."""
+
 _HEARD_SINCE_S = 2.0
 """A gateway that is heard so long after another one began to watch it lives."""
 
@@ -169,6 +172,11 @@ class Books:
     def trim_mark(self) -> Offset:
         """Where the log begins; fresh after `catch_up`."""
         return self._keeper.trim_mark
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether the cluster has been silent for so long that others may lead its slots."""
+        return self.now() > self._seat.lease_until + _CUT_OFF_S
 
     def fence(self, slot: int) -> int | None:
         """Return the fence under which this gateway leads a slot; None if it does not."""
