@@ -428,6 +428,8 @@ Examples:
 
 Units free whole journal files (32 MiB) once all in them is trimmed, so a small trim may free none.
 "at least" is said if a unit goes on freeing, or was not there to be asked.
+
+Kafka gateways keep their commits and configs in the log: let one of them run while you trim.
 """,
 )
 @click.argument("offset", type=OFFSET)
