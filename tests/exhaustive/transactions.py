@@ -161,7 +161,7 @@ class Gateway:
     """A desk, and what it needs of `Books`. It learns only from a verdict that it has lost."""
 
     def __init__(self, ledger):
-        self.ledger, self.on_slots = ledger, []
+        self.ledger, self.on_slots, self.on_applied = ledger, [], []
         self.held, self.clock = None, 0
         self.queue = []
         self.desk = TransactionDesk(self, lambda: self.clock)
@@ -171,6 +171,9 @@ class Gateway:
         self.ledger.fences = [clock] * SLOTS
         for callback in self.on_slots:
             callback(Journal.SLOTS, frozenset())
+
+    def now(self):
+        return 0
 
     def fence(self, _):
         return self.held

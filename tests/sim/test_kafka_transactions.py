@@ -91,6 +91,19 @@ async def test_commit_that_comes_late_on_an_old_connection_ends_no_later_transac
     assert old.is_closing()
 
 
+@pytest.mark.parametrize("sends", [False, True])
+@played()
+async def test_producer_that_announces_offsets_and_sends_none_is_disconnected(scene, sends):
+    producer, line = await started(scene), scene.gateways[0].connect()
+    await line.ask(m.AddOffsetsToTxnRequest("a", *producer.by, "a"))
+    await asyncio.sleep(3)
+    if sends:
+        await producer.hold(1)
+    await asyncio.sleep(3)
+    assert line.is_closing() != sends
+    await producer.end(commits=True)
+
+
 @played(gateways=2)
 async def test_next_coordinator_aborts_on_time_and_forgets_the_idle_id(scene, monkeypatch):
     monkeypatch.setattr(transactions, "IDLE_MS", 4000)

@@ -13,7 +13,7 @@ from corfu.errors import UnavailableError
 from .books import Books, FencedError
 from .follower import LOG
 from .groups import METADATA_MAX, Commit
-from .ledger import slot_of_name
+from .ledger import Applied, slot_of_name
 from .messages import (
     AddOffsetsToTxnRequest,
     AddOffsetsToTxnResponse,
@@ -58,6 +58,9 @@ _LOOK_S = 1.0
 
 _LOOKS_PER_SWEEP = 600
 """Idle ids are looked for less often: Flink leaves one behind at each checkpoint."""
+
+_OFFSETS_S = 4.0
+"""Announced offsets are expected within so long: a little more than a failover takes."""
 
 _STATES = {each.value for each in Phase} | {
     "PrepareCommit",
@@ -111,6 +114,9 @@ class TransactionDesk:
         """`accepted` returns the number of the newest connection."""
         self._books = books
         self._stragglers = Stragglers()
+        self._expected: dict[str, tuple[float, Session]] = {}
+        """By transactional id: until when offsets should come, and where they were announced."""
+        books.on_applied.append(self._applied)
         books.on_slots.append(lambda gained, _: self._stragglers.lead(gained, accepted()))
 
     async def init_producer_id(
@@ -157,7 +163,10 @@ class TransactionDesk:
         """Announce a group."""
         by = Identity(request.producer_id, request.producer_epoch)
         note = Announce(request.transactional_id, by, groups=(request.group_id,))
-        return AddOffsetsToTxnResponse(await self._announce(note, caller))
+        code = await self._announce(note, caller)
+        if not code:
+            self._expected[note.name] = self._books.now() + _OFFSETS_S, caller.session
+        return AddOffsetsToTxnResponse(code)
 
     async def commit_offsets(
         self, request: TxnOffsetCommitRequest, caller: Caller
@@ -231,6 +240,7 @@ class TransactionDesk:
         """Abort the transactions whose time is over, and forget the ids that are idle."""
         for look in count():
             await self._books.log.endpoint.sleep(_LOOK_S)
+            self._wake_producers()
             transactions, now_ms = self._books.ledger.transactions, self._books.wall_ms()
             names: Iterable[str] = transactions.open
             if look % _LOOKS_PER_SWEEP == 0:
@@ -238,6 +248,22 @@ class TransactionDesk:
                 self._stragglers.keep(names)
             overdue = [name for name in names if transactions.transactors[name].is_overdue(now_ms)]
             await asyncio.gather(*map(self._expire, filter(self._coordinates, overdue)))
+
+    def _wake_producers(self) -> None:
+        """Close the connection of each producer that has announced offsets, and sends none.
+
+        librdkafka (2.16) waits for a group's coordinator that has left the cluster, whatever its
+        timeout, until any of its connections changes. Other clients just connect again.
+        """
+        for name, (due, session) in list(self._expected.items()):
+            if self._books.now() >= due:
+                del self._expected[name]
+                session.close()
+
+    def _applied(self, applied: Applied) -> None:
+        for note in applied.notes:
+            if isinstance(note, HoldOffsets | End):
+                self._expected.pop(note.name, None)
 
     async def _expire(self, name: str) -> None:
         # If the note does not count, the next look finds the id again, here or elsewhere.
