@@ -410,3 +410,24 @@ async def test_topic_beyond_the_most_partitions_of_all_is_refused(world, log, a)
     with pytest.raises(RefusedError, match="at most 100,000 partitions"):
         await asyncio.gather(*(make_topic(a.books, name, 2, {}) for name in "xy"))
     assert len(a.books.ledger.topics) == 2
+
+
+@simulated
+async def test_gateway_reads_seldom_what_nobody_waits_for_and_at_once_the_rest(world, log, a):
+    b = await start(world, "b", 512)
+    await agree(a, b)
+    leader, other = (a, b) if a.books.fence(a.books.ledger.topic("t").slot(0)) else (b, a)
+    await asyncio.sleep(0.1)
+    before, began, count = other.log.endpoint.counters().frames_out, world.loop.now, 0
+    while world.loop.now < began + 0.2:
+        await leader.produce(1)
+        count += 1
+    # One read of each of the two chains in 10 ms.
+    assert other.log.endpoint.counters().frames_out - before <= 42 < count
+    await other.books.catch_up()
+    assert other.ends() == [7 + count]
+    await asyncio.sleep(0.1)
+    for number in range(1, 6):
+        await log.stream("t").append(b"native")
+        await asyncio.sleep(0.001)
+        assert leader.ends() == [7 + count + number]

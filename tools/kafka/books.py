@@ -58,6 +58,7 @@ from .ledger import (
 )
 from .messages import Code
 from .notes import Note, encode_note
+from .partitions import Key
 from .seat import Seat, seated
 from .topics import find_topics, mend_shapes, wrong_shapes
 
@@ -72,6 +73,12 @@ _STOP_S = 3.0
 """A hand-over is given up after so long: by then the slots are free anyway."""
 
 _LEASE_LOOK_S = 0.02
+
+_WATCH_S = 5.0
+"""After somebody else wrote to an own partition, the log is followed without rest for so long."""
+
+_BEHIND_MS = 100
+"""Nor is there a rest after an entry that is older than this."""
 
 _CUT_OFF_S = 1.0
 """So long after the lease, the others take a gateway for dead."""
@@ -147,6 +154,9 @@ class Books:
         self._keeper = Keeper(log, self.member, wall_ms, self.settings)
         self._keeper.on_applied.append(self._applied)
         self._keeper.on_counting = self._slots_changed
+        self._keeper.may_rest = self._may_rest
+        self._watch_until = 0.0
+        self._applied_us = 0
         self._seat = Seat(
             log,
             self.member,
@@ -181,6 +191,11 @@ class Books:
     def fence(self, slot: int) -> int | None:
         """Return the fence under which this gateway leads a slot; None if it does not."""
         return self._leading.get(slot)
+
+    def leads(self, key: Key) -> bool:
+        """Tell whether a partition exists, and this gateway leads it."""
+        topic = self.ledger.topics.get(key[0])
+        return topic is not None and self.fence(topic.slot(key[1])) is not None
 
     async def catch_up(self) -> None:
         """See `Follower.catch_up`."""
@@ -357,10 +372,17 @@ class Books:
         if sent is not None and sent.value.headers == value.headers:
             applied.value = sent.value._replace(offset=value.offset)
             sent.verdicts = sent.verdicts or applied.verdicts
+        elif any(map(self.leads, applied.grown)):
+            self._watch_until = self.now() + _WATCH_S
+        self._applied_us = value.timestamp_us
         if applied.notes and any(isinstance(e, Joined | Claimed | Left) for e in applied.notes):
             self._slots_changed()
         for callback in self.on_applied:
             callback(applied)
+
+    def _may_rest(self) -> bool:
+        is_behind = abs(self.wall_ms() - self._applied_us // 1000) > _BEHIND_MS
+        return not is_behind and self.now() >= self._watch_until
 
     # Leading.
 

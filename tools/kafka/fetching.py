@@ -21,7 +21,7 @@ from .ledger import Applied
 from .messages import Buffer, Caller, Code, FetchRequest, FetchResponse, RefusedError
 from .offsets import READ_COMMITTED
 from .partitions import STORED, Gap, Key, Marker, Page, Piece
-from .shelf import Led, Loading, Need, Shelf, find_led, leads
+from .shelf import Led, Loading, Need, Shelf, find_led
 
 _ANSWER_BYTES = 16 << 20
 """Most in one answer, whatever the client allows."""
@@ -300,7 +300,7 @@ class FetchDesk:
 
     def _mind_leaders(self) -> None:
         for key, waiting in self._waiting.items():
-            if not leads(self._books, key):
+            if not self._books.leads(key):
                 for part, fetch in waiting.items():
                     fetch.refuse(part, Code.NOT_LEADER_OR_FOLLOWER)
                     fetch.wake()

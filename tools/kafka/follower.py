@@ -33,6 +33,12 @@ LOOK_S = 0.25
 _TURN_ENTRIES = 256
 """After applying so many in a row, clients and the seat get a turn."""
 
+_REST_S = 0.01
+"""Between two reads that nobody waits for: a read costs many times as much as an entry in it."""
+
+_EAGER_S = 0.05
+"""Who has waited for an entry will soon wait again: for so long there is no rest."""
+
 
 async def first_of(*works: Coroutine[object, object, object]) -> None:
     """Run all until one ends, cancel the others, and raise what any of them raised."""
@@ -66,6 +72,7 @@ class Follower:
         is_counting: False while it waits for such a checkpoint.
         on_counting: Called when that has changed.
         on_applied: Each is called after every entry of a stream.
+        may_rest: Tells whether following may pause for a moment, unless somebody waits for it.
     """
 
     def __init__(self, log: LogClient) -> None:
@@ -74,6 +81,9 @@ class Follower:
         self.is_counting = False
         self.on_counting: Callable[[], None] = lambda: None
         self.on_applied: list[Callable[[Applied], None]] = []
+        self.may_rest: Callable[[], bool] = lambda: False
+        self._resting: asyncio.Future[None] | None = None
+        self._eager_until = 0.0
         self.checkpoints = Checkpoints(log)
         self._codec = EntryCodec(log.settings.compression)
         self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []
@@ -124,6 +134,8 @@ class Follower:
         if not self.is_counting or self.ledger.at < end:
             future = asyncio.get_running_loop().create_future()
             heapq.heappush(self._waiting, (end, next(self._numbers), future))
+            self._eager_until = self.log.endpoint.now() + _EAGER_S
+            self._end_rest()
             await future
 
     async def _find_ledger(self) -> None:
@@ -157,6 +169,21 @@ class Follower:
                 async for values in heads:
                     if not await self._take_all(values):
                         break
+                    if end is None and not self._waiting and self.may_rest():
+                        await self._rest()
+
+    async def _rest(self) -> None:
+        if self.log.endpoint.now() >= self._eager_until:
+            loop = asyncio.get_running_loop()
+            self._resting, timer = loop.create_future(), loop.call_later(_REST_S, self._end_rest)
+            try:
+                await self._resting
+            finally:
+                timer.cancel()
+
+    def _end_rest(self) -> None:
+        if self._resting is not None and not self._resting.done():
+            self._resting.set_result(None)
 
     async def _take_all(self, values: list[Value]) -> bool:
         """Apply what is new; tell whether the reading that brought it can go on."""

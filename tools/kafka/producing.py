@@ -25,7 +25,7 @@ from .follower import first_of
 from .ledger import Applied
 from .messages import Caller, Code, ProduceRequest, ProduceResponse, RefusedError, Session
 from .partitions import NO_TIME, IndexNote, Key, partition_at, sequence_after
-from .shelf import Led, Shelf, find_led, leads
+from .shelf import Led, Shelf, find_led
 
 _FLIGHTS = 8
 """Entries under way at most."""
@@ -236,7 +236,7 @@ class ProduceDesk:
 
     def _take(self, key: Key, entry: list[_Waiting], size: int) -> int:
         """Move a partition's new batches to `entry`, and answer the others; return its size."""
-        queue, is_led = self._queues[key], leads(self._books, key)
+        queue, is_led = self._queues[key], self._books.leads(key)
         last: dict[int, BatchLabel] = {}
         while queue and fit_entry(len(entry) + 1, size + queue[0].label.size):
             label = queue[0].label
@@ -283,7 +283,7 @@ class ProduceDesk:
         enough = self._books.settings.page_pieces
         for key in applied.grown:
             partition = partition_at(self._books.ledger, *key)
-            if partition and len(partition.levels[0]) >= enough and leads(self._books, key):
+            if partition and len(partition.levels[0]) >= enough and self._books.leads(key):
                 self._due[key] = None
                 self._is_due.set()
 
@@ -303,7 +303,7 @@ class ProduceDesk:
 
     def _due_note(self, key: Key) -> IndexNote | None:
         partition, settings = partition_at(self._books.ledger, *key), self._books.settings
-        if partition is None or not leads(self._books, key):
+        if partition is None or not self._books.leads(key):
             return None
         return partition.due_note(key, settings.page_pieces, settings.part_bytes)
 

@@ -92,12 +92,6 @@ def find_led(books: Books, name: str, number: int) -> Led | Code:
     return Led((topic.generation, number), topic, topic.partitions[number], fence)
 
 
-def leads(books: Books, key: Key) -> bool:
-    """Tell whether a partition exists, and this gateway leads it."""
-    topic = books.ledger.topics.get(key[0])
-    return topic is not None and books.fence(topic.slot(key[1])) is not None
-
-
 Need = tuple[Led, Piece]
 """A piece whose batch is not in memory, or a page whose pieces are not."""
 
@@ -279,7 +273,7 @@ class Shelf:
 
     def _keep_new(self, applied: Applied) -> None:
         value, books = applied.value, self._books
-        if value.records and not applied.notes and any(leads(books, key) for key in applied.grown):
+        if value.records and not applied.notes and any(books.leads(key) for key in applied.grown):
             self._keep(value.offset, _Entry(cost_of(value), value))
 
     def _keep(self, name: _Name, kept: _Entry | _Listed) -> None:
