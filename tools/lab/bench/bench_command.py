@@ -39,6 +39,7 @@ COMMANDS: dict[str, str] = {
     "idle": "corfu.tools.lab.bench.idle:idle",
     "calls": "corfu.tools.lab.bench.calls:calls",
     "compare": "corfu.tools.lab.bench.compare:compare_command",
+    "kafka": "corfu.tools.lab.bench.gateway:kafka",
     "network": "corfu.tools.lab.bench.network:network",
 }
 """Name of each command: its module, and its object there."""

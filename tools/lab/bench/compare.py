@@ -152,13 +152,13 @@ async def _measure(
     if work == "read":
         await client_process(replace(job, work="fill"))
     pids = servers.pids()
-    before = _cpu_s(pids)
+    before = total_cpu_s(pids)
     measured = await client_process(job)
-    spent = _cpu_s(pids) - before if pids else None
+    spent = total_cpu_s(pids) - before if pids else None
     return Trial(number, contender.name, work, size, measured, spent)
 
 
-def _cpu_s(pids: Sequence[int]) -> float:
+def total_cpu_s(pids: Sequence[int]) -> float:
     """Return the processor time that servers have taken so far.
 
     Raises:

@@ -77,6 +77,16 @@ class PeerProcess:
         if self._popen.poll() is None:
             self._popen.terminate()
 
+    def kill(self) -> None:
+        """End the process at once."""
+        self._popen.kill()
+
+    async def succeeded(self) -> None:
+        """Wait for the end of one that has a job to do; raise PeerError if it has failed."""
+        await self.ended(START_S_MAX)
+        if self._popen.returncode:
+            self.require()
+
     async def ended(self, budget_s: float) -> None:
         """Wait for the end; a process that is there after `budget_s` is killed."""
         loop = asyncio.get_running_loop()
@@ -101,7 +111,10 @@ async def stop(processes: Sequence[PeerProcess]) -> None:
 
 
 async def until(
-    ready: Callable[[], Awaitable[bool]], processes: Sequence[PeerProcess], what: str
+    ready: Callable[[], Awaitable[bool]],
+    processes: Sequence[PeerProcess],
+    what: str,
+    budget_s: float = START_S_MAX,
 ) -> None:
     """Wait until `ready` is true.
 
@@ -109,12 +122,12 @@ async def until(
         PeerError: One of `processes` ended, or it took too long; `what` names what was awaited.
     """
     loop = asyncio.get_running_loop()
-    give_up = loop.time() + START_S_MAX
+    give_up = loop.time() + budget_s
     while not await ready():
         for process in processes:
             process.require()
         if loop.time() > give_up:
-            raise PeerError(f"{what} after {START_S_MAX:.0f} s")
+            raise PeerError(f"{what} after {budget_s:.0f} s")
         await asyncio.sleep(POLL_S)
 
 

@@ -1,0 +1,142 @@
+"""The two sides of `corfu bench kafka`: gateways on a cluster of their own, and Kafka's servers."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import corfu
+from corfu.tools.cli.tables import counted
+from corfu.types import SyncMode
+
+from . import Missing, Setup
+from .corfu import CorfuServers
+from .processes import HOST, PeerProcess, free_ports, program, stop, until
+
+_KAFKA_SERVERS = 3
+_KAFKA_CLUSTER = "Y29yZnUtYmVuY2gtMDAwMQ"
+_START_S_MAX = 120.0
+
+
+class Brokers:
+    """Processes that Kafka's clients talk to, by their ports."""
+
+    def __init__(self, name: str, durability: str, folder: Path) -> None:
+        self.name = name
+        self.durability = durability
+        self.processes: dict[int, PeerProcess] = {}
+        self.cluster: CorfuServers | None = None
+        """The log behind them, if they are gateways."""
+        self._folder = folder
+        self._commands: dict[int, Sequence[str]] = {}
+
+    @property
+    def bootstrap(self) -> str:
+        """What clients are given."""
+        return ",".join(f"{HOST}:{port}" for port in self.processes)
+
+    def pids(self) -> list[int]:
+        """Return the ids of these processes."""
+        return [process.pid for process in self.processes.values()]
+
+    @asynccontextmanager
+    async def running(
+        self, ports: Sequence[int], command: Callable[[int], Sequence[str]]
+    ) -> AsyncIterator[None]:
+        """Run one at each port."""
+        self._commands = {port: command(port) for port in ports}
+        try:
+            await self.start(*ports)
+            yield
+        finally:
+            # Their data is of no use any more, and Kafka's last server waits long for the others.
+            for process in self.processes.values():
+                process.kill()
+            await stop(list(self.processes.values()))
+
+    async def start(self, *ports: int) -> None:
+        """Start some of them, and wait until they listen."""
+        for port in ports:
+            name = f"{self.name}-{port}"
+            log = self._folder / f"{name}.log"
+            self.processes[port] = PeerProcess(name, self._commands[port], log)
+
+        async def listen() -> bool:
+            try:
+                for port in ports:
+                    (await asyncio.open_connection(HOST, port))[1].close()
+            except OSError:
+                return False
+            return True
+
+        what = f"{self.name} does not listen"
+        await until(listen, list(self.processes.values()), what, _START_S_MAX)
+
+    async def free_space(self) -> None:
+        """Give back the disk space of deleted topics, as Kafka does by itself."""
+        if self.cluster is not None:
+            async with corfu.connect(str(self.cluster.target()["cluster"])) as log:
+                await log.trim(corfu.LATEST)
+
+
+@asynccontextmanager
+async def gateways(folder: Path, sync: SyncMode, count: int) -> AsyncIterator[Brokers]:
+    """Run a cluster with one chain, and so many gateways."""
+    async with CorfuServers(Setup(folder=folder, sync=sync)) as cluster:
+        durability = f"{counted(count, 'gateway')}, {cluster.durability}"
+        brokers = Brokers("gateway", durability, folder)
+        brokers.cluster = cluster
+        command = [sys.executable, "-m", "corfu.tools", "gateway", "kafka"]
+        command += ["--cluster", str(cluster.target()["cluster"]), "--listen"]
+        async with brokers.running(free_ports(count), lambda port: [*command, f"{HOST}:{port}"]):
+            yield brokers
+
+
+def java_for(libs: Path) -> list[str]:
+    """Return the command that runs a class of Kafka's; raises Missing."""
+    if not any(libs.glob("kafka_*.jar")):
+        raise Missing(f"{libs} has no kafka_*.jar: name the folder libs of a release of Kafka 4")
+    java = program("java")
+    if java is None:
+        raise Missing("Kafka needs Java 17 or later, and there is no java in PATH")
+    return [java, "-Xmx384m", "-Xms256m", "-XX:+UseG1GC", "-cp", f"{libs.resolve()}/*"]
+
+
+@asynccontextmanager
+async def kafka(folder: Path, sync: SyncMode, java: list[str]) -> AsyncIterator[Brokers]:
+    """Run three servers, each of them a broker and a controller."""
+    free = free_ports(2 * _KAFKA_SERVERS)
+    controllers = dict(zip(free[::2], free[1::2], strict=True))
+    files = {port: _configure(folder, sync, port, controllers) for port in controllers}
+    for file in files.values():
+        words = ["kafka.tools.StorageTool", "format", "-t", _KAFKA_CLUSTER, "-c", file]
+        await PeerProcess("Kafka's format", [*java, *words], folder / "format.log").succeeded()
+    flushed = "flush.messages=1" if sync is SyncMode.ALWAYS else "no fsync"
+    brokers = Brokers("kafka", f"3 servers, 3 replicas, min.insync.replicas=2, {flushed}", folder)
+    async with brokers.running(list(files), lambda port: [*java, "kafka.Kafka", files[port]]):
+        yield brokers
+
+
+def _configure(folder: Path, sync: SyncMode, port: int, controllers: dict[int, int]) -> str:
+    """Write the settings of a server, whose id is its port; return the file's path."""
+    voters = [f"{node}@{HOST}:{own}" for node, own in controllers.items()]
+    settings = {
+        "process.roles": "broker,controller",
+        "node.id": port,
+        "controller.quorum.voters": ",".join(voters),
+        "controller.listener.names": "CONTROLLER",
+        "listeners": f"PLAINTEXT://{HOST}:{port},CONTROLLER://{HOST}:{controllers[port]}",
+        "log.dirs": folder / f"kafka-{port}",
+        "log.segment.delete.delay.ms": 0,
+        "default.replication.factor": _KAFKA_SERVERS,
+        "min.insync.replicas": 2,
+        "offsets.topic.num.partitions": 4,
+    }
+    if sync is SyncMode.ALWAYS:
+        settings["log.flush.interval.messages"] = 1
+    path = folder / f"kafka-{port}.properties"
+    path.write_text("".join(f"{name}={value}\n" for name, value in settings.items()))
+    return str(path)
