@@ -529,7 +529,7 @@ class Cluster:
         """Return how long a replica may take: one that was silent a quarter at first, then more."""
         if self._silent is None or self._at(replica) != self._silent:
             return budget_s
-        return budget_s * min(1.0, 2.0 ** (self._silent_times - 3))
+        return budget_s * 2.0 ** min(0, self._silent_times - 3)
 
     def _next_replica(self) -> Address:
         """Return the next replica in turn; one that is silent or late only if there is no other."""

@@ -200,3 +200,15 @@ def test_replica_that_has_missed_megabytes_of_commands_can_be_elected():
         assert world.leader is away
 
     Scene(replica_journal_bytes=1 << 20, snapshot_slots=1000).play(story)
+
+
+def test_a_thousand_requests_to_a_silent_leader_end_as_unavailable():
+    async def story(scene):
+        directory = await scene.directory()
+        await directory.stream_ids(["s"], scene.within(), create=True)
+        scene.leader.pause()
+        asked = (directory.streams(scene.within(2)) for _ in range(1100))
+        ends = await asyncio.gather(*asked, return_exceptions=True)
+        assert set(map(type, ends)) == {UnavailableError}
+
+    Scene(replicas=1).play(story)
