@@ -235,9 +235,11 @@ class DirectoryClient:
             doing = f"shape stream {part[0].name!r}"
             self._take(await self.expect(ShapesAre, message, deadline, doing))
 
-    async def refresh_shapes(self, deadline: float) -> None:
-        """Get the shapes of all known streams anew."""
-        self._reshaped = await self._get_shapes(tuple(self.known), deadline)
+    async def refresh_shapes(self, deadline: float, names: Sequence[str] = ()) -> None:
+        """Get the shapes of these streams anew; by default of all that are known."""
+        reshaped = await self._get_shapes(tuple(names or self.known), deadline)
+        if not names:
+            self._reshaped = reshaped
 
     async def cells(self, deadline: float) -> dict[str, Cell]:
         """Return all cells, with every change that was made before this call."""

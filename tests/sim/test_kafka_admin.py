@@ -1,6 +1,7 @@
 """Metadata, topics and configs, asked of whole gateways."""
 
 import asyncio
+from collections import Counter
 
 import pytest
 from aiokafka.partitioner import murmur2
@@ -264,3 +265,28 @@ async def test_more_partitions_keep_their_records_when_the_note_is_trimmed(scene
     await asyncio.sleep(5)
     await scene.settled()
     assert [await held(scene, number) for number in range(8)] == [[b"kept"]] * 8
+
+
+@played()
+async def test_many_topics_at_once_do_not_flood_the_sequencer(scene, monkeypatch):
+    directory = scene.gateways[0].gateway.books.log.directory
+    ask, waiting, counts = directory.ask, [], Counter()
+
+    async def counted(message, *more):
+        waiting.append(message)
+        counts["at once"] = max(counts["at once"], len(waiting))
+        counts["names"] += len(getattr(message, "names", ()))
+        try:
+            return await ask(message, *more)
+        finally:
+            waiting.pop()
+
+    monkeypatch.setattr(directory, "ask", counted)
+    many = [f"t{n}" for n in range(100)]
+    await scene.ask(m.CreateTopicsRequest([New(name, 1, 1) for name in many[:50]]))
+    await scene.ask(about(*many[50:], make=True))
+    assert (
+        codes((await scene.ask(m.DeleteTopicsRequest(topic_names=many), 5)).responses) == [0] * 100
+    )
+    assert counts["at once"] < 20
+    assert counts["names"] < 1000

@@ -6,6 +6,7 @@ broker's files and do nothing here; each says so in its documentation.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import enum
 import math
@@ -356,6 +357,8 @@ class ConfigDesk:
                 each.synonyms = each.synonyms if request.include_synonyms else ()
                 each.documentation = each.documentation if request.include_documentation else None
             results.append(result)
+            # Consoles ask for all topics at once, which must not hold up the others.
+            await asyncio.sleep(0)
         return DescribeConfigsResponse(results)
 
     def _configs(self, kind: int, name: str, retention: Retention) -> list[Config]:

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from corfu.errors import UnavailableError
 from corfu.keys import Role
 from corfu.labels import SLOTS
+from corfu.messages import KeyHash
 
 from .books import Books
 from .configs import (
@@ -54,6 +55,9 @@ from .topics import delete_topic, find_topics, make_topic, widen_topic
 NEW_PARTITIONS_MAX = 10_000
 """In one request, as in Kafka."""
 
+_CHANGES_MAX = 16
+"""Topics being made or deleted at a time. The sequencer must stay free to hear that we live."""
+
 _GROUP_KEY, _TRANSACTION_KEY = 0, 1
 _BROKER_ENDPOINT, _CONTROLLER_ENDPOINT = 1, 2
 _READ, _WRITE, _CREATE, _DELETE, _ALTER, _DESCRIBE = (1 << bit for bit in range(3, 9))
@@ -77,6 +81,7 @@ class MetadataDesk:
     def __init__(self, books: Books, defaults: TopicDefaults) -> None:
         self._books = books
         self._defaults = defaults
+        self._turn = asyncio.Semaphore(_CHANGES_MAX)
 
     async def metadata(self, request: MetadataRequest, caller: Caller) -> MetadataResponse:
         """Describe gateways and topics; make the topics that are used for the first time."""
@@ -127,13 +132,19 @@ class MetadataDesk:
         """Make a topic; return what to say if it is not there afterwards."""
         try:
             check_name(name)
-            await make_topic(self._books, name, self._defaults.partitions, {}, self._defaults.hash)
+            await self._make(name, self._defaults.partitions, {}, self._defaults.hash)
         except UnavailableError:
             return Code.LEADER_NOT_AVAILABLE
         except RefusedError as error:
             if error.code is not Code.TOPIC_ALREADY_EXISTS:
                 return error.code
         return Code.UNKNOWN_TOPIC_OR_PARTITION
+
+    async def _make(
+        self, name: str, partitions: int, configs: dict[str, str], hash_: KeyHash
+    ) -> Topic:
+        async with self._turn:
+            return await make_topic(self._books, name, partitions, configs, hash_)
 
     def _find(self, key: str | bytes) -> Topic | None:
         ledger = self._books.ledger
@@ -223,7 +234,7 @@ class MetadataDesk:
                 given = {each.name: each.value for each in asked.configs}
                 configs, hash_ = new_configs(given, self._defaults)
                 if not request.validate_only:
-                    topic = await make_topic(self._books, asked.name, partitions, configs, hash_)
+                    topic = await self._make(asked.name, partitions, configs, hash_)
                     told.topic_id = topic.id
                 told.num_partitions = partitions
                 told.replication_factor = min(REPLICAS_MAX, len(self._books.ledger.living()))
@@ -270,7 +281,8 @@ class MetadataDesk:
         async def delete(topic: Topic, result: DeleteTopicsResponse.Topic) -> None:
             result.name, result.topic_id = topic.name, topic.id
             with refusing(result):
-                await delete_topic(self._books, topic)
+                async with self._turn:
+                    await delete_topic(self._books, topic)
 
         deletions = []
         for each in told:

@@ -8,7 +8,7 @@ UnavailableError.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -117,9 +117,9 @@ def wrong_shapes(books: Books) -> frozenset[str]:
     return frozenset(name for name in books.log.directory.shapes if _mended(books, name))
 
 
-async def mend_shapes(books: Books, names: Iterable[str]) -> None:
-    """Give streams the shapes of their topics."""
-    await books.log.directory.refresh_shapes(deadline_of(books.log))
+async def mend_shapes(books: Books, names: Sequence[str]) -> None:
+    """Give streams the shapes of their topics. With no names, only learn all shapes anew."""
+    await books.log.directory.refresh_shapes(deadline_of(books.log), names)
     for name in names:
         if (shape := _mended(books, name)) is not None:
             try:
