@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import sys
 from contextlib import aclosing
 
 import pytest
@@ -480,3 +481,25 @@ async def test_deleted_records_stay_deleted(scene):
     part = m.OffsetForLeaderEpochRequest.Partition(0, leader_epoch=5)
     request = m.OffsetForLeaderEpochRequest([m.OffsetForLeaderEpochRequest.Topic("t", [part])])
     assert (await scene.ask(request)).topics[0].partitions[0].end_offset == 3
+
+
+@played(native_share=1.0)
+async def test_fetches_share_a_batch_and_a_slow_read_ahead_keeps_no_answer_alive(scene):
+    await scene.create("t")
+    await produce(scene, batch("x" * 5000), batch("y" * 5000))
+    await restart(scene)
+    log, first = books_of(scene).log, next(iter(pieces_of(scene)))
+    handler, _ = scene.gateways[0].gateway._table[m.FetchRequest]
+    handler.__self__._shelf._keep_read(await log.entry_at(first.at), shelf._Round(iter(()), 0))
+    scene.units[0].pause()
+    part = m.FetchRequest.Partition(0, partition_max_bytes=1 << 20)
+    request = m.FetchRequest(topics=[m.FetchRequest.Topic("t", [part])])
+
+    async def fetched():
+        return (await handler(request, None)).responses[0].partitions[0].records[1].obj
+
+    kept = await fetched()
+    holders = sys.getrefcount(kept)
+    for _ in range(5):
+        assert await fetched() is kept
+    assert sys.getrefcount(kept) == holders

@@ -305,7 +305,8 @@ class Connection(asyncio.BufferedProtocol):
             room = (UNSENT_BYTES_MAX - self._all.unsent_bytes) // 8
             request.max_bytes = min(request.max_bytes, max(room, SMALL_BYTES_MAX))
             if self._transport is None:
-                request.max_wait_ms = 0
+                # Nobody would get the records.
+                request.topics = ()
         caller = Caller(header.version, header.client_id, self._host, self.session)
         try:
             return asyncio.ensure_future(self._all.answer(request, caller), loop=self._loop)

@@ -65,6 +65,7 @@ class _Fetch(Struct, eq=False):
         room: Bytes that the answer may still grow by.
         lacking: Bytes that it needs before it leaves early.
         stirred: The parts to look at again.
+        watched: The reads that stir it, and how.
     """
 
     is_committed: bool
@@ -75,6 +76,7 @@ class _Fetch(Struct, eq=False):
     is_empty: bool = True
     is_refused: bool = False
     stirred: dict[_Part, None] = field(default_factory=dict)
+    watched: list[tuple[Loading, partial[None]]] = field(default_factory=list)
     woken: asyncio.Future[None] | None = None
 
     def stir(self, part: _Part, _cause: object = None) -> None:
@@ -115,8 +117,14 @@ class FetchDesk:
                 await self._books.catch_up()
                 fetch = self._begin(request, Code.OFFSET_OUT_OF_RANGE)
         self._advance(fetch, fetch.parts)
-        if fetch.parts and (fetch.lacking > 0 or _is_reading(fetch)):
-            await self._wait(fetch, self._books.now() + request.max_wait_ms / 1000)
+        try:
+            if fetch.parts and (fetch.lacking > 0 or _is_reading(fetch)):
+                await self._wait(fetch, self._books.now() + request.max_wait_ms / 1000)
+        finally:
+            # A slow read must not keep the answers of all who did not wait for it.
+            while fetch.watched:
+                loading, stir = fetch.watched.pop()
+                loading.remove_done_callback(stir)
         for part in fetch.parts:
             if part.has_transactions:
                 await self._list_aborted(part)
@@ -171,7 +179,8 @@ class FetchDesk:
         for part, piece in behind:
             if not part.is_full and (loading := self._shelf.loading(part.led, piece)):
                 part.loading = loading
-                loading.add_done_callback(partial(fetch.stir, part))
+                fetch.watched.append((loading, stir := partial(fetch.stir, part)))
+                loading.add_done_callback(stir)
 
     def _take(self, fetch: _Fetch, part: _Part) -> Piece | None:
         """Add batches to the answer; return the piece that does not fit, or is not in memory."""

@@ -179,8 +179,12 @@ class Shelf:
         if isinstance(piece, Native):
             if records:
                 return entry.packed.get(led.key) or self._pack(led, entry)
-        elif records and len(batch := records[piece.index]) >= BATCH_HEAD_BYTES:
-            return batch
+        elif records:
+            if not isinstance(records, list | tuple):
+                # An entry as it was read copies a record each time it is asked: all share one copy.
+                entry.value = entry.value._replace(records=tuple(records))
+            if len(batch := entry.value.records[piece.index]) >= BATCH_HEAD_BYTES:
+                return batch
         self._report_loss(led, piece)
         return None
 
