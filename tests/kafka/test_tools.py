@@ -172,5 +172,8 @@ def test_tools_that_look_at_the_cluster_find_it_in_order(tool, topic, brokers):
     assert tool("BrokerApiVersionsCommand").count("Produce(0): 0 to ") == 3
     assert "transaction.version" in tool("FeatureCommand describe")
     assert "No partition reassignments" in tool("reassign.ReassignPartitionsCommand --list")
+    assert f'"partition":"{topic}-1","size":0' in tool(
+        f"LogDirsCommand --describe --topic-list {topic}"
+    )
     elect = f"LeaderElectionCommand --election-type preferred --topic {topic} --partition 0"
     assert "Valid replica already elected" in tool(elect)

@@ -290,3 +290,19 @@ async def test_many_topics_at_once_do_not_flood_the_sequencer(scene, monkeypatch
     )
     assert counts["at once"] < 20
     assert counts["names"] < 1000
+
+
+@played(gateways=2)
+async def test_log_dirs_count_each_partition_once_without_what_is_trimmed(scene):
+    await scene.create("t", 2)
+    await produce(scene, 0, b"gone")
+    log = await scene.log()
+    await log.trim(await log.tail())
+    await produce(scene, 1, b"kept")
+    sizes = [
+        (each.partition_index, each.partition_size)
+        for host in scene.gateways
+        for topic in (await host.connect().ask(m.DescribeLogDirsRequest())).results[0].topics
+        for each in topic.partitions
+    ]
+    assert sorted(sizes) == [(0, 0), (1, len(make_batch([(None, b"kept", (), 0)])))]

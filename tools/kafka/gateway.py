@@ -103,6 +103,7 @@ class Gateway:
             m.CreatePartitionsRequest: (desk.create_partitions, Role.ADMIN),
             m.ElectLeadersRequest: (desk.elect_leaders, Role.ADMIN),
             m.ListPartitionReassignmentsRequest: (desk.list_reassignments, Role.READER),
+            m.DescribeLogDirsRequest: (desk.describe_log_dirs, Role.READER),
             m.DescribeAclsRequest: (desk.describe_acls, Role.READER),
             m.DescribeConfigsRequest: (configs.describe, Role.READER),
             m.ListConfigResourcesRequest: (configs.list_resources, Role.READER),

@@ -40,6 +40,8 @@ from .messages import (
     DescribeAclsResponse,
     DescribeClusterRequest,
     DescribeClusterResponse,
+    DescribeLogDirsRequest,
+    DescribeLogDirsResponse,
     ElectLeadersRequest,
     ElectLeadersResponse,
     FindCoordinatorRequest,
@@ -50,6 +52,7 @@ from .messages import (
     MetadataResponse,
     RefusedError,
 )
+from .partitions import SIZED, Partition
 from .topics import delete_topic, find_topics, make_topic, widen_topic
 
 NEW_PARTITIONS_MAX = 10_000
@@ -340,6 +343,26 @@ class MetadataDesk:
             results.append(ElectLeadersResponse.Topic(asked.topic, partitions))
         return ElectLeadersResponse(replica_election_results=results)
 
+    async def describe_log_dirs(
+        self, request: DescribeLogDirsRequest, caller: Caller
+    ) -> DescribeLogDirsResponse:
+        """Tell the sizes of the partitions that this gateway leads, of one copy each."""
+        books, told = self._books, DescribeLogDirsResponse
+        with refusing():
+            await books.catch_up()
+        asked = {(each.topic, index) for each in request.topics or () for index in each.partitions}
+        topics = []
+        for topic in books.ledger.topics.values():
+            partitions = [
+                told.Partition(index, _size(partition, books.trim_mark))
+                for index, partition in enumerate(topic.partitions)
+                if (request.topics is None or (topic.name, index) in asked)
+                and books.leads((topic.generation, index))
+            ]
+            if partitions:
+                topics.append(told.Topic(topic.name, partitions))
+        return told(results=[told.Result(log_dir="corfu", topics=topics)])
+
     async def list_reassignments(
         self, request: ListPartitionReassignmentsRequest, caller: Caller
     ) -> ListPartitionReassignmentsResponse:
@@ -369,6 +392,12 @@ def _missing(key: str | bytes, why: Code | None) -> MetadataResponse.Topic:
     except RefusedError as error:
         why = error.code
     return MetadataResponse.Topic(why or _unknown(key), name=key)
+
+
+def _size(partition: Partition, trim_mark: int) -> int:
+    """Return its bytes in the log; a page of the index counts whole until all of it is trimmed."""
+    pieces = partition.pieces()
+    return sum(each.size for each in pieces if isinstance(each, SIZED) and each.at >= trim_mark)
 
 
 def _check_once(times: int) -> None:

@@ -51,7 +51,7 @@ def arbitrary(annotation, chance, form=None):
         "records": chance.randbytes(length),
         "bool": number > 0,
         "uuid": uuid.UUID(int=number + 101),
-        "error_code": ErrorCode(20 + number % 9),
+        "error_code": ErrorCode(chance.choice(list(Code)).value),
         "timedelta_i32": number * MS,
         "timedelta_i64": number * MS,
         "datetime_i64": EPOCH + abs(number) * 1000 * MS,
