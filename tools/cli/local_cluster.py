@@ -187,6 +187,9 @@ FORMAT = 1
 WAITING = "serving nothing until the cluster has dropped it"
 """What a unit says when it is ready and its folder may have lost entries."""
 
+GATEWAY_READY_S_MAX = 600.0
+"""The first gateway of a cluster counts the whole log before it serves."""
+
 SERVING_S_MAX = 30.0
 """Longest wait for a first leader; normally well under a second."""
 
@@ -369,7 +372,7 @@ class LocalCluster:
         started = [Process(p, self._log(p)) for p in self.programs() if p.role == "gateway"]
         self.processes += started
         for process in started:
-            await process.ready()
+            await process.ready(GATEWAY_READY_S_MAX)
 
     def _require_own_folders(self) -> None:
         """Refuse a data folder that somebody has put in the place of another.
