@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 
+use crate::data_messages::BURST_BYTES_MAX;
 use crate::frame::{self, HEADER_BYTES, Head};
 use crate::gaps::Gaps;
 use crate::proven::Proven;
@@ -112,11 +113,27 @@ impl Outbox {
         }
         let chunk = self.datagram_bytes_max - HEADER_BYTES;
         head.fragments = total.div_ceil(chunk) as u16;
-        let body = parts.concat();
-        for piece in body.chunks(chunk) {
-            self.put(to, &head, &[piece], piece.len());
-            head.fragment += 1;
+        let (mut pieces, mut length) = (Vec::new(), 0);
+        for mut part in parts.iter().copied() {
+            while let Some((piece, rest)) = part.split_at_checked(chunk - length) {
+                pieces.push(piece);
+                self.put(to, &head, &pieces, chunk);
+                head.fragment += 1;
+                pieces.clear();
+                (part, length) = (rest, 0);
+            }
+            pieces.push(part);
+            length += part.len();
         }
+        if length > 0 {
+            self.put(to, &head, &pieces, length);
+        }
+        // Within one machine only a full buffer loses anything, and a long burst then becomes a
+        // transfer: to keep it is not worth the copy.
+        if total > BURST_BYTES_MAX && to.ip().is_loopback() {
+            return;
+        }
+        let body = parts.concat();
         self.kept_bytes += total;
         self.kept.push_back(Kept { to, head, body, left: head.fragments });
         while self.kept_bytes > KEPT_BYTES_MAX {
@@ -152,8 +169,13 @@ impl Outbox {
     /// Returns and forgets what is to leave.
     pub fn take(&mut self) -> Vec<Datagram> {
         self.datagrams += self.queued.len() as u64;
-        self.bytes += self.queued.iter().map(|datagram| datagram.data.len() as u64).sum::<u64>();
+        self.bytes += self.size() as u64;
         std::mem::take(&mut self.queued)
+    }
+
+    /// Returns how many bytes are to leave.
+    pub fn size(&self) -> usize {
+        self.queued.iter().map(|datagram| datagram.data.len()).sum()
     }
 
     /// Tells whether nothing is to leave.
@@ -243,5 +265,21 @@ mod tests {
         let found =
             |offset| outbox.send_missing(peer(1), &Head { offset, ..Head::default() }, &gaps);
         assert_eq!([5, 6, 69].map(found).map(|size| size.is_some()), [false, true, true]);
+    }
+
+    #[test]
+    fn fragments_are_the_same_wherever_the_parts_end() {
+        let sent = |parts: &[&[u8]]| {
+            let mut outbox = Outbox::new([0; 8], HEADER_BYTES + 4);
+            outbox.send(SocketAddr::from(([127, 0, 0, 1], 1)), &Head::default(), parts);
+            let payload = |each: &Datagram| frame::take(&each.data).unwrap().0.payload.to_vec();
+            outbox.take().iter().map(payload).collect::<Vec<_>>()
+        };
+        for body in [&b"abcdefghijkl"[..], b"abcdefghijklm"] {
+            for cut in 0..=body.len() {
+                let parts = [&body[..cut], &[], &body[cut..]];
+                assert_eq!(sent(&parts), body.chunks(4).collect::<Vec<_>>());
+            }
+        }
     }
 }

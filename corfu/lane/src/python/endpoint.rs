@@ -10,7 +10,7 @@ use pyo3::{PyTraverseError, PyVisit};
 use super::panics::caught;
 use super::seal::Sealer;
 use super::{address, entries};
-use crate::data_messages::ENTRIES;
+use crate::data_messages::{BURST_BYTES_MAX, ENTRIES};
 use crate::endpoint::{self, Rest};
 use crate::frame::{Head, Request};
 use crate::join::Joiner;
@@ -110,15 +110,23 @@ impl Endpoint {
 
     /// Does all that has arrived: `left` takes what is not plain, frames or a message that was
     /// decoded, and says whether to go on. Returns whether Python has more to do than to let the answers leave; None if it was not to go on.
+    ///
+    /// With a `socket`, much that may leave does so before the commit: the next unit works meanwhile.
+    #[pyo3(signature = (now, left, socket=None))]
     pub fn turn(
         slf: &Bound<'_, Self>,
         now: f64,
         left: &Bound<'_, PyAny>,
+        socket: Option<&Bound<'_, Socket>>,
     ) -> PyResult<Option<bool>> {
         let mut touched = false;
         loop {
             let role = Self::role(slf)?;
             let Some(rest) = Self::rest(slf, role.as_ref(), now)? else {
+                let is_much = slf.borrow().endpoint.outbox.size() > BURST_BYTES_MAX;
+                if let Some(socket) = socket.filter(|_| is_much) {
+                    Socket::send(socket, slf, &PyList::empty(slf.py()))?;
+                }
                 let news = role.map_or(Ok(false), |role| Self::end(slf, &role, now));
                 return Ok(Some(news? || touched || slf.borrow().endpoint.has_news()));
             };
@@ -416,7 +424,8 @@ impl Readable {
         let (socket, endpoint) = (self.socket.bind(py), self.endpoint.bind(py));
         socket.borrow_mut().receive(endpoint)?;
         let now = self.clock.call0(py)?.extract(py)?;
-        let Some(has_news) = Endpoint::turn(endpoint, now, self.left.bind(py))? else {
+        let Some(has_news) = Endpoint::turn(endpoint, now, self.left.bind(py), Some(socket))?
+        else {
             return Ok(());
         };
         // What is ready does not wait for Python.
