@@ -80,11 +80,14 @@ class Findings:
 
 def turns(plan: Plan) -> Iterator[tuple[str, int, bool]]:
     """Yield work and size in order, and whether it counts."""
-    for work in (work for work in UNITS if work in plan.works):
-        for size in plan.sizes if work in ("produce", "consume") else plan.sizes[:1]:
-            warmup = 0 if work in ("idle", "kill") else plan.warmup_rounds
-            for number in range(-warmup, plan.rounds):
+    last = [work for work in ("idle", "kill") if work in plan.works]
+    # All warming up comes first, and killing last: a new Java process is slow again.
+    for number in range(-plan.warmup_rounds, plan.rounds):
+        for work in (work for work in UNITS if work in plan.works and work not in last):
+            for size in plan.sizes if work in ("produce", "consume") else plan.sizes[:1]:
                 yield work, size, number >= 0
+    for work in last:
+        yield from [(work, plan.sizes[0], True)] * plan.rounds
 
 
 async def _compare(plan: Plan, folder: Path, java: list[str] | None, findings: Findings) -> None:
@@ -237,7 +240,12 @@ _option = partial(click.option, show_default=True, metavar="N", type=click.IntRa
     help="Bytes in a record. Only produce and consume take more than the first.",
 )
 @_option("--rounds", default=3, help="Turns of each side that count.")
-@_option("--warmup-rounds", type=click.IntRange(0), default=2, help="Turns before those.")
+@_option(
+    "--warmup-rounds",
+    type=click.IntRange(0),
+    default=6,
+    help="Turns before those: Kafka needs them.",
+)
 @_option("--seconds", type=click.FloatRange(0.1), default=3.0, help="How long a turn takes.")
 @_option("--partitions", type=click.IntRange(1, 1024), default=1, help="Of each topic.")
 @_option("--gateways", default=3, help="How many run.")
