@@ -318,6 +318,7 @@ async def test_mirror_maker(kafka, trial, way):
         "sync.group.offsets.interval.seconds": 5,
         "emit.checkpoints.interval.seconds": 5,
         "sync.topic.configs.interval.seconds": 5,
+        "refresh.topics.interval.seconds": 5,
     }
     feed, reader = trial.feeder(source, "out"), trial.consumer_of(source, "readers")
     partitions = [TopicPartition("out", number, 0) for number in range(PARTITIONS)]
