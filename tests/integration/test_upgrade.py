@@ -325,3 +325,28 @@ async def test_stream_is_read_from_tail_units_of_either_version(tmp_path: Path) 
             following.cancel()
     finally:
         await stop_all(list(cluster.running.values()))
+
+
+@pytest.mark.more
+def test_units_of_the_last_release_take_long_bursts_and_are_not_asked_for_heads(tmp_path):
+    cluster = Cluster(tmp_path, unpacked("4e09e03_servers", tmp_path / "old"))
+    cluster.format()
+
+    async def steps():
+        try:
+            for name in (*(f"storage-{n}" for n in cluster.units), "sequencer-1", "sequencer-2"):
+                # One chain has an old head, the other an old tail unit.
+                await cluster.start(name, old=name not in ("storage-2", "storage-3"))
+            async with connect(cluster.cluster) as log:
+                await log.append(b"finds the leader")
+                offsets = [await log.append_entry(entry_of(1, size=900_000)) for _ in range(4)]
+                for offset in offsets:
+                    assert list((await log.entry_at(offset)).records) == [bytes(900_000)]
+                heads = log.heads(0, offsets[-1] + 1)
+                found = [each async for some in heads for each in some if each.headers]
+                assert [each.offset for each in found] == offsets
+                assert {len(each.records) for each in found} == {0, 1}
+        finally:
+            await stop_all(list(cluster.running.values()))
+
+    asyncio.run(steps())

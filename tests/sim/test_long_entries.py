@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import random
 
 import pytest
 
+from corfu.entry import encode_entry, headers_of
 from corfu.errors import AppendError
 from corfu.lane import native
 from corfu.tools.lab.sim.network import NetworkSettings
 from tests.filtering import entry_of
 from tests.sim.test_filtered import run
+from tests.size import sized
 
 LONG = entry_of(1, size=100_000)
 
@@ -77,3 +80,26 @@ def test_ready_made_entry_ends_at_its_deadline_and_leaves_nothing_in_flight(nati
         assert not writer.appending
 
     run(steps, native_share=native_share)
+
+
+@pytest.mark.parametrize("seed", range(sized(1, 6, 60)))
+def test_long_entries_stand_once_and_whole_on_a_bad_network(seed):
+    rng = random.Random(seed)
+    headers = headers_of(LONG)
+    records = [rng.randbytes(rng.choice((65_400, 65_480, 150_000))) for _ in range(4)]
+
+    async def steps(world, log, _reader):
+        await asyncio.sleep(1)
+        await log.append(b"finds the leader")
+        await log.append(b"measures the way")
+        delay_s = rng.choice((50e-6, 200e-6))
+        world.network.settings = NetworkSettings(loss=0.01, duplicate=0.01, delay_s_max=delay_s)
+        entries = [encode_entry([record], 0, headers) for record in records]
+        offsets = await asyncio.gather(*map(log.append_entry, entries))
+        values = await asyncio.gather(*map(log.entry_at, offsets))
+        assert [value.records[0] for value in values] == records
+        heads = log.heads(0, await log.tail())
+        found = [each.offset async for some in heads for each in some if each.headers]
+        assert found == sorted(offsets)
+
+    run(steps, seed, native_share=0.8, units_per_chain=3)
