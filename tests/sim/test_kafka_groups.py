@@ -143,6 +143,24 @@ async def test_stable_group_is_described_and_its_heartbeats_append_nothing(scene
     assert [await b.sync(), await a.heartbeat(), applied] == [b"B", Code.NONE, []]
 
 
+@pytest.mark.parametrize("instance", [None, "A"])
+@played()
+async def test_members_that_start_together_share_the_first_rebalance(scene, instance):
+    first = asyncio.create_task(Program(scene, instance).join())
+    await asyncio.sleep(0.05)
+    assert (await Program(scene).join()).generation_id == (await first).generation_id == 1
+
+
+@played()
+async def test_group_can_be_deleted_the_moment_its_last_session_ends(scene):
+    a = Program(scene)
+    await a.join()
+    await asyncio.sleep(0.1)
+    await a.heartbeat()
+    await asyncio.sleep(6)
+    assert not (await scene.ask(m.DeleteGroupsRequest(["g"]))).results[0].error_code
+
+
 @played()
 async def test_silent_member_is_dropped_when_its_session_ends(scene):
     a, b = await pair(scene)
@@ -250,6 +268,19 @@ async def test_commit_at_a_coordinator_that_was_frozen_does_not_count(scene):
     assert await committing is Code.NOT_COORDINATOR
     await scene.settled()
     assert await offsets(scene) == {"t": [2]}
+
+
+@played()
+async def test_coordinator_that_is_cut_off_sends_members_away_and_drops_none(scene):
+    a, _ = await pair(scene)
+    (host,) = scene.gateways
+    a.line = host.connect()
+    scene.network.isolate(host.address)
+    assert await a.stay(8) is Code.NOT_COORDINATOR
+    told = await scene.ask(m.FindCoordinatorRequest(coordinator_keys=["g"]))
+    assert told.coordinators[0].error_code is Code.COORDINATOR_NOT_AVAILABLE
+    scene.network.rejoin(host.address)
+    assert await a.stay(3) is Code.NONE
 
 
 @played()
@@ -417,12 +448,22 @@ async def test_static_member_keeps_its_partitions_for_the_session_that_is_set(sc
 async def test_regex_follows_the_topics_that_match_it_whole(scene):
     first, a = await scene.create("t1"), Program(scene, id_="a")
     await scene.create("t1x")
-    assert await a.enter(subscribed_topic_regex=r"t\d") == {first: [0]}
+    assert [await a.enter(subscribed_topic_regex=r"t\d"), await a.beat()] == [{}, {first: [0]}]
     second = await scene.create("t2")
     assert await a.beat() == {first: [0], second: [0]}
     await scene.ask(m.DeleteTopicsRequest([m.DeleteTopicsRequest.Topic(name="t1")]))
     assert await a.beat() == {second: [0]}
     assert await a.beat({second: [0]}, subscribed_topic_regex="") == {}
+
+
+@played()
+async def test_new_subscription_is_answered_only_after_a_burst_of_calls_would_be_over(scene):
+    await scene.create("t")
+    a = Program(scene, id_="a")
+    await a.enter()
+    began = scene.loop.now
+    assert await a.beat(subscribed_topic_names=["u"]) == {}
+    assert 0.1 < scene.loop.now - began < 0.2
 
 
 @played()

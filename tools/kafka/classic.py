@@ -37,6 +37,8 @@ class Join(Struct, frozen=True):
     new: bool
     """It came without an id, and the coordinator has made one up."""
     version: int
+    gather_s: float = 0.0
+    """How long a group's first member waits, so that those who start with it share a rebalance."""
 
     @property
     def learns_id_first(self) -> bool:
@@ -126,6 +128,7 @@ class Classic(Rules):
         self._invited: set[str] = set()
         """Those who were told an id to join with."""
         self._joins_end = math.inf
+        self._gathers_until = -math.inf
         super().__init__(roster, now)
         if roster.phase is Phase.JOINING:
             self._joins_end = now + self._rebalance_s()
@@ -147,6 +150,8 @@ class Classic(Rules):
         elif join.new or (member.id in self._invited and before is None):
             self._drop(member.id)
             self._check_room()
+            if not self.roster.members:
+                self._gathers_until = now + join.gather_s
             self.roster = replace(self.roster, protocol_type=join.protocol_type)
             self._wait(member, tell, now)
         else:
@@ -204,6 +209,8 @@ class Classic(Rules):
     def tick(self, now: float) -> None:
         """Drop the members whose time is up, and wait no longer for those who do not join."""
         super().tick(now)
+        if self.roster.phase is Phase.JOINING:
+            self._rebalance(now)
         if self._joins_end <= now:
             # A static member keeps its place until its session ends.
             for member in self.roster.members.values():
@@ -272,7 +279,8 @@ class Classic(Rules):
                 self._send_away(member_id, Code.REBALANCE_IN_PROGRESS)
                 self.heard(self.roster.members[member_id], now)
         members = self.roster.members
-        if not members or (len(self._joining) == len(members) and not self._invited):
+        expects_more = self._invited or now < self._gathers_until
+        if not members or (len(self._joining) == len(members) and not expects_more):
             self._next_generation(now)
 
     def _next_generation(self, now: float) -> None:

@@ -150,7 +150,13 @@ class Consumers(Rules):
                 self._oblige(member, now)
                 revoking = share_of(given - target)
                 return replace(member, given=share_of(given & target), revoking=revoking)
-            member = replace(member, given=share_of((given & target) | self._free(member)))
+            free = self._free(member)
+            if epoch == JOINS and member.topics and member.regex:
+                # As in Kafka, the topics that it names come first, the regex's a heartbeat later.
+                topics = self._catalog.topics
+                named = {topics[name].id for name in member.topics if name in topics}
+                free = {place for place in free if place[0] in named}
+            member = replace(member, given=share_of((given & target) | free))
         if member.epoch != self.roster.epoch:
             member = replace(member, epoch=self.roster.epoch, previous_epoch=epoch)
         return replace(member, revoking={})

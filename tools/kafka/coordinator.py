@@ -57,7 +57,8 @@ from .subscriptions import Listed
 
 _TICK_S = 0.25
 _STALLED_S = 1.0
-"""While a note takes longer, the group's clock stands: members who wait cannot be heard."""
+_GATHER_S = 0.1
+_BURST_S = 0.1
 _ID_PREFIX_MAX = 255
 
 
@@ -97,10 +98,15 @@ class OpenGroup:
         """Return the time by which its members' sessions end."""
         return self._books.now() - self._stood_s
 
+    @property
+    def stalled(self) -> bool:
+        """Whether its clock stands, because members cannot be heard while the log is away."""
+        return self._books.is_cut_off or self._books.now() - self._writing_since > _STALLED_S
+
     def tick(self) -> bool:
         """Let `_TICK_S` pass; returns whether that has changed the roster."""
         before = self.roster
-        if self._books.now() - self._writing_since > _STALLED_S:
+        if self.stalled:
             self._stood_s += _TICK_S
         else:
             self.live.rules.tick(self.now())
@@ -211,7 +217,12 @@ class Coordinator:
         Raises:
             RefusedError: This gateway is not its coordinator, or no longer.
         """
+        # Heartbeats need no log. Answered, they would keep members from the next coordinator.
+        if self._books.is_cut_off:
+            raise RefusedError(Code.NOT_COORDINATOR)
         group = self._group(name)
+        if not group.stalled:
+            group.live.rules.tick(group.now())
         group.requests += 1
         try:
             yield group
@@ -265,7 +276,7 @@ class Coordinator:
             session_ms=session_ms,
             protocols=tuple((each.name, each.metadata) for each in request.protocols),
         )
-        join = Join(member, request.protocol_type, not request.member_id, caller.version)
+        join = Join(member, request.protocol_type, not request.member_id, caller.version, _GATHER_S)
         answer: asyncio.Queue[JoinGroupResponse] = asyncio.Queue()
         try:
             async with self.deciding(named(request.group_id)) as group:
@@ -317,7 +328,13 @@ class Coordinator:
             session_ms = groups.config(group.name, SESSION_CONFIG)
             interval_ms = min(groups.config(group.name, INTERVAL_CONFIG), session_ms // 3)
             beat = Beat(request, caller.client_id, caller.host, session_ms, interval_ms)
-            return group.live.beat(beat, group.now())
+            answer = group.live.beat(beat, group.now())
+        subscribes = request.subscribed_topic_names or request.subscribed_topic_regex
+        if subscribes and request.member_epoch > JOINS and answer.assignment is not None:
+            # Changes of a subscription come in bursts, and librdkafka hangs if it unsubscribes
+            # while it lets partitions go. Kafka, which is slower, answers after the burst.
+            await self._books.log.endpoint.sleep(_BURST_S)
+        return answer
 
     def _new_id(self, prefix: str) -> str:
         return f"{prefix[:_ID_PREFIX_MAX]}-{uuid.UUID(int=self._books.rng.getrandbits(128))}"

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Container, Iterable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
-from msgspec import Struct, field
+from msgspec import Meta, Struct, field
 from msgspec.structs import replace
 
 from .messages import Code, RefusedError
@@ -29,7 +29,10 @@ SESSIONS_MS = range(6000, 1_800_001)
 CONFIGS = {SESSION_CONFIG: (45_000, SESSIONS_MS), INTERVAL_CONFIG: (5000, range(100, 15_001))}
 """What can be set for a group whose coordinator assigns: the default, and what is allowed."""
 
-Share = dict[bytes, tuple[int, ...]]
+_Int32 = Annotated[int, Meta(ge=-(2**31), lt=2**31)]
+"""A note with more is malformed: no client could be told the number."""
+
+Share = dict[bytes, tuple[_Int32, ...]]
 """Partitions by the id of their topic: sorted, and no topic without any."""
 
 
@@ -60,8 +63,8 @@ class Member(Struct, frozen=True, array_like=True):
     """Name and metadata, the favourite first."""
     assignment: bytes = b""
     # If the coordinator assigns:
-    epoch: int = 0
-    previous_epoch: int = 0
+    epoch: _Int32 = 0
+    previous_epoch: _Int32 = 0
     """The one it still has if it missed the answer that gave it `epoch`."""
     rack: str | None = None
     topics: tuple[str, ...] = ()
@@ -82,7 +85,7 @@ class Roster(Struct, frozen=True, array_like=True):
     """All of a group but its commits and timers. Never changed in place, nor are its members."""
 
     phase: Phase = Phase.EMPTY
-    epoch: int = 0
+    epoch: _Int32 = 0
     """The classic protocol calls it generation."""
     protocol_type: str = ""
     protocol: str = ""
@@ -153,9 +156,9 @@ class Commit(Struct, frozen=True, array_like=True):
 
     topic: int
     """Its generation: a topic that is made again has no commits."""
-    partition: int
+    partition: _Int32
     offset: int
-    leader_epoch: int = -1
+    leader_epoch: _Int32 = -1
     metadata: str = ""
 
 

@@ -205,6 +205,8 @@ class MetadataDesk:
         """Name the leader of each group's or transactional id's slot."""
         if request.key_type not in (_GROUP_KEY, _TRANSACTION_KEY):
             raise RefusedError(Code.INVALID_REQUEST, "only groups and transactions are coordinated")
+        if self._books.is_cut_off:
+            raise RefusedError(Code.COORDINATOR_NOT_AVAILABLE, "the log does not answer")
         told = FindCoordinatorResponse.Coordinator
         return FindCoordinatorResponse(
             [
