@@ -9,6 +9,7 @@ from corfu.tools.kafka.keeper import Keeper
 from corfu.tools.kafka.ledger import Claimed, Ledger
 from corfu.tools.kafka.offsets import OffsetDesk
 from corfu.tools.kafka.shelf import Shelf
+from corfu.tools.kafka.transactions import Transactions
 
 from .bug import LOSSY, NEVER_S, Bug, run_of
 from .planting import edit
@@ -31,6 +32,7 @@ def gateways_with(*kinds, **changes):
 
 _CALM = gateways_with(produce_gap_s=0.1)
 _SLEEPS = gateways_with("gateway_sleeps")
+_TRANSACTIONS = gateways_with(transactions=True, seconds=3.0)
 
 BUGS = (
     Bug(
@@ -140,6 +142,30 @@ BUGS = (
         broken="Native writers do not hash keys as the topic says.",
         edits=(edit(labels, "slot_of", ("shape.hash == KeyHash.NATIVE", "planted()")),),
         options=_CALM,
+    ),
+    Bug(
+        name="abort-marked-as-commit",
+        broken="The markers of an aborted transaction say that it is committed.",
+        edits=(
+            edit(Transactions, "end", ("commits=phase is Phase.COMMITTED", "commits=planted()")),
+        ),
+        options=_TRANSACTIONS,
+    ),
+    Bug(
+        name="transaction-without-offsets",
+        broken="A transaction commits its records, but not the group's offsets.",
+        edits=(edit(Transactions, "_commit", ("commits.values()", "planted(())")),),
+        options=_TRANSACTIONS,
+    ),
+    Bug(
+        name="transaction-half-copied",
+        broken="Native readers do not get a transaction's records in partition 0.",
+        edits=(
+            edit(
+                Transactions, "_commit", ("in batches:", "in batches if number else planted(()):")
+            ),
+        ),
+        options=_TRANSACTIONS,
     ),
     Bug(
         name="checkpoint-without-groups",
