@@ -88,7 +88,13 @@ class Gateways:
     async def begin(self) -> None:
         """Start the gateways, make the topic, and start the clients."""
         self._supervising = asyncio.create_task(self._supervise(), name="supervisor")
-        await at_last(partial(self._client("admin").create, TOPIC, Code.TOPIC_ALREADY_EXISTS))
+        create = partial(self._client("admin").create, TOPIC, Code.TOPIC_ALREADY_EXISTS)
+        try:
+            async with asyncio.timeout(self._world.options.settle_s):
+                await at_last(create)
+        except TimeoutError:
+            self._world.check()
+            raise RuleBroken("liveness: no gateway made the topic") from None
         log = await self._world.client()[0].open()
         programs = [*[Client.producing, Client.consuming] * 2, Client.watching, Client.remaking]
         for number, program in enumerate(programs):
