@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+from itertools import accumulate
 
 import pytest
 
@@ -431,3 +432,18 @@ async def test_gateway_reads_seldom_what_nobody_waits_for_and_at_once_the_rest(w
         await log.stream("t").append(b"native")
         await asyncio.sleep(0.001)
         assert leader.ends() == [7 + count + number]
+
+
+@simulated
+async def test_many_new_topics_ask_the_directory_a_few_at_a_time(world, log, a):
+    ask, steps = a.log.directory.ask, []
+
+    async def counted(*args):
+        steps.append(1)
+        answer = await ask(*args)
+        steps.append(-1)
+        return answer
+
+    a.log.directory.ask = counted
+    await asyncio.gather(*(make_topic(a.books, f"n{n}", 1, {}) for n in range(30)))
+    assert max(accumulate(steps)) < 10

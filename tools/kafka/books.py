@@ -49,12 +49,12 @@ from .ledger import (
     NOTE_BYTES_MAX,
     SERIAL,
     Applied,
+    Chunk,
     Claimed,
     Joined,
     Ledger,
     Left,
     Node,
-    Piece,
 )
 from .messages import Code
 from .notes import Note, encode_note
@@ -68,6 +68,9 @@ V = TypeVar("V")
 
 _NOTES_MAX = 4096
 """Of one entry: each takes room in its headers."""
+
+_SHAPING_MAX = 8
+"""A thousand new topics at once would keep the sequencer from granting tokens and leases."""
 
 _STOP_S = 3.0
 """A hand-over is given up after so long: by then the slots are free anyway."""
@@ -115,6 +118,7 @@ class Books:
     Attributes:
         node: Its node id, once it is `ready`.
         ready: Set when it has caught up and leads its first slots.
+        shaping: Held while the directory is asked about a topic.
         on_slots: Each is called with the slots gained and lost; one of the two is empty.
         on_applied: Each is called after every entry of a stream.
     """
@@ -148,6 +152,7 @@ class Books:
         self.node = NO_NODE
         self.member = rng.randrange(1, 2**64)
         self.ready = asyncio.Event()
+        self.shaping = asyncio.Semaphore(_SHAPING_MAX)
         self.on_slots: list[Callable[[frozenset[int], frozenset[int]], None]] = []
         self.on_applied: list[Callable[[Applied], None]] = []
         self.settings = settings or BooksSettings()
@@ -243,7 +248,7 @@ class Books:
             raise UnavailableError(f"a note of {len(whole):,} bytes is too long")
         if len(whole) > size:
             cut = [whole[start : start + size] for start in range(0, len(whole), size)]
-            records = [encode_note(Piece(n, len(cut), data)) for n, data in enumerate(cut)]
+            records = [encode_note(Chunk(n, len(cut), data)) for n, data in enumerate(cut)]
         future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         self._queue += [_Queued(record, slot, None) for record in records[:-1]]
         self._queue.append(_Queued(records[-1], slot, future))

@@ -127,7 +127,7 @@ class Writer(Struct):
     """A process's last entry of notes, and what has come of a long note."""
 
     serial: int = 0
-    pieces: list[bytes] = []
+    chunks: list[bytes] = []
 
 
 class Opened(NamedTuple):
@@ -366,7 +366,7 @@ class Ledger(Struct, kw_only=True):
         for index, record in enumerate(applied.value.records):
             try:
                 note, slot, fence = decode_note(record)
-                if isinstance(note, Piece) and (whole := note.joined(writer)):
+                if isinstance(note, Chunk) and (whole := note.joined(writer)):
                     note, slot, fence = decode_note(whole)
             except WireError as error:
                 applied.problem = str(error)
@@ -535,30 +535,30 @@ class Recount(Note[None], frozen=True):
 
 
 @noted(5)
-class Piece(Note[None], frozen=True):
-    """One of the `count` pieces of a note that is longer than an entry; it counts at the last."""
+class Chunk(Note[None], frozen=True):
+    """One of the `count` chunks of a note that is longer than an entry; it counts at the last."""
 
     number: int
     count: int
     data: bytes
 
     def joined(self, writer: Writer) -> bytes:
-        """Add it to its writer's pieces, and return the note if it is whole now.
+        """Add it to its writer's chunks, and return the note if it is whole now.
 
         Raises:
-            WireError: The piece before it is missing.
+            WireError: The chunk before it is missing.
         """
-        pieces, writer.pieces = writer.pieces if self.number else [], []
-        if self.number != len(pieces) or sum(map(len, pieces)) > NOTE_BYTES_MAX:
-            raise WireError("a piece of a note whose beginning is missing")
-        pieces.append(self.data)
-        if len(pieces) == self.count:
-            return b"".join(pieces)
-        writer.pieces = pieces
+        chunks, writer.chunks = writer.chunks if self.number else [], []
+        if self.number != len(chunks) or sum(map(len, chunks)) > NOTE_BYTES_MAX:
+            raise WireError("a chunk of a note whose beginning is missing")
+        chunks.append(self.data)
+        if len(chunks) == self.count:
+            return b"".join(chunks)
+        writer.chunks = chunks
         return b""
 
     def apply(self, ledger: Ledger, at: At) -> None:
-        """A piece does nothing by itself."""
+        """A chunk does nothing by itself."""
 
 
 @noted(6)

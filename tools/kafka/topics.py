@@ -63,7 +63,8 @@ async def make_topic(
     if not 0 < partitions <= SLOTS:
         raise RefusedError(Code.INVALID_PARTITIONS, f"A topic has 1 to {SLOTS} partitions.")
     exists = RefusedError(Code.TOPIC_ALREADY_EXISTS, f"Topic '{name}' already exists.")
-    await find_topics(books)
+    async with books.shaping:
+        await find_topics(books)
     if name in books.ledger.names:
         raise exists
     _check_room(books, partitions)
@@ -119,7 +120,8 @@ def wrong_shapes(books: Books) -> frozenset[str]:
 
 async def mend_shapes(books: Books, names: Sequence[str]) -> None:
     """Give streams the shapes of their topics. With no names, only learn all shapes anew."""
-    await books.log.directory.refresh_shapes(deadline_of(books.log), names)
+    async with books.shaping:
+        await books.log.directory.refresh_shapes(deadline_of(books.log), names)
     for name in names:
         if (shape := _mended(books, name)) is not None:
             try:
@@ -141,7 +143,8 @@ def _mended(books: Books, name: str) -> Shape | None:
 
 async def _set_shape(books: Books, name: str, shape: Shape) -> None:
     try:
-        await books.log.directory.shape_streams({name: shape}, deadline_of(books.log))
+        async with books.shaping:
+            await books.log.directory.shape_streams({name: shape}, deadline_of(books.log))
     except (LimitError, RetentionSetError) as error:
         raise RefusedError(Code.POLICY_VIOLATION, str(error)) from error
 

@@ -14,12 +14,12 @@ from corfu.labels import BatchLabel, Label, encode_batch_headers, encode_headers
 from corfu.tools.kafka.ledger import (
     FENCED,
     SERIAL,
+    Chunk,
     Claimed,
     Joined,
     Ledger,
     Left,
     OwnStreams,
-    Piece,
     TopicDeleted,
     TopicMade,
 )
@@ -89,12 +89,12 @@ def test_gateways_that_come_and_go_take_bounded_room(ledger):
     assert ledger.leader(0).id == 1
 
 
-def test_long_note_counts_across_a_checkpoint_but_not_without_a_piece(ledger):
+def test_long_note_counts_across_a_checkpoint_but_not_without_a_chunk(ledger):
     whole = encode_note(TopicDeleted(TOPIC))
-    pieces = [Piece(n, 3, whole[8 * n : 8 * n + 8]) for n in range(3)]
+    chunks = [Chunk(n, 3, whole[8 * n : 8 * n + 8]) for n in range(3)]
     for serial, number in enumerate((0, 2, 1, 0, 1), 1):
-        write(ledger, pieces[number], key=SERIAL.pack(11, serial))
-    assert write(Ledger.unpack(ledger.pack()), pieces[2], key=SERIAL.pack(11, 6)) is True
+        write(ledger, chunks[number], key=SERIAL.pack(11, serial))
+    assert write(Ledger.unpack(ledger.pack()), chunks[2], key=SERIAL.pack(11, 6)) is True
 
 
 def test_entry_under_a_dictionary_counts_alike_with_and_without_it(ledger):
