@@ -115,6 +115,35 @@ def test_folder_that_is_open_to_gateways_keeps_its_shapes_and_cells(commit, tmp_
     assert "compacted Kafka topics (configs)" in told
 
 
+WITH_GATEWAY = """
+import os
+from confluent_kafka import Consumer, TopicPartition
+
+for name in ("early", "late"):
+    servers, first = os.environ["KAFKA_BOOTSTRAP_SERVERS"], TopicPartition(name, 0)
+    consumer = Consumer({"bootstrap.servers": servers, "group.id": name})
+    topics = consumer.list_topics(timeout=20).topics
+    print(sorted(topics), len(topics[name].partitions), consumer.get_watermark_offsets(first, 20))
+    consumer.assign([first])
+    print([(each.offset(), each.value()) for each in consumer.consume(135, 20)])
+    consumer.close()
+"""
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("commit", ["9e981b3"])
+def test_folder_of_a_gateway_opens_with_its_topics_offsets_and_commits(commit, tmp_path):
+    """The topic `early` is in the checkpoint, `late` only in the notes behind it.
+
+    Each was widened, and has deleted records, an index note, and an aborted and a committed
+    transaction. The latter moved its group to offset 7. Two more topics were deleted.
+    """
+    folder = unpacked(commit, tmp_path) / "cluster"
+    told = run_dev(folder, "--kafka-port", "0", "--", sys.executable, "-c", WITH_GATEWAY)
+    records = [*((n, b"%d" % n) for n in range(7, 140)), (140, b"native"), (143, b"committed")]
+    assert told.splitlines() == ["['early', 'late'] 2 (2, 145)", str(records)] * 2
+
+
 @pytest.mark.more
 @pytest.mark.parametrize("commit", ["05bcbc2"])
 def test_folder_with_keys_opens_and_keeps_out_whom_it_kept_out(commit, tmp_path):
