@@ -474,7 +474,8 @@ class Reader:
             if size >= share:
                 return at
             budget = min(self._settings.read_bytes, share - size)
-            stop = next((known for known in beyond if known > at), end)
+            # Never past `end`: a unit refuses a range that leaves its segment.
+            stop = next((known for known in beyond if at < known < end), end)
             found, reached = await self.chains.read(span, at, stop, bytes_max=budget)
             values.update(found.values)
             if found.damaged or len(found.values) != len(span.offsets(at, reached)):

@@ -182,6 +182,26 @@ def test_scan_over_closed_segments_uses_each_ones_chains() -> None:
     run(test, cluster)
 
 
+def test_scan_with_the_next_segment_in_its_cache_asks_no_unit_beyond_its_own() -> None:
+    async def test(cluster: FakeCluster, log: LogClient) -> None:
+        await log.read(Offset(2))
+        chains, asked = log._backend.reader.chains, []
+        read = chains.read
+
+        def noted(span, start, end, **more):
+            asked.append((start, end))
+            return read(span, start, end, **more)
+
+        chains.read = noted
+        await log._backend.reader.read_window(Offset(0), Offset(4), log.endpoint.now() + 5)
+        assert asked == [(0, 1)]
+
+    cluster = filled_cluster(4)
+    segments = (Segment(Offset(0), Offset(1), (CHAINS[0],)), Segment(Offset(1), None, (CHAINS[1],)))
+    cluster.layout = make_layout(2, 1, segments)
+    run(test, cluster)
+
+
 def test_scan_goes_on_across_a_new_epoch() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         seen = 0
