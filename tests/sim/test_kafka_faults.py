@@ -37,6 +37,6 @@ def test_simulate_command_with_kafka_runs_gateways():
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("seed", range(sized(10, 10, 200)))
+@pytest.mark.parametrize("seed", [*range(sized(10, 10, 200)), 293, 337])
 def test_simulate_drawn_cluster_with_gateways_breaks_no_rule(seed):
     sound(seed, draw_with_gateways(seed))

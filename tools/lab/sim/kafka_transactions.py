@@ -33,6 +33,7 @@ _FIRST_VERSIONS = {m.ProduceRequest: 9, m.TxnOffsetCommitRequest: 3, m.EndTxnReq
 _OVER = (Code.PRODUCER_FENCED, Code.INVALID_PRODUCER_EPOCH, Code.INVALID_TXN_STATE)
 _FORGOTTEN = (Code.INVALID_PRODUCER_ID_MAPPING, Code.OUT_OF_ORDER_SEQUENCE_NUMBER)
 _CONTROL = 0x20
+_READ_S = 20.0
 
 
 class Fenced(Exception):  # noqa: N818
@@ -205,7 +206,15 @@ class Counting:
 
     async def _read(self, client: Client, partition: int, newest: int | None) -> list[bytes]:
         end = await at_last(partial(client.offset, partition, LATEST, TOPIC))
-        found = await read_committed(client, partition, max(0, end - newest) if newest else 0)
+        start = max(0, end - newest) if newest else 0
+        found: dict[int, bytes] | None = None
+        while found is None:
+            try:
+                async with asyncio.timeout(_READ_S):
+                    found = await read_committed(client, partition, start)
+            except TimeoutError:
+                # Where it is lost what was aborted, a gateway rightly refuses for good.
+                found = {} if "lost chain" in client.told.world.faults else None
         if unasked := sorted({*found.values()} - self._asked):
             raise RuleBroken(f"aborted: a consumer gets {unasked[:3]}")
         self._committed.update(found.values())
