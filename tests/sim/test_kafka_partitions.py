@@ -503,3 +503,22 @@ async def test_fetches_share_a_batch_and_a_slow_read_ahead_keeps_no_answer_alive
     for _ in range(5):
         assert await fetched() is kept
     assert sys.getrefcount(kept) == holders
+
+
+@played(gateways=2)
+async def test_gateway_that_is_cut_off_sends_its_consumers_to_the_others(scene):
+    await scene.create("t")
+    host = await scene.leader("t", 0)
+    (other,) = (each.gateway.books.node for each in scene.gateways if each is not host)
+    line, about_t = host.connect(), m.MetadataRequest([m.MetadataRequest.Topic(name="t")])
+    await produce(line, batch(0))
+    scene.network.isolate(host.address)
+    await asyncio.sleep(4)
+    assert offsets_in(await fetch(line, 0)) == [0]
+    assert (await fetch(line, 1)).error_code is Code.NOT_LEADER_OR_FOLLOWER
+    told = await line.ask(about_t)
+    assert [each.node_id for each in told.brokers] == [told.controller_id] == [other]
+    assert told.topics[0].partitions[0].error_code is Code.LEADER_NOT_AVAILABLE
+    scene.network.rejoin(host.address)
+    await asyncio.sleep(5)
+    assert len((await line.ask(about_t)).brokers) == 2

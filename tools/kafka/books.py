@@ -193,6 +193,11 @@ class Books:
         """Whether the cluster has been silent for so long that others may lead its slots."""
         return self.now() > self._seat.lease_until + _CUT_OFF_S
 
+    @property
+    def may_be_replaced(self) -> bool:
+        """Whether it is cut off, and knows other gateways: clients are better off with those."""
+        return self.is_cut_off and any(node.id != self.node for node in self.ledger.living())
+
     def fence(self, slot: int) -> int | None:
         """Return the fence under which this gateway leads a slot; None if it does not."""
         return self._leading.get(slot)

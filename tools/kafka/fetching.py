@@ -125,6 +125,10 @@ class FetchDesk:
             while fetch.watched:
                 loading, stir = fetch.watched.pop()
                 loading.remove_done_callback(stir)
+        if fetch.is_empty and self._books.may_be_replaced:
+            # Else its consumers would wait here for ever, while another leader has new records.
+            for part in fetch.parts:
+                fetch.refuse(part, Code.NOT_LEADER_OR_FOLLOWER)
         for part in fetch.parts:
             if part.has_transactions:
                 await self._list_aborted(part)

@@ -24,7 +24,7 @@ from .configs import (
     refusing,
     retention_of,
 )
-from .ledger import Topic, slot_of_name
+from .ledger import Node, Topic, slot_of_name
 from .messages import (
     NO_ID,
     NOT_ASKED,
@@ -100,7 +100,7 @@ class MetadataDesk:
         allowed = _allowed(_ON_TOPICS, caller, request.include_topic_authorized_operations)
         for topic in topics:
             topic.topic_authorized_operations = allowed
-        nodes = self._books.ledger.living()
+        nodes = self._brokers()
         return MetadataResponse(
             brokers=[MetadataResponse.Broker(node.id, node.host, node.port) for node in nodes],
             cluster_id=self._cluster_id(),
@@ -155,11 +155,11 @@ class MetadataDesk:
 
     def _describe(self, topic: Topic) -> MetadataResponse.Topic:
         ledger = self._books.ledger
-        ids = [node.id for node in ledger.living()]
+        ids = [node.id for node in self._brokers()]
         partitions = []
         for index in range(len(topic.partitions)):
             told = MetadataResponse.Partition(partition_index=index)
-            if (leader := ledger.leader(topic.slot(index))) is None:
+            if (leader := ledger.leader(topic.slot(index))) is None or leader.id not in ids:
                 told.error_code = Code.LEADER_NOT_AVAILABLE
             else:
                 # The copies are on the units. What clients can use is who could take over.
@@ -169,6 +169,12 @@ class MetadataDesk:
             partitions.append(told)
         return MetadataResponse.Topic(name=topic.name, topic_id=topic.id, partitions=partitions)
 
+    def _brokers(self) -> list[Node]:
+        """Return the gateways that clients are to use; they stop asking one that is left out."""
+        books = self._books
+        nodes = books.ledger.living()
+        return [node for node in nodes if node.id != books.node] if books.may_be_replaced else nodes
+
     def _cluster_id(self) -> str:
         """Return the log's id in the form of Kafka's: 16 bytes in base64."""
         raw = b"corfulog" + bytes.fromhex(self._books.log.cluster)
@@ -176,7 +182,7 @@ class MetadataDesk:
 
     def _controller(self) -> int:
         """Return where admin requests are to go. Any gateway does, and this one is surely alive."""
-        ids = [node.id for node in self._books.ledger.living()]
+        ids = [node.id for node in self._brokers()]
         return self._books.node if self._books.node in ids else min(ids, default=-1)
 
     async def describe_cluster(
@@ -192,7 +198,7 @@ class MetadataDesk:
             controller_id=self._controller(),
             brokers=[
                 DescribeClusterResponse.Broker(node.id, node.host, node.port)
-                for node in self._books.ledger.living()
+                for node in self._brokers()
             ],
             cluster_authorized_operations=_allowed(
                 _ON_CLUSTER, caller, request.include_cluster_authorized_operations
