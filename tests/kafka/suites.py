@@ -1,6 +1,6 @@
 """Runs the test suite of franz-go or librdkafka, unchanged, each test in a process of its own.
 
-    python -m tests.kafka.suites kgo --brokers 127.0.0.1:9092
+    corfu dev --gateways 3 -- python -m tests.kafka.suites kgo
     python -m tests.kafka.suites librdkafka 0030 0081 --protocol consumer --brokers 127.0.0.1:9092
 
 The suites expect three brokers, and 4 partitions for a topic that is made by its first use.
@@ -162,7 +162,8 @@ def main():
     add = parser.add_argument
     add("suite", choices=SUITES)
     add("names", nargs="*", default=[""], help="only the tests whose names begin so")
-    add("--brokers", required=True, help="gateways, or Kafka's own servers")
+    brokers = os.environ.get("KAFKA_BOOTSTRAP_SERVERS")
+    add("--brokers", default=brokers, required=not brokers, help="default: those of `corfu dev`")
     add("--jobs", type=int, default=5, help="tests at a time (default: 5)")
     add("--logs", type=Path, help="a folder for the tests' output (default: a new one)")
     add("--records", type=int, default=500_000, help="kgo: records in its long tests")
