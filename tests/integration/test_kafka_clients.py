@@ -26,6 +26,7 @@ from tests.integration.running import (
     shape_options,
     wait_until_gone,
 )
+from tests.integration.test_streams_doc import blocks, output
 
 pytestmark = pytest.mark.processes
 
@@ -46,6 +47,13 @@ def cluster(tmp_path_factory):
 
 def by_key(records):
     return sorted(records, key=lambda record: record[0])
+
+
+def test_first_steps_of_the_manual_do_what_it_says(cluster):
+    [program], [commands] = blocks("kafka.md", "python"), blocks("kafka.md", "sh")
+    program = program.replace("127.0.0.1:9092", cluster.kafka)
+    assert output(cluster.cluster, sys.executable, "-c", program) == "0 b'user-9' b'mug'\n"
+    assert output(cluster.cluster, "sh", "-ec", commands).startswith("mug\n")
 
 
 def test_librdkafka_produces_and_a_group_and_corfu_read_get_it(cluster):
