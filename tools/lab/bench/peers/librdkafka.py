@@ -73,6 +73,9 @@ class Clients:
         self._wait(made[self._topic].done, "no topic was made")
         made[self._topic].result()
         figure: Figure = getattr(self, work)()
+        if work == "kill":
+            # Its topic is small, and librdkafka may go on taking the dead one for the controller.
+            return figure
         deleted = self._admin.delete_topics([self._topic])
         self._wait(deleted[self._topic].done, "the topic was not deleted")
         deleted[self._topic].result()
