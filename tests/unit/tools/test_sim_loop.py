@@ -320,3 +320,25 @@ def test_run_other_hash_seed_same_trace() -> None:
         for seed in ("1", "2")
     ]
     assert outputs[0] == outputs[1] != ""
+
+
+def test_close_ends_every_task_also_if_one_catches_the_error_and_returns():
+    ended = []
+
+    async def catches():
+        try:
+            try:
+                await asyncio.sleep(1000)
+            finally:
+                loop.call_soon(print)
+        except RuntimeError as error:
+            ended.append(str(error))
+
+    async def main():
+        tasks = [asyncio.create_task(catches()) for _ in range(2)]
+        await asyncio.wait(tasks, timeout=1)
+
+    loop = VirtualLoop()
+    loop.run(main())
+    loop.close()
+    assert ended == ["Event loop is closed"] * 2

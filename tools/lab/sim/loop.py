@@ -533,7 +533,8 @@ def _close(task: asyncio.Task[Any]) -> None:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", RuntimeWarning)
             # `close` alone does not reach into an async generator that the task waits for.
-            with contextlib.suppress(RuntimeError, _Abandoned):
+            # StopIteration: the task has caught the closed loop's error, and returned.
+            with contextlib.suppress(RuntimeError, StopIteration, _Abandoned):
                 coroutine.throw(_Abandoned())
             # The error keeps what was made on the way: gone before warnings count again.
             with contextlib.suppress(RuntimeError):
