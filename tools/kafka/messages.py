@@ -13,6 +13,7 @@ from typing import ClassVar
 
 from msgspec import Struct
 
+from corfu.errors import PortableError
 from corfu.keys import Role
 
 Buffer = bytes | bytearray | memoryview
@@ -95,7 +96,7 @@ class Code(enum.IntEnum):
     INVALID_REGULAR_EXPRESSION = 128
 
 
-class RefusedError(Exception):
+class RefusedError(PortableError):
     """A request, or a part of one, is answered with an error code."""
 
     def __init__(self, code: Code, text: str = "") -> None:

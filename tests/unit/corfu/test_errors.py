@@ -12,9 +12,11 @@ from collections.abc import Iterator
 from typing import get_type_hints
 
 import corfu
+from corfu.batches import Flaw
 from corfu.errors import Outcome, PortableError, UnavailableError
 from corfu.journal.format import RecordHeader
 from corfu.tools.cli.failure import Status
+from corfu.tools.kafka.messages import Code
 from corfu.types import Address, Offset, Position
 
 SAMPLES: dict[object, object] = {
@@ -31,6 +33,9 @@ SAMPLES: dict[object, object] = {
     Outcome: "unknown",
     RecordHeader | None: RecordHeader(1, 0, 7, 2, bytes(16), 5, 9),
     Status: Status.LOCAL,
+    Flaw: Flaw.INVALID_RECORD,
+    Code: Code.INVALID_RECORD,
+    list[int]: [1, 2],
 }
 """A value for each type that an exception's `__init__` takes; a new type is to be added."""
 
