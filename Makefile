@@ -11,14 +11,14 @@ SPREAD := -q -rfEs --dist loadgroup
 .DEFAULT_GOAL := help
 # Hundreds of processes are started by the tests: none is to compile the sources anew.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help setup test test-more test-all check check-python check-lane rules demo recommender kafka-example clean
+.PHONY: help setup test test-more test-all check check-python check-fastpath check-lane rules demo recommender kafka-example clean
 
 help: ## Show this list
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST)
 
 setup: $(INSTALLED) ## Make .venv with everything in it
 
-$(INSTALLED): pyproject.toml corfu/lane/Cargo.toml $(shell find corfu/lane/src -name "*.rs")
+$(INSTALLED): pyproject.toml corfu/fastpath/Cargo.toml $(shell find corfu/fastpath/src -name "*.rs")
 	@test -n "$(PYTHON)" || { echo "make: no python3 found: install Python 3.11 or newer" >&2; exit 1; }
 	@"$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
 		echo "make: $(PYTHON) is $$("$(PYTHON)" -V 2>&1), Python 3.11 or newer is needed:" \
@@ -32,7 +32,7 @@ $(INSTALLED): pyproject.toml corfu/lane/Cargo.toml $(shell find corfu/lane/src -
 
 check: $(INSTALLED) ## Formatting, lint and types
 	@$(MAKE) --no-print-directory --jobs=2 --output-sync check-python \
-		$(if $(shell command -v cargo),check-lane)
+		$(if $(shell command -v cargo),check-fastpath)
 
 check-python: $(INSTALLED)
 	$(BIN)/ruff format --check .
@@ -41,10 +41,13 @@ check-python: $(INSTALLED)
 	@ln -sfn ../../../corfu/__init__.py ../../../sequencer ../../../storage_units ../../../tools $(VIEW)
 	$(BIN)/mypy
 
-check-lane: ## The same for the compiled path alone
+check-fastpath: ## Formatting, lint and tests of the Rust fast path
 	@# Cargo would ask this make for leave.
-	unset MAKEFLAGS MFLAGS; cd corfu/lane && cargo fmt --check && cargo clippy -q --all-targets -- -D warnings && \
+	unset MAKEFLAGS MFLAGS; cd corfu/fastpath && cargo fmt --check && cargo clippy -q --all-targets -- -D warnings && \
 		cargo test -q --no-default-features
+
+# The older name of check-fastpath.
+check-lane: check-fastpath
 
 test: check ## Formatting, lint, types, and every kind of test at a small size
 	$(BIN)/pytest $(SPREAD) -n 3
@@ -74,5 +77,5 @@ kafka-example: $(INSTALLED) ## Kafka's Python client, its console tools and Spar
 		PYTHON="$(CURDIR)/$(BIN)/python" $(BIN)/corfu dev --kafka --data "$$data" $(DEV) -- sh examples/kafka/run.sh
 
 clean: ## Remove .venv and everything else that was built
-	rm -rf $(VENV) build dist corfu/lane/target corfu/lane/*.so *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) build dist corfu/fastpath/target corfu/fastpath/*.so *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -29,6 +29,7 @@ from msgspec import Struct
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.entry import ENTRY_HEAD_BYTES, encode_entry, packed_bytes
 from corfu.errors import WireError
+from corfu.fastpath import native
 from corfu.labels import (
     BATCH_RECORDS_MAX,
     HEADERS_BYTES_MAX,
@@ -37,7 +38,6 @@ from corfu.labels import (
     batch_headers_bytes,
     encode_batch_headers,
 )
-from corfu.lane import native
 
 T = TypeVar("T")
 Given = TypeVarTuple("Given")
@@ -328,7 +328,7 @@ def _too_large(most: int, what: str) -> BadBatchError:
     return BadBatchError(f"a batch that expands to over {most:,} {what}", Flaw.MESSAGE_TOO_LARGE)
 
 
-# The records. `corfu/lane/src/batches.rs` is the twin of this part.
+# The records. `corfu/fastpath/src/batches.rs` is the twin of this part.
 
 
 def _by_twin(function: Callable[[*Given], T], *given: *Given) -> T:

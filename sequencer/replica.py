@@ -113,7 +113,7 @@ from .tokens import (
 from .views import Newcomers, Probing, UnitViews, Whereabouts, known_units
 
 if TYPE_CHECKING:
-    from corfu.lane._native import PlainRole
+    from corfu.fastpath._native import PlainRole
 
 
 Handler = Callable[[Any, Address, float], None]

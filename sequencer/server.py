@@ -19,8 +19,8 @@ from corfu import schema
 from corfu.addresses import is_loopback, parse_reachable, parse_server_address
 from corfu.config import parse_settings
 from corfu.errors import CorfuError, CorruptionError, UsageError, WireError
+from corfu.fastpath import native
 from corfu.keys import AccessKey, ClusterKey, Role
-from corfu.lane import native
 from corfu.layout import Unit
 from corfu.messages import GetImage, GetState, ImagePart, StateIs
 from corfu.ports import DeniedError, Disk, UnansweredError

@@ -52,7 +52,7 @@ from .settings import UnitSettings
 from .unit import StorageUnit
 
 if TYPE_CHECKING:
-    from corfu.lane._native import DiskThread
+    from corfu.fastpath._native import DiskThread
 
 
 # How a unit finds out from the sequencer where it stands: asked now and then, one replica a turn.

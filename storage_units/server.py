@@ -18,7 +18,7 @@ from pathlib import Path
 
 from corfu.addresses import parse_reachable, parse_server_address
 from corfu.errors import CorfuError, CorruptionError, UsageError
-from corfu.lane import native
+from corfu.fastpath import native
 from corfu.runtime.disk import FileDisk, ThreadDiskWorker
 from corfu.runtime.key_files import find_cluster_keys
 from corfu.runtime.serving import (

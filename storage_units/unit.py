@@ -67,7 +67,7 @@ from .store import Store
 from .writes import Notices, Writes
 
 if TYPE_CHECKING:
-    from corfu.lane._native import DiskThread, PlainRole, Unit
+    from corfu.fastpath._native import DiskThread, PlainRole, Unit
 
 _STEP_PAUSE_S = 0.1
 """Between two steps of forgetting what was trimmed, or of a search: requests get their turn."""
@@ -427,7 +427,7 @@ def _trim_mark_in(order: ControlRequest) -> Offset:
 
 # What the compiled path may do of a unit's work, and what it has done meanwhile.
 #
-# It works on the same parts as the handlers (`corfu/lane/src/unit.rs`), by turns with them. So all
+# It works on the same parts as the handlers (`corfu/fastpath/src/unit.rs`), by turns with them. So all
 # that is told to it is where the plain case begins and ends, and all that it has to tell is what
 # the handlers' own books want to know.
 

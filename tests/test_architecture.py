@@ -45,7 +45,7 @@ SHELLS = (
     "corfu/runtime/",
     "corfu/client/connecting.py",
     "corfu/embedded/opening.py",
-    "corfu/lane/__init__.py",
+    "corfu/fastpath/__init__.py",
     "corfu/sync",
     "sequencer/server.py",
     "sequencer/__main__.py",
@@ -279,7 +279,7 @@ def test_console_scripts_point_at_functions() -> None:
         pytest.param({"PATH": os.defpath}, id="without cargo"),
         # To compile our own sources alone takes a busy machine minutes.
         pytest.param(
-            {"CARGO_TARGET_DIR": str(ROOT / "corfu/lane/target")},
+            {"CARGO_TARGET_DIR": str(ROOT / "corfu/fastpath/target")},
             marks=pytest.mark.long,
             id="cargo",
         ),

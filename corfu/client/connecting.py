@@ -22,8 +22,8 @@ from corfu.client.words import Bell, Talk, Voice, soon
 from corfu.compression import CodecName, Compression, EntryCodec, compression_of
 from corfu.config import LOOPBACK_DATAGRAM_BYTES_MAX, LinkSettings
 from corfu.errors import UnavailableError, UsageError
+from corfu.fastpath import native
 from corfu.keys import AccessKey, Role
-from corfu.lane import native
 from corfu.log import close_with_loop
 from corfu.places import checked_timeout
 from corfu.runtime.endpoint import open_asking

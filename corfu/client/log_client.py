@@ -38,7 +38,7 @@ from corfu.streams import GivenHeaders, Stream
 from corfu.types import Address, ClusterId, Offset, Position, State, StreamId
 
 if TYPE_CHECKING:
-    from corfu.lane._native import Client
+    from corfu.fastpath._native import Client
 
 T = TypeVar("T")
 

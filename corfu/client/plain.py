@@ -23,7 +23,7 @@ from corfu.layout import Layout
 from corfu.types import EntryId, Epoch, Offset, Position, RequestId, Token
 
 if TYPE_CHECKING:
-    from corfu.lane._native import Client, PlainRole, _Call
+    from corfu.fastpath._native import Client, PlainRole, _Call
 
 _WRITE_BYTES = 24
 """What a Write has beside its entry."""

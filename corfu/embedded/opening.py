@@ -20,6 +20,7 @@ from corfu.embedded.names import read_names
 from corfu.embedded.store import LocalReplayer, LocalStore
 from corfu.entry import new_client_id
 from corfu.errors import CorruptionError, UnavailableError, UsageError
+from corfu.fastpath import native
 from corfu.journal.format import (
     DamagedRecordError,
     JournalError,
@@ -32,7 +33,6 @@ from corfu.journal.format import (
 )
 from corfu.journal.planner import replace_file
 from corfu.journal.recovery import Recovered, allocate_spares, create, recover
-from corfu.lane import native
 from corfu.log import close_with_loop
 from corfu.ports import Disk
 from corfu.runtime.disk import FileDisk, ThreadDiskWorker, execute_all

@@ -11,7 +11,7 @@ from corfu.runtime.committer import CommitLog
 from corfu.types import Address
 
 if TYPE_CHECKING:
-    from corfu.lane._native import PlainRole
+    from corfu.fastpath._native import PlainRole
 
 
 class Core(Protocol):

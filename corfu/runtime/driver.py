@@ -60,7 +60,7 @@ from corfu.runtime.udp import DirectDatagrams, LookUp, family_of, system_look_up
 from corfu.types import Address, RequestId
 
 if TYPE_CHECKING:
-    from corfu.lane._native import DiskThread, Endpoint, PlainRole
+    from corfu.fastpath._native import DiskThread, Endpoint, PlainRole
     from corfu.link.guard import Guard
     from corfu.runtime.socket_filter import SocketFilter
 

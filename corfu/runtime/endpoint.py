@@ -19,8 +19,8 @@ from msgspec import structs
 
 from corfu.addresses import is_loopback, is_name
 from corfu.config import SEAL_BYTES, LinkSettings
+from corfu.fastpath import native as compiled
 from corfu.keys import AccessKey
-from corfu.lane import native as compiled
 from corfu.link import KeyPolicy, Link
 from corfu.ports import Datagrams, DiskWorker
 from corfu.runtime.cores import Core
@@ -29,7 +29,7 @@ from corfu.runtime.udp import BoundDatagrams, LookUp, bind_udp, look_up_now
 from corfu.types import Address, ClusterId, Incarnation
 
 if TYPE_CHECKING:
-    from corfu.lane._native import DiskThread, Endpoint
+    from corfu.fastpath._native import DiskThread, Endpoint
     from corfu.link.guard import Guard
     from corfu.runtime.socket_filter import SocketFilter
 

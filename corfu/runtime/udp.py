@@ -31,7 +31,7 @@ from corfu.runtime.program import lasting_task
 from corfu.types import Address
 
 if TYPE_CHECKING:
-    from corfu.lane._native import DiskThread, Endpoint, Left, PlainRole
+    from corfu.fastpath._native import DiskThread, Endpoint, Left, PlainRole
 
 # Datagrams that may leave in one system call: runs of equal length to one address.
 #

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from corfu.lane import native
+from corfu.fastpath import native
 from corfu.link import Link
 from corfu.messages import Grant, PaxosMessage, SequencerMessage, members_of
 from corfu.types import Address, Ballot, Epoch, Incarnation, Slot

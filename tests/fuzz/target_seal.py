@@ -9,8 +9,8 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from corfu.codec import HEADER_BYTES, decode_untrusted, encode_frame
 from corfu.config import SEAL_BYTES
+from corfu.fastpath import native
 from corfu.keys import ClusterKey, Role, derive
-from corfu.lane import native
 from corfu.link import KeyPolicy, Link, seal
 from corfu.link.guard import NOTE, Guard, Says
 from corfu.messages import REPLIES

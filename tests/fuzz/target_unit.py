@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from corfu import codec
 from corfu.config import WINDOW_OFFSETS_MAX
-from corfu.lane import native
+from corfu.fastpath import native
 from corfu.link import Link
 from corfu.messages import (
     AlreadyWritten,

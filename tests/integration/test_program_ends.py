@@ -37,7 +37,7 @@ def _program(text: str, cluster: str, lane: str = "on") -> tuple[int, str]:
     """Run a program to its end; return its status and what it said on stderr."""
     done = subprocess.run(
         [sys.executable, "-c", text],
-        env={**environment(cluster), "CORFU_LANE": lane},
+        env={**environment(cluster), "CORFU_FAST_PATH": lane},
         capture_output=True,
         timeout=DEADLINE_S,
         check=False,

@@ -9,7 +9,7 @@ import pytest
 
 from corfu.entry import encode_entry, headers_of
 from corfu.errors import AppendError
-from corfu.lane import native
+from corfu.fastpath import native
 from corfu.tools.lab.sim.network import NetworkSettings
 from tests.filtering import entry_of
 from tests.sim.test_filtered import run

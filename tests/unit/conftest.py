@@ -6,7 +6,7 @@ from types import ModuleType
 
 import pytest
 
-from corfu.lane import native
+from corfu.fastpath import native
 
 
 @pytest.fixture(scope="session")

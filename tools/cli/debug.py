@@ -15,8 +15,8 @@ from pathlib import Path
 
 import click
 
+from corfu.fastpath import native
 from corfu.keys import TEXT_PREFIX
-from corfu.lane import native
 
 from .connection import cluster_option, json_option, run
 from .failure import CommandError, Status

@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
 async def test_append_through_a_stateful_firewall_is_acknowledged(
     tmp_path: Path, network: OwnNetwork, monkeypatch: pytest.MonkeyPatch, lane: str
 ) -> None:
-    monkeypatch.setenv("CORFU_LANE", lane)
+    monkeypatch.setenv("CORFU_FAST_PATH", lane)
     async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=2) as cluster:
         shape = cluster.shape
         servers = (*shape.sequencer_addresses().values(), *shape.unit_addresses().values())

@@ -126,7 +126,7 @@ def small_cluster(folder, *, keys):
 async def test_traffic_shows_everything_without_keys_and_nothing_with_them(
     tmp_path, recorded, monkeypatch, figures, lane
 ):
-    monkeypatch.setenv("CORFU_LANE", lane)
+    monkeypatch.setenv("CORFU_FAST_PATH", lane)
     for keys in (False, True):
         recorded()
         async with small_cluster(tmp_path / f"keys-{keys}", keys=keys) as cluster:

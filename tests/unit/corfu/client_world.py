@@ -87,7 +87,7 @@ from corfu.types import (
 )
 
 if TYPE_CHECKING:
-    from corfu.lane._native import Endpoint, PlainRole
+    from corfu.fastpath._native import Endpoint, PlainRole
 
 T = TypeVar("T")
 

@@ -7,7 +7,7 @@ from types import ModuleType
 
 import pytest
 
-from corfu.lane import native
+from corfu.fastpath import native
 from tests.unit.corfu.client_world import NATIVE
 from tests.unit.corfu.journal_folder import Folder
 

@@ -27,8 +27,8 @@ from corfu.batches import (
 )
 from corfu.compression import Compression, EntryCodec
 from corfu.entry import headers_of
+from corfu.fastpath import native
 from corfu.labels import BatchLabel, Label, batch_labels, encode_headers
-from corfu.lane import native
 from corfu.tools.cli.entry import batches_text, content_of
 from tests.unit.corfu.batching import RECORDS, entry_of, signed, with_body, xerial, xerial_frame
 

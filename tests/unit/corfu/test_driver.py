@@ -12,7 +12,7 @@ from types import ModuleType
 import pytest
 
 from corfu.config import LinkSettings
-from corfu.lane import native
+from corfu.fastpath import native
 from corfu.link import Link
 from corfu.messages import (
     Entries,

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from corfu import AccessError, UnavailableError
 from corfu.client.cluster import ClientSettings, Cluster
 from corfu.config import LinkSettings
+from corfu.fastpath import native
 from corfu.keys import ClusterKey, Role
-from corfu.lane import native
 from corfu.link import KeyPolicy
 from corfu.link.guard import NOTE, WAIT_BYTES_MAX, Says
 from corfu.link.seal import MAGIC, TO_SERVER

@@ -13,8 +13,8 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from corfu.codec import Frame, encode_frame
+from corfu.fastpath import native
 from corfu.keys import ClusterKey, Role
-from corfu.lane import native
 from corfu.link import seal
 from corfu.link.guard import ANSWER_BY_KIND, NOTE, ROLE_BY_KIND, Says
 from corfu.messages import KIND_OF, KINDS, REPLIES, Forward, GetTail, TailIs

@@ -15,8 +15,8 @@ import pytest
 import uvloop
 
 from corfu.config import LOOPBACK_DATAGRAM_BYTES_MAX, LinkSettings
+from corfu.fastpath import native
 from corfu.keys import ClusterKey, Role
-from corfu.lane import native
 from corfu.link import KeyPolicy, Link
 from corfu.messages import Message, Ping, Pong, Write, Written
 from corfu.ports import Effect, Send

@@ -12,7 +12,7 @@ from corfu.sequencer.tokens import Answer, TokenDesk
 from corfu.types import Address, ClusterId
 
 if TYPE_CHECKING:
-    from corfu.lane._native import PlainRole
+    from corfu.fastpath._native import PlainRole
 
 CLUSTER = ClusterId(b"acluster")
 

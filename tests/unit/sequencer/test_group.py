@@ -7,7 +7,7 @@ from types import ModuleType
 import pytest
 
 from corfu.errors import CorruptionError
-from corfu.lane import native
+from corfu.fastpath import native
 from corfu.messages import (
     GetLayout,
     GetTail,

@@ -14,7 +14,7 @@ from corfu.storage_units.unit import StorageUnit
 from corfu.types import Address, ClusterId
 
 if TYPE_CHECKING:
-    from corfu.lane._native import PlainRole
+    from corfu.fastpath._native import PlainRole
 
 
 class Lane:

@@ -14,7 +14,7 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-from corfu.lane import native
+from corfu.fastpath import native
 from corfu.stats import Histogram
 
 from .target import RoleUse

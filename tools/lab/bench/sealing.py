@@ -170,7 +170,7 @@ KEYS_EPILOG = f"""\
 Examples:
   corfu bench keys --serial                   how much longer one append takes
   corfu bench keys --size 100                 one producer, as fast as it goes
-  CORFU_LANE=off corfu bench keys --serial    without the compiled path
+  CORFU_FAST_PATH=off corfu bench keys --serial    without the compiled path
 
 Starts two clusters, of which one requires keys, and appends to them in turn. Each ratio is the
 median of the rounds; half of all rounds lie between its quartiles. For the keys of records see

@@ -16,7 +16,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING
 
 from corfu.errors import UnavailableError
-from corfu.lane import native
+from corfu.fastpath import native
 from corfu.link import Link
 from corfu.messages import GetToken, Grant, Message, NotLeader, Rejected, Rejection
 from corfu.ports import Effect
@@ -30,7 +30,7 @@ from .figures import Meter
 from .jobs import Assignment, Counters, driver_counters
 
 if TYPE_CHECKING:
-    from corfu.lane._native import PlainRole, TokenAsker
+    from corfu.fastpath._native import PlainRole, TokenAsker
 
 BUDGET_S = 2.0
 """How long one request is repeated; after that it counts as failed."""

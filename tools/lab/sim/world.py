@@ -20,9 +20,9 @@ from corfu.client.log_client import LogClient
 from corfu.client.plain import Compiled
 from corfu.client.words import Voice
 from corfu.config import LinkSettings
+from corfu.fastpath import native
 from corfu.journal.format import JournalSettings
 from corfu.keys import AccessKey, ClusterKey, Role
-from corfu.lane import native
 from corfu.layout import Replica, Unit
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import open_endpoint

@@ -67,7 +67,7 @@ type HandedOverFields<'py> =
 /// Entries, records and bytes; then each span's number, records, bytes and times.
 type TallyFields = (u64, u64, u64, Vec<(u64, u64, u64, Vec<(u64, u64)>)>);
 
-/// See `corfu/lane/src/client.rs`.
+/// See `corfu/fastpath/src/client.rs`.
 #[pyclass(frozen)]
 pub struct Client {
     part: Shared<Part>,

@@ -15,7 +15,7 @@ from corfu.messages import GetToken, Grant, KeyHash, Message, Shape, Write, Writ
 from corfu.types import Address, ClusterId, Epoch, Incarnation, Offset, Position, RequestId
 
 if TYPE_CHECKING:
-    from corfu.lane._native import Client, Endpoint
+    from corfu.fastpath._native import Client, Endpoint
 
 CLUSTER = ClusterId(b"cluster!")
 SESSION = Incarnation(b"s" * 16)

@@ -12,14 +12,14 @@ from types import ModuleType
 
 import pytest
 
-from tests.unit.lane.test_seal import run_calls
-from tests.unit.lane.test_unit import run_pair
+from tests.unit.fastpath.test_seal import run_calls
+from tests.unit.fastpath.test_unit import run_pair
 from tests.unit.machines import explore
 from tests.unit.sequencer.test_token_model import model
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
-CRATE = Path(__file__).parents[3] / "corfu/lane"
+CRATE = Path(__file__).parents[3] / "corfu/fastpath"
 
 
 @pytest.fixture(scope="module")

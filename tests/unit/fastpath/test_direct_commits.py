@@ -18,7 +18,7 @@ from corfu.types import Address
 from tests.unit.storage_units.unit_bench import CLIENT, CLUSTER, Bench, layout, write
 
 if TYPE_CHECKING:
-    from corfu.lane._native import DiskThread, Durable, Endpoint
+    from corfu.fastpath._native import DiskThread, Durable, Endpoint
 
 DEADLINE_S = 30.0
 

@@ -18,7 +18,7 @@ static ENTRY: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 static CONFIRM_TO: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 
 /// See `storage_units/memory.py`.
-#[pyclass(frozen, module = "corfu.lane._native")]
+#[pyclass(frozen, module = "corfu.fastpath._native")]
 pub struct Tentatives(pub Shared<tentative::Tentatives>);
 
 #[pymethods]

@@ -11,7 +11,7 @@ use crate::tail;
 type Record<'py> = (u8, u8, u64, u64, Bound<'py, PyBytes>, Bound<'py, PyBytes>, Option<u64>);
 
 /// See `JournalTail` in `corfu/journal/format.py`.
-#[pyclass(frozen, module = "corfu.lane._native")]
+#[pyclass(frozen, module = "corfu.fastpath._native")]
 pub struct JournalTail(pub Shared<tail::JournalTail>);
 
 #[pymethods]

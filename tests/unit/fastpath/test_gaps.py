@@ -13,10 +13,10 @@ from corfu.config import LinkSettings
 from corfu.link import Link
 from corfu.messages import Grant, Write
 from corfu.types import Epoch, Offset
-from tests.unit.lane.test_client import CLUSTER, HEAD, LEADER, SESSION, World
+from tests.unit.fastpath.test_client import CLUSTER, HEAD, LEADER, SESSION, World
 
 if TYPE_CHECKING:
-    from corfu.lane._native import Endpoint
+    from corfu.fastpath._native import Endpoint
 
 DATAGRAM_BYTES_MAX = 300
 

@@ -40,7 +40,7 @@ fn class(py: Python<'_>) -> PyResult<Py<PyType>> {
         slot(0, std::ptr::null_mut()),
     ];
     let mut spec = ffi::PyType_Spec {
-        name: c"corfu.lane._native.Ready".as_ptr(),
+        name: c"corfu.fastpath._native.Ready".as_ptr(),
         basicsize: size_of::<Ready>() as c_int,
         itemsize: 0,
         flags: (ffi::Py_TPFLAGS_DEFAULT | ffi::Py_TPFLAGS_DISALLOW_INSTANTIATION) as _,

@@ -1,4 +1,4 @@
-//! The compiled path for the plain case; `corfu/lane/__init__.py` loads it.
+//! The compiled path for the plain case; `corfu/fastpath/__init__.py` loads it.
 //!
 //! Each file has a twin in Python with the same names and the same rules. Logic is free of clocks,
 //! randomness and system calls, and knows nothing of Python: that is in `python`.

@@ -13,7 +13,7 @@ use crate::recent_streams::{self, Filter};
 use crate::shared::Shared;
 
 /// See `storage_units/memory.py`.
-#[pyclass(frozen, module = "corfu.lane._native")]
+#[pyclass(frozen, module = "corfu.fastpath._native")]
 pub struct Memory(pub Shared<recent::Memory>);
 
 #[pymethods]
@@ -80,7 +80,7 @@ impl<'py> FromPyObject<'_, 'py> for Filter {
 }
 
 /// See `storage_units/memory.py`.
-#[pyclass(frozen, module = "corfu.lane._native")]
+#[pyclass(frozen, module = "corfu.fastpath._native")]
 pub struct RecentStreams(pub Shared<recent_streams::RecentStreams>);
 
 #[pymethods]

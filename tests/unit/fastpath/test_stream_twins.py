@@ -11,7 +11,7 @@ from corfu.compression import Compression, EntryCodec
 from corfu.errors import WireError
 from corfu.labels import SLOTS, new_record, summary_of
 from corfu.streams import stream_records
-from tests.unit.lane.test_client import SETTINGS, SHAPES, STREAMS, World
+from tests.unit.fastpath.test_client import SETTINGS, SHAPES, STREAMS, World
 
 CODEC = EntryCodec(Compression())
 NAMES = {id_: name for name, id_ in STREAMS.items()}

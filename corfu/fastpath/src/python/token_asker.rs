@@ -11,7 +11,7 @@ use crate::token_asker;
 
 type Clock = Box<dyn Fn() -> u64 + Send>;
 
-/// See `corfu/lane/src/token_asker.rs`.
+/// See `corfu/fastpath/src/token_asker.rs`.
 #[pyclass(frozen)]
 pub struct TokenAsker(Shared<token_asker::TokenAsker<Clock>>);
 

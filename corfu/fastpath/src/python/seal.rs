@@ -18,7 +18,7 @@ use crate::shared::Shared;
 type Address<'py> = Bound<'py, PyAny>;
 type News<'py> = (u8, Address<'py>, Vec<u8>, Vec<u8>);
 
-/// See `corfu/lane/src/seal.rs`.
+/// See `corfu/fastpath/src/seal.rs`.
 #[pyclass(frozen)]
 pub struct Sealer(pub Shared<seal::Sealer>);
 

@@ -10,7 +10,7 @@ use pyo3::{PyTraverseError, PyVisit};
 use super::endpoint::{Endpoint, PlainRole, Socket};
 use crate::disk_thread::{self, Batches};
 
-/// See `corfu/lane/src/disk_thread.rs`.
+/// See `corfu/fastpath/src/disk_thread.rs`.
 #[pyclass(frozen)]
 pub struct DiskThread(disk_thread::DiskThread);
 

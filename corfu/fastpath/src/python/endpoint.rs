@@ -42,7 +42,7 @@ pub fn sent<'py>(py: Python<'py>, datagrams: &[Datagram]) -> PyResult<Vec<Sent<'
     datagrams.iter().map(|each| Ok((whole(each), address::to_python(py, each.to)?))).collect()
 }
 
-/// See `corfu/lane/src/endpoint.rs`.
+/// See `corfu/fastpath/src/endpoint.rs`.
 #[pyclass]
 pub struct Endpoint {
     endpoint: endpoint::Endpoint,
@@ -300,7 +300,7 @@ impl Endpoint {
     }
 }
 
-/// See `corfu/lane/src/socket.rs`.
+/// See `corfu/fastpath/src/socket.rs`.
 #[pyclass]
 pub struct Socket {
     socket: socket::Socket,

@@ -12,7 +12,7 @@ use crate::shared::Shared;
 const BLOCK_OFFSETS: isize = 8192;
 
 /// See `storage_units/index.py`.
-#[pyclass(frozen, module = "corfu.lane._native")]
+#[pyclass(frozen, module = "corfu.fastpath._native")]
 pub struct OffsetIndex(pub Shared<index::OffsetIndex>);
 
 #[pymethods]

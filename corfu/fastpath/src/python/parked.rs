@@ -8,7 +8,7 @@ use crate::parked::{self, ParkedRead};
 use crate::shared::Shared;
 
 /// See `storage_units/memory.py`.
-#[pyclass(frozen, module = "corfu.lane._native")]
+#[pyclass(frozen, module = "corfu.fastpath._native")]
 pub struct ParkedReads(pub Shared<parked::ParkedReads>);
 
 #[pymethods]

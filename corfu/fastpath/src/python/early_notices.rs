@@ -6,7 +6,7 @@ use crate::early_notices;
 use crate::shared::Shared;
 
 /// See `storage_units/memory.py`.
-#[pyclass(frozen, module = "corfu.lane._native")]
+#[pyclass(frozen, module = "corfu.fastpath._native")]
 pub struct EarlyNotices(pub Shared<early_notices::EarlyNotices>);
 
 #[pymethods]

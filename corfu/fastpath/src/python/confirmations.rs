@@ -6,7 +6,7 @@ use crate::confirmations::{self, Confirmation};
 use crate::shared::Shared;
 
 /// See `storage_units/memory.py`.
-#[pyclass(frozen, module = "corfu.lane._native")]
+#[pyclass(frozen, module = "corfu.fastpath._native")]
 pub struct Confirmations(pub Shared<confirmations::Confirmations>);
 
 #[pymethods]

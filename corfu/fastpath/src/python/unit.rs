@@ -55,7 +55,7 @@ struct Layout {
 }
 
 /// See `PlainCase` in `storage_units/unit.py`.
-#[pyclass(frozen, module = "corfu.lane._native")]
+#[pyclass(frozen, module = "corfu.fastpath._native")]
 pub struct Unit(Shared<unit::Unit>);
 
 #[pymethods]

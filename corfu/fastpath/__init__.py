@@ -1,0 +1,28 @@
+"""The fast path: an optional Rust extension that handles the most common messages.
+
+The sources are in `src/`, and the built module is `_native`. Everything in it has a Python
+fallback with the same behaviour, which is used when `native()` returns None.
+"""
+
+from __future__ import annotations
+
+import os
+from functools import cache
+from types import ModuleType
+
+
+@cache
+def native() -> ModuleType | None:
+    """Return the extension module, or None if it was not built or `CORFU_FAST_PATH` is `off`.
+
+    `CORFU_LANE`, the older name of the variable, applies if `CORFU_FAST_PATH` is unset or empty.
+    """
+    if (os.environ.get("CORFU_FAST_PATH") or os.environ.get("CORFU_LANE")) == "off":
+        return None
+    try:
+        from corfu.fastpath import _native
+    except ImportError:
+        return None
+    # Clients created before a fork would reuse the parent's ids, so the child invalidates them.
+    os.register_at_fork(after_in_child=_native.forked)
+    return _native
