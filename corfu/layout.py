@@ -241,7 +241,7 @@ class Goal(Struct, frozen=True):
     replica: Replica | None = None
     replaced: ReplicaId = NO_REPLICA
 
-    def same_wish(self, other: Goal) -> bool:
+    def same_request(self, other: Goal) -> bool:
         """Tell whether another command asked for the same."""
         if self.kind is GoalKind.REPLACE_UNIT:
             # Who goes and who comes is told by the place.

@@ -19,7 +19,7 @@ from corfu.messages import (
     CELLS_MAX,
     GATEWAYS_VERSION,
     GROUPS_MAX,
-    RUNS_MAX,
+    SLOT_RANGES_MAX,
     STREAMS_MAX,
     is_internal,
     name_problem,
@@ -49,7 +49,7 @@ KEYS_VERSION = 2
 _LIMITS = {
     Kind.STREAM: ("streams", STREAMS_MAX),
     Kind.GROUP: ("groups", GROUPS_MAX),
-    Kind.RUN: ("runs", RUNS_MAX),
+    Kind.RUN: ("runs", SLOT_RANGES_MAX),
     Kind.CELL: ("cells", CELLS_MAX),
 }
 

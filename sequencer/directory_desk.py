@@ -11,10 +11,10 @@ from itertools import islice
 from typing import TYPE_CHECKING, NamedTuple
 
 from corfu.messages import (
+    COMMANDS_STREAM,
     DIRECTORY_VERSION,
     GATEWAYS_VERSION,
     NAMES_PER_MESSAGE_MAX,
-    NOTES_STREAM,
     SHAPES_PER_COMMAND_MAX,
     CellsAre,
     CreateKey,
@@ -35,12 +35,12 @@ from corfu.messages import (
     Rejection,
     RequireKeys,
     RevokeKey,
+    SetKeyRules,
     SetRetention,
     ShapedStream,
     ShapesAre,
     ShapeStreams,
     StreamsAre,
-    TakeRules,
 )
 from corfu.types import Address, Incarnation, RequestId
 
@@ -91,7 +91,7 @@ class DirectoryDesk:
             GetLogins: self._on_keys_as_leader,
             GetRetention: self._on_retention,
             SetRetention: self._on_retention,
-            **dict.fromkeys((TakeRules, GetKeyUses, GetKeyStatus), self._on_keys),
+            **dict.fromkeys((SetKeyRules, GetKeyUses, GetKeyStatus), self._on_keys),
             **dict.fromkeys((ListKeys, CreateKey, RequireKeys, RevokeKey), self._on_keys_as_leader),
         }
 
@@ -240,7 +240,7 @@ class DirectoryDesk:
 
         def answer(is_newest: bool) -> None:
             self._changing.discard(message.request)
-            self._tell_streams(message, sender, (*names, NOTES_STREAM), is_newest=is_newest)
+            self._tell_streams(message, sender, (*names, COMMANDS_STREAM), is_newest=is_newest)
 
         new = tuple(name for name in names if directory.stream_id(name) is None)
         if not new:
@@ -294,7 +294,7 @@ class DirectoryDesk:
     def _shapes(self, message: Message, names: Sequence[str]) -> ShapesAre:
         directory = self._core.directory
         shapes = tuple(ShapedStream(n, shape) for n in names if (shape := shape_of(directory, n)))
-        streams = self._named((*names, NOTES_STREAM))
+        streams = self._named((*names, COMMANDS_STREAM))
         return ShapesAre(message.request, streams, shapes, reshaped(directory))
 
     def _on_raise_cell(self, message: RaiseCell, sender: Address, now: float) -> None:

@@ -9,8 +9,8 @@ import struct
 
 from corfu.messages import (
     CELL_BYTES_MAX,
+    COMMANDS_STREAM,
     GATEWAYS_GROUP,
-    NOTES_STREAM,
     PARTITIONS_MAX,
     RETENTION_IS_SET,
     Cell,
@@ -34,9 +34,9 @@ class OpenGateways(OpenDirectory, frozen=True):
 
     def apply(self, directory: Directory) -> str | None:
         """See `DirectoryCommand`."""
-        if directory.stream_id(NOTES_STREAM) is None:
+        if directory.stream_id(COMMANDS_STREAM) is None:
             notes = StreamId(directory.new_id())
-            directory.put_number(Kind.STREAM, NOTES_STREAM.encode(), notes)
+            directory.put_number(Kind.STREAM, COMMANDS_STREAM.encode(), notes)
             add_group(directory, GATEWAYS_GROUP, (notes,), Position(Offset(0), 0))
         return super().apply(directory)
 

@@ -14,6 +14,7 @@ from corfu.messages import (
     GROUP_STREAMS_MAX,
     GetGroup,
     GroupDone,
+    GroupHeartbeat,
     GroupIs,
     GroupMessage,
     GroupRefusal,
@@ -24,10 +25,9 @@ from corfu.messages import (
     MemberStatus,
     Message,
     OpenGroup,
+    RangeStatus,
     RemoveGroup,
     ResetGroup,
-    RunStatus,
-    Word,
     name_problem,
 )
 from corfu.types import Address, Offset, Position, StreamId
@@ -72,7 +72,7 @@ class GroupDesk:
             RemoveGroup: self._remove,
         }
         self.handlers: dict[type[Message], Handler] = dict.fromkeys(
-            (Word, *self._requests), self._on_request
+            (GroupHeartbeat, *self._requests), self._on_request
         )
 
     # What the core tells.
@@ -106,10 +106,12 @@ class GroupDesk:
         self.awake(now)
         refusal = None
         name = getattr(message, "name", "any")
-        of_gateways = name == GATEWAYS_GROUP and isinstance(message, Word | GetGroup)
+        of_gateways = name == GATEWAYS_GROUP and isinstance(message, GroupHeartbeat | GetGroup)
         if not of_gateways and (problem := name_problem(name, "group")):
             refusal = GroupRefusal.MALFORMED, problem
-        elif isinstance(message, Word) and not (refusal := self._sharing.hear(message, sender)):
+        elif isinstance(message, GroupHeartbeat) and not (
+            refusal := self._sharing.hear(message, sender)
+        ):
             return
 
         def confirmed(leads: bool) -> None:
@@ -221,7 +223,7 @@ class GroupDesk:
             message.request,
             summary,
             group.table.fence,
-            tuple(RunStatus(r.told(), r.member, *self._lag(r.cursor)) for r in group.table.runs),
+            tuple(RangeStatus(r.told(), r.member, *self._lag(r.cursor)) for r in group.table.runs),
             tuple(sorted(self._members(group), key=lambda each: each.stretch)),
             self._core.state.trim_mark,
             self._tail,
@@ -234,7 +236,7 @@ class GroupDesk:
         group = self._sharing.group(found[0])
         assert group is not None
         cursor, members = min(run.cursor for run in group.table.runs), self._members(group)
-        longest_ms = max((held.for_ms for each in members for held in each.in_hand), default=0)
+        longest_ms = max((held.for_ms for each in members for held in each.in_progress), default=0)
         return group, GroupSummary(
             name, group.id, self._names(found[1]), len(members), len(group.table.runs), cursor,
             *self._lag(cursor), longest_ms,
@@ -246,9 +248,9 @@ class GroupDesk:
             stretch = group.stretches.of(id_)
             if stretch != NO_SLOTS or id_ in group.owned:
                 word = None if member.last is None else member.last[0]
-                label, in_hand = ("", ()) if word is None else (word.label, word.in_hand)
+                label, in_progress = ("", ()) if word is None else (word.label, word.in_progress)
                 silent_ms = round((self._sharing.awake_s - member.heard_s) * 1000)
-                found.append(MemberStatus(id_, label, stretch, silent_ms, in_hand))
+                found.append(MemberStatus(id_, label, stretch, silent_ms, in_progress))
         return found
 
     @property

@@ -31,6 +31,7 @@ from corfu.messages import (
     GetLogins,
     GetStatus,
     KeyRules,
+    KeyRulesStored,
     KeysAre,
     KeysChanged,
     KeyUse,
@@ -46,12 +47,11 @@ from corfu.messages import (
     RequireKeys,
     ResetGroup,
     RevokeKey,
-    RulesTaken,
     ServerKeys,
     SetGoal,
+    SetKeyRules,
     SetRetention,
     StatusIs,
-    TakeRules,
     Transfer,
     Trim,
 )
@@ -136,7 +136,7 @@ class KeyDesk:
     def take(self, message: Message, sender: Address) -> None:
         """Answer a request, in the background if that takes time."""
         term = self._term
-        if isinstance(message, TakeRules | GetKeyUses):
+        if isinstance(message, SetKeyRules | GetKeyUses):
             self._keeper.take(message, sender)
         elif isinstance(message, GetKeyStatus | ListKeys):
             self._answer(message, sender, partial(self._status, message))
@@ -284,7 +284,7 @@ class _Told(Struct, frozen=True):
     rules: KeyRules
     session: Incarnation | None
     at: float
-    answer: RulesTaken | None
+    answer: KeyRulesStored | None
 
 
 class KeyTerm:
@@ -373,12 +373,12 @@ class KeyTerm:
         self._telling.discard((server.incarnation, rules.revision))
         self.look()
 
-    async def _tell(self, server: Server) -> RulesTaken | None:
+    async def _tell(self, server: Server) -> KeyRulesStored | None:
         context, rules = self._context, self._rules
         session, at = self._session(server), context.now()
-        message = TakeRules(context.shell.new_request(), rules, self._keeper.sign(rules))
+        message = SetKeyRules(context.shell.new_request(), rules, self._keeper.sign(rules))
         answer = await context.ask(_address(context, server), message, _ASK_S)
-        if not isinstance(answer, RulesTaken) or answer.incarnation != server.incarnation:
+        if not isinstance(answer, KeyRulesStored) or answer.incarnation != server.incarnation:
             answer = None
         if rules != self._rules:
             return answer

@@ -463,7 +463,7 @@ class GoalDesk:
             holds = record.status is GoalStatus.ACTIVE or (
                 record.status is GoalStatus.DONE and still_holds(state, record.goal)
             )
-            if holds and record.goal.same_wish(goal):
+            if holds and record.goal.same_request(goal):
                 return record
         return None
 
@@ -496,7 +496,7 @@ class GoalDesk:
                 continue
             # It is enough to say who was to go, whoever was to come.
             both_drain = goal.kind in _DRAINS and other.kind in _DRAINS
-            if other.same_wish(goal) or (both_drain and goal.units[:1] == other.units[:1]):
+            if other.same_request(goal) or (both_drain and goal.units[:1] == other.units[:1]):
                 return record
         return None
 

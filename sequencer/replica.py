@@ -16,10 +16,11 @@ from corfu.addresses import is_unspecified
 from corfu.journal.planner import Journal
 from corfu.layout import Unit
 from corfu.messages import (
-    WAY_CARRIES,
-    Carry,
+    FEATURE_RELAY,
     EpochReason,
     EpochTime,
+    FeaturesAre,
+    GetFeatures,
     GetHistory,
     GetHoles,
     GetImage,
@@ -30,7 +31,6 @@ from corfu.messages import (
     GetTail,
     GetTimes,
     GetToken,
-    GetWays,
     Heartbeat,
     HistoryIs,
     HolesAre,
@@ -47,8 +47,10 @@ from corfu.messages import (
     Registered,
     Rejected,
     Rejection,
+    RelayAppend,
     ReplicaRole,
     ReplicaStatus,
+    ReportLatency,
     SetGoal,
     StateIs,
     StatusIs,
@@ -59,8 +61,6 @@ from corfu.messages import (
     Transferring,
     Trim,
     UnitView,
-    WaysAre,
-    WritesTook,
     members_of,
 )
 from corfu.ports import DiskOperation, Effect
@@ -195,8 +195,8 @@ class ReplicaCore:
     def _table(self) -> dict[type[Message], Handler]:
         return {
             GetToken: self._on_get_token,
-            Carry: self._on_get_token,
-            GetWays: self._on_get_ways,
+            RelayAppend: self._on_get_token,
+            GetFeatures: self._on_get_ways,
             GetTail: self._on_get_tail,
             **dict.fromkeys(get_args(_Lookup), self._look_up),
             GetHoles: self._on_get_holes,
@@ -204,7 +204,7 @@ class ReplicaCore:
             Register: self._on_register,
             Moved: self._on_moved,
             Trim: self._on_trim,
-            WritesTook: self._on_writes_took,
+            ReportLatency: self._on_writes_took,
             SetGoal: self._on_set_goal,
             Probed: self._on_probed,
             **dict.fromkeys(members_of(PaxosMessage), self._on_paxos),
@@ -536,11 +536,11 @@ class ReplicaCore:
 
     # What clients, units and tools ask.
 
-    def _on_get_ways(self, message: GetWays, sender: Address, _now: float) -> None:
-        ways = 0 if self._carrying is None else WAY_CARRIES
-        self._out.send(sender, WaysAre(message.request, ways), ordered=False)
+    def _on_get_ways(self, message: GetFeatures, sender: Address, _now: float) -> None:
+        ways = 0 if self._carrying is None else FEATURE_RELAY
+        self._out.send(sender, FeaturesAre(message.request, ways), ordered=False)
 
-    def _on_get_token(self, message: GetToken | Carry, sender: Address, now: float) -> None:
+    def _on_get_token(self, message: GetToken | RelayAppend, sender: Address, now: float) -> None:
         desk = self._desk
         if desk is None:
             self._seek_leader(message, sender, now)
@@ -643,7 +643,7 @@ class ReplicaCore:
         if known is not None and known.address != message.member.address:
             self._out.notify(MemberElsewhere(message.member))
 
-    def _on_writes_took(self, message: WritesTook, _sender: Address, now: float) -> None:
+    def _on_writes_took(self, message: ReportLatency, _sender: Address, now: float) -> None:
         self._medians.add(message.write_p50_us, now)
 
     def _on_trim(self, message: Trim, sender: Address, _now: float) -> None:
@@ -700,7 +700,7 @@ class ReplicaCore:
         return None
 
     def _seek_leader(
-        self, message: GetToken | Carry | GetTail, sender: Address, now: float
+        self, message: GetToken | RelayAppend | GetTail, sender: Address, now: float
     ) -> None:
         """Tell who leads, or a little later if nobody does just now."""
         if not self._group.lacks_leader(now) or not self._seekers.add(message, sender, now):

@@ -20,11 +20,11 @@ from corfu.messages import (
     GROUP_SLOTS,
     GROUP_STREAMS_MAX,
     GROUPS_MAX,
-    NOBODY,
-    RUNS_MAX,
+    NO_MEMBER,
+    SLOT_RANGES_MAX,
     GroupId,
     MemberId,
-    SlotRun,
+    RangeCursor,
     name_problem,
 )
 from corfu.types import OFFSET_MAX, Ballot, Position, ReplicaId, StreamId
@@ -43,7 +43,7 @@ _RUN_COUNT, _FENCE_FLOOR, _ROUND, _REPLICA = b"runs", b"fence", b"round", b"repl
 NO_GROUP = "the group has been removed"
 OLD_FENCE = "the group's slots have changed hands meanwhile: try again"
 HAS_MEMBERS = "the group has members: stop them first"
-TOO_MANY_RUNS = str(LimitError("runs", RUNS_MAX))
+TOO_MANY_RUNS = str(LimitError("runs", SLOT_RANGES_MAX))
 TOO_MANY_GROUPS = str(LimitError("groups", GROUPS_MAX))
 MALFORMED = "no group has such slots, streams or cursors"
 
@@ -57,12 +57,12 @@ class OwnedRun(NamedTuple):
     fence: int
     cursor: Position
 
-    def told(self) -> SlotRun:
+    def told(self) -> RangeCursor:
         """Return it as messages have it."""
-        return SlotRun(self.first, self.end, self.fence, self.cursor)
+        return RangeCursor(self.first, self.end, self.fence, self.cursor)
 
 
-def are_sound(runs: Iterable[SlotRun]) -> bool:
+def are_sound(runs: Iterable[RangeCursor]) -> bool:
     """Tell if runs ascend without overlap, within the slots, with cursors that can be stored."""
     reached = 0
     for first, end, _, (offset, index) in runs:
@@ -92,7 +92,7 @@ def _key(group: GroupId) -> bytes:
 
 def room_for_runs(directory: Directory) -> int:
     """Return how many more runs there may be; hand-overs, never refused, can bring it below 0."""
-    return RUNS_MAX - directory.number(Kind.OWN, _RUN_COUNT)
+    return SLOT_RANGES_MAX - directory.number(Kind.OWN, _RUN_COUNT)
 
 
 def _count_runs(directory: Directory, more: int) -> None:
@@ -193,23 +193,23 @@ class Statement(Struct, frozen=True):
 
     @classmethod
     def of(
-        cls, group: GroupId, member: MemberId, heir: MemberId | None, runs: Iterable[SlotRun]
+        cls, group: GroupId, member: MemberId, heir: MemberId | None, runs: Iterable[RangeCursor]
     ) -> Statement:
         """Make one of sound runs."""
         packed = [STATED.pack(first, end, fence, *cursor) for first, end, fence, cursor in runs]
         return cls(group, member, heir, b"".join(packed))
 
-    def stated(self) -> list[SlotRun]:
+    def stated(self) -> list[RangeCursor]:
         """Return its runs; none if they are not sound."""
         if len(self.runs) % STATED.size:
             return []
         runs = [
-            SlotRun(first, end, fence, Position(offset, index))
+            RangeCursor(first, end, fence, Position(offset, index))
             for first, end, fence, offset, index in STATED.iter_unpack(self.runs)
         ]
         return runs if are_sound(runs) else []
 
-    def holds(self, stated: SlotRun, run: OwnedRun) -> bool:
+    def holds(self, stated: RangeCursor, run: OwnedRun) -> bool:
         """Tell if what is stated of a run counts (rule `fence-decides`).
 
         A group's fences come from one counter, and an answer tells a member all its runs. So who
@@ -222,7 +222,7 @@ class Statement(Struct, frozen=True):
         """Change the slots for which it holds."""
         highest = table.fence
 
-        def changed(stated: SlotRun, run: OwnedRun) -> OwnedRun:
+        def changed(stated: RangeCursor, run: OwnedRun) -> OwnedRun:
             if not self.holds(stated, run):
                 return run
             cursor = max(run.cursor, stated.cursor)
@@ -282,7 +282,7 @@ class CreateGroup(DirectoryCommand, frozen=True):
         if find_group(directory, self.name) is not None:
             return None
         fit = 0 < len(self.streams) <= GROUP_STREAMS_MAX and max(self.streams) < _U32_END
-        if not (fit and are_sound([SlotRun(0, GROUP_SLOTS, 0, self.start)])):
+        if not (fit and are_sound([RangeCursor(0, GROUP_SLOTS, 0, self.start)])):
             return MALFORMED
         if refusal := name_problem(self.name, "group") or directory.full(Kind.GROUP):
             return refusal
@@ -300,14 +300,14 @@ def add_group(
     directory.put(Kind.GROUP, name.encode(), struct.pack(f"<{1 + len(streams)}I", group, *streams))
     # Above those of all removed groups: a sink may still know the fences of one of this name.
     fence = directory.number(Kind.OWN, _FENCE_FLOOR)
-    RunTable(fence, 0, [OwnedRun(0, GROUP_SLOTS, NOBODY, fence, start)]).store(directory, group)
+    RunTable(fence, 0, [OwnedRun(0, GROUP_SLOTS, NO_MEMBER, fence, start)]).store(directory, group)
 
 
 class ResetRuns(DirectoryCommand, frozen=True):
     """What `ResetGroup` asks for: the one command by which a cursor can fall."""
 
     group: GroupId
-    to: SlotRun
+    to: RangeCursor
     forward_only: bool
     nonce: int
 
@@ -349,7 +349,7 @@ class DeleteGroup(DirectoryCommand, frozen=True):
         found, table = find_group(directory, self.name), RunTable.load(directory, self.group)
         if found is None or table is None or found[0] != self.group:
             return None
-        if any(run.member != NOBODY for run in table.runs):
+        if any(run.member != NO_MEMBER for run in table.runs):
             return HAS_MEMBERS
         floor = max(table.fence, directory.number(Kind.OWN, _FENCE_FLOOR))
         directory.put_number(Kind.OWN, _FENCE_FLOOR, floor)

@@ -17,19 +17,19 @@ from corfu.errors import LimitError
 from corfu.messages import (
     GATEWAYS_GROUP,
     GROUP_SLOTS,
-    IN_HAND_MAX,
+    IN_PROGRESS_MAX,
     MEMBER_LABEL_MAX,
-    NOBODY,
-    RUNS_MAX,
+    NO_MEMBER,
+    SLOT_RANGES_MAX,
+    GroupHeartbeat,
+    GroupHeartbeatReply,
+    GroupHeartbeatWanted,
     GroupId,
     GroupRefusal,
     GroupRefused,
     MemberId,
-    SlotRun,
-    Stretch,
-    Word,
-    WordHeard,
-    WordWanted,
+    RangeCursor,
+    SlotRange,
 )
 from corfu.timers import Timer
 from corfu.types import Address
@@ -71,13 +71,13 @@ _GATEWAY_WORD_SHARE = 0.2
 _MANY_MEMBERS = 250
 """With more members than this, in all groups, the time between words grows with their number."""
 
-_MEMBERS_KEPT_MAX = 2 * RUNS_MAX
+_MEMBERS_KEPT_MAX = 2 * SLOT_RANGES_MAX
 _CALLS, _CALL_AGAIN_S = 5, 0.02
 """A member for which there is news is called so many times, so far apart."""
 
 _FULL_S = 0.01
 
-NO_SLOTS = Stretch(0, 0)
+NO_SLOTS = SlotRange(0, 0)
 
 
 class Stretches:
@@ -85,11 +85,11 @@ class Stretches:
 
     def __init__(self, runs: Iterable[OwnedRun]) -> None:
         """Give each owner the longest stretch that it has, and what lies between to neighbours."""
-        longest: dict[MemberId, Stretch] = {}
+        longest: dict[MemberId, SlotRange] = {}
         for member, neighbours in groupby(runs, lambda run: run.member):
             own, known = list(neighbours), longest.get(member, NO_SLOTS)
-            if member != NOBODY and own[-1].end - own[0].first > known.end - known.first:
-                longest[member] = Stretch(own[0].first, own[-1].end)
+            if member != NO_MEMBER and own[-1].end - own[0].first > known.end - known.first:
+                longest[member] = SlotRange(own[0].first, own[-1].end)
         self._of = longest
         self._order = sorted(longest, key=longest.__getitem__)
         self._close_gaps()
@@ -97,19 +97,19 @@ class Stretches:
     def __len__(self) -> int:
         return len(self._order)
 
-    def of(self, member: MemberId) -> Stretch:
+    def of(self, member: MemberId) -> SlotRange:
         """Return a member's stretch."""
         return self._of.get(member, NO_SLOTS)
 
     def join(self, member: MemberId) -> MemberId:
         """Give a new member half of the largest stretch; returns whose that was."""
         if not self._order:
-            self._order, self._of = [member], {member: Stretch(0, GROUP_SLOTS)}
-            return NOBODY
+            self._order, self._of = [member], {member: SlotRange(0, GROUP_SLOTS)}
+            return NO_MEMBER
         giver = max(self._order, key=lambda each: self._of[each].end - self._of[each].first)
         first, end = self._of[giver]
         middle = (first + end) // 2
-        self._of[giver], self._of[member] = Stretch(first, middle), Stretch(middle, end)
+        self._of[giver], self._of[member] = SlotRange(first, middle), SlotRange(middle, end)
         self._order.insert(self._order.index(giver) + 1, member)
         return giver
 
@@ -119,10 +119,10 @@ class Stretches:
             self._order.remove(member)
             self._close_gaps()
 
-    def heirs(self, run: SlotRun) -> Iterator[tuple[MemberId, SlotRun]]:
+    def heirs(self, run: RangeCursor) -> Iterator[tuple[MemberId, RangeCursor]]:
         """Cut a run where stretches end; yields each piece with who is meant to own it."""
         if not self._order:
-            yield NOBODY, run
+            yield NO_MEMBER, run
             return
         first = run.first
         while first < run.end:
@@ -141,7 +141,7 @@ class Stretches:
             (first, gap), (gap_end, end) = of[left], of[right]
             if gap < gap_end:
                 border = min(max((first + end) // 2, gap), gap_end)
-                of[left], of[right] = Stretch(first, border), Stretch(border, end)
+                of[left], of[right] = SlotRange(first, border), SlotRange(border, end)
 
 
 class LiveGroup:
@@ -159,7 +159,7 @@ class LiveGroup:
         """Follow the group's row in the directory."""
         if row is not self._row:
             self._row, self.table = row, RunTable.unpack(row)
-            self.owned: dict[MemberId, list[SlotRun]] = {}
+            self.owned: dict[MemberId, list[RangeCursor]] = {}
             for run in self.table.runs:
                 self.owned.setdefault(run.member, []).append(run.told())
 
@@ -172,7 +172,7 @@ class LiveMember:
         self.id = id_
         self.heard_s = 0.0
         """By the leader's `awake_s`: an owner counts as heard at the start of the term."""
-        self.last: tuple[Word, Address] | None = None
+        self.last: tuple[GroupHeartbeat, Address] | None = None
         self.waits = False
         """Its last word is to be answered."""
         self.was_answered = False
@@ -187,8 +187,8 @@ class _Draft:
         self._room = COMMAND_BYTES_MAX - _HEAD_BYTES
 
     def add(
-        self, group: LiveGroup, member: MemberId, heir: MemberId | None, runs: Sequence[SlotRun]
-    ) -> Sequence[SlotRun]:
+        self, group: LiveGroup, member: MemberId, heir: MemberId | None, runs: Sequence[RangeCursor]
+    ) -> Sequence[RangeCursor]:
         """Take runs; returns those for which there is no room."""
         count = min(len(runs), max(0, self._room - _HEAD_BYTES) // STATED.size)
         if count:
@@ -197,10 +197,10 @@ class _Draft:
         return runs[count:]
 
     def hand_over(
-        self, group: LiveGroup, member: MemberId, runs: Iterable[SlotRun]
-    ) -> list[SlotRun]:
+        self, group: LiveGroup, member: MemberId, runs: Iterable[RangeCursor]
+    ) -> list[RangeCursor]:
         """Take runs that go to those who are meant to own them; returns as `add` does."""
-        by_heir: dict[MemberId, list[SlotRun]] = {}
+        by_heir: dict[MemberId, list[RangeCursor]] = {}
         for run in runs:
             for heir, piece in group.stretches.heirs(run):
                 by_heir.setdefault(heir, []).append(piece)
@@ -230,10 +230,10 @@ class Sharing:
         self._calls: dict[LiveMember, int] = {}
         self._call_at = now
         # What is to be replicated, oldest first. A newer word replaces what the last one said.
-        self._cursors: OrderedDict[LiveMember, Sequence[SlotRun]] = OrderedDict()
-        self._cut: tuple[LiveMember, Sequence[SlotRun]] | None = None
+        self._cursors: OrderedDict[LiveMember, Sequence[RangeCursor]] = OrderedDict()
+        self._cut: tuple[LiveMember, Sequence[RangeCursor]] | None = None
         """The rest of a word that a command had no room for: not replaced, or it might never go."""
-        self._let_go: dict[LiveMember, Sequence[SlotRun]] = {}
+        self._let_go: dict[LiveMember, Sequence[RangeCursor]] = {}
         self._unsettled: dict[GroupId, None] = {}
         """Groups that may have runs without a living owner."""
         self._cursors_at = now
@@ -317,7 +317,7 @@ class Sharing:
 
     # Words.
 
-    def hear(self, word: Word, sender: Address) -> tuple[GroupRefusal, str] | None:
+    def hear(self, word: GroupHeartbeat, sender: Address) -> tuple[GroupRefusal, str] | None:
         """Take a word, and answer it in time; or return why it is refused."""
         group = self.group(word.group)
         # The role that a word takes goes by its name.
@@ -345,7 +345,7 @@ class Sharing:
         self._arm()
         return None
 
-    def _no_room(self, group: LiveGroup, word: Word) -> tuple[GroupRefusal, str] | None:
+    def _no_room(self, group: LiveGroup, word: GroupHeartbeat) -> tuple[GroupRefusal, str] | None:
         if len(self._by_silence) >= _MEMBERS_KEPT_MAX:
             return GroupRefusal.TOO_MANY_MEMBERS, str(LimitError("members", _MEMBERS_KEPT_MAX))
         if word.leaving:
@@ -357,7 +357,7 @@ class Sharing:
             return GroupRefusal.TOO_MANY_RUNS, TOO_MANY_RUNS
         return None
 
-    def _admit(self, group: LiveGroup, word: Word) -> LiveMember:
+    def _admit(self, group: LiveGroup, word: GroupHeartbeat) -> LiveMember:
         member = group.members[word.member] = LiveMember(group, word.member)
         self._by_silence[member] = None
         if not word.leaving:
@@ -365,7 +365,7 @@ class Sharing:
             self._unsettled[group.id] = None
         return member
 
-    def _note(self, member: LiveMember, word: Word) -> None:
+    def _note(self, member: LiveMember, word: GroupHeartbeat) -> None:
         """Take what a new word says."""
         group = member.group
         member.waits = member.was_answered = False
@@ -374,12 +374,12 @@ class Sharing:
         if word.leaving:
             group.stretches.leave(member.id)
         stored = set(group.owned.get(member.id, ()))
-        if stored and word.let_go:
-            self._let_go[member] = word.let_go
+        if stored and word.released:
+            self._let_go[member] = word.released
         if stored and (moved := [run for run in word.cursors if run not in stored]):
             self._cursors[member] = moved
 
-    def _on_round(self, member: LiveMember, word: Word, *, leads: bool) -> None:
+    def _on_round(self, member: LiveMember, word: GroupHeartbeat, *, leads: bool) -> None:
         if member.last is None or member.last[0].number != word.number:
             return
         if leads:
@@ -405,13 +405,13 @@ class Sharing:
         share = _WORD_SHARE * max(1.0, len(self._by_silence) / _MANY_MEMBERS)
         if group.of_gateways:
             share = _GATEWAY_WORD_SHARE
-        heard = WordHeard(
+        heard = GroupHeartbeatReply(
             word.request,
             word.number,
             tuple(group.owned.get(member.id, ())),
             group.stretches.of(member.id),
             lease_ms=round(dead_ms * _LEASE_SHARE),
-            next_word_ms=round(dead_ms * min(share, _WORD_SHARE_MAX)),
+            next_heartbeat_ms=round(dead_ms * min(share, _WORD_SHARE_MAX)),
         )
         self._desk.send(sender, heard)
 
@@ -424,7 +424,7 @@ class Sharing:
         if member is None or member.last is None or not member.was_answered:
             return
         word, sender = member.last
-        self._desk.send(sender, WordWanted(word.request))
+        self._desk.send(sender, GroupHeartbeatWanted(word.request))
         if times > 1:
             if not self._calls:
                 self._call_at = self.now + _CALL_AGAIN_S
@@ -468,7 +468,7 @@ class Sharing:
         for id_ in list(self._unsettled):
             if (group := self.group(id_)) is not None:
                 for owner, runs in group.owned.items():
-                    stays = owner in group.members or (owner == NOBODY and not group.stretches)
+                    stays = owner in group.members or (owner == NO_MEMBER and not group.stretches)
                     if not stays and draft.hand_over(group, owner, runs):
                         return
             del self._unsettled[id_]
@@ -502,10 +502,12 @@ class Sharing:
         self._arm()
 
 
-def _removed(word: Word) -> tuple[GroupRefusal, str]:
+def _removed(word: GroupHeartbeat) -> tuple[GroupRefusal, str]:
     return GroupRefusal.NO_GROUP, f"group {word.name!r} has been removed"
 
 
-def _is_sound(word: Word) -> bool:
-    fits = len(word.label) <= MEMBER_LABEL_MAX and len(word.in_hand) <= IN_HAND_MAX
-    return fits and word.member != NOBODY and are_sound(word.cursors) and are_sound(word.let_go)
+def _is_sound(word: GroupHeartbeat) -> bool:
+    fits = len(word.label) <= MEMBER_LABEL_MAX and len(word.in_progress) <= IN_PROGRESS_MAX
+    return (
+        fits and word.member != NO_MEMBER and are_sound(word.cursors) and are_sound(word.released)
+    )

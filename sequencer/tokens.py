@@ -17,15 +17,15 @@ from msgspec import Struct, field
 from corfu.config import WINDOW_OFFSETS_MAX
 from corfu.layout import Layout
 from corfu.messages import (
-    CARRY_REACH,
-    Carried,
-    Carry,
+    RELAY_OFFSETS_MAX,
     Deliver,
     GetTail,
     GetToken,
     Grant,
     Rejected,
     Rejection,
+    RelayAppend,
+    Relayed,
 )
 from corfu.types import Address, Epoch, Incarnation, Offset, RequestId
 
@@ -311,7 +311,7 @@ class Answer(Struct, frozen=True):
     """A reply that is due, and to whom."""
 
     to: Address
-    message: Grant | Rejected | Carried | Deliver
+    message: Grant | Rejected | Relayed | Deliver
 
 
 class TokenDesk:
@@ -551,7 +551,7 @@ SEEK_S = 0.25
 class Seeker(Struct, frozen=True):
     """A question for the leader, and who asked it."""
 
-    message: GetToken | Carry | GetTail
+    message: GetToken | RelayAppend | GetTail
     sender: Address
     until: float
 
@@ -568,7 +568,7 @@ class Seekers:
         """When the first one is to be told that there is none; None: nobody waits."""
         return next((seeker.until for seeker in self._waiting.values()), None)
 
-    def add(self, message: GetToken | Carry | GetTail, sender: Address, now: float) -> bool:
+    def add(self, message: GetToken | RelayAppend | GetTail, sender: Address, now: float) -> bool:
         """Let somebody wait; False: too many do."""
         if message.request in self._waiting:
             return True
@@ -592,7 +592,7 @@ class Seekers:
 #
 # Rule `carried-once`: an entry leaves with the first answer to its question, or never. So what was
 # answered is kept for each client as long as the epoch lasts; who finds no room any more is only
-# granted tokens. A client uses the id of a `Carry` for nothing else.
+# granted tokens. A client uses the id of a `RelayAppend` for nothing else.
 
 _CLIENTS_MAX = 1 << 16
 
@@ -663,7 +663,9 @@ class CarryDesk:
         ]
         desk.grants.carry(carries, chains)
 
-    def ask(self, message: Carry, sender: Address, now: float, *, paused: bool) -> list[Answer]:
+    def ask(
+        self, message: RelayAppend, sender: Address, now: float, *, paused: bool
+    ) -> list[Answer]:
         """Take a request; return what is to be sent, perhaps nothing yet.
 
         Args:
@@ -679,7 +681,7 @@ class CarryDesk:
             return []
         is_first = last is None or request.sequence > last[0]
         if last is not None and not is_first and last[1] is not None:
-            return [Answer(sender, Carried(request, self._desk.epoch, *last[1]))]
+            return [Answer(sender, Relayed(request, self._desk.epoch, *last[1]))]
         may_carry = is_first and carries.has_room(request.client)
         if may_carry:
             # From now on it leaves with this very answer, or never.
@@ -692,7 +694,7 @@ class CarryDesk:
             return answers
         chain = self._layout.chain_of(grant.offset)
         if not (
-            message.offset <= grant.offset < message.offset + CARRY_REACH
+            message.offset <= grant.offset < message.offset + RELAY_OFFSETS_MAX
             and (1 + len(chain)) * _ANSWER_BYTES <= 3 * (_ASKED_BYTES + len(message.entry))
             and carries.has_time(len(chain) * len(message.entry), now)
         ):
@@ -711,5 +713,5 @@ class CarryDesk:
         # The entry first: what the client waits for longest is the answer of the last unit.
         return [
             *(Answer(unit.address, entry) for unit in chain),
-            Answer(sender, Carried(request, grant.epoch, *carried)),
+            Answer(sender, Relayed(request, grant.epoch, *carried)),
         ]

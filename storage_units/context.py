@@ -18,6 +18,7 @@ from corfu.messages import (
     Copy,
     Durable,
     Entries,
+    FanOutWrite,
     Fill,
     FillList,
     Forward,
@@ -25,7 +26,6 @@ from corfu.messages import (
     Read,
     Reason,
     Refused,
-    Spread,
     Write,
     WrongEpoch,
 )
@@ -38,7 +38,7 @@ from .settings import UnitSettings
 from .standing import RecordKind, Standing, frozen_record
 from .store import Store
 
-DataRequest = Write | Spread | Offer | Forward | Fill | FillList | Read | Copy | Durable
+DataRequest = Write | FanOutWrite | Offer | Forward | Fill | FillList | Read | Copy | Durable
 
 
 class UnitContext(Struct):
@@ -87,7 +87,7 @@ class UnitContext(Struct):
         return Reason.REBUILDING if old else Reason.WRONG_UNIT
 
     def already(
-        self, message: Write | Spread | Forward, to: Address, entry_id: EntryId, state: State
+        self, message: Write | FanOutWrite | Forward, to: Address, entry_id: EntryId, state: State
     ) -> list[Effect]:
         """Return what the offset holds instead.
 

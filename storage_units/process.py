@@ -16,7 +16,7 @@ from corfu.errors import CorruptionError, UsageError
 from corfu.journal.format import JournalError
 from corfu.keys import ClusterKey
 from corfu.layout import Layout, Unit
-from corfu.messages import GetKeyUses, Register, Registered, Rejected, TakeRules
+from corfu.messages import GetKeyUses, Register, Registered, Rejected, SetKeyRules
 from corfu.ports import (
     Allocate,
     Datagrams,
@@ -524,7 +524,7 @@ class UnitProcess:
         if self._driver.guard is not None:
             self._driver.guard.set_address(self._settings.advertise or self._datagrams.address)
 
-    def _told(self, asked: tuple[TakeRules | GetKeyUses, Address]) -> None:
+    def _told(self, asked: tuple[SetKeyRules | GetKeyUses, Address]) -> None:
         waited = not self.keeper.is_current
         self.keeper.take(*asked)
         if waited and self.keeper.is_current:

@@ -14,19 +14,21 @@ from typing import TYPE_CHECKING, Any
 from corfu.journal.format import journal_name
 from corfu.journal.planner import Journal
 from corfu.messages import (
-    WAY_FILTERS,
-    WAY_HEADS,
-    WAY_OFFERS,
+    FEATURE_FAN_OUT,
+    FEATURE_FILTERS,
+    FEATURE_HEADS,
     Copy,
     Deliver,
     Durable,
     Entries,
+    FanOutWrite,
+    FeaturesAre,
     Fill,
     Filled,
     FillList,
     Forward,
+    GetFeatures,
     GetKeyUses,
-    GetWays,
     Inspect,
     Install,
     Measure,
@@ -44,10 +46,8 @@ from corfu.messages import (
     Resolve,
     Scrub,
     Seal,
-    Spread,
-    TakeRules,
+    SetKeyRules,
     TrimTo,
-    WaysAre,
     Write,
     WrongEpoch,
 )
@@ -207,7 +207,7 @@ class StorageUnit:
 
     def wait_for_rules(self, *, waits: bool) -> None:
         """Take only what a leader begins an epoch with, or all again: rule `rules-come-first`."""
-        first = (Probe, Seal, Ping, Pong, TakeRules, GetKeyUses)
+        first = (Probe, Seal, Ping, Pong, SetKeyRules, GetKeyUses)
         self._takers = {
             kind: take for kind, take in self._table().items() if not waits or kind in first
         }
@@ -333,10 +333,10 @@ class StorageUnit:
         ordered = (Seal, Install, TrimTo, Probe, Resolve, Rebuild, Scrub)
         answers = (Filled, NotWritten, Refused, WrongEpoch)
         offers: dict[type[Message], Take] = {
-            Spread: self._writes.write,
+            FanOutWrite: self._writes.write,
             Offer: self._writes.offer,
             Deliver: lambda message, _sender, now: self._writes.deliver(message, now),
-            GetWays: self._tell_ways,
+            GetFeatures: self._tell_ways,
         }
         return {
             **(offers if self._context.settings.offers else {}),
@@ -348,7 +348,7 @@ class StorageUnit:
             Fill: self._fills.fill,
             Measure: self._measure,
             **dict.fromkeys(
-                (TakeRules, GetKeyUses), lambda message, sender, _now: [Tell((message, sender))]
+                (SetKeyRules, GetKeyUses), lambda message, sender, _now: [Tell((message, sender))]
             ),
             FillList: self._fills.fill_list,
             Copy: self._reads.copy,
@@ -368,9 +368,9 @@ class StorageUnit:
         offsets = range(min(first, message.end), message.end, message.chains)
         return [Send(sender, Measured(message.request, least_bytes(self._store.index, offsets)))]
 
-    def _tell_ways(self, message: GetWays, sender: Address, _now: float) -> list[Effect]:
-        ways = WAY_OFFERS | WAY_FILTERS | WAY_HEADS
-        return [Send(sender, WaysAre(message.request, ways), ordered=False)]
+    def _tell_ways(self, message: GetFeatures, sender: Address, _now: float) -> list[Effect]:
+        ways = FEATURE_FAN_OUT | FEATURE_FILTERS | FEATURE_HEADS
+        return [Send(sender, FeaturesAre(message.request, ways), ordered=False)]
 
     def _ping(self, message: Ping, sender: Address, _now: float) -> list[Effect]:
         return [Send(sender, Pong(message.request, self._store.standing.unit), ordered=False)]

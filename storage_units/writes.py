@@ -10,7 +10,17 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from corfu.config import ENTRY_BYTES_MAX, NOTICE_ENTRIES_MAX
-from corfu.messages import Deliver, Durable, Forward, Offer, Reason, Spread, Stored, Write, Written
+from corfu.messages import (
+    Deliver,
+    Durable,
+    FanOutWrite,
+    Forward,
+    Offer,
+    Reason,
+    Stored,
+    Write,
+    Written,
+)
 from corfu.ports import Effect, Send
 from corfu.types import JUNK_ID, OFFSET_MAX, Address, EntryId, Epoch, Offset, State
 
@@ -27,12 +37,12 @@ class Writes:
         self._context = context
         self._notices = notices
 
-    def write(self, message: Write | Spread, sender: Address, now: float) -> list[Effect]:
+    def write(self, message: Write | FanOutWrite, sender: Address, now: float) -> list[Effect]:
         """Handle a Write or a Spread: the head decides."""
         seat = self._admit(message, sender)
         return self._write_at(message, seat, sender, now) if isinstance(seat, Seat) else seat
 
-    def _admit(self, message: Write | Spread | Offer, sender: Address) -> Seat | list[Effect]:
+    def _admit(self, message: Write | FanOutWrite | Offer, sender: Address) -> Seat | list[Effect]:
         """Return the seat for what a client sends, or the refusal."""
         context = self._context
         refused = context.not_served(message, sender)
@@ -58,7 +68,7 @@ class Writes:
         return seat
 
     def _write_at(
-        self, message: Write | Spread, seat: Seat, sender: Address, now: float
+        self, message: Write | FanOutWrite, seat: Seat, sender: Address, now: float
     ) -> list[Effect]:
         context, offset = self._context, message.offset
         store = context.store
@@ -69,7 +79,7 @@ class Writes:
                     return context.refuse(message, reason, sender)
                 digest = entry_digest(message.entry)
                 store.put_data(offset, message.epoch, message.entry_id, digest, message.entry)
-                if isinstance(message, Spread):
+                if isinstance(message, FanOutWrite):
                     return self._pass_word_on(message, seat, sender)
                 return self._pass_fresh(message, seat, sender)
             case State.DATA:
@@ -86,7 +96,7 @@ class Writes:
                     return context.refuse(message, Reason.CONFLICT, sender)
                 # The same entry again is a retransmission: what was lost on the way down is sent
                 # again. If the record still waits for its fsync, so does this (ordered).
-                if isinstance(message, Spread):
+                if isinstance(message, FanOutWrite):
                     return self._pass_word_on(message, seat, sender)
                 return _pass_on(message, seat, sender)
             case State.JUNK | State.TRIMMED | State.LOST as state:
@@ -132,7 +142,7 @@ class Writes:
         """Handle an entry that the leader sends in its client's name, as if that had sent it."""
         seat = self._context.standing.seat_of(message.offset)
         is_head = seat is None or seat.previous is None
-        sent = (Spread if is_head else Offer)(
+        sent = (FanOutWrite if is_head else Offer)(
             message.request,
             message.epoch,
             message.offset,
@@ -140,7 +150,7 @@ class Writes:
             message.window_end,
             message.entry,
         )
-        if isinstance(sent, Spread):
+        if isinstance(sent, FanOutWrite):
             return self.write(sent, message.client, now)
         return self.offer(sent, message.client, now)
 
@@ -157,7 +167,9 @@ class Writes:
         store.put_tentative(offset, message.epoch, name, message.entry, confirm_to, offered=True)
         return [_stored(message, seat, client)]
 
-    def _pass_word_on(self, message: Spread | Offer, seat: Seat, client: Address) -> list[Effect]:
+    def _pass_word_on(
+        self, message: FanOutWrite | Offer, seat: Seat, client: Address
+    ) -> list[Effect]:
         """Say that an entry held here is durable: to its client, and to the next unit.
 
         That one has the entry from the client. Ordered, as in `_pass_on`.
@@ -295,7 +307,7 @@ class Writes:
         return None
 
     def _load_first(
-        self, message: Write | Spread | Offer | Forward, sender: Address, now: float
+        self, message: Write | FanOutWrite | Offer | Forward, sender: Address, now: float
     ) -> list[Effect]:
         """Read the name of the old entry at the message's offset, then handle it anew.
 
@@ -326,7 +338,7 @@ def _same(name: EntryName, message: Forward | Offer) -> bool:
     return name.entry_id == message.entry_id and name.digest == entry_digest(message.entry)
 
 
-def _stored(message: Spread | Offer, seat: Seat, client: Address) -> Send:
+def _stored(message: FanOutWrite | Offer, seat: Seat, client: Address) -> Send:
     """Tell a client that its entry is here.
 
     Rule `stored-is-durable`: ordered, so it leaves when exactly this entry is durable here.
@@ -401,7 +413,7 @@ class Notices:
         )
         self.confirmations.put(commit, confirmation)
 
-    def of_one(self, message: Spread | Offer, to: Address) -> Send:
+    def of_one(self, message: FanOutWrite | Offer, to: Address) -> Send:
         """Return the notice of an entry that its client sends to all units.
 
         Ordered: it leaves when the entry is durable here, whether it came just now or before.

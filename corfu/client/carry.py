@@ -20,16 +20,16 @@ from corfu.client.settle import TokenFetcher, Trouble, Ways, describe, held_in
 from corfu.errors import AppendUnknownError, UnavailableError
 from corfu.layout import Layout, Unit
 from corfu.messages import (
-    CARRY_REACH,
+    RELAY_OFFSETS_MAX,
     AlreadyWritten,
-    Carried,
-    Carry,
     Fill,
     Filled,
     Grant,
     Message,
     Refused,
     Rejected,
+    RelayAppend,
+    Relayed,
     Stored,
     WrongEpoch,
 )
@@ -42,7 +42,7 @@ leader does, as behind some firewalls, and cannot answer it."""
 
 
 class _Answers:
-    """What came back of one `Carry`, from the leader and from the units."""
+    """What came back of one `RelayAppend`, from the leader and from the units."""
 
     def __init__(self, entry: OutgoingEntry, layout: Layout, now: Callable[[], float]) -> None:
         self._entry = entry
@@ -76,8 +76,8 @@ class _Answers:
         """Take an answer; tell whether no other one is to be waited for."""
         epoch = self._layout.epoch
         match message:
-            case Grant() | Carried() if message.epoch == epoch:
-                self.sent = isinstance(message, Carried)
+            case Grant() | Relayed() if message.epoch == epoch:
+                self.sent = isinstance(message, Relayed)
                 self.times = message.write_p99_us, message.lost_permille
                 self.heard_at = self._now()
                 self.name(message.offset, message.window_end)
@@ -204,7 +204,9 @@ class Carrier:
             self._varies_s += (abs(late_s - self._late_s) - self._varies_s) / 4
             self._late_s += (late_s - self._late_s) / 8
 
-    async def _find_out(self, entry: OutgoingEntry, message: Carry, answers: _Answers) -> None:
+    async def _find_out(
+        self, entry: OutgoingEntry, message: RelayAppend, answers: _Answers
+    ) -> None:
         """Ask until somebody names the token, or look for the entry once its epoch is over.
 
         Rule `ungranted-is-unsettled`: its leader may have sent it on, and died.
@@ -236,11 +238,13 @@ class Carrier:
             f"time ran out while the leader may have written the entry: {entry.trouble}"
         )
 
-    async def _look_for(self, entry: OutgoingEntry, message: Carry) -> Offset | Trouble | None:
+    async def _look_for(
+        self, entry: OutgoingEntry, message: RelayAppend
+    ) -> Offset | Trouble | None:
         """Fill all that an entry may have been for; return where it may stand; None: nowhere."""
         cluster, layout = self._cluster, self._cluster.layout
         budget_s = cluster.settings.unit_budget_s
-        end = Offset(min(message.offset + CARRY_REACH, layout.first_offset))
+        end = Offset(min(message.offset + RELAY_OFFSETS_MAX, layout.first_offset))
         for start, stop, head in _runs(layout, message.offset, end):
             if head is None:
                 # What stood there is lost.

@@ -27,9 +27,9 @@ from corfu.messages import (
     Message,
     NotLeader,
     Rejected,
+    ReportLatency,
     StatusIs,
     TailIs,
-    WritesTook,
 )
 from corfu.ports import Clock, DeniedError, Network, OtherClusterError, UnansweredError
 from corfu.runtime.program import LOG, lasting_task
@@ -497,7 +497,7 @@ class Cluster:
         self.lost_permille = lost_permille
 
     def tell_median(self, usual_s: Callable[[], float]) -> None:
-        """Have the leader told, in some seconds, how long writes take by then: `WritesTook`."""
+        """Have the leader told, in some seconds, how long writes take by then: `ReportLatency`."""
         self.telling = True
         asyncio.get_running_loop().call_later(_TELL_EVERY_S, self._tell_median, usual_s)
 
@@ -505,7 +505,7 @@ class Cluster:
         self.telling = False
         leader = self._leader or self._leader_by_layout()
         if leader is not None and (median_us := int(usual_s() * 1e6)):
-            self.endpoint.send(leader, WritesTook(self.endpoint.new_request(), median_us))
+            self.endpoint.send(leader, ReportLatency(self.endpoint.new_request(), median_us))
 
     def _follow(self, leader: Address | None) -> None:
         if leader != self._leader:

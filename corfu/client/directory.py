@@ -16,10 +16,10 @@ from corfu.errors import (
 )
 from corfu.layout import Replica
 from corfu.messages import (
+    COMMANDS_STREAM,
     DIRECTORY_VERSION,
     GATEWAYS_VERSION,
     NAMES_PER_MESSAGE_MAX,
-    NOTES_STREAM,
     RETENTION_IS_SET,
     SHAPES_PER_COMMAND_MAX,
     STREAMS_MAX,
@@ -211,9 +211,9 @@ class DirectoryClient:
 
     async def has_gateways(self, deadline: float) -> bool:
         """Tell if a gateway has ever run in this cluster."""
-        if NOTES_STREAM not in self.known:
+        if COMMANDS_STREAM not in self.known:
             await self._find((), deadline, "look for gateways", create=False)
-        return NOTES_STREAM in self.known
+        return COMMANDS_STREAM in self.known
 
     async def open_gateways(self, deadline: float) -> None:
         """Make the gateways' stream and group. The first time, every replica must answer."""
@@ -264,7 +264,7 @@ class DirectoryClient:
             UnavailableError: No answer in time. The request may have been carried out.
             UsageError: The leader refuses it.
         """
-        opens_gateways = isinstance(message, ShapeStreams) and NOTES_STREAM not in self.known
+        opens_gateways = isinstance(message, ShapeStreams) and COMMANDS_STREAM not in self.known
         if self.known and not opens_gateways:
             return await self._ask(message, deadline, doing, budget_s)
         versions = Versions(GATEWAYS_VERSION if opens_gateways else DIRECTORY_VERSION)
@@ -364,7 +364,7 @@ class DirectoryClient:
 
     async def _learn(self, streams: Sequence[NamedStream], deadline: float) -> None:
         new = tuple(each.name for each in streams if each.name not in self.known)
-        if new and (NOTES_STREAM in new or NOTES_STREAM in self.known):
+        if new and (COMMANDS_STREAM in new or COMMANDS_STREAM in self.known):
             await self._get_shapes(new, deadline)
         else:
             self._remember(streams)

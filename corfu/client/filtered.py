@@ -22,7 +22,7 @@ from corfu.client.read import Reader, cost_of
 from corfu.config import ENTRY_BYTES_MAX, PART_BYTES_MAX
 from corfu.errors import UnavailableError
 from corfu.filters import Filter
-from corfu.messages import WAY_FILTERS, WAY_HEADS, GetWays, WaysAre
+from corfu.messages import FEATURE_FILTERS, FEATURE_HEADS, FeaturesAre, GetFeatures
 from corfu.ports import UnansweredError
 from corfu.types import OFFSET_MAX, Epoch, Offset, Range, State, UnitId
 
@@ -66,7 +66,7 @@ class FilteredReader:
         if self._room is None or not spans:
             return None
         span = spans[offset % len(spans)]
-        if await self.ways(span) & WAY_HEADS:
+        if await self.ways(span) & FEATURE_HEADS:
             async with self._room:
                 try:
                     if self._bursts.take():
@@ -116,7 +116,7 @@ class FilteredReader:
         ways, now = self._ways.get(span.tail_unit.id), self.cluster.endpoint.now()
         if ways is None or ways.epoch < span.layout.epoch:
             ways = self._ways[span.tail_unit.id] = _Ways(span.layout.epoch)
-        if not ways.offered & WAY_FILTERS and now >= ways.asked_at + _WAYS_AGAIN_S:
+        if not ways.offered & FEATURE_FILTERS and now >= ways.asked_at + _WAYS_AGAIN_S:
             ways.asked_at = now
             self._spawn(self._ask_ways(span, ways))
         if not ways.answered.is_set():
@@ -129,9 +129,9 @@ class FilteredReader:
     async def _ask_ways(self, span: ChainSpan, ways: _Ways) -> None:
         endpoint, budget_s = self.cluster.endpoint, self.cluster.settings.unit_budget_s
         with suppress(UnansweredError):
-            question = GetWays(endpoint.new_request())
+            question = GetFeatures(endpoint.new_request())
             reply = await endpoint.ask(span.tail_unit.address, question, budget_s)
-            ways.offered = reply.ways if isinstance(reply, WaysAre) else 0
+            ways.offered = reply.ways if isinstance(reply, FeaturesAre) else 0
         ways.answered.set()
 
 
@@ -322,8 +322,8 @@ class _Search:
         span, chains, asked = chain.span, self._reader.chains, Range(chain.reached, end)
         bytes_max = min(chain.bytes_max, self._share)
         ways = await self._shared.ways(span)
-        if ways & WAY_FILTERS:
-            only = self._only if ways & WAY_HEADS else self._only._replace(whole=None)
+        if ways & FEATURE_FILTERS:
+            only = self._only if ways & FEATURE_HEADS else self._only._replace(whole=None)
             found, reached = await chains.read_filtered(span, asked, only, bytes_max, wait_s)
         else:
             found, reached = await self._read_plain(

@@ -29,14 +29,15 @@ from corfu.config import BURST_BYTES_MAX
 from corfu.errors import AppendUnknownError, NotAppendedError, UnavailableError
 from corfu.layout import Layout, Unit
 from corfu.messages import (
-    WAY_CARRIES,
-    WAY_OFFERS,
+    FEATURE_FAN_OUT,
+    FEATURE_RELAY,
     AlreadyWritten,
-    Carry,
+    FanOutWrite,
+    FeaturesAre,
     Fill,
     Filled,
+    GetFeatures,
     GetToken,
-    GetWays,
     Grant,
     HeldOffset,
     Message,
@@ -46,9 +47,8 @@ from corfu.messages import (
     Refused,
     Rejected,
     Rejection,
-    Spread,
+    RelayAppend,
     Stored,
-    WaysAre,
     Write,
     Written,
     WrongEpoch,
@@ -160,11 +160,11 @@ class TokenFetcher:
         self.asked.add(asked.request.sequence)
         self._spawn(self._get(takers, asked))
 
-    def carry(self, entry: OutgoingEntry, by: Carriage) -> Carry:
+    def carry(self, entry: OutgoingEntry, by: Carriage) -> RelayAppend:
         """Return the request to carry `entry`; see `answered`."""
         self.asked.add(by.request.sequence)
         reports = (self._oldest(), *self.statistics.take())
-        return Carry(by.request, by.layout.epoch, by.first, *reports, entry.id, entry.body)
+        return RelayAppend(by.request, by.layout.epoch, by.first, *reports, entry.id, entry.body)
 
     def answered(self, request: RequestId) -> None:
         """Note that nobody waits for the answer to a request any more."""
@@ -771,7 +771,7 @@ class Ways:
                 self._spawn(self._ask_unit(layout.unit(id_), layout.epoch))
 
     async def _ask_unit(self, unit: Unit, epoch: Epoch) -> None:
-        trip_s = await self._trip(unit.address, WAY_OFFERS)
+        trip_s = await self._trip(unit.address, FEATURE_FAN_OUT)
         if trip_s is None or epoch != self._epoch:
             return
         if unit.id not in self._trips or trip_s <= self._least_s:
@@ -780,7 +780,7 @@ class Ways:
             self._learnt()
 
     async def _ask_leader(self, leader: Address, epoch: Epoch) -> None:
-        trip_s = await self._trip(leader, WAY_CARRIES)
+        trip_s = await self._trip(leader, FEATURE_RELAY)
         if trip_s is not None and trip_s > self._least_s and epoch == self._epoch:
             # All units answer the client then, also those to which it does not write.
             self._cluster.greet_all()
@@ -794,10 +794,10 @@ class Ways:
         for _ in range(_TIMES):
             began = endpoint.now()
             try:
-                reply = await endpoint.ask(to, GetWays(endpoint.new_request()), budget_s)
+                reply = await endpoint.ask(to, GetFeatures(endpoint.new_request()), budget_s)
             except UnansweredError:
                 return None
-            if not isinstance(reply, WaysAre) or not reply.ways & way:
+            if not isinstance(reply, FeaturesAre) or not reply.ways & way:
                 return None
             trip_s = min(trip_s, endpoint.now() - began)
             if trip_s <= self._least_s:
@@ -826,7 +826,10 @@ async def spread(
     """
     token, new_request = granted.token, endpoint.new_request
     fields = (token.epoch, token.offset, entry.id, granted.window_end, entry.body)
-    messages = [Spread(new_request(), *fields), *(Offer(new_request(), *fields) for _ in chain[1:])]
+    messages = [
+        FanOutWrite(new_request(), *fields),
+        *(Offer(new_request(), *fields) for _ in chain[1:]),
+    ]
 
     async def ask(unit: Unit, message: Message) -> Lacking | None:
         try:

@@ -18,7 +18,13 @@ from typing import NamedTuple
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from corfu.messages import GROUP_SLOTS, IN_HAND_MAX, InHand, SlotRun, WordHeard
+from corfu.messages import (
+    GROUP_SLOTS,
+    IN_PROGRESS_MAX,
+    GroupHeartbeatReply,
+    InProgressRecord,
+    RangeCursor,
+)
 from corfu.streams import StreamRecord
 from corfu.types import Offset, Position
 
@@ -122,11 +128,11 @@ class Hand(Struct, eq=False):
 
 
 class Saying(NamedTuple):
-    """What a word says; see `Word`."""
+    """What a word says; see `GroupHeartbeat`."""
 
-    cursors: tuple[SlotRun, ...]
-    let_go: tuple[SlotRun, ...]
-    in_hand: tuple[InHand, ...]
+    cursors: tuple[RangeCursor, ...]
+    released: tuple[RangeCursor, ...]
+    in_progress: tuple[InProgressRecord, ...]
     leaving: bool
 
 
@@ -172,7 +178,7 @@ class Share:
         """Return all that there is to say now."""
         with self._lock:
             now = self.now()
-            oldest = sorted(self._hands.items(), key=lambda each: each[1].since)[:IN_HAND_MAX]
+            oldest = sorted(self._hands.items(), key=lambda each: each[1].since)[:IN_PROGRESS_MAX]
             stuck = {number for number, hand in oldest if now - hand.since >= STUCK_S}
             slots = [self._slots[number] for number in sorted(self._slots)]
             free = self._stated_free = self._free()
@@ -180,12 +186,13 @@ class Share:
                 self._cursors([slot for slot in slots if slot.number not in free], stuck),
                 self._let_go(slot for slot in slots if slot.number in free),
                 tuple(
-                    InHand(n, hand.position, int((now - hand.since) * 1e3)) for n, hand in oldest
+                    InProgressRecord(n, hand.position, int((now - hand.since) * 1e3))
+                    for n, hand in oldest
                 ),
                 self._leaving,
             )
 
-    def heard(self, answer: WordHeard, sent: float) -> None:
+    def heard(self, answer: GroupHeartbeatReply, sent: float) -> None:
         """Take the answer to the newest word, which first left at `sent`."""
         with self._lock:
             # The leader counts silence from when it heard the word, which cannot be before this.
@@ -437,9 +444,9 @@ class Share:
             slot.late = feed is self.back or (slot.late and bool(slot.queue))
         self.wake_readers()
 
-    def _cursors(self, slots: list[_Slot], stuck: set[int]) -> tuple[SlotRun, ...]:
+    def _cursors(self, slots: list[_Slot], stuck: set[int]) -> tuple[RangeCursor, ...]:
         """Return few runs: neighbours with one reader become one, under their highest fence."""
-        runs: list[SlotRun] = []
+        runs: list[RangeCursor] = []
         for _, neighbours in itertools.groupby(
             enumerate(slots), lambda at: (at[1].number - at[0], at[1].feed, at[1].number in stuck)
         ):
@@ -448,20 +455,20 @@ class Share:
             # All of these fences were in one answer: whatever came after it has a higher one.
             fence = max(self._fences[first:end])
             self._fences[first:end] = [fence] * len(run)
-            runs.append(SlotRun(first, end, fence, min(slot.cursor for slot in run)))
+            runs.append(RangeCursor(first, end, fence, min(slot.cursor for slot in run)))
         return tuple(runs)
 
-    def _let_go(self, slots: Iterable[_Slot]) -> tuple[SlotRun, ...]:
+    def _let_go(self, slots: Iterable[_Slot]) -> tuple[RangeCursor, ...]:
         """Return exact runs: in each, all below the cursor is done, and nothing above it."""
-        runs: list[SlotRun] = []
+        runs: list[RangeCursor] = []
         done = Position(Offset(0), 0)
         for slot in slots:
             number, fence = slot.number, self._fences[slot.number]
             if runs and (runs[-1].end, runs[-1].fence) == (number, fence):
                 done, cursor = max(done, slot.done), min(runs[-1].cursor, slot.cursor)
                 if done <= cursor:
-                    runs[-1] = SlotRun(runs[-1].first, number + 1, fence, cursor)
+                    runs[-1] = RangeCursor(runs[-1].first, number + 1, fence, cursor)
                     continue
             done = slot.done
-            runs.append(SlotRun(number, number + 1, fence, slot.cursor))
+            runs.append(RangeCursor(number, number + 1, fence, slot.cursor))
         return tuple(runs)

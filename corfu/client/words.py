@@ -13,15 +13,15 @@ from corfu.client.share import Saying
 from corfu.errors import LimitError, UnavailableError, UsageError
 from corfu.messages import (
     GROUPS_MAX,
-    RUNS_MAX,
+    SLOT_RANGES_MAX,
+    GroupHeartbeat,
+    GroupHeartbeatReply,
+    GroupHeartbeatWanted,
     GroupId,
     GroupRefusal,
     GroupRefused,
     MemberId,
     Message,
-    Word,
-    WordHeard,
-    WordWanted,
 )
 from corfu.runtime.program import LOG, lasting_task
 from corfu.types import Address
@@ -83,7 +83,7 @@ def error_of(refused: GroupRefused) -> UsageError:
     if refused.reason is GroupRefusal.TOO_MANY_GROUPS:
         return LimitError("groups", GROUPS_MAX)
     if refused.reason is GroupRefusal.TOO_MANY_RUNS:
-        return LimitError("runs", RUNS_MAX)
+        return LimitError("runs", SLOT_RANGES_MAX)
     return UsageError(refused.detail)
 
 
@@ -99,7 +99,7 @@ class Speaker(Protocol):
     def word(self) -> Saying:
         """Return all that there is to say now."""
 
-    def heard(self, answer: WordHeard, sent: float) -> None:
+    def heard(self, answer: GroupHeartbeatReply, sent: float) -> None:
         """Take the answer to the newest word, which first left at `sent`."""
 
 
@@ -128,17 +128,19 @@ class Words:
             for number in itertools.count(1):
                 self._due.clear()
                 said = share.word()._asdict()
-                word = Word(endpoint.new_request(), *self._who, number, self._label, **said)
+                word = GroupHeartbeat(
+                    endpoint.new_request(), *self._who, number, self._label, **said
+                )
                 sent = share.now()
                 answer = await self._say(word)
                 if isinstance(answer, GroupRefused):
                     raise error_of(answer)
-                if isinstance(answer, WordHeard) and answer.number == number:
+                if isinstance(answer, GroupHeartbeatReply) and answer.number == number:
                     share.heard(answer, sent)
                     admitted()
                     if word.leaving and not answer.runs:
                         return
-                    backoff, pause_s = self._cluster.backoff(), answer.next_word_ms / 1e3
+                    backoff, pause_s = self._cluster.backoff(), answer.next_heartbeat_ms / 1e3
                 else:
                     pause_s = backoff.next_s()
                 with suppress(TimeoutError):
@@ -147,7 +149,7 @@ class Words:
         finally:
             await self._stop_listening()
 
-    async def _say(self, word: Word) -> Message | None:
+    async def _say(self, word: GroupHeartbeat) -> Message | None:
         deadline = self._cluster.endpoint.now() + _WORD_S
         try:
             return await self._cluster.ask_leader(
@@ -167,7 +169,7 @@ class Words:
         def take(reply: Message) -> bool:
             if not first.done():
                 first.set_result(reply)
-            if isinstance(reply, WordWanted):
+            if isinstance(reply, GroupHeartbeatWanted):
                 self._due.set()
             return False
 

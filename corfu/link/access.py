@@ -89,7 +89,9 @@ def denial(server: Address, why: Why, name: KeyName | None = None) -> Denial:
     return Denial(server, texts[why], True)
 
 
-ROLE_BY_FIELDS = frozenset({messages.Fill, messages.FindStreams, messages.Scrub, messages.Word})
+ROLE_BY_FIELDS = frozenset(
+    {messages.Fill, messages.FindStreams, messages.Scrub, messages.GroupHeartbeat}
+)
 """Messages of which the number alone does not tell what a role may do."""
 
 
@@ -97,7 +99,7 @@ def role_needed(message: messages.Message) -> Role:
     """Return the least role that may send this very message."""
     if type(message) is messages.FindStreams and message.create:
         return Role.WRITER
-    if type(message) is messages.Word and message.name == messages.GATEWAYS_GROUP:
+    if type(message) is messages.GroupHeartbeat and message.name == messages.GATEWAYS_GROUP:
         return Role.WRITER
     if type(message) is messages.Scrub and message.start:
         return Role.ADMIN
@@ -110,7 +112,7 @@ _DOING: dict[type[messages.Message], str] = {
     messages.Fill: "filling",
     messages.FindStreams: "creating a stream",
     messages.ShapeStreams: "running a gateway",
-    messages.Word: "running a gateway",
+    messages.GroupHeartbeat: "running a gateway",
     messages.Trim: "trimming",
     messages.SetGoal: "changing the cluster",
     messages.Transfer: "changing the leader",

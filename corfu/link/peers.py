@@ -40,12 +40,12 @@ from corfu.messages import (
     KINDS,
     REPLIES,
     Entries,
+    GroupHeartbeatReply,
+    GroupHeartbeatWanted,
     PaxosMessage,
     Probed,
     Rejected,
     Rejection,
-    WordHeard,
-    WordWanted,
 )
 from corfu.types import Address, ClusterId, Epoch, Incarnation, Offset, RequestId
 
@@ -449,7 +449,7 @@ _PASS_S = 60.0
 
 _ENTRIES = KIND_OF[Entries]
 _PROBED = KIND_OF[Probed]
-_WORD_HEARD, _WORD_WANTED = KIND_OF[WordHeard], KIND_OF[WordWanted]
+_WORD_HEARD, _WORD_WANTED = KIND_OF[GroupHeartbeatReply], KIND_OF[GroupHeartbeatWanted]
 
 _UNPROVEN_BYTES_MAX = {
     _ENTRIES: HEADER_BYTES + 20,  # lists nothing

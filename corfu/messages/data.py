@@ -64,7 +64,7 @@ class Durable(DataMessage, frozen=True):
 
 
 @numbered(15, Role.WRITER)
-class Spread(DataMessage, frozen=True):
+class FanOutWrite(DataMessage, frozen=True):
     """Client to head: as `Write`, but the client sends the entry to the later units itself.
 
     So it is not forwarded: a `Durable` goes down the chain instead. Answered by `Stored`, or as a
@@ -78,7 +78,7 @@ class Spread(DataMessage, frozen=True):
 
 @numbered(16, Role.WRITER)
 class Offer(DataMessage, frozen=True):
-    """Client to a later unit, beside a `Spread`: the entry, ahead of the word of the unit above.
+    """Client to a later unit, beside a `FanOutWrite`: the entry, ahead of the word of the unit above.
 
     Answered by `Stored`, `WrongEpoch` or `Refused`; by nothing where the unit has something else,
     for what stands there the head tells.
@@ -97,17 +97,17 @@ class Stored(DataMessage, frozen=True):
     unit: UnitId
 
 
-CARRY_REACH = 1024
+RELAY_OFFSETS_MAX = 1024
 """A leader sends a carried entry on only to one of so many offsets from the first that it may get:
 if the leader is lost with its answer, the entry can be nowhere else."""
 
 
 @numbered(18, Role.WRITER)
-class Carry(DataMessage, frozen=True):
+class RelayAppend(DataMessage, frozen=True):
     """Client to leader: a token for this entry, please, and send it on in my name.
 
     `offset` is the first that it may get: a tail that its client knew. The rest is as in
-    `GetToken`. Answered by `Carried`; by `Grant`, if the client has to send the entry itself.
+    `GetToken`. Answered by `Relayed`; by `Grant`, if the client has to send the entry itself.
     """
 
     oldest: int
@@ -119,7 +119,7 @@ class Carry(DataMessage, frozen=True):
 
 
 @numbered(19, reply=True)
-class Carried(DataMessage, frozen=True):
+class Relayed(DataMessage, frozen=True):
     """Leader to client: the entry has this offset, and is on its way to all units of its chain."""
 
     window_end: Offset
@@ -129,9 +129,9 @@ class Carried(DataMessage, frozen=True):
 
 @numbered(20, Role.SERVER)
 class Deliver(DataMessage, frozen=True):
-    """Leader to each unit of a chain: what `client` would send as a `Spread` or an `Offer`.
+    """Leader to each unit of a chain: what `client` would send as a `FanOutWrite` or an `Offer`.
 
-    Answered to the client, as that would be, with the id of its `Carry`.
+    Answered to the client, as that would be, with the id of its `RelayAppend`.
     """
 
     entry_id: EntryId

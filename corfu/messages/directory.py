@@ -13,7 +13,7 @@ from corfu.types import Incarnation, Offset, Slot, StreamId, UnitId
 
 STREAMS_MAX = 10_000
 GROUPS_MAX = 10_000
-RUNS_MAX = 50_000
+SLOT_RANGES_MAX = 50_000
 
 NAMES_PER_MESSAGE_MAX = 200
 """So many of the longest names leave in one burst."""
@@ -96,7 +96,7 @@ class StreamsAre(SequencerMessage, frozen=True):
     """Leader to client: the streams asked for, of `total` in all.
 
     One that is left out does not exist: if it was to be made, then because there are too many.
-    In a cluster with gateways every answer to `FindStreams` also names `NOTES_STREAM`: so clients
+    In a cluster with gateways every answer to `FindStreams` also names `COMMANDS_STREAM`: so clients
     ask for shapes only where there can be any, and never of a leader that is too old to answer.
     """
 
@@ -150,7 +150,7 @@ class RetentionIs(SequencerMessage, frozen=True):
     trim_mark: Offset
     mark: Offset
     held_bytes: int
-    going_bytes: int
+    trimmable_bytes: int
     oldest_s: int
     unmeasured: tuple[UnitId, ...]
 

@@ -18,7 +18,7 @@ from corfu.messages.sequencer import SequencerMessage
 GATEWAYS_VERSION = 3
 """Of the directory's commands, once they include those for gateways."""
 
-NOTES_STREAM = "kafka:notes"
+COMMANDS_STREAM = "kafka:notes"
 GATEWAYS_GROUP = "kafka:gateways"
 
 PARTITIONS_MAX = GROUP_SLOTS

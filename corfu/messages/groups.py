@@ -21,23 +21,23 @@ GroupId = NewType("GroupId", int)
 MemberId = NewType("MemberId", int)
 """64 random bits, made each time a member joins."""
 
-NOBODY = MemberId(0)
+NO_MEMBER = MemberId(0)
 
 GROUP_SLOTS = 1024
 GROUP_STREAMS_MAX = 64
-IN_HAND_MAX = 16
+IN_PROGRESS_MAX = 16
 """Most records in hand that one word tells of."""
 MEMBER_LABEL_MAX = 100
 
 
-class Stretch(NamedTuple):
+class SlotRange(NamedTuple):
     """Neighbouring slots, `[first, end)`."""
 
     first: int
     end: int
 
 
-class SlotRun(NamedTuple):
+class RangeCursor(NamedTuple):
     """Neighbouring slots with one fence; every record of theirs below `cursor` is done."""
 
     first: int
@@ -46,7 +46,7 @@ class SlotRun(NamedTuple):
     cursor: Position
 
 
-class InHand(NamedTuple):
+class InProgressRecord(NamedTuple):
     """A record that a member has handed out `for_ms` ago, and that is not done."""
 
     slot: int
@@ -97,15 +97,15 @@ class GroupRefused(Message, frozen=True):
 
 
 @numbered(148, Role.READER)
-class Word(GroupMessage, frozen=True):
+class GroupHeartbeat(GroupMessage, frozen=True):
     """A member says that it lives, and all that it has to say; its first word makes it join.
 
     Attributes:
         number: Rises with each word; one below the highest that was heard is not answered.
         label: Who it is, for people: host and process.
         cursors: How far it is in slots that it keeps.
-        let_go: Slots of which it has nothing in hand, and hands out nothing more under that fence.
-        in_hand: Its oldest records in hand, for people.
+        released: Slots of which it has nothing in hand, and hands out nothing more under that fence.
+        in_progress: Its oldest records in hand, for people.
         leaving: It wants no slots any more, for good.
     """
 
@@ -114,32 +114,32 @@ class Word(GroupMessage, frozen=True):
     member: MemberId
     number: int
     label: str
-    cursors: tuple[SlotRun, ...]
-    let_go: tuple[SlotRun, ...]
-    in_hand: tuple[InHand, ...]
+    cursors: tuple[RangeCursor, ...]
+    released: tuple[RangeCursor, ...]
+    in_progress: tuple[InProgressRecord, ...]
     leaving: bool
 
 
 @numbered(149, reply=True)
-class WordHeard(Message, frozen=True):
+class GroupHeartbeatReply(Message, frozen=True):
     """The answer to a word, after a majority round that began after the word came.
 
     Attributes:
         runs: All that the member owns, ascending, as the replicas have it.
         stretch: What it is meant to own: it is to let go of all outside.
         lease_ms: How long it may hand out records of `runs`, from when it first sent the word.
-        next_word_ms: When the next word is due, from now.
+        next_heartbeat_ms: When the next word is due, from now.
     """
 
     number: int
-    runs: tuple[SlotRun, ...]
-    stretch: Stretch
+    runs: tuple[RangeCursor, ...]
+    stretch: SlotRange
     lease_ms: int
-    next_word_ms: int
+    next_heartbeat_ms: int
 
 
 @numbered(150, reply=True)
-class WordWanted(Message, frozen=True):
+class GroupHeartbeatWanted(Message, frozen=True):
     """A further reply to a member's last word: there is news, say the next word now."""
 
 
@@ -161,7 +161,7 @@ class GroupSummary(Struct, frozen=True):
     cursor: Position
     lag_offsets: int
     lag_ms: int
-    in_hand_ms: int
+    in_progress_ms: int
 
 
 @numbered(152, reply=True)
@@ -180,10 +180,10 @@ class GetGroup(GroupMessage, frozen=True):
     name: str
 
 
-class RunStatus(Struct, frozen=True):
+class RangeStatus(Struct, frozen=True):
     """A run, who has it, and how far it is behind the tail."""
 
-    run: SlotRun
+    run: RangeCursor
     member: MemberId
     lag_offsets: int
     lag_ms: int
@@ -194,9 +194,9 @@ class MemberStatus(Struct, frozen=True):
 
     member: MemberId
     label: str
-    stretch: Stretch
+    stretch: SlotRange
     silent_ms: int
-    in_hand: tuple[InHand, ...]
+    in_progress: tuple[InProgressRecord, ...]
 
 
 @numbered(154, reply=True)
@@ -205,7 +205,7 @@ class GroupIs(Message, frozen=True):
 
     summary: GroupSummary
     fence: int
-    runs: tuple[RunStatus, ...]
+    runs: tuple[RangeStatus, ...]
     members: tuple[MemberStatus, ...]
     trim_mark: Offset
     tail: Offset
@@ -221,7 +221,7 @@ class ResetGroup(GroupMessage, frozen=True):
 
     name: str
     group: GroupId
-    to: SlotRun
+    to: RangeCursor
     forward_only: bool
     nonce: int
 

@@ -28,7 +28,7 @@ class KeyRules(Struct, frozen=True):
 
 
 @numbered(160, Role.SERVER)
-class TakeRules(SequencerMessage, frozen=True):
+class SetKeyRules(SequencerMessage, frozen=True):
     """Leader to server. Signed under each cluster key, because an open cluster sends it plainly."""
 
     rules: KeyRules
@@ -36,7 +36,7 @@ class TakeRules(SequencerMessage, frozen=True):
 
 
 @numbered(161, reply=True)
-class RulesTaken(SequencerMessage, frozen=True):
+class KeyRulesStored(SequencerMessage, frozen=True):
     """Server to leader: the rules that it now follows and has on disk, and its cluster keys."""
 
     incarnation: Incarnation

@@ -248,19 +248,19 @@ class ServerIs(SequencerMessage, frozen=True):
 
 
 @numbered(93, Role.READER)
-class GetRoom(SequencerMessage, frozen=True):
+class GetSpace(SequencerMessage, frozen=True):
     """Tool to any replica or unit: whether it can make room for more."""
 
 
 @numbered(94, reply=True)
-class RoomIs(SequencerMessage, frozen=True):
-    """Answer to `GetRoom`; `refused`: why no new journal file can be made, "" if one can."""
+class SpaceIs(SequencerMessage, frozen=True):
+    """Answer to `GetSpace`; `refused`: why no new journal file can be made, "" if one can."""
 
     refused: str
 
 
 @numbered(95, Role.WRITER)
-class WritesTook(SequencerMessage, frozen=True):
+class ReportLatency(SequencerMessage, frozen=True):
     """Client to leader, every few seconds while it appends: the median of its newest writes.
 
     For whoever watches the cluster; nothing is decided by it, and nobody answers.

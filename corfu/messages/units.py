@@ -349,21 +349,21 @@ class Pong(UnitMessage, frozen=True):
     unit: UnitId
 
 
-WAY_OFFERS = 1
-"""Of `WaysAre`: the unit takes `Spread`, `Offer` and `Deliver`."""
+FEATURE_FAN_OUT = 1
+"""Of `FeaturesAre`: the unit takes `FanOutWrite`, `Offer` and `Deliver`."""
 
-WAY_CARRIES = 2
-"""Of `WaysAre`: the replica takes `Carry`, while it leads."""
+FEATURE_RELAY = 2
+"""Of `FeaturesAre`: the replica takes `RelayAppend`, while it leads."""
 
-WAY_FILTERS = 4
-"""Of `WaysAre`: the unit takes `ReadFiltered`."""
+FEATURE_FILTERS = 4
+"""Of `FeaturesAre`: the unit takes `ReadFiltered`."""
 
-WAY_HEADS = 8
-"""Of `WaysAre`: the unit knows the flags `READ_HEADS` and `READ_BURST`."""
+FEATURE_HEADS = 8
+"""Of `FeaturesAre`: the unit knows the flags `READ_HEADS` and `READ_BURST`."""
 
 
 @numbered(50, Role.READER)
-class GetWays(UnitMessage, frozen=True):
+class GetFeatures(UnitMessage, frozen=True):
     """Client to unit or leader: which other ways than `Write` and `Read` do you know?
 
     Who does not know this message says nothing, and takes none of them.
@@ -371,7 +371,7 @@ class GetWays(UnitMessage, frozen=True):
 
 
 @numbered(51, reply=True)
-class WaysAre(UnitMessage, frozen=True):
+class FeaturesAre(UnitMessage, frozen=True):
     """The answer: the sum of the ways that it takes; unknown ones are of a later version."""
 
     ways: int

@@ -27,11 +27,11 @@ from corfu.messages import (
     CountsAre,
     Entries,
     GetCounts,
-    GetRoom,
     GetServer,
+    GetSpace,
     Message,
-    RoomIs,
     ServerIs,
+    SpaceIs,
 )
 from corfu.ports import (
     Datagrams,
@@ -73,7 +73,7 @@ TIMER_EARLY_S = 0.01
 DOZE_SHARE = 0.8
 """The least part of its time that a doze lasts."""
 
-_NOT_STRAIGHT_TO_CORE = ROLE_BY_FIELDS | {GetServer, GetCounts, GetRoom}
+_NOT_STRAIGHT_TO_CORE = ROLE_BY_FIELDS | {GetServer, GetCounts, GetSpace}
 
 _DENIAL_GAP_S = 60.0
 """How often a server logs that others refuse it."""
@@ -667,8 +667,8 @@ class Driver:
         elif type(message) is GetCounts:
             since_ms = round((now - self._started_at) * 1000)
             self.link.send(sender, CountsAre(message.request, since_ms, self._counts()), now)
-        elif type(message) is GetRoom:
-            self.link.send(sender, RoomIs(message.request, self._refused()), now)
+        elif type(message) is GetSpace:
+            self.link.send(sender, SpaceIs(message.request, self._refused()), now)
         elif admitted := message if self.guard is None else self.guard.admit(message, sender):
             self._carry_out(core.handle(admitted, sender, now))
 

@@ -16,7 +16,7 @@ from corfu.errors import CorruptionError, UsageError, WireError
 from corfu.journal.planner import replace_file
 from corfu.keys import ClusterKey, ClusterKeyId, KeyName, derive
 from corfu.link import KeyPolicy
-from corfu.messages import GetKeyUses, KeyRules, KeyUse, KeyUsesAre, RulesTaken, TakeRules
+from corfu.messages import GetKeyUses, KeyRules, KeyRulesStored, KeyUse, KeyUsesAre, SetKeyRules
 from corfu.ports import Disk, DiskOperation, DiskWorker
 from corfu.runtime.driver import Driver
 from corfu.types import Address, ClusterId, Incarnation
@@ -88,7 +88,7 @@ class KeyKeeper:
         self._began_at = 0.0
         self._saved = _read_rules(disk) if had_rules or RULES_NAME in disk.names() else OPEN
         self._saving = self._told_failure = self._closed = False
-        self._waiting: tuple[TakeRules, Address] | None = None
+        self._waiting: tuple[SetKeyRules, Address] | None = None
         if self._saved is None:
             log("the key rules are damaged: keys are required until the leader restores them")
         self.rules = self._saved or REQUIRED
@@ -126,7 +126,7 @@ class KeyKeeper:
             if key.id not in (*rules.revoked, *self.rules.revoked)
         )
 
-    def believes(self, message: TakeRules | RulesTaken) -> bool:
+    def believes(self, message: SetKeyRules | KeyRulesStored) -> bool:
         """Tell if a server of this cluster has signed the rules: rule `key-rules-are-signed`."""
         return message.rules.revision < _REVISION_MAX and any(
             hmac.compare_digest(own, other)
@@ -153,7 +153,7 @@ class KeyKeeper:
                 self._log("keys are not required: anybody who reaches this server is let in")
             self._save()
 
-    def take(self, message: TakeRules | GetKeyUses, sender: Address) -> None:
+    def take(self, message: SetKeyRules | GetKeyUses, sender: Address) -> None:
         """Answer a replica."""
         assert self._driver is not None
         if isinstance(message, GetKeyUses):
@@ -195,10 +195,12 @@ class KeyKeeper:
             self._confirm(*self._waiting)
             self._waiting = None
 
-    def _confirm(self, message: TakeRules, sender: Address) -> None:
+    def _confirm(self, message: SetKeyRules, sender: Address) -> None:
         assert self._driver is not None
         rules = self.rules
-        taken = RulesTaken(message.request, self._incarnation, self.ids, rules, self.sign(rules))
+        taken = KeyRulesStored(
+            message.request, self._incarnation, self.ids, rules, self.sign(rules)
+        )
         self._driver.send(sender, taken)
 
     def _uses(self, message: GetKeyUses, replica: Address, driver: Driver) -> KeyUsesAre:

@@ -13,6 +13,7 @@ from corfu.messages import (
     Deliver,
     Durable,
     Entries,
+    FanOutWrite,
     Fill,
     Filled,
     FillList,
@@ -29,7 +30,6 @@ from corfu.messages import (
     Rebuild,
     RebuildDone,
     Sealed,
-    Spread,
     Stored,
     Trimmed,
     Write,
@@ -76,7 +76,7 @@ class Knowledge:
     def hear(self, message: Message) -> None:
         """Take note of a message under way."""
         match message:
-            case Write() | Spread() | Offer() | Deliver() | Forward():
+            case Write() | FanOutWrite() | Offer() | Deliver() | Forward():
                 digest = entry_digest(message.entry)
                 self.digests[message.entry_id] = digest
                 self.units.note(message.offset, data(message.entry_id, digest))

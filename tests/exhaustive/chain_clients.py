@@ -19,7 +19,7 @@ from corfu.client.settle import Fate, Trouble, Writer, ask_fill
 from corfu.compression import Compression, EntryCodec
 from corfu.errors import AppendError
 from corfu.layout import Layout, Unit
-from corfu.messages import Message, NotWritten, Offer, Sealed, Spread, Stored
+from corfu.messages import FanOutWrite, Message, NotWritten, Offer, Sealed, Stored
 from corfu.ports import UnansweredError
 from corfu.types import (
     Address,
@@ -268,7 +268,7 @@ def writer(
                     return False
                 offset = entry.unsettled = granted.token.offset
                 fields = (granted.token.epoch, offset, entry.id, WINDOW_END, entry.body)
-                kinds = (Spread, *[Offer] * (len(chain) - 1))
+                kinds = (FanOutWrite, *[Offer] * (len(chain) - 1))
                 messages: dict[Address, Message] = {
                     unit.address: kind(world.new_request(), *fields)
                     for unit, kind in zip(chain, kinds, strict=True)

@@ -11,6 +11,7 @@ from corfu.client import settle as settle_module
 from corfu.client.cluster import Cluster
 from corfu.client.settle import Fate, Trouble
 from corfu.messages import (
+    FanOutWrite,
     Fill,
     Filled,
     FillList,
@@ -20,7 +21,6 @@ from corfu.messages import (
     NotWritten,
     Offer,
     Seal,
-    Spread,
     Write,
     Written,
     WrongEpoch,
@@ -299,7 +299,7 @@ def _stored_before_durable() -> tuple[Patch, ...]:
     """Stored leaves before the entry is durable."""
     stored = writes_module._stored
 
-    def hasty(message: Offer | Spread, seat: Seat, client: Address) -> Send:
+    def hasty(message: Offer | FanOutWrite, seat: Seat, client: Address) -> Send:
         return replace(stored(message, seat, client), ordered=False)
 
     return (Patch(writes_module, "_stored", hasty),)

@@ -16,7 +16,7 @@ from corfu.codec import HEADER_BYTES
 from corfu.config import LinkSettings
 from corfu.errors import CorfuError
 from corfu.link import Link
-from corfu.messages import REPLIES, WAY_FILTERS, Message, ReadFiltered, WaysAre
+from corfu.messages import FEATURE_FILTERS, REPLIES, FeaturesAre, Message, ReadFiltered
 from corfu.runtime.driver import Driver
 from corfu.tools.lab.sim.loop import VirtualLoop
 from corfu.types import Address, Incarnation, RequestId
@@ -77,8 +77,8 @@ class _Datagrams:
         with contextlib.suppress(Exception):
             async with asyncio.timeout(_CALL_S):
                 reply = await self._cluster.answer(to, message)
-            if isinstance(reply, WaysAre):
-                reply = replace(reply, ways=reply.ways | WAY_FILTERS)
+            if isinstance(reply, FeaturesAre):
+                reply = replace(reply, ways=reply.ways | FEATURE_FILTERS)
             self._link.send(OWN, reply, self._loop.time())
             for datagram, _ in self._link.outgoing():
                 if self.receive is not None:

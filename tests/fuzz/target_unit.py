@@ -16,6 +16,7 @@ from corfu.messages import (
     DataMessage,
     Deliver,
     Entries,
+    FanOutWrite,
     Fill,
     FillList,
     Forward,
@@ -27,7 +28,6 @@ from corfu.messages import (
     Rebuild,
     Resolve,
     Seal,
-    Spread,
     TrimTo,
     UnitMessage,
     Write,
@@ -59,7 +59,7 @@ SENDERS = (CLIENT, LEADER, NEIGHBOUR, NEIGHBOUR)
 _RENEWED_EVERY = 3000
 _NOT_SERVING_FOR = 150
 _SWEEP_EVERY = 256
-_STORING = (Write, Spread, Offer, Deliver, Forward, Fill, FillList, Entries, Rebuild, Resolve)
+_STORING = (Write, FanOutWrite, Offer, Deliver, Forward, Fill, FillList, Entries, Rebuild, Resolve)
 _MARKING = (Seal, Install, TrimTo, Probe, Rebuild)
 
 

@@ -14,20 +14,20 @@ from corfu.layout import Goal, GoalKind
 from corfu.messages import (
     CELL_BYTES_MAX,
     CELLS_MAX,
+    COMMANDS_STREAM,
     GATEWAYS_GROUP,
     GROUP_SLOTS,
-    NOTES_STREAM,
     STREAMS_MAX,
     Cell,
     DirectoryIs,
     GetShapes,
+    GroupHeartbeat,
     GroupRefused,
     KeyHash,
     ListGroups,
     RemoveGroup,
     Retention,
     Shape,
-    Word,
 )
 from corfu.sequencer.runs import find_group
 from corfu.tools.cli.goals import set_goal
@@ -113,12 +113,12 @@ def test_streams_and_group_of_gateways_are_out_of_users_reach():
         await client.stream_ids(["kafka:pending", "a"], world.within(), create=True)
         assert list(await log.directory.streams(world.within())) == ["a"]
         with pytest.raises(UsageError, match="cannot be named"):
-            log.stream(NOTES_STREAM)
+            log.stream(COMMANDS_STREAM)
         request, (group, _) = log.endpoint.new_request, find_group(world.agreed(), GATEWAYS_GROUP)
         assert not (await log.directory.ask(ListGroups(request(), ""), world.within(), "")).groups
         for message in (
             RemoveGroup(request(), GATEWAYS_GROUP, group),
-            Word(request(), "mine", group, 7, 1, "", (), (), (), False),
+            GroupHeartbeat(request(), "mine", group, 7, 1, "", (), (), (), False),
         ):
             assert isinstance(await log.directory.ask(message, world.within(), ""), GroupRefused)
 
@@ -150,7 +150,7 @@ def test_shapes_come_with_the_ids_and_follow_a_topic_that_is_made_again():
         assert lister.shapes["t7"] == shape(3, 9)
         await asyncio.sleep(SHAPES_EVERY_S + 1)
         assert writer.shapes == {"t7": shape(3, 9), "native": shape(2, 9)}
-        for bad in ({"a": shape(0)}, {"a": shape(1025)}, {NOTES_STREAM: shape(1)}):
+        for bad in ({"a": shape(0)}, {"a": shape(1025)}, {COMMANDS_STREAM: shape(1)}):
             with pytest.raises(UsageError, match=r"1 to 1024 partitions|cannot be named"):
                 await gateway.shape_streams(bad, world.within())
 

@@ -9,7 +9,7 @@ from scramp import ScramClient
 from corfu.batches import make_batch
 from corfu.errors import AccessError
 from corfu.keys import Role, ScramHash
-from corfu.messages import GATEWAYS_GROUP, GetLogins, Word
+from corfu.messages import GATEWAYS_GROUP, GetLogins, GroupHeartbeat
 from corfu.sequencer.runs import find_group
 from corfu.tools.kafka import messages as m
 from corfu.tools.kafka.command import MECHANISMS
@@ -208,6 +208,6 @@ async def test_only_a_writers_key_gets_verifiers_or_a_seat(world):
     assert len((await world.answers(world.leader, writer, *ask)).logins) == 1
     await started(world)
     group, _ = find_group(world.agreed(), GATEWAYS_GROUP)
-    word = Word, GATEWAYS_GROUP, group, 7, 1, "", (), (), (), False
+    word = GroupHeartbeat, GATEWAYS_GROUP, group, 7, 1, "", (), (), (), False
     await is_denied(*word)
     assert (await world.answers(world.leader, writer, *word)).lease_ms == 2100

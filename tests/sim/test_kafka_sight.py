@@ -6,7 +6,7 @@ import json
 from rich.console import Console
 
 from corfu.keys import Role
-from corfu.messages import NOTES_STREAM
+from corfu.messages import COMMANDS_STREAM
 from corfu.tools.cli.looks import KafkaOnlooker
 from corfu.tools.cli.top import View, screen
 from corfu.tools.console.metrics import exposition
@@ -114,6 +114,6 @@ async def test_what_ends_the_following_is_told_at_every_look(scene):
     assert (await lookout.look(1)).gateways
     scene.gateways[0].kill()
     note = encode_note(TopicConfigured(1, {}, False))
-    await log._new_stream(NOTES_STREAM).append(note[:2] + b"\xff" + note[3:])
+    await log._new_stream(COMMANDS_STREAM).append(note[:2] + b"\xff" + note[3:])
     for _ in range(3):
         assert "upgrade" in (await lookout.look(1)).problem

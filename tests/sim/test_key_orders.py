@@ -19,7 +19,7 @@ from corfu.messages import (
     KeyRules,
     Presence,
     RequireKeys,
-    TakeRules,
+    SetKeyRules,
 )
 from corfu.ports import UnansweredError
 from corfu.runtime.disk import execute_all
@@ -264,7 +264,7 @@ async def test_rules_that_are_unsigned_changed_or_old_are_not_taken(world):
     await world.order("revoke", "shop")
     later = structs.replace(old, revision=99)
     for said in ((later, ()), (later, keeper.sign(old)), (old, keeper.sign(old))):
-        assert (await world.answers(world.units[0], None, TakeRules, *said)).rules == keeper.rules
+        assert (await world.answers(world.units[0], None, SetKeyRules, *said)).rules == keeper.rules
     assert await world.let_in(shop) == 0
 
 

@@ -7,7 +7,7 @@ import random
 import pytest
 
 import corfu
-from corfu.messages import GetGroup, GroupDone, ResetGroup, SlotRun
+from corfu.messages import GetGroup, GroupDone, RangeCursor, ResetGroup
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World
 
@@ -58,7 +58,7 @@ async def rest(log, **more):
 async def reset(log, to):
     ask = functools.partial(log._backend.cluster.ask_leader, deadline=log._now() + 5, doing="")
     shown = await ask(GetGroup(log.endpoint.new_request(), "g"))
-    run = SlotRun(0, 1024, shown.fence, to)
+    run = RangeCursor(0, 1024, shown.fence, to)
     answer = await ask(
         ResetGroup(log.endpoint.new_request(), "g", shown.summary.group, run, False, 1)
     )

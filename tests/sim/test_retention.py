@@ -111,7 +111,7 @@ def test_dry_run_says_what_then_goes_and_a_silent_chain_counts_as_empty():
         trial = Retention(0, 0, 14_000)
         plan = await log.directory.retention(world.within(), trial, measure=True)
         assert (plan.mark, plan.unmeasured) == (places[15].offset, ())
-        assert 0.8 * 30_000 < plan.held_bytes == 2 * plan.going_bytes < 31_000
+        assert 0.8 * 30_000 < plan.held_bytes == 2 * plan.trimmable_bytes < 31_000
         await log.directory.set_retention(0, 0, world.within())
         assert (mark_of(world), world.agreed().is_open) == (0, False)
         await log.directory.set_retention(0, 14_000, world.within())

@@ -27,16 +27,16 @@ from corfu.messages import (
     GetCounts,
     GetHistory,
     GetReasons,
-    GetRoom,
     GetServer,
+    GetSpace,
     GetStatus,
     GetTimes,
     HistoryIs,
     KeysAre,
     Message,
     ReasonsAre,
-    RoomIs,
     ServerIs,
+    SpaceIs,
     StatusIs,
     TimesAre,
 )
@@ -247,9 +247,9 @@ class Asker:
 
     async def refused(self, servers: Sequence[Address]) -> dict[Address, str]:
         """Return, of the servers that can make no new journal file, why they cannot."""
-        answers = await self._ask_each(servers, GetRoom)
+        answers = await self._ask_each(servers, GetSpace)
         return {
-            to: each.refused for to, each in answers if isinstance(each, RoomIs) and each.refused
+            to: each.refused for to, each in answers if isinstance(each, SpaceIs) and each.refused
         }
 
     async def answer_times(self, servers: Sequence[Address]) -> dict[Address, float]:
@@ -295,7 +295,7 @@ class Asker:
         return replace(health, remarks=(*health.remarks, *remarks))
 
     async def _ask_each(
-        self, servers: Sequence[Address], question: type[GetServer | GetRoom | GetCounts]
+        self, servers: Sequence[Address], question: type[GetServer | GetSpace | GetCounts]
     ) -> list[tuple[Address, Message | None]]:
         asked = (self.ask(to, question(self.new_request()), SERVER_S) for to in servers)
         return list(zip(servers, await asyncio.gather(*asked), strict=True))

@@ -18,7 +18,7 @@ from corfu.errors import UnavailableError
 from corfu.health import duration_text
 from corfu.messages import (
     GROUP_SLOTS,
-    NOBODY,
+    NO_MEMBER,
     GetGroup,
     GroupDone,
     GroupIs,
@@ -29,9 +29,9 @@ from corfu.messages import (
     ListGroups,
     MemberId,
     Message,
+    RangeCursor,
     RemoveGroup,
     ResetGroup,
-    SlotRun,
 )
 from corfu.types import Offset, Position
 
@@ -80,7 +80,7 @@ class Groups:
         name, id_, nonce = seen.summary.name, seen.summary.group, secrets.randbits(63) + 1
         first, end = (0, GROUP_SLOTS) if slot is None else (slot, slot + 1)
         for _ in range(_RESET_TRIES):
-            to = SlotRun(first, end, seen.fence, cursor)
+            to = RangeCursor(first, end, seen.fence, cursor)
             message = ResetGroup(self._request(), name, id_, to, slot is not None, nonce)
             reply = await self._change(message, f"reset group {name!r}")
             if not _is_refused(reply, GroupRefusal.OLD_FENCE):
@@ -195,7 +195,7 @@ def summary_json(summary: GroupSummary, trim_mark: Offset) -> dict[str, Any]:
         "cursor": str(summary.cursor),
         "lag_offsets": summary.lag_offsets,
         "lag_s": summary.lag_ms / 1000,
-        "in_hand_s": summary.in_hand_ms / 1000,
+        "in_hand_s": summary.in_progress_ms / 1000,
         "trimmed": summary.cursor.offset < trim_mark,
     }
 
@@ -236,7 +236,7 @@ def ls(**given: Any) -> None:
             table.add_row(
                 *(each.name, ", ".join(each.streams), str(each.members), str(each.cursor)),
                 _lag_text(each.lag_offsets, each.lag_ms),
-                duration_text(each.in_hand_ms / 1000) if each.in_hand_ms >= 1000 else "",
+                duration_text(each.in_progress_ms / 1000) if each.in_progress_ms >= 1000 else "",
             )
         table_console().print(table)
         for each in found:
@@ -259,7 +259,7 @@ def show(name: str, **given: Any) -> None:
 
 
 def _member_id(member: MemberId) -> str | None:
-    return None if member == NOBODY else f"{member:016x}"
+    return None if member == NO_MEMBER else f"{member:016x}"
 
 
 def _group_json(seen: GroupIs) -> dict[str, object]:
@@ -271,7 +271,7 @@ def _group_json(seen: GroupIs) -> dict[str, object]:
             "silent_s": each.silent_ms / 1000,
             "in_hand": [
                 {"slot": slot, "position": str(position), "for_s": for_ms / 1000}
-                for slot, position, for_ms in each.in_hand
+                for slot, position, for_ms in each.in_progress
             ],
         }
         for each in seen.members
@@ -306,20 +306,20 @@ def _print_group(seen: GroupIs) -> None:
     _say_if_trimmed(summary, seen.trim_mark)
     members = plain_table("member", "its share of the slots", "last heard")
     runs = plain_table("slots", "member", "fence", "cursor", "lag")
-    in_hand = plain_table("record in hand", "for", "slot", "member")
+    in_progress = plain_table("record in hand", "for", "slot", "member")
     names: dict[MemberId, str] = {}
     for each in seen.members:
         label = escape("".join(filter(str.isprintable, each.label)))
         name = names[each.member] = f"{label} ({each.member >> 40:06x})".lstrip()
         members.add_row(name, _slots_text(*each.stretch), f"{each.silent_ms / 1000:.1f} s ago")
-        for slot, position, for_ms in each.in_hand:
+        for slot, position, for_ms in each.in_progress:
             if for_ms >= 1000:
-                in_hand.add_row(str(position), duration_text(for_ms / 1000), str(slot), name)
+                in_progress.add_row(str(position), duration_text(for_ms / 1000), str(slot), name)
     for one in seen.runs:
         first, end, fence, cursor = one.run
         owner, lag = names.get(one.member, "nobody"), _lag_text(one.lag_offsets, one.lag_ms)
         runs.add_row(_slots_text(first, end), owner, str(fence), str(cursor), lag)
-    for table in (members, runs, in_hand):
+    for table in (members, runs, in_progress):
         if table.rows:
             console.line()
             console.print(table)
@@ -409,7 +409,7 @@ def reset(name: str, to: _Aim, **given: Any) -> None:
 async def _skipped(log: LogClient, seen: GroupIs, position: Position) -> tuple[int, int]:
     """Return a record's slot, and how many of its records up to that one are not known as done."""
     for member in seen.members:
-        for held in member.in_hand:
+        for held in member.in_progress:
             if held.position == position:
                 # A slot's records are handed out one after the other.
                 return held.slot, 1

@@ -170,7 +170,7 @@ async def _change(
 def _going(plan: RetentionIs) -> str:
     if plan.mark <= plan.trim_mark:
         return "nothing"
-    return f"{lost_text(plan.trim_mark, plan.mark)}, at least {size_text(plan.going_bytes)}"
+    return f"{lost_text(plan.trim_mark, plan.mark)}, at least {size_text(plan.trimmable_bytes)}"
 
 
 def _print(plan: RetentionIs, output: str, *, dry_run: bool) -> None:
@@ -183,7 +183,7 @@ def _print(plan: RetentionIs, output: str, *, dry_run: bool) -> None:
             "mark_before": plan.trim_mark,
             "mark": plan.mark,
             "held_bytes": plan.held_bytes,
-            "going_bytes": plan.going_bytes,
+            "going_bytes": plan.trimmable_bytes,
             "oldest_s": plan.oldest_s,
             "unmeasured_units": plan.unmeasured,
         }

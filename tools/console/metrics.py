@@ -233,7 +233,7 @@ def _group_gauges(listing: Listing | None, trim_mark: int) -> list[tuple[str, st
         (
             "corfu_group_in_hand_seconds",
             "How long a group has had its oldest record in hand.",
-            [(name, each.in_hand_ms / 1000) for name, each in groups],
+            [(name, each.in_progress_ms / 1000) for name, each in groups],
         ),
         (
             "corfu_group_trimmed",

@@ -22,7 +22,7 @@ from corfu.client.log_client import LogClient
 from corfu.compression import dictionary_id
 from corfu.entry import encode_entry
 from corfu.labels import Label, encode_headers
-from corfu.messages import NOTES_STREAM, Retention
+from corfu.messages import COMMANDS_STREAM, Retention
 from corfu.types import Position, State
 
 from .checkpoints import CHECKPOINTS_STREAM, PATIENCE_S, Anchor, deadline_of
@@ -80,7 +80,7 @@ class Keeper(Follower):
 
     async def open(self) -> None:
         """Make the gateways' streams and group, unless they are there."""
-        log, names = self.log, (NOTES_STREAM, CHECKPOINTS_STREAM, PENDING_STREAM)
+        log, names = self.log, (COMMANDS_STREAM, CHECKPOINTS_STREAM, PENDING_STREAM)
         await log.directory.open_gateways(deadline_of(log))
         ids = await log.directory.stream_ids(names, deadline_of(log), create=True)
         self.ledger = Ledger(

@@ -20,12 +20,12 @@ from corfu.messages import (
     GATEWAYS_GROUP,
     MEMBER_LABEL_MAX,
     GetGroup,
+    GroupHeartbeatReply,
     GroupId,
     GroupIs,
     MemberId,
     MemberStatus,
-    SlotRun,
-    WordHeard,
+    RangeCursor,
 )
 from corfu.runtime.program import LOG
 from corfu.types import Offset, Position
@@ -68,7 +68,7 @@ class Seat:
         self._label = label[:MEMBER_LABEL_MAX]
         self._changed = changed
         self._drain = drain
-        self._heard: WordHeard | None = None
+        self._heard: GroupHeartbeatReply | None = None
         self._owned: dict[int, int] = {}
         """As the leader has them: `fences`, and the slots that are being given up."""
         self._highest: dict[int, int] = {}
@@ -102,7 +102,7 @@ class Seat:
         gives = len(self._owned) > len(self.fences)
         return Saying((), tuple(self._free()) if gives else (), (), self._leaving)
 
-    def heard(self, answer: WordHeard, sent: float) -> None:
+    def heard(self, answer: GroupHeartbeatReply, sent: float) -> None:
         """See `Speaker`."""
         self.lease_until = sent + answer.lease_ms / 1e3
         last, self._heard = self._heard, answer
@@ -139,13 +139,13 @@ class Seat:
                 async with asyncio.timeout(_DRAIN_S):
                     await self._drain(slots)
 
-    def _free(self) -> Iterator[SlotRun]:
+    def _free(self) -> Iterator[RangeCursor]:
         """Yield the runs that another gateway may have now."""
         free = sorted(set(self._owned).difference(self.fences, *self._draining.values()))
         alike = groupby(enumerate(free), lambda at: (at[1] - at[0], self._owned[at[1]]))
         for (_, fence), neighbours in alike:
             slots = [slot for _, slot in neighbours]
-            yield SlotRun(slots[0], slots[-1] + 1, fence, _NO_CURSOR)
+            yield RangeCursor(slots[0], slots[-1] + 1, fence, _NO_CURSOR)
 
     async def _group_id(self) -> GroupId:
         while True:

@@ -26,21 +26,21 @@ from corfu.config import LinkSettings
 from corfu.entry import EntryBody, encode_entry
 from corfu.layout import Layout, Leader, Replica, Segment, Unit
 from corfu.messages import (
-    WAY_CARRIES,
-    WAY_OFFERS,
+    FEATURE_FAN_OUT,
+    FEATURE_RELAY,
     AlreadyWritten,
-    Carried,
-    Carry,
     Copy,
     Entries,
     Entry,
+    FanOutWrite,
+    FeaturesAre,
     Fill,
     Filled,
     FindStreams,
+    GetFeatures,
     GetLayout,
     GetTail,
     GetToken,
-    GetWays,
     Grant,
     HeldOffset,
     LayoutIs,
@@ -52,15 +52,15 @@ from corfu.messages import (
     Read,
     Rejected,
     Rejection,
-    Spread,
+    RelayAppend,
+    Relayed,
+    ReportLatency,
     Stored,
     StreamsAre,
     TailIs,
     Trim,
     TrimReached,
-    WaysAre,
     Write,
-    WritesTook,
     Written,
     WrongEpoch,
 )
@@ -178,7 +178,7 @@ class FakeCluster:
         return RequestId(CLIENT, first)
 
     def send(self, to: Address, message: Message) -> None:
-        assert isinstance(message, WritesTook), "all else the client asks"
+        assert isinstance(message, ReportLatency), "all else the client asks"
         self.asked.append((to, message))
         self.times.append(self.now())
 
@@ -219,7 +219,7 @@ class FakeCluster:
         return ended
 
     def parts(self, message: Message, reply: Message) -> list[Message]:
-        if isinstance(reply, Carried) and isinstance(message, Carry):
+        if isinstance(reply, Relayed) and isinstance(message, RelayAppend):
             return [reply, *self.delivered(message, reply.offset)]
         if not isinstance(reply, Entries) or not isinstance(message, Read):
             return [reply]
@@ -241,11 +241,11 @@ class FakeCluster:
             found.append(replace(reply, offset=reply.end, entries=()))
         return found
 
-    def delivered(self, message: Carry, offset: Offset) -> list[Message]:
+    def delivered(self, message: RelayAppend, offset: Offset) -> list[Message]:
         """Store an entry that the leader sends on, once; return what its units tell the client."""
         fields = (message.request, message.epoch, offset)
         if offset not in self.head:
-            self.write(Spread(*fields, message.entry_id, Offset(offset + 1), message.entry))
+            self.write(FanOutWrite(*fields, message.entry_id, Offset(offset + 1), message.entry))
         if self.head[offset].entry_id != message.entry_id:
             return [AlreadyWritten(*fields, self.head[offset].entry_id, self.head[offset].state)]
         chain = self.layout.chain_of(offset)
@@ -285,7 +285,7 @@ class FakeCluster:
         assert self.lane is not None
         assert self.attached is not None
         role, looked = self.attached
-        parts = self.parts(message, reply) if isinstance(message, Carry) else [reply]
+        parts = self.parts(message, reply) if isinstance(message, RelayAppend) else [reply]
         for part in parts:
             if not self.lose(part):
                 self.lane.arrived(codec.encode_whole(codec.encode(part), self.layout.cluster), to)
@@ -301,17 +301,17 @@ class FakeCluster:
             return self.answer_replica(to, message)
         epoch = getattr(message, "epoch", self.layout.epoch)
         offset = getattr(message, "offset", Offset(0))
-        if isinstance(message, GetWays | Spread | Offer) and not self.offers:
+        if isinstance(message, GetFeatures | FanOutWrite | Offer) and not self.offers:
             return DROP
         if epoch != self.layout.epoch:
             return WrongEpoch(message.request, self.layout.epoch, offset)
         match message:
             case Write():
                 return self.write(message)
-            case GetWays():
-                return WaysAre(message.request, WAY_OFFERS)
-            case Spread() | Offer():
-                written = self.write(message) if isinstance(message, Spread) else None
+            case GetFeatures():
+                return FeaturesAre(message.request, FEATURE_FAN_OUT)
+            case FanOutWrite() | Offer():
+                written = self.write(message) if isinstance(message, FanOutWrite) else None
                 if isinstance(written, AlreadyWritten):
                     return written
                 unit = UnitId(to.port - address_of(0).port)
@@ -351,16 +351,16 @@ class FakeCluster:
                     )
                     self.tail += message.count
                 return self.grants[message.request]
-            case GetWays():
-                return WaysAre(message.request, WAY_CARRIES if self.carries else 0)
-            case Carry():
+            case GetFeatures():
+                return FeaturesAre(message.request, FEATURE_RELAY if self.carries else 0)
+            case RelayAppend():
                 reports = (message.oldest, 0, 0, 0)
                 grant = self.answer_replica(
                     to, GetToken(message.request, message.epoch, 1, *reports)
                 )
                 if not isinstance(grant, Grant):
                     return grant
-                return Carried(message.request, epoch, grant.offset, grant.window_end, 1000, 0)
+                return Relayed(message.request, epoch, grant.offset, grant.window_end, 1000, 0)
             case FindStreams() | ListStreams():
                 return self.tell_streams(message)
             case GetTail():
@@ -380,7 +380,7 @@ class FakeCluster:
         found = tuple(self.streams[name] for name in names if name in self.streams)
         return StreamsAre(message.request, found, len(self.streams))
 
-    def write(self, message: Write | Spread) -> Message:
+    def write(self, message: Write | FanOutWrite) -> Message:
         held = self.head.get(message.offset)
         if held is not None and held.entry_id != message.entry_id:
             return AlreadyWritten(

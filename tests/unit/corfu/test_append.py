@@ -21,8 +21,8 @@ from corfu.messages import (
     NotLeader,
     Reason,
     Refused,
+    ReportLatency,
     Write,
-    WritesTook,
     WrongEpoch,
 )
 from corfu.types import Address, EntryId, Epoch, Offset, Position, State, UnitId
@@ -494,7 +494,7 @@ def test_leader_is_told_every_few_seconds_how_long_writes_take() -> None:
         for _ in range(120):
             await log.append(b"x")
             await asyncio.sleep(0.1)
-        told = cluster.requests(WritesTook)
+        told = cluster.requests(ReportLatency)
         assert len(told) == 2
         assert all(500 < each.write_p50_us < 5000 for each in told)
 

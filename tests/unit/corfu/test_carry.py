@@ -11,18 +11,18 @@ from corfu.client.carry import Carrier
 from corfu.client.log_client import LogClient
 from corfu.errors import AppendUnknownError
 from corfu.messages import (
-    Carried,
-    Carry,
+    FanOutWrite,
     Fill,
+    GetFeatures,
     GetToken,
-    GetWays,
     Grant,
     Message,
     NotLeader,
     Offer,
     Rejected,
     Rejection,
-    Spread,
+    RelayAppend,
+    Relayed,
     Stored,
     Write,
 )
@@ -60,7 +60,7 @@ async def ready(cluster: FakeCluster, log: LogClient) -> None:
 
 
 def asked(cluster: FakeCluster) -> list[str]:
-    kinds = (Carry, GetToken, Spread, Offer, Write, Fill)
+    kinds = (RelayAppend, GetToken, FanOutWrite, Offer, Write, Fill)
     return [type(message).__name__ for _, message in cluster.asked if isinstance(message, kinds)]
 
 
@@ -81,7 +81,7 @@ def test_entry_goes_to_the_leader_with_the_question_for_its_offset() -> None:
 @pytest.mark.parametrize("carried", [False, True])
 def test_near_units_that_were_busy_when_first_asked_get_the_chain_back(carried):
     async def busy(_to, message):
-        if isinstance(message, GetWays):
+        if isinstance(message, GetFeatures):
             await asyncio.sleep(2 * TRIP_S)
 
     async def test(cluster, log):
@@ -127,10 +127,10 @@ async def _later(log: LogClient, record: bytes) -> Position:
 def test_entry_that_the_leader_only_grants_is_sent_by_its_client() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         async def busy(to: Address, message: Message) -> Message | None:
-            if not isinstance(message, Carry):
+            if not isinstance(message, RelayAppend):
                 return None
             carried = await cluster.answer(to, message)
-            assert isinstance(carried, Carried)
+            assert isinstance(carried, Relayed)
             fields = (carried.epoch, carried.offset, 1, carried.window_end, 1000, 0)
             return Grant(message.request, *fields)
 
@@ -142,7 +142,7 @@ def test_entry_that_the_leader_only_grants_is_sent_by_its_client() -> None:
     run(test, carrying(), **FAR)
 
 
-@pytest.mark.parametrize("lost", [Carried, Stored])
+@pytest.mark.parametrize("lost", [Relayed, Stored])
 def test_entry_that_was_carried_is_sent_again_by_its_client_at_the_same_offset(
     lost: type[Message],
 ) -> None:
@@ -193,7 +193,7 @@ def test_entry_of_a_leader_that_died_is_looked_for_once_its_epoch_is_over(stands
         await ready(cluster, log)
 
         async def dying(to: Address, message: Message) -> Message | Drop | None:
-            if not isinstance(message, Carry):
+            if not isinstance(message, RelayAppend):
                 return None
             if cluster.layout.epoch == message.epoch:
                 # Others have appended meanwhile.
@@ -229,7 +229,7 @@ def test_entry_that_nobody_can_tell_of_has_an_unknown_fate() -> None:
         await ready(cluster, log)
 
         async def cut_off(to: Address, message: Message) -> Message | Drop | None:
-            if isinstance(message, Carry):
+            if isinstance(message, RelayAppend):
                 return DROP if to == REPLICAS[0] else NotLeader(message.request, Epoch(1), None)
             return None
 

@@ -17,12 +17,12 @@ from corfu.link import Link
 from corfu.messages import (
     Entries,
     Entry,
-    GetRoom,
+    GetSpace,
     GetStatus,
     Message,
     Ping,
     Pong,
-    RoomIs,
+    SpaceIs,
 )
 from corfu.ports import Effect, Fetch, Persist, Send, UnansweredError
 from corfu.runtime.committer import MARK_IDLE_S, SPARE_RETRY_S
@@ -622,9 +622,9 @@ def test_spare_is_allocated_in_background_and_tried_again_later(bench: Bench) ->
 
 def test_server_says_why_it_can_make_no_journal_file(bench: Bench) -> None:
     first, second = (RequestId(Incarnation(b"p" * 16), number) for number in (1, 2))
-    bench.datagrams.deliver(GetRoom(first))
+    bench.datagrams.deliver(GetSpace(first))
     bench.turn()
     bench.journal.spare_refused = OSError(errno.EMFILE, "Too many open files")
-    bench.datagrams.deliver(GetRoom(second))
+    bench.datagrams.deliver(GetSpace(second))
     bench.turn()
-    assert bench.datagrams.sent == [RoomIs(first, ""), RoomIs(second, "Too many open files")]
+    assert bench.datagrams.sent == [SpaceIs(first, ""), SpaceIs(second, "Too many open files")]

@@ -14,6 +14,8 @@ from corfu.messages import (
     Fill,
     Filled,
     Forward,
+    GroupHeartbeatReply,
+    GroupHeartbeatWanted,
     HeldOffset,
     Message,
     Ping,
@@ -21,9 +23,7 @@ from corfu.messages import (
     Probe,
     Probed,
     Read,
-    Stretch,
-    WordHeard,
-    WordWanted,
+    SlotRange,
     WrongEpoch,
 )
 from corfu.types import (
@@ -135,15 +135,15 @@ def test_member_is_called_only_once_it_has_proven_its_address():
     world = World(1)
     member, leader = world.host(A), world.host(B)
     request = member.link.new_request()
-    leader.link.send(A, WordHeard(request, 1, (), Stretch(0, 1), 7000, 1000), world.now)
+    leader.link.send(A, GroupHeartbeatReply(request, 1, (), SlotRange(0, 1), 7000, 1000), world.now)
     for _ in range(5):
-        leader.link.send(A, WordWanted(request), world.now)
+        leader.link.send(A, GroupHeartbeatWanted(request), world.now)
     sent = leader.link.outgoing()
     assert sum(len(datagram) for datagram, _ in sent) <= 3 * HEADER_BYTES
     for datagram, to in sent:
         world.transmit(datagram, B, to)
     world.run_for(1.0)
-    assert member.received[-1] == WordWanted(request)
+    assert member.received[-1] == GroupHeartbeatWanted(request)
 
 
 def test_long_answer_waits_for_the_proof_and_then_leaves_whole() -> None:

@@ -6,7 +6,7 @@ from contextlib import nullcontext
 import pytest
 
 from corfu.client.share import QUEUED_BYTES_MAX, Hand, Share
-from corfu.messages.groups import SlotRun, Stretch, WordHeard
+from corfu.messages.groups import GroupHeartbeatReply, RangeCursor, SlotRange
 from corfu.streams import StreamRecord
 from corfu.types import Position
 
@@ -24,7 +24,9 @@ class Bench:
         self.log = [StreamRecord("s", at(n), data, None, (), 0.0, s) for n, s in enumerate(slots)]
 
     def hear(self, *runs, stretch=(0, 1024), sent=None):
-        answer = WordHeard(None, 1, tuple(SlotRun(*r) for r in runs), Stretch(*stretch), 7000, 1000)
+        answer = GroupHeartbeatReply(
+            None, 1, tuple(RangeCursor(*r) for r in runs), SlotRange(*stretch), 7000, 1000
+        )
         self.share.heard(answer, self.now if sent is None else sent)
 
     def read(self, count=1000, feed=None):
@@ -72,7 +74,7 @@ def test_idle_slots_go_at_once_and_a_busy_one_after_its_record():
     bench.hear((1, 2, 1, at(0)))
     bench.read()
     assert bench.drain() == []
-    assert bench.share.word().let_go == ((1, 2, 1, at(2)),)
+    assert bench.share.word().released == ((1, 2, 1, at(2)),)
 
 
 def test_record_from_before_a_reset_moves_no_cursor_and_is_waited_for():
@@ -131,9 +133,9 @@ def test_program_is_told_before_the_first_record_and_before_a_slot_goes():
     assert bench.drain() == [0, 1]
     bench.hear((0, 2, 1, at(0)), stretch=(0, 1))
     hand, change = bench.take()
-    assert (change.lost, bench.share.word().let_go) == ({1}, ())
+    assert (change.lost, bench.share.word().released) == ({1}, ())
     bench.share.release(hand)
-    assert bench.share.word().let_go == ((1, 2, 1, at(2)),)
+    assert bench.share.word().released == ((1, 2, 1, at(2)),)
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -151,10 +153,12 @@ def test_slots_that_go_back_and_forth_bring_each_record_once_and_in_order(seed):
             border = rng.randrange(9)
         elif deed < 0.2:
             word = bench.share.word()
-            for run in word.cursors + word.let_go:
+            for run in word.cursors + word.released:
                 for slot in range(run.first, run.end):
                     assert all(run.cursor <= first for first in left[slot][:1])
-                    owner = (int(slot >= border), step) if run in word.let_go else (who, run.fence)
+                    owner = (
+                        (int(slot >= border), step) if run in word.released else (who, run.fence)
+                    )
                     table[slot] = (*owner, max(table[slot][2], run.cursor))
             runs = [(slot, slot + 1, *row[1:]) for slot, row in enumerate(table) if row[0] == who]
             bench.hear(*runs, stretch=(border, 8) if who else (0, border))
@@ -194,4 +198,4 @@ def test_slot_stays_while_the_program_is_told_that_it_came():
     bench.hear((0, 2, 1, at(0)))
     bench.take()
     bench.hear((0, 2, 1, at(0)), stretch=(0, 1))
-    assert bench.share.word().let_go == ()
+    assert bench.share.word().released == ()

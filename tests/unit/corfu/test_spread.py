@@ -13,15 +13,15 @@ from corfu.client.settle import _TIMES
 from corfu.layout import Segment
 from corfu.messages import (
     AlreadyWritten,
+    FanOutWrite,
+    FeaturesAre,
     Fill,
-    GetWays,
+    GetFeatures,
     Message,
     Offer,
     Reason,
     Refused,
-    Spread,
     Stored,
-    WaysAre,
     Write,
 )
 from corfu.types import JUNK_ID, Address, Epoch, Offset, Position, State, UnitId
@@ -44,7 +44,7 @@ pytestmark = pytest.mark.usefixtures("each_way")
 FAR = {"spread_path_s": TRIP_S / 2}
 """Each unit counts as far away."""
 
-KINDS = (Write, Spread, Offer)
+KINDS = (Write, FanOutWrite, Offer)
 
 
 async def ready(cluster: FakeCluster, log: LogClient) -> None:
@@ -67,7 +67,7 @@ def test_entry_of_a_program_that_waits_for_each_goes_to_all_units_at_once() -> N
         await ready(cluster, log)
         assert await log.append(b"a") == Position(Offset(2), 0)
         assert sent(cluster) == [("Spread", 1), ("Offer", 2)]
-        spread, offer = (m for _, m in cluster.asked if isinstance(m, Spread | Offer))
+        spread, offer = (m for _, m in cluster.asked if isinstance(m, FanOutWrite | Offer))
         assert (spread.entry_id, spread.entry) == (offer.entry_id, offer.entry)
         assert await log.append(b"b") == Position(Offset(3), 0)
         assert sent(cluster)[2:] == [("Spread", 3), ("Offer", 4)]
@@ -79,7 +79,7 @@ def test_entry_of_a_program_that_waits_for_each_goes_to_all_units_at_once() -> N
 @pytest.mark.parametrize("case", ["near", "off", "unknown", "one silent", "large", "several"])
 def test_entry_keeps_the_chain_where_spreading_it_does_not_pay(case: str) -> None:
     async def one_unit_is_older(to: Address, message: Message) -> Drop | None:
-        return DROP if isinstance(message, GetWays) and to == address_of(2) else None
+        return DROP if isinstance(message, GetFeatures) and to == address_of(2) else None
 
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         if case == "one silent":
@@ -136,14 +136,14 @@ def test_units_are_asked_for_their_ways_once_an_epoch_and_again_only_if_far_away
             await asyncio.sleep(0.1)
         near = log.settings.spread_path_s > TRIP_S
         # The leader, too, is asked, and takes nothing.
-        assert len(cluster.requests(GetWays)) == 4 * (1 if near else _TIMES) + 1
+        assert len(cluster.requests(GetFeatures)) == 4 * (1 if near else _TIMES) + 1
         cluster.asked.clear()
         cluster.layout = make_layout(epoch=2, first_offset=cluster.tail)
         for _ in range(4):
             await log.append(b"b")
             await asyncio.sleep(0.1)
         # The leader, too, is asked, and takes nothing.
-        assert len(cluster.requests(GetWays)) == 4 * (1 if near else _TIMES) + 1
+        assert len(cluster.requests(GetFeatures)) == 4 * (1 if near else _TIMES) + 1
 
     for path_s in (2 * TRIP_S, TRIP_S / 2):
         run(test, spread_path_s=path_s)
@@ -155,7 +155,7 @@ def test_entry_that_not_all_units_of_its_layout_have_stored_is_written_at_the_sa
     case: str,
 ) -> None:
     async def one_has_it_not(to: Address, message: Message) -> Message | Drop | None:
-        if case == "head silent" and isinstance(message, Spread):
+        if case == "head silent" and isinstance(message, FanOutWrite):
             return DROP
         if case == "head silent" or not isinstance(message, Offer):
             return None
@@ -191,7 +191,7 @@ def test_refusal_of_an_entry_that_was_offered_settles_its_offset_by_a_fill_alone
         assert [m.offset for m in cluster.requests(Fill)] == [2]
         kinds = [type(m) for _, m in cluster.asked if isinstance(m, (*KINDS, Fill))]
         # The next token is used only once the fill was answered.
-        assert kinds.index(Fill) < kinds.index(Spread, 2)
+        assert kinds.index(Fill) < kinds.index(FanOutWrite, 2)
 
     run(test, **FAR)
 
@@ -202,7 +202,7 @@ def test_refused_entry_that_a_new_head_holds_after_all_is_not_appended_twice() -
         await ready(cluster, log)
 
         async def head_dies_with_its_junk(to: Address, message: Message) -> Message | None:
-            if isinstance(message, Spread | Write):
+            if isinstance(message, FanOutWrite | Write):
                 head = (message.request, message.epoch, message.offset)
                 return AlreadyWritten(*head, JUNK_ID, State.JUNK)
             if isinstance(message, Fill) and message.offset not in cluster.head:
@@ -245,8 +245,8 @@ def test_entry_appended_before_its_chain_was_gone_is_told_so() -> None:
 def test_ways_that_a_later_version_adds_are_ignored() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         async def knows_more(to: Address, message: Message) -> Message | None:
-            if isinstance(message, GetWays) and to not in REPLICAS:
-                return WaysAre(message.request, 2 + 4 * (to == address_of(1)) + 1)
+            if isinstance(message, GetFeatures) and to not in REPLICAS:
+                return FeaturesAre(message.request, 2 + 4 * (to == address_of(1)) + 1)
             return None
 
         cluster.script = knows_more

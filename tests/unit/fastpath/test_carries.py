@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corfu.messages import Carry, GetToken
+from corfu.messages import GetToken, RelayAppend
 from corfu.sequencer import tokens
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.tokens import CarryDesk, TokenDesk
@@ -24,7 +24,9 @@ REQUESTS = st.builds(
 
 def carry(request, epoch=LAYOUT.epoch, first=10, oldest=0, write_p99_us=0, size=100):
     entry_id = EntryId(b"i" * 16)
-    return Carry(request, epoch, Offset(first), oldest, write_p99_us, 0, 1, entry_id, bytes(size))
+    return RelayAppend(
+        request, epoch, Offset(first), oldest, write_p99_us, 0, 1, entry_id, bytes(size)
+    )
 
 
 CARRIES = st.builds(
@@ -59,7 +61,7 @@ class Leader:
 
     def ask(self, message, now):
         """Return what leaves for a message, and what is to be reserved then."""
-        desk = self.carries if isinstance(message, Carry) else self.tokens
+        desk = self.carries if isinstance(message, RelayAppend) else self.tokens
         answers = desk.ask(message, SENDER, now, paused=False)
         return [(as_bytes(each.message), each.to) for each in answers], self.tokens.reserve(now)
 

@@ -17,11 +17,11 @@ from corfu.messages import (
     Deliver,
     Durable,
     Entries,
+    FanOutWrite,
     Message,
     Offer,
     Read,
     ReadFiltered,
-    Spread,
     Write,
 )
 from corfu.ports import DiskOperation, Effect, Fetch, Send
@@ -201,7 +201,7 @@ class Pair:
         """Give an entry to the head or to one of the others, or the leader's copies to all."""
         fields = wanted.request, wanted.epoch, wanted.offset, wanted.entry_id, wanted.window_end
         if name == "spread":
-            self.give(1, Spread(*fields, wanted.entry), CLIENT)
+            self.give(1, FanOutWrite(*fields, wanted.entry), CLIENT)
         elif name == "offer":
             self.give(2 + len(wanted.entry) % 2, Offer(*fields, wanted.entry), CLIENT)
         else:

@@ -6,14 +6,14 @@ import pytest
 
 from corfu import codec
 from corfu.messages import (
-    CARRY_REACH,
-    Carried,
-    Carry,
+    RELAY_OFFSETS_MAX,
     Deliver,
     GetToken,
     Grant,
     Message,
     Rejected,
+    RelayAppend,
+    Relayed,
     Stored,
 )
 from corfu.sequencer import tokens
@@ -45,7 +45,7 @@ class Desk:
         size: int = 100, now: float = 0.0, paused: bool = False,
     ) -> list[tuple[Address, Message]]:  # fmt: skip
         request = RequestId(incarnation(client), sequence)
-        message = Carry(request, Epoch(epoch), Offset(first), 0, 0, 0, 0, ID, bytes(size))
+        message = RelayAppend(request, Epoch(epoch), Offset(first), 0, 0, 0, 0, ID, bytes(size))
         answers = self.carries.ask(message, CLIENT, now, paused=paused)
         return [(answer.to, answer.message) for answer in answers]
 
@@ -58,7 +58,7 @@ def test_leader_sends_an_entry_to_all_units_of_its_chain_in_its_clients_name() -
     *sent, (to, carried) = Desk().ask(7)
     assert to == CLIENT
     request = RequestId(incarnation(1), 7)
-    assert carried == Carried(request, Epoch(3), Offset(10), Offset(100_000), 0, 0)
+    assert carried == Relayed(request, Epoch(3), Offset(10), Offset(100_000), 0, 0)
     entry = Deliver(request, Epoch(3), Offset(10), ID, Offset(100_000), CLIENT, bytes(100))
     assert sent == [(unit.address, entry) for unit in LAYOUT.chain_of(Offset(10))]
     assert len(sent) > 1
@@ -69,7 +69,7 @@ def test_entry_leaves_with_the_first_answer_or_never() -> None:
     desk = Desk()
     *_, first = desk.ask(7)
     assert desk.ask(7) == [first]
-    assert kinds(desk.ask(8)) == [Deliver, Deliver, Carried]
+    assert kinds(desk.ask(8)) == [Deliver, Deliver, Relayed]
     # It comes late: its client waits for it no more.
     assert desk.ask(7) == []
     assert kinds(desk.ask(9, first=1000)) == [Grant]
@@ -96,22 +96,22 @@ def test_what_was_answered_is_kept_for_as_many_clients_as_anything_is_sent_for(
     monkeypatch.setattr("corfu.sequencer.tokens._CLIENTS_MAX", 2)
     desk = Desk()
     assert [kinds(desk.ask(7, client=client))[-1] for client in (1, 2, 3)] == [
-        Carried,
-        Carried,
+        Relayed,
+        Relayed,
         Grant,
     ]
     assert kinds(desk.ask(7, client=3)) == [Grant]
-    assert kinds(desk.ask(8, client=1))[-1] is Carried
+    assert kinds(desk.ask(8, client=1))[-1] is Relayed
 
 
 def test_entry_that_its_client_could_not_find_again_is_not_sent() -> None:
     desk = Desk()
     desk.tokens.ask(
-        GetToken(RequestId(incarnation(5), 1), Epoch(3), CARRY_REACH, 0, 0, 0, 0), CLIENT, 0.0,
+        GetToken(RequestId(incarnation(5), 1), Epoch(3), RELAY_OFFSETS_MAX, 0, 0, 0, 0), CLIENT, 0.0,
         paused=False,
     )  # fmt: skip
     assert kinds(desk.ask(7, first=10)) == [Grant]
-    assert kinds(desk.ask(8, first=12))[-1] is Carried
+    assert kinds(desk.ask(8, first=12))[-1] is Relayed
     # What a client calls the tail, and is none yet.
     assert kinds(desk.ask(9, first=90_000)) == [Grant]
 
@@ -120,15 +120,15 @@ def test_busy_leader_only_grants() -> None:
     desk = Desk()
     size = 8000
     sent = [kinds(desk.ask(number, size=size))[-1] for number in range(1, 100)]
-    assert sent.count(Carried) == _BURST_BYTES // (2 * size)
-    assert kinds(desk.ask(200, size=size, now=0.1))[-1] is Carried
+    assert sent.count(Relayed) == _BURST_BYTES // (2 * size)
+    assert kinds(desk.ask(200, size=size, now=0.1))[-1] is Relayed
 
 
 @pytest.mark.rule("three-times-at-most")
 @pytest.mark.parametrize("size", [0, 1, 30, 1000])
 def test_nobody_gets_more_than_three_times_what_came_in_his_name(size: int) -> None:
     request, epoch, offset = RequestId(incarnation(1), 7), Epoch(3), Offset(10)
-    asked = codec.encode(Carry(request, epoch, offset, 0, 0, 0, 0, ID, bytes(size))).size
+    asked = codec.encode(RelayAppend(request, epoch, offset, 0, 0, 0, 0, ID, bytes(size))).size
     *sent, (_, answer) = Desk().ask(7, size=size)
     stored = codec.encode(Stored(request, epoch, offset, ID, UnitId(1))).size
     sizes = [codec.encode(answer).size, *(stored for _ in sent)]

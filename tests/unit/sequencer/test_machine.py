@@ -11,7 +11,7 @@ from corfu import schema
 from corfu.config import WINDOW_OFFSETS_MAX
 from corfu.errors import WireError
 from corfu.layout import Goal, GoalKind, Layout, Leader, Replica, Unit, problems
-from corfu.messages import Cell, KeyHash, KeyRules, Retention, Shape, ShapedStream, SlotRun
+from corfu.messages import Cell, KeyHash, KeyRules, RangeCursor, Retention, Shape, ShapedStream
 from corfu.sequencer.directory import CreateStreams, OpenDirectory, OpenKeys
 from corfu.sequencer.gateways import ChangeCell, ChangeShapes, OpenGateways
 from corfu.sequencer.keys import ChangeKeys
@@ -511,8 +511,10 @@ def test_command_of_every_kind_survives_its_encoding() -> None:
         StateTail(0, 60_000, Offset(1000), Offset(7)),
         ChangeRetention(Retention(1, 3600, 0)),
         CreateGroup("workers", (1, 2), Position(7, 0)),
-        ChangeRuns(Ballot(3, 1), (Statement.of(3, 5, 6, [SlotRun(0, 512, 1, Position(9, 2))]),)),
-        ResetRuns(3, SlotRun(0, 1024, 2, Position(7, 0)), False, 99),
+        ChangeRuns(
+            Ballot(3, 1), (Statement.of(3, 5, 6, [RangeCursor(0, 512, 1, Position(9, 2))]),)
+        ),
+        ResetRuns(3, RangeCursor(0, 1024, 2, Position(7, 0)), False, 99),
         DeleteGroup("workers", 3),
         OpenKeys(2),
         ChangeKeys(1, KeyRules(2, True, b"ckey", (b"gone",)), (), (b"gone",), 9),

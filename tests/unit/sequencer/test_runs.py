@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from corfu.messages import GROUPS_MAX, NOBODY, SlotRun
+from corfu.messages import GROUPS_MAX, NO_MEMBER, RangeCursor
 from corfu.sequencer import runs
 from corfu.sequencer.directory import Directory, Kind
 from corfu.sequencer.runs import (
@@ -21,7 +21,7 @@ A, B = 11, 12
 
 
 def run(first, end, fence, offset):
-    return SlotRun(first, end, fence, Position(offset, 0))
+    return RangeCursor(first, end, fence, Position(offset, 0))
 
 
 def state(directory, member, heir, *stated, round_=1):
@@ -37,12 +37,12 @@ def directory():
     """Group 1, all of it A's under fence 1."""
     made = Directory()
     assert CreateGroup("g", (7,), Position(0, 0)).apply(made) is None
-    state(made, NOBODY, A, run(0, 1024, 0, 0))
+    state(made, NO_MEMBER, A, run(0, 1024, 0, 0))
     return made
 
 
 def test_rows_have_the_documented_bytes(directory):
-    state(directory, A, None, SlotRun(0, 1024, 1, Position(9, 2)))
+    state(directory, A, None, RangeCursor(0, 1024, 1, Position(9, 2)))
     assert directory.get(Kind.GROUP, b"g") == bytes.fromhex("01000000 07000000")
     assert directory.get(Kind.RUN, b"\1\0\0\0") == bytes.fromhex(
         "0100000000000000 0000000000000000"
@@ -85,12 +85,12 @@ def test_command_of_an_earlier_leader_takes_nothing(directory):
 
 def test_group_made_again_has_another_id_and_no_lower_fence(directory):
     assert DeleteGroup("g", 1).apply(directory) == runs.HAS_MEMBERS
-    state(directory, A, NOBODY, run(0, 1024, 1, 5))
+    state(directory, A, NO_MEMBER, run(0, 1024, 1, 5))
     assert DeleteGroup("g", 1).apply(directory) is None
-    assert runs.room_for_runs(directory) == runs.RUNS_MAX
+    assert runs.room_for_runs(directory) == runs.SLOT_RANGES_MAX
     CreateGroup("g", (7,), Position(0, 0)).apply(directory)
     DeleteGroup("g", 1).apply(directory)
-    assert stored(directory, 2) == [(0, 1024, NOBODY, 2, 0)]
+    assert stored(directory, 2) == [(0, 1024, NO_MEMBER, 2, 0)]
 
 
 def test_limit_of_groups_has_its_own_error():
@@ -152,4 +152,4 @@ def test_random_statements_agree_with_a_list_of_all_slots(directory, seed):
         found = stored(directory)
         assert [each[2:] for each in found for _ in range(each[0], each[1])] == slots
         assert len(found) == 1 + sum(slots[n] != slots[n + 1] for n in range(1023))
-        assert runs.room_for_runs(directory) == runs.RUNS_MAX - len(found)
+        assert runs.room_for_runs(directory) == runs.SLOT_RANGES_MAX - len(found)

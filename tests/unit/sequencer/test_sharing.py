@@ -8,17 +8,17 @@ from corfu.messages import (
     FindStreams,
     GetGroup,
     GroupDone,
+    GroupHeartbeat,
+    GroupHeartbeatReply,
+    GroupHeartbeatWanted,
     GroupRefusal,
-    InHand,
+    InProgressRecord,
     ListGroups,
     NotLeader,
     OpenGroup,
+    RangeCursor,
     RemoveGroup,
     ResetGroup,
-    SlotRun,
-    Word,
-    WordHeard,
-    WordWanted,
 )
 from corfu.sequencer import runs
 from corfu.sequencer.runs import ChangeRuns, OwnedRun, RunTable
@@ -32,7 +32,7 @@ SETTINGS = SequencerSettings(journal=JournalSettings(file_bytes=256 << 10))
 
 
 def run(first, end, fence, offset):
-    return SlotRun(first, end, fence, Position(offset, 0))
+    return RangeCursor(first, end, fence, Position(offset, 0))
 
 
 class Bench(Pump):
@@ -60,11 +60,11 @@ class Bench(Pump):
         self.deliver(self.leader(), message)
         return self.answer(message)
 
-    def send(self, member, cursors=(), let_go=(), in_hand=(), leaving=False):
+    def send(self, member, cursors=(), released=(), in_progress=(), leaving=False):
         request = self.request()
-        self.last[member] = word = Word(
+        self.last[member] = word = GroupHeartbeat(
             request, "g", self.group, member, request.sequence, f"w{member}",
-            tuple(cursors), tuple(let_go), tuple(in_hand), leaving,
+            tuple(cursors), tuple(released), tuple(in_progress), leaving,
         )  # fmt: skip
         self.deliver(self.leader(), word)
         return word
@@ -73,13 +73,15 @@ class Bench(Pump):
         return self.answer(self.send(member, **what))
 
     def is_called(self, member):
-        return any(isinstance(each, WordWanted) for each in self.replies(self.last[member]))
+        return any(
+            isinstance(each, GroupHeartbeatWanted) for each in self.replies(self.last[member])
+        )
 
     def halves(self):
         """Let members 1 and 2 have half each."""
         self.say(1)
         self.say(2)
-        self.say(1, let_go=[run(512, 1024, 1, 0)])
+        self.say(1, released=[run(512, 1024, 1, 0)])
         self.say(2)
 
     def live(self, member, seconds):
@@ -111,14 +113,18 @@ def bench():
 def test_hand_over_waits_for_no_timer(replicas):
     bench = Bench(replicas)
     first = bench.say(1)
-    assert (first.runs, first.lease_ms, first.next_word_ms) == ((run(0, 1024, 1, 0),), 7000, 1000)
+    assert (first.runs, first.lease_ms, first.next_heartbeat_ms) == (
+        (run(0, 1024, 1, 0),),
+        7000,
+        1000,
+    )
     bench.say(1, cursors=[run(0, 1024, 1, 3)])
     began = bench.now
     joined = bench.say(2)
     assert (joined.runs, joined.stretch) == ((), (512, 1024))
     assert bench.is_called(1)
     assert bench.say(1).stretch == (0, 512)
-    kept = bench.say(1, let_go=[run(512, 600, 1, 8), run(601, 1024, 1, 8)]).runs
+    kept = bench.say(1, released=[run(512, 600, 1, 8), run(601, 1024, 1, 8)]).runs
     assert kept == (run(0, 512, 1, 3), run(600, 601, 1, 3))
     assert bench.is_called(2)
     assert bench.say(2).runs == (run(512, 600, 2, 8), run(601, 1024, 2, 8))
@@ -128,7 +134,7 @@ def test_hand_over_waits_for_no_timer(replicas):
 def test_member_that_left_has_its_cursor_stored_and_does_not_come_back(bench):
     bench.say(1)
     old = bench.last[1]
-    assert bench.say(1, let_go=[run(0, 1024, 1, 9)], leaving=True).runs == ()
+    assert bench.say(1, released=[run(0, 1024, 1, 9)], leaving=True).runs == ()
     bench.deliver(bench.leader(), old)
     assert bench.ask(GetGroup, "g").members == ()
     bench.cut_power(1, 2, 3)
@@ -141,7 +147,7 @@ def test_slots_let_go_for_one_who_left_come_back_under_a_new_fence(bench):
     bench.say(1)
     bench.say(2)
     bench.say(2, leaving=True)
-    assert bench.say(1, let_go=[run(512, 1024, 1, 4)]).runs[1] == run(512, 1024, 2, 4)
+    assert bench.say(1, released=[run(512, 1024, 1, 4)]).runs[1] == run(512, 1024, 2, 4)
 
 
 @pytest.mark.rule("lease-ends-first")
@@ -205,7 +211,10 @@ def test_word_that_is_sent_again_is_answered_again(bench):
     bench.say(1)
     bench.deliver(bench.leader(), bench.last[1])
     bench.run(0.1)
-    assert [type(each) for each in bench.replies(bench.last[1])] == [WordHeard, WordHeard]
+    assert [type(each) for each in bench.replies(bench.last[1])] == [
+        GroupHeartbeatReply,
+        GroupHeartbeatReply,
+    ]
 
 
 @pytest.mark.rule("cursors-are-paced")
@@ -225,7 +234,7 @@ def test_many_cursors_go_in_few_small_commands_and_none_is_left_behind(bench):
     assert list(bench.say(1, cursors=cursors).runs) == cursors
     bench.run(1)
     assert bench.commands(began) == []
-    assert bench.say(1, let_go=cursors, leaving=True).runs == ()
+    assert bench.say(1, released=cursors, leaving=True).runs == ()
 
 
 def test_skip_calls_only_the_owner(bench):
@@ -263,7 +272,7 @@ def test_two_who_make_one_group_with_other_streams_one_is_refused(bench):
 def test_group_of_1024_has_words_later_and_takes_no_more(bench):
     for member in range(1, 1025):
         bench.send(member)
-    assert bench.say(1).next_word_ms == 3000
+    assert bench.say(1).next_heartbeat_ms == 3000
     assert bench.say(1025).reason is GroupRefusal.TOO_MANY_MEMBERS
 
 
@@ -274,12 +283,12 @@ def test_lag_is_told_with_and_without_members(bench):
     assert (told.streams, told.members, told.lag_offsets) == (("a",), 0, 7)
     assert 19_000 <= told.lag_ms <= 20_100
     bench.say(1)
-    held = InHand(0, Position(2, 0), 4000)
-    bench.say(1, cursors=[run(0, 1, 1, 2), run(1, 1024, 1, 7)], in_hand=[held])
+    held = InProgressRecord(0, Position(2, 0), 4000)
+    bench.say(1, cursors=[run(0, 1, 1, 2), run(1, 1024, 1, 7)], in_progress=[held])
     bench.run(0.3)
     shown = bench.ask(GetGroup, "g")
     assert [(each.lag_offsets, each.lag_ms > 0) for each in shown.runs] == [(5, True), (0, False)]
-    assert [(each.label, each.in_hand) for each in shown.members] == [("w1", (held,))]
+    assert [(each.label, each.in_progress) for each in shown.members] == [("w1", (held,))]
 
 
 def test_stretches_halve_the_largest_and_even_out_neighbours():

@@ -7,19 +7,21 @@ from msgspec.structs import replace
 
 from corfu.layout import Segment
 from corfu.messages import (
-    WAY_FILTERS,
-    WAY_HEADS,
-    WAY_OFFERS,
+    FEATURE_FAN_OUT,
+    FEATURE_FILTERS,
+    FEATURE_HEADS,
     AlreadyWritten,
     Copy,
     Deliver,
     Durable,
     Entries,
     Entry,
+    FanOutWrite,
+    FeaturesAre,
     Filled,
     FillList,
     Forward,
-    GetWays,
+    GetFeatures,
     HeldOffset,
     Inspect,
     Inspected,
@@ -31,9 +33,7 @@ from corfu.messages import (
     RebuildItem,
     Refused,
     Sealed,
-    Spread,
     Stored,
-    WaysAre,
     Write,
     Written,
     WrongEpoch,
@@ -95,9 +95,9 @@ def offer(message: Write) -> Offer:
     return Offer(request(), *_fields(message))
 
 
-def spread(message: Write) -> Spread:
+def spread(message: Write) -> FanOutWrite:
     """And to the head."""
-    return Spread(request(), *_fields(message))
+    return FanOutWrite(request(), *_fields(message))
 
 
 def _fields(message: Write) -> tuple[Epoch, Offset, bytes, Offset, bytes]:
@@ -116,7 +116,7 @@ def notice(message: Write) -> Durable:
     return Durable(request(), message.epoch, message.offset, entries)
 
 
-def stored(unit: int, message: Offer | Spread) -> Stored:
+def stored(unit: int, message: Offer | FanOutWrite) -> Stored:
     head = (message.request, message.epoch, message.offset, message.entry_id)
     return Stored(*head, unit_value(unit).id)
 
@@ -152,9 +152,9 @@ def give_all(chain: Chain, message: Write, *, to: tuple[int, ...] = (1, 2, 3)) -
 
 
 def test_unit_tells_its_ways_and_one_without_them_says_nothing() -> None:
-    question = GetWays(request())
-    assert Bench.fresh(1).reply(question) == WaysAre(
-        question.request, WAY_OFFERS | WAY_FILTERS | WAY_HEADS
+    question = GetFeatures(request())
+    assert Bench.fresh(1).reply(question) == FeaturesAre(
+        question.request, FEATURE_FAN_OUT | FEATURE_FILTERS | FEATURE_HEADS
     )
     older = Bench.fresh(1, replace(SETTINGS, offers=False))
     older.epoch(THREE)

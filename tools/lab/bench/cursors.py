@@ -17,12 +17,12 @@ from corfu.errors import CorfuError
 from corfu.messages import (
     GROUP_SLOTS,
     GroupDone,
+    GroupHeartbeat,
+    GroupHeartbeatReply,
     MemberId,
     OpenGroup,
+    RangeCursor,
     RemoveGroup,
-    SlotRun,
-    Word,
-    WordHeard,
 )
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.group import Groups, expected
@@ -65,22 +65,27 @@ class _Member:
     async def state_cursors(self) -> None:
         number, fence = next(self._numbers), self._whole.fence
         # Neighbours differ, or they would become one run.
-        runs = (SlotRun(*ends, fence, Position(Offset(number), ends[0])) for ends in self._slots)
+        runs = (
+            RangeCursor(*ends, fence, Position(Offset(number), ends[0])) for ends in self._slots
+        )
         await self._say(number, cursors=tuple(runs))
 
     async def leave(self) -> None:
-        await self._say(next(self._numbers), let_go=(self._whole,))
+        await self._say(next(self._numbers), released=(self._whole,))
         message = RemoveGroup(self._request(), self._name, self._group)
         expected(await self._groups.ask(message, "remove a group"), GroupDone)
 
     async def _say(
-        self, number: int, cursors: tuple[SlotRun, ...] = (), let_go: tuple[SlotRun, ...] = ()
-    ) -> WordHeard:
-        word = Word(
+        self,
+        number: int,
+        cursors: tuple[RangeCursor, ...] = (),
+        released: tuple[RangeCursor, ...] = (),
+    ) -> GroupHeartbeatReply:
+        word = GroupHeartbeat(
             self._request(), self._name, self._group, MemberId(1), number, "corfu bench",
-            cursors, let_go, (), leaving=bool(let_go),
+            cursors, released, (), leaving=bool(released),
         )  # fmt: skip
-        return expected(await self._groups.ask(word, "state cursors"), WordHeard)
+        return expected(await self._groups.ask(word, "state cursors"), GroupHeartbeatReply)
 
 
 class StatingCursors(LogJob):

@@ -19,7 +19,14 @@ from corfu.client.log_client import LogClient
 from corfu.client.words import Talk, Voice
 from corfu.errors import UnavailableError
 from corfu.keys import Role
-from corfu.messages import GROUP_SLOTS, NOBODY, Message, SlotRun, Word, WordHeard
+from corfu.messages import (
+    GROUP_SLOTS,
+    NO_MEMBER,
+    GroupHeartbeat,
+    GroupHeartbeatReply,
+    Message,
+    RangeCursor,
+)
 from corfu.runtime.driver import Driver
 from corfu.sequencer.directory import Directory
 from corfu.sequencer.process import ReplicaProcess
@@ -195,11 +202,11 @@ class MemberHost(Voice):
         """Of its log and then, as in production, of its words."""
         self._groups = groups
         self._group = group
-        self._id = NOBODY
-        self._heard: WordHeard | None = None
+        self._id = NO_MEMBER
+        self._heard: GroupHeartbeatReply | None = None
         self._lease_until = -math.inf
         self._has_lapsed = self._has_left = False
-        self._let_go: dict[SlotRun, None] = {}
+        self._let_go: dict[RangeCursor, None] = {}
         self._workload = MemberWorkload(
             name, group, self._open, groups.recorder, world.options.member, world.seed, self._handed
         )
@@ -266,14 +273,14 @@ class MemberHost(Voice):
             await log.close()
             raise
 
-    def says(self, word: Word) -> None:
+    def says(self, word: GroupHeartbeat) -> None:
         """Note a word that is about to leave."""
         self._id = word.member
-        self._let_go |= dict.fromkeys(word.let_go)
-        if word.let_go:
+        self._let_go |= dict.fromkeys(word.released)
+        if word.released:
             self._groups.reach("let go")
 
-    def hears(self, word: Word, sent: float, heard: WordHeard) -> None:
+    def hears(self, word: GroupHeartbeat, sent: float, heard: GroupHeartbeatReply) -> None:
         """Note the answer to a word."""
         before, self._heard = self._heard, heard
         self._has_lapsed |= before is not None and self._world.loop.now >= self._lease_until
@@ -317,7 +324,7 @@ class MemberHost(Voice):
         return None
 
 
-def _slot_count(heard: WordHeard) -> int:
+def _slot_count(heard: GroupHeartbeatReply) -> int:
     return sum(run.end - run.first for run in heard.runs)
 
 
@@ -338,10 +345,10 @@ class _Overheard(Cluster):
         ask: Callable[[Address, Message, float], Awaitable[Message]] | None = None,
     ) -> Message:
         sent = self._host._world.loop.now
-        if isinstance(message, Word):
+        if isinstance(message, GroupHeartbeat):
             self._host.says(message)
         answer = await super().ask_leader(message, deadline, doing, budget_s, ask=ask)
-        if isinstance(message, Word) and isinstance(answer, WordHeard):
+        if isinstance(message, GroupHeartbeat) and isinstance(answer, GroupHeartbeatReply):
             self._host.hears(message, sent, answer)
         return answer
 

@@ -14,7 +14,15 @@ from dataclasses import dataclass
 from corfu.client.log_client import LogClient
 from corfu.errors import AccessError, UnavailableError, UsageError
 from corfu.member import Member
-from corfu.messages import GROUP_SLOTS, GetGroup, GroupDone, GroupIs, Message, ResetGroup, SlotRun
+from corfu.messages import (
+    GROUP_SLOTS,
+    GetGroup,
+    GroupDone,
+    GroupIs,
+    Message,
+    RangeCursor,
+    ResetGroup,
+)
 from corfu.streams import StreamRecord
 from corfu.tools.lab.history.operations import Cursors, Handling, Join, RecordKey, Reset
 from corfu.types import Offset, Position
@@ -176,10 +184,10 @@ class Overseer:
         """Set a group back; now and then to the end, or one slot past its record in hand."""
         if (seen := await self.look(group)) is None:
             return
-        in_hand = [held for member in seen.members for held in member.in_hand]
+        in_progress = [held for member in seen.members for held in member.in_progress]
         slot, to = None, Position(Offset(max(0, seen.summary.cursor.offset - rng.randrange(30))), 0)
-        if in_hand and rng.random() < 0.3:
-            slot, (offset, index), _ = max(in_hand, key=lambda held: held.for_ms)
+        if in_progress and rng.random() < 0.3:
+            slot, (offset, index), _ = max(in_progress, key=lambda held: held.for_ms)
             to = Position(offset, index + 1)
         elif rng.random() < 0.15:
             to = Position(await self._log.tail(timeout=_ASK_S), 0)
@@ -188,7 +196,7 @@ class Overseer:
             self._log.endpoint.new_request(),
             group,
             seen.summary.group,
-            SlotRun(*slots, seen.fence, to),
+            RangeCursor(*slots, seen.fence, to),
             forward_only=slot is not None,
             nonce=rng.getrandbits(63) + 1,
         )
