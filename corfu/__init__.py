@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from corfu import sync
-    from corfu.client.cluster import ClientSettings
     from corfu.client.connecting import connect
+    from corfu.client.settings import ClientSettings
     from corfu.compression import Compression
     from corfu.embedded.opening import local
     from corfu.entry import Batch
@@ -86,7 +86,7 @@ _HOMES = {
     "sync": "corfu",
     "Batch": "corfu.entry",
     "connect": "corfu.client.connecting",
-    "ClientSettings": "corfu.client.cluster",
+    "ClientSettings": "corfu.client.settings",
     "Compression": "corfu.compression",
     "local": "corfu.embedded.opening",
     "AccessError": "corfu.errors",

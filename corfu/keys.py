@@ -1,6 +1,6 @@
 """Keys: their roles and names, how each is derived from the cluster key, and their text.
 
-`corfu.runtime.key_files` reads and writes them; `corfu.link.seal` uses them.
+`corfu.runtime.key_files` reads and writes them; `corfu.link.cipher` uses them.
 """
 
 from __future__ import annotations

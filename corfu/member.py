@@ -1,6 +1,6 @@
 """A member of a group, as users see it: it joins, reads its slots, hands out records, and leaves.
 
-What is whose, and what is done, `corfu/client/share.py` decides.
+What is whose, and what is done, `corfu/client/assignment.py` decides.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from datetime import datetime
 from types import TracebackType
 from typing import TYPE_CHECKING, NamedTuple, Protocol, Self
 
+from corfu.client.assignment import Change, Feed, Hand, Reading, Share
 from corfu.client.cluster import Cluster
-from corfu.client.share import Change, Feed, Hand, Reading, Share
-from corfu.client.words import Bell, Voice, Words, error_of, soon
+from corfu.client.heartbeat import Bell, Voice, Words, error_of, soon
 from corfu.errors import TrimmedError, UnavailableError, UsageError
 from corfu.messages import (
     GROUP_SLOTS,
@@ -27,7 +27,8 @@ from corfu.messages import (
     OpenGroup,
 )
 from corfu.places import EARLIEST, Edge, OnLost, Place, offset_of
-from corfu.runtime.program import LOG, lasting_task
+from corfu.runtime.event_loop import lasting_task
+from corfu.runtime.loggers import LOG
 from corfu.streams import StreamRecord
 from corfu.types import Position
 

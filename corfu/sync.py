@@ -39,7 +39,7 @@ from typing import Generic, Self, TypeVar, overload
 
 import corfu.client.connecting
 import corfu.embedded.opening
-from corfu.client.cluster import ClientSettings
+from corfu.client.settings import ClientSettings
 from corfu.compression import CodecName, Compression
 from corfu.config import LinkSettings
 from corfu.entry import Batch
@@ -48,9 +48,10 @@ from corfu.keys import AccessKey
 from corfu.labels import NewRecord
 from corfu.log import EARLIEST, LATEST, Edge, Log, LogStats, OnLost, Place
 from corfu.member import Handle, Job, Member, NotAwaitedError, OnSlots, Worker
+from corfu.opening import Dictionary, Tracing
+from corfu.runtime.event_loop import wind_up
 from corfu.runtime.key_files import KeyFile
-from corfu.runtime.opening import Dictionary, Tracing
-from corfu.runtime.program import say, wind_up
+from corfu.runtime.program import say
 from corfu.streams import GivenHeaders, Stream, StreamRecord
 from corfu.types import Offset, Position, Record, State
 

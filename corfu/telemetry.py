@@ -21,7 +21,7 @@ from corfu.client.log_client import LogClient
 from corfu.client.packing import Submitted
 from corfu.errors import CorfuError
 from corfu.log import Log
-from corfu.runtime.program import lasting_task
+from corfu.runtime.event_loop import lasting_task
 from corfu.streams import Stream
 from corfu.types import Position, Record, State
 

@@ -55,7 +55,7 @@ from corfu.messages import (
     Transfer,
     Trim,
 )
-from corfu.runtime.key_keeper import OPEN, REQUIRED, KeyKeeper
+from corfu.runtime.key_manager import OPEN, REQUIRED, KeyKeeper
 from corfu.types import Address, Incarnation, Offset, RequestId
 
 from .context import TermContext

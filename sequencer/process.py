@@ -19,7 +19,7 @@ from corfu.messages import GetStatus, Moved, StatusIs
 from corfu.ports import Datagrams, Disk, DiskOperation, DiskWorker, UnansweredError
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import open_endpoint
-from corfu.runtime.key_keeper import KeyKeeper
+from corfu.runtime.key_manager import KeyKeeper
 from corfu.types import Address, Ballot, Epoch, Incarnation, ReplicaId, Slot
 
 from .context import Shell, TermContext

@@ -27,7 +27,8 @@ from corfu.ports import DeniedError, Disk, UnansweredError
 from corfu.runtime.disk import FileDisk, ThreadDiskWorker
 from corfu.runtime.endpoint import asking_driver
 from corfu.runtime.key_files import find_cluster_keys
-from corfu.runtime.key_keeper import check_cluster
+from corfu.runtime.key_manager import check_cluster
+from corfu.runtime.server_log import LogLines, complain, run_logged
 from corfu.runtime.serving import (
     LOCK_NAME,
     add_key_argument,
@@ -39,7 +40,7 @@ from corfu.runtime.serving import (
     new_loop,
     say,
 )
-from corfu.runtime.standard_streams import LogLines, complain, occupy_standard_streams, run_logged
+from corfu.runtime.standard_streams import occupy_standard_streams
 from corfu.runtime.udp import bind_udp, source_towards
 from corfu.types import Address, ClusterId, Incarnation, ReplicaId, Slot, SyncMode, UnitId
 

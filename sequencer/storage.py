@@ -17,6 +17,7 @@ from msgspec import MsgspecError, Struct, field, json
 
 from corfu import schema
 from corfu.errors import CorfuError, CorruptionError, WireError
+from corfu.journal.execute import execute_all
 from corfu.journal.format import (
     JournalError,
     JournalIdentity,
@@ -29,8 +30,7 @@ from corfu.journal.format import (
 from corfu.journal.planner import Journal, replace_file
 from corfu.journal.recovery import Recovered, create, recover
 from corfu.ports import Disk, DiskOperation, SyncFolder
-from corfu.runtime.disk import execute_all
-from corfu.runtime.key_keeper import REQUIRED, rules_operations
+from corfu.runtime.key_manager import REQUIRED, rules_operations
 from corfu.types import NO_BALLOT, Ballot, ClusterId, Epoch, Incarnation, ReplicaId, Slot
 
 from .directory import KEYS_VERSION, Directory

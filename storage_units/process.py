@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from corfu.addresses import is_unspecified
 from corfu.errors import CorruptionError, UsageError
+from corfu.journal.execute import execute_all
 from corfu.journal.format import JournalError
 from corfu.keys import ClusterKey
 from corfu.layout import Layout, Unit
@@ -28,10 +29,9 @@ from corfu.ports import (
     SyncFolder,
     UnansweredError,
 )
-from corfu.runtime.disk import execute_all
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import open_endpoint
-from corfu.runtime.key_keeper import OPEN, REQUIRED, KeyKeeper, rules_operations
+from corfu.runtime.key_manager import OPEN, REQUIRED, KeyKeeper, rules_operations
 from corfu.types import Address, ClusterId, Epoch, Incarnation, Offset, SyncMode, UnitId
 
 from .recovery import (

@@ -15,6 +15,7 @@ from xxhash import xxh3_64_intdigest
 
 from corfu import schema
 from corfu.errors import CorfuError, CorruptionError, WireError
+from corfu.journal.execute import execute_all
 from corfu.journal.format import (
     JournalError,
     JournalIdentity,
@@ -31,7 +32,6 @@ from corfu.journal.planner import replace_file
 from corfu.journal.recovery import Damage, Recovered, create, recover
 from corfu.layout import Layout
 from corfu.ports import Disk, DiskOperation
-from corfu.runtime.disk import execute_all
 from corfu.types import (
     JUNK_ID,
     ClusterId,

@@ -21,6 +21,7 @@ from corfu.errors import CorfuError, CorruptionError, UsageError
 from corfu.fastpath import native
 from corfu.runtime.disk import FileDisk, ThreadDiskWorker
 from corfu.runtime.key_files import find_cluster_keys
+from corfu.runtime.server_log import LogLines, complain, run_logged
 from corfu.runtime.serving import (
     add_key_argument,
     cluster_to_make,
@@ -31,7 +32,7 @@ from corfu.runtime.serving import (
     new_loop,
     say,
 )
-from corfu.runtime.standard_streams import LogLines, complain, occupy_standard_streams, run_logged
+from corfu.runtime.standard_streams import occupy_standard_streams
 from corfu.runtime.udp import bind_udp, source_towards
 from corfu.types import Address, ClusterId, Incarnation, SyncMode, UnitId
 

@@ -45,6 +45,7 @@ SHELLS = (
     "corfu/runtime/",
     "corfu/client/connecting.py",
     "corfu/embedded/opening.py",
+    "corfu/opening.py",
     "corfu/fastpath/__init__.py",
     "corfu/sync",
     "sequencer/server.py",

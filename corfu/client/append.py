@@ -10,9 +10,10 @@ import heapq
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 
-from corfu.client.carry import Carrier
 from corfu.client.cluster import Cluster
 from corfu.client.directory import DirectoryClient
+from corfu.client.fan_out import SPREAD_BYTES_MAX, Ways
+from corfu.client.fast_path import Compiled, HandedOver, Load, Plain, may_be_plain
 from corfu.client.packing import (
     AnyRecord,
     Bulk,
@@ -20,26 +21,20 @@ from corfu.client.packing import (
     Carriage,
     Encode,
     GrantedToken,
-    Naming,
     OutgoingEntry,
     Queue,
     Submitted,
     encode_calls,
 )
-from corfu.client.plain import Compiled, HandedOver, Load, Plain, may_be_plain
-from corfu.client.settle import (
-    SPREAD_BYTES_MAX,
-    Asked,
-    TokenFetcher,
-    Trouble,
-    Ways,
-    Writer,
-    ask_fill,
-)
+from corfu.client.relay import Carrier
+from corfu.client.stream_resolver import Naming
+from corfu.client.tokens import Asked, TokenFetcher
+from corfu.client.write import Trouble, Writer, ask_fill
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.entry import EntryIds, contents_of
 from corfu.errors import AppendError, AppendUnknownError, CorfuError, NotAppendedError
-from corfu.runtime.program import LOG, lasting_task
+from corfu.runtime.event_loop import lasting_task
+from corfu.runtime.loggers import LOG
 from corfu.stats import Appends, Tally
 from corfu.types import EntryId, Offset, Position
 

@@ -17,7 +17,7 @@ import xxhash
 from msgspec import Struct, field
 
 from corfu.client.cluster import Cluster, Spawn
-from corfu.client.settle import Trouble, ask_fill, describe, without_chain
+from corfu.client.write import Trouble, ask_fill, describe, without_chain
 from corfu.compression import EntryCodec, Missing
 from corfu.config import PART_BYTES_MAX
 from corfu.entry import (

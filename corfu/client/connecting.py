@@ -15,28 +15,24 @@ from contextlib import AbstractContextManager
 from msgspec.structs import replace
 
 from corfu.addresses import is_loopback, is_name, parse_addresses
-from corfu.client.cluster import ClientSettings, Cluster
+from corfu.client.cluster import Cluster
+from corfu.client.fast_path import Compiled
+from corfu.client.heartbeat import Bell, Talk, Voice, soon
 from corfu.client.log_client import LogClient
-from corfu.client.plain import Compiled
-from corfu.client.words import Bell, Talk, Voice, soon
+from corfu.client.settings import ClientSettings
 from corfu.compression import CodecName, Compression, EntryCodec, compression_of
 from corfu.config import LOOPBACK_DATAGRAM_BYTES_MAX, LinkSettings
 from corfu.errors import UnavailableError, UsageError
 from corfu.fastpath import native
 from corfu.keys import AccessKey, Role
 from corfu.log import close_with_loop
+from corfu.opening import Dictionary, Opening, Trace, Tracing, dictionaries_of, trace_of
 from corfu.places import checked_timeout
 from corfu.runtime.endpoint import open_asking
+from corfu.runtime.event_loop import OwnLoop, until_loop_ends, wind_up
 from corfu.runtime.key_files import KeyFile, find_key
-from corfu.runtime.opening import Dictionary, Opening, Trace, Tracing, dictionaries_of, trace_of
-from corfu.runtime.program import (
-    LeftOpen,
-    OwnLoop,
-    process_id,
-    say_opened,
-    until_loop_ends,
-    wind_up,
-)
+from corfu.runtime.loggers import say_opened
+from corfu.runtime.program import LeftOpen, process_id
 from corfu.types import Address, ClusterId
 
 

@@ -50,7 +50,7 @@ from corfu.messages import (
     name_problem,
 )
 from corfu.ports import Network, UnansweredError
-from corfu.runtime.program import LOG
+from corfu.runtime.loggers import LOG
 from corfu.types import StreamId
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ from msgspec import Struct, field
 
 from corfu.client.chain_reader import ChainSpan, Found, HoleWait, Retry, Value, spans_of
 from corfu.client.cluster import Backoff, Cluster, Spawn
-from corfu.client.plain import LongBursts
+from corfu.client.fast_path import LongBursts
 from corfu.client.read import Reader, cost_of
 from corfu.config import ENTRY_BYTES_MAX, PART_BYTES_MAX
 from corfu.errors import UnavailableError
@@ -131,7 +131,7 @@ class FilteredReader:
         with suppress(UnansweredError):
             question = GetFeatures(endpoint.new_request())
             reply = await endpoint.ask(span.tail_unit.address, question, budget_s)
-            ways.offered = reply.ways if isinstance(reply, FeaturesAre) else 0
+            ways.offered = reply.features if isinstance(reply, FeaturesAre) else 0
         ways.answered.set()
 
 

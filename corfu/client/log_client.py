@@ -16,14 +16,16 @@ from msgspec.structs import replace
 
 from corfu.client.append import Appender
 from corfu.client.chain_reader import Value
-from corfu.client.cluster import ClientSettings, Cluster, Endpoint, heard_tail
+from corfu.client.cluster import Cluster, Endpoint
 from corfu.client.directory import DirectoryClient
+from corfu.client.fast_path import Compiled
 from corfu.client.filtered import FilteredReader
+from corfu.client.heartbeat import Voice
 from corfu.client.packing import AnyRecord, Submitted
-from corfu.client.plain import Compiled
 from corfu.client.read import Reader, ValueCache, follow
-from corfu.client.settle import Trouble, ask_fill
-from corfu.client.words import Voice
+from corfu.client.settings import ClientSettings
+from corfu.client.tail_estimate import heard_tail
+from corfu.client.write import Trouble, ask_fill
 from corfu.entry import EntryIds, new_client_id
 from corfu.errors import AccessError, UnavailableError, UsageError
 from corfu.filters import Filter

@@ -19,7 +19,8 @@ from corfu.client.chain_reader import (
     Value,
     spans_of,
 )
-from corfu.client.cluster import Backoff, ClientSettings, Cluster, Spawn
+from corfu.client.cluster import Backoff, Cluster, Spawn
+from corfu.client.settings import ClientSettings
 from corfu.config import HELD_MAX, PART_BYTES_MAX
 from corfu.errors import UnavailableError, UnwrittenError
 from corfu.layout import Layout, Segment

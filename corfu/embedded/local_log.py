@@ -6,8 +6,9 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
 
 from corfu.client.chain_reader import Value, data_value
-from corfu.client.packing import AnyRecord, Call, Naming, Queue, Submitted, data_of, encode_calls
+from corfu.client.packing import AnyRecord, Call, Queue, Submitted, data_of, encode_calls
 from corfu.client.read import ValueCache
+from corfu.client.stream_resolver import Naming
 from corfu.compression import Compression, EntryCodec
 from corfu.embedded.names import LocalNames
 from corfu.embedded.store import LocalStore
@@ -24,7 +25,7 @@ from corfu.journal.format import JournalFullError
 from corfu.log import Backend, Edges, Log
 from corfu.ports import DiskWorker
 from corfu.runtime.committer import Committer
-from corfu.runtime.program import lasting_task
+from corfu.runtime.event_loop import lasting_task
 from corfu.stats import Appends, Tally
 from corfu.types import Offset, Position, State, StreamId
 

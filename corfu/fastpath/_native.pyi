@@ -10,10 +10,10 @@ from corfu.client.chain_reader import Value
 from corfu.codec import Encoded
 from corfu.entry import EntryBody
 from corfu.filters import Filter
-from corfu.journal.format import JournalTail as TwinTail
+from corfu.journal.tail import JournalTail as TwinTail
 from corfu.labels import Headers, NewRecord, Summary
 from corfu.layout import Layout
-from corfu.link.seal import Sealer as TwinSealer
+from corfu.link.cipher import Sealer as TwinSealer
 from corfu.messages import Entries, GetToken, Read, Shape
 from corfu.stats import SpanFields
 from corfu.streams import StreamRecord

@@ -11,383 +11,42 @@ is never synced for that: after a failed sync the system may call lost pages cle
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from types import ModuleType
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
 
 from msgspec import Struct
 
+from corfu.journal.execute import execute_all
+from corfu.journal.files import JournalStart, LiveFile
+from corfu.journal.folder import READ_BYTES, JournalFolder, StoredFile, abandoned, body_in
 from corfu.journal.format import (
-    BATCH_HEADER_BYTES,
-    BATCH_MAGIC,
-    FILE_BYTES_MIN,
-    KIND_DOUBT,
     KIND_OWN_MIN,
-    KIND_STATE,
-    KIND_STATE_COPY,
-    RECORD_HEADER_BYTES,
-    RECORD_MAGIC,
     SECTOR_BYTES,
-    CutFileError,
-    ForeignFileError,
     JournalError,
     JournalFullError,
     JournalIdentity,
     JournalLostError,
     JournalRecord,
     JournalSettings,
-    JournalState,
     Location,
-    Origin,
     RecordHeader,
-    UnsettledEnd,
-    align_sector,
-    body_of,
-    decode_batch_header,
-    decode_doubt,
-    decode_file_header,
-    decode_record_header,
-    decode_state,
-    file_seed,
     journal_name,
-    journal_serial,
-    record_bytes,
-    spare_name,
-    spare_number,
 )
-from corfu.journal.planner import Journal, JournalStart, LiveFile, OpeningRecords
+from corfu.journal.planner import Journal, OpeningRecords
+from corfu.journal.scan import FoundRecord, Piece, scan_file
+from corfu.journal.state import (
+    KIND_DOUBT,
+    KIND_STATE,
+    KIND_STATE_COPY,
+    JournalState,
+    UnsettledEnd,
+    decode_doubt,
+    decode_state,
+)
 from corfu.ports import Disk
-from corfu.runtime.disk import execute_all
 from corfu.types import Incarnation
-
-# Finds in the bytes of one journal file all that verifies there, however damaged the file is.
-
-
-class FoundRecord(NamedTuple):
-    """A record whose header is sound; `sound` says whether its body is, too."""
-
-    position: int
-    length: int
-    header: RecordHeader
-    sound: bool
-
-
-class Piece(Struct, frozen=True):
-    """What one batch left in the file.
-
-    Attributes:
-        start: Where the batch begins.
-        end: Where the next one does, or would.
-        framed: The batch header is sound.
-        clean: It is the mark of a clean stop.
-        records: All that can be named, in order.
-        gaps: Positions at which bytes begin that should be records and cannot be named.
-    """
-
-    start: int
-    end: int
-    framed: bool
-    clean: bool
-    records: tuple[FoundRecord, ...]
-    gaps: tuple[int, ...]
-
-    @property
-    def whole(self) -> bool:
-        """All that the batch held is here and sound."""
-        return self.framed and not self.gaps and all(record.sound for record in self.records)
-
-    @property
-    def completes_recovery(self) -> bool:
-        """It is whole, and says at its end that all before it belongs to a finished recovery."""
-        return self.whole and any(record.header.kind == KIND_STATE for record in self.records)
-
-
-def scan_file(data: bytes, seed: int, end: int | None) -> list[Piece]:
-    """Return the pieces of a journal file, in order and without holes between them.
-
-    Args:
-        data: The file's bytes from its start.
-        seed: The file's seed; nothing else that lies in the file verifies.
-        end: Where the file is known to end, so that what lacks before it is a piece full of
-            gaps; None for a file that ends where its last batch does.
-    """
-    view = memoryview(data)
-    stop = len(data) if end is None else end
-    pieces: list[Piece] = []
-    position = SECTOR_BYTES
-    while position < stop:
-        piece = _framed_piece(view, position, seed)
-        if piece is None:
-            following = _next_batch(data, view, position + SECTOR_BYTES, stop, seed)
-            piece = _unframed_piece(data, position, following or stop, seed)
-            if not piece.records and following is None and end is None:
-                # Nothing here was ever bound to this file: its batches end here.
-                break
-        pieces.append(piece)
-        position = piece.end
-    return pieces
-
-
-def _framed_piece(view: memoryview, position: int, seed: int) -> Piece | None:
-    batch = decode_batch_header(view, position, seed)
-    if batch is None:
-        return None
-    stop = position + batch.length
-    records, gaps = _records(view, position + BATCH_HEADER_BYTES, stop, seed)
-    return Piece(position, align_sector(stop), True, batch.clean, tuple(records), tuple(gaps))
-
-
-def _unframed_piece(data: bytes, position: int, stop: int, seed: int) -> Piece:
-    """Return what can be named in `[position, stop)`, whose batch header is bad."""
-    records, gaps = _records(memoryview(data), position + BATCH_HEADER_BYTES, stop, seed)
-    if records and gaps:
-        last = records[-1].position + records[-1].length
-        # A batch is padded with zeros, so zeros up to the next batch hide no record.
-        if gaps == [last] and last + SECTOR_BYTES > stop and not any(data[last:stop]):
-            gaps = []
-    if not records:
-        gaps = [position]
-    return Piece(position, stop, False, False, tuple(records), tuple(gaps))
-
-
-def _records(
-    view: memoryview, start: int, stop: int, seed: int
-) -> tuple[list[FoundRecord], list[int]]:
-    records: list[FoundRecord] = []
-    gaps: list[int] = []
-    limit = min(stop, len(view))
-    position = start
-    while position < limit:
-        header = decode_record_header(view, position, position, seed)
-        if header is None:
-            gaps.append(position)
-            position = _next_record(view, position + 8, limit, seed)
-            continue
-        # The header's digest holds, so its length can be believed even if the body is bad.
-        length = record_bytes(header.body_bytes)
-        sound = position + length <= limit and body_of(view, position, header) is not None
-        records.append(FoundRecord(position, length, header, sound))
-        position += length
-    if limit < stop and position < stop:
-        # The file was cut short.
-        gaps.append(position)
-    return records, gaps
-
-
-def _next_record(view: memoryview, start: int, stop: int, seed: int) -> int:
-    data = view.obj
-    assert isinstance(data, bytes)
-    for position in _occurrences(data, RECORD_MAGIC, 8, start, stop - RECORD_HEADER_BYTES):
-        if decode_record_header(view, position, position, seed) is not None:
-            return position
-    return stop
-
-
-def _next_batch(data: bytes, view: memoryview, start: int, stop: int, seed: int) -> int | None:
-    for position in _occurrences(data, BATCH_MAGIC, SECTOR_BYTES, start, stop - 1):
-        if decode_batch_header(view, position, seed) is not None:
-            return position
-    return None
-
-
-def _occurrences(data: bytes, magic: bytes, grain: int, start: int, last: int) -> Iterator[int]:
-    position = data.find(magic, start, last + len(magic))
-    while position >= 0:
-        if position % grain == 0:
-            yield position
-        position = data.find(magic, position + 1, last + len(magic))
-
-
-# The files of a journal's folder: which there are, who wrote them, which is the newest.
-#
-# Works a `Disk` directly, for recovery.
-
-READ_BYTES = 4096
-"""Unit in which a file is read that cannot be read whole: what disks report as unreadable."""
-
-_SPARE_ALLOCATED = 2**63
-"""Spares made anew are numbered from here; freed files keep their serial as number."""
-
-
-class StoredFile(Struct, frozen=True):
-    """A journal file that verifies, with its bytes and the positions that cannot be read."""
-
-    serial: int
-    incarnation: Incarnation
-    origin: Origin
-    seed: int
-    data: bytes
-    unreadable: tuple[int, ...] = ()
-
-
-def body_in(file: StoredFile, record: FoundRecord) -> bytes:
-    """Return the body of a record found in the file."""
-    start = record.position + RECORD_HEADER_BYTES
-    return file.data[start : start + record.header.body_bytes]
-
-
-class JournalFolder:
-    """The files of a folder, and which of them counts as the newest."""
-
-    def __init__(self, disk: Disk, identity: JournalIdentity, settings: JournalSettings) -> None:
-        self.disk = disk
-        self.identity = identity
-        self.settings = settings
-        self.files: dict[int, str] = {}
-        self.spares: list[str] = []
-        self.next_spare = _SPARE_ALLOCATED
-        for name in disk.names():
-            serial = journal_serial(name)
-            number = spare_number(name)
-            if serial is not None:
-                self.files[serial] = name
-            elif number is not None:
-                self.next_spare = max(self.next_spare, number + 1)
-                self._take_spare(name)
-            elif name.endswith(".tmp"):
-                disk.remove(name)
-
-    def _take_spare(self, name: str) -> None:
-        # One that was being allocated when the process died, or of an older setting.
-        if self.disk.size(name) == self.settings.file_bytes:
-            self.spares.append(name)
-        else:
-            self.disk.remove(name)
-
-    def free(self, serials: list[int]) -> list[str]:
-        """Make spares of journal files that do not count, or remove them; returns the spares."""
-        made: list[str] = []
-        for serial in serials:
-            name = self.files.pop(serial)
-            if (
-                len(self.spares) + len(made) <= self.settings.spares_wanted
-                and self.disk.size(name) == self.settings.file_bytes
-            ):
-                self.disk.rename(name, spare_name(serial))
-                made.append(spare_name(serial))
-            else:
-                self.disk.remove(name)
-        return made
-
-    def find_newest(self) -> tuple[StoredFile, list[Piece]] | None:
-        """Return the newest file that counts and its pieces, None if there is none.
-
-        A newer file in which nothing verifies was being begun: no sync of it ever ended, so
-        nothing in it was acknowledged. A file of a recovery counts only if that recovery wrote
-        its last record: it holds nothing but copies, and what it copied is still there.
-
-        Raises:
-            CutFileError: That file, or a newer one, lacks its end.
-        """
-        for serial in sorted(self.files, reverse=True):
-            self._refuse_cut(serial)
-            file = self.open(serial)
-            if file is None:
-                continue
-            pieces = scan_file(file.data, file.seed, None)
-            if pieces and not abandoned(file, pieces):
-                return file, pieces
-        return None
-
-    def open(self, serial: int) -> StoredFile | None:
-        """Read and identify a journal file; None if nothing in it is bound to that serial.
-
-        Raises:
-            ForeignFileError: It was written by somebody else.
-        """
-        name = self.files[serial]
-        data, unreadable = self._read(name)
-        writer = self._writer(name, serial, data[:SECTOR_BYTES])
-        if writer is not None:
-            incarnation, origin = writer
-            seed = file_seed(incarnation, serial, origin)
-            return StoredFile(serial, incarnation, origin, seed, data, unreadable)
-        # The header is bad, or the file was recycled and never got one: anything bound to the
-        # serial tells who wrote it.
-        for incarnation in self.identity.bounds():
-            for origin in Origin:
-                seed = file_seed(incarnation, serial, origin)
-                if scan_file(data, seed, None):
-                    return StoredFile(serial, incarnation, origin, seed, data, unreadable)
-        return None
-
-    def header_of(self, serial: int) -> LiveFile | None:
-        """Return what the header alone tells of a file (its end unknown), None if it is bad."""
-        name = self.files[serial]
-        try:
-            sector = self.disk.read(name, 0, SECTOR_BYTES)
-        except OSError:
-            # The caller then reads all of the file, and reports what it finds there.
-            return None
-        writer = self._writer(name, serial, sector)
-        if writer is None:
-            return None
-        return LiveFile(None, file_seed(writer[0], serial, writer[1]), self.disk.size(name))
-
-    def _refuse_cut(self, serial: int) -> None:
-        """Refuse one of the newest files that is shorter than it was made.
-
-        A file has all its length, synced, before it gets its name, and keeps it: no crash takes
-        the end away. What stood there may have been acknowledged, and without it the rest looks
-        whole: its batches seem to end earlier. The end of an older file is known; it is damage.
-        """
-        name = self.files[serial]
-        length = self.disk.size(name)
-        made = FILE_BYTES_MIN
-        with contextlib.suppress(OSError):
-            # The header that a recycled file still has tells its length as well.
-            header = decode_file_header(name, self.disk.read(name, 0, SECTOR_BYTES))
-            made = FILE_BYTES_MIN if header is None else header.file_bytes
-        if length < made:
-            raise CutFileError(name, length, made)
-
-    def _writer(self, name: str, serial: int, sector: bytes) -> tuple[Incarnation, Origin] | None:
-        header = decode_file_header(name, sector)
-        # A sound header of another serial is what a recycled file begins with.
-        if header is None or header.serial != serial:
-            return None
-        identity = self.identity
-        if header.cluster != identity.cluster:
-            raise ForeignFileError(name, f"cluster {header.cluster.hex()}")
-        if (header.owner_kind, header.owner_id) != (identity.owner_kind, identity.owner_id):
-            raise ForeignFileError(name, f"owner {header.owner_kind}/{header.owner_id}")
-        if header.incarnation not in identity.bounds():
-            raise ForeignFileError(name, f"unknown incarnation {header.incarnation.hex()}")
-        return header.incarnation, header.origin
-
-    def _read(self, name: str) -> tuple[bytes, tuple[int, ...]]:
-        """Return a file's bytes, zeros for what cannot be read, and where that is."""
-        size = self.disk.size(name)
-        try:
-            return self.disk.read(name, 0, size), ()
-        except OSError:
-            chunks: list[bytes] = []
-            unreadable: list[int] = []
-            for position in range(0, size, READ_BYTES):
-                length = min(READ_BYTES, size - position)
-                try:
-                    chunks.append(self.disk.read(name, position, length))
-                except OSError:
-                    # Reported as damage or doubt by whoever misses what stood here.
-                    unreadable.append(position)
-                    chunks.append(bytes(length))
-            return b"".join(chunks), tuple(unreadable)
-
-
-def abandoned(file: StoredFile, pieces: list[Piece]) -> bool:
-    """Return whether the file is of a recovery that was not completed.
-
-    A second batch is only written after the recovery has returned, so with it the file counts
-    whatever is bad in it. With one batch that is not whole it does not matter whether the
-    recovery returned: nothing was acknowledged since, and the files that it copied from are
-    freed only after a second batch. So they still hold all.
-    """
-    if file.origin is not Origin.RECOVERED or len(pieces) > 1:
-        return False
-    return not pieces[0].completes_recovery
-
 
 T = TypeVar("T")
 

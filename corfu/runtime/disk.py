@@ -8,43 +8,12 @@ import os
 import queue
 import resource
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TypeVar, assert_never
+from typing import TypeVar
 
-from corfu.ports import Allocate, Disk, DiskOperation, Remove, Rename, Sync, SyncFolder, WriteAt
-
-# Carries out one disk operation on a `Disk`; the one place that knows what each means.
-
-
-def execute(disk: Disk, operation: DiskOperation) -> None:
-    """Carry out `operation`; returns when the disk's own call has returned.
-
-    Raises:
-        OSError: From the disk; whether the operation took effect is then unknown.
-    """
-    match operation:
-        case WriteAt(name, position, data):
-            disk.write(name, position, data)
-        case Sync(name):
-            disk.sync(name)
-        case SyncFolder():
-            disk.sync_folder()
-        case Rename(old, new):
-            disk.rename(old, new)
-        case Remove(name):
-            disk.remove(name)
-        case Allocate(name, length, written):
-            disk.allocate(name, length, written=written)
-        case _:
-            assert_never(operation)
-
-
-def execute_all(disk: Disk, operations: Iterable[DiskOperation]) -> None:
-    """Carry out `operations` in order; the first error ends it and is raised."""
-    for operation in operations:
-        execute(disk, operation)
-
+from corfu.journal.execute import execute
+from corfu.ports import Disk, DiskOperation, WriteAt
 
 _ZEROS = bytes(1024 * 1024)
 

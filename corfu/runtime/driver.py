@@ -61,7 +61,7 @@ from corfu.types import Address, RequestId
 
 if TYPE_CHECKING:
     from corfu.fastpath._native import DiskThread, Endpoint, PlainRole
-    from corfu.link.guard import Guard
+    from corfu.link.handshake import Guard
     from corfu.runtime.socket_filter import SocketFilter
 
 TIMER_SLACK_S = 0.0005

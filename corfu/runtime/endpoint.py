@@ -30,7 +30,7 @@ from corfu.types import Address, ClusterId, Incarnation
 
 if TYPE_CHECKING:
     from corfu.fastpath._native import DiskThread, Endpoint
-    from corfu.link.guard import Guard
+    from corfu.link.handshake import Guard
     from corfu.runtime.socket_filter import SocketFilter
 
 _NAME_S = 2.0
@@ -119,8 +119,8 @@ def _guard_of(
     native: ModuleType | None,
 ) -> Guard:
     # Here: only those who use keys load the cipher.
-    from corfu.link.guard import Guard
-    from corfu.link.seal import Sealer
+    from corfu.link.cipher import Sealer
+    from corfu.link.handshake import Guard
 
     guard = Guard(key, link, entropy, Sealer if native is None else native.Sealer)
     _guards.add(guard)

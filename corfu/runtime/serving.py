@@ -16,7 +16,7 @@ from corfu.config import LOOPBACK_DATAGRAM_BYTES_MAX, LinkSettings
 from corfu.errors import CorfuError
 from corfu.keys import ClusterKey
 from corfu.runtime.disk import FileDisk
-from corfu.runtime.key_keeper import check_cluster
+from corfu.runtime.key_manager import check_cluster
 from corfu.runtime.standard_streams import write_whole
 from corfu.runtime.udp import BoundDatagrams, overflows
 from corfu.types import Address, ClusterId

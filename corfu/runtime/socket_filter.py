@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from corfu.config import SEAL_BYTES
 from corfu.link import KeyPolicy
-from corfu.link.seal import MAGIC, NOTE_BYTES, PLAIN_BYTES_MAX, PLAIN_MAGIC, SECRET_S, make_room
+from corfu.link.cipher import MAGIC, NOTE_BYTES, PLAIN_BYTES_MAX, PLAIN_MAGIC, SECRET_S, make_room
 from corfu.types import Address
 
 LOOK_S, SPAN_S = 0.005, 0.1

@@ -27,7 +27,7 @@ from asyncio_dgram.aio import DatagramServer
 from msgspec import Struct
 
 from corfu.messages import Entries
-from corfu.runtime.program import lasting_task
+from corfu.runtime.event_loop import lasting_task
 from corfu.types import Address
 
 if TYPE_CHECKING:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
+from corfu.journal import folder as journal_folder
 from corfu.journal import recovery
 from corfu.ports import Sync, SyncFolder, WriteAt
 from tests.crash.platter import SECTOR, Platter
@@ -158,7 +159,7 @@ def _scans_kept() -> Iterator[None]:
     """
     kept = functools.lru_cache(_SCANS_MAX)(recovery.scan_file)
     with pytest.MonkeyPatch.context() as patch:
-        for module in (recovery, recovery):
+        for module in (journal_folder, recovery):
             patch.setattr(module, "scan_file", kept)
         yield
 

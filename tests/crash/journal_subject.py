@@ -11,6 +11,7 @@ import random
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
+from corfu.journal.execute import execute, execute_all
 from corfu.journal.format import (
     CutFileError,
     ForeignFileError,
@@ -25,7 +26,6 @@ from corfu.journal.format import (
 from corfu.journal.planner import Journal
 from corfu.journal.recovery import Damage, Recovered, create, recover
 from corfu.ports import Disk, DiskOperation
-from corfu.runtime.disk import execute, execute_all
 from corfu.types import ClusterId, Incarnation
 from tests.crash.subject import Ever, Promised, Subject, Value, View
 from tests.crash.trace import RecordingDisk, Trace

@@ -7,8 +7,8 @@ import random
 from collections.abc import Iterator
 from dataclasses import replace
 
+from corfu.embedded.folder import open_store
 from corfu.embedded.local_log import LocalLog
-from corfu.embedded.opening import open_store
 from corfu.embedded.store import KIND_STATE, STATE, LocalStore
 from corfu.entry import ClientId, decode_entry, encode_entry
 from corfu.errors import CorruptionError, UsageError

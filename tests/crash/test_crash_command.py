@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from corfu.journal.recovery import JournalFolder
+from corfu.journal.folder import JournalFolder
 from tests.crash.__main__ import main
 
 

@@ -49,7 +49,7 @@ def test_state_of_a_damaged_disk_when_recovered_keeps_what_was_acknowledged(
 
 
 def test_problem_is_found_again_by_its_seed_and_number(monkeypatch: pytest.MonkeyPatch) -> None:
-    from corfu.journal.recovery import JournalFolder
+    from corfu.journal.folder import JournalFolder
 
     monkeypatch.setattr(JournalFolder, "_refuse_cut", lambda self, serial: None)
     first = Campaign(SUBJECTS["journal"](), "cut", Effort()).run(1, 500).problems[0]

@@ -8,17 +8,23 @@ from typing import Any
 import pytest
 from msgspec import structs
 
+import corfu.journal.folder
 import corfu.journal.planner
 import corfu.journal.recovery
+import corfu.journal.scan
 import corfu.sequencer.storage
 import corfu.storage_units.index
 import corfu.storage_units.recovery
 import corfu.storage_units.unit
 import corfu.storage_units.writes
 from corfu.journal import format as journal_format
-from corfu.journal.format import RECORD_HEADER_BYTES, RecordHeader, UnsettledEnd
-from corfu.journal.planner import Journal, Releases, replace_file
-from corfu.journal.recovery import JournalFolder, Recovered, _Recovery
+from corfu.journal.execute import execute
+from corfu.journal.files import Releases
+from corfu.journal.folder import JournalFolder
+from corfu.journal.format import RECORD_HEADER_BYTES, RecordHeader
+from corfu.journal.planner import Journal, replace_file
+from corfu.journal.recovery import Recovered, _Recovery
+from corfu.journal.state import UnsettledEnd
 from corfu.messages import Message, Sealed
 from corfu.ports import (
     Allocate,
@@ -32,7 +38,6 @@ from corfu.ports import (
     SyncFolder,
     WriteAt,
 )
-from corfu.runtime.disk import execute
 from corfu.storage_units.index import FileIndex
 from corfu.storage_units.unit import StorageUnit
 from corfu.types import Address
@@ -113,7 +118,7 @@ def header_digest_unchecked(patch: Patch) -> None:
         )
         return RecordHeader(kind, flags, offset, epoch, entry_id, length, digest, bool(own & 1))
 
-    patch.setattr(corfu.journal.recovery, "decode_record_header", decode)
+    patch.setattr(corfu.journal.scan, "decode_record_header", decode)
     patch.setattr(corfu.journal.planner, "decode_record_header", decode)
 
 
@@ -122,7 +127,7 @@ def body_digest_unchecked(patch: Patch) -> None:
         start = at + RECORD_HEADER_BYTES
         return data[start : start + header.body_bytes]
 
-    patch.setattr(corfu.journal.recovery, "body_of", body_of)
+    patch.setattr(corfu.journal.scan, "body_of", body_of)
     patch.setattr(corfu.journal.planner, "body_of", body_of)
 
 
@@ -132,7 +137,7 @@ def digests_not_bound_to_the_serial(patch: Patch) -> None:
     def unbound(incarnation: bytes, serial: int, origin: journal_format.Origin) -> int:
         return file_seed(incarnation, 0 * serial, origin)
 
-    patch.setattr(corfu.journal.recovery, "file_seed", unbound)
+    patch.setattr(corfu.journal.folder, "file_seed", unbound)
     patch.setattr(corfu.journal.planner, "file_seed", unbound)
 
 

@@ -13,9 +13,10 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from corfu.client.chain_reader import ChainReader, Retry, spans_of
-from corfu.client.cluster import ClientSettings, Cluster
+from corfu.client.cluster import Cluster
 from corfu.client.packing import Call, GrantedToken, OutgoingEntry, encode_calls
-from corfu.client.settle import Fate, Trouble, Writer, ask_fill
+from corfu.client.settings import ClientSettings
+from corfu.client.write import Fate, Trouble, Writer, ask_fill
 from corfu.compression import Compression, EntryCodec
 from corfu.errors import AppendError
 from corfu.layout import Layout, Unit

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from corfu.journal.execute import execute_all
 from corfu.journal.planner import Journal
 from corfu.ports import DiskOperation, Effect, Send
 from corfu.runtime.committer import Committer
-from corfu.runtime.disk import execute_all
 from tests.unit.corfu.fake_disk import FakeDisk
 
 

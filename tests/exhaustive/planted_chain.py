@@ -7,9 +7,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from corfu.client import settle as settle_module
+from corfu.client import write as write_module
 from corfu.client.cluster import Cluster
-from corfu.client.settle import Fate, Trouble
+from corfu.client.write import Fate, Trouble
 from corfu.messages import (
     FanOutWrite,
     Fill,
@@ -57,7 +57,7 @@ def _fill_begins_at_tail() -> tuple[Patch, ...]:
         except UnansweredError:
             return Trouble("no answer")
         if isinstance(reply, Filled):
-            held = settle_module.held_in(reply, offset)
+            held = write_module.held_in(reply, offset)
             assert held is not None
             return held
         return reply if isinstance(reply, NotWritten) else Trouble("refused")
@@ -66,7 +66,7 @@ def _fill_begins_at_tail() -> tuple[Patch, ...]:
         return self._context.standing.seat_of_range(message.offset, message.end)
 
     return (
-        Patch(settle_module, "ask_fill", ask_fill),
+        Patch(write_module, "ask_fill", ask_fill),
         Patch(chain_clients, "ask_fill", ask_fill),
         Patch(Fills, "_seat", seat_of),
     )
@@ -209,12 +209,12 @@ def _second_value_stored() -> tuple[Patch, ...]:
 
 def _refusal_settles() -> tuple[Patch, ...]:
     """A writer takes WrongEpoch for proof that its entry is not there."""
-    judge = settle_module.judge_write
+    judge = write_module.judge_write
 
     def hasty(token: Any, entry: Any, reply: Message) -> Fate | None:
         return Fate.OTHER if isinstance(reply, WrongEpoch) else judge(token, entry, reply)
 
-    return (Patch(settle_module, "judge_write", hasty),)
+    return (Patch(write_module, "judge_write", hasty),)
 
 
 def _silence_settles() -> tuple[Patch, ...]:
@@ -223,7 +223,7 @@ def _silence_settles() -> tuple[Patch, ...]:
     async def nothing(self: Any, entry: Any, token: Any) -> Fate | None:
         return Fate.OTHER
 
-    return (Patch(settle_module.Writer, "_settle", nothing),)
+    return (Patch(write_module.Writer, "_settle", nothing),)
 
 
 def _tentative_read() -> tuple[Patch, ...]:

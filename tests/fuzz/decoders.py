@@ -23,7 +23,7 @@ from corfu.journal.format import (
     decode_record_header,
     encode_record,
 )
-from corfu.journal.recovery import scan_file
+from corfu.journal.scan import scan_file
 from corfu.labels import (
     HEADERS_BYTES_MAX,
     Label,

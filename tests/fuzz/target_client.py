@@ -10,8 +10,8 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
 
 from msgspec.structs import replace
 
-from corfu.client.cluster import ClientSettings
 from corfu.client.log_client import LogClient
+from corfu.client.settings import ClientSettings
 from corfu.codec import HEADER_BYTES
 from corfu.config import LinkSettings
 from corfu.errors import CorfuError
@@ -78,7 +78,7 @@ class _Datagrams:
             async with asyncio.timeout(_CALL_S):
                 reply = await self._cluster.answer(to, message)
             if isinstance(reply, FeaturesAre):
-                reply = replace(reply, ways=reply.ways | FEATURE_FILTERS)
+                reply = replace(reply, ways=reply.features | FEATURE_FILTERS)
             self._link.send(OWN, reply, self._loop.time())
             for datagram, _ in self._link.outgoing():
                 if self.receive is not None:

@@ -12,7 +12,7 @@ from corfu.config import SEAL_BYTES
 from corfu.fastpath import native
 from corfu.keys import ClusterKey, Role, derive
 from corfu.link import KeyPolicy, Link, seal
-from corfu.link.guard import NOTE, Guard, Says
+from corfu.link.handshake import NOTE, Guard, Says
 from corfu.messages import REPLIES
 from corfu.messages.kinds import ROLES
 from corfu.types import RequestId

@@ -11,7 +11,7 @@ from corfu import codec
 from corfu.client import cluster
 from corfu.codec import OPEN_KINDS
 from corfu.link import core
-from corfu.link.seal import Sealer
+from corfu.link.cipher import Sealer
 from corfu.link.transfer import FRAGMENT_ACK, FRAGMENT_PROBE, Reassembly
 from corfu.messages import KINDS, Grant
 from corfu.sequencer import group

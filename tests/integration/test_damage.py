@@ -18,8 +18,8 @@ import corfu
 from corfu.addresses import parse_addresses
 from corfu.health import leader_of
 from corfu.journal.format import SECTOR_BYTES, decode_file_header, file_seed
-from corfu.journal.recovery import Piece, scan_file
-from corfu.tools.cli.connection import ask_replicas
+from corfu.journal.scan import Piece, scan_file
+from corfu.tools.cli.admin_client import ask_replicas
 from corfu.tools.cli.local_cluster import LocalCluster
 from corfu.tools.cli.processes import Process
 from tests.integration.appending import Appending, contents

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 import corfu
-from corfu.client.cluster import ClientSettings
 from corfu.client.log_client import LogClient
+from corfu.client.settings import ClientSettings
 from tests.integration.appending import contents
 from tests.integration.running import local_cluster
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corfu.client import settle
+from corfu.client import write
 from corfu.client.chain_reader import ChainReader
 from corfu.storage_units import fills, writes
 from corfu.storage_units.fills import Fills
@@ -34,7 +34,7 @@ BUGS = (
         broken="Clients fill at the tail unit, which decides for itself.",
         edits=(
             edit(
-                settle,
+                write,
                 "ask_fill",
                 (
                     "endpoint.ask(chain[0].address, message, budget_s)",
@@ -150,7 +150,7 @@ BUGS = (
                 ),
             ),
             edit(
-                settle,
+                write,
                 "judge_write",
                 (
                     "(state is State.DATA and entry_id != entry.id)",

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from corfu.client import settle
+from corfu.client import write
 from corfu.client.append import Appender
 from corfu.client.read import Reader
-from corfu.client.settle import TokenFetcher, Writer
+from corfu.client.tokens import TokenFetcher
+from corfu.client.write import Writer
 from corfu.tools.lab.sim.network import NetworkSettings
 
 from .bug import LOSSY, NEVER_S, Bug, run_of
@@ -38,7 +39,7 @@ BUGS = (
         broken="WrongEpoch counts as: the entry is not there, and never will be.",
         edits=(
             edit(
-                settle,
+                write,
                 "judge_write",
                 (
                     "case _:",
@@ -53,7 +54,7 @@ BUGS = (
         broken="NoSpace and Busy count as: the entry is not there, and never will be.",
         edits=(
             edit(
-                settle,
+                write,
                 "judge_write",
                 (
                     "case _:",

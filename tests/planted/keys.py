@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from corfu.link.guard import Guard
+from corfu.link.cipher import Sealer
+from corfu.link.handshake import Guard
 from corfu.link.peers import Gate
-from corfu.link.seal import Sealer
 from corfu.messages import KIND_OF, Trim
-from corfu.runtime.key_keeper import KeyKeeper
+from corfu.runtime.key_manager import KeyKeeper
 
 from .bug import Bug, run_of
 from .planting import edit

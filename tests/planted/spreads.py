@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from corfu.client import settle
-from corfu.client.cluster import ClientSettings
+from corfu.client import write
+from corfu.client.settings import ClientSettings
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.tokens import CarryDesk
 from corfu.storage_units import writes
@@ -78,7 +78,7 @@ BUGS = (
         broken="An append counts as done when the head has stored it.",
         edits=(
             edit(
-                settle,
+                write,
                 "spread",
                 ("asyncio.as_completed(asks)", "asyncio.as_completed(asks[: planted(1)])"),
             ),

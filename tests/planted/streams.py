@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from corfu.client.assignment import Share
 from corfu.client.filtered import _Search
-from corfu.client.share import Share
 from corfu.sequencer.group_desk import GroupDesk
 from corfu.sequencer.runs import Statement
 from corfu.sequencer.sharing import Sharing

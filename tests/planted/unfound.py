@@ -15,7 +15,7 @@ are named. What is known of each:
 
 from __future__ import annotations
 
-from corfu.client.carry import Carrier
+from corfu.client.relay import Carrier
 from corfu.sequencer import machine
 from corfu.sequencer.epochs import EpochMaker
 from corfu.sequencer.leader import ServedEpoch

@@ -8,7 +8,7 @@ from contextlib import suppress
 
 import pytest
 
-from corfu.client.cluster import ClientSettings
+from corfu.client.settings import ClientSettings
 from corfu.entry import headers_of
 from corfu.errors import UnavailableError
 from corfu.journal.format import journal_name

@@ -7,7 +7,7 @@ from itertools import count
 
 import pytest
 
-from corfu.client import share
+from corfu.client import assignment
 from corfu.sequencer import sharing
 from corfu.sequencer.directory import Directory
 from corfu.tools.lab.sim.groups import STAGES, MemberHost
@@ -44,7 +44,7 @@ def test_simulate_group_with_one_kind_of_fault_breaks_no_rule(kind):
 def test_simulate_group_whose_queues_and_commands_are_always_full_breaks_no_rule(seed, monkeypatch):
     small = {"QUEUED_BYTES_MAX": 2000, "_KEPT_BYTES": 500, "STUCK_S": 0.05, "_NEAR_OFFSETS": 2}
     for name, value in small.items():
-        monkeypatch.setattr(share, name, value)
+        monkeypatch.setattr(assignment, name, value)
     monkeypatch.setattr(sharing, "COMMAND_BYTES_MAX", 120)
     slow = MemberOptions(slow_share=0.05, slow_s_max=0.5)
     sound(seed, members_with(*GROUP_KINDS, members=3, member=slow))

@@ -6,9 +6,11 @@ import contextlib
 import pytest
 from msgspec import structs
 
-from corfu.client.cluster import ClientSettings, Cluster
+from corfu.client.cluster import Cluster
 from corfu.client.keys import KeyAdmin, key_status
+from corfu.client.settings import ClientSettings
 from corfu.errors import UsageError
+from corfu.journal.execute import execute_all
 from corfu.keys import ClusterKey, Role, parse_key
 from corfu.layout import Goal, GoalKind
 from corfu.messages import (
@@ -22,10 +24,9 @@ from corfu.messages import (
     SetKeyRules,
 )
 from corfu.ports import UnansweredError
-from corfu.runtime.disk import execute_all
-from corfu.runtime.key_keeper import OPEN, RULES_NAME, rules_operations
+from corfu.runtime.key_manager import OPEN, RULES_NAME, rules_operations
 from corfu.sequencer import keys
-from corfu.tools.cli.goals import set_goal
+from corfu.tools.cli.goal_client import set_goal
 from corfu.tools.lab.sim.options import CALM
 from corfu.types import GoalId
 from tests.sim.test_directory import Scene

@@ -11,6 +11,7 @@ from typing import Any
 
 import corfu.entry
 import corfu.journal.format
+import corfu.journal.state
 import corfu.labels
 import corfu.layout
 import corfu.link.transfer
@@ -47,6 +48,7 @@ MODULES = (
     corfu.labels,
     corfu.layout,
     corfu.journal.format,
+    corfu.journal.state,
     corfu.link.transfer,
     corfu.messages,
     corfu.sequencer.storage,

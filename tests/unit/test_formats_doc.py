@@ -8,7 +8,7 @@ import re
 import pytest
 from xxhash import xxh3_64_intdigest
 
-import corfu.embedded.opening
+import corfu.embedded.folder
 import corfu.entry
 import corfu.journal.format
 import corfu.layout
@@ -25,11 +25,12 @@ from corfu.batches import check_batch, encode_batches, open_batch
 from corfu.compression import CodecName, Compression, EntryCodec
 from corfu.config import LinkSettings
 from corfu.embedded.names import encode_names, read_names
-from corfu.journal.recovery import create, scan_file
+from corfu.journal.execute import execute_all
+from corfu.journal.recovery import create
+from corfu.journal.scan import scan_file
 from corfu.labels import batch_labels
 from corfu.link.core import Link
 from corfu.messages import Message
-from corfu.runtime.disk import execute_all
 from corfu.sequencer import state, storage
 from corfu.sequencer.roles import AcceptedRecord, Acceptor, PromisedRecord, VoteMemory
 from corfu.types import Address, Incarnation, Slot
@@ -252,7 +253,7 @@ def test_replica_identity_example_agrees() -> None:
 
 
 def test_embedded_identity_example_agrees() -> None:
-    folder, disk, data = corfu.embedded.opening, FakeDisk(), hex_of("embedded-identity")
+    folder, disk, data = corfu.embedded.folder, FakeDisk(), hex_of("embedded-identity")
     identity = value_of("embedded-identity")
     folder._write_identity(disk, identity, folder._FORMATTED)
     assert disk.read("identity", 0, len(data) + 1) == data

@@ -8,11 +8,11 @@ import pytest
 from corfu import codec, schema
 from corfu.entry import decode_entry, encode_entry
 from corfu.errors import WireError
+from corfu.journal.execute import execute_all
 from corfu.journal.format import JournalRecord, JournalSettings, record_bytes
 from corfu.journal.planner import Journal
 from corfu.journal.recovery import create
 from corfu.link.transfer import fragments_of
-from corfu.runtime.disk import execute_all
 from corfu.sequencer.state import RaiseTrimMark
 from corfu.storage_units.index import length_bound, length_code
 from corfu.storage_units.recovery import UnitIdentity

@@ -12,11 +12,12 @@ from typing import Any
 
 import pytest
 
+import corfu.embedded.folder
 import corfu.embedded.names
-import corfu.embedded.opening
 import corfu.embedded.store
 import corfu.entry
 import corfu.journal.format
+import corfu.journal.state
 import corfu.layout
 import corfu.link.transfer
 import corfu.messages
@@ -28,7 +29,7 @@ import corfu.storage_units.standing
 import corfu.types
 from corfu import codec, config, schema
 from corfu.messages import KINDS
-from corfu.runtime import key_keeper
+from corfu.runtime import key_manager
 from corfu.schema import field_names, is_struct
 from corfu.sequencer import directory, state, storage
 from tests.unit.formats_document import DATA_MESSAGES, DOCUMENT, rows_of
@@ -43,16 +44,16 @@ LAYOUTS: dict[str, tuple[struct.Struct, ...]] = {
     "File header": (corfu.journal.format._FILE, struct.Struct("<440x"), U64),
     "Batch header": (corfu.journal.format._BATCH,),
     "Record": (corfu.journal.format._RECORD,),
-    "State record": (corfu.journal.format._HEAD,),
-    "Doubt record": (corfu.journal.format._DOUBT,),
+    "State record": (corfu.journal.state._HEAD,),
+    "Doubt record": (corfu.journal.state._DOUBT,),
     "Index file": (corfu.storage_units.index._HEADER,),
     "Identity of a unit": (corfu.storage_units.recovery._HEADER,),
     "Identity of a replica": (corfu.sequencer.storage._HEADER,),
-    "Key rules": (key_keeper._HEADER,),
+    "Key rules": (key_manager._HEADER,),
     "Snapshot": (storage._SNAPSHOT,),
     "Directory": (state._IMAGE_HEAD, state._IMAGE_BODY),
     "Row of the directory": (directory._ROW,),
-    "Identity of an embedded log": (corfu.embedded.opening._IDENTITY,),
+    "Identity of an embedded log": (corfu.embedded.folder._IDENTITY,),
 }
 
 
@@ -232,7 +233,7 @@ def test_files_of_a_folder_have_the_names_of_the_code() -> None:
         f"`{storage.DIRECTORY_NAME}`",
         f"`{storage.PAST_NAME}`",
         f"`{corfu.embedded.names.STREAMS_NAME}`",
-        f"`{key_keeper.RULES_NAME}`",
+        f"`{key_manager.RULES_NAME}`",
         "`lock`",
         "`NAME.tmp`",
     } == listed

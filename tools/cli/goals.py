@@ -14,118 +14,18 @@ import click
 from rich.console import Console
 
 from corfu.addresses import parse_addresses
-from corfu.client.cluster import ClientSettings, Cluster
-from corfu.errors import UnavailableError
+from corfu.client.cluster import Cluster
+from corfu.client.settings import ClientSettings
 from corfu.layout import Goal, GoalKind, GoalRecord, GoalStatus
-from corfu.messages import GoalIs, SetGoal, StatusIs
+from corfu.messages import GoalIs, StatusIs
 from corfu.types import ClusterId, GoalId, UnitId
 
-from .connection import asking, cluster_option, output_option, run, statuses, timeout_option
+from .admin_client import asking
 from .failure import CommandError, Status
-
-# Stating a goal, and waiting for it: over ports only, so that the simulator runs the very same.
-#
-# Whoever states a goal need not stay: it is the cluster's from then on. To state it again finds it.
-
-_ANSWER_S = 3.0
-"""A new leader listens for a second first, so that it does not call living units silent."""
-
-_LOOK_S = 0.25
-_STATUS_S = 1.0
-
-
-async def set_goal(
-    cluster: Cluster, goal: Goal, timeout_s: float, *, dry_run: bool = False, undo: bool = False
-) -> GoalIs:
-    """State a goal, or lift it, or ask what that would do; return the leader's answer.
-
-    Raises:
-        UnavailableError: No leader answered in time; unless it is a dry run, it may be stated.
-    """
-    deadline = cluster.endpoint.now() + timeout_s
-    backoff = cluster.backoff()
-    while True:
-        message = SetGoal(cluster.endpoint.new_request(), goal, dry_run, undo)
-        try:
-            reply = await cluster.ask_leader(message, deadline, f"{goal}", _ANSWER_S)
-        except UnavailableError as error:
-            raise UnavailableError(str(error), "not_applied" if dry_run else "unknown") from error
-        if isinstance(reply, GoalIs):
-            return reply
-        # Too many ask at once.
-        await cluster.endpoint.sleep(backoff.next_s())
-
-
-async def newest_status(cluster: Cluster) -> StatusIs | None:
-    """Return the status of the replica that has applied most; None if none answers."""
-    answers = await statuses(cluster.endpoint, cluster.replicas, _STATUS_S)
-    return max(answers, key=lambda answer: (answer.applied, answer.granting), default=None)
-
-
-async def watch(
-    cluster: Cluster, id_: GoalId, tell: Callable[[StatusIs], None], patience_s: float
-) -> GoalRecord:
-    """Wait until a goal has ended; return how. `tell` is given every status on the way.
-
-    Raises:
-        UnavailableError: For so long as `patience_s` no replica that knows the goal answered.
-    """
-    heard_at = cluster.endpoint.now()
-    while True:
-        status = await newest_status(cluster)
-        known = [] if status is None else [r for r in status.goals if r.goal.id == id_]
-        if status is not None and known:
-            heard_at = cluster.endpoint.now()
-            tell(status)
-            if known[0].status is not GoalStatus.ACTIVE:
-                return known[0]
-        elif cluster.endpoint.now() - heard_at >= patience_s:
-            raise UnavailableError("no replica that knows of it answers any more", "unknown")
-        await cluster.endpoint.sleep(_LOOK_S)
-
-
-# How goals are shown. Pure.
-
-
-def progress(status: StatusIs) -> str:
-    """Return in a few words what the cluster is at."""
-    if status.pending_epoch is not None:
-        return f"epoch {status.pending_epoch} is being made"
-    for each in status.rebuilds:
-        if each.reached < each.end:
-            percent = 100 * (each.reached - each.start) // (each.end - each.start)
-            return f"unit {each.unit} gets old entries: {percent} %"
-    return f"epoch {status.layout.epoch}: waits for the next change of the layout"
-
-
-def outcome_text(record: GoalRecord) -> str:
-    """Say what has become of a goal."""
-    match record.status:
-        case GoalStatus.ACTIVE:
-            return f"the {record.goal} is under way"
-        case GoalStatus.DONE:
-            return f"done: the {record.goal} ({record.detail})"
-        case GoalStatus.CANCELLED:
-            return f"lifted: the {record.goal}"
-
-
-def goal_as_json(record: GoalRecord) -> dict[str, object]:
-    """Return what `-o json` prints of a goal."""
-    return {
-        "id": record.goal.id.hex(),
-        "kind": record.goal.kind.name.lower(),
-        "units": list(record.goal.units),
-        **_replica_json(record.goal),
-        "status": record.status.name.lower(),
-        "detail": record.detail or None,
-    }
-
-
-def _replica_json(goal: Goal) -> dict[str, object]:
-    if goal.replica is None:
-        return {}
-    return {"replica": goal.replica.id, "replaced": goal.replaced}
-
+from .goal_client import newest_status, set_goal, watch
+from .goal_text import goal_as_json, outcome_text, progress
+from .options import cluster_option, output_option, timeout_option
+from .runner import run
 
 Command = TypeVar("Command", bound=Callable[..., object])
 

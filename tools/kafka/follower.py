@@ -17,7 +17,7 @@ from corfu.client.chain_reader import Value
 from corfu.client.log_client import LogClient
 from corfu.compression import EntryCodec
 from corfu.errors import AppendError, UnavailableError
-from corfu.runtime.program import GATEWAY_LOG
+from corfu.runtime.loggers import GATEWAY_LOG
 from corfu.types import Offset, State
 
 from .checkpoints import PATIENCE_S, Checkpoints

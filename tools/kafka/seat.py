@@ -12,9 +12,9 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from itertools import groupby
 
+from corfu.client.assignment import Saying
+from corfu.client.heartbeat import Words
 from corfu.client.log_client import LogClient
-from corfu.client.share import Saying
-from corfu.client.words import Words
 from corfu.errors import UnavailableError, UsageError
 from corfu.messages import (
     GATEWAYS_GROUP,
@@ -27,7 +27,7 @@ from corfu.messages import (
     MemberStatus,
     RangeCursor,
 )
-from corfu.runtime.program import LOG
+from corfu.runtime.loggers import LOG
 from corfu.types import Offset, Position
 
 _DRAIN_S = 2.5
@@ -106,10 +106,12 @@ class Seat:
         """See `Speaker`."""
         self.lease_until = sent + answer.lease_ms / 1e3
         last, self._heard = self._heard, answer
-        if last is not None and (last.runs, last.stretch) == (answer.runs, answer.stretch):
+        if last is not None and (last.ranges, last.target) == (answer.ranges, answer.target):
             return
-        self._owned = {slot: run.fence for run in answer.runs for slot in range(run.first, run.end)}
-        wanted = range(0) if self._leaving else range(*answer.stretch)
+        self._owned = {
+            slot: run.fence for run in answer.ranges for slot in range(run.first, run.end)
+        }
+        wanted = range(0) if self._leaving else range(*answer.target)
         # Never again under a fence that was given up: the word that says so may be on its way.
         held = {
             slot: fence

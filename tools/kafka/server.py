@@ -18,10 +18,10 @@ from dataclasses import dataclass
 import corfu
 from corfu.client.log_client import LogClient
 from corfu.keys import Role
+from corfu.runtime.server_log import LogHandler, LogLines
 from corfu.runtime.serving import new_loop
-from corfu.runtime.standard_streams import LogHandler, LogLines
-from corfu.tools.cli.connection import TIMEOUT_S
 from corfu.tools.cli.failure import CommandError, Status
+from corfu.tools.cli.options import TIMEOUT_S
 from corfu.types import Address
 
 from .books import Books

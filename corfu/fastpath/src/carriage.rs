@@ -1,4 +1,4 @@
-//! A client's entry on its way with the question for its offset. The twin of `corfu/client/carry.py`
+//! A client's entry on its way with the question for its offset. The twin of `corfu/client/relay.py`
 //! as far as nothing is lost, and nobody says anything odd: the rest is Python's.
 
 use crate::carries::{CARRIED, Carried};
@@ -7,10 +7,10 @@ use crate::data_messages::{OFFSET_MAX, STORED};
 use crate::frame::{Fields, Head};
 use crate::packing::Entry;
 
-/// Longer entries are written by their client (`corfu/client/settle.py`).
+/// Longer entries are written by their client (`corfu/client/fan_out.py`).
 const ENTRY_BYTES_MAX: usize = 8 << 10;
 
-/// So often in a row all units may keep silent, as in `corfu/client/carry.py`.
+/// So often in a row all units may keep silent, as in `corfu/client/relay.py`.
 const UNHEARD_MAX: u8 = 2;
 
 /// Whether, in one epoch, small entries go this way, and how long their answers take.

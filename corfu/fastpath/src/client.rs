@@ -1,6 +1,6 @@
 //! What a client does when nothing is odd: pack what is queued, get a token for each entry, write it
 //! to the head of its chain, hear from the tail unit that it stands. The twin of
-//! `corfu/client/append.py`, `tokens.py` and `settle.py` as far as that goes.
+//! `corfu/client/append.py`, `tokens.py` and `write.py` as far as that goes.
 //!
 //! Nothing is ever sent twice here. What is not answered in time, or oddly, is handed over whole to
 //! the procedures in Python, which go on from there.

@@ -1,6 +1,6 @@
-//! The seal: the one way in and out of an endpoint that has a key. The twin of `corfu/link/seal.py`.
+//! The seal: the one way in and out of an endpoint that has a key. The twin of `corfu/link/cipher.py`.
 //!
-//! What is unusual is only noted as news, for `corfu/link/guard.py`. Frames are encrypted and
+//! What is unusual is only noted as news, for `corfu/link/handshake.py`. Frames are encrypted and
 //! decrypted where they lie.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};

@@ -1,5 +1,5 @@
 //! How long writes take, as a client reports it. The twin of `WriteStatistics` in
-//! `corfu/client/settle.py`.
+//! `corfu/client/tokens.py`.
 
 use std::collections::VecDeque;
 

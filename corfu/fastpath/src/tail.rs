@@ -1,5 +1,5 @@
 //! The end of the journal file that is appended to: the batch that is laid out there. The twin of
-//! `JournalTail` in `corfu/journal/format.py`, which says how a journal lies on disk.
+//! `JournalTail` in `corfu/journal/tail.py`, which says how a journal lies on disk.
 
 use std::mem::replace;
 

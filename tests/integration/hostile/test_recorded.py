@@ -14,7 +14,7 @@ from typing import NamedTuple
 import pytest
 
 import corfu
-from corfu.client.cluster import ClientSettings
+from corfu.client.settings import ClientSettings
 from corfu.keys import Role, parse_key, parse_keys
 from tests.integration import running
 from tests.integration.hostile.proxy import _incoming

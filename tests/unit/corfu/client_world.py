@@ -18,9 +18,9 @@ import xxhash
 from msgspec.structs import replace
 
 from corfu import codec
-from corfu.client.cluster import ClientSettings
+from corfu.client.fast_path import Compiled
 from corfu.client.log_client import LogClient
-from corfu.client.plain import Compiled
+from corfu.client.settings import ClientSettings
 from corfu.compression import Compression, EntryCodec
 from corfu.config import LinkSettings
 from corfu.entry import EntryBody, encode_entry

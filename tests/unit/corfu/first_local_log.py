@@ -8,11 +8,11 @@ from dataclasses import dataclass
 import xxhash
 
 from corfu.errors import UsageError
+from corfu.journal.execute import execute_all
 from corfu.journal.format import JournalIdentity, JournalRecord, JournalSettings
 from corfu.journal.planner import Journal, replace_file
 from corfu.journal.recovery import allocate_spares, create
 from corfu.ports import Disk
-from corfu.runtime.disk import execute_all
 from corfu.types import JUNK_ID, ClusterId, Incarnation
 
 ENTRY, STATE = 1, 2

@@ -9,6 +9,7 @@ from typing import ClassVar
 
 from msgspec.structs import replace
 
+from corfu.journal.execute import execute_all
 from corfu.journal.format import (
     JournalIdentity,
     JournalRecord,
@@ -18,7 +19,6 @@ from corfu.journal.format import (
 )
 from corfu.journal.planner import Journal
 from corfu.journal.recovery import Recovered, create, recover
-from corfu.runtime.disk import execute_all
 from corfu.types import ClusterId, Incarnation
 from tests.unit.corfu.fake_disk import FakeDisk
 

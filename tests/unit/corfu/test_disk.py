@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from corfu.journal.execute import execute_all
 from corfu.journal.format import Location, RecordHeader
 from corfu.journal.recovery import create, recover
 from corfu.ports import (
@@ -26,7 +27,7 @@ from corfu.ports import (
     SyncFolder,
     WriteAt,
 )
-from corfu.runtime.disk import FileDisk, ThreadDiskWorker, execute_all
+from corfu.runtime.disk import FileDisk, ThreadDiskWorker
 from tests.unit.corfu.fake_disk import FakeDisk
 from tests.unit.corfu.journal_folder import IDENTITY, SETTINGS, data_record
 

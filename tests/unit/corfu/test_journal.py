@@ -6,6 +6,8 @@ import errno
 
 import pytest
 
+from corfu.journal.execute import execute_all
+from corfu.journal.files import LARGE_COMMIT_BYTES
 from corfu.journal.format import (
     SECTOR_BYTES,
     DamagedRecordError,
@@ -19,9 +21,8 @@ from corfu.journal.format import (
     spare_name,
     spare_number,
 )
-from corfu.journal.planner import LARGE_COMMIT_BYTES, replace_file
+from corfu.journal.planner import replace_file
 from corfu.ports import Allocate, DiskOperation, Remove, Rename, Sync, SyncFolder, WriteAt
-from corfu.runtime.disk import execute_all
 from tests.unit.corfu.fake_disk import FakeDisk
 from tests.unit.corfu.journal_folder import Folder, data_record
 

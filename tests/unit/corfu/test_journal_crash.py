@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
+from corfu.journal.execute import execute, execute_all
 from corfu.journal.format import (
     JournalError,
     JournalIdentity,
@@ -19,7 +20,6 @@ from corfu.journal.format import (
 from corfu.journal.planner import Journal
 from corfu.journal.recovery import Recovered, create, recover
 from corfu.ports import DiskOperation
-from corfu.runtime.disk import execute, execute_all
 from corfu.types import ClusterId, Incarnation
 from tests.size import some
 from tests.unit.corfu.fake_disk import Crash, FakeDisk

@@ -7,6 +7,7 @@ import random
 
 import pytest
 
+from corfu.journal.execute import execute
 from corfu.journal.format import (
     CutFileError,
     ForeignFileError,
@@ -16,7 +17,6 @@ from corfu.journal.format import (
     journal_name,
 )
 from corfu.journal.planner import Journal
-from corfu.runtime.disk import execute
 from corfu.types import ClusterId, Incarnation
 from tests.size import sized
 from tests.unit.corfu.fake_disk import Crash, FakeDisk

@@ -12,8 +12,9 @@ import pytest
 
 import corfu
 from corfu.embedded import names
+from corfu.embedded.folder import open_store
 from corfu.embedded.local_log import LocalLog
-from corfu.embedded.opening import local, open_store
+from corfu.embedded.opening import local
 from corfu.entry import ClientId
 from corfu.errors import (
     AppendUnknownError,
@@ -24,9 +25,9 @@ from corfu.errors import (
     UnwrittenError,
     UsageError,
 )
+from corfu.journal.execute import execute_all
 from corfu.journal.format import JournalSettings
 from corfu.ports import DiskOperation
-from corfu.runtime.disk import execute_all
 from corfu.types import Offset, Position, State
 from tests.unit.corfu.fake_disk import FakeDisk
 

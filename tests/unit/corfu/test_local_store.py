@@ -11,13 +11,13 @@ import xxhash
 from msgspec.structs import replace
 
 import corfu.embedded.store
-from corfu.embedded.opening import IDENTITY_NAME, open_store
+from corfu.embedded.folder import IDENTITY_NAME, open_store
 from corfu.embedded.store import LocalStore
 from corfu.errors import CorruptionError, UsageError
+from corfu.journal.execute import execute_all
 from corfu.journal.format import JournalIdentity, JournalSettings
 from corfu.journal.recovery import recover
 from corfu.ports import WriteAt
-from corfu.runtime.disk import execute_all
 from corfu.types import ClusterId, Incarnation, Offset
 from tests.size import sized, some
 from tests.unit.corfu.fake_disk import Crash, FakeDisk

@@ -12,7 +12,7 @@ import pytest
 import corfu
 from corfu.client.log_client import LogClient
 from corfu.log import Log, close_with_loop
-from corfu.runtime.program import OwnLoop, until_loop_ends
+from corfu.runtime.event_loop import OwnLoop, until_loop_ends
 from tests.unit.corfu.client_world import FakeCluster, run
 
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from corfu.client.chain_reader import Value
-from corfu.client.cluster import ClientSettings
 from corfu.client.read import Pace
+from corfu.client.settings import ClientSettings
 from corfu.types import Offset, State
 
 SETTINGS = ClientSettings(read_bytes=256 << 10, window_bytes=1 << 20, ahead_bytes=2 << 20)

@@ -11,9 +11,9 @@ from types import ModuleType
 from typing import TYPE_CHECKING, NamedTuple
 
 from corfu import codec
+from corfu.journal.execute import execute_all
 from corfu.messages import Entries, Message
 from corfu.runtime.committer import COMMIT_BOUNDS_US
-from corfu.runtime.disk import execute_all
 from corfu.types import Address
 from tests.unit.storage_units.unit_bench import CLIENT, CLUSTER, Bench, layout, write
 

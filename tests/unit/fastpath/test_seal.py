@@ -9,8 +9,8 @@ import pytest
 
 from corfu import codec
 from corfu.keys import ClusterKey, Role
-from corfu.link import seal
-from corfu.link.guard import ANSWER_BY_KIND, ROLE_BY_KIND
+from corfu.link import cipher
+from corfu.link.handshake import ANSWER_BY_KIND, ROLE_BY_KIND
 from corfu.link.transfer import FRAGMENT_ACK, FRAGMENT_PROBE, GREETING, PASS, QUESTION, REFUSAL
 from corfu.messages import KIND_OF, Forward, Read, Trim, Write, Written
 from corfu.types import Address
@@ -56,7 +56,7 @@ class Twins:
 
 def frame(kind, name, payload=b"x", cluster=CLUSTER):
     """As much of a frame as the seal looks at."""
-    head = seal.PLAIN_MAGIC + bytes([2, kind]) + bytes(8) + len(payload).to_bytes(4) + bytes(4)
+    head = cipher.PLAIN_MAGIC + bytes([2, kind]) + bytes(8) + len(payload).to_bytes(4) + bytes(4)
     return (head + cluster + name).ljust(codec.HEADER_BYTES, b"\0") + payload
 
 
@@ -94,7 +94,7 @@ def run_calls(lane, seed):
             wire += [(each, a, b) for each in rng.choice([sent, sent, [b"".join(sent)], plain])]
         elif draw < 30:
             pass_ = rng.choice([0, ends[b].pass_for(PLACES[a], now)])
-            note = own.seal_note(rng.choice(KEYS).name, pass_, rng.randbytes(seal.NOTE_BYTES))
+            note = own.seal_note(rng.choice(KEYS).name, pass_, rng.randbytes(cipher.NOTE_BYTES))
             wire.append((note or b"", a, b))
         elif draw < 42 and own.knows(name):
             own.set_way(PLACES[b], name, ends[b].pass_for(PLACES[a], now), now)
@@ -123,7 +123,7 @@ def test_random_calls_do_the_same_in_both(lane):
     for seed in range(20):
         seen += run_calls(lane, seed)
     reasons = {"junk", "key", "tag", "pass", "copy", "revoked", "name", "role", "plain"}
-    assert set(seen) >= {"opened", *reasons, *range(seal.PLAIN + 1)}
+    assert set(seen) >= {"opened", *reasons, *range(cipher.PLAIN + 1)}
 
 
 def greeted(lane):
@@ -134,9 +134,9 @@ def greeted(lane):
 
 def test_window_ends_at_the_same_counter_in_both(lane):
     program, server, read = greeted(lane)
-    sent = program.seal(read * (2 * seal.WINDOW + 10), 0.0)
-    for top in (seal.WINDOW + 1, 2 * seal.WINDOW + 9):
-        behind = (0, seal.WINDOW, seal.WINDOW - 1, seal.WINDOW - 1, 8)
+    sent = program.seal(read * (2 * cipher.WINDOW + 10), 0.0)
+    for top in (cipher.WINDOW + 1, 2 * cipher.WINDOW + 9):
+        behind = (0, cipher.WINDOW, cipher.WINDOW - 1, cipher.WINDOW - 1, 8)
         taken = [len(server.open(sent[top - n][0], PLACES[0], 0.0)) for n in behind]
         assert taken == [1, 0, 1, 0, 1]
 
@@ -144,7 +144,7 @@ def test_window_ends_at_the_same_counter_in_both(lane):
 def test_flood_ends_the_tries_alike_and_spares_who_has_a_pass(lane):
     program, server, read = greeted(lane)
     ((data, _),) = program.seal(read, 0.0)
-    for _ in range(seal.TRIES_MAX):
+    for _ in range(cipher.TRIES_MAX):
         server.open(data, PLACES[1], 0.0)
         server.open(read[0][0], PLACES[1], 0.0)
     assert server.drops()["flood"]
@@ -155,7 +155,7 @@ def test_flood_ends_the_tries_alike_and_spares_who_has_a_pass(lane):
 @pytest.mark.more
 def test_full_table_of_sessions_ends_the_passes_alike(lane):
     program, server, read = greeted(lane)
-    for n in range(seal.SESSIONS_MAX + 1500):
+    for n in range(cipher.SESSIONS_MAX + 1500):
         program.end_session(PLACES[2])
         server.open(program.seal(read, 0.0)[0][0], PLACES[0], n / 1000)
     assert {"sessions", "pass"} <= set(server.drops())

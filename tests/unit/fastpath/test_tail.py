@@ -7,7 +7,8 @@ from types import ModuleType
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corfu.journal.format import JournalRecord, JournalTail
+from corfu.journal.format import JournalRecord
+from corfu.journal.tail import JournalTail
 
 U8, U64 = st.integers(0, 2**8 - 1), st.integers(0, 2**64 - 1)
 RECORDS = st.builds(

@@ -14,11 +14,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from types import ModuleType
 
+from corfu.journal.execute import execute_all
 from corfu.journal.format import JournalSettings
 from corfu.layout import Leader, Replica, Unit
 from corfu.messages import GetToken, Grant, Message, Probe, Probed
 from corfu.ports import Effect, Send, Tell
-from corfu.runtime.disk import execute_all
 from corfu.sequencer.member import Alarm, NoMember, TermBegins
 from corfu.sequencer.process import format_joining, format_replica
 from corfu.sequencer.replica import ReplicaCore as Core

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from corfu.codec import BODY_BYTES_MAX
 from corfu.errors import CorruptionError, WireError
+from corfu.journal.execute import execute_all
 from corfu.journal.format import JournalSettings
 from corfu.messages import FindStreams, NotLeader, Transfer
-from corfu.runtime.disk import execute_all
 from corfu.sequencer import retention
 from corfu.sequencer.directory import (
     CreateStreams,

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from corfu.journal.execute import execute_all
 from corfu.journal.planner import replace_file
 from corfu.messages import EpochReason, EpochTime
-from corfu.runtime.disk import execute_all
 from corfu.sequencer.replica import EpochTimes
 from corfu.sequencer.state import HISTORY_MAX
 from corfu.sequencer.storage import PAST_NAME, Past, past_operations, read_past

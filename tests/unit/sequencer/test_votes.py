@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import pytest
 
 from corfu import schema
+from corfu.journal.execute import execute_all
 from corfu.messages import (
     Accept,
     Accepted,
@@ -28,7 +29,6 @@ from corfu.messages import (
     TailIs,
 )
 from corfu.ports import Effect, Persist, Send, Tell
-from corfu.runtime.disk import execute_all
 from corfu.sequencer.member import Alarm, Phase
 from corfu.sequencer.process import format_replica
 from corfu.sequencer.replica import ReplicaCore

@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from corfu.errors import CorruptionError
+from corfu.journal.execute import execute_all
 from corfu.journal.format import journal_name
 from corfu.messages import (
     AlreadyWritten,
@@ -26,7 +27,6 @@ from corfu.messages import (
     Write,
     WrongEpoch,
 )
-from corfu.runtime.disk import execute_all
 from corfu.storage_units.index import SERIAL_AT, FileIndex, encode_index, index_name
 from corfu.storage_units.settings import UnitSettings
 from corfu.types import JUNK_ID, Digest, Epoch, Incarnation, Offset, Range, State, UnitId

@@ -10,6 +10,7 @@ from typing import ClassVar
 
 from msgspec.structs import replace
 
+from corfu.journal.execute import execute_all
 from corfu.journal.recovery import allocate_spares
 from corfu.layout import Layout, Leader, Replica, Segment, Unit
 from corfu.messages import (
@@ -24,7 +25,6 @@ from corfu.messages import (
     Write,
 )
 from corfu.ports import Effect, Fetch, Persist, Send
-from corfu.runtime.disk import execute_all
 from corfu.storage_units.process import format_unit
 from corfu.storage_units.recovery import UnitIdentity, read_identity, recover_store
 from corfu.storage_units.settings import UnitSettings

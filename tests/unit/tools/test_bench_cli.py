@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 import pytest
 
-from corfu.client.cluster import ClientSettings
+from corfu.client.settings import ClientSettings
 from corfu.tools.cli.main import main
 from corfu.tools.lab.bench.bench_command import (
     COMMANDS,

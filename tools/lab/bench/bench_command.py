@@ -11,11 +11,12 @@ from typing import Any, TypeVar
 import click
 from rich.console import Console
 
-from corfu.client.cluster import ClientSettings
+from corfu.client.settings import ClientSettings
 from corfu.config import Scalar, parse_settings
-from corfu.tools.cli.connection import key_option, run
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.main import LazyGroup
+from corfu.tools.cli.options import key_option
+from corfu.tools.cli.runner import run
 from corfu.tools.cli.tables import table_console
 from corfu.types import SyncMode
 

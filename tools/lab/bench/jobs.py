@@ -21,9 +21,9 @@ from typing import Protocol
 from msgspec import structs
 
 import corfu
-from corfu.client.cluster import ClientSettings
 from corfu.client.log_client import LogClient
 from corfu.client.packing import Submitted
+from corfu.client.settings import ClientSettings
 from corfu.config import Scalar
 from corfu.errors import AppendError, CorfuError, JunkError
 from corfu.runtime.driver import Driver

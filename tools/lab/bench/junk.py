@@ -14,7 +14,7 @@ from collections.abc import Iterator
 
 from corfu import codec
 from corfu.config import SEAL_BYTES
-from corfu.link.seal import HEAD, MAGIC, NOTE, NOTE_BYTES, PLAIN_MAGIC, TO_SERVER
+from corfu.link.cipher import HEAD, MAGIC, NOTE, NOTE_BYTES, PLAIN_MAGIC, TO_SERVER
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.cli.processes import dying_with_us
 

@@ -17,6 +17,7 @@ from pathlib import Path
 from statistics import median
 from typing import TypeVar
 
+from corfu.journal.execute import execute_all
 from corfu.journal.recovery import allocate_spares
 from corfu.layout import Layout, Leader, Replica, Segment, Unit
 from corfu.messages import (
@@ -34,7 +35,7 @@ from corfu.messages import (
     WrongEpoch,
 )
 from corfu.ports import DiskOperation, Effect, Send, Sync, UnansweredError
-from corfu.runtime.disk import FileDisk, execute_all
+from corfu.runtime.disk import FileDisk
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import asking_driver
 from corfu.storage_units.process import format_unit

@@ -15,8 +15,8 @@ from contextlib import suppress
 from itertools import pairwise
 
 from corfu.client.cluster import Cluster
+from corfu.client.heartbeat import Talk, Voice
 from corfu.client.log_client import LogClient
-from corfu.client.words import Talk, Voice
 from corfu.errors import UnavailableError
 from corfu.keys import Role
 from corfu.messages import (
@@ -284,10 +284,10 @@ class MemberHost(Voice):
         """Note the answer to a word."""
         before, self._heard = self._heard, heard
         self._has_lapsed |= before is not None and self._world.loop.now >= self._lease_until
-        self._has_left = word.leaving and not heard.runs
+        self._has_left = word.leaving and not heard.ranges
         self._lease_until = sent + LEASE_SHARE * self._world.options.member_dead_s + 1e-3
-        first, end = heard.stretch
-        if any(run.first < first or end < run.end for run in heard.runs):
+        first, end = heard.target
+        if any(run.first < first or end < run.end for run in heard.ranges):
             self._groups.reach("owner asked")
         elif _slot_count(heard) < end - first:
             self._groups.reach("heir waits")
@@ -325,7 +325,7 @@ class MemberHost(Voice):
 
 
 def _slot_count(heard: GroupHeartbeatReply) -> int:
-    return sum(run.end - run.first for run in heard.runs)
+    return sum(run.end - run.first for run in heard.ranges)
 
 
 class _Overheard(Cluster):

@@ -13,7 +13,7 @@ from corfu.client.keys import KeyAdmin
 from corfu.codec import Frame, encode_frame
 from corfu.errors import AccessError, UnavailableError, UsageError
 from corfu.keys import AccessKey, ClusterKey, Role, parse_key
-from corfu.link.seal import Sealer
+from corfu.link.cipher import Sealer
 from corfu.messages import KIND_OF, KINDS, GetServer, KeysChanged, Presence
 from corfu.messages.kinds import ROLES
 from corfu.runtime.driver import Driver

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 
 from msgspec import structs
 
-from corfu.client.cluster import ClientSettings
+from corfu.client.settings import ClientSettings
 from corfu.config import HELD_MAX
 from corfu.sequencer.settings import SequencerSettings
 from corfu.storage_units.settings import UnitSettings

@@ -12,8 +12,8 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
-from corfu.client.cluster import ClientSettings
 from corfu.client.log_client import LogClient
+from corfu.client.settings import ClientSettings
 from corfu.errors import UnavailableError
 from corfu.keys import Role
 from corfu.layout import GoalStatus

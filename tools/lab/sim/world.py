@@ -15,10 +15,11 @@ from types import ModuleType
 
 from msgspec.structs import replace
 
-from corfu.client.cluster import ClientSettings, Cluster
+from corfu.client.cluster import Cluster
+from corfu.client.fast_path import Compiled
+from corfu.client.heartbeat import Voice
 from corfu.client.log_client import LogClient
-from corfu.client.plain import Compiled
-from corfu.client.words import Voice
+from corfu.client.settings import ClientSettings
 from corfu.config import LinkSettings
 from corfu.fastpath import native
 from corfu.journal.format import JournalSettings

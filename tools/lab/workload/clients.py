@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import TextIO
 
 import corfu
-from corfu.client.cluster import ClientSettings
+from corfu.client.settings import ClientSettings
 from corfu.compression import CodecName
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.cli.processes import POLL_S, READY_S_MAX, dying_with_us, ending, last_line

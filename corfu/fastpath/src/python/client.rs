@@ -1,4 +1,4 @@
-//! The client's plain path, for `corfu/client/plain.py`.
+//! The client's plain path, for `corfu/client/fast_path.py`.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;

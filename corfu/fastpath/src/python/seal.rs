@@ -1,4 +1,4 @@
-//! The seal, for `corfu.link.guard`. An endpoint works on the same one.
+//! The seal, for `corfu.link.handshake`. An endpoint works on the same one.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;

@@ -10,7 +10,7 @@ use crate::tail;
 /// The fields of `corfu.journal.format.JournalRecord`, in their order.
 type Record<'py> = (u8, u8, u64, u64, Bound<'py, PyBytes>, Bound<'py, PyBytes>, Option<u64>);
 
-/// See `JournalTail` in `corfu/journal/format.py`.
+/// See `JournalTail` in `corfu/journal/tail.py`.
 #[pyclass(frozen, module = "corfu.fastpath._native")]
 pub struct JournalTail(pub Shared<tail::JournalTail>);
 

@@ -7,8 +7,8 @@ from types import ModuleType
 
 import pytest
 
-from corfu.client.carry import Carrier
 from corfu.client.log_client import LogClient
+from corfu.client.relay import Carrier
 from corfu.errors import AppendUnknownError
 from corfu.messages import (
     FanOutWrite,
@@ -71,7 +71,7 @@ def test_entry_goes_to_the_leader_with_the_question_for_its_offset() -> None:
         assert await log.append(b"a") == Position(Offset(2), 0)
         assert cluster.now() - began < 1.5 * TRIP_S
         assert await log.append(b"b") == Position(Offset(3), 0)
-        assert asked(cluster) == ["Carry", "Carry"]
+        assert asked(cluster) == ["RelayAppend", "RelayAppend"]
         assert records_written(cluster)[2:] == [(b"a",), (b"b",)]
         assert {unit.address for unit in cluster.layout.units} <= set(cluster.greeted)
 
@@ -88,7 +88,7 @@ def test_near_units_that_were_busy_when_first_asked_get_the_chain_back(carried):
         usual, cluster.script, cluster.carries = cluster.script, busy, carried
         await ready(cluster, log)
         await log.append(b"a")
-        assert ("Carry" if carried else "Spread") in asked(cluster)
+        assert ("RelayAppend" if carried else "FanOutWrite") in asked(cluster)
         cluster.script = usual
         await asyncio.sleep(5)
         # Without a pause, so that one is under way when the client changes its mind.
@@ -111,7 +111,7 @@ def test_entry_is_not_carried_where_that_does_not_pay(case: str) -> None:
         if case == "several":
             calls.append(_later(log, record))
         await asyncio.gather(*calls)
-        assert asked(cluster).count("Carry") == (case == "several")
+        assert asked(cluster).count("RelayAppend") == (case == "several")
         assert "GetToken" in asked(cluster)
 
     path_s = 2 * TRIP_S if case == "near" else TRIP_S / 2
@@ -137,7 +137,7 @@ def test_entry_that_the_leader_only_grants_is_sent_by_its_client() -> None:
         await ready(cluster, log)
         cluster.script = busy
         assert await log.append(b"a") == Position(Offset(2), 0)
-        assert asked(cluster) == ["Carry", "Spread", "Offer"]
+        assert asked(cluster) == ["RelayAppend", "FanOutWrite", "Offer"]
 
     run(test, carrying(), **FAR)
 
@@ -151,7 +151,7 @@ def test_entry_that_was_carried_is_sent_again_by_its_client_at_the_same_offset(
         cluster.lose = lambda part: isinstance(part, lost)
         assert await log.append(b"a") == Position(Offset(2), 0)
         # Who has heard of all units needs no word of the leader.
-        assert asked(cluster) == ["Carry"] + ["Spread", "Offer"] * (lost is Stored)
+        assert asked(cluster) == ["RelayAppend"] + ["FanOutWrite", "Offer"] * (lost is Stored)
         assert records_written(cluster)[2:] == [(b"a",)]
 
     run(test, carrying(), **FAR)
@@ -163,12 +163,12 @@ def test_client_that_units_cannot_answer_has_nothing_carried_any_more() -> None:
         cluster.lose = lambda part: isinstance(part, Stored)
         for _ in range(4):
             await log.append(b"a")
-        assert asked(cluster).count("Carry") == 2
+        assert asked(cluster).count("RelayAppend") == 2
         cluster.lose = lambda _: False
         cluster.layout = make_layout(epoch=2, first_offset=cluster.tail)
         await ready(cluster, log)
         await log.append(b"b")
-        assert asked(cluster) == ["Carry"]
+        assert asked(cluster) == ["RelayAppend"]
 
     run(test, carrying(), **FAR)
 
@@ -180,7 +180,7 @@ def test_carried_entry_whose_head_holds_junk_is_settled_by_a_fill() -> None:
         cluster.put(junk_at(2))
         cluster.tail = 2
         assert await log.append(b"a") == Position(Offset(3), 0)
-        assert asked(cluster)[:2] == ["Carry", "Spread"]
+        assert asked(cluster)[:2] == ["RelayAppend", "FanOutWrite"]
         assert "Fill" in asked(cluster)
 
     run(test, carrying(), **FAR)
@@ -267,7 +267,7 @@ def test_compiled_path_has_entries_carried_by_itself(
         monkeypatch.setattr(Carrier, "carry", None)
         for _ in range(5):
             assert await log.submit(b"a") == Position(Offset(cluster.tail - 1), 0)
-        assert asked(cluster) == ["Carry"] * 5
+        assert asked(cluster) == ["RelayAppend"] * 5
 
     if either is None:
         pytest.skip("no compiled path here")

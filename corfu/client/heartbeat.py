@@ -8,8 +8,8 @@ from collections.abc import Callable, Coroutine
 from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Protocol
 
+from corfu.client.assignment import Saying
 from corfu.client.cluster import Cluster
-from corfu.client.share import Saying
 from corfu.errors import LimitError, UnavailableError, UsageError
 from corfu.messages import (
     GROUPS_MAX,
@@ -23,7 +23,8 @@ from corfu.messages import (
     MemberId,
     Message,
 )
-from corfu.runtime.program import LOG, lasting_task
+from corfu.runtime.event_loop import lasting_task
+from corfu.runtime.loggers import LOG
 from corfu.types import Address
 
 _WORD_S = 3.0
@@ -138,7 +139,7 @@ class Words:
                 if isinstance(answer, GroupHeartbeatReply) and answer.number == number:
                     share.heard(answer, sent)
                     admitted()
-                    if word.leaving and not answer.runs:
+                    if word.leaving and not answer.ranges:
                         return
                     backoff, pause_s = self._cluster.backoff(), answer.next_heartbeat_ms / 1e3
                 else:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import threading
 
-from corfu.runtime.standard_streams import LINES_MAX, LogLines
+from corfu.runtime.server_log import LINES_MAX, LogLines
 
 DEADLINE_S = 10.0
 NOW = "2026-01-02T03:04:05.678Z"

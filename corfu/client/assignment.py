@@ -198,8 +198,8 @@ class Share:
             # The leader counts silence from when it heard the word, which cannot be before this.
             self._lease_until = sent + answer.lease_ms / 1e3
             before, self._slots = self._slots, {}
-            wanted = range(0) if self._leaving else range(*answer.stretch)
-            for run in answer.runs:
+            wanted = range(0) if self._leaving else range(*answer.target)
+            for run in answer.ranges:
                 for number in range(run.first, min(run.end, GROUP_SLOTS)):
                     if run.fence > self._fences[number]:
                         self._fences[number] = run.fence

@@ -13,10 +13,11 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from corfu.client.cluster import ClientSettings, Cluster, Endpoint
+from corfu.client.cluster import Cluster, Endpoint
 from corfu.client.directory import DirectoryClient
 from corfu.client.packing import AnyRecord, Bulk, Call, GrantedToken, positions_from
-from corfu.client.settle import TokenFetcher
+from corfu.client.settings import ClientSettings
+from corfu.client.tokens import TokenFetcher
 from corfu.config import BURST_BYTES_MAX, LinkSettings
 from corfu.labels import new_record
 from corfu.layout import Layout

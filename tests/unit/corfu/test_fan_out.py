@@ -8,8 +8,8 @@ import math
 import pytest
 
 from corfu import ClientSettings, connect
+from corfu.client.fan_out import _TIMES
 from corfu.client.log_client import LogClient
-from corfu.client.settle import _TIMES
 from corfu.layout import Segment
 from corfu.messages import (
     AlreadyWritten,
@@ -66,11 +66,11 @@ def test_entry_of_a_program_that_waits_for_each_goes_to_all_units_at_once() -> N
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         await ready(cluster, log)
         assert await log.append(b"a") == Position(Offset(2), 0)
-        assert sent(cluster) == [("Spread", 1), ("Offer", 2)]
+        assert sent(cluster) == [("FanOutWrite", 1), ("Offer", 2)]
         spread, offer = (m for _, m in cluster.asked if isinstance(m, FanOutWrite | Offer))
         assert (spread.entry_id, spread.entry) == (offer.entry_id, offer.entry)
         assert await log.append(b"b") == Position(Offset(3), 0)
-        assert sent(cluster)[2:] == [("Spread", 3), ("Offer", 4)]
+        assert sent(cluster)[2:] == [("FanOutWrite", 3), ("Offer", 4)]
         assert records_written(cluster)[2:] == [(b"a",), (b"b",)]
 
     run(test, **FAR)
@@ -92,7 +92,7 @@ def test_entry_keeps_the_chain_where_spreading_it_does_not_pay(case: str) -> Non
             # The second one comes while the first is on its way.
             calls.append(_later(log, record))
         await asyncio.gather(*calls)
-        alone = ["Spread", "Offer"] if case == "several" else []
+        alone = ["FanOutWrite", "Offer"] if case == "several" else []
         assert [name for name, _ in sent(cluster)] == [*alone, "Write"]
 
     path_s = {"near": 2 * TRIP_S, "off": math.inf}.get(case, TRIP_S / 2)
@@ -110,7 +110,9 @@ def test_distance_is_judged_right_by_a_clock_as_coarse_as_the_threshold(ticks, s
         await ready(cluster, log)
         await log.append(b"a")
         await log.append(b"b")
-        assert {name for name, _ in sent(cluster)} == ({"Spread", "Offer"} if spread else {"Write"})
+        assert {name for name, _ in sent(cluster)} == (
+            {"FanOutWrite", "Offer"} if spread else {"Write"}
+        )
 
     run(test, spread_path_s=tick_s)
 
@@ -174,7 +176,7 @@ def test_entry_that_not_all_units_of_its_layout_have_stored_is_written_at_the_sa
         await ready(cluster, log)
         cluster.script = one_has_it_not
         assert await log.append(b"a") == Position(Offset(2), 0)
-        assert sorted(sent(cluster)) == [("Offer", 2), ("Spread", 1), ("Write", 1)]
+        assert sorted(sent(cluster)) == [("Offer", 2), ("FanOutWrite", 1), ("Write", 1)]
         writes = [m for _, m in cluster.asked if isinstance(m, KINDS)]
         assert len({(m.offset, m.entry_id, m.entry) for m in writes}) == 1
         assert records_written(cluster)[2:] == [(b"a",)]
@@ -252,6 +254,6 @@ def test_ways_that_a_later_version_adds_are_ignored() -> None:
         cluster.script = knows_more
         await ready(cluster, log)
         await log.append(b"a")
-        assert sent(cluster) == [("Spread", 1), ("Offer", 2)]
+        assert sent(cluster) == [("FanOutWrite", 1), ("Offer", 2)]
 
     run(test, **FAR)

@@ -11,13 +11,14 @@ import pytest
 from msgspec.structs import replace
 
 from corfu import AccessError, UnavailableError
-from corfu.client.cluster import ClientSettings, Cluster
+from corfu.client.cluster import Cluster
+from corfu.client.settings import ClientSettings
 from corfu.config import LinkSettings
 from corfu.fastpath import native
 from corfu.keys import ClusterKey, Role
 from corfu.link import KeyPolicy
-from corfu.link.guard import NOTE, WAIT_BYTES_MAX, Says
-from corfu.link.seal import MAGIC, TO_SERVER
+from corfu.link.cipher import MAGIC, TO_SERVER
+from corfu.link.handshake import NOTE, WAIT_BYTES_MAX, Says
 from corfu.messages import (
     Entries,
     Entry,

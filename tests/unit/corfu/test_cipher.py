@@ -15,8 +15,8 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from corfu.codec import Frame, encode_frame
 from corfu.fastpath import native
 from corfu.keys import ClusterKey, Role
-from corfu.link import seal
-from corfu.link.guard import ANSWER_BY_KIND, NOTE, ROLE_BY_KIND, Says
+from corfu.link import cipher
+from corfu.link.handshake import ANSWER_BY_KIND, NOTE, ROLE_BY_KIND, Says
 from corfu.messages import KIND_OF, KINDS, REPLIES, Forward, GetTail, TailIs
 from corfu.messages.kinds import ROLES
 from corfu.types import Address, RequestId
@@ -58,7 +58,7 @@ class Ends:
 @pytest.fixture(params=["python", "compiled"])
 def ends(request):
     if request.param == "python":
-        return Ends(seal.Sealer)
+        return Ends(cipher.Sealer)
     if native() is None:
         pytest.skip("the compiled module is not built")
     return Ends(native().Sealer)
@@ -121,7 +121,7 @@ def test_every_number_passes_under_the_documented_roles_and_no_other(ends):
             may = kind in roles and roles[kind] <= role
             assert server.open(sealed(client, plain), CLIENT, 0) == [plain] * may, (role, kind)
             told = [what for what, *_ in server.take_news()]
-            assert told == [seal.LACKS_ROLE] * (kind in roles and not may)
+            assert told == [cipher.LACKS_ROLE] * (kind in roles and not may)
     required, opened = ends.server(), ends.server(required=False)
     for kind in roles:
         plain = frame(kind, b"nobody's ")
@@ -212,7 +212,7 @@ def test_salt_is_drawn_for_each_leaving_and_a_spent_session_ends(ends):
     datagrams = [sealed(client), sealed(client)]
     client.end_session(SERVER)
     datagrams.append(sealed(client))
-    _, _, _, who, _, salts, counters = zip(*map(seal.HEAD.unpack_from, datagrams), strict=True)
+    _, _, _, who, _, salts, counters = zip(*map(cipher.HEAD.unpack_from, datagrams), strict=True)
     assert (len(set(salts)), counters) == (3, (0, 1, 0))
     assert who[0] == who[1] != who[2]
     assert server.open(b"".join(datagrams), CLIENT, 0) == [QUESTION] * 3
@@ -238,7 +238,7 @@ def test_full_table_of_sessions_makes_room_and_lets_no_copy_in(ends):
         return bool(server.open(sealed(client, now=now), CLIENT, now))
 
     assert server.open(first, CLIENT, 0)
-    assert all(begin(number / 5000) for number in range(seal.SESSIONS_MAX - 1))
+    assert all(begin(number / 5000) for number in range(cipher.SESSIONS_MAX - 1))
     for now, taken in [(4, False), (5, False), (5, True)]:
         assert begin(now) == taken
         assert server.open(first, CLIENT, now) == []

@@ -20,9 +20,9 @@ from corfu.addresses import is_name, is_unspecified
 from corfu.codec import NO_CLUSTER, Frame
 from corfu.errors import AccessError
 from corfu.keys import AccessKey, KeyName, Role, cluster_key_of, role_of
-from corfu.link import seal
+from corfu.link import cipher
 from corfu.link.access import Denial, KeyPolicy, Why, denial, role_needed, role_text
-from corfu.link.seal import Sealer, make_room
+from corfu.link.cipher import Sealer, make_room
 from corfu.link.transfer import (
     FRAGMENT_ACK,
     FRAGMENT_PROBE,
@@ -36,7 +36,7 @@ from corfu.messages.kinds import ROLES
 from corfu.types import Address, Epoch, Incarnation, Offset, RequestId
 
 if TYPE_CHECKING:
-    from corfu.link import Link
+    from corfu.link.core import Link
 
 _LEAST = {number: ROLES[message] for number, message in KINDS.items()}
 _LEAST |= {FRAGMENT_ACK: Role.READER, FRAGMENT_PROBE: Role.READER}
@@ -214,23 +214,23 @@ class Guard:
         # A burst brings the same news for each of its datagrams.
         for what, peer, name, data in dict.fromkeys(self.sealer.take_news()):
             match what:
-                case seal.NO_PASS:
+                case cipher.NO_PASS:
                     self._wait(peer, data, now)
                     self._greet(peer, now)
-                case seal.RENEW:
+                case cipher.RENEW:
                     if not self._speaks_plainly:
                         self._greet(peer, now)
-                case seal.NOTED:
+                case cipher.NOTED:
                     self._take_note(peer, KeyName(name), data, now)
-                case seal.WRONG_PASS:
+                case cipher.WRONG_PASS:
                     self._note(peer, name, Says.GREET_AGAIN, data)
-                case seal.SEEN:
+                case cipher.SEEN:
                     self._note(peer, name, Says.SEEN, data)
-                case seal.LACKS_ROLE:
+                case cipher.LACKS_ROLE:
                     kind, request = data[3], data[28:52]
                     self._note(peer, name, Says.LACKS_ROLE, request, ROLE_BY_KIND[kind] << 8 | kind)
                 case _:
-                    assert what == seal.PLAIN
+                    assert what == cipher.PLAIN
                     for frame in codec.decode_untrusted(data).frames[:1]:
                         self._take_plain(peer, frame, now)
 

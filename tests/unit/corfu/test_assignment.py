@@ -5,7 +5,7 @@ from contextlib import nullcontext
 
 import pytest
 
-from corfu.client.share import QUEUED_BYTES_MAX, Hand, Share
+from corfu.client.assignment import QUEUED_BYTES_MAX, Hand, Share
 from corfu.messages.groups import GroupHeartbeatReply, RangeCursor, SlotRange
 from corfu.streams import StreamRecord
 from corfu.types import Position

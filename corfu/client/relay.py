@@ -15,8 +15,10 @@ import contextlib
 from collections.abc import Callable, Iterator
 
 from corfu.client.cluster import Cluster
+from corfu.client.fan_out import Ways
 from corfu.client.packing import Carriage, GrantedToken, OutgoingEntry
-from corfu.client.settle import TokenFetcher, Trouble, Ways, describe, held_in
+from corfu.client.tokens import TokenFetcher
+from corfu.client.write import Trouble, describe, held_in
 from corfu.errors import AppendUnknownError, UnavailableError
 from corfu.layout import Layout, Unit
 from corfu.messages import (

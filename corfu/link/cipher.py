@@ -1,7 +1,7 @@
 """The seal: the one way in and out of an endpoint that has a key.
 
 `Sealer` does what every datagram needs, and has a compiled twin. What is unusual it only notes as
-news, for `corfu.link.guard`. The bytes are in docs/formats.md. After OSCORE (RFC 8613): derived
+news, for `corfu.link.handshake`. The bytes are in docs/formats.md. After OSCORE (RFC 8613): derived
 keys, counters, a window against copies, and a greeting in place of a handshake.
 """
 

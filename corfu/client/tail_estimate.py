@@ -1,0 +1,52 @@
+"""How far the log goes, as far as replicas know without a leader: for who reads all the same.
+
+Every replica probes the units by itself, also while no majority is there to lead. What a unit
+holds was granted, so the tail had passed it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from corfu.client.cluster import Cluster
+from corfu.errors import UnavailableError
+from corfu.messages import (
+    GetStatus,
+    StatusIs,
+)
+from corfu.ports import UnansweredError
+from corfu.types import Address, Offset
+
+
+async def heard_tail(cluster: Cluster, deadline: float) -> Offset:
+    """Return an offset that the tail has reached: behind the last entry that replicas heard of.
+
+    Raises:
+        UnavailableError: No replica answered before `deadline`.
+    """
+    backoff = cluster.backoff()
+    while (left := deadline - cluster.endpoint.now()) > 0:
+        budget_s = min(left, cluster.settings.replica_budget_s)
+        answers = await asyncio.gather(*(_ask(cluster, to, budget_s) for to in cluster.replicas))
+        told = [answer for answer in answers if answer is not None]
+        if told:
+            cluster.tail = max(cluster.tail, *map(_reached, told))
+            cluster.trim_mark = max(cluster.trim_mark, *(answer.trim_mark for answer in told))
+            return cluster.tail
+        await cluster.endpoint.sleep(backoff.next_s())
+    raise UnavailableError("tail: no replica answered in time")
+
+
+def _reached(status: StatusIs) -> Offset:
+    # A damaged unit may name any offset; no grant goes beyond what was reserved.
+    held = max((unit.local_tail for unit in status.units), default=Offset(0))
+    return max(status.layout.first_offset, min(held, status.reserved_until))
+
+
+async def _ask(cluster: Cluster, to: Address, budget_s: float) -> StatusIs | None:
+    endpoint = cluster.endpoint
+    try:
+        answer = await endpoint.ask(to, GetStatus(endpoint.new_request()), budget_s)
+    except UnansweredError:
+        return None
+    return answer if isinstance(answer, StatusIs) else None
