@@ -1,7 +1,7 @@
 """What an opened log counts of its own work: totals, and what the last minute was like.
 
 Counted once for each entry, never for each record, so that nobody pays for numbers that nobody
-asks for. What the compiled path appends it counts itself (`corfu/fastpath/src/tally.rs`); both are put
+asks for. What the compiled path appends it counts itself (`corfu/fastpath/src/client/stats.rs`); both are put
 together when somebody looks, on whatever thread: so what may grow meanwhile is copied first. Pure.
 """
 

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 # When offsets were granted, roughly: samples of the tail, from which the age of a hole follows.
 #
-# Pure; the twin of `corfu/fastpath/src/grant_times.rs`. Bounded: when there are too many, they stay at
+# Pure; the twin of `corfu/fastpath/src/sequencer/grant_times.rs`. Bounded: when there are too many, they stay at
 # twice the distance in time. A leader closes what is a second old, so there are many only while a
 # chain cannot be reached; how old its holes are then matters less to the millisecond.
 
@@ -93,7 +93,7 @@ class GrantTimes:
         return [(tail, max(0, round((now - at) * 1000))) for at, tail in self._samples]
 
 
-# What clients report of their writes. Pure; the twin of `corfu/fastpath/src/write_reports.rs`.
+# What clients report of their writes. Pure; the twin of `corfu/fastpath/src/sequencer/write_reports.rs`.
 
 _KEPT_S = 10.0
 _SLOW_MAX = 256
@@ -152,7 +152,7 @@ class WriteReports:
 
 # What was granted in one epoch, and to whom: the part of the token desk that each request needs.
 #
-# Pure; the twin of `corfu/fastpath/src/grants.rs`, which also answers plain requests by itself.
+# Pure; the twin of `corfu/fastpath/src/sequencer/grants.rs`, which also answers plain requests by itself.
 # `_native` and this module have the same four classes, so that either can be used as a module.
 
 _RATE_WEIGHT = 0.3
@@ -609,7 +609,7 @@ CarriedFields = tuple[Offset, Offset, int, int]
 class Carries:
     """What was sent on for whom, and how much more may be, in one epoch.
 
-    The twin of `corfu/fastpath/src/carries.rs`.
+    The twin of `corfu/fastpath/src/sequencer/relay.rs`.
     """
 
     def __init__(self, now: float) -> None:

@@ -427,7 +427,7 @@ def _trim_mark_in(order: ControlRequest) -> Offset:
 
 # What the compiled path may do of a unit's work, and what it has done meanwhile.
 #
-# It works on the same parts as the handlers (`corfu/fastpath/src/unit.rs`), by turns with them. So all
+# It works on the same parts as the handlers (`corfu/fastpath/src/unit/handler.rs`), by turns with them. So all
 # that is told to it is where the plain case begins and ends, and all that it has to tell is what
 # the handlers' own books want to know.
 

@@ -496,7 +496,7 @@ class Grants:
 
 @final
 class TokenAsker:
-    """See `corfu/fastpath/src/token_asker.rs`."""
+    """See `corfu/fastpath/src/client/token_requester.rs`."""
 
     def __init__(self, session: bytes, inflight: int, repeat_ns: int) -> None: ...
     @property

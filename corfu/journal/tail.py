@@ -1,7 +1,7 @@
 """The end of the journal file that is appended to: the batch that is laid out there.
 
 `planner` decides which file that is and what goes to the disk when. What this lays out is exactly
-what lies there later. `corfu/fastpath/src/tail.rs` is its compiled twin.
+what lies there later. `corfu/fastpath/src/unit/tail.rs` is its compiled twin.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 //! Where an entry's records lie. The twin of `decode_entry` in `corfu/entry.py`, which says what an
 //! entry is.
 
-use crate::frame::Fields;
+use crate::link::frame::Fields;
 
 /// The largest entry.
 pub const ENTRY_BYTES_MAX: usize = 1 << 20;

@@ -3,9 +3,9 @@
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use crate::frame::Request;
-use crate::outbox::Outbox;
-use crate::role::{Message, PlainRole};
+use crate::link::frame::Request;
+use crate::link::handler::{Message, PlainRole};
+use crate::link::outbox::Outbox;
 
 /// One part, held by the object that Python sees and by each role that works on it.
 ///

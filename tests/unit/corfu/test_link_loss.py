@@ -190,7 +190,7 @@ def test_request_that_waits_for_a_silent_peer_is_given_up() -> None:
     assert world.now < 1.5 * 0.5
 
 
-# The window. `corfu/fastpath/src/peer.rs` has the same tests.
+# The window. `corfu/fastpath/src/link/peer.rs` has the same tests.
 
 
 def peer_with(window: int) -> Peer:

@@ -17,17 +17,17 @@ use super::labels::{Given, bytes_of, headers_of, pairs, time_us_of};
 use super::panics::caught;
 use super::submitted::{Lost, Waiting, take_lost};
 use super::tuples::position;
-use crate::carriage::Way;
-use crate::client::{self, Appended, HandedOver, Settings, View};
+use crate::client::append::{self, Appended, HandedOver, Settings, View};
+use crate::client::packing::{Bulk, Call, Entry, Records};
+use crate::client::relay::Way;
+use crate::client::stats::Tally;
 use crate::labels::{Label, Shape};
-use crate::outbox::Outbox;
-use crate::packing::{Bulk, Call, Entry, Records};
-use crate::peer::LinkSettings;
-use crate::role::{self, Message};
+use crate::link::handler::{self, Message};
+use crate::link::outbox::Outbox;
+use crate::link::peer::LinkSettings;
 use crate::shared::Shared;
-use crate::tally::Tally;
 
-type Part = client::Client<Waiting>;
+type Part = append::Client<Waiting>;
 
 /// Counts how often this process is a fork of another one.
 static FORKS: AtomicU32 = AtomicU32::new(0);
@@ -67,7 +67,7 @@ type HandedOverFields<'py> =
 /// Entries, records and bytes; then each span's number, records, bytes and times.
 type TallyFields = (u64, u64, u64, Vec<(u64, u64, u64, Vec<(u64, u64)>)>);
 
-/// See `corfu/fastpath/src/client.rs`.
+/// See `corfu/fastpath/src/client/append.rs`.
 #[pyclass(frozen)]
 pub struct Client {
     part: Shared<Part>,
@@ -98,7 +98,7 @@ pub struct Client {
 impl Client {
     /// Makes one that is not open.
     ///
-    /// `settings` is what `client::Settings` has, `link` what `LinkSettings` has, in their order.
+    /// `settings` is what `append::Settings` has, `link` what `LinkSettings` has, in their order.
     /// `streams` has their ids by their names, as they become known, and `shapes` their shapes.
     /// `here` tells whether the log's event loop runs the caller, `create_future` is that loop's,
     /// `clock` returns the time, `pump` calls the method of that name, `wake` sees to it that it does
@@ -141,7 +141,7 @@ impl Client {
             window_bytes_max: link.5,
         };
         Self {
-            part: Shared::new(client::Client::new(settings, link, session)),
+            part: Shared::new(append::Client::new(settings, link, session)),
             lost: Lost::default(),
             forks: FORKS.load(Relaxed),
             thread: AtomicUsize::new(thread()),
@@ -364,12 +364,12 @@ impl Client {
 
     /// Hands over what is queued.
     fn hand_over_calls(&self) -> PyResult<()> {
-        self.with(client::Client::hand_over_calls)
+        self.with(append::Client::hand_over_calls)
     }
 
     /// Hands over everything.
     fn end(&self) -> PyResult<()> {
-        self.with(client::Client::end)
+        self.with(append::Client::end)
     }
 
     /// Bytes queued; entries in flight, and their bytes.
@@ -435,7 +435,7 @@ impl Client {
         &self,
         py: Python<'py>,
     ) -> PyResult<(Vec<HandedOverFields<'py>>, Vec<CallFields<'py>>)> {
-        let (entries, calls) = self.with(client::Client::take_handed_over)?;
+        let (entries, calls) = self.with(append::Client::take_handed_over)?;
         let entries = entries.into_iter().map(|each| handed_over_fields(py, each));
         Ok((entries.collect::<PyResult<_>>()?, queued_fields(py, calls)?))
     }
@@ -711,7 +711,7 @@ impl StreamWriter {
 
 struct Plain(Shared<Part>);
 
-impl role::PlainRole for Plain {
+impl handler::PlainRole for Plain {
     fn take(&mut self, message: &Message<'_>, now: f64, out: &mut Outbox) -> bool {
         self.0.with(|part| part.take(message, now, out))
     }

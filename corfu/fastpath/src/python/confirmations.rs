@@ -2,8 +2,8 @@
 
 use pyo3::prelude::*;
 
-use crate::confirmations::{self, Confirmation};
 use crate::shared::Shared;
+use crate::unit::confirmations::{self, Confirmation};
 
 /// See `storage_units/memory.py`.
 #[pyclass(frozen, module = "corfu.fastpath._native")]

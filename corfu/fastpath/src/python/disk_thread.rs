@@ -8,9 +8,9 @@ use pyo3::types::PyList;
 use pyo3::{PyTraverseError, PyVisit};
 
 use super::endpoint::{Endpoint, PlainRole, Socket};
-use crate::disk_thread::{self, Batches};
+use crate::unit::disk_thread::{self, Batches};
 
-/// See `corfu/fastpath/src/disk_thread.rs`.
+/// See `corfu/fastpath/src/unit/disk_thread.rs`.
 #[pyclass(frozen)]
 pub struct DiskThread(disk_thread::DiskThread);
 

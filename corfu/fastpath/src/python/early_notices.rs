@@ -2,8 +2,8 @@
 
 use pyo3::prelude::*;
 
-use crate::early_notices;
 use crate::shared::Shared;
+use crate::unit::early_notices;
 
 /// See `storage_units/memory.py`.
 #[pyclass(frozen, module = "corfu.fastpath._native")]

@@ -7,28 +7,28 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyList};
 use pyo3::{PyTraverseError, PyVisit};
 
+use super::cipher::Sealer;
 use super::panics::caught;
-use super::seal::Sealer;
 use super::{address, entries};
-use crate::data_messages::{BURST_BYTES_MAX, ENTRIES};
-use crate::endpoint::{self, Rest};
-use crate::frame::{Head, Request};
-use crate::join::Joiner;
-use crate::outbox::Datagram;
-use crate::role;
-use crate::socket;
+use crate::link::data_messages::{BURST_BYTES_MAX, ENTRIES};
+use crate::link::endpoint::{self, Rest};
+use crate::link::frame::{Head, Request};
+use crate::link::handler;
+use crate::link::outbox::Datagram;
+use crate::link::reassembly::Joiner;
+use crate::link::socket;
 
 /// What an endpoint may do by itself.
 #[pyclass(frozen)]
-pub struct PlainRole(Mutex<Box<dyn role::PlainRole + Send>>);
+pub struct PlainRole(Mutex<Box<dyn handler::PlainRole + Send>>);
 
 impl PlainRole {
     /// Makes a role that Python can hold.
-    pub fn new(role: impl role::PlainRole + Send + 'static) -> Self {
+    pub fn new(role: impl handler::PlainRole + Send + 'static) -> Self {
         Self(Mutex::new(Box::new(role)))
     }
 
-    fn locked(&self) -> MutexGuard<'_, Box<dyn role::PlainRole + Send>> {
+    fn locked(&self) -> MutexGuard<'_, Box<dyn handler::PlainRole + Send>> {
         self.0.lock().expect("a role that has not failed")
     }
 }
@@ -42,7 +42,7 @@ pub fn sent<'py>(py: Python<'py>, datagrams: &[Datagram]) -> PyResult<Vec<Sent<'
     datagrams.iter().map(|each| Ok((whole(each), address::to_python(py, each.to)?))).collect()
 }
 
-/// See `corfu/fastpath/src/endpoint.rs`.
+/// See `corfu/fastpath/src/link/endpoint.rs`.
 #[pyclass]
 pub struct Endpoint {
     endpoint: endpoint::Endpoint,
@@ -300,7 +300,7 @@ impl Endpoint {
     }
 }
 
-/// See `corfu/fastpath/src/socket.rs`.
+/// See `corfu/fastpath/src/link/socket.rs`.
 #[pyclass]
 pub struct Socket {
     socket: socket::Socket,

@@ -5,10 +5,10 @@ use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyBytes, PyTuple, PyType};
 
 use super::tuples::named;
-use crate::data_messages::OFFSET_MAX;
-use crate::frame::{Fields, Head};
-use crate::index::DATA;
-use crate::reads::{HEAD_BYTES, ROW_BYTES};
+use crate::link::data_messages::OFFSET_MAX;
+use crate::link::frame::{Fields, Head};
+use crate::unit::index::DATA;
+use crate::unit::reads::{HEAD_BYTES, ROW_BYTES};
 
 static ENTRIES: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 static ENTRY: PyOnceLock<Py<PyType>> = PyOnceLock::new();

@@ -5,11 +5,11 @@ use pyo3::prelude::*;
 use super::address;
 use super::endpoint::PlainRole;
 use super::panics::caught;
-use crate::carries::{Carried, Carrying};
-use crate::frame::Request;
+use crate::link::frame::Request;
+use crate::link::token_messages::{GetToken, Grant};
+use crate::sequencer::relay::{Carried, Carrying};
+use crate::sequencer::{grant_times, grants, relay, write_reports};
 use crate::shared::Shared;
-use crate::token_messages::{GetToken, Grant};
-use crate::{carries, grant_times, grants, write_reports};
 
 #[derive(FromPyObject)]
 struct RequestId([u8; 16], u64);
@@ -118,13 +118,13 @@ type CarriedFields = (u64, u64, u64, u64);
 
 /// See `sequencer/tokens.py`.
 #[pyclass(frozen)]
-pub struct Carries(Shared<carries::Carries>);
+pub struct Carries(Shared<relay::Carries>);
 
 #[pymethods]
 impl Carries {
     #[new]
     fn new(now: f64) -> Self {
-        Self(Shared::new(carries::Carries::new(now)))
+        Self(Shared::new(relay::Carries::new(now)))
     }
 
     fn last(&self, client: [u8; 16]) -> Option<(u64, Option<CarriedFields>)> {

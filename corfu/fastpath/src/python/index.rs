@@ -6,8 +6,8 @@ use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyBytes, PyRange, PyRangeMethods, PyType};
 
-use crate::index;
 use crate::shared::Shared;
+use crate::unit::index;
 
 const BLOCK_OFFSETS: isize = 8192;
 

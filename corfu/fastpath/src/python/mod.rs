@@ -2,6 +2,7 @@
 
 mod address;
 mod batches;
+mod cipher;
 mod client;
 mod confirmations;
 mod disk_thread;
@@ -16,17 +17,16 @@ mod parked;
 mod ready;
 mod recent;
 mod records;
-mod seal;
 mod submitted;
 mod tail;
 mod tentative;
-mod token_asker;
+mod token_requester;
 mod tuples;
 mod unit;
 
 use pyo3::prelude::*;
 
-use crate::frame;
+use crate::link::frame;
 
 /// A frame's kind, flags, fragment, fragments, total, cluster, client, sequence, epoch, offset and
 /// payload.
@@ -90,7 +90,7 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<endpoint::Readable>()?;
     module.add_class::<endpoint::PlainRole>()?;
     module.add_class::<endpoint::Socket>()?;
-    module.add_class::<seal::Sealer>()?;
+    module.add_class::<cipher::Sealer>()?;
     module.add_function(wrap_pyfunction!(client::forked, module)?)?;
     module.add_class::<index::OffsetIndex>()?;
     module.add_class::<confirmations::Confirmations>()?;
@@ -105,7 +105,7 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<grants::GrantTimes>()?;
     module.add_class::<grants::WriteReports>()?;
     module.add_class::<tentative::Tentatives>()?;
-    module.add_class::<token_asker::TokenAsker>()?;
+    module.add_class::<token_requester::TokenAsker>()?;
     #[cfg(feature = "planted")]
     module.add_function(wrap_pyfunction!(plant, module)?)?;
     module.add_function(wrap_pyfunction!(records::decode_entry, module)?)?;

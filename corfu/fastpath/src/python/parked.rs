@@ -3,9 +3,9 @@
 use pyo3::exceptions::PyKeyError;
 use pyo3::prelude::*;
 
-use crate::frame::Request;
-use crate::parked::{self, ParkedRead};
+use crate::link::frame::Request;
 use crate::shared::Shared;
+use crate::unit::parked::{self, ParkedRead};
 
 /// See `storage_units/memory.py`.
 #[pyclass(frozen, module = "corfu.fastpath._native")]

@@ -7,10 +7,10 @@ use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyFrozenSet, PyType};
 
-use crate::frame::Request;
-use crate::recent::{self, EntryName, HeldEntry};
-use crate::recent_streams::{self, Filter};
+use crate::link::frame::Request;
 use crate::shared::Shared;
+use crate::unit::recent::{self, EntryName, HeldEntry};
+use crate::unit::recent_streams::{self, Filter};
 
 /// See `storage_units/memory.py`.
 #[pyclass(frozen, module = "corfu.fastpath._native")]

@@ -5,7 +5,7 @@ use pyo3::types::PyBytes;
 
 use super::panics::caught;
 use crate::shared::Shared;
-use crate::tail;
+use crate::unit::tail;
 
 /// The fields of `corfu.journal.format.JournalRecord`, in their order.
 type Record<'py> = (u8, u8, u64, u64, Bound<'py, PyBytes>, Bound<'py, PyBytes>, Option<u64>);

@@ -10,7 +10,7 @@ use pyo3::types::PyType;
 use super::address;
 use super::tuples;
 use crate::shared::Shared;
-use crate::tentative::{self, ConfirmTo, TentativeEntry};
+use crate::unit::tentative::{self, ConfirmTo, TentativeEntry};
 
 const MODULE: &str = "corfu.storage_units.memory";
 

@@ -8,11 +8,11 @@ use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyBytes, PyDict, PyTuple, PyType};
 
 use super::address;
-use crate::confirmations::Confirmation;
-use crate::data_messages::Read;
-use crate::frame::Request;
-use crate::parked::ParkedRead;
-use crate::recent::{EntryName, HeldEntry};
+use crate::link::data_messages::Read;
+use crate::link::frame::Request;
+use crate::unit::confirmations::Confirmation;
+use crate::unit::parked::ParkedRead;
+use crate::unit::recent::{EntryName, HeldEntry};
 
 const NAMES: &str = "corfu.storage_units.index";
 

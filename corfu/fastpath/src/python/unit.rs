@@ -18,11 +18,11 @@ use super::parked::ParkedReads;
 use super::recent::{Memory, RecentStreams};
 use super::tail::JournalTail;
 use super::tentative::Tentatives;
-use crate::disk_thread::Batch;
-use crate::seat::Seat;
 use crate::shared::Shared;
-use crate::store::Store;
-use crate::unit::{self, Begin, Begun, JournalFile, Settings};
+use crate::unit::chain_position::Seat;
+use crate::unit::disk_thread::Batch;
+use crate::unit::handler::{self, Begin, Begun, JournalFile, Settings};
+use crate::unit::store::Store;
 
 /// Offsets as (least, greatest), and (journal file, block of the index) of what was stored.
 type Done = (u64, Option<(u64, u64)>, Vec<(u64, u64)>);
@@ -56,7 +56,7 @@ struct Layout {
 
 /// See `PlainCase` in `storage_units/unit.py`.
 #[pyclass(frozen, module = "corfu.fastpath._native")]
-pub struct Unit(Shared<unit::Unit>);
+pub struct Unit(Shared<handler::Unit>);
 
 #[pymethods]
 impl Unit {
@@ -91,7 +91,8 @@ impl Unit {
         let (confirmations, early_notices, parked) =
             (confirmations.0.clone(), early_notices.0.clone(), parked.0.clone());
         let filtered = filtered.0.clone();
-        let unit = unit::Unit::new(settings, store, confirmations, early_notices, parked, filtered);
+        let unit =
+            handler::Unit::new(settings, store, confirmations, early_notices, parked, filtered);
         Self(Shared::new(unit))
     }
 

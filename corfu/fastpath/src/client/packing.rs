@@ -1,0 +1,468 @@
+//! From records to entries: what is queued, and entries once they are made. The twin of
+//! `corfu/client/packing.py`, and of `encode_entry` in `corfu/entry.py`.
+//!
+//! `C` is whoever waits for a call's verdict.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use crate::labels::{Label, Labels, frame_bytes, slot_of};
+use crate::link::frame::Fields;
+
+/// Bytes of an entry before its records' lengths.
+pub const ENTRY_HEAD_BYTES: usize = 20;
+
+const LENGTH_BYTES: usize = 4;
+const FORMAT_VERSION: u8 = 1;
+
+/// A submitted record is given up so much sooner than it was told to be, at most.
+const SHARED_DEADLINE_S: f64 = 0.05;
+
+/// Among so many of the last calls a submitted record looks for one of its stream.
+const LOOK_BACK_CALLS: usize = 16;
+
+/// The room that records take in an entry. No entry here is long enough for too many headers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Bulk {
+    packed: usize,
+    count: usize,
+    runs: usize,
+    columns: u8,
+    /// That of the last record.
+    stream: u32,
+}
+
+impl Bulk {
+    /// Returns it with one more record.
+    #[inline]
+    pub fn with(self, record: &[u8], label: Option<&Label<'_>>) -> Self {
+        let (stream, columns, bytes) =
+            label.map_or((0, 0, 0), |label| (label.stream, label.columns(), label.bytes()));
+        let runs = usize::from(stream != self.stream || self.count == 0);
+        let packed = LENGTH_BYTES + record.len() + bytes;
+        self.join(Self { packed, count: 1, runs, columns, stream })
+    }
+
+    /// Returns how long an entry of them is, at most.
+    pub fn entry_bytes(self) -> usize {
+        ENTRY_HEAD_BYTES + self.packed + frame_bytes(self.columns, self.count, self.runs)
+    }
+
+    fn join(self, other: Self) -> Self {
+        Self {
+            packed: self.packed + other.packed,
+            count: self.count + other.count,
+            runs: self.runs + other.runs,
+            columns: self.columns | other.columns,
+            stream: other.stream,
+        }
+    }
+
+    /// Returns the stream of all of them; None: they have none, or several.
+    fn only_stream(self) -> Option<u32> {
+        (self.runs == 1 && self.stream != 0).then_some(self.stream)
+    }
+}
+
+/// Records as they stand in an entry: first how long each is, then all of them.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Records {
+    lengths: Vec<u8>,
+    data: Vec<u8>,
+    /// As far as the last record of a stream.
+    labels: Labels,
+    bulk: Bulk,
+}
+
+impl Records {
+    /// Adds one behind the others; it has a label if it is of a stream.
+    pub fn push(&mut self, record: &[u8], label: Option<&Label<'_>>) {
+        self.push_counted(record, label, self.bulk.with(record, label));
+    }
+
+    #[inline]
+    fn push_counted(&mut self, record: &[u8], label: Option<&Label<'_>>, bulk: Bulk) {
+        if let Some(label) = label {
+            self.labels.fill(self.count());
+            self.labels.push(label);
+        }
+        self.bulk = bulk;
+        self.lengths.extend_from_slice(&(record.len() as u32).to_be_bytes());
+        self.data.extend_from_slice(record);
+    }
+
+    /// Returns how many there are.
+    pub fn count(&self) -> usize {
+        self.bulk.count
+    }
+
+    /// Returns how many bytes they have.
+    pub fn bytes(&self) -> usize {
+        self.data.len()
+    }
+
+    /// Returns how many bytes they take in an entry, their keys and headers included.
+    pub fn packed(&self) -> usize {
+        self.bulk.packed
+    }
+
+    /// Iterates over them, in order.
+    pub fn iter(&self) -> impl Iterator<Item = &[u8]> {
+        let (mut lengths, mut rest) = (Fields(&self.lengths), &self.data[..]);
+        (0..self.count()).map(move |_| {
+            let (record, after) = rest.split_at(lengths.u32() as usize);
+            rest = after;
+            record
+        })
+    }
+
+    /// Iterates over them with their labels.
+    pub fn labelled(&self) -> impl Iterator<Item = (&[u8], Label<'_>)> {
+        self.iter().zip(self.labels.iter().chain(std::iter::repeat(Label::default())))
+    }
+
+    fn reserve_as(&mut self, others: &Records) {
+        self.lengths.reserve(others.lengths.len());
+        self.data.reserve(others.data.len());
+        self.labels.reserve_as(&others.labels);
+    }
+
+    fn extend(&mut self, others: &Records) {
+        if others.bulk.columns != 0 {
+            self.labels.fill(self.count());
+            self.labels.extend(&others.labels);
+        }
+        self.bulk = self.bulk.join(others.bulk);
+        self.lengths.extend_from_slice(&others.lengths);
+        self.data.extend_from_slice(&others.data);
+    }
+}
+
+/// What was handed in together and stands together in one entry.
+#[derive(Debug, PartialEq)]
+pub struct Call<C> {
+    /// Who waits for its verdict.
+    pub caller: C,
+    /// When it is given up.
+    pub deadline: f64,
+    /// Whether it takes more records, while it is the last one queued.
+    pub collecting: bool,
+    /// Its records.
+    pub records: Records,
+}
+
+/// A call whose records have gone into an entry.
+#[derive(Debug, PartialEq)]
+pub struct Packed<C> {
+    /// Who waits for its verdict.
+    pub caller: C,
+    /// When it is given up.
+    pub deadline: f64,
+    /// How many records of the entry are its own.
+    pub count: usize,
+}
+
+/// A complete entry. No record is ever added: rule `complete-before-token`.
+#[derive(Debug, PartialEq)]
+pub struct Entry<C> {
+    /// Its id, which no other has.
+    pub id: [u8; 16],
+    /// Its calls, in order.
+    pub calls: Vec<Packed<C>>,
+    /// Its head: format, number of records, time; then its headers.
+    pub head: Vec<u8>,
+    /// The records of all calls.
+    pub records: Records,
+}
+
+impl<C> Entry<C> {
+    /// Makes an entry of calls, at least one.
+    pub fn new(calls: Vec<Call<C>>, id: [u8; 16], timestamp_us: u64) -> Self {
+        let mut packed = Vec::with_capacity(calls.len());
+        let mut records = Records::default();
+        for call in calls {
+            let count = call.records.count();
+            packed.push(Packed { caller: call.caller, deadline: call.deadline, count });
+            if records.count() == 0 {
+                records = call.records;
+            } else {
+                records.extend(&call.records);
+            }
+        }
+        assert!(records.count() > 0);
+        let mut head = vec![0; ENTRY_HEAD_BYTES];
+        head[0] = FORMAT_VERSION;
+        head[8..12].copy_from_slice(&(records.count() as u32).to_be_bytes());
+        head[12..].copy_from_slice(&timestamp_us.to_be_bytes());
+        if records.bulk.columns != 0 {
+            head.reserve(records.bulk.entry_bytes() - records.lengths.len() - records.bytes());
+            records.labels.fill(records.count());
+            records.labels.encode(
+                records.bulk.columns,
+                slot_of(&id),
+                timestamp_us as i64,
+                &mut head,
+            );
+            let length = u16::try_from(head.len() - ENTRY_HEAD_BYTES).expect("at most one burst");
+            head[4..6].copy_from_slice(&length.to_be_bytes());
+        }
+        Self { id, calls: packed, head, records }
+    }
+
+    /// Takes one that has its bytes already; `places` are what `entry::records` says of them.
+    pub fn ready(body: &[u8], places: &[u32], id: [u8; 16], caller: C, deadline: f64) -> Self {
+        let count = places.len() - 1;
+        let (front, data) = body.split_at(places[0] as usize);
+        let (head, lengths) = front.split_at(front.len() - LENGTH_BYTES * count);
+        let bulk = Bulk { packed: lengths.len() + data.len(), count, ..Bulk::default() };
+        let records =
+            Records { lengths: lengths.into(), data: data.into(), labels: Labels::default(), bulk };
+        Self { id, calls: vec![Packed { caller, deadline, count }], head: head.into(), records }
+    }
+
+    /// Returns when the first of its calls is given up.
+    pub fn deadline(&self) -> f64 {
+        self.calls.iter().map(|call| call.deadline).fold(f64::INFINITY, f64::min)
+    }
+
+    /// Returns the entry's bytes, in pieces.
+    pub fn parts(&self) -> [&[u8]; 3] {
+        [&self.head, &self.records.lengths, &self.records.data]
+    }
+
+    /// Returns how many bytes those are.
+    pub fn size(&self) -> usize {
+        self.head.len() + self.records.lengths.len() + self.records.bytes()
+    }
+}
+
+/// Calls that are in no entry yet, in order.
+///
+/// While more than an entry's worth waits, a call of one stream may pass those of other streams. It
+/// never passes a call of its own stream, of no stream or of several.
+#[derive(Debug)]
+pub struct Queue<C> {
+    calls: VecDeque<Call<C>>,
+    packed: usize,
+    /// No call is given up earlier.
+    deadline: f64,
+    ordered: bool,
+    /// So many of the first calls were sorted: each is once, so none is passed for ever.
+    sorted: usize,
+}
+
+impl<C> Queue<C> {
+    /// Makes an empty one; `ordered`: no call passes another.
+    pub fn new(ordered: bool) -> Self {
+        Self { calls: VecDeque::new(), packed: 0, deadline: f64::INFINITY, ordered, sorted: 0 }
+    }
+
+    /// Returns how many bytes the queued records take in entries.
+    pub fn packed(&self) -> usize {
+        self.packed
+    }
+
+    /// Returns how many calls are queued.
+    pub fn calls(&self) -> usize {
+        self.calls.len()
+    }
+
+    /// Tells whether nothing is queued.
+    pub fn is_empty(&self) -> bool {
+        self.calls.is_empty()
+    }
+
+    /// Returns when to ask `is_due`; infinity: never.
+    pub fn deadline(&self) -> f64 {
+        if self.calls.is_empty() { f64::INFINITY } else { self.deadline }
+    }
+
+    /// Tells whether a call is to be given up.
+    pub fn is_due(&mut self, now: f64) -> bool {
+        if self.deadline() > now {
+            return false;
+        }
+        // It may have been that of a call which has left.
+        let deadlines = self.calls.iter().map(|call| call.deadline);
+        self.deadline = deadlines.fold(f64::INFINITY, f64::min);
+        self.deadline <= now
+    }
+
+    /// Queues a call behind all others.
+    pub fn put(&mut self, mut call: Call<C>) {
+        if call.collecting
+            && let Some(last) = self.calls.back()
+        {
+            // It will get about as long, and to grow step by step would copy it all again.
+            call.records.reserve_as(&last.records);
+        }
+        self.packed += call.records.packed();
+        self.deadline = self.deadline().min(call.deadline);
+        self.calls.push_back(call);
+    }
+
+    /// Adds a record to the call that collects, and returns who waits for that and how many records
+    /// it had before; None if no call may take it.
+    ///
+    /// That is the last one which the record may not pass. It has to have room and about the same
+    /// deadline and, where calls may be sorted, to be of the same stream.
+    #[inline]
+    pub fn submit(
+        &mut self,
+        record: &[u8],
+        label: Option<&Label<'_>>,
+        deadline: f64,
+        bytes_target: usize,
+    ) -> Option<(&C, usize)> {
+        let reach = if self.sorts(bytes_target) { LOOK_BACK_CALLS } else { 1 };
+        let call = match label {
+            Some(label) if !self.ordered => (self.calls.iter_mut().rev().take(reach))
+                .take_while(|call| call.records.bulk.only_stream().is_some())
+                .find(|call| call.records.bulk.stream == label.stream),
+            _ => self.calls.back_mut(),
+        }?;
+        let (before, after) = (call.records.bulk, call.records.bulk.with(record, label));
+        let takes = call.collecting
+            && (before.columns != 0) == label.is_some()
+            && (0.0..=SHARED_DEADLINE_S).contains(&(deadline - call.deadline))
+            && after.entry_bytes() <= bytes_target;
+        if !takes {
+            return None;
+        }
+        self.packed += after.packed - before.packed;
+        call.records.push_counted(record, label, after);
+        Some((&call.caller, before.count))
+    }
+
+    fn sorts(&self, bytes_target: usize) -> bool {
+        !self.ordered && self.packed > bytes_target
+    }
+
+    /// Brings the calls of each stream together, where the first of them stands.
+    fn sort(&mut self) {
+        let calls = self.calls.make_contiguous();
+        for stretch in calls.split_mut(|call| call.records.bulk.only_stream().is_none()) {
+            let mut firsts = BTreeMap::new();
+            for (place, call) in stretch.iter().enumerate() {
+                firsts.entry(call.records.bulk.stream).or_insert(place);
+            }
+            stretch.sort_by_cached_key(|call| firsts[&call.records.bulk.stream]);
+        }
+        self.sorted = calls.len();
+    }
+
+    /// Returns the calls of the next entry, in order; none if nothing is queued.
+    ///
+    /// Whole calls up to `bytes_target`; a larger one goes alone.
+    pub fn take(&mut self, bytes_target: usize) -> Vec<Call<C>> {
+        let mut taken = Vec::new();
+        let mut bulk = Bulk::default();
+        while let Some(next) = self.calls.front().map(|call| call.records.bulk) {
+            if next.columns != 0 && self.sorted == 0 && self.sorts(bytes_target) {
+                self.sort();
+            }
+            bulk = bulk.join(next);
+            if !taken.is_empty() && bulk.entry_bytes() > bytes_target {
+                break;
+            }
+            taken.extend(self.pop());
+        }
+        taken
+    }
+
+    /// Takes out every call, in order.
+    pub fn take_all(&mut self) -> VecDeque<Call<C>> {
+        (self.packed, self.sorted) = (0, 0);
+        std::mem::take(&mut self.calls)
+    }
+
+    /// Takes out the first call that `is_meant` names.
+    pub fn withdraw(&mut self, is_meant: impl Fn(&C) -> bool) -> Option<Call<C>> {
+        let place = self.calls.iter().position(|call| is_meant(&call.caller))?;
+        let call = self.calls.remove(place)?;
+        self.sorted -= usize::from(place < self.sorted);
+        self.packed -= call.records.packed();
+        Some(call)
+    }
+
+    fn pop(&mut self) -> Option<Call<C>> {
+        let call = self.calls.pop_front()?;
+        self.sorted = self.sorted.saturating_sub(1);
+        self.packed -= call.records.packed();
+        Some(call)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn call(caller: char, records: &[&[u8]]) -> Call<char> {
+        let mut packed = Records::default();
+        records.iter().for_each(|record| packed.push(record, None));
+        Call { caller, deadline: 9.0, collecting: false, records: packed }
+    }
+
+    fn queue(calls: impl IntoIterator<Item = Call<char>>) -> Queue<char> {
+        let mut queue = Queue::new(false);
+        calls.into_iter().for_each(|call| queue.put(call));
+        queue
+    }
+
+    fn callers(calls: &[Call<char>]) -> String {
+        calls.iter().map(|call| call.caller).collect()
+    }
+
+    #[test]
+    fn entry_has_head_then_lengths_then_records() {
+        let entry = Entry::new(vec![call('a', &[b"one", b""]), call('b', &[b"two"])], [7; 16], 258);
+        let expected = [
+            &[1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 1, 2][..],
+            &[0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 3],
+            b"onetwo",
+        ];
+        assert_eq!(entry.parts().concat(), expected.concat());
+        assert_eq!(entry.size(), expected.concat().len());
+        assert_eq!(entry.records.iter().collect::<Vec<_>>(), [&b"one"[..], b"", b"two"]);
+        assert_eq!(entry.calls.iter().map(|call| call.count).collect::<Vec<_>>(), [2, 1]);
+    }
+
+    #[test]
+    fn whole_calls_go_together_up_to_the_target_and_a_larger_one_alone() {
+        let big = [0; 500];
+        let small = [0; 30];
+        let calls = [("a", &small[..]), ("b", &small), ("c", &big), ("d", &small), ("e", &big)];
+        let mut queue =
+            queue(calls.map(|(name, record)| call(name.chars().next().unwrap(), &[record])));
+        let all = queue.packed();
+        let taken: Vec<_> = std::iter::from_fn(|| Some(queue.take(100)))
+            .take_while(|calls| !calls.is_empty())
+            .map(|calls| callers(&calls))
+            .collect();
+        assert_eq!(taken, ["ab", "c", "d", "e"]);
+        assert_eq!((all, queue.packed()), (5 * 4 + 3 * 30 + 2 * 500, 0));
+    }
+
+    #[test]
+    fn only_the_last_call_collects_while_it_has_room_and_about_the_same_deadline() {
+        let collecting = || Call { collecting: true, ..call('a', &[]) };
+        let mut queue = queue([collecting()]);
+        assert_eq!(queue.submit(b"1", None, 9.0, 100), Some((&'a', 0)));
+        assert_eq!(queue.submit(b"2", None, 9.04, 100), Some((&'a', 1)));
+        assert_eq!(queue.submit(b"sooner", None, 8.9, 100), None);
+        assert_eq!(queue.submit(b"much later", None, 9.1, 100), None);
+        assert_eq!(queue.submit(&[0; 67], None, 9.0, 100), None);
+        assert_eq!(queue.submit(&[0; 66], None, 9.0, 100), Some((&'a', 2)));
+        assert_eq!(queue.packed(), 3 * 4 + 1 + 1 + 66);
+        queue.put(call('b', &[b"3"]));
+        assert_eq!(queue.submit(b"4", None, 9.0, 1000), None);
+    }
+
+    #[test]
+    fn withdrawn_call_leaves_the_others_in_order() {
+        let mut queue = queue(['a', 'b', 'c'].map(|name| call(name, &[b"12"])));
+        assert_eq!(queue.withdraw(|caller| *caller == 'b'), Some(call('b', &[b"12"])));
+        assert_eq!(queue.withdraw(|caller| *caller == 'b'), None);
+        assert_eq!(queue.packed(), 12);
+        assert_eq!(callers(&queue.take(100)), "ac");
+    }
+}

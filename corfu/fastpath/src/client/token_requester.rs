@@ -1,0 +1,187 @@
+//! A client that wants nothing but tokens: what `corfu bench tokens` measures a leader with.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use crate::link::frame::Request;
+use crate::link::handler::{Message, PlainRole};
+use crate::link::outbox::Outbox;
+use crate::link::token_messages::{GetToken, Grant};
+
+/// A request under way.
+#[derive(Clone, Copy, Debug)]
+struct Asked {
+    begun_ns: u64,
+    sent_ns: u64,
+}
+
+/// Keeps requests under way: each answer makes the next one.
+pub struct TokenAsker<C> {
+    /// Who is asked, and in which epoch; None: nobody, for now.
+    pub aim: Option<(SocketAddr, u64)>,
+    /// How long each answer took that has come since this was last emptied.
+    pub took_ns: Vec<u64>,
+    /// How many requests were sent again.
+    pub repeats: u64,
+    session: [u8; 16],
+    sequence: u64,
+    inflight: usize,
+    repeat_ns: u64,
+    clock: C,
+    asked: BTreeMap<u64, Asked>,
+}
+
+impl<C: Fn() -> u64> TokenAsker<C> {
+    /// Makes one that keeps `inflight` requests under way, and repeats each that waits too long.
+    /// `clock` returns nanoseconds: an endpoint's time is too coarse for a benchmark.
+    pub fn new(session: [u8; 16], inflight: usize, repeat_ns: u64, clock: C) -> Self {
+        Self {
+            aim: None,
+            took_ns: Vec::new(),
+            repeats: 0,
+            session,
+            sequence: 0,
+            inflight,
+            repeat_ns,
+            clock,
+            asked: BTreeMap::new(),
+        }
+    }
+
+    /// Returns how many requests are under way.
+    pub fn waits(&self) -> usize {
+        self.asked.len()
+    }
+
+    /// Gives up what has waited for longer than `budget_ns`; returns how many that were.
+    pub fn give_up(&mut self, budget_ns: u64) -> usize {
+        let (now_ns, before) = ((self.clock)(), self.asked.len());
+        self.asked.retain(|_, asked| now_ns - asked.begun_ns <= budget_ns);
+        before - self.asked.len()
+    }
+
+    /// Gives up one request; false: it was not under way.
+    pub fn forget(&mut self, sequence: u64) -> bool {
+        self.asked.remove(&sequence).is_some()
+    }
+
+    fn ask(&mut self, now_ns: u64, out: &mut Outbox) {
+        let Some(aim) = self.aim else { return };
+        self.sequence += 1;
+        self.asked.insert(self.sequence, Asked { begun_ns: now_ns, sent_ns: now_ns });
+        self.send(aim, self.sequence, out);
+    }
+
+    fn send(&self, (leader, epoch): (SocketAddr, u64), sequence: u64, out: &mut Outbox) {
+        let request = Request { client: self.session, sequence };
+        let oldest = self.asked.first_key_value().map_or(sequence, |(&first, _)| first);
+        GetToken { request, epoch, count: 1, oldest, ..GetToken::default() }.send(leader, out);
+    }
+}
+
+impl<C: Fn() -> u64> PlainRole for TokenAsker<C> {
+    /// Takes a grant, and asks anew.
+    fn take(&mut self, message: &Message<'_>, _now: f64, out: &mut Outbox) -> bool {
+        let Some(grant) = Grant::read(message.head, message.body) else {
+            return false;
+        };
+        // Else it is another answer to a request that had one, or was given up.
+        if grant.request.client == self.session
+            && let Some(asked) = self.asked.remove(&grant.request.sequence)
+        {
+            let now_ns = (self.clock)();
+            self.took_ns.push(now_ns - asked.begun_ns);
+            self.ask(now_ns, out);
+        }
+        true
+    }
+
+    /// Asks until enough is under way, and again for what has waited too long.
+    fn release(&mut self, _now: f64, out: &mut Outbox) {
+        let Some(aim) = self.aim else { return };
+        let now_ns = (self.clock)();
+        let is_late = |asked: &Asked| now_ns - asked.sent_ns > self.repeat_ns;
+        let late: Vec<u64> =
+            self.asked.iter().filter(|(_, asked)| is_late(asked)).map(|(&each, _)| each).collect();
+        for sequence in late {
+            self.repeats += 1;
+            self.send(aim, sequence, out);
+            self.asked.entry(sequence).and_modify(|asked| asked.sent_ns = now_ns);
+        }
+        while self.asked.len() < self.inflight {
+            self.ask(now_ns, out);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+    use crate::link::frame;
+
+    fn leader() -> SocketAddr {
+        SocketAddr::from(([127, 0, 0, 1], 9))
+    }
+
+    /// Returns the requests that leave: how-manieth, and the oldest that it waits for.
+    fn asked(out: &mut Outbox) -> Vec<(u64, u64)> {
+        let mut found = Vec::new();
+        for datagram in out.take() {
+            let mut rest = &datagram.data[..];
+            while !rest.is_empty() {
+                let (frame, after) = frame::take(rest).unwrap();
+                let asked = GetToken::read(&frame.head, frame.payload).unwrap();
+                assert_eq!((datagram.to, asked.epoch, asked.count), (leader(), 3, 1));
+                found.push((asked.request.sequence, asked.oldest));
+                rest = after;
+            }
+        }
+        found
+    }
+
+    fn answer<C: Fn() -> u64>(asker: &mut TokenAsker<C>, sequence: u64, out: &mut Outbox) {
+        let request = Request { client: [7; 16], sequence };
+        let mut sent = Outbox::new([0; 8], 1200);
+        Grant { request, epoch: 3, ..Grant::default() }.send(leader(), &mut sent);
+        let data = sent.take().remove(0).data;
+        let frame = frame::take(&data).unwrap().0;
+        let message = Message { head: &frame.head, body: frame.payload, sender: leader() };
+        assert!(asker.take(&message, 0.0, out));
+    }
+
+    #[test]
+    fn each_grant_makes_the_next_request_and_lost_ones_are_repeated() {
+        let (now, mut out) = (Cell::new(0), Outbox::new([0; 8], 1200));
+        let mut asker = TokenAsker::new([7; 16], 2, 100, || now.get());
+        asker.release(0.0, &mut out);
+        assert_eq!(asked(&mut out), [], "it has no aim yet");
+        asker.aim = Some((leader(), 3));
+        asker.release(0.0, &mut out);
+        assert_eq!(asked(&mut out), [(1, 1), (2, 1)]);
+        now.set(50);
+        answer(&mut asker, 1, &mut out);
+        answer(&mut asker, 1, &mut out);
+        assert_eq!(asked(&mut out), [(3, 2)], "a second answer makes no second request");
+        now.set(120);
+        asker.release(0.0, &mut out);
+        assert_eq!((asked(&mut out), asker.repeats), (vec![(2, 2)], 1));
+        answer(&mut asker, 2, &mut out);
+        assert_eq!(asker.took_ns, [50, 120]);
+    }
+
+    #[test]
+    fn what_is_given_up_is_asked_for_no_more() {
+        let (now, mut out) = (Cell::new(0), Outbox::new([0; 8], 1200));
+        let mut asker = TokenAsker::new([7; 16], 3, 100, || now.get());
+        asker.aim = Some((leader(), 3));
+        asker.release(0.0, &mut out);
+        assert!(asker.forget(2) && !asker.forget(2));
+        asker.aim = None;
+        now.set(9);
+        assert_eq!((asker.give_up(9), asker.give_up(8), asker.waits()), (0, 2, 0));
+        answer(&mut asker, 1, &mut out);
+        assert!(asker.took_ns.is_empty() && out.take().len() == 1);
+    }
+}

@@ -1,0 +1,296 @@
+//! Bodies of what each append needs. The twin of `corfu/codec.py`: what that refuses is not
+//! read here either.
+
+use std::net::{IpAddr, SocketAddr};
+
+use crate::link::frame::{Fields, Head, Request};
+use crate::link::handler::Message;
+use crate::link::outbox::Outbox;
+use crate::unit::recent_streams::Filter;
+
+/// The kind of a Write.
+pub const WRITE: u8 = 1;
+
+/// The kind of a Forward.
+pub const FORWARD: u8 = 2;
+
+/// The kind of a Read.
+pub const READ: u8 = 9;
+
+/// The kind of a Spread: a Write that its client sends to the later units itself.
+pub const SPREAD: u8 = 15;
+
+/// The kind of an Offer, which goes to those.
+pub const OFFER: u8 = 16;
+
+/// The kind of a Stored.
+pub const STORED: u8 = 17;
+
+/// The kind of a Deliver: a Spread or an Offer that the leader sends in its client's name.
+pub const DELIVER: u8 = 20;
+
+/// The kind of a ReadFiltered.
+pub const READ_FILTERED: u8 = 21;
+
+/// Most streams that it names.
+const FILTER_STREAMS_MAX: usize = 64;
+
+/// Its flag for heads alone.
+const READ_HEADS: u32 = 1;
+
+/// The kind of an Entries.
+pub const ENTRIES: u8 = 11;
+
+/// The kind of a Durable.
+pub const DURABLE: u8 = 14;
+
+/// The kind of a Written.
+pub const WRITTEN: u8 = 3;
+
+/// Offsets are at most this.
+pub const OFFSET_MAX: u64 = (1 << 63) - 1;
+
+const ID_BYTES: usize = 16;
+
+/// Bytes of one entry in a Durable.
+const NOTED_BYTES: usize = 24;
+
+/// Most entries in one.
+pub const NOTICE_ENTRIES_MAX: usize = 40;
+
+/// A message up to this size leaves in one burst, unacknowledged; Python transfers larger ones.
+pub const BURST_BYTES_MAX: usize = 64 << 10;
+
+/// Returns an address as it stands in a body: family (4 or 6), port, then 4 or 16 bytes.
+pub fn pack_address(address: SocketAddr) -> Vec<u8> {
+    let mut packed = vec![if address.is_ipv4() { 4 } else { 6 }];
+    packed.extend_from_slice(&address.port().to_be_bytes());
+    match address.ip() {
+        IpAddr::V4(host) => packed.extend_from_slice(&host.octets()),
+        IpAddr::V6(host) => packed.extend_from_slice(&host.octets()),
+    }
+    packed
+}
+
+/// Reads the address at the beginning of a part of a body; returns it and what follows.
+pub fn take_address(part: &[u8]) -> Option<(SocketAddr, &[u8])> {
+    let (front, rest) = part.split_at_checked(3)?;
+    let mut front = Fields(front);
+    let (family, port) = (front.u8(), front.u16());
+    let (host, rest): (IpAddr, _) = match family {
+        4 => rest.split_first_chunk::<4>().map(|(host, rest)| ((*host).into(), rest))?,
+        6 => rest.split_first_chunk::<16>().map(|(host, rest)| ((*host).into(), rest))?,
+        _ => return None,
+    };
+    Some((SocketAddr::new(host, port), rest))
+}
+
+/// An entry on its way from a client to the head, or by itself or the leader to all units.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Write<'a> {
+    /// Who waits for it.
+    pub client: SocketAddr,
+    /// Its id.
+    pub entry_id: [u8; 16],
+    /// What the token says of the window.
+    pub window_end: u64,
+    /// Its bytes.
+    pub entry: &'a [u8],
+}
+
+impl<'a> Write<'a> {
+    /// Reads a body, also that of a Deliver, which names the client; none if it is none.
+    pub fn read(message: &Message<'a>) -> Option<Self> {
+        let (head, rest) = message.body.split_at_checked(ID_BYTES + 8)?;
+        let mut fields = Fields(head);
+        let (entry_id, window_end) = (fields.array(), fields.u64());
+        let (client, entry) = match message.head.kind {
+            DELIVER => take_address(rest)?,
+            _ => (message.sender, rest),
+        };
+        (window_end <= OFFSET_MAX).then_some(Self { client, entry_id, window_end, entry })
+    }
+}
+
+/// The question what a chain holds in a range.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Read {
+    /// Its id.
+    pub request: Request,
+    /// The epoch of who asks.
+    pub epoch: u64,
+    /// The first offset.
+    pub offset: u64,
+    /// Where the range ends.
+    pub end: u64,
+    /// Bytes of entries that are wanted.
+    pub bytes_max: u32,
+    /// So long it may wait for a first value.
+    pub wait_ms: u32,
+}
+
+impl Read {
+    /// Reads a body; none if it is none.
+    pub fn of(message: &Message<'_>) -> Option<Self> {
+        Self::of_parts(message.head, message.body.try_into().ok()?)
+    }
+
+    /// Reads the body of a ReadFiltered; none if it is none, or has flags that are Python's.
+    pub fn filtered(message: &Message<'_>) -> Option<(Self, Filter)> {
+        let (plain, rest) = message.body.split_first_chunk()?;
+        let (fixed, streams) = rest.split_at_checked(14)?;
+        let mut fixed = Fields(fixed);
+        let (flags, slots, count) = (fixed.u32(), fixed.u64(), usize::from(fixed.u16()));
+        if flags > READ_HEADS || count > FILTER_STREAMS_MAX || streams.len() != 4 * count {
+            return None;
+        }
+        let streams = streams.chunks_exact(4).map(|stream| Fields(stream).u32()).collect();
+        let (streams, whole) =
+            if flags == 0 { (streams, None) } else { (Vec::new(), Some(streams)) };
+        Some((Self::of_parts(message.head, plain)?, Filter { streams, slots, whole }))
+    }
+
+    fn of_parts(head: &Head, body: &[u8; 16]) -> Option<Self> {
+        let Head { request, epoch, offset, .. } = *head;
+        let mut fields = Fields(body);
+        let (end, bytes_max, wait_ms) = (fields.u64(), fields.u32(), fields.u32());
+        (end <= OFFSET_MAX).then_some(Self { request, epoch, offset, end, bytes_max, wait_ms })
+    }
+}
+
+/// An entry on its way down the chain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Forward<'a> {
+    /// Its id.
+    pub entry_id: [u8; 16],
+    /// Every unit above holds it durably.
+    pub durable_above: bool,
+    /// Who waits for it.
+    pub client: SocketAddr,
+    /// Its bytes.
+    pub entry: &'a [u8],
+}
+
+impl<'a> Forward<'a> {
+    /// Reads a body; none if it is none.
+    pub fn read(message: &Message<'a>) -> Option<Self> {
+        let (head, rest) = message.body.split_at_checked(ID_BYTES + 1)?;
+        let mut fields = Fields(head);
+        let (entry_id, durable) = (fields.array(), fields.u8());
+        let (client, entry) = take_address(rest)?;
+        (durable <= 1).then_some(Self { entry_id, durable_above: durable == 1, client, entry })
+    }
+
+    /// Lets it leave with the request, the epoch and the offset of `head`.
+    pub fn send(&self, to: SocketAddr, head: &Head, out: &mut Outbox) {
+        let (durable, client) = ([self.durable_above.into()], pack_address(self.client));
+        let parts = [&self.entry_id[..], &durable, &client, self.entry];
+        out.send(to, &Head { kind: FORWARD, ..*head }, &parts);
+    }
+}
+
+/// Lets a Written leave with the request, the epoch and the offset of `head`.
+pub fn send_written(to: SocketAddr, head: &Head, entry_id: &[u8; 16], out: &mut Outbox) {
+    out.send(to, &Head { kind: WRITTEN, ..*head }, &[entry_id]);
+}
+
+/// Lets a Stored of a unit leave with the request, the epoch and the offset of `head`.
+pub fn send_stored(to: SocketAddr, head: &Head, entry_id: &[u8; 16], unit: u64, out: &mut Outbox) {
+    out.send(to, &Head { kind: STORED, ..*head }, &[entry_id, &unit.to_be_bytes()]);
+}
+
+/// The offset and the id of an entry that is durable at a unit and at all above it.
+pub type Noted = (u64, [u8; 16]);
+
+/// Reads the body of a Durable; none if it is none.
+pub fn read_durable(message: &Message<'_>) -> Option<Vec<Noted>> {
+    let rows = message.body.chunks_exact(NOTED_BYTES);
+    if !rows.remainder().is_empty() || !(1..=NOTICE_ENTRIES_MAX).contains(&rows.len()) {
+        return None;
+    }
+    let read = |row| {
+        let mut fields = Fields(row);
+        (fields.u64(), fields.array())
+    };
+    let entries: Vec<Noted> = rows.map(read).collect();
+    let first = entries[0].0 == message.head.offset;
+    (first && entries.iter().all(|each| each.0 <= OFFSET_MAX)).then_some(entries)
+}
+
+/// Lets a Durable leave with the request and the epoch of `head`.
+pub fn send_durable(to: SocketAddr, head: &Head, entries: &[Noted], out: &mut Outbox) {
+    debug_assert!((1..=NOTICE_ENTRIES_MAX).contains(&entries.len()));
+    let row = |(offset, entry_id): &Noted| [&offset.to_be_bytes()[..], entry_id].concat();
+    let body: Vec<u8> = entries.iter().flat_map(row).collect();
+    out.send(to, &Head { kind: DURABLE, offset: entries[0].0, ..*head }, &[&body]);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::link::frame;
+
+    /// Returns what a function sends, as its receiver gets it.
+    fn sent(send: impl FnOnce(&mut Outbox)) -> (Head, Vec<u8>) {
+        let mut out = Outbox::new([1; 8], 1200);
+        send(&mut out);
+        let datagram = out.take().remove(0);
+        let (frame, _) = frame::take(&datagram.data).unwrap();
+        (frame.head, frame.payload.to_vec())
+    }
+
+    fn message<'a>((head, body): &'a (Head, Vec<u8>)) -> Message<'a> {
+        Message { head, body, sender: peer("10.0.0.1:1") }
+    }
+
+    fn peer(address: &str) -> SocketAddr {
+        address.parse().unwrap()
+    }
+
+    #[test]
+    fn forward_arrives_as_it_was_sent_and_cut_short_is_none() {
+        for client in ["10.0.0.7:5000", "[fd00::7]:5000"] {
+            let forward = Forward {
+                entry_id: [7; 16],
+                durable_above: true,
+                client: peer(client),
+                entry: b"entry",
+            };
+            let to = peer("10.0.0.2:2");
+            let mut sent =
+                sent(|out| forward.send(to, &Head { offset: 9, ..Head::default() }, out));
+            assert_eq!((sent.0.kind, sent.0.offset), (FORWARD, 9));
+            assert_eq!(Forward::read(&message(&sent)), Some(forward));
+            sent.1[16] = 2;
+            assert_eq!(Forward::read(&message(&sent)), None);
+            sent.1.truncate(if client.starts_with('[') { 35 } else { 23 });
+            assert_eq!(Forward::read(&message(&sent)), None);
+        }
+    }
+
+    #[test]
+    fn durable_arrives_as_it_was_sent_and_no_other_list_is_one() {
+        let entries = [(5, [1; 16]), (3, [2; 16])];
+        let mut sent =
+            sent(|out| send_durable(peer("10.0.0.2:2"), &Head::default(), &entries, out));
+        assert_eq!(read_durable(&message(&sent)), Some(entries.to_vec()));
+        sent.0.offset = 3;
+        assert_eq!(read_durable(&message(&sent)), None);
+        sent.1.pop();
+        assert_eq!(read_durable(&message(&sent)), None);
+        assert_eq!(read_durable(&message(&(Head::default(), vec![]))), None);
+        assert_eq!(read_durable(&message(&(Head::default(), vec![0; 41 * 24]))), None);
+    }
+
+    #[test]
+    fn write_has_an_id_and_a_window_that_is_an_offset() {
+        let mut body = [vec![7; 16], vec![0; 8], b"entry".to_vec()].concat();
+        let client = peer("10.0.0.1:1");
+        let write = Write { client, entry_id: [7; 16], window_end: 0, entry: b"entry" };
+        assert_eq!(Write::read(&message(&(Head::default(), body.clone()))), Some(write));
+        body[16] = 0x80;
+        assert_eq!(Write::read(&message(&(Head::default(), body.clone()))), None);
+        body.truncate(23);
+        assert_eq!(Write::read(&message(&(Head::default(), body))), None);
+    }
+}

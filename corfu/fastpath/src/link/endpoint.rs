@@ -1,0 +1,384 @@
+//! The one way in: opens datagrams, takes them apart, joins fragments, and lets a role do what is plain.
+//!
+//! Messages are taken in the order in which they came. One that is not plain is handed out whole,
+//! and nothing goes on before the caller asks for the next.
+
+use std::borrow::Cow;
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::ops::Range;
+
+use crate::link::cipher::Sealer;
+use crate::link::frame::{self, Head};
+use crate::link::gaps::{self, FRAGMENT_ACK};
+use crate::link::handler::{Message, PlainRole};
+use crate::link::outbox::Outbox;
+use crate::link::reassembly::Joiner;
+use crate::shared::Shared;
+use crate::unit::fills::FILL;
+
+/// From here on kinds are the link's own (`corfu/link/transfer.py`).
+pub const LINK_KINDS_MIN: u8 = 240;
+
+/// Buffers kept for the next datagrams.
+const SPARE_MAX: usize = 64;
+
+/// Bytes of a buffer: no datagram is longer, nor several that the kernel has joined.
+pub const BUFFER_BYTES: usize = 65_536;
+
+struct Received {
+    data: Vec<u8>,
+    length: usize,
+    position: usize,
+    is_new: bool,
+    sender: SocketAddr,
+}
+
+/// Frames that are to be taken by Python.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Rest {
+    /// One or more frames, as they came, or whatever follows a frame that is none. Of a message that
+    /// was joined, its body alone.
+    data: Vec<u8>,
+    /// If this is one whole message, and was checked: of its last frame.
+    pub head: Option<Head>,
+    /// Who sent them.
+    pub sender: SocketAddr,
+}
+
+impl Rest {
+    /// Returns head and body, if this is one whole message.
+    pub fn message(&self) -> Option<(Head, &[u8])> {
+        let start = |head: Head| if head.fragments > 1 { 0 } else { frame::HEADER_BYTES };
+        self.head.map(|head| (head, &self.data[start(head)..]))
+    }
+
+    /// Returns the frames; a joined body as the one frame that it could have been.
+    pub fn frames(&self) -> Cow<'_, [u8]> {
+        match self.head.filter(|head| head.fragments > 1) {
+            Some(head) => whole(&head, &self.data).into(),
+            None => Cow::from(&self.data),
+        }
+    }
+}
+
+/// What was done without Python.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Counters {
+    /// Datagrams that arrived, all of them.
+    pub datagrams: u64,
+    /// Their bytes.
+    pub bytes: u64,
+    /// Frames that Python has not seen.
+    pub frames: u64,
+    /// Messages that the role has taken.
+    pub messages: u64,
+}
+
+/// One socket's worth of datagrams on their way to a role, and its answers.
+pub struct Endpoint {
+    /// The cluster; None: not known yet, and all is Python's.
+    pub cluster: Option<[u8; 8]>,
+    /// What leaves next.
+    pub outbox: Outbox,
+    /// What was done so far.
+    pub counters: Counters,
+    /// Bodies under way.
+    pub joiner: Joiner,
+    /// Sees all that arrives first; None: this process has no key.
+    pub seal: Option<Shared<Sealer>>,
+    inbox: VecDeque<Received>,
+    /// Where the seal has found more frames in the first buffer.
+    opened: VecDeque<Range<usize>>,
+    spare: Vec<Vec<u8>>,
+}
+
+impl Endpoint {
+    /// Makes one that has received nothing.
+    pub fn new(cluster: Option<[u8; 8]>, datagram_bytes_max: usize, joiner: Joiner) -> Self {
+        Self {
+            cluster,
+            outbox: Outbox::new(cluster.unwrap_or_default(), datagram_bytes_max),
+            counters: Counters::default(),
+            joiner,
+            seal: None,
+            inbox: VecDeque::new(),
+            opened: VecDeque::new(),
+            spare: Vec::new(),
+        }
+    }
+
+    /// Takes a datagram; `next` looks at it.
+    pub fn arrived(&mut self, datagram: &[u8], sender: SocketAddr) {
+        let mut data = self.buffer();
+        let length = datagram.len().min(data.len());
+        data[..length].copy_from_slice(&datagram[..length]);
+        self.filled(data, length, sender);
+    }
+
+    /// Returns a buffer to receive into.
+    pub fn buffer(&mut self) -> Vec<u8> {
+        self.spare.pop().unwrap_or_else(|| vec![0; BUFFER_BYTES])
+    }
+
+    /// Takes a buffer with a datagram of `length` bytes in it.
+    pub fn filled(&mut self, data: Vec<u8>, length: usize, sender: SocketAddr) {
+        self.counters.datagrams += 1;
+        self.counters.bytes += length as u64;
+        self.inbox.push_back(Received { data, length, position: 0, is_new: true, sender });
+    }
+
+    /// Takes a buffer back.
+    pub fn unused(&mut self, data: Vec<u8>) {
+        if self.spare.len() < SPARE_MAX {
+            self.spare.push(data);
+        }
+    }
+
+    /// Forgets what has arrived.
+    pub fn forget(&mut self) {
+        self.inbox.clear();
+        self.opened.clear();
+    }
+
+    /// Tells whether the seal has something for its guard.
+    pub fn has_news(&self) -> bool {
+        self.seal.as_ref().is_some_and(|seal| seal.with(|seal| !seal.told.news.is_empty()))
+    }
+
+    /// Lets the role do what is plain; returns what comes next and is not, None at the end.
+    pub fn next(&mut self, mut role: Option<&mut dyn PlainRole>, now: f64) -> Option<Rest> {
+        self.joiner.expire(now);
+        while let Some(received) = self.inbox.front_mut() {
+            let sender = received.sender;
+            if let Some(seal) = self.seal.as_ref().filter(|_| received.is_new) {
+                let data = &mut received.data[..received.length];
+                seal.with(|seal| seal.open(data, sender, now, &mut self.opened));
+                (received.is_new, received.position) = (false, received.length);
+            }
+            let left = &received.data[received.position..received.length];
+            if left.is_empty() {
+                if let Some(frames) = self.opened.pop_front() {
+                    (received.position, received.length) = (frames.start, frames.end);
+                    continue;
+                }
+                let done = self.inbox.pop_front()?;
+                self.unused(done.data);
+                continue;
+            }
+            let frame = match frame::take(left) {
+                Ok((frame, _)) if self.cluster == Some(frame.head.cluster) => frame,
+                // Python says what is wrong with it, and counts it.
+                _ => {
+                    received.position = received.length;
+                    return Some(Rest { data: left.to_vec(), head: None, sender });
+                }
+            };
+            received.position += frame.bytes.len();
+            if let Some((head, payload)) = self.joiner.overtaken(&frame.head, sender) {
+                self.outbox.send(sender, &head, &[&payload]);
+            }
+            if frame.head.kind == FRAGMENT_ACK
+                && frame.head.flags == 0
+                && let Some(gaps) = gaps::read(frame.payload)
+                && let Some(size) = self.outbox.send_missing(sender, &frame.head, &gaps)
+            {
+                self.counters.frames += 1;
+                if let Some(role) = role.as_mut().filter(|_| size > 0) {
+                    role.lost(&frame.head.request, size, now);
+                }
+                continue;
+            }
+            if frame.head.flags != 0 || frame.head.kind >= LINK_KINDS_MIN {
+                return Some(Rest { data: frame.bytes.to_vec(), head: None, sender });
+            }
+            if frame.head.fragments > 1 {
+                self.counters.frames += 1;
+                if let Some(body) = self.joiner.add(&frame, sender, now) {
+                    let message = Message { head: &frame.head, body: &body, sender };
+                    if !take(&mut role, self.seal.as_ref(), &message, now, &mut self.outbox) {
+                        let head = Some(frame.head);
+                        return Some(Rest { data: body, head, sender });
+                    }
+                    self.counters.messages += 1;
+                } else if let Some((head, payload)) = self.joiner.gaps(&frame, sender) {
+                    self.outbox.send(sender, &head, &[&payload]);
+                }
+                continue;
+            }
+            let message = Message { head: &frame.head, body: frame.payload, sender };
+            if !take(&mut role, self.seal.as_ref(), &message, now, &mut self.outbox) {
+                let head = Some(frame.head);
+                return Some(Rest { data: frame.bytes.to_vec(), head, sender });
+            }
+            self.counters.frames += 1;
+            self.counters.messages += 1;
+        }
+        None
+    }
+}
+
+fn take(
+    role: &mut Option<&mut dyn PlainRole>,
+    seal: Option<&Shared<Sealer>>,
+    message: &Message<'_>,
+    now: f64,
+    out: &mut Outbox,
+) -> bool {
+    // A reader's Fill means less than it says, which the guard sees to.
+    let seal = seal.filter(|_| message.head.kind == FILL);
+    !seal.is_some_and(|seal| seal.with(|seal| seal.is_readers(message.head)))
+        && role.as_mut().is_some_and(|role| role.take(message, now, out))
+}
+
+fn whole(head: &Head, body: &[u8]) -> Vec<u8> {
+    let mut data = Vec::new();
+    frame::put(&mut data, &Head { fragment: 0, fragments: 1, ..*head }, &[body]);
+    data
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::link::frame::{HEADER_BYTES, take};
+    use crate::link::sessions::derive;
+
+    const CLUSTER: [u8; 8] = [4; 8];
+
+    /// Answers kind 1 with its body, and leaves all else.
+    struct Echo;
+
+    impl PlainRole for Echo {
+        fn take(&mut self, message: &Message<'_>, _now: f64, out: &mut Outbox) -> bool {
+            if message.head.kind == 1 {
+                out.send(message.sender, message.head, &[message.body]);
+            }
+            message.head.kind == 1
+        }
+    }
+
+    fn peer() -> SocketAddr {
+        SocketAddr::from(([127, 0, 0, 1], 7))
+    }
+
+    fn endpoint() -> Endpoint {
+        Endpoint::new(Some(CLUSTER), 1000, Joiner::new(10_000, 1.0))
+    }
+
+    fn sent(kinds: &[u8], datagram_bytes_max: usize, body: &[u8]) -> Vec<Vec<u8>> {
+        let mut outbox = Outbox::new(CLUSTER, datagram_bytes_max);
+        for kind in kinds {
+            outbox.send(peer(), &Head { kind: *kind, ..Head::default() }, &[body]);
+        }
+        outbox.take().into_iter().map(|each| each.data).collect()
+    }
+
+    fn answered(endpoint: &mut Endpoint) -> usize {
+        endpoint.outbox.take().iter().map(|each| each.data.len() / (HEADER_BYTES + 3)).sum()
+    }
+
+    #[test]
+    fn role_is_asked_in_order_and_what_it_leaves_comes_out_whole() {
+        let mut endpoint = endpoint();
+        for datagram in sent(&[1, 2, 1, 1], 1000, b"abc") {
+            endpoint.arrived(&datagram, peer());
+        }
+        let rest = endpoint.next(Some(&mut Echo), 0.0).unwrap();
+        assert_eq!(take(&rest.data).unwrap().0.head.kind, 2);
+        assert_eq!(answered(&mut endpoint), 1);
+        assert_eq!(endpoint.next(Some(&mut Echo), 0.0), None);
+        assert_eq!(answered(&mut endpoint), 2);
+        assert_eq!((endpoint.counters.datagrams, endpoint.counters.messages), (1, 3));
+    }
+
+    #[test]
+    fn joined_sealed_datagrams_reach_the_role_once_but_a_readers_fill_does_not() {
+        struct All;
+        impl PlainRole for All {
+            fn take(&mut self, _: &Message<'_>, _: f64, _: &mut Outbox) -> bool {
+                true
+            }
+        }
+        let sealer = || Sealer::new([1; 256], [false; 256], Box::new(|drawn| drawn.fill(3)));
+        let (mut reader, mut server, mut head) = (sealer(), sealer(), Head::default());
+        let [a, b, c, d, ..] = derive(&[9; 32], b"corfu key id", [&CLUSTER, &[]]);
+        let name = [a, b, c, d, 1, 0, 0, 0, 7];
+        server.serve(CLUSTER, &[[9; 32]], Vec::new(), true);
+        reader.hold(name, derive(&[9; 32], b"corfu key", [&CLUSTER, &name[4..]]));
+        reader.set_way(peer(), name, server.pass_for(peer(), 0.0), 0.0);
+        head.request.client[..9].copy_from_slice(&name);
+        let mut outbox = Outbox::new(CLUSTER, HEADER_BYTES + 3);
+        for kind in [1, FILL, 1] {
+            outbox.send(peer(), &Head { kind, ..head }, &[b"abc"]);
+        }
+        let sealed = reader.seal(outbox.take(), 0.0);
+        let joined: Vec<_> = sealed.iter().flat_map(|each| each.parts().concat()).collect();
+        let mut endpoint = Endpoint { seal: Some(Shared::new(server)), ..endpoint() };
+        for datagram in [&joined, &joined, &sent(&[1], 1000, b"abc")[0]] {
+            endpoint.arrived(datagram, peer());
+        }
+        assert_eq!(endpoint.next(Some(&mut All), 0.0).unwrap().head.unwrap().kind, FILL);
+        assert_eq!(endpoint.next(Some(&mut All), 0.0), None);
+        assert_eq!(endpoint.counters.messages, 2);
+        assert!(endpoint.has_news());
+    }
+
+    #[test]
+    fn nothing_is_lost_without_a_role() {
+        let mut endpoint = endpoint();
+        let datagrams = sent(&[1, 2], 1000, b"abc");
+        endpoint.arrived(&datagrams[0], peer());
+        let found: Vec<_> = std::iter::from_fn(|| endpoint.next(None, 0.0)).collect();
+        let bytes: Vec<_> = found.into_iter().flat_map(|rest| rest.data).collect();
+        assert_eq!(bytes, datagrams[0]);
+    }
+
+    #[test]
+    fn joined_fragments_are_one_message() {
+        let body = [9; 100];
+        for (kind, left) in [(1, None), (2, Some(body.to_vec()))] {
+            let mut endpoint = endpoint();
+            for datagram in sent(&[kind], HEADER_BYTES + 30, &body) {
+                endpoint.arrived(&datagram, peer());
+            }
+            let rest = endpoint.next(Some(&mut Echo), 0.0);
+            assert_eq!(rest.map(|rest| take(&rest.frames()).unwrap().0.payload.to_vec()), left);
+        }
+    }
+
+    #[test]
+    fn fragment_that_is_lost_is_sent_again() {
+        let (body, mut sender, mut receiver) = ([9; 100], endpoint(), endpoint());
+        sender.outbox = Outbox::new(CLUSTER, HEADER_BYTES + 30);
+        sender.outbox.send(peer(), &Head { kind: 1, ..Head::default() }, &[&body]);
+        for (number, datagram) in sender.outbox.take().iter().enumerate() {
+            if number != 2 {
+                receiver.arrived(&datagram.data, peer());
+            }
+        }
+        assert_eq!(receiver.next(Some(&mut Echo), 0.0), None);
+        for datagram in receiver.outbox.take() {
+            sender.arrived(&datagram.data, peer());
+        }
+        assert_eq!(sender.next(None, 0.0), None);
+        for datagram in sender.outbox.take() {
+            receiver.arrived(&datagram.data, peer());
+        }
+        assert_eq!(receiver.next(Some(&mut Echo), 0.0), None);
+        assert_eq!(receiver.counters.messages, 1);
+    }
+
+    #[test]
+    fn damaged_and_foreign_frames_are_left_with_all_that_follows() {
+        let datagram = sent(&[1, 1], 1000, b"abc").remove(0);
+        let mut damaged = datagram.clone();
+        damaged[HEADER_BYTES] ^= 1;
+        let mut foreign = endpoint();
+        foreign.cluster = Some([5; 8]);
+        for (mut endpoint, sent) in [(endpoint(), damaged), (foreign, datagram)] {
+            endpoint.arrived(&sent, peer());
+            assert_eq!(endpoint.next(Some(&mut Echo), 0.0).map(|rest| rest.data), Some(sent));
+            assert_eq!(endpoint.next(Some(&mut Echo), 0.0), None);
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! What the receiver of a burst says when fragments of it are lost: a FragmentAck without a transfer.
+//! The twin of what `corfu/link/transfer.py` does for bursts.
+
+use crate::link::frame::Head;
+
+/// The kind of the frame that says it.
+pub const FRAGMENT_ACK: u8 = 240;
+
+/// Some fragments are here, not all.
+const PARTIAL: u8 = 1;
+
+const FIELDS_BYTES: usize = 12;
+
+/// Fragments that one ack can speak of: it is no longer than what anybody may be sent.
+const COVERED_MAX: usize = 8 * 140;
+
+/// What is missing of a message of that kind.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Gaps {
+    /// The message's kind.
+    pub kind: u8,
+    /// The numbers of the fragments, ascending.
+    pub missing: Vec<u16>,
+}
+
+/// Returns the frame's header and payload that tell the sender of `about` what has arrived; `trigger`
+/// is the fragment whose arrival caused this.
+pub fn say(about: &Head, received: &[bool], trigger: u16) -> (Head, Vec<u8>) {
+    let base = received.iter().position(|here| !here).unwrap_or(received.len());
+    let covered = &received[base..received.len().min(base + COVERED_MAX)];
+    let mut payload = vec![about.kind, PARTIAL, 0, 0, 0, 0];
+    for field in [base as u16, covered.len() as u16, trigger] {
+        payload.extend_from_slice(&field.to_be_bytes());
+    }
+    payload.resize(FIELDS_BYTES + covered.len().div_ceil(8), 0);
+    for (bit, _) in covered.iter().enumerate().filter(|(_, here)| **here) {
+        payload[FIELDS_BYTES + bit / 8] |= 1 << (bit % 8);
+    }
+    (Head { kind: FRAGMENT_ACK, flags: 0, ..*about }, payload)
+}
+
+/// Reads such a payload; None if it is another one, which is Python's.
+pub fn read(payload: &[u8]) -> Option<Gaps> {
+    let (fields, bits) = payload.split_at_checked(FIELDS_BYTES)?;
+    let field = |at: usize| u16::from_be_bytes([fields[at], fields[at + 1]]);
+    let (base, covered) = (field(6), field(8));
+    if fields[1..6] != [PARTIAL, 0, 0, 0, 0] || bits.len() != usize::from(covered).div_ceil(8) {
+        return None;
+    }
+    let lacks = |bit: &u16| bits[usize::from(bit / 8)] >> (bit % 8) & 1 == 0;
+    let missing = (0..covered).filter(lacks).filter_map(|bit| base.checked_add(bit)).collect();
+    Some(Gaps { kind: fields[0], missing })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_missing_is_read_as_it_was_said() {
+        let received = [true, false, true, true, false, false, true, true, true, true, false, true];
+        let (head, payload) = say(&Head { kind: 14, ..Head::default() }, &received, 11);
+        assert_eq!((head.kind, payload.len()), (FRAGMENT_ACK, FIELDS_BYTES + 2));
+        assert_eq!(read(&payload), Some(Gaps { kind: 14, missing: vec![1, 4, 5, 10] }));
+        assert_eq!(read(&payload[..13]), None);
+        assert_eq!(read(&payload[..3]), None);
+        let mut answer = payload;
+        answer[5] = 1;
+        assert_eq!(read(&answer), None);
+    }
+}

@@ -1,0 +1,15 @@
+//! The network layer: sockets, encryption, frames, fragmentation and message encodings.
+
+pub mod cipher;
+pub mod data_messages;
+pub mod endpoint;
+pub mod frame;
+pub mod gaps;
+pub mod handler;
+pub mod outbox;
+pub mod peer;
+pub mod proven;
+pub mod reassembly;
+pub mod sessions;
+pub mod socket;
+pub mod token_messages;

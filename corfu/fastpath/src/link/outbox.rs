@@ -1,0 +1,285 @@
+//! Messages on their way out, packed into datagrams. The twin of `corfu/link/peers.py`.
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+
+use crate::link::data_messages::BURST_BYTES_MAX;
+use crate::link::frame::{self, HEADER_BYTES, Head};
+use crate::link::gaps::Gaps;
+use crate::link::proven::Proven;
+use crate::link::sessions::Envelope;
+
+/// So many datagrams are looked through for one to the same peer that has room.
+const LOOK_BACK: usize = 64;
+
+/// Bursts of several fragments that are kept, the newest ones: what is lost of them is sent again when
+/// the receiver says so, and nobody has to wait until the whole message is.
+const KEPT_BYTES_MAX: usize = 4 << 20;
+
+/// A burst, and how many of its fragments may be sent again: as many as it has.
+#[derive(Debug)]
+struct Kept {
+    to: SocketAddr,
+    head: Head,
+    body: Vec<u8>,
+    left: u16,
+}
+
+/// What leaves as one piece.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Datagram {
+    /// Where to.
+    pub to: SocketAddr,
+    /// One or more frames.
+    pub data: Vec<u8>,
+    /// What stands around them once they are sealed.
+    pub envelope: Option<Envelope>,
+}
+
+impl Datagram {
+    /// Makes one that leaves as it is.
+    pub fn new(to: SocketAddr, data: Vec<u8>) -> Self {
+        Self { to, data, envelope: None }
+    }
+
+    /// Returns all that leaves, in its order.
+    pub fn parts(&self) -> [&[u8]; 3] {
+        match &self.envelope {
+            Some((head, tag)) => [head, &self.data, tag],
+            None => [&[], &self.data, &[]],
+        }
+    }
+
+    /// Returns how many bytes that is.
+    pub fn size(&self) -> usize {
+        self.parts().iter().map(|part| part.len()).sum()
+    }
+}
+
+/// What leaves next, per peer in the order in which it was put here.
+#[derive(Debug)]
+pub struct Outbox {
+    /// Stamped on every message from now on.
+    pub cluster: [u8; 8],
+    /// Counts frames since the start.
+    pub frames: u64,
+    /// Those of them that were sent again.
+    pub again: u64,
+    /// And the datagrams that were taken from here.
+    pub datagrams: u64,
+    /// And their bytes.
+    pub bytes: u64,
+    /// Who may get long answers.
+    pub proven: Proven,
+    datagram_bytes_max: usize,
+    queued: Vec<Datagram>,
+    kept: VecDeque<Kept>,
+    kept_bytes: usize,
+}
+
+impl Outbox {
+    /// Makes an empty one.
+    pub fn new(cluster: [u8; 8], datagram_bytes_max: usize) -> Self {
+        assert!(datagram_bytes_max > HEADER_BYTES);
+        Self {
+            cluster,
+            frames: 0,
+            again: 0,
+            datagrams: 0,
+            bytes: 0,
+            proven: Proven::default(),
+            datagram_bytes_max,
+            queued: Vec::new(),
+            kept: VecDeque::new(),
+            kept_bytes: 0,
+        }
+    }
+
+    /// Lets a message leave, in fragments if it is too long for a datagram. Of `head` the kind, the
+    /// request, the epoch and the offset count.
+    pub fn send(&mut self, to: SocketAddr, head: &Head, parts: &[&[u8]]) {
+        let total: usize = parts.iter().map(|part| part.len()).sum();
+        let mut head = Head {
+            total: total as u32,
+            cluster: self.cluster,
+            flags: 0,
+            fragment: 0,
+            fragments: 1,
+            ..*head
+        };
+        if HEADER_BYTES + total <= self.datagram_bytes_max {
+            self.put(to, &head, parts, total);
+            return;
+        }
+        let chunk = self.datagram_bytes_max - HEADER_BYTES;
+        head.fragments = total.div_ceil(chunk) as u16;
+        let (mut pieces, mut length) = (Vec::new(), 0);
+        for mut part in parts.iter().copied() {
+            while let Some((piece, rest)) = part.split_at_checked(chunk - length) {
+                pieces.push(piece);
+                self.put(to, &head, &pieces, chunk);
+                head.fragment += 1;
+                pieces.clear();
+                (part, length) = (rest, 0);
+            }
+            pieces.push(part);
+            length += part.len();
+        }
+        if length > 0 {
+            self.put(to, &head, &pieces, length);
+        }
+        // Within one machine only a full buffer loses anything, and a long burst then becomes a
+        // transfer: to keep it is not worth the copy.
+        if total > BURST_BYTES_MAX && to.ip().is_loopback() {
+            return;
+        }
+        let body = parts.concat();
+        self.kept_bytes += total;
+        self.kept.push_back(Kept { to, head, body, left: head.fragments });
+        while self.kept_bytes > KEPT_BYTES_MAX {
+            self.kept_bytes -= self.kept.pop_front().map_or(0, |oldest| oldest.body.len());
+        }
+    }
+
+    /// Lets leave again what the receiver of a burst lacks, whose request, epoch and offset are those of
+    /// `about`; returns its bytes, None if no such burst is kept here.
+    pub fn send_missing(&mut self, to: SocketAddr, about: &Head, gaps: &Gaps) -> Option<usize> {
+        let is_it = |kept: &Kept| {
+            let Head { kind, request, epoch, offset, .. } = kept.head;
+            let named = (gaps.kind, about.request, about.epoch, about.offset);
+            kept.to == to && (kind, request, epoch, offset) == named
+        };
+        let at = self.kept.iter().rposition(is_it)?;
+        let (head, left) = (self.kept[at].head, self.kept[at].left);
+        let body = std::mem::take(&mut self.kept[at].body);
+        let (chunk, mut size) = (self.datagram_bytes_max - HEADER_BYTES, 0);
+        let missing = gaps.missing.iter().filter(|number| **number < head.fragments);
+        for number in missing.take(left.into()) {
+            let start = usize::from(*number) * chunk;
+            let piece = &body[start..body.len().min(start + chunk)];
+            self.put(to, &Head { fragment: *number, ..head }, &[piece], piece.len());
+            self.kept[at].left -= 1;
+            self.again += 1;
+            size += HEADER_BYTES + piece.len();
+        }
+        self.kept[at].body = body;
+        Some(size)
+    }
+
+    /// Returns and forgets what is to leave.
+    pub fn take(&mut self) -> Vec<Datagram> {
+        self.datagrams += self.queued.len() as u64;
+        self.bytes += self.size() as u64;
+        std::mem::take(&mut self.queued)
+    }
+
+    /// Returns how many bytes are to leave.
+    pub fn size(&self) -> usize {
+        self.queued.iter().map(|datagram| datagram.data.len()).sum()
+    }
+
+    /// Tells whether nothing is to leave.
+    pub fn is_empty(&self) -> bool {
+        self.queued.is_empty()
+    }
+
+    fn put(&mut self, to: SocketAddr, head: &Head, parts: &[&[u8]], length: usize) {
+        self.frames += 1;
+        let last = self.queued.iter_mut().rev().take(LOOK_BACK).find(|datagram| datagram.to == to);
+        match last {
+            Some(last) if last.data.len() + HEADER_BYTES + length <= self.datagram_bytes_max => {
+                frame::put(&mut last.data, head, parts);
+            }
+            _ => {
+                let mut data = Vec::new();
+                frame::put(&mut data, head, parts);
+                self.queued.push(Datagram::new(to, data));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn peer(port: u16) -> SocketAddr {
+        SocketAddr::from(([127, 0, 0, 1], port))
+    }
+
+    #[test]
+    fn short_messages_to_one_peer_leave_together_and_in_order() {
+        let mut outbox = Outbox::new([1; 8], 400);
+        for (port, text) in [(1, "a"), (2, "b"), (1, "c")] {
+            outbox.send(peer(port), &Head::default(), &[text.as_bytes()]);
+        }
+        let datagrams = outbox.take();
+        assert_eq!(datagrams.iter().map(|each| each.to.port()).collect::<Vec<_>>(), [1, 2]);
+        let (first, rest) = frame::take(&datagrams[0].data).unwrap();
+        let (second, _) = frame::take(rest).unwrap();
+        assert_eq!((first.payload, second.payload), (&b"a"[..], &b"c"[..]));
+        assert!(outbox.is_empty());
+    }
+
+    #[test]
+    fn long_message_leaves_in_fragments_of_equal_length() {
+        let mut outbox = Outbox::new([1; 8], HEADER_BYTES + 10);
+        outbox.send(peer(1), &Head::default(), &[&[5; 12], &[6; 11]]);
+        let datagrams = outbox.take();
+        let frames: Vec<_> =
+            datagrams.iter().map(|each| frame::take(&each.data).unwrap().0).collect();
+        let lengths: Vec<_> = frames.iter().map(|each| each.payload.len()).collect();
+        assert_eq!(lengths, [10, 10, 3]);
+        let places: Vec<_> = frames
+            .iter()
+            .map(|each| (each.head.fragment, each.head.fragments, each.head.total))
+            .collect();
+        assert_eq!(places, [(0, 3, 23), (1, 3, 23), (2, 3, 23)]);
+    }
+
+    #[test]
+    fn what_is_missing_of_a_burst_is_sent_again_but_not_for_ever() {
+        let mut outbox = Outbox::new([1; 8], HEADER_BYTES + 10);
+        let head = Head { kind: 1, offset: 5, ..Head::default() };
+        outbox.send(peer(1), &head, &[&[5; 23]]);
+        let first = outbox.take();
+        let gaps = Gaps { kind: 1, missing: vec![0, 2, 7] };
+        assert_eq!(outbox.send_missing(peer(2), &head, &gaps), None);
+        assert_eq!(outbox.send_missing(peer(1), &Head { offset: 6, ..head }, &gaps), None);
+        let sizes = [2 * HEADER_BYTES + 13, HEADER_BYTES + 10, 0];
+        for size in sizes {
+            assert_eq!(outbox.send_missing(peer(1), &head, &gaps), Some(size));
+        }
+        assert_eq!(outbox.again, 3);
+        let again = outbox.take();
+        assert_eq!(again, [&first[0], &first[2], &first[0]].map(Clone::clone));
+    }
+
+    #[test]
+    fn newest_bursts_are_kept() {
+        let mut outbox = Outbox::new([1; 8], 1200);
+        let gaps = Gaps { kind: 0, missing: vec![0] };
+        for offset in 0..70 {
+            outbox.send(peer(1), &Head { offset, ..Head::default() }, &[&[0; 64 << 10]]);
+        }
+        let found =
+            |offset| outbox.send_missing(peer(1), &Head { offset, ..Head::default() }, &gaps);
+        assert_eq!([5, 6, 69].map(found).map(|size| size.is_some()), [false, true, true]);
+    }
+
+    #[test]
+    fn fragments_are_the_same_wherever_the_parts_end() {
+        let sent = |parts: &[&[u8]]| {
+            let mut outbox = Outbox::new([0; 8], HEADER_BYTES + 4);
+            outbox.send(SocketAddr::from(([127, 0, 0, 1], 1)), &Head::default(), parts);
+            let payload = |each: &Datagram| frame::take(&each.data).unwrap().0.payload.to_vec();
+            outbox.take().iter().map(payload).collect::<Vec<_>>()
+        };
+        for body in [&b"abcdefghijkl"[..], b"abcdefghijklm"] {
+            for cut in 0..=body.len() {
+                let parts = [&body[..cut], &[], &body[cut..]];
+                assert_eq!(sent(&parts), body.chunks(4).collect::<Vec<_>>());
+            }
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! Who has shown of late that it hears this process. Nobody else gets a long answer from here: that
+//! one is Python's, which asks for a proof first (`corfu/link/peers.py`).
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+
+use crate::link::frame::HEADER_BYTES;
+
+/// An answer up to this length leaves to anybody, as at `corfu/link/peers.py`. Less a probe: others
+/// may follow it, and with them one.
+const ANSWER_BYTES_MAX: usize = 2 * HEADER_BYTES - 5;
+
+/// Addresses remembered; beyond it those are forgotten whose time is over, or all.
+const PROVEN_MAX: usize = 16_384;
+
+/// Addresses, and until when their proofs count here.
+#[derive(Debug, Default)]
+pub struct Proven(HashMap<SocketAddr, f64>);
+
+impl Proven {
+    /// Notes a proof.
+    pub fn put(&mut self, address: SocketAddr, until: f64, now: f64) {
+        if self.0.len() >= PROVEN_MAX && !self.0.contains_key(&address) {
+            self.0.retain(|_, until| now < *until);
+            if self.0.len() >= PROVEN_MAX {
+                self.0.clear();
+            }
+        }
+        self.0.insert(address, until);
+    }
+
+    /// Tells whether messages whose bodies have these lengths may leave as the answer to a request
+    /// from that address.
+    pub fn takes(&self, to: SocketAddr, bodies: impl Iterator<Item = usize>, now: f64) -> bool {
+        let size: usize = bodies.map(|body| HEADER_BYTES + body).sum();
+        size <= ANSWER_BYTES_MAX || self.has(to, now)
+    }
+
+    /// Tells whether an address has a proof that counts.
+    pub fn has(&self, address: SocketAddr, now: f64) -> bool {
+        self.0.get(&address).is_some_and(|until| now < *until)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn peer(port: u16) -> SocketAddr {
+        SocketAddr::from(([127, 0, 0, 1], port))
+    }
+
+    #[test]
+    fn long_answers_are_for_those_alone_whose_proof_counts() {
+        let mut proven = Proven::default();
+        proven.put(peer(1), 60.0, 0.0);
+        let takes = |port, body, now| proven.takes(peer(port), [body].into_iter(), now);
+        assert!(takes(1, 60_000, 59.9) && !takes(1, 60_000, 60.0) && !takes(2, 60_000, 0.0));
+        let longest = ANSWER_BYTES_MAX - HEADER_BYTES;
+        assert!(takes(2, longest, 0.0) && !takes(2, longest + 1, 0.0));
+        assert!(!proven.takes(peer(2), [0, 0].into_iter(), 0.0));
+    }
+
+    #[test]
+    fn no_more_are_remembered_than_there_is_room_for() {
+        let mut proven = Proven::default();
+        for port in 1..=PROVEN_MAX as u16 {
+            proven.put(peer(port), if port == 7 { 9.0 } else { 1.0 }, 0.0);
+        }
+        proven.put(peer(60_000), 9.0, 2.0);
+        assert_eq!(proven.0.len(), 2);
+        assert!(proven.takes(peer(7), [60_000].into_iter(), 2.0));
+    }
+}

@@ -1,0 +1,351 @@
+//! Joins the fragments of a burst, within bounds of bytes and time. The twin of
+//! `corfu/link/transfer.py`, without the transfers, which Python does.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::net::SocketAddr;
+
+use crate::link::frame::{Frame, Head, Request};
+use crate::link::gaps;
+
+/// What an incomplete body costs beside its bytes, for the bound on all of them.
+const PARTIAL_BYTES_MIN: usize = 512;
+
+/// Bursts remembered that were whole lately: of one that was sent twice a rest comes later.
+const JOINED_MAX: usize = 16;
+
+/// What a fragment belongs to: rule `fragments-unmixed`.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct Key {
+    sender: SocketAddr,
+    kind: u8,
+    request: Request,
+    epoch: u64,
+    offset: u64,
+}
+
+impl Key {
+    fn new(head: &Head, sender: SocketAddr) -> Self {
+        let Head { kind, request, epoch, offset, .. } = *head;
+        Self { sender, kind, request, epoch, offset }
+    }
+}
+
+/// A body of which not all fragments are here.
+struct Partial {
+    // As far as the highest fragment: what comes in order is written once.
+    body: Vec<u8>,
+    total: usize,
+    received: Vec<bool>,
+    missing: u16,
+    chunk: usize,
+    last: usize,
+    highest: usize,
+    // The last fragment was not here already.
+    fresh: bool,
+    // Its sender was told what it lacks: what comes from now on is not in order.
+    asked: bool,
+    // It came out of order before: what it lacks may still be on its way.
+    disordered: bool,
+    touched_at: f64,
+    turn: u64,
+}
+
+impl Partial {
+    fn new(head: &Head) -> Self {
+        let count = head.fragments;
+        Self {
+            body: Vec::with_capacity(head.total as usize),
+            total: head.total as usize,
+            received: vec![false; count.into()],
+            missing: count,
+            chunk: 0,
+            last: 0,
+            highest: 0,
+            fresh: false,
+            asked: false,
+            disordered: false,
+            touched_at: 0.0,
+            turn: 0,
+        }
+    }
+
+    fn cost(&self) -> usize {
+        self.total + self.received.len() + PARTIAL_BYTES_MIN
+    }
+
+    /// Stores a fragment; false if it contradicts the others.
+    fn take(&mut self, frame: &Frame<'_>) -> bool {
+        let (length, total) = (frame.payload.len(), self.total);
+        let (index, last) = (usize::from(frame.head.fragment), self.received.len() - 1);
+        if frame.head.total as usize != total || frame.head.fragments as usize != last + 1 {
+            return false;
+        }
+        // Every fragment but the last has one length; the last has what is left.
+        let chunk = if index < last { length } else { self.chunk };
+        let rest = if index < last { self.last } else { length };
+        if length == 0 || (index < last && self.chunk != 0 && self.chunk != length) {
+            return false;
+        }
+        if chunk != 0 {
+            let end = last * chunk;
+            if end >= total || total - end > chunk || (rest != 0 && total - end != rest) {
+                return false;
+            }
+        }
+        (self.chunk, self.last) = (chunk, rest);
+        self.fresh = !self.received[index];
+        if self.fresh {
+            let start = if index < last { index * length } else { total - length };
+            if start < self.body.len() {
+                self.body[start..start + length].copy_from_slice(frame.payload);
+            } else {
+                self.body.resize(start, 0);
+                self.body.extend_from_slice(frame.payload);
+            }
+            self.received[index] = true;
+            self.disordered |= index < self.highest && !self.asked;
+            self.highest = self.highest.max(index);
+            self.missing -= 1;
+        }
+        true
+    }
+}
+
+/// Bodies under way from all senders.
+pub struct Joiner {
+    /// Fragments that were no use, for they contradicted others.
+    pub wrong: u64,
+    /// Bodies given up for want of room or time.
+    pub evicted: u64,
+    bytes_max: usize,
+    s_max: f64,
+    bytes: usize,
+    turns: u64,
+    partials: HashMap<Key, Partial>,
+    // In the order of their last fragment: the first one is the next to go.
+    row: BTreeMap<u64, Key>,
+    // The burst of each sender's last fragment, if it lacks something and nobody was told.
+    newest: HashMap<SocketAddr, Key>,
+    joined: VecDeque<Key>,
+}
+
+impl Joiner {
+    /// Starts empty; holds so many bytes, and each body so many seconds after its last fragment.
+    pub fn new(bytes_max: usize, s_max: f64) -> Self {
+        let (partials, row) = (HashMap::new(), BTreeMap::new());
+        let (newest, joined) = (HashMap::new(), VecDeque::with_capacity(JOINED_MAX));
+        let (wrong, evicted, bytes, turns) = (0, 0, 0, 0);
+        Self { wrong, evicted, bytes_max, s_max, bytes, turns, partials, row, newest, joined }
+    }
+
+    /// Bytes of bodies that are not complete.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Takes a fragment; returns the body that it completes.
+    pub fn add(&mut self, frame: &Frame<'_>, sender: SocketAddr, now: f64) -> Option<Vec<u8>> {
+        let key = Key::new(&frame.head, sender);
+        let mut partial = match self.remove(&key) {
+            Some(partial) => partial,
+            // Nobody waits for more of it. What is sent again as a whole begins with its first fragment.
+            None => Partial {
+                disordered: frame.head.fragment > 0 && self.joined.contains(&key),
+                ..Partial::new(&frame.head)
+            },
+        };
+        if !partial.take(frame) {
+            self.wrong += 1;
+            // One that holds nothing yet is of no use; the others were here first.
+            if usize::from(partial.missing) == partial.received.len() {
+                return None;
+            }
+        } else if partial.missing == 0 {
+            if self.joined.len() == JOINED_MAX {
+                self.joined.pop_front();
+            }
+            self.joined.push_back(key);
+            return Some(partial.body);
+        }
+        self.turns += 1;
+        (partial.turn, partial.touched_at) = (self.turns, now);
+        self.bytes += partial.cost();
+        self.row.insert(partial.turn, key);
+        self.partials.insert(key, partial);
+        while self.bytes > self.bytes_max && self.evict_first() {}
+        None
+    }
+
+    /// Says what a burst lacks after this fragment of it, once nothing is to follow that would fill
+    /// the gaps: a header and a payload for its sender.
+    pub fn gaps(&mut self, frame: &Frame<'_>, sender: SocketAddr) -> Option<(Head, Vec<u8>)> {
+        let key = Key::new(&frame.head, sender);
+        let partial = self.partials.get_mut(&key).filter(|partial| !partial.disordered)?;
+        let received = &partial.received;
+        let rest = received.get(usize::from(frame.head.fragment)..)?;
+        // What is here already comes again with all of the burst, and the others follow.
+        let follows = !partial.fresh && rest.len() > 1;
+        if follows || rest.contains(&false) {
+            self.newest.insert(sender, key);
+            return None;
+        }
+        partial.asked = true;
+        Some(gaps::say(&frame.head, received, frame.head.fragment))
+    }
+
+    /// Says what the sender's last burst lacks, if this header is of another message.
+    ///
+    /// It was sent later: what has not arrived by now is lost, most likely.
+    pub fn overtaken(&mut self, head: &Head, sender: SocketAddr) -> Option<(Head, Vec<u8>)> {
+        if self.newest.is_empty() {
+            return None;
+        }
+        let key = *self.newest.get(&sender).filter(|key| **key != Key::new(head, sender))?;
+        self.newest.remove(&sender);
+        let Key { kind, request, epoch, offset, .. } = key;
+        let partial = self.partials.get_mut(&key).filter(|partial| !partial.disordered)?;
+        partial.asked = true;
+        // All of it was sent, so all that is not here is missing, up to the end.
+        Some(gaps::say(&Head { kind, request, epoch, offset, ..*head }, &partial.received, 0))
+    }
+
+    /// Gives up what has had no fragment for too long.
+    pub fn expire(&mut self, now: f64) {
+        while let Some((_, key)) = self.row.first_key_value() {
+            if now - self.partials[key].touched_at <= self.s_max {
+                break;
+            }
+            self.evict_first();
+        }
+    }
+
+    fn evict_first(&mut self) -> bool {
+        let Some((_, key)) = self.row.first_key_value().map(|(turn, key)| (*turn, *key)) else {
+            return false;
+        };
+        self.evicted += 1;
+        self.remove(&key).is_some()
+    }
+
+    fn remove(&mut self, key: &Key) -> Option<Partial> {
+        let partial = self.partials.remove(key)?;
+        if self.newest.get(&key.sender) == Some(key) {
+            self.newest.remove(&key.sender);
+        }
+        self.row.remove(&partial.turn);
+        self.bytes -= partial.cost();
+        Some(partial)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::link::frame::{HEADER_BYTES, take};
+    use crate::link::outbox::Outbox;
+
+    fn peer(port: u16) -> SocketAddr {
+        SocketAddr::from(([127, 0, 0, 1], port))
+    }
+
+    fn fragments(body: &[u8], sequence: u64) -> Vec<Vec<u8>> {
+        let mut outbox = Outbox::new([1; 8], HEADER_BYTES + 10);
+        let request = Request { client: [1; 16], sequence };
+        outbox.send(peer(1), &Head { request, ..Head::default() }, &[body]);
+        outbox.take().into_iter().map(|each| each.data).collect()
+    }
+
+    fn add(joiner: &mut Joiner, datagram: &[u8], now: f64) -> Option<Vec<u8>> {
+        joiner.add(&take(datagram).unwrap().0, peer(2), now)
+    }
+
+    #[test]
+    fn fragments_in_any_order_and_twice_make_the_body_once() {
+        let body: Vec<u8> = (0..33).collect();
+        let pieces = fragments(&body, 1);
+        for order in [[0, 1, 2, 3], [3, 2, 1, 0], [2, 0, 3, 1]] {
+            let mut joiner = Joiner::new(10_000, 1.0);
+            for index in &order[..3] {
+                assert_eq!(add(&mut joiner, &pieces[*index], 0.0), None);
+                assert_eq!(add(&mut joiner, &pieces[*index], 0.0), None);
+            }
+            assert_eq!(add(&mut joiner, &pieces[order[3]], 0.0), Some(body.clone()));
+            assert_eq!((joiner.bytes(), joiner.row.len(), joiner.partials.len()), (0, 0, 0));
+        }
+    }
+
+    #[test]
+    fn fragment_that_contradicts_the_others_changes_nothing() {
+        let (body, longer) = ([1; 25], [2; 31]);
+        let mut joiner = Joiner::new(10_000, 1.0);
+        assert_eq!(add(&mut joiner, &fragments(&body, 1)[0], 0.0), None);
+        assert_eq!(add(&mut joiner, &fragments(&longer, 1)[1], 0.0), None);
+        assert_eq!(joiner.wrong, 1);
+        assert_eq!(add(&mut joiner, &fragments(&body, 1)[1], 0.0), None);
+        assert_eq!(add(&mut joiner, &fragments(&body, 1)[2], 0.0), Some(body.to_vec()));
+    }
+
+    #[test]
+    fn what_a_burst_lacks_is_said_after_its_last_fragment_or_by_the_next_message() {
+        let mut joiner = Joiner::new(10_000, 1.0);
+        let pieces = fragments(&[7; 45], 1);
+        let frames: Vec<_> = pieces.iter().map(|piece| take(piece).unwrap().0).collect();
+        let other = Head { kind: 9, ..Head::default() };
+        let mut said = Vec::new();
+        for index in [0, 2, 4] {
+            assert_eq!(add(&mut joiner, &pieces[index], 0.0), None);
+            said.extend(joiner.gaps(&frames[index], peer(2)));
+        }
+        let missing = |said: &(Head, Vec<u8>)| gaps::read(&said.1).unwrap().missing;
+        assert_eq!(said.iter().map(missing).collect::<Vec<_>>(), [[1, 3]]);
+        assert_eq!(joiner.overtaken(&other, peer(2)), None);
+        // Of what was sent again, the last one is lost.
+        assert_eq!(add(&mut joiner, &pieces[1], 0.0), None);
+        assert_eq!(joiner.gaps(&frames[1], peer(2)), None);
+        assert_eq!(joiner.overtaken(&frames[1].head, peer(2)), None);
+        assert_eq!(joiner.overtaken(&other, peer(3)), None);
+        let said = joiner.overtaken(&other, peer(2)).unwrap();
+        assert_eq!((missing(&said), said.0.request.sequence), (vec![3], 1));
+        assert_eq!(joiner.overtaken(&other, peer(2)), None);
+        assert!(add(&mut joiner, &pieces[3], 0.0).is_some());
+    }
+
+    #[test]
+    fn burst_that_comes_out_of_order_may_still_be_on_its_way() {
+        let mut joiner = Joiner::new(10_000, 1.0);
+        let pieces = fragments(&[7; 45], 1);
+        for index in [2, 0, 4] {
+            assert_eq!(add(&mut joiner, &pieces[index], 0.0), None);
+            joiner.gaps(&take(&pieces[index]).unwrap().0, peer(2));
+        }
+        assert_eq!(joiner.gaps(&take(&pieces[4]).unwrap().0, peer(2)), None);
+        assert_eq!(joiner.overtaken(&Head { kind: 9, ..Head::default() }, peer(2)), None);
+    }
+
+    #[test]
+    fn rest_of_a_burst_that_was_sent_twice_is_not_asked_for() {
+        let mut joiner = Joiner::new(10_000, 1.0);
+        let pieces = fragments(&[7; 45], 1);
+        let mut said = 0;
+        for (number, index) in [0, 1, 3, 4, 0, 1, 3, 2, 3, 4].into_iter().enumerate() {
+            let frame = take(&pieces[index]).unwrap().0;
+            let whole = joiner.add(&frame, peer(2), 0.0);
+            assert_eq!(whole.is_some(), number == 7);
+            said += usize::from(whole.is_none() && joiner.gaps(&frame, peer(2)).is_some());
+        }
+        assert_eq!(said, 1);
+    }
+
+    #[test]
+    fn oldest_body_goes_for_want_of_room_or_time() {
+        let mut joiner = Joiner::new(2 * (PARTIAL_BYTES_MIN + 40), 1.0);
+        for sequence in 0..3 {
+            assert_eq!(add(&mut joiner, &fragments(&[7; 25], sequence)[0], 0.0), None);
+        }
+        assert_eq!((joiner.evicted, joiner.partials.len()), (1, 2));
+        joiner.expire(1.0);
+        assert_eq!(joiner.partials.len(), 2);
+        joiner.expire(1.1);
+        assert_eq!((joiner.bytes(), joiner.partials.len()), (0, 0));
+    }
+}

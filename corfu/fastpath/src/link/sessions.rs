@@ -1,0 +1,282 @@
+//! What the seal is made of: derived keys, sessions, the window against copies, and bounded tables.
+
+use std::collections::{BTreeMap, HashMap};
+use std::hash::{Hash, Hasher};
+use std::net::SocketAddr;
+
+use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use ring::hkdf;
+
+use crate::link::frame::Fields;
+use crate::planted::planted;
+
+const MAGIC: [u8; 2] = [0xC0, 0xF5];
+
+/// Bytes before the frames of a sealed datagram.
+pub const HEAD_BYTES: usize = 36;
+/// Bytes after them.
+pub const TAG_BYTES: usize = 16;
+/// So much longer is a sealed datagram than its frames.
+pub const SEAL_BYTES: usize = HEAD_BYTES + TAG_BYTES;
+
+const WINDOW: u64 = 8192;
+
+/// Of each table whose oldest row can be forgotten without harm.
+const CACHED_MAX: usize = 4096;
+
+/// The cluster key's id, the role, and the key's number.
+pub type KeyName = [u8; 9];
+
+/// Returns HKDF-SHA256 of a secret, as `corfu.keys.derive` does.
+pub fn derive(secret: &[u8], label: &[u8], fields: [&[u8]; 2]) -> [u8; 32] {
+    let mut derived = [0; 32];
+    hkdf::Salt::new(hkdf::HKDF_SHA256, &[])
+        .extract(secret)
+        .expand(&[label, &[0], fields[0], fields[1]], hkdf::HKDF_SHA256)
+        .and_then(|found| found.fill(&mut derived))
+        .expect("the length of one hash");
+    derived
+}
+
+/// Names a session.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Who {
+    /// Under which key it is.
+    pub name: KeyName,
+    /// What its sender has drawn.
+    pub session: [u8; 8],
+}
+
+impl Hash for Who {
+    /// One number takes a hasher much less time than two rows of bytes.
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        state.write_u64(u64::from_ne_bytes(self.session));
+    }
+}
+
+/// What a sealed datagram says in the clear, but for the salt.
+pub struct SealHead {
+    /// The version and the direction.
+    pub direction: u8,
+    /// Of the whole datagram.
+    pub length: usize,
+    /// Its session.
+    pub who: Who,
+    /// What the receiver gave to the sender's address.
+    pub pass: u32,
+    /// Its number in the session.
+    pub counter: u32,
+}
+
+impl SealHead {
+    /// Reads that of the first datagram; None if these bytes do not begin with a whole one.
+    pub fn read(data: &[u8]) -> Option<Self> {
+        let mut fields = Fields(data.get(..HEAD_BYTES)?.strip_prefix(&MAGIC)?);
+        let (direction, length) = (fields.u8(), usize::from(fields.u16()));
+        let who = Who { name: fields.array(), session: fields.array() };
+        let (pass, _salt, counter) = (fields.u32(), fields.array::<6>(), fields.u32());
+        let head = Self { direction, length, who, pass, counter };
+        (SEAL_BYTES < length && length <= data.len()).then_some(head)
+    }
+}
+
+/// What leaves before and after encrypted frames, which thus need not be copied.
+pub type Envelope = ([u8; HEAD_BYTES], [u8; TAG_BYTES]);
+
+/// AES-256-GCM under the key of one session.
+pub struct Cipher(Box<LessSafeKey>);
+
+impl Cipher {
+    /// Derives it from a key.
+    pub fn new(key: &[u8], direction: u8, session: &[u8; 8]) -> Self {
+        let derived = derive(key, b"corfu session", [&[direction], session]);
+        let key = UnboundKey::new(&AES_256_GCM, &derived).expect("a key of 32 bytes");
+        Self(Box::new(LessSafeKey::new(key)))
+    }
+
+    /// Decrypts a whole datagram in its place; false if its tag is wrong.
+    pub fn decrypt(&self, datagram: &mut [u8]) -> bool {
+        let (head, rest) = datagram.split_at_mut(HEAD_BYTES);
+        self.0.open_in_place(nonce(head), Aad::from(&head), rest).is_ok()
+    }
+}
+
+/// Salt, counter, two zeros.
+fn nonce(head: &[u8]) -> Nonce {
+    let mut nonce = [0; NONCE_LEN];
+    nonce[..10].copy_from_slice(&head[26..]);
+    Nonce::assume_unique_for_key(nonce)
+}
+
+/// An own session.
+pub struct Sending {
+    /// The version and the direction.
+    pub direction: u8,
+    /// Its name.
+    pub who: Who,
+    /// Its key.
+    pub cipher: Cipher,
+    /// Of the next datagram.
+    pub counter: u32,
+}
+
+impl Sending {
+    /// Encrypts frames in their place.
+    pub fn encrypt(&mut self, pass: u32, salt: [u8; 6], plain: &mut [u8]) -> Envelope {
+        let length = u16::try_from(plain.len() + SEAL_BYTES).expect("no more than a datagram");
+        let mut head = [0; HEAD_BYTES];
+        head[..2].copy_from_slice(&MAGIC);
+        head[2] = self.direction;
+        head[3..5].copy_from_slice(&length.to_be_bytes());
+        head[5..14].copy_from_slice(&self.who.name);
+        head[14..22].copy_from_slice(&self.who.session);
+        head[22..26].copy_from_slice(&pass.to_be_bytes());
+        head[26..32].copy_from_slice(&salt);
+        head[32..].copy_from_slice(&self.counter.to_be_bytes());
+        if !planted("nonce-used-twice") {
+            self.counter += 1;
+        }
+        let tag = self.cipher.0.seal_in_place_separate_tag(nonce(&head), Aad::from(&head), plain);
+        (head, Fields(tag.expect("no more than a datagram").as_ref()).array())
+    }
+}
+
+/// A peer's session.
+pub struct Hearing {
+    /// Its key.
+    pub cipher: Cipher,
+    /// An address and a pass that were found to fit each other.
+    pub from: (SocketAddr, u32),
+    /// Which counters have come.
+    pub window: Window,
+    /// From when on it is noted as heard again.
+    pub note_at: f64,
+    /// From when on a copy is news again.
+    pub tell_at: f64,
+}
+
+impl Hearing {
+    /// Makes one of which nothing has come.
+    pub fn new(cipher: Cipher, from: (SocketAddr, u32)) -> Self {
+        let (note_at, tell_at) = (f64::NEG_INFINITY, f64::NEG_INFINITY);
+        Self { cipher, from, window: Window::default(), note_at, tell_at }
+    }
+}
+
+/// Which of the newest counters have come: a ring of bits.
+pub struct Window {
+    /// Above the highest one.
+    end: u64,
+    seen: Box<[u64; WINDOW as usize / 64]>,
+}
+
+impl Default for Window {
+    fn default() -> Self {
+        Self { end: 0, seen: Box::new([0; WINDOW as usize / 64]) }
+    }
+}
+
+impl Window {
+    /// Tells whether a counter has certainly not come yet.
+    pub fn lacks(&self, counter: u32) -> bool {
+        let counter = u64::from(counter);
+        let (word, bit) = place(counter);
+        counter >= self.end || (self.end - counter <= WINDOW && self.seen[word] & bit == 0)
+    }
+
+    /// Notes a counter that it lacks.
+    pub fn put(&mut self, counter: u32) {
+        let counter = u64::from(counter);
+        for (word, bit) in (self.end..counter).take(WINDOW as usize).map(place) {
+            self.seen[word] &= !bit;
+        }
+        let (word, bit) = place(counter);
+        if counter >= self.end || !planted("late-datagram-taken-twice") {
+            self.seen[word] |= bit;
+        }
+        self.end = self.end.max(counter + 1);
+    }
+}
+
+fn place(counter: u64) -> (usize, u64) {
+    ((counter % WINDOW / 64) as usize, 1 << (counter % 64))
+}
+
+/// A table that forgets its oldest row when it is full.
+pub struct Cached<K, V> {
+    rows: HashMap<K, (u64, V)>,
+    order: BTreeMap<u64, K>,
+}
+
+impl<K, V> Default for Cached<K, V> {
+    fn default() -> Self {
+        Self { rows: HashMap::new(), order: BTreeMap::new() }
+    }
+}
+
+impl<K: Copy + Eq + Hash, V> Cached<K, V> {
+    /// Returns a row.
+    pub fn get(&mut self, key: &K) -> Option<&mut V> {
+        self.rows.get_mut(key).map(|(_, value)| value)
+    }
+
+    /// Makes this the newest row.
+    pub fn put(&mut self, key: K, value: V) -> &mut V {
+        self.remove(&key);
+        if self.rows.len() >= CACHED_MAX
+            && let Some((_, oldest)) = self.order.pop_first()
+        {
+            self.rows.remove(&oldest);
+        }
+        let number = self.order.last_key_value().map_or(0, |(newest, _)| newest + 1);
+        self.order.insert(number, key);
+        &mut self.rows.entry(key).or_insert((number, value)).1
+    }
+
+    /// Takes a row out.
+    pub fn remove(&mut self, key: &K) -> Option<V> {
+        let (number, value) = self.rows.remove(key)?;
+        self.order.remove(&number);
+        Some(value)
+    }
+
+    /// Forgets all rows but these.
+    pub fn retain(&mut self, keeps: impl Fn(&V) -> bool) {
+        self.rows.retain(|_, (_, value)| keeps(value));
+        self.order.retain(|_, key| self.rows.contains_key(key));
+    }
+
+    /// Goes through the rows, the oldest first.
+    pub fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
+        self.order.values().map(|key| (key, &self.rows[key].1))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn window_lacks_what_has_not_come_and_is_not_too_old() {
+        let mut window = Window::default();
+        for counter in [0, 5, 9, 8200, 8000] {
+            assert!(window.lacks(counter));
+            window.put(counter);
+        }
+        assert!([10, 8192, 8197, 8199, 8201].iter().all(|counter| window.lacks(*counter)));
+        assert!(![0, 7, 8, 9, 8000, 8200].iter().any(|counter| window.lacks(*counter)));
+        window.put(u32::MAX);
+        assert!((1..8192).all(|behind| window.lacks(u32::MAX - behind)));
+        assert!(!window.lacks(u32::MAX) && !window.lacks(u32::MAX - 8192));
+    }
+
+    #[test]
+    fn full_table_forgets_the_row_that_was_put_longest_ago() {
+        let mut table = Cached::default();
+        for key in (0..CACHED_MAX).chain([0, CACHED_MAX]) {
+            table.put(key, ());
+        }
+        let keys: Vec<_> = table.iter().map(|(key, ())| *key).collect();
+        assert_eq!(keys, (2..CACHED_MAX).chain([0, CACHED_MAX]).collect::<Vec<_>>());
+    }
+}

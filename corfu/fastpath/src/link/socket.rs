@@ -1,0 +1,387 @@
+//! System calls of a UDP socket that somebody else opened and closes: many datagrams in each.
+//!
+//! Linux cuts one buffer into datagrams of equal length (UDP_SEGMENT) and joins what arrives
+//! (UDP_GRO). Each send says its own length of pieces, so nobody has to remember what was said
+//! last. Nothing that happens to a datagram is an error: it is counted, and the link repeats what
+//! matters.
+
+use std::collections::HashMap;
+use std::io::{Error, ErrorKind};
+use std::mem;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6};
+use std::os::fd::RawFd;
+
+use crate::link::endpoint::{BUFFER_BYTES, Endpoint};
+use crate::link::outbox::Datagram;
+
+/// What every kernel with UDP_SEGMENT takes (UDP_MAX_SEGMENTS before Linux 6.9).
+const RUN_DATAGRAMS_MAX: usize = 64;
+const RUN_BYTES_MAX: usize = 65_000;
+const DATAGRAM_BYTES_MAX: usize = 65_507;
+
+/// Where the system has not cut a run, so many datagrams leave alone before that is tried again: a
+/// path may become wider.
+const ALONE: usize = 10_000;
+const ALONE_MAX: usize = 1024;
+
+/// A turn ends after so many buffers or bytes: timers and commits must have theirs.
+const TURN_BUFFERS: usize = 64;
+const TURN_BYTES: usize = 1 << 20;
+const CALL_BUFFERS: usize = 16;
+
+/// While datagrams come one by one, a call for one costs less than a call for many. So often one
+/// looks for more all the same.
+const TURNS_ALONE: u8 = 8;
+
+/// What happened to datagrams at the socket; names as in `corfu.runtime.udp.UdpCounters`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[allow(missing_docs)]
+pub struct Counters {
+    pub sent: u64,
+    pub calls: u64,
+    pub received: u64,
+    pub errors_in: u64,
+    pub errors_out: u64,
+    pub oversize: u64,
+    pub blocked: u64,
+}
+
+/// A bound socket that never blocks. It must be open while it is used.
+pub struct Socket {
+    /// What happened so far.
+    pub counters: Counters,
+    /// Whether many datagrams may leave in one system call.
+    pub segments: bool,
+    /// But not to these addresses, for so many datagrams.
+    alone_to: HashMap<SocketAddr, usize>,
+    descriptor: RawFd,
+    /// So many turns may still take one datagram each.
+    alone: u8,
+}
+
+impl Socket {
+    /// Uses an open socket.
+    pub fn new(descriptor: RawFd, segments: bool) -> Self {
+        let (counters, alone_to) = (Counters::default(), HashMap::new());
+        Self { counters, segments, alone_to, descriptor, alone: 0 }
+    }
+
+    /// Hands what has arrived to an endpoint, as much as a turn may take.
+    pub fn receive(&mut self, endpoint: &mut Endpoint) {
+        if self.alone > 0 {
+            self.alone -= 1;
+            self.receive_one(endpoint);
+            return;
+        }
+        let (mut buffers, mut bytes) = (0, 0);
+        while buffers < TURN_BUFFERS && bytes < TURN_BYTES {
+            let (count, length) = self.receive_some(endpoint);
+            buffers += count;
+            bytes += length;
+            if count < CALL_BUFFERS {
+                break;
+            }
+        }
+        if buffers <= 1 {
+            self.alone = TURNS_ALONE;
+        }
+    }
+
+    fn receive_one(&mut self, endpoint: &mut Endpoint) {
+        let mut data = endpoint.buffer();
+        // SAFETY: plain data, for which zeros are good.
+        let mut sender: libc::sockaddr_storage = unsafe { mem::zeroed() };
+        let mut sender_length = size_of::<libc::sockaddr_storage>() as libc::socklen_t;
+        // SAFETY: the buffer has the length that is said, and there is room for an address.
+        let got = unsafe {
+            let at = data.as_mut_ptr().cast();
+            let from = (&raw mut sender).cast();
+            let flags = libc::MSG_DONTWAIT;
+            libc::recvfrom(self.descriptor, at, data.len(), flags, from, &raw mut sender_length)
+        };
+        if got < 0 && Error::last_os_error().kind() != ErrorKind::WouldBlock {
+            self.counters.errors_in += 1;
+        }
+        match address(&sender) {
+            Some(sender) if got >= 0 => {
+                self.counters.received += 1;
+                endpoint.filled(data, got as usize, sender);
+            }
+            _ => endpoint.unused(data),
+        }
+    }
+
+    fn receive_some(&mut self, endpoint: &mut Endpoint) -> (usize, usize) {
+        let mut data: [Vec<u8>; CALL_BUFFERS] = std::array::from_fn(|_| endpoint.buffer());
+        let mut pieces: [libc::iovec; CALL_BUFFERS] = std::array::from_fn(|index| libc::iovec {
+            iov_base: data[index].as_mut_ptr().cast(),
+            iov_len: BUFFER_BYTES,
+        });
+        // SAFETY: all of these are plain data, for which zeros are good.
+        let mut senders: [libc::sockaddr_storage; CALL_BUFFERS] = unsafe { mem::zeroed() };
+        let mut messages: [libc::mmsghdr; CALL_BUFFERS] = unsafe { mem::zeroed() };
+        for (index, message) in messages.iter_mut().enumerate() {
+            message.msg_hdr.msg_name = (&raw mut senders[index]).cast();
+            message.msg_hdr.msg_namelen = size_of::<libc::sockaddr_storage>() as libc::socklen_t;
+            message.msg_hdr.msg_iov = &raw mut pieces[index];
+            message.msg_hdr.msg_iovlen = 1;
+        }
+        // SAFETY: each message points to a buffer of the length it says, and to room for an address;
+        // all of them live until the call has returned.
+        let got = unsafe {
+            let row = messages.as_mut_ptr();
+            let flags = libc::MSG_DONTWAIT as _;
+            libc::recvmmsg(self.descriptor, row, CALL_BUFFERS as _, flags, std::ptr::null_mut())
+        };
+        if got < 0 && Error::last_os_error().kind() != ErrorKind::WouldBlock {
+            self.counters.errors_in += 1;
+        }
+        let (count, mut bytes) = (got.max(0) as usize, 0);
+        for (index, data) in data.into_iter().enumerate() {
+            match address(&senders[index]) {
+                Some(sender) if index < count => {
+                    let length = (messages[index].msg_len as usize).min(BUFFER_BYTES);
+                    bytes += length;
+                    self.counters.received += 1;
+                    endpoint.filled(data, length, sender);
+                }
+                _ => endpoint.unused(data),
+            }
+        }
+        (count, bytes)
+    }
+
+    /// Sends datagrams in their order, neighbours that may leave together in one call.
+    pub fn send(&mut self, datagrams: &[Datagram]) {
+        let mut rest = datagrams;
+        while !rest.is_empty() {
+            let together = self.segments && !self.leaves_alone(rest[0].to);
+            let count = if together { run(rest) } else { 1 };
+            let (now, later) = rest.split_at(count);
+            self.send_run(now);
+            rest = later;
+        }
+    }
+
+    /// Tells whether the next datagram to an address is to leave alone.
+    fn leaves_alone(&mut self, to: SocketAddr) -> bool {
+        if self.alone_to.is_empty() {
+            return false;
+        }
+        let Some(left) = self.alone_to.get_mut(&to) else { return false };
+        *left -= 1;
+        if *left == 0 {
+            self.alone_to.remove(&to);
+        }
+        true
+    }
+
+    fn send_run(&mut self, run: &[Datagram]) {
+        let count = run.len() as u64;
+        if run[0].size() > DATAGRAM_BYTES_MAX {
+            self.counters.oversize += count;
+            return;
+        }
+        let result = send_message(self.descriptor, run);
+        match result {
+            Ok(()) => {
+                self.counters.sent += count;
+                self.counters.calls += 1;
+            }
+            Err(error) if error.kind() == ErrorKind::WouldBlock => self.counters.blocked += count,
+            Err(error) if count > 1 && cannot_cut(&error) => {
+                if self.alone_to.len() >= ALONE_MAX {
+                    self.alone_to.clear();
+                }
+                self.alone_to.insert(run[0].to, ALONE);
+                run.chunks(1).for_each(|alone| self.send_run(alone));
+            }
+            Err(_) => self.counters.errors_out += count,
+        }
+    }
+}
+
+/// Tells whether the system takes these datagrams one by one only: mostly, for a path that is
+/// narrower than they are.
+fn cannot_cut(error: &Error) -> bool {
+    let codes = [libc::EINVAL, libc::EIO, libc::EMSGSIZE];
+    error.raw_os_error().is_some_and(|code| codes.contains(&code))
+}
+
+/// Returns how many datagrams at the beginning may leave together: to one address, of one length,
+/// only the last one shorter.
+fn run(datagrams: &[Datagram]) -> usize {
+    let first = &datagrams[0];
+    let segment = first.size();
+    let mut total = segment;
+    let mut count = 1;
+    for next in &datagrams[1..] {
+        let size = next.size();
+        let fits = count < RUN_DATAGRAMS_MAX && total + size <= RUN_BYTES_MAX;
+        if next.to != first.to || size == 0 || size > segment || !fits {
+            break;
+        }
+        total += size;
+        count += 1;
+        if size < segment {
+            break;
+        }
+    }
+    count
+}
+
+/// Room for the one control message, aligned as the kernel wants it.
+#[repr(C, align(8))]
+struct Control([u8; 32]);
+
+fn send_message(descriptor: RawFd, run: &[Datagram]) -> Result<(), Error> {
+    let mut pieces =
+        [libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 0 }; 3 * RUN_DATAGRAMS_MAX];
+    let mut count = 0;
+    for part in run.iter().flat_map(Datagram::parts).filter(|part| !part.is_empty()) {
+        pieces[count].iov_base = part.as_ptr().cast_mut().cast();
+        pieces[count].iov_len = part.len();
+        count += 1;
+    }
+    let (mut to, length) = raw_address(run[0].to);
+    let mut control = Control([0; 32]);
+    // SAFETY: plain data, for which zeros are good.
+    let mut message: libc::msghdr = unsafe { mem::zeroed() };
+    message.msg_name = (&raw mut to).cast();
+    message.msg_namelen = length;
+    message.msg_iov = pieces.as_mut_ptr();
+    message.msg_iovlen = count as _;
+    if run.len() > 1 {
+        let segment = run[0].size() as u16;
+        message.msg_control = (&raw mut control).cast();
+        // SAFETY: the control message of 2 bytes has room in the 32 that the header names.
+        unsafe {
+            message.msg_controllen = libc::CMSG_SPACE(size_of::<u16>() as u32) as _;
+            let head = libc::CMSG_FIRSTHDR(&raw const message);
+            (*head).cmsg_level = libc::SOL_UDP;
+            (*head).cmsg_type = libc::UDP_SEGMENT;
+            (*head).cmsg_len = libc::CMSG_LEN(size_of::<u16>() as u32) as _;
+            libc::CMSG_DATA(head).cast::<u16>().write_unaligned(segment);
+        }
+    }
+    // SAFETY: the message points to the datagrams, an address and a control message that live
+    // until the call has returned; the kernel only reads them.
+    let sent = unsafe { libc::sendmsg(descriptor, &raw const message, libc::MSG_DONTWAIT) };
+    if sent < 0 { Err(Error::last_os_error()) } else { Ok(()) }
+}
+
+fn address(raw: &libc::sockaddr_storage) -> Option<SocketAddr> {
+    let at = &raw const *raw;
+    match i32::from(raw.ss_family) {
+        libc::AF_INET => {
+            // SAFETY: the family says what it is, and the storage is long enough for either.
+            let found = unsafe { &*at.cast::<libc::sockaddr_in>() };
+            let host = Ipv4Addr::from(u32::from_be(found.sin_addr.s_addr));
+            Some(SocketAddr::V4(SocketAddrV4::new(host, u16::from_be(found.sin_port))))
+        }
+        libc::AF_INET6 => {
+            // SAFETY: as above.
+            let found = unsafe { &*at.cast::<libc::sockaddr_in6>() };
+            let host = Ipv6Addr::from(found.sin6_addr.s6_addr);
+            Some(SocketAddr::V6(SocketAddrV6::new(host, u16::from_be(found.sin6_port), 0, 0)))
+        }
+        _ => None,
+    }
+}
+
+fn raw_address(to: SocketAddr) -> (libc::sockaddr_storage, libc::socklen_t) {
+    // SAFETY: plain data, for which zeros are good.
+    let mut raw: libc::sockaddr_storage = unsafe { mem::zeroed() };
+    let at = &raw mut raw;
+    match to {
+        SocketAddr::V4(to) => {
+            // SAFETY: the storage is long enough and aligned for every address.
+            let target = unsafe { &mut *at.cast::<libc::sockaddr_in>() };
+            target.sin_family = libc::AF_INET as _;
+            target.sin_port = to.port().to_be();
+            target.sin_addr.s_addr = u32::from(*to.ip()).to_be();
+            (raw, size_of::<libc::sockaddr_in>() as _)
+        }
+        SocketAddr::V6(to) => {
+            // SAFETY: as above.
+            let target = unsafe { &mut *at.cast::<libc::sockaddr_in6>() };
+            target.sin6_family = libc::AF_INET6 as _;
+            target.sin6_port = to.port().to_be();
+            target.sin6_addr.s6_addr = to.ip().octets();
+            (raw, size_of::<libc::sockaddr_in6>() as _)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::UdpSocket;
+    use std::os::fd::AsRawFd;
+
+    use super::*;
+    use crate::link::reassembly::Joiner;
+
+    fn datagram(to: SocketAddr, length: usize) -> Datagram {
+        Datagram::new(to, vec![length as u8; length])
+    }
+
+    #[test]
+    fn datagrams_of_one_length_to_one_peer_leave_together() {
+        let (a, b) = (SocketAddr::from(([1, 1, 1, 1], 1)), SocketAddr::from(([1, 1, 1, 1], 2)));
+        let row = |lengths: &[(SocketAddr, usize)]| -> usize {
+            run(&lengths.iter().map(|(to, length)| datagram(*to, *length)).collect::<Vec<_>>())
+        };
+        assert_eq!(row(&[(a, 9), (a, 9), (a, 3), (a, 3)]), 3);
+        assert_eq!(row(&[(a, 9), (b, 9)]), 1);
+        assert_eq!(row(&[(a, 9), (a, 10)]), 1);
+        assert_eq!(row(&[(a, 30_000), (a, 30_000), (a, 30_000)]), 2);
+        assert_eq!(row(&[(a, 1); 100]), RUN_DATAGRAMS_MAX);
+    }
+
+    #[test]
+    fn what_is_sent_arrives_in_order_and_with_its_sender() {
+        for host in ["127.0.0.1:0", "[::1]:0"] {
+            let Ok(own) = UdpSocket::bind(host) else { continue };
+            let peer = UdpSocket::bind(host).unwrap();
+            let (from, to) = (own.local_addr().unwrap(), peer.local_addr().unwrap());
+            let mut sender = Socket::new(own.as_raw_fd(), true);
+            sender.send(&[20, 20, 20, 7, 500].map(|length| datagram(to, length)));
+            assert_eq!(sender.counters.sent, 5);
+            let mut endpoint = Endpoint::new(None, 1200, Joiner::new(1000, 1.0));
+            Socket::new(peer.as_raw_fd(), true).receive(&mut endpoint);
+            let found: Vec<_> = std::iter::from_fn(|| endpoint.next(None, 0.0)).collect();
+            let lengths: Vec<_> = found.iter().map(|rest| rest.frames().len()).collect();
+            assert_eq!(lengths, [20, 20, 20, 7, 500]);
+            assert!(found.iter().all(|rest| rest.sender == from));
+        }
+    }
+    #[test]
+    fn what_the_system_does_not_cut_leaves_one_by_one_to_that_address_for_a_while() {
+        let [own, peer, other] = [(); 3].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
+        let [to, elsewhere] = [&peer, &other].map(|each| each.local_addr().unwrap());
+        // Without check sums the kernel refuses to cut (EINVAL).
+        let without_sums = |on: libc::c_int| {
+            // SAFETY: the option is a number, which lives until the call has returned.
+            let result = unsafe {
+                let (at, length) = ((&raw const on).cast(), size_of::<libc::c_int>() as _);
+                let (level, option) = (libc::SOL_SOCKET, libc::SO_NO_CHECK);
+                libc::setsockopt(own.as_raw_fd(), level, option, at, length)
+            };
+            assert_eq!(result, 0);
+        };
+        let mut sender = Socket::new(own.as_raw_fd(), true);
+        without_sums(1);
+        sender.send(&[20, 20, 20].map(|length| datagram(to, length)));
+        without_sums(0);
+        assert_eq!((sender.counters.sent, sender.counters.calls), (3, 3));
+        assert_eq!(sender.counters.errors_out, 0);
+        let mut calls = |to, count| {
+            let before = sender.counters.calls;
+            sender.send(&vec![datagram(to, 20); count]);
+            sender.counters.calls - before
+        };
+        assert_eq!((calls(elsewhere, 10), calls(to, 10)), (1, 10));
+        // Once those are spent the kernel is tried again.
+        assert_eq!((calls(to, ALONE - 10), calls(to, 10)), (ALONE as u64 - 10, 1));
+    }
+}

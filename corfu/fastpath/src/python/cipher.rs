@@ -1,0 +1,167 @@
+//! The seal, for `corfu.link.handshake`. An endpoint works on the same one.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::net::SocketAddr;
+
+use pyo3::prelude::*;
+use pyo3::types::PyBytes;
+use ring::rand::{SecureRandom, SystemRandom};
+
+use super::address;
+use super::endpoint::{Sent, sent};
+use super::panics::caught;
+use crate::link::cipher::{self, Entropy};
+use crate::link::outbox::Datagram;
+use crate::link::sessions::KeyName;
+use crate::shared::Shared;
+
+type Address<'py> = Bound<'py, PyAny>;
+type News<'py> = (u8, Address<'py>, Vec<u8>, Vec<u8>);
+
+/// See `corfu/fastpath/src/link/cipher.rs`.
+#[pyclass(frozen)]
+pub struct Sealer(pub Shared<cipher::Sealer>);
+
+#[pymethods]
+impl Sealer {
+    #[new]
+    fn new(roles: [u8; 256], answers: [u8; 256], entropy: Bound<'_, PyAny>) -> PyResult<Self> {
+        let answers = answers.map(|answer| answer != 0);
+        Ok(Self(Shared::new(cipher::Sealer::new(roles, answers, entropy_of(entropy)?))))
+    }
+
+    #[getter]
+    fn has_news(&self) -> PyResult<bool> {
+        self.with(|own| !own.told.news.is_empty())
+    }
+
+    fn hold(&self, name: KeyName, key: [u8; 32]) -> PyResult<()> {
+        self.with(|own| own.hold(name, key))
+    }
+
+    fn serve(
+        &self,
+        cluster: [u8; 8],
+        secrets: Vec<[u8; 32]>,
+        revoked: Vec<Vec<u8>>,
+        required: bool,
+    ) -> PyResult<()> {
+        self.with(|own| own.serve(cluster, &secrets, revoked, required))
+    }
+
+    fn close(&self) -> PyResult<()> {
+        self.with(cipher::Sealer::close)
+    }
+
+    fn knows(&self, name: &[u8]) -> PyResult<bool> {
+        self.with(|own| name.try_into().is_ok_and(|name| own.keys.knows(name)))
+    }
+
+    fn counts(&self, name: &[u8]) -> PyResult<bool> {
+        self.with(|own| name.try_into().is_ok_and(|name| own.keys.counts(name)))
+    }
+
+    fn pass_for(&self, peer: &Address<'_>, now: f64) -> PyResult<u32> {
+        let peer = address::of_message(peer)?;
+        self.with(|own| own.pass_for(peer, now))
+    }
+
+    fn set_way(&self, to: &Address<'_>, name: KeyName, pass_: u32, asked_at: f64) -> PyResult<()> {
+        self.towards(to, |own, to| own.set_way(to, name, pass_, asked_at))
+    }
+
+    fn way(&self, to: &Address<'_>) -> PyResult<(Vec<u8>, u32)> {
+        let way = self.towards(to, cipher::Sealer::way)?;
+        Ok(way.map(|(session, pass)| (session.to_vec(), pass)).unwrap_or_default())
+    }
+
+    fn end_session(&self, to: &Address<'_>) -> PyResult<()> {
+        self.towards(to, cipher::Sealer::end_session)
+    }
+
+    fn forget_way(&self, to: Option<&Address<'_>>) -> PyResult<()> {
+        match to {
+            Some(to) => self.towards(to, |own, to| own.forget_way(Some(to))),
+            None => self.with(|own| own.forget_way(None)),
+        }
+    }
+
+    fn take_news<'py>(&self, py: Python<'py>) -> PyResult<Vec<News<'py>>> {
+        self.with(|own| std::mem::take(&mut own.told.news))?
+            .into_iter()
+            .map(|(what, peer, name, data)| {
+                Ok((what as u8, address::to_python(py, peer)?, name, data))
+            })
+            .collect()
+    }
+
+    fn drops(&self) -> PyResult<BTreeMap<&'static str, u64>> {
+        self.with(|own| own.told.drops.clone())
+    }
+
+    fn heard<'py>(&self, py: Python<'py>) -> PyResult<Vec<(Vec<u8>, Address<'py>, f64)>> {
+        self.with(|own| own.told.heard.iter().map(|(who, at)| (*who, *at)).collect::<Vec<_>>())?
+            .into_iter()
+            .map(|((name, sender), at)| {
+                Ok((name.map(Vec::from).unwrap_or_default(), address::to_python(py, sender)?, at))
+            })
+            .collect()
+    }
+
+    fn seal<'py>(&self, datagrams: &Bound<'py, PyAny>, now: f64) -> PyResult<Vec<Sent<'py>>> {
+        let mut plain = Vec::new();
+        for each in datagrams.try_iter()? {
+            let (data, to): Sent<'_> = each?.extract()?;
+            plain.extend(
+                address::from_python(&to)?.map(|to| Datagram::new(to, data.as_bytes().to_vec())),
+            );
+        }
+        sent(datagrams.py(), &self.with(|own| own.seal(plain, now))?)
+    }
+
+    fn seal_note(&self, name: &[u8], pass_: u32, note: &[u8]) -> PyResult<Option<Vec<u8>>> {
+        self.with(|own| own.seal_note(name.try_into().ok()?, pass_, note.to_vec()))
+    }
+
+    fn open<'py>(
+        &self,
+        data: &[u8],
+        sender: &Address<'py>,
+        now: f64,
+    ) -> PyResult<Vec<Bound<'py, PyBytes>>> {
+        let (py, sender) = (sender.py(), address::of_message(sender)?);
+        let (mut data, mut opened) = (data.to_vec(), VecDeque::new());
+        self.with(|own| own.open(&mut data, sender, now, &mut opened))?;
+        Ok(opened.into_iter().map(|frames| PyBytes::new(py, &data[frames])).collect())
+    }
+}
+
+impl Sealer {
+    fn with<R>(&self, step: impl FnOnce(&mut cipher::Sealer) -> R) -> PyResult<R> {
+        caught(|| self.0.with(step))
+    }
+
+    /// Does nothing for an address to which nothing can be sent: there is no way to it.
+    fn towards<R: Default>(
+        &self,
+        to: &Address<'_>,
+        step: impl FnOnce(&mut cipher::Sealer, SocketAddr) -> R,
+    ) -> PyResult<R> {
+        address::from_python(to)?.map_or(Ok(R::default()), |to| self.with(|own| step(own, to)))
+    }
+}
+
+/// In place of `os.urandom` the kernel is asked directly, each time: nothing is kept that a clone
+/// would have, too.
+fn entropy_of(entropy: Bound<'_, PyAny>) -> PyResult<Entropy> {
+    if entropy.is(&entropy.py().import("os")?.getattr("urandom")?) {
+        return Ok(Box::new(|drawn| SystemRandom::new().fill(drawn).expect("random bytes")));
+    }
+    let entropy = entropy.unbind();
+    Ok(Box::new(move |drawn| {
+        Python::attach(|py| {
+            let given = entropy.bind(py).call1((drawn.len(),)).expect("random bytes");
+            drawn.copy_from_slice(given.extract().expect("bytes"));
+        });
+    }))
+}

@@ -1,0 +1,428 @@
+//! What was granted in one epoch, and to whom. The twin of `sequencer/tokens.py`.
+//!
+//! It answers the plain requests by itself: those that `TokenDesk.ask` (`sequencer/tokens.py`) would
+//! answer at once, and after which nothing has to be reserved.
+
+use std::collections::{BTreeMap, HashMap};
+
+use crate::link::frame::Request;
+use crate::link::handler::{Message, PlainRole};
+use crate::link::outbox::Outbox;
+use crate::link::token_messages::{GetToken, Grant};
+use crate::planted::planted;
+use crate::sequencer::grant_times::GrantTimes;
+use crate::sequencer::relay::{Carry, Carrying};
+use crate::sequencer::write_reports::WriteReports;
+use crate::shared::Shared;
+
+/// Most tokens in one grant (`sequencer/settings.py`).
+const TOKENS_PER_REQUEST_MAX: u64 = 4096;
+
+/// Largest window that is reserved at once (`corfu/config.py`).
+const WINDOW_OFFSETS_MAX: u64 = 1 << 20;
+
+/// A window holds what is granted in this time, but for long ones: see `sequencer/settings.py`.
+const STEADY_S: f64 = 2.0;
+
+const RATE_WEIGHT: f64 = 0.3;
+const RATE_PERIOD_S: f64 = 0.1;
+
+/// The answers kept for one client; requests below `floor` are too old.
+#[derive(Debug, Default)]
+struct Client {
+    floor: u64,
+    answers: BTreeMap<u64, Grant>,
+    /// When it asked last: its key in `Clients::turns`.
+    turn: u64,
+}
+
+impl Client {
+    fn prune(&mut self, floor: u64) {
+        self.floor = self.floor.max(floor);
+        if planted("forgotten-request-granted") {
+            self.answers.retain(|sequence, _| *sequence >= floor);
+            self.floor = 0;
+        }
+        while let Some(first) = self.answers.first_entry()
+            && *first.key() < self.floor
+        {
+            first.remove();
+        }
+    }
+}
+
+/// The clients that are remembered: those that asked last.
+#[derive(Debug, Default)]
+struct Clients {
+    known: HashMap<[u8; 16], Client>,
+    turns: BTreeMap<u64, [u8; 16]>,
+    turn: u64,
+}
+
+impl Clients {
+    /// Returns a client, which is the last to be forgotten now; the first one is, beyond `most`.
+    fn get(&mut self, incarnation: [u8; 16], most: usize) -> &mut Client {
+        let asked = self.known.get(&incarnation).map(|client| client.turn);
+        if asked != Some(self.turn) {
+            if let Some(turn) = asked {
+                self.turns.remove(&turn);
+            } else if self.known.len() >= most
+                // A client forgotten here may be granted twice for one request. The second grant
+                // has offsets of its own: it is a hole, never two owners of one offset.
+                && let Some((_, first)) = self.turns.pop_first()
+            {
+                self.known.remove(&first);
+            }
+            self.turn += 1;
+            self.turns.insert(self.turn, incarnation);
+        }
+        let client = self.known.entry(incarnation).or_default();
+        client.turn = self.turn;
+        client
+    }
+}
+
+/// How many offsets a second are granted of late.
+#[derive(Clone, Copy, Debug, Default)]
+struct Rate {
+    offsets_s: f64,
+    counted: u64,
+    since: Option<f64>,
+}
+
+impl Rate {
+    fn count(&mut self, granted: u64, now: f64) {
+        let passed = now - *self.since.get_or_insert(now);
+        self.counted += granted;
+        if passed >= RATE_PERIOD_S {
+            self.offsets_s += RATE_WEIGHT * (self.counted as f64 / passed - self.offsets_s);
+            (self.counted, self.since) = (0, Some(now));
+        }
+    }
+}
+
+/// What of `SequencerSettings` counts here.
+#[derive(Clone, Copy, Debug)]
+pub struct Settings {
+    /// A window holds what is granted in this time.
+    pub window_s: f64,
+    /// And at least so much, at first.
+    pub window_offsets_min: u64,
+    /// It holds what is granted in `STEADY_S`, if that is no more than this.
+    pub window_offsets_steady: u64,
+    /// Grants are remembered for so many clients.
+    pub clients_max: usize,
+    /// And for each so many requests.
+    pub answers_max: usize,
+}
+
+/// Each offset is granted once, in ascending order; each request has one answer.
+#[derive(Debug)]
+pub struct Grants {
+    /// The only epoch in which these grants are good.
+    pub epoch: u64,
+    /// The first offset not yet granted.
+    pub next: u64,
+    /// Nothing at or above it is granted.
+    pub window_end: u64,
+    /// A longer window is on its way.
+    pub reserving: bool,
+    /// No window is to be shorter, however low the rate.
+    pub window_min: u64,
+    /// How entries are sent on with their grant; None: all that is asked for that is Python's.
+    pub carrying: Option<Carrying>,
+    settings: Settings,
+    reports: Shared<WriteReports>,
+    times: Shared<GrantTimes>,
+    clients: Clients,
+    rate: Rate,
+}
+
+impl Grants {
+    /// Makes one that has granted nothing yet.
+    pub fn new(
+        epoch: u64,
+        first: u64,
+        window_end: u64,
+        settings: Settings,
+        reports: Shared<WriteReports>,
+        times: Shared<GrantTimes>,
+    ) -> Self {
+        Self {
+            epoch,
+            next: first,
+            window_end,
+            reserving: false,
+            window_min: settings.window_offsets_min,
+            carrying: None,
+            settings,
+            reports,
+            times,
+            clients: Clients::default(),
+            rate: Rate::default(),
+        }
+    }
+
+    /// Returns what a request was answered, as long as that is kept.
+    pub fn known(&mut self, request: Request) -> Option<Grant> {
+        self.client(request).answers.get(&request.sequence).copied()
+    }
+
+    /// Tells whether a request is so old that its answer, if there was one, is not kept.
+    pub fn is_forgotten(&mut self, request: Request) -> bool {
+        request.sequence < self.client(request).floor
+    }
+
+    /// Takes what a new request says of its client's writes, and of the answers it still needs.
+    pub fn hear(&mut self, asked: &GetToken, now: f64) {
+        self.reports.with(|reports| {
+            reports.add(asked.write_p99_us, asked.tokens_lost, asked.tokens_used, now);
+        });
+        self.client(asked.request).prune(asked.oldest.min(asked.request.sequence));
+    }
+
+    /// Tells whether the window has so many offsets left.
+    pub fn has_room(&self, count: u64) -> bool {
+        self.next.saturating_add(count) <= self.window_end || planted("granted-beyond-the-window")
+    }
+
+    /// Grants the next offsets, for which there must be room.
+    pub fn grant(&mut self, request: Request, count: u64, now: f64) -> Grant {
+        assert!(self.has_room(count));
+        let first = self.next;
+        self.times.with(|times| times.note(first, now));
+        self.next = first + count - u64::from(planted("offset-granted-twice"));
+        self.rate.count(count, now);
+        let (write_p99_us, lost_permille) =
+            self.reports.with(|reports| (reports.p99_us(now), reports.lost_permille()));
+        let granted = Grant {
+            request,
+            epoch: self.epoch,
+            offset: first,
+            count,
+            window_end: self.window_end,
+            write_p99_us,
+            lost_permille,
+        };
+        self.keep(granted);
+        granted
+    }
+
+    /// Grants the next offsets to nobody, ever; there must be room for them.
+    pub fn pass_over(&mut self, count: u64, now: f64) {
+        assert!(self.has_room(count));
+        let first = self.next;
+        self.times.with(|times| times.note(first, now));
+        self.next = first + count;
+        self.rate.count(count, now);
+    }
+
+    /// Returns how many offsets a window should have, at the rate of late.
+    pub fn window(&mut self, now: f64) -> u64 {
+        self.rate.count(0, now);
+        self.window_at(self.rate)
+    }
+
+    fn window_at(&self, rate: Rate) -> u64 {
+        let size = (rate.offsets_s * self.settings.window_s) as u64;
+        let steady = self.settings.window_offsets_steady.min((rate.offsets_s * STEADY_S) as u64);
+        size.max(self.window_min).max(steady).min(WINDOW_OFFSETS_MAX / 2)
+    }
+
+    fn keep(&mut self, granted: Grant) {
+        if planted("answer-not-kept") {
+            return;
+        }
+        let most = self.settings.answers_max;
+        let client = self.client(granted.request);
+        client.answers.insert(granted.request.sequence, granted);
+        if client.answers.len() > most
+            && let Some((&first, _)) = client.answers.first_key_value()
+        {
+            client.prune(first + 1);
+        }
+    }
+
+    fn client(&mut self, request: Request) -> &mut Client {
+        self.clients.get(request.client, self.settings.clients_max)
+    }
+
+    /// Tells whether more has to be reserved once `count` more are granted.
+    fn is_short(&self, count: u64, now: f64) -> bool {
+        let mut rate = self.rate;
+        rate.count(count, now);
+        let left = self.window_end.saturating_sub(self.next + count);
+        !self.reserving && left <= self.window_at(rate) / 2
+    }
+}
+
+impl Grants {
+    /// Takes an entry with the question for its offset: see `CarryDesk` in `sequencer/tokens.py`.
+    fn carry(
+        &mut self,
+        carry: &Carry<'_>,
+        message: &Message<'_>,
+        now: f64,
+        out: &mut Outbox,
+    ) -> bool {
+        let request = carry.asked.request;
+        let Some(carrying) = self.carrying.as_ref().filter(|_| carry.asked.epoch == self.epoch)
+        else {
+            return false;
+        };
+        match carrying.carries.with(|carries| carries.last(&request.client)) {
+            // Its client waits for it no more.
+            Some((last, _)) if request.sequence < last => return true,
+            Some((last, carried)) if request.sequence == last => {
+                if let Some(carried) = carried {
+                    carried.send(message.sender, request, self.epoch, out);
+                }
+                return carried.is_some();
+            }
+            _ => (),
+        }
+        let client = self.clients.known.get(&request.client);
+        let is_new = client.is_none_or(|client| {
+            request.sequence >= client.floor && !client.answers.contains_key(&request.sequence)
+        });
+        let plain = is_new && self.has_room(1) && !self.is_short(1, now);
+        if !plain || !carrying.may_send(carry, self.next, now) {
+            return false;
+        }
+        self.hear(&carry.asked, now);
+        let granted = self.grant(request, 1, now);
+        if !self.reserving {
+            self.rate.count(0, now);
+        }
+        let carrying = self.carrying.as_ref().expect("it was there");
+        carrying.send(carry, &granted, message, now, out);
+        true
+    }
+}
+
+impl PlainRole for Grants {
+    /// Answers a request for tokens, if nothing else has to be done for it. Nobody may wait.
+    fn take(&mut self, message: &Message<'_>, now: f64, out: &mut Outbox) -> bool {
+        if let Some(carry) = Carry::read(message.head, message.body) {
+            return self.carry(&carry, message, now, out);
+        }
+        let Some(asked) = GetToken::read(message.head, message.body) else {
+            return false;
+        };
+        if asked.epoch != self.epoch || !(1..=TOKENS_PER_REQUEST_MAX).contains(&asked.count) {
+            return false;
+        }
+        let request = asked.request;
+        let client = self.clients.known.get(&request.client);
+        let known = client.and_then(|client| client.answers.get(&request.sequence)).copied();
+        let is_forgotten = client.is_some_and(|client| request.sequence < client.floor);
+        let wanted = if known.is_some() { 0 } else { asked.count };
+        if (known.is_none() && is_forgotten) || !self.has_room(wanted) || self.is_short(wanted, now)
+        {
+            return false;
+        }
+        let granted = match known {
+            Some(known) => {
+                self.client(request);
+                known
+            }
+            None => {
+                self.hear(&asked, now);
+                self.grant(request, asked.count, now)
+            }
+        };
+        // As `TokenDesk.reserve` does after each request.
+        if !self.reserving {
+            self.rate.count(0, now);
+        }
+        granted.send(message.sender, out);
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+
+    use super::*;
+    use crate::link::frame;
+
+    const SETTINGS: Settings = Settings {
+        window_s: 0.1,
+        window_offsets_min: 8,
+        window_offsets_steady: 0,
+        clients_max: 2,
+        answers_max: 4,
+    };
+
+    fn grants(first: u64, window_end: u64) -> Grants {
+        Grants::new(3, first, window_end, SETTINGS, Shared::default(), Shared::default())
+    }
+
+    fn get(client: u8, sequence: u64, count: u64) -> GetToken {
+        let request = Request { client: [client; 16], sequence };
+        GetToken { request, epoch: 3, count, ..GetToken::default() }
+    }
+
+    /// Has a request taken; returns the grant, None if it was not plain.
+    fn ask(at: &mut Grants, asked: GetToken, now: f64) -> Option<Grant> {
+        let (peer, mut out) = (SocketAddr::from(([127, 0, 0, 1], 1)), Outbox::new([1; 8], 1200));
+        asked.send(peer, &mut out);
+        let data = out.take().remove(0).data;
+        let frame = frame::take(&data).unwrap().0;
+        let message = Message { head: &frame.head, body: frame.payload, sender: peer };
+        let before = format!("{at:?}");
+        if !at.take(&message, now, &mut out) {
+            assert!(out.is_empty() && format!("{at:?}") == before, "refused, and yet changed");
+            return None;
+        }
+        let data = out.take().remove(0).data;
+        let frame = frame::take(&data).unwrap().0;
+        Grant::read(&frame.head, frame.payload)
+    }
+
+    #[test]
+    fn each_offset_is_granted_once_and_a_repeated_request_gets_the_same() {
+        let mut at = grants(10, 100);
+        let found = [1, 2, 3].map(|n| ask(&mut at, get(1, n, n), 0.0).unwrap());
+        assert_eq!(found.map(|grant| grant.offset), [10, 11, 13]);
+        assert_eq!(ask(&mut at, get(1, 2, 2), 1.0), Some(found[1]));
+        assert_eq!(at.next, 16);
+    }
+
+    #[test]
+    fn python_is_left_what_is_not_plain() {
+        let mut at = grants(10, 100);
+        assert_eq!(ask(&mut at, GetToken { epoch: 2, ..get(1, 1, 1) }, 0.0), None);
+        assert_eq!(ask(&mut at, get(1, 1, 0), 0.0), None);
+        assert_eq!(ask(&mut at, get(1, 1, TOKENS_PER_REQUEST_MAX + 1), 0.0), None);
+        assert!(ask(&mut at, GetToken { oldest: 5, ..get(1, 5, 1) }, 0.0).is_some());
+        assert_eq!(ask(&mut at, get(1, 4, 1), 0.0), None, "too old");
+    }
+
+    #[test]
+    fn python_hears_of_half_a_window_and_once_it_reserves_the_rest_is_granted() {
+        let mut at = grants(0, 8);
+        assert!(ask(&mut at, get(1, 1, 3), 0.0).is_some());
+        assert_eq!(ask(&mut at, get(1, 2, 1), 0.0), None);
+        at.reserving = true;
+        assert!(ask(&mut at, get(1, 2, 5), 0.0).is_some());
+        assert_eq!(ask(&mut at, get(1, 3, 1), 0.0), None, "nothing is left");
+        assert_eq!(at.next, 8);
+    }
+
+    #[test]
+    fn answers_are_kept_for_those_that_asked_last() {
+        let mut at = grants(0, 1000);
+        for client in [1, 2, 1, 3] {
+            assert!(ask(&mut at, get(client, 1, 1), 0.0).is_some());
+        }
+        assert_eq!(at.next, 3);
+        let of = |at: &mut Grants, client| at.known(get(client, 1, 1).request).map(|g| g.offset);
+        assert_eq!([of(&mut at, 1), of(&mut at, 3), of(&mut at, 2)], [Some(0), Some(2), None]);
+        for sequence in 2..=6 {
+            assert!(ask(&mut at, get(3, sequence, 1), 0.0).is_some());
+        }
+        assert!(at.is_forgotten(get(3, 2, 1).request) && !at.is_forgotten(get(3, 3, 1).request));
+    }
+}

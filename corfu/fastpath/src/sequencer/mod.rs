@@ -1,0 +1,6 @@
+//! The sequencer leader's token path: granting offsets and relaying small entries.
+
+pub mod grant_times;
+pub mod grants;
+pub mod relay;
+pub mod write_reports;

@@ -1,0 +1,780 @@
+//! What a storage unit does by itself: the plain case of `storage_units/writes.py`,
+//! `storage_units/fills.py` and `storage_units/reads.py`. Every case that is left out here is
+//! Python's.
+
+use std::collections::VecDeque;
+use std::io;
+use std::net::SocketAddr;
+
+use crate::entry::ENTRY_BYTES_MAX;
+use crate::link::data_messages::{
+    DELIVER, DURABLE, FORWARD, Forward, NOTICE_ENTRIES_MAX, Noted, OFFER, OFFSET_MAX, READ,
+    READ_FILTERED, Read, SPREAD, WRITE, Write, read_durable, send_durable, send_stored,
+    send_written,
+};
+use crate::link::frame::{Head, Request};
+use crate::link::handler::{Message, PlainRole};
+use crate::link::outbox::Outbox;
+use crate::planted::planted;
+use crate::shared::Shared;
+use crate::unit::chain_position::Seat;
+use crate::unit::confirmations::{Confirmation, Confirmations};
+use crate::unit::early_notices::EarlyNotices;
+use crate::unit::fills::{FILL, FILL_LIST, FillList, read_fill};
+use crate::unit::index::{DATA, STATE_MASK, TENTATIVE};
+use crate::unit::parked::{ParkedRead, ParkedReads, Woken};
+use crate::unit::reads::{Found, Replies, follows};
+use crate::unit::recent::HeldEntry;
+use crate::unit::recent_streams::Filter;
+use crate::unit::store::{Store, Unconfirmed, held};
+use crate::unit::tail::JournalTail;
+use crate::unit::tentative::ConfirmTo;
+
+/// The id of junk.
+const JUNK_ID: [u8; 16] = [0; 16];
+
+/// So far a token or a forward may raise the end of the window at once.
+const WINDOW_OFFSETS_MAX: u64 = 1 << 20;
+
+/// The unit's own requests are counted from here; Python counts its own from 1.
+const OWN_REQUESTS: u64 = 1 << 63;
+
+/// Most answers that wait for their commit; the next ones are Python's.
+const WAITING_MAX: usize = 65_536;
+
+/// What of a unit's settings counts here.
+#[derive(Clone, Copy, Debug)]
+pub struct Settings {
+    /// Entries are forwarded before their own commit.
+    pub parallel_persist: bool,
+    /// Entries may come from their clients at later units, too.
+    pub offers: bool,
+    /// Entries admitted and not yet durable; above it Python refuses them.
+    pub backlog_bytes_max: u64,
+    /// Most offsets that one fill looks at.
+    pub fill_offsets_max: u64,
+    /// Most offsets that one Read looks at.
+    pub read_offsets_max: u64,
+    /// Most Reads that are held until a value comes.
+    pub parked_max: usize,
+    /// Longest that one is held, whatever it asks for.
+    pub park_s_max: f64,
+    /// Begins the ids of this process's own requests.
+    pub session: [u8; 16],
+}
+
+/// An entry that belongs here, and who waits for it.
+#[derive(Clone)]
+struct Arrived {
+    head: Head,
+    client: SocketAddr,
+    held: HeldEntry,
+}
+
+impl Arrived {
+    /// Takes an entry that may stand here. It came in one burst, and is sent on in one, however
+    /// long: rule `long-burst-first`.
+    fn admit(
+        seat: &Seat,
+        head: &Head,
+        client: SocketAddr,
+        entry_id: [u8; 16],
+        entry: &[u8],
+    ) -> Option<Self> {
+        let here = seat.holds(head.offset) && head.offset >= seat.first_offset;
+        let plain = here && entry_id != JUNK_ID && entry.len() <= ENTRY_BYTES_MAX;
+        plain.then(|| Self { head: *head, client, held: held(entry_id, entry) })
+    }
+
+    fn confirm_to(&self, seat: &Seat) -> ConfirmTo {
+        ConfirmTo { request: self.head.request, client: self.client, next: seat.next }
+    }
+
+    /// Sends the entry to the next unit, or the answer to the client.
+    fn pass_on(&self, next: Option<SocketAddr>, durable_above: bool, out: &mut Outbox) {
+        let (entry_id, client) = (self.held.name.entry_id, self.client);
+        match next {
+            None => send_written(client, &self.head, &entry_id, out),
+            Some(next) => {
+                let entry = &self.held.entry;
+                Forward { entry_id, durable_above, client, entry }.send(next, &self.head, out);
+            }
+        }
+    }
+}
+
+/// A journal file for which a commit is the next batch, and no more.
+pub struct JournalFile {
+    /// The file's serial.
+    pub serial: u64,
+    /// Takes a batch for a position.
+    pub begin: Begin,
+}
+
+/// Begins to make a batch durable.
+pub type Begin = Box<dyn FnMut(u64, Vec<u8>) -> io::Result<Begun> + Send>;
+
+/// How far a batch is when whoever took it returns.
+pub enum Begun {
+    /// It is durable.
+    Done,
+    /// It will be: `committed` says when.
+    UnderWay,
+    /// Python carries it out.
+    Left(Vec<u8>),
+}
+
+/// What goes down the chain, and from its end to who waits for it.
+#[derive(Clone)]
+enum Passed {
+    Entry(Arrived),
+    /// To its client: the entry is durable here, whoever else has it.
+    Stored(Arrived, u64),
+    /// To the next unit: an entry that it has from its client is durable here and above.
+    Word(Head, Noted),
+    List(Head, FillList),
+    Replies(Replies),
+}
+
+impl Passed {
+    fn send(&self, next: Option<SocketAddr>, out: &mut Outbox) {
+        match self {
+            Passed::Entry(arrived) => arrived.pass_on(next, true, out),
+            Passed::Stored(Arrived { head, client, held }, unit) => {
+                send_stored(*client, head, &held.name.entry_id, *unit, out);
+            }
+            Passed::Word(head, entry) => {
+                send_durable(next.expect("somebody is to hear it"), head, &[*entry], out);
+            }
+            Passed::List(head, list) => list.pass_on(next, head, out),
+            Passed::Replies(replies) => replies.send(out),
+        }
+    }
+}
+
+/// What leaves once so many commits are done.
+struct Waiting {
+    commits: u64,
+    next: Option<SocketAddr>,
+    passed: Passed,
+}
+
+/// A unit's compiled role.
+pub struct Unit {
+    /// What it may do; none: nothing is plain.
+    pub seat: Option<Seat>,
+    /// Offsets from here on are refused.
+    pub window_end: u64,
+    /// What it holds.
+    pub store: Store,
+    /// The journal file whose next batches are begun here; none: all commits are Python's.
+    pub file: Option<JournalFile>,
+    /// A batch begun here that Python carries out: the file's serial, the position, the bytes.
+    pub left: Option<(u64, u64, Vec<u8>)>,
+    confirmations: Shared<Confirmations>,
+    early_notices: Shared<EarlyNotices>,
+    parked: Shared<ParkedReads>,
+    /// Filtered Reads; `Store::streams` has their filters.
+    filtered: Shared<ParkedReads>,
+    settings: Settings,
+    waiting: VecDeque<Waiting>,
+    sequence: u64,
+}
+
+impl PlainRole for Unit {
+    fn take(&mut self, message: &Message<'_>, now: f64, out: &mut Outbox) -> bool {
+        let Some(seat) = self.seat else { return false };
+        // Rule `epoch-before-identity`.
+        if message.head.epoch != seat.epoch || self.waiting.len() >= WAITING_MAX {
+            return false;
+        }
+        let done = match message.head.kind {
+            WRITE => self.write(&seat, message, out),
+            FORWARD => self.forward(&seat, message, out),
+            SPREAD | OFFER | DELIVER if !self.settings.offers => None,
+            SPREAD => self.spread(&seat, message, out),
+            OFFER => self.offer(&seat, message, out),
+            DELIVER if seat.previous.is_none() => self.spread(&seat, message, out),
+            DELIVER => self.offer(&seat, message, out),
+            DURABLE => self.notice(&seat, message, out),
+            FILL => self.fill(&seat, message, now, out),
+            FILL_LIST => self.fill_list(&seat, message, now, out),
+            READ => self.read(&seat, message, now, out),
+            READ_FILTERED => self.read_filtered(&seat, message, now, out),
+            _ => None,
+        };
+        done.is_some()
+    }
+
+    fn commit(&mut self, now: f64, out: &mut Outbox) -> io::Result<()> {
+        self.wake(now, out);
+        let Some(file) = &mut self.file else { return Ok(()) };
+        let batch = self.store.tail.with(|tail| {
+            let due = tail.count > 0 && tail.commits_begun == tail.commits_done;
+            (due && tail.serial == file.serial).then(|| {
+                tail.begin_commit();
+                tail.take(false)
+            })
+        });
+        if let Some((position, data)) = batch {
+            match (file.begin)(position, data)? {
+                Begun::Done => self.committed(now, out),
+                Begun::UnderWay => (),
+                Begun::Left(data) => self.left = Some((file.serial, position, data)),
+            }
+        }
+        Ok(())
+    }
+
+    fn committed(&mut self, now: f64, out: &mut Outbox) {
+        self.store.tail.with(JournalTail::end_commit);
+        self.release(now, out);
+    }
+
+    fn has_news(&self) -> bool {
+        // While a commit is on its way, its end is what begins the next one.
+        let due =
+            |tail: &mut JournalTail| tail.count > 0 && tail.commits_begun == tail.commits_done;
+        self.store.has_fresh() || self.left.is_some() || self.store.tail.with(due)
+    }
+
+    fn release(&mut self, _now: f64, out: &mut Outbox) {
+        let done = self.store.note_commits();
+        while self.waiting.front().is_some_and(|each| each.commits <= done) {
+            let waiting = self.waiting.pop_front().expect("it was looked at");
+            waiting.passed.send(waiting.next, out);
+        }
+        self.durable(out);
+    }
+}
+
+/// Each of these returns none, and has changed nothing, where the case is not plain.
+impl Unit {
+    /// Makes one that does nothing before it has a seat.
+    pub fn new(
+        settings: Settings,
+        store: Store,
+        confirmations: Shared<Confirmations>,
+        early_notices: Shared<EarlyNotices>,
+        parked: Shared<ParkedReads>,
+        filtered: Shared<ParkedReads>,
+    ) -> Self {
+        Self {
+            seat: None,
+            window_end: 0,
+            store,
+            file: None,
+            left: None,
+            confirmations,
+            early_notices,
+            parked,
+            filtered,
+            settings,
+            waiting: VecDeque::new(),
+            sequence: OWN_REQUESTS,
+        }
+    }
+
+    /// Takes a Write: rule `head-decides`.
+    fn write(&mut self, seat: &Seat, message: &Message<'_>, out: &mut Outbox) -> Option<()> {
+        let (arrived, window_end) = self.admit(seat, message)?;
+        if seat.previous.is_some() {
+            return None;
+        }
+        match self.store.cell(message.head.offset) {
+            0 => self.put(seat, &arrived, out)?,
+            _ => self.pass_same_on(seat, &arrived, out)?,
+        }
+        self.window_end = window_end;
+        Some(())
+    }
+
+    /// Takes what a client has sent, or the leader in its name; returns it, and the window's end.
+    fn admit(&self, seat: &Seat, message: &Message<'_>) -> Option<(Arrived, u64)> {
+        let write = Write::read(message)?;
+        let Write { client, entry_id, entry, .. } = write;
+        let arrived = Arrived::admit(seat, message.head, client, entry_id, entry)?;
+        let window_end = self.believed(write.window_end);
+        (message.head.offset < window_end).then_some((arrived, window_end))
+    }
+
+    /// Takes a Spread: as a Write, but the later units have the entry from its client.
+    fn spread(&mut self, seat: &Seat, message: &Message<'_>, out: &mut Outbox) -> Option<()> {
+        let (arrived, window_end) = self.admit(seat, message)?;
+        if seat.previous.is_some() {
+            return None;
+        }
+        let Head { offset, epoch, .. } = arrived.head;
+        if self.store.cell(offset) == 0 {
+            self.can_store(&arrived)?;
+            self.store.put(offset, epoch, arrived.held.clone(), None);
+        } else if !self.holds(&arrived) {
+            return None;
+        }
+        self.pass_word_on(seat, arrived, out);
+        self.window_end = window_end;
+        Some(())
+    }
+
+    /// Takes an Offer, ahead of the word of the unit above: rule `offer-where-empty`.
+    fn offer(&mut self, seat: &Seat, message: &Message<'_>, out: &mut Outbox) -> Option<()> {
+        let (arrived, window_end) = self.admit(seat, message)?;
+        // At the head it is refused.
+        seat.previous?;
+        let Head { offset, epoch, request, .. } = arrived.head;
+        let entry_id = arrived.held.name.entry_id;
+        let cell = self.store.cell(offset);
+        if cell & STATE_MASK == TENTATIVE {
+            let name = self.store.tentative.with(|book| book.get(offset).map(|entry| entry.name));
+            if name != Some(arrived.held.name) {
+                return None;
+            }
+            self.pass_on(seat, Passed::Stored(arrived, seat.unit), out);
+        } else if cell != 0 {
+            if !self.holds(&arrived) {
+                return None;
+            }
+            self.pass_on(seat, Passed::Stored(arrived, seat.unit), out);
+        } else {
+            self.can_store(&arrived)?;
+            let held = arrived.held.clone();
+            let early = self.early_notices.with(|book| book.take(offset, &entry_id));
+            if early || planted("offered-entry-held") {
+                self.store.put(offset, epoch, held, None);
+                self.pass_word_on(seat, arrived, out);
+            } else {
+                // Whoever waits for the word is the next unit alone: the client is told here and now.
+                let client = arrived.client;
+                let next = seat.next.map(|next| ConfirmTo { request, client, next: Some(next) });
+                let unconfirmed = Unconfirmed { confirm_to: next, offered: true };
+                self.store.put(offset, epoch, held, Some(unconfirmed));
+                self.pass_on(seat, Passed::Stored(arrived, seat.unit), out);
+            }
+        }
+        self.window_end = window_end;
+        Some(())
+    }
+
+    /// Tells whether exactly this entry is held at its offset.
+    fn holds(&self, arrived: &Arrived) -> bool {
+        let offset = arrived.head.offset;
+        self.store.cell(offset) & STATE_MASK == DATA
+            && self.store.memory.with(|memory| memory.name(offset)) == Some(arrived.held.name)
+    }
+
+    /// Says that an entry held here is durable: to its client, and to the next unit, which has the
+    /// entry from its client.
+    fn pass_word_on(&mut self, seat: &Seat, arrived: Arrived, out: &mut Outbox) {
+        let Head { offset, epoch, .. } = arrived.head;
+        let entry = (offset, arrived.held.name.entry_id);
+        self.pass_on(seat, Passed::Stored(arrived, seat.unit), out);
+        if seat.next.is_some() {
+            let head = Head { request: self.new_request(), epoch, ..Head::default() };
+            self.pass_on(seat, Passed::Word(head, entry), out);
+        }
+    }
+
+    /// Takes a Forward: stores what the head decided.
+    fn forward(&mut self, seat: &Seat, message: &Message<'_>, out: &mut Outbox) -> Option<()> {
+        let forward = Forward::read(message)?;
+        let (offset, client) = (message.head.offset, forward.client);
+        let arrived = Arrived::admit(seat, message.head, client, forward.entry_id, forward.entry)?;
+        let window_end = self.believed(offset + 1);
+        // Rule `forwarded-only`.
+        if seat.previous != Some(message.sender) || offset >= window_end {
+            return None;
+        }
+        let early = !forward.durable_above
+            && self.early_notices.with(|book| book.has(offset, &forward.entry_id));
+        let cell = self.store.cell(offset);
+        if cell & STATE_MASK == TENTATIVE {
+            self.forward_again(seat, &arrived, forward.durable_above, out)?;
+        } else if cell != 0 {
+            self.pass_same_on(seat, &arrived, out)?;
+        } else if forward.durable_above || early {
+            self.put(seat, &arrived, out)?;
+        } else {
+            self.put_tentative(seat, &arrived, out)?;
+        }
+        if early {
+            self.early_notices.with(|book| book.take(offset, &forward.entry_id));
+        }
+        self.window_end = window_end;
+        Some(())
+    }
+
+    /// Takes a notice of the unit above: what it names is durable there.
+    fn notice(&mut self, seat: &Seat, message: &Message<'_>, out: &mut Outbox) -> Option<()> {
+        let entries = read_durable(message)?;
+        let here = entries.iter().all(|(offset, _)| seat.holds(*offset));
+        if seat.previous != Some(message.sender) || !here {
+            return None;
+        }
+        for (offset, entry_id) in entries {
+            match self.store.tentative.with(|book| book.get(offset).map(|entry| entry.name)) {
+                None => self.early_notices.with(|book| book.put(offset, entry_id)),
+                Some(name) if name.entry_id == entry_id || planted("another-id-confirmed") => {
+                    self.confirm(offset);
+                }
+                Some(_) => (),
+            }
+        }
+        self.durable(out);
+        Some(())
+    }
+
+    /// Takes a Fill: lists for the next unit what is held.
+    fn fill(
+        &mut self,
+        seat: &Seat,
+        message: &Message<'_>,
+        now: f64,
+        out: &mut Outbox,
+    ) -> Option<()> {
+        let (start, end) = (message.head.offset, read_fill(message)?);
+        if seat.previous.is_some() || start < seat.start || end > self.window_end {
+            return None;
+        }
+        let range = (seat.first(start), end, seat.step);
+        let (most, client) = (self.settings.fill_offsets_max, message.sender);
+        let list = self.store.index.with(|index| {
+            self.store.memory.with(|memory| FillList::of_held(index, memory, range, most, client))
+        })?;
+        if !list.may_leave(seat.next, now, out) {
+            return None;
+        }
+        self.pass_on(seat, Passed::List(*message.head, list), out);
+        Some(())
+    }
+
+    /// Takes a FillList that names what is held here, too.
+    fn fill_list(
+        &mut self,
+        seat: &Seat,
+        message: &Message<'_>,
+        now: f64,
+        out: &mut Outbox,
+    ) -> Option<()> {
+        // To what it had asked for itself, to be mended, a unit sends no answer.
+        let own = message.head.request.client == self.settings.session;
+        if seat.previous != Some(message.sender) || message.head.offset < seat.start || own {
+            return None;
+        }
+        let list = self.store.index.with(|index| {
+            let here = |offset| seat.holds(offset);
+            self.store.memory.with(|memory| FillList::read_same(index, memory, message, here))
+        })?;
+        let window_end = self.believed(list.end);
+        if list.end > window_end || !list.may_leave(seat.next, now, out) {
+            return None;
+        }
+        self.window_end = window_end;
+        self.pass_on(seat, Passed::List(*message.head, list), out);
+        Some(())
+    }
+
+    /// Takes a Read: only the tail unit shows values.
+    fn read(
+        &mut self,
+        seat: &Seat,
+        message: &Message<'_>,
+        now: f64,
+        out: &mut Outbox,
+    ) -> Option<()> {
+        let (read, sender) = (Read::of(message)?, message.sender);
+        if seat.next.is_some() || read.offset >= read.end {
+            return None;
+        }
+        let mut found = Found::find(&self.store, seat, &read, self.settings.read_offsets_max)?;
+        let until = now + (f64::from(read.wait_ms) / 1000.0).min(self.settings.park_s_max);
+        if read.wait_ms > 0 && found.is_empty() && found.end == read.end {
+            return self.park(&self.parked, ParkedRead { read, sender, until, answered: false });
+        }
+        let mut asked = read;
+        let rest = found.rest(&read, &mut asked);
+        let replies = found.replies(&asked, sender, seat.trim_mark)?;
+        if !replies.may_leave(now, out) {
+            return None;
+        }
+        match rest {
+            Some(read) => {
+                self.park(&self.parked, ParkedRead { read, sender, until, answered: true })?
+            }
+            None => self.parked.with(|parked| parked.drop(&read.request)),
+        }
+        self.reply(seat, replies, out);
+        Some(())
+    }
+
+    /// Takes a ReadFiltered.
+    fn read_filtered(
+        &mut self,
+        seat: &Seat,
+        message: &Message<'_>,
+        now: f64,
+        out: &mut Outbox,
+    ) -> Option<()> {
+        let ((read, only), sender) = (Read::filtered(message)?, message.sender);
+        if seat.next.is_some() || read.offset >= read.end {
+            return None;
+        }
+        let until = now + (f64::from(read.wait_ms) / 1000.0).min(self.settings.park_s_max);
+        self.serve(seat, ParkedRead { read, sender, until, answered: false }, only, now, out)
+    }
+
+    /// Answers a filtered Read, or holds it while there is nothing to say.
+    fn serve(
+        &mut self,
+        seat: &Seat,
+        parked: ParkedRead,
+        only: Filter,
+        now: f64,
+        out: &mut Outbox,
+    ) -> Option<()> {
+        let read = parked.read;
+        let found = Found::filter(&self.store, seat, &read, &only, self.settings.read_offsets_max)?;
+        if found.is_empty() && found.end < read.end && now < parked.until {
+            self.park(&self.filtered, parked)?;
+            let awaited = (read.end < OFFSET_MAX).then_some(found.end);
+            self.store.streams.with(|streams| streams.watch(read.request, only, awaited));
+            return Some(());
+        }
+        let replies = found.replies(&read, parked.sender, seat.trim_mark)?;
+        if !replies.may_leave(now, out) {
+            return None;
+        }
+        self.filtered.with(|book| book.drop(&read.request));
+        self.store.streams.with(|streams| streams.unwatch(read.request));
+        self.reply(seat, replies, out);
+        Some(())
+    }
+
+    /// Looks again for the filtered Reads that are woken; where that is not plain they stay so.
+    fn serve_woken(&mut self, seat: &Seat, now: f64, out: &mut Outbox) {
+        for request in self.store.streams.with(|streams| streams.woken()) {
+            let only = self.store.streams.with(|streams| streams.filter_of(&request));
+            let parked = self.filtered.with(|book| book.get(&request));
+            let (parked, only) = parked.zip(only).expect("who is woken is parked and watched");
+            self.serve(seat, parked, only, now, out);
+        }
+    }
+
+    /// Answers a Read: at once, if what it lists is durable.
+    fn reply(&mut self, seat: &Seat, replies: Replies, out: &mut Outbox) {
+        if replies.durable {
+            replies.send(out);
+        } else {
+            self.pass_on(seat, Passed::Replies(replies), out);
+        }
+    }
+
+    /// Holds a Read, if Python will look at the book before its time is over, and there is room.
+    fn park(&self, book: &Shared<ParkedReads>, read: ParkedRead) -> Option<()> {
+        book.with(|parked| {
+            let watched = parked.deadline.is_some_and(|deadline| deadline <= read.until);
+            if !watched || parked.len() >= self.settings.parked_max {
+                return None;
+            }
+            parked.drop(&read.read.request);
+            parked.put(read);
+            Some(())
+        })
+    }
+
+    /// Answers the parked Reads that a value just stored has come for.
+    ///
+    /// At once, though it waits for its commit: then the answer waits as well.
+    fn wake(&mut self, now: f64, out: &mut Outbox) {
+        let (Some(seat), Some((low, high))) = (self.seat, self.store.fresh) else { return };
+        self.store.streams.with(|streams| streams.wake(low, high + 1));
+        self.serve_woken(&seat, now, out);
+        let mut left = false;
+        self.parked.clone().with(|parked| {
+            parked.wake(low, high + 1, |parked| {
+                let (read, most) = (&parked.read, self.settings.read_offsets_max);
+                let mut asked = *read;
+                if follows(read) {
+                    (asked.offset, asked.end) = (read.offset.max(low), read.end.min(high + 1));
+                }
+                let Some(mut found) = Found::find(&self.store, &seat, &asked, most) else {
+                    left = true;
+                    return Woken::Waits;
+                };
+                if found.is_empty() {
+                    return Woken::Waits;
+                }
+                let rest = found.rest(read, &mut asked);
+                let replies = found
+                    .replies(&asked, parked.sender, seat.trim_mark)
+                    .filter(|replies| replies.may_leave(now, out));
+                let Some(replies) = replies else {
+                    left = true;
+                    return Woken::Waits;
+                };
+                self.reply(&seat, replies, out);
+                match rest {
+                    Some(read) => Woken::GoesOn(ParkedRead { read, answered: true, ..*parked }),
+                    None => Woken::Answered,
+                }
+            });
+        });
+        if !left {
+            self.store.fresh = None;
+        }
+    }
+
+    /// Stores an entry that is durable above, and passes it on, at once if that is wanted.
+    fn put(&mut self, seat: &Seat, arrived: &Arrived, out: &mut Outbox) -> Option<()> {
+        self.can_store(arrived)?;
+        let Head { offset, epoch, .. } = arrived.head;
+        let commit = self.store.put(offset, epoch, arrived.held.clone(), None);
+        if seat.next.is_some() && self.settings.parallel_persist {
+            let entry_id = arrived.held.name.entry_id;
+            let confirmation = confirmation(arrived.confirm_to(seat), epoch, offset, entry_id);
+            self.confirmations.with(|confirmations| confirmations.put(commit as i64, confirmation));
+            arrived.pass_on(seat.next, false, out);
+        } else {
+            self.pass_on(seat, Passed::Entry(arrived.clone()), out);
+        }
+        Some(())
+    }
+
+    /// Stores an entry that a unit above may still lose, so rule `tentative-hidden` holds for it;
+    /// passes it on as such.
+    fn put_tentative(&mut self, seat: &Seat, arrived: &Arrived, out: &mut Outbox) -> Option<()> {
+        self.can_store(arrived)?;
+        let Head { offset, epoch, .. } = arrived.head;
+        let unconfirmed =
+            Unconfirmed { confirm_to: Some(arrived.confirm_to(seat)), offered: false };
+        self.store.put(offset, epoch, arrived.held.clone(), Some(unconfirmed));
+        if seat.next.is_some() {
+            arrived.pass_on(seat.next, false, out);
+        }
+        Some(())
+    }
+
+    /// Takes the Forward of what is tentative here: sent again, and perhaps certain by now.
+    fn forward_again(
+        &mut self,
+        seat: &Seat,
+        arrived: &Arrived,
+        durable_above: bool,
+        out: &mut Outbox,
+    ) -> Option<()> {
+        let offset = arrived.head.offset;
+        self.store.tentative.with(|book| {
+            let same = book.get(offset)?.name == arrived.held.name;
+            same.then(|| book.wait(offset, arrived.confirm_to(seat)))
+        })?;
+        if durable_above {
+            self.confirm(offset);
+            self.durable(out);
+            // Rule `repeat-is-flagged`: further down the first Forward may be missing.
+            if seat.next.is_some() {
+                self.pass_on(seat, Passed::Entry(arrived.clone()), out);
+            }
+        } else if seat.next.is_some() {
+            arrived.pass_on(seat.next, false, out);
+        }
+        Some(())
+    }
+
+    /// Passes on the same entry again: rule `repeat-is-flagged`.
+    fn pass_same_on(&mut self, seat: &Seat, arrived: &Arrived, out: &mut Outbox) -> Option<()> {
+        if !self.holds(arrived) {
+            return None;
+        }
+        self.pass_on(seat, Passed::Entry(arrived.clone()), out);
+        Some(())
+    }
+
+    /// Sends this to the next unit, or the answer to the client, when all that was stored is durable
+    /// here: rule `held-above-first`.
+    fn pass_on(&mut self, seat: &Seat, passed: Passed, out: &mut Outbox) {
+        let (commits, done) = self.store.tail.with(|tail| (tail.commits_needed, tail.commits_done));
+        if commits <= done || planted("answered-before-the-commit") {
+            passed.send(seat.next, out);
+        } else {
+            self.waiting.push_back(Waiting { commits, next: seat.next, passed });
+        }
+    }
+
+    /// Holds what was tentative, and owes the word of it to whom it is for.
+    fn confirm(&mut self, offset: u64) {
+        let Some(entry) = self.store.confirm(offset) else { return };
+        if let Some(confirm_to) = entry.confirm_to {
+            let confirmation = confirmation(confirm_to, entry.epoch, offset, entry.name.entry_id);
+            self.confirmations.with(|confirmations| confirmations.put(entry.commit, confirmation));
+        }
+    }
+
+    /// Tells the next unit and the clients what is owed for the commits that are done: rule
+    /// `notice-after-fsync`.
+    fn durable(&mut self, out: &mut Outbox) {
+        let ahead = u64::from(planted("told-before-the-commit"));
+        let done = self.store.tail.with(|tail| tail.commits_done) + ahead;
+        let mut notices: Vec<(SocketAddr, u64, Vec<Noted>)> = Vec::new();
+        let mut written = Vec::new();
+        for confirmation in self.confirmations.with(|confirmations| confirmations.take(done as i64))
+        {
+            let entry = (confirmation.offset, confirmation.entry_id);
+            if confirmation.request.is_some() {
+                written.push(confirmation);
+            } else if let Some(notice) = notices
+                .iter_mut()
+                .find(|each| (each.0, each.1) == (confirmation.to, confirmation.epoch))
+            {
+                notice.2.push(entry);
+            } else {
+                notices.push((confirmation.to, confirmation.epoch, vec![entry]));
+            }
+        }
+        for (next, epoch, entries) in notices {
+            for part in entries.chunks(NOTICE_ENTRIES_MAX) {
+                let head = Head { request: self.new_request(), epoch, ..Head::default() };
+                send_durable(next, &head, part, out);
+            }
+        }
+        for confirmation in written {
+            let request = confirmation.request.expect("a client's");
+            let head = Head {
+                request,
+                epoch: confirmation.epoch,
+                offset: confirmation.offset,
+                ..Head::default()
+            };
+            send_written(confirmation.to, &head, &confirmation.entry_id, out);
+        }
+    }
+
+    fn new_request(&mut self) -> Request {
+        self.sequence += 1;
+        Request { client: self.settings.session, sequence: self.sequence }
+    }
+
+    fn can_store(&self, arrived: &Arrived) -> Option<()> {
+        let length = arrived.held.name.length;
+        let backlog = self.store.memory.with(|memory| memory.uncommitted_bytes);
+        let admitted = backlog == 0 || backlog + length <= self.settings.backlog_bytes_max;
+        (admitted && self.store.has_room(length as usize)).then_some(())
+    }
+
+    /// Returns the end of the window after a token or a forward has shown this: rule `window-end`.
+    fn believed(&self, end: u64) -> u64 {
+        end.min(self.window_end + WINDOW_OFFSETS_MAX).max(self.window_end)
+    }
+}
+
+/// Returns what follows once an entry is durable at a unit and at all above it.
+fn confirmation(
+    confirm_to: ConfirmTo,
+    epoch: u64,
+    offset: u64,
+    entry_id: [u8; 16],
+) -> Confirmation {
+    let (to, request) = match confirm_to.next {
+        Some(next) => (next, None),
+        None => (confirm_to.client, Some(confirm_to.request)),
+    };
+    Confirmation { to, epoch, offset, entry_id, request }
+}

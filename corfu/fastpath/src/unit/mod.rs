@@ -1,0 +1,17 @@
+//! The storage unit's path: storing, forwarding, committing and reading entries.
+
+pub mod chain_position;
+pub mod confirmations;
+pub mod disk_thread;
+pub mod early_notices;
+pub mod fills;
+pub mod handler;
+pub mod index;
+pub mod ordered_map;
+pub mod parked;
+pub mod reads;
+pub mod recent;
+pub mod recent_streams;
+pub mod store;
+pub mod tail;
+pub mod tentative;

@@ -1,0 +1,206 @@
+//! What a unit keeps in memory beside its index: recent entries, and names it may be asked for. The
+//! twin of `storage_units/memory.py`.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use crate::unit::ordered_map::{Offsets, Row};
+
+/// What one entry in the cache counts beside its bytes. As in Python, where it takes so much.
+const CACHED_OVERHEAD_BYTES: u64 = 400;
+
+/// What an entry is known by: same id and same digest means same entry.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct EntryName {
+    /// Its id; zeros are junk.
+    pub entry_id: [u8; 16],
+    /// Of its bytes.
+    pub digest: u64,
+    /// How many there are.
+    pub length: u64,
+}
+
+/// An entry and its name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HeldEntry {
+    /// What it is known by.
+    pub name: EntryName,
+    /// Its bytes.
+    pub entry: Arc<[u8]>,
+}
+
+/// Recent entries, bounded in bytes; all names at and above closed_until, some below.
+///
+/// An entry whose record is not committed stays, whatever the bound says: it can be read from
+/// nowhere else.
+#[derive(Debug)]
+pub struct Memory {
+    /// Entries that wait for their commit.
+    pub uncommitted_bytes: u64,
+    names: Offsets<EntryName>,
+    loaded: Row<EntryName>,
+    loaded_max: usize,
+    /// Each with the commit that it waits for.
+    cache: Row<(i64, HeldEntry)>,
+    cache_bytes: u64,
+    cache_bytes_max: u64,
+    /// How many bytes wait for each commit.
+    commits: VecDeque<(i64, u64)>,
+    done: i64,
+}
+
+impl Memory {
+    /// Makes one that knows the names a restart has found.
+    pub fn new(
+        names: impl IntoIterator<Item = (u64, EntryName)>,
+        cache_bytes_max: u64,
+        names_loaded_max: usize,
+    ) -> Self {
+        Self {
+            uncommitted_bytes: 0,
+            names: names.into_iter().collect(),
+            loaded: Row::default(),
+            loaded_max: names_loaded_max,
+            cache: Row::default(),
+            cache_bytes: 0,
+            cache_bytes_max,
+            commits: VecDeque::new(),
+            done: 0,
+        }
+    }
+
+    /// Takes an entry that goes to disk with the commit after number `commit`. If it is `closed`, it
+    /// lies below closed_until: its name need not stay.
+    pub fn put(&mut self, offset: u64, held: HeldEntry, commit: i64, closed: bool) {
+        let size = held.entry.len() as u64;
+        // In a rebuild an entry takes the place of another one, whose name must not come back.
+        self.loaded.remove(offset);
+        if !closed {
+            self.names.insert(offset, held.name);
+        }
+        match self.commits.back_mut() {
+            Some(last) if last.0 == commit => last.1 += size,
+            _ => self.commits.push_back((commit, size)),
+        }
+        self.uncommitted_bytes += size;
+        self.cache_bytes += cached_bytes(&held);
+        if let Some((_, before)) = self.cache.push(offset, (commit, held)) {
+            self.cache_bytes -= cached_bytes(&before);
+        }
+        self.evict();
+    }
+
+    /// Notes that so many commits are durable.
+    pub fn committed(&mut self, done: i64) {
+        self.done = done;
+        while let Some((commit, size)) = self.commits.front().copied() {
+            if commit >= done {
+                break;
+            }
+            self.commits.pop_front();
+            self.uncommitted_bytes -= size;
+        }
+        self.evict();
+    }
+
+    /// Tells whether the entry here waits for its commit.
+    pub fn pending(&self, offset: u64) -> bool {
+        self.cache.get(offset).is_some_and(|(commit, _)| *commit >= self.done)
+    }
+
+    /// Returns the entry if it is here.
+    pub fn held(&self, offset: u64) -> Option<&HeldEntry> {
+        self.cache.get(offset).map(|(_, held)| held)
+    }
+
+    /// Returns the name of the entry if it is here.
+    pub fn name(&self, offset: u64) -> Option<EntryName> {
+        let known = self.names.get(&offset);
+        let known = known.or_else(|| self.held(offset).map(|held| &held.name));
+        known.or_else(|| self.loaded.get(offset)).copied()
+    }
+
+    /// Keeps the name of an old entry for a while; the oldest of them gives way.
+    pub fn remember(&mut self, offset: u64, name: EntryName) {
+        self.loaded.set(offset, name);
+        if self.loaded.len() > self.loaded_max {
+            self.loaded.remove_first();
+        }
+    }
+
+    /// Drops the name of an entry that turned out to be damaged.
+    pub fn forget_name(&mut self, offset: u64) {
+        self.names.remove(&offset);
+        self.loaded.remove(offset);
+    }
+
+    /// Drops the names in `[start, end)`: closed_until has risen from `start` to `end`.
+    pub fn closed(&mut self, start: u64, end: u64) {
+        if end - start > self.names.len() as u64 {
+            self.names.retain(|offset, _| *offset >= end);
+        } else {
+            for offset in start..end {
+                self.names.remove(&offset);
+            }
+        }
+    }
+
+    fn evict(&mut self) {
+        while self.cache_bytes > self.cache_bytes_max {
+            let done = self.done;
+            match self.cache.remove_first_if(|(commit, _)| *commit < done) {
+                Some((_, held)) => self.cache_bytes -= cached_bytes(&held),
+                None => break,
+            }
+        }
+    }
+}
+
+fn cached_bytes(held: &HeldEntry) -> u64 {
+    held.entry.len() as u64 + CACHED_OVERHEAD_BYTES
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn held(number: u8, length: usize) -> HeldEntry {
+        let name = EntryName { entry_id: [number; 16], digest: 7, length: length as u64 };
+        HeldEntry { name, entry: vec![number; length].into() }
+    }
+
+    #[test]
+    fn entry_stays_until_it_is_committed_and_then_gives_way_to_newer_ones() {
+        let mut memory = Memory::new([], 1000, 10);
+        for offset in 0..3 {
+            memory.put(offset, held(offset as u8, 600), offset as i64, false);
+        }
+        assert_eq!(memory.uncommitted_bytes, 1800);
+        assert!((0..3).all(|offset| memory.pending(offset) && memory.held(offset).is_some()));
+        memory.committed(2);
+        assert_eq!(memory.uncommitted_bytes, 600);
+        assert!(memory.held(1).is_none() && memory.held(2).is_some());
+        assert_eq!(memory.name(1), Some(held(1, 600).name));
+    }
+
+    #[test]
+    fn name_below_closed_until_goes_with_its_entry() {
+        let mut memory = Memory::new([(0, held(9, 5).name)], 500, 10);
+        memory.put(1, held(1, 5), 0, true);
+        memory.closed(0, 1);
+        assert_eq!((memory.name(0), memory.name(1)), (None, Some(held(1, 5).name)));
+        memory.committed(1);
+        memory.put(2, held(2, 100), 1, false);
+        assert_eq!(memory.name(1), None);
+    }
+
+    #[test]
+    fn names_that_were_read_are_kept_up_to_a_bound() {
+        let mut memory = Memory::new([], 0, 2);
+        for offset in 0..3 {
+            memory.remember(offset, held(offset as u8, 1).name);
+        }
+        memory.forget_name(2);
+        assert!(memory.name(0).is_none() && memory.name(1).is_some() && memory.name(2).is_none());
+    }
+}
