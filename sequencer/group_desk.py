@@ -224,7 +224,7 @@ class GroupDesk:
             summary,
             group.table.fence,
             tuple(RangeStatus(r.told(), r.member, *self._lag(r.cursor)) for r in group.table.runs),
-            tuple(sorted(self._members(group), key=lambda each: each.stretch)),
+            tuple(sorted(self._members(group), key=lambda each: each.target)),
             self._core.state.trim_mark,
             self._tail,
         )

@@ -125,15 +125,15 @@ class GroupHeartbeatReply(Message, frozen=True):
     """The answer to a word, after a majority round that began after the word came.
 
     Attributes:
-        runs: All that the member owns, ascending, as the replicas have it.
-        stretch: What it is meant to own: it is to let go of all outside.
+        ranges: All that the member owns, ascending, as the replicas have it.
+        target: What it is meant to own: it is to let go of all outside.
         lease_ms: How long it may hand out records of `runs`, from when it first sent the word.
         next_heartbeat_ms: When the next word is due, from now.
     """
 
     number: int
-    runs: tuple[RangeCursor, ...]
-    stretch: SlotRange
+    ranges: tuple[RangeCursor, ...]
+    target: SlotRange
     lease_ms: int
     next_heartbeat_ms: int
 
@@ -157,7 +157,7 @@ class GroupSummary(Struct, frozen=True):
     group: GroupId
     streams: tuple[str, ...]
     members: int
-    runs: int
+    ranges: int
     cursor: Position
     lag_offsets: int
     lag_ms: int
@@ -194,7 +194,7 @@ class MemberStatus(Struct, frozen=True):
 
     member: MemberId
     label: str
-    stretch: SlotRange
+    target: SlotRange
     silent_ms: int
     in_progress: tuple[InProgressRecord, ...]
 
@@ -205,7 +205,7 @@ class GroupIs(Message, frozen=True):
 
     summary: GroupSummary
     fence: int
-    runs: tuple[RangeStatus, ...]
+    ranges: tuple[RangeStatus, ...]
     members: tuple[MemberStatus, ...]
     trim_mark: Offset
     tail: Offset

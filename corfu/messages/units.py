@@ -374,7 +374,7 @@ class GetFeatures(UnitMessage, frozen=True):
 class FeaturesAre(UnitMessage, frozen=True):
     """The answer: the sum of the ways that it takes; unknown ones are of a later version."""
 
-    ways: int
+    features: int
 
 
 @numbered(52, Role.READER)

@@ -3,120 +3,31 @@
 from __future__ import annotations
 
 import json
-import secrets
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
 import corfu
-from corfu.client.directory import checked_name, nearest
 from corfu.client.log_client import LogClient
-from corfu.errors import UnavailableError
 from corfu.health import duration_text
 from corfu.messages import (
-    GROUP_SLOTS,
     NO_MEMBER,
-    GetGroup,
-    GroupDone,
     GroupIs,
-    GroupRefusal,
-    GroupRefused,
-    GroupsAre,
     GroupSummary,
-    ListGroups,
     MemberId,
-    Message,
-    RangeCursor,
-    RemoveGroup,
-    ResetGroup,
 )
 from corfu.types import Offset, Position
 
-from .connection import Command, Result, cluster_option, output_option, run, timeout_option
+from .arguments import PlaceArgument, PlaceType, parse_place, parse_time
 from .failure import CommandError, Status
-from .records import PlaceArgument, PlaceType, answer, on_terminal, parse_place, parse_time
+from .group_client import Groups
+from .options import Command, cluster_option, output_option, timeout_option
+from .prompts import answer, on_terminal
+from .runner import Result, run
 from .tables import counted, plain_table, table_console
-
-Reply = TypeVar("Reply", bound=Message)
-
-_RESET_TRIES = 10
-
-
-class Groups:
-    """Asks the leader about groups. A refusal is a CommandError."""
-
-    def __init__(self, log: LogClient) -> None:
-        self.log = log
-        self.trim_mark = Offset(0)
-        """As of the last listing."""
-        self._request = log.endpoint.new_request
-
-    async def all(self) -> list[GroupSummary]:
-        """Return all groups, by name."""
-        found: list[GroupSummary] = []
-        while True:
-            message = ListGroups(self._request(), found[-1].name if found else "")
-            page = expected(await self.ask(message, "list the groups"), GroupsAre)
-            found += page.groups
-            self.trim_mark = page.trim_mark
-            if not page.more:
-                return found
-
-    async def one(self, name: str) -> GroupIs:
-        """Return all about a group."""
-        message = GetGroup(self._request(), checked_name(name, "group"))
-        reply = await self.ask(message, f"find group {name!r}")
-        if _is_refused(reply, GroupRefusal.NO_GROUP):
-            like = nearest(name, [each.name for each in await self.all()])
-            hint = "corfu group ls lists them" if like is None else f"did you mean {like!r}?"
-            raise CommandError(f"there is no group {name!r}: {hint}", Status.NO)
-        return expected(reply, GroupIs)
-
-    async def reset(self, seen: GroupIs, cursor: Position, slot: int | None = None) -> None:
-        """Set all cursors of a group; or that of one slot, and then only forwards."""
-        name, id_, nonce = seen.summary.name, seen.summary.group, secrets.randbits(63) + 1
-        first, end = (0, GROUP_SLOTS) if slot is None else (slot, slot + 1)
-        for _ in range(_RESET_TRIES):
-            to = RangeCursor(first, end, seen.fence, cursor)
-            message = ResetGroup(self._request(), name, id_, to, slot is not None, nonce)
-            reply = await self._change(message, f"reset group {name!r}")
-            if not _is_refused(reply, GroupRefusal.OLD_FENCE):
-                expected(reply, GroupDone)
-                return
-            seen = await self.one(name)
-        raise CommandError(f"the slots of group {name} keep changing hands: try again", Status.NO)
-
-    async def remove(self, seen: GroupSummary) -> None:
-        """Remove a group."""
-        message = RemoveGroup(self._request(), seen.name, seen.group)
-        expected(await self._change(message, f"remove group {seen.name!r}"), GroupDone)
-
-    async def ask(self, message: Message, doing: str) -> Message:
-        """Return the leader's answer."""
-        deadline = self.log.endpoint.now() + self.log.settings.timeout_s
-        return await self.log.directory.ask(message, deadline, doing)
-
-    async def _change(self, message: Message, doing: str) -> Message:
-        try:
-            return await self.ask(message, doing)
-        except UnavailableError as error:
-            raise UnavailableError(f"{error}; it may have been done", "unknown") from error
-
-
-def _is_refused(reply: Message, reason: GroupRefusal) -> bool:
-    return isinstance(reply, GroupRefused) and reply.reason is reason
-
-
-def expected(reply: Message, kind: type[Reply]) -> Reply:
-    """Return a reply of this kind; raises CommandError for any other."""
-    if isinstance(reply, kind):
-        return reply
-    if isinstance(reply, GroupRefused):
-        raise CommandError(reply.detail, Status.NO)
-    raise CommandError(f"the leader answered {type(reply).__name__}", Status.NO)
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,9 +92,6 @@ def group() -> None:
     """Show groups of readers and their lag; move their cursors."""
 
 
-# Looking.
-
-
 def summary_json(summary: GroupSummary, trim_mark: Offset) -> dict[str, Any]:
     """Return a group at a glance as plain values."""
     return {
@@ -191,7 +99,7 @@ def summary_json(summary: GroupSummary, trim_mark: Offset) -> dict[str, Any]:
         "id": summary.group,
         "streams": list(summary.streams),
         "member_count": summary.members,
-        "run_count": summary.runs,
+        "run_count": summary.ranges,
         "cursor": str(summary.cursor),
         "lag_offsets": summary.lag_offsets,
         "lag_s": summary.lag_ms / 1000,
@@ -267,7 +175,7 @@ def _group_json(seen: GroupIs) -> dict[str, object]:
         {
             "id": _member_id(each.member),
             "name": each.label,
-            "stretch": each.stretch._asdict(),
+            "stretch": each.target._asdict(),
             "silent_s": each.silent_ms / 1000,
             "in_hand": [
                 {"slot": slot, "position": str(position), "for_s": for_ms / 1000}
@@ -284,7 +192,7 @@ def _group_json(seen: GroupIs) -> dict[str, object]:
             "lag_offsets": each.lag_offsets,
             "lag_s": each.lag_ms / 1000,
         }
-        for each in seen.runs
+        for each in seen.ranges
     ]
     summary = summary_json(seen.summary, seen.trim_mark)
     return {**summary, "tail": seen.tail, "members": members, "runs": runs}
@@ -311,11 +219,11 @@ def _print_group(seen: GroupIs) -> None:
     for each in seen.members:
         label = escape("".join(filter(str.isprintable, each.label)))
         name = names[each.member] = f"{label} ({each.member >> 40:06x})".lstrip()
-        members.add_row(name, _slots_text(*each.stretch), f"{each.silent_ms / 1000:.1f} s ago")
+        members.add_row(name, _slots_text(*each.target), f"{each.silent_ms / 1000:.1f} s ago")
         for slot, position, for_ms in each.in_progress:
             if for_ms >= 1000:
                 in_progress.add_row(str(position), duration_text(for_ms / 1000), str(slot), name)
-    for one in seen.runs:
+    for one in seen.ranges:
         first, end, fence, cursor = one.run
         owner, lag = names.get(one.member, "nobody"), _lag_text(one.lag_offsets, one.lag_ms)
         runs.add_row(_slots_text(first, end), owner, str(fence), str(cursor), lag)
@@ -324,8 +232,6 @@ def _print_group(seen: GroupIs) -> None:
             console.line()
             console.print(table)
 
-
-# Changing.
 
 _Aim = str | Position | float
 """An end of the log by its name, a position, or a time."""
@@ -389,7 +295,7 @@ def reset(name: str, to: _Aim, **given: Any) -> None:
         return seen, await _cursor_for(groups.log, seen, to)
 
     seen, cursor = options.run(plan)
-    lowest, highest = seen.summary.cursor, max(each.run.cursor for each in seen.runs)
+    lowest, highest = seen.summary.cursor, max(each.run.cursor for each in seen.ranges)
     effects = [f"records from there up to {highest} come again"] if cursor < highest else []
     if lowest < cursor:
         effects.append(f"records from {lowest} up to there are passed over")
@@ -419,7 +325,7 @@ async def _skipped(log: LogClient, seen: GroupIs, position: Position) -> tuple[i
         slots = [record.slot async for record in log.scan(position, end, streams=streams)]
     if not slots:
         raise CommandError(f"{position} is no record of {' or '.join(streams)}", Status.NO)
-    cursor = next(each.run.cursor for each in seen.runs if slots[0] < each.run.end)
+    cursor = next(each.run.cursor for each in seen.ranges if slots[0] < each.run.end)
     count = 0
     if cursor < end:
         async with aclosing(log.scan(cursor, end, streams=streams)) as records:

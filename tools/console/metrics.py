@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from corfu.health import is_up, may_be_off
 from corfu.messages import GroupSummary, KeysAre, RebuildStatus
 from corfu.tools.cli.chain import chain_units
-from corfu.tools.cli.looks import DROPPED, Look
+from corfu.tools.cli.polling import DROPPED, Look
 
 if TYPE_CHECKING:
     from corfu.tools.kafka.sight import Sight
@@ -219,7 +219,7 @@ def _group_gauges(listing: Listing | None, trim_mark: int) -> list[tuple[str, st
             [({**name, "stream": stream}, 1) for name, each in groups for stream in each.streams],
         ),
         ("corfu_group_members", "Members of a group.", [(n, each.members) for n, each in groups]),
-        ("corfu_group_runs", "Runs of a group's slots.", [(n, each.runs) for n, each in groups]),
+        ("corfu_group_runs", "Runs of a group's slots.", [(n, each.ranges) for n, each in groups]),
         (
             "corfu_group_lag_offsets",
             "How far a group's lowest cursor is behind the tail of the whole log.",

@@ -113,7 +113,7 @@ def bench():
 def test_hand_over_waits_for_no_timer(replicas):
     bench = Bench(replicas)
     first = bench.say(1)
-    assert (first.runs, first.lease_ms, first.next_heartbeat_ms) == (
+    assert (first.ranges, first.lease_ms, first.next_heartbeat_ms) == (
         (run(0, 1024, 1, 0),),
         7000,
         1000,
@@ -121,33 +121,33 @@ def test_hand_over_waits_for_no_timer(replicas):
     bench.say(1, cursors=[run(0, 1024, 1, 3)])
     began = bench.now
     joined = bench.say(2)
-    assert (joined.runs, joined.stretch) == ((), (512, 1024))
+    assert (joined.ranges, joined.target) == ((), (512, 1024))
     assert bench.is_called(1)
-    assert bench.say(1).stretch == (0, 512)
-    kept = bench.say(1, released=[run(512, 600, 1, 8), run(601, 1024, 1, 8)]).runs
+    assert bench.say(1).target == (0, 512)
+    kept = bench.say(1, released=[run(512, 600, 1, 8), run(601, 1024, 1, 8)]).ranges
     assert kept == (run(0, 512, 1, 3), run(600, 601, 1, 3))
     assert bench.is_called(2)
-    assert bench.say(2).runs == (run(512, 600, 2, 8), run(601, 1024, 2, 8))
+    assert bench.say(2).ranges == (run(512, 600, 2, 8), run(601, 1024, 2, 8))
     assert bench.now - began < 0.03
 
 
 def test_member_that_left_has_its_cursor_stored_and_does_not_come_back(bench):
     bench.say(1)
     old = bench.last[1]
-    assert bench.say(1, released=[run(0, 1024, 1, 9)], leaving=True).runs == ()
+    assert bench.say(1, released=[run(0, 1024, 1, 9)], leaving=True).ranges == ()
     bench.deliver(bench.leader(), old)
     assert bench.ask(GetGroup, "g").members == ()
     bench.cut_power(1, 2, 3)
     bench.start()
     bench.run_until(bench.granting)
-    assert bench.say(2).runs == (run(0, 1024, 3, 9),)
+    assert bench.say(2).ranges == (run(0, 1024, 3, 9),)
 
 
 def test_slots_let_go_for_one_who_left_come_back_under_a_new_fence(bench):
     bench.say(1)
     bench.say(2)
     bench.say(2, leaving=True)
-    assert bench.say(1, released=[run(512, 1024, 1, 4)]).runs[1] == run(512, 1024, 2, 4)
+    assert bench.say(1, released=[run(512, 1024, 1, 4)]).ranges[1] == run(512, 1024, 2, 4)
 
 
 @pytest.mark.rule("lease-ends-first")
@@ -158,8 +158,8 @@ def test_silent_member_loses_its_slots_after_ten_seconds(bench):
     bench.live(1, 9)
     bench.run_until(lambda: bench.is_called(1))
     assert 10 < bench.now - began < 10.5
-    assert bench.say(1).runs == (run(0, 512, 1, 0), run(512, 1024, 3, 6))
-    assert bench.say(2, cursors=[run(512, 1024, 2, 99)]).runs == ()
+    assert bench.say(1).ranges == (run(0, 512, 1, 0), run(512, 1024, 3, 6))
+    assert bench.say(2, cursors=[run(512, 1024, 2, 99)]).ranges == ()
 
 
 @pytest.mark.rule("lease-ends-first", "leases-void-old-commands")
@@ -168,7 +168,7 @@ def test_new_leader_counts_silence_from_its_own_start(bench):
     bench.live(1, 8)
     bench.kill(bench.leader())
     bench.run_until(bench.leader)
-    assert bench.say(1).stretch == (0, 512)
+    assert bench.say(1).target == (0, 512)
     core = bench.core(bench.leader())
     assert runs.leasing_ballot(core.directory) == core.ballot
     bench.live(1, 9)
@@ -183,7 +183,7 @@ def test_leader_that_slept_drops_nobody():
     bench.halves()
     bench.now += 60
     bench.send(1)
-    assert bench.answer(bench.last[1]).stretch == (0, 512)
+    assert bench.answer(bench.last[1]).target == (0, 512)
 
 
 @pytest.mark.rule("word-needs-a-round")
@@ -204,7 +204,7 @@ def test_word_that_comes_while_its_slots_are_taken_gets_none(bench):
     bench.run(0.5)
     assert (bench.owners(), bench.replies(late)) == ({1, 2}, [])
     bench.dropped = lambda source, to, message: False
-    assert bench.answer(late).runs == ()
+    assert bench.answer(late).ranges == ()
 
 
 def test_word_that_is_sent_again_is_answered_again(bench):
@@ -231,10 +231,10 @@ def test_many_cursors_go_in_few_small_commands_and_none_is_left_behind(bench):
     assert min(each.cursor.offset for each in bench.runs()) > 20
     bench.run(1)
     began = bench.now
-    assert list(bench.say(1, cursors=cursors).runs) == cursors
+    assert list(bench.say(1, cursors=cursors).ranges) == cursors
     bench.run(1)
     assert bench.commands(began) == []
-    assert bench.say(1, released=cursors, leaving=True).runs == ()
+    assert bench.say(1, released=cursors, leaving=True).ranges == ()
 
 
 def test_skip_calls_only_the_owner(bench):
@@ -244,7 +244,7 @@ def test_skip_calls_only_the_owner(bench):
         bench.ask(ResetGroup, "g", bench.group, run(600, 601, 2, 5), True, 1), GroupDone
     )
     assert (bench.is_called(1), bench.is_called(2)) == (False, True)
-    assert run(600, 601, 3, 5) in bench.say(2).runs
+    assert run(600, 601, 3, 5) in bench.say(2).ranges
 
 
 def test_refusals_say_why(bench, monkeypatch):
@@ -255,7 +255,7 @@ def test_refusals_say_why(bench, monkeypatch):
     assert bench.say(1, cursors=[run(0, 2000, 1, 0)]).reason is GroupRefusal.MALFORMED
     bench.say(1)
     assert bench.ask(RemoveGroup, "g", bench.group).reason is GroupRefusal.HAS_MEMBERS
-    monkeypatch.setattr(runs, "RUNS_MAX", 1)
+    monkeypatch.setattr(runs, "SLOT_RANGES_MAX", 1)
     assert bench.say(2).reason is GroupRefusal.TOO_MANY_RUNS
     bench.run(11)
     assert isinstance(bench.ask(RemoveGroup, "g", bench.group), GroupDone)
@@ -287,7 +287,7 @@ def test_lag_is_told_with_and_without_members(bench):
     bench.say(1, cursors=[run(0, 1, 1, 2), run(1, 1024, 1, 7)], in_progress=[held])
     bench.run(0.3)
     shown = bench.ask(GetGroup, "g")
-    assert [(each.lag_offsets, each.lag_ms > 0) for each in shown.runs] == [(5, True), (0, False)]
+    assert [(each.lag_offsets, each.lag_ms > 0) for each in shown.ranges] == [(5, True), (0, False)]
     assert [(each.label, each.in_progress) for each in shown.members] == [("w1", (held,))]
 
 

@@ -25,7 +25,7 @@ from corfu.messages import (
     RemoveGroup,
 )
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
-from corfu.tools.cli.group import Groups, expected
+from corfu.tools.cli.group_client import Groups, expected
 from corfu.types import Offset, Position
 
 from .bench_command import (
@@ -58,7 +58,7 @@ class _Member:
     async def join(self) -> None:
         message = OpenGroup(self._request(), self._name, (_STREAM,), Position(Offset(0), 0))
         self._group = expected(await self._groups.ask(message, "open a group"), GroupDone).group
-        while not (runs := (await self._say(next(self._numbers))).runs):
+        while not (runs := (await self._say(next(self._numbers))).ranges):
             pass
         (self._whole,) = runs
 

@@ -164,7 +164,7 @@ class Overseer:
         if not isinstance(seen, GroupIs):
             return None
         runs = tuple(
-            (each.run.first, each.run.fence, place_of(each.run.cursor)) for each in seen.runs
+            (each.run.first, each.run.fence, place_of(each.run.cursor)) for each in seen.ranges
         )
         self._recorder.keep(Cursors(invoked, self._recorder.now(), self.NAME, group, runs))
         return seen
