@@ -11,6 +11,9 @@ from msgspec import Struct
 from corfu.errors import UsageError
 from corfu.types import Address
 
+LOOPBACK_HOSTS = ("127.0.0.1", "::1", "localhost")
+"""Host names that only the local machine can reach."""
+
 _LABEL = re.compile(r"[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?")
 _NAME_CHARACTERS_MAX = 253
 

@@ -25,7 +25,7 @@ from corfu.sequencer.storage import encode_snapshot
 from corfu.storage_units.process import UnitProcess
 from corfu.storage_units.recovery import IDENTITY_NAME
 from corfu.storage_units.settings import UnitSettings
-from corfu.tools.cli.goals import set_goal
+from corfu.tools.cli.goal_client import set_goal
 from corfu.tools.lab.sim.network import SimNetwork
 from corfu.tools.lab.sim.operator import newest_core
 from corfu.tools.lab.sim.options import CALM, Options

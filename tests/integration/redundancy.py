@@ -8,7 +8,7 @@ from collections.abc import Callable
 from corfu.addresses import parse_addresses
 from corfu.health import leader_of
 from corfu.messages import StatusIs
-from corfu.tools.cli.connection import ask_replicas
+from corfu.tools.cli.admin_client import ask_replicas
 from corfu.tools.cli.local_cluster import LocalCluster
 from corfu.tools.cli.processes import Process
 

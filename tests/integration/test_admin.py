@@ -17,7 +17,7 @@ from corfu.addresses import parse_addresses
 from corfu.errors import LostError
 from corfu.health import leader_of
 from corfu.messages import StatusIs
-from corfu.tools.cli.connection import ask_replicas
+from corfu.tools.cli.admin_client import ask_replicas
 from corfu.tools.cli.local_cluster import LocalCluster
 from tests.integration.appending import Appending, contents
 from tests.integration.running import command, complaint, environment, local_cluster

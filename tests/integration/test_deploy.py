@@ -20,7 +20,8 @@ import pytest
 import yaml
 
 from corfu.sequencer.state import encode_bootstrap
-from corfu.tools.cli.local_cluster import free_base_port, new_bootstrap
+from corfu.tools.cli.formatting import new_bootstrap
+from corfu.tools.cli.local_cluster import free_base_port
 from corfu.types import Address, SyncMode
 from tests.integration.running import DEADLINE_S, ROOT, corfu
 

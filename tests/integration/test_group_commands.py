@@ -8,7 +8,7 @@ import pytest
 
 from corfu import connect
 from corfu.messages import OpenGroup
-from corfu.tools.cli.group import Groups
+from corfu.tools.cli.group_client import Groups
 from tests.integration.browser import CHROMIUM, browser
 from tests.integration.running import DEADLINE_S, complaint, corfu, local_cluster, until
 from tests.integration.test_console import console, get

@@ -17,7 +17,7 @@ from corfu.addresses import parse_addresses
 from corfu.health import Health, assess
 from corfu.runtime.disk import FileDisk
 from corfu.storage_units.recovery import read_identity, write_identity
-from corfu.tools.cli.connection import ask_replicas
+from corfu.tools.cli.admin_client import ask_replicas
 from corfu.tools.cli.local_cluster import LocalCluster, free_base_port
 from corfu.tools.cli.processes import Process
 from corfu.types import SyncMode, UnitId

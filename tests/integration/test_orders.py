@@ -15,7 +15,7 @@ import pytest
 import corfu
 from corfu.addresses import parse_addresses
 from corfu.health import assess
-from corfu.tools.cli.connection import ask_replicas
+from corfu.tools.cli.admin_client import ask_replicas
 from tests.integration.running import DEADLINE_S, environment, local_cluster, until
 from tests.size import sized
 

@@ -19,7 +19,7 @@ from corfu.addresses import parse_addresses
 from corfu.client.log_client import LogClient
 from corfu.health import leader_of
 from corfu.messages import StatusIs
-from corfu.tools.cli.connection import ask_replicas
+from corfu.tools.cli.admin_client import ask_replicas
 from corfu.tools.cli.local_cluster import LocalCluster
 from corfu.types import UnitId
 from tests.integration import running

@@ -30,7 +30,7 @@ from corfu.messages import (
     Shape,
 )
 from corfu.sequencer.runs import find_group
-from corfu.tools.cli.goals import set_goal
+from corfu.tools.cli.goal_client import set_goal
 from corfu.tools.kafka.seat import _DRAIN_S, Seat, seated
 from tests.sim.test_directory import Scene
 from tests.size import sized

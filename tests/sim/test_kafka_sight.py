@@ -7,7 +7,7 @@ from rich.console import Console
 
 from corfu.keys import Role
 from corfu.messages import COMMANDS_STREAM
-from corfu.tools.cli.looks import KafkaOnlooker
+from corfu.tools.cli.polling import KafkaOnlooker
 from corfu.tools.cli.top import View, screen
 from corfu.tools.console.metrics import exposition
 from corfu.tools.kafka import messages as m

@@ -76,7 +76,9 @@ def alive(server: str, whole: bool, cluster: str | None, key: str | None, timeou
         raise CommandError(f"no server answers at {address}", Status.UNAVAILABLE)
     if whole and cluster:
         # Loaded here: a probe that runs every few seconds is to cost little.
-        from .connection import run, use_key, with_any_key
+        from .admin_client import with_any_key
+        from .options import use_key
+        from .runner import run
 
         if key is not None:
             use_key(key)

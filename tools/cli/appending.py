@@ -3,50 +3,31 @@
 from __future__ import annotations
 
 import asyncio
-import codecs
-import itertools
 import sys
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
-from typing import BinaryIO, TypeVar, cast
+from typing import BinaryIO
 
 import click
 
 import corfu
-from corfu.compression import LEVELS_MAX, CodecName, Compression
-from corfu.entry import RECORD_BYTES_MAX
+from corfu.compression import Compression
 from corfu.errors import AppendError, CorfuError, UsageError
-from corfu.runtime.opening import dictionaries_of
 from corfu.runtime.standard_streams import read_patiently
 from corfu.types import Position
 
 from .failure import CommandError, Status, status_of
-from .reading import FRAME_BYTES
+from .splitting import Cut, Lines
 
-BATCH_BYTES = 48 << 10
-"""Lines of one call: an entry that still leaves in one burst, with its record lengths."""
-
-BATCH_LINES = 2048
 CALLS_MAX = 8
 """Calls under way: enough that the client always finds the next entry waiting."""
 
 CHUNK_BYTES = 256 << 10
 PROGRESS_S = 0.1
-
-_WIDE_TEXTS = (
-    (codecs.BOM_UTF32_LE, "UTF-32"),
-    (codecs.BOM_UTF32_BE, "UTF-32"),
-    (codecs.BOM_UTF16_LE, "UTF-16"),
-    (codecs.BOM_UTF16_BE, "UTF-16"),
-)
-"""How such text begins; the first mark is longer, and begins as the third."""
-
-Lines = list[bytes]
 
 
 @dataclass(slots=True)
@@ -77,10 +58,6 @@ class Totals:
             "last": None if self.last is None else str(self.last),
             "seconds": round(self.seconds, 6),
         }
-
-
-Cut = Callable[[Iterator[bytes]], Iterator[Lines]]
-"""What makes groups of records of the bytes that were read."""
 
 
 async def append_records(
@@ -220,101 +197,6 @@ def _read_source(
         hand_over(None)
 
 
-def cuttable(chunks: Iterator[bytes]) -> Iterator[bytes]:
-    """Hand chunks on, unless they begin as text whose line ends are no single bytes.
-
-    Raises:
-        CommandError: It is such text: cut at each newline byte, no line could be read again.
-    """
-    first = next(chunks, b"")
-    name = next((name for mark, name in _WIDE_TEXTS if first.startswith(mark)), None)
-    if name is not None:
-        text = codecs.getincrementaldecoder(name)("replace").decode(first)
-        if "\n" in text and "\ufffd" not in text:
-            raise CommandError(
-                f"this is {name} text, in which a line end is more than one byte: convert it "
-                f"first (iconv -f {name} -t UTF-8 FILE | corfu append)",
-                Status.USAGE,
-            )
-    yield first
-    yield from chunks
-
-
-def lines(chunks: Iterator[bytes]) -> Iterator[Lines]:
-    """Cut text into groups of whole lines, as `split` does; see `cuttable`."""
-    return split(cuttable(chunks))
-
-
-def framed(chunks: Iterator[bytes]) -> Iterator[Lines]:
-    """Take records that stand behind their lengths, as `corfu read -o frames` prints them.
-
-    Raises:
-        CommandError: There is no such record; those before it were yielded.
-    """
-    rest, seen = b"", 0
-    for chunk in chunks:
-        rest += chunk
-        found: Lines = []
-        at = 0
-        while (begin := at + FRAME_BYTES) <= len(rest):
-            length = int.from_bytes(rest[at:begin], "big")
-            if length > RECORD_BYTES_MAX:
-                yield from groups(found)
-                raise CommandError(
-                    f"record {seen + len(found) + 1:,} would have {length:,} bytes: these are no "
-                    "frames of `corfu read -o frames`",
-                    Status.USAGE,
-                )
-            if begin + length > len(rest):
-                break
-            found.append(rest[begin : begin + length])
-            at = begin + length
-        yield from groups(found)
-        rest, seen = rest[at:], seen + len(found)
-    if rest:
-        raise CommandError(f"the input ends within record {seen + 1:,}", Status.USAGE)
-
-
-def split(chunks: Iterator[bytes], delimiter: bytes = b"\n") -> Iterator[Lines]:
-    """Cut bytes into groups of whole lines; a last line without a line end counts.
-
-    A group is at most BATCH_BYTES long, or one line.
-
-    Raises:
-        CommandError: a line is longer than any record can be; those before it were yielded.
-    """
-    rest = b""
-    handed_over = 0
-    for chunk in chunks:
-        *lines, rest = (rest + chunk).split(delimiter)
-        if max(map(len, (*lines, rest))) > RECORD_BYTES_MAX:
-            fitting = list(itertools.takewhile(lambda line: len(line) <= RECORD_BYTES_MAX, lines))
-            yield from groups(fitting)
-            raise CommandError(
-                f"line {handed_over + len(fitting) + 1:,} has more than {RECORD_BYTES_MAX:,} "
-                "bytes, the most that a record can have",
-                Status.USAGE,
-            )
-        yield from groups(lines)
-        handed_over += len(lines)
-    if rest:
-        yield [rest]
-
-
-def groups(lines: Iterable[bytes]) -> Iterator[Lines]:
-    """Collect lines into groups of at most BATCH_BYTES, or one line."""
-    group: Lines = []
-    size = 0
-    for line in lines:
-        if group and (size + len(line) > BATCH_BYTES or len(group) == BATCH_LINES):
-            yield group
-            group, size = [], 0
-        group.append(line)
-        size += len(line) + 4
-    if group:
-        yield group
-
-
 @contextmanager
 def _typing() -> Iterator[None]:
     """Tell who types the lines what becomes of them; nothing is drawn over them."""
@@ -345,68 +227,3 @@ def _progress(totals: Totals, begun: float) -> Iterator[None]:
             yield
         finally:
             task.cancel()
-
-
-# The options of commands that append compressed entries, and of those that read such.
-
-Command = TypeVar("Command", bound=Callable[..., object])
-
-
-class DictionaryFile(click.ParamType[bytes]):
-    """A file that holds a dictionary; that it cannot be read is no mistake in the command line."""
-
-    name = "file"
-
-    def convert(
-        self, value: object, param: click.Parameter | None, ctx: click.Context | None
-    ) -> bytes:
-        """Read the file."""
-        if isinstance(value, bytes):
-            return value
-        try:
-            return dictionaries_of(Path(str(value)))[0]
-        except UsageError as error:
-            raise CommandError(f"cannot read {error}", Status.LOCAL) from error
-
-
-def compression_options(command: Command) -> Command:
-    """Add `--compression` and `--level`."""
-    codec = click.option(
-        "--compression",
-        type=click.Choice(["none", *LEVELS_MAX]),
-        default="none",
-        show_default=True,
-        help="Compress entries: worth it where the network is the limit.",
-    )
-    level = click.option(
-        "--level",
-        type=click.IntRange(1, max(LEVELS_MAX.values())),
-        metavar="N",
-        help="How hard: zstd 1 to 22, lz4 1 to 12.  [default: 1 of zstd, lz4's fast mode]",
-    )
-    return codec(level(command))
-
-
-def compression_of_options(
-    codec: str, level: int | None, dictionaries: tuple[bytes, ...]
-) -> Compression:
-    """Return what those options mean."""
-    try:
-        # The choice was checked by its option.
-        return Compression(
-            None if codec == "none" else cast("CodecName", codec), level, None, dictionaries
-        )
-    except ValueError as error:
-        raise click.UsageError(str(error)) from error
-
-
-def dictionary_option(command: Command) -> Command:
-    """Add `--dictionary`, which may be given more than once."""
-    return click.option(
-        "--dictionary",
-        "dictionaries",
-        type=DictionaryFile(),
-        multiple=True,
-        metavar="FILE",
-        help="A trained zstd dictionary (`corfu dict train`); may be given several times.",
-    )(command)

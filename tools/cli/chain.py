@@ -6,7 +6,6 @@ import asyncio
 import json
 import sys
 import time
-from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 import click
@@ -14,26 +13,19 @@ from rich.console import Console
 from rich.progress import Progress
 
 from corfu.addresses import parse_addresses
-from corfu.config import BLOCK_OFFSETS
 from corfu.health import duration_text, percent
-from corfu.layout import GoalKind, Layout, overlap
-from corfu.messages import InspectedOffset, RebuildStatus, StatusIs, UnitStatus
-from corfu.types import Offset, Range, State, UnitId
+from corfu.layout import GoalKind
+from corfu.messages import RebuildStatus, StatusIs, UnitStatus
+from corfu.types import Offset, Range, UnitId
 
-from .connection import (
-    STATUS_TIMEOUT_S,
-    Asker,
-    ask_health,
-    asking,
-    cluster_option,
-    output_option,
-    run,
-    timeout_option,
-)
+from .admin_client import ask_health, asking
+from .arguments import OFFSET
+from .chain_compare import Difference, compare
 from .failure import CommandError, Ended, Status
 from .goals import GOAL_HELP, Wishes, act, goal_options, new_goal, wanted_replicas
-from .holes import inspect
-from .records import OFFSET, answer
+from .options import STATUS_TIMEOUT_S, cluster_option, output_option, timeout_option
+from .prompts import answer
+from .runner import run
 from .tables import (
     chain_text,
     counted,
@@ -231,46 +223,7 @@ async def _look_twice(cluster: str, budget_s: float) -> tuple[StatusIs, Rebuilds
     return after, rebuilds_of(before, after, time.monotonic() - began)
 
 
-# `corfu chain check`: whether units hold the same.
-
 CHECKED_OFFSETS = 100_000
-
-
-@dataclass(frozen=True, slots=True)
-class Difference:
-    """An offset that the units of its chain do not hold alike, and what each says."""
-
-    offset: Offset
-    chain: int
-    told: dict[UnitId, str]
-
-
-def differences(
-    chain: tuple[UnitId, ...],
-    offsets: range,
-    told: Mapping[UnitId, Mapping[Offset, InspectedOffset]],
-    number: int = 0,
-) -> list[Difference]:
-    """Compare what units hold at closed offsets, where each holds a value for ever.
-
-    One that has trimmed an offset differs from nobody.
-    """
-    found: list[Difference] = []
-    for place in offsets:
-        offset = Offset(place)
-        texts = {id_: _value_text(told[id_].get(offset)) for id_ in chain if id_ in told}
-        values = {text for text in texts.values() if text != "trimmed"}
-        if len(values) > 1 or values & {"damaged", "empty"}:
-            found.append(Difference(offset, number, texts))
-    return found
-
-
-def _value_text(held: InspectedOffset | None) -> str:
-    if held is None or held.tentative:
-        return "empty"
-    if held.state is State.DATA:
-        return f"{held.entry_id.hex()[:8]} {held.digest:016x}"
-    return held.state.name.lower()
 
 
 @chain.command(
@@ -337,47 +290,6 @@ async def _check(
                 asker, status.layout, span, number, lambda seen: progress.advance(task, seen)
             )
     return span, found, sorted(silent)
-
-
-async def compare(
-    asker: Asker,
-    layout: Layout,
-    span: Range,
-    number: int | None,
-    on_block: Callable[[int], None],
-) -> tuple[list[Difference], set[UnitId]]:
-    """Return what units hold differently in a range below closed_until, and who is silent."""
-    found: list[Difference] = []
-    silent: set[UnitId] = set()
-    at = span.start
-    while at < span.end:
-        block = Range(at, Offset(min(span.end, (at // BLOCK_OFFSETS + 1) * BLOCK_OFFSETS)))
-        for segment in layout.segments:
-            part = overlap(segment, block)
-            if part.start >= part.end:
-                continue
-            chains = {
-                place: chain
-                for place, chain in enumerate(segment.chains)
-                if chain and number in (None, place)
-            }
-            wanted = sorted({id_ for chain in chains.values() for id_ in chain} - silent)
-            answers = await asyncio.gather(
-                *(inspect(asker, layout.unit(id_), part) for id_ in wanted)
-            )
-            told = {
-                id_: answer
-                for id_, answer in zip(wanted, answers, strict=True)
-                if answer is not None
-            }
-            silent |= set(wanted) - told.keys()
-            for place, chain in chains.items():
-                first = part.start + (place - part.start) % len(segment.chains)
-                offsets = range(first, part.end, len(segment.chains))
-                found += differences(chain, offsets, told, place)
-        on_block(block.end - at)
-        at = block.end
-    return sorted(found, key=lambda each: each.offset), silent
 
 
 @chain.command(

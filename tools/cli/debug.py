@@ -18,8 +18,9 @@ import click
 from corfu.fastpath import native
 from corfu.keys import TEXT_PREFIX
 
-from .connection import cluster_option, json_option, run
 from .failure import CommandError, Status
+from .options import cluster_option, json_option
+from .runner import run
 
 _COMMANDS = {
     "status.json": ("status", "-o", "json"),

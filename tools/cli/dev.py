@@ -19,9 +19,9 @@ import click
 from corfu.health import moment_text
 from corfu.types import SyncMode
 
-from .connection import output_option, use_key
 from .failure import CommandError, Status
 from .local_cluster import LocalCluster, Shape, open_cluster, set_option
+from .options import output_option, use_key
 from .processes import ending, last_line
 from .tables import counted
 

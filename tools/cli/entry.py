@@ -38,17 +38,12 @@ from corfu.messages import (
 )
 from corfu.types import JUNK_ID, Offset, Range, State, StreamId, UnitId
 
-from .connection import (
-    STATUS_TIMEOUT_S,
-    Asker,
-    asking,
-    cluster_option,
-    output_option,
-    run,
-    timeout_option,
-)
-from .holes import Age, HoleState, Verdict, age_of, age_text, inspect, judge
-from .records import OFFSET, OffsetCommand
+from .admin_client import Asker, asking
+from .arguments import OFFSET, OffsetCommand
+from .hole_search import Age, HoleState, Verdict, age_of, inspect, judge
+from .holes import age_text
+from .options import STATUS_TIMEOUT_S, cluster_option, output_option, timeout_option
+from .runner import run
 from .tables import counted, offsets_text, place_text, plain_table, table_console
 
 _CODECS = {

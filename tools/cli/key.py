@@ -22,23 +22,22 @@ from corfu.messages import KeysAre, KeysChanged
 from corfu.runtime.key_files import find_cluster_keys, write_key_file
 from corfu.types import ClusterId
 
-from .connection import (
+from .admin_client import asking_with
+from .failure import CommandError, Status, text_of
+from .formatting import ADMIN_KEY_FILE, CLUSTER_KEY_FILE, write_first_keys
+from .goals import Wishes, opened
+from .key_status import ago_text, has_keys, key_lines, key_state, keys_json, listed_json
+from .options import (
     STATUS_TIMEOUT_S,
     Command,
-    Result,
-    asking_with,
     cluster_option,
     output_option,
     own_key,
-    run,
     timeout_option,
     warn,
 )
-from .failure import CommandError, Status, text_of
-from .goals import Wishes, opened
-from .key_status import ago_text, has_keys, key_lines, key_state, keys_json, listed_json
-from .local_cluster import ADMIN_KEY_FILE, CLUSTER_KEY_FILE, write_first_keys
-from .records import answer, on_terminal
+from .prompts import answer, on_terminal
+from .runner import Result, run
 from .tables import plain_table, table_console
 
 Order = Callable[[KeyAdmin, float, bool], Awaitable[KeysChanged]]

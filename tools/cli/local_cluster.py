@@ -24,8 +24,7 @@ import secrets
 import shutil
 import socket
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import IO, Any, TypeVar
@@ -35,151 +34,19 @@ import click
 import corfu
 from corfu.config import parse_settings
 from corfu.errors import UnavailableError
-from corfu.keys import ClusterKey
-from corfu.layout import Replica, Unit
-from corfu.runtime.disk import FileDisk
-from corfu.runtime.key_files import write_key_file
-from corfu.sequencer.process import format_replica
 from corfu.sequencer.settings import SequencerSettings
-from corfu.sequencer.state import Bootstrap
-from corfu.storage_units.process import format_unit
-from corfu.storage_units.recovery import read_identity
-from corfu.storage_units.settings import JOURNAL_MB, UnitSettings
-from corfu.types import Address, ClusterId, Incarnation, ReplicaId, SyncMode, UnitId
+from corfu.storage_units.settings import JOURNAL_MB
+from corfu.types import Address, SyncMode
 
 from .failure import CommandError, Status
+from .formatting import (
+    ADMIN_KEY_FILE,
+    CLUSTER_KEY_FILE,
+    format_folders,
+    format_unit_anew,
+    write_first_keys,
+)
 from .processes import Process, Program, Role, stop_all
-
-# Making the data folders of a local cluster.
-
-CHAIN_UNITS_MIN = 2
-"""Fewest units with which a chain takes appends, unless it was made with fewer."""
-
-CLUSTER_KEY_FILE, ADMIN_KEY_FILE = "cluster.key", "admin.key"
-
-
-def write_first_keys(folder: Path, cluster: ClusterId | None = None) -> ClusterKey:
-    """Draw a cluster key, by default of a new cluster; write it and an admin's key into a folder.
-
-    Raises:
-        OSError: One of the files exists, or cannot be written. Neither was made then.
-    """
-    key = ClusterKey.new(cluster or ClusterId(os.urandom(8)), os.urandom)
-    write_key_file(folder / CLUSTER_KEY_FILE, key)
-    try:
-        write_key_file(folder / ADMIN_KEY_FILE, key.first_admin())
-    except BaseException:
-        (folder / CLUSTER_KEY_FILE).unlink()
-        raise
-    return key
-
-
-def format_folders(
-    folder: Path,
-    *,
-    sequencers: Mapping[int, Address],
-    units: Mapping[int, Address],
-    chains: Sequence[Sequence[int]],
-    sync: SyncMode,
-    journal_mb: int,
-    key: ClusterKey | None = None,
-) -> None:
-    """Format one folder for each replica and unit, all of one new cluster.
-
-    Units that stand in no chain are spares: the cluster hears of them when they start. Their
-    journal files have `journal_mb` MiB. With `key` it is that key's cluster, and requires keys.
-
-    Raises:
-        OSError: no space, or a folder cannot be written.
-    """
-    bootstrap = new_bootstrap(sequencers=sequencers, units=units, chains=chains, sync=sync, key=key)
-    known = {unit.id: unit.incarnation for unit in bootstrap.units}
-    for id_ in map(UnitId, units):
-        with _new_disk(folder / f"storage-{id_}") as disk:
-            format_unit(
-                disk,
-                cluster=bootstrap.cluster,
-                unit=id_,
-                incarnation=known.get(id_) or Incarnation(os.urandom(16)),
-                sync=sync,
-                settings=UnitSettings(journal_file_bytes=journal_mb << 20),
-                required=key is not None,
-            )
-    for replica in bootstrap.replicas:
-        with _new_disk(folder / f"sequencer-{replica.id}") as disk:
-            format_replica(
-                disk,
-                replica=replica.id,
-                incarnation=replica.incarnation,
-                bootstrap=bootstrap,
-                settings=SequencerSettings(),
-                required=key is not None,
-            )
-
-
-def new_bootstrap(
-    *,
-    sequencers: Mapping[int, Address],
-    units: Mapping[int, Address],
-    chains: Sequence[Sequence[int]],
-    sync: SyncMode,
-    key: ClusterKey | None = None,
-) -> Bootstrap:
-    """Return what a new cluster starts from: each call makes another one."""
-    members = {id_ for chain in chains for id_ in chain}
-    return Bootstrap(
-        cluster=ClusterId(os.urandom(8)) if key is None else key.cluster,
-        replicas=tuple(
-            Replica(ReplicaId(id_), Incarnation(os.urandom(16)), address)
-            for id_, address in sequencers.items()
-        ),
-        units=tuple(
-            Unit(UnitId(id_), Incarnation(os.urandom(16)), address)
-            for id_, address in units.items()
-            if id_ in members
-        ),
-        chains=tuple(tuple(UnitId(id_) for id_ in chain) for chain in chains),
-        sync=sync,
-        min_replicas=min(CHAIN_UNITS_MIN, *(len(chain) for chain in chains)),
-    )
-
-
-def format_unit_anew(folder: Path, journal_mb: int, *, keys: bool = False) -> None:
-    """Replace a unit's data folder by an empty one, as after a change of disks.
-
-    The unit keeps its id and its address; what it held is gone, and so is its incarnation. No
-    process may run on the folder.
-
-    Raises:
-        OSError: The folder cannot be removed or written.
-    """
-    old = FileDisk(folder)
-    try:
-        identity = read_identity(old)
-    finally:
-        old.close()
-    shutil.rmtree(folder)
-    with _new_disk(folder) as disk:
-        format_unit(
-            disk,
-            cluster=identity.cluster,
-            unit=identity.unit,
-            incarnation=Incarnation(os.urandom(16)),
-            sync=identity.sync,
-            settings=UnitSettings(journal_file_bytes=journal_mb << 20),
-            required=keys,
-        )
-
-
-@contextmanager
-def _new_disk(path: Path) -> Iterator[FileDisk]:
-    path.mkdir()
-    disk = FileDisk(path)
-    try:
-        yield disk
-    finally:
-        disk.close()
-
 
 HOST = "127.0.0.1"
 _PROTOCOLS = {socket.SOCK_DGRAM: "UDP", socket.SOCK_STREAM: "TCP"}
@@ -624,8 +491,6 @@ def _write_json(path: Path, value: object) -> None:
     new.write_text(json.dumps(value, indent=2) + "\n")
     os.replace(new, path)
 
-
-# `--set`, for commands that start the replicas of a cluster of their own.
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 

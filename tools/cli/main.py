@@ -24,7 +24,7 @@ SECTIONS: dict[str, dict[str, str]] = {
         "append": "corfu.tools.cli.records:append",
         "read": "corfu.tools.cli.records:read",
         "tail": "corfu.tools.cli.records:tail",
-        "trim": "corfu.tools.cli.records:trim",
+        "trim": "corfu.tools.cli.trim:trim",
         "fill": "corfu.tools.cli.records:fill",
         "stream": "corfu.tools.cli.stream:stream",
         "group": "corfu.tools.cli.group:group",

@@ -3,263 +3,27 @@
 from __future__ import annotations
 
 import asyncio
-import base64
-import json
-import queue
-import re
 import sys
-import threading
 import time
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
-from datetime import UTC, datetime
-from functools import partial
 from itertools import islice
-from typing import cast
 
 import click
 
 import corfu
-from corfu.errors import CorfuError, TrimmedError, UnavailableError, UnwrittenError, UsageError
+from corfu.errors import CorfuError, TrimmedError, UnavailableError, UnwrittenError
 from corfu.places import Edge, OnLost, Place, end_of, offset_of
-from corfu.runtime.standard_streams import write_whole
-from corfu.streams import StreamRecord
-from corfu.types import Offset, Position, Record
+from corfu.types import Offset, Position
 
 from .failure import CommandError, Status
+from .output import Output
+from .record_formats import Form, Printed
 
-# The forms in which records are printed: lines, JSON, frames, or what a template says.
-
-FRAME_BYTES = 4
-"""The length before each record of `frames`, big-endian."""
-
-Printed = Record | StreamRecord
 Batches = AsyncGenerator[Sequence[Printed], None]
 
-Write = Callable[[Printed, float], bytes]
-"""A record, and when it was appended in seconds since 1970, to what is printed for it."""
-
-_ESCAPES = {"n": b"\n", "t": b"\t", "r": b"\r", "0": b"\0", "\\": b"\\"}
-
-_FIELDS: dict[str, Write] = {
-    "s": lambda record, _: record.data or b"",
-    "S": lambda record, _: _length(record.data),
-    "p": lambda record, _: str(record.position).encode(),
-    "o": lambda record, _: b"%d" % record.position.offset,
-    "i": lambda record, _: b"%d" % record.position.index,
-    "t": lambda _, time: time_text(time).encode(),
-    "T": lambda _, time: b"%d" % round(time * 1e3),
-    "%": lambda _, __: b"%",
-}
-
-_STREAM_FIELDS: dict[str, Callable[[StreamRecord, float], bytes]] = {
-    "n": lambda record, _: record.stream.encode(),
-    "k": lambda record, _: record.key or b"",
-    "K": lambda record, _: _length(record.key),
-    "h": lambda record, _: b",".join(
-        name.encode() + (b"" if value is None else b"=" + value) for name, value in record.headers
-    ),
-}
-
-
-def _length(data: bytes | None) -> bytes:
-    return b"-1" if data is None else b"%d" % len(data)
-
-
-@dataclass(frozen=True, slots=True)
-class Form:
-    """How records are printed: each by `write`, with `between` them, and what frames them all."""
-
-    write: Write
-    begin: bytes = b""
-    between: bytes = b""
-    end: bytes = b""
-
-
-def time_text(seconds: float) -> str:
-    """Return a moment in ISO 8601, in UTC."""
-    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S.%f}Z"
-
-
-def bytes_of(text: str) -> bytes:
-    r"""Return the bytes that a text with escapes (\n \t \r \0 \\) stands for.
-
-    Raises:
-        UsageError: There is another escape.
-    """
-    found = b""
-    for part in re.findall(r"\\.?|[^\\]+", text, re.DOTALL):
-        if part[0] != "\\":
-            found += part.encode()
-        elif part[1:] in _ESCAPES:
-            found += _ESCAPES[part[1:]]
-        else:
-            raise UsageError(rf"{part} is no escape: \n, \t, \r, \0 and \\ are")
-    return found
-
-
-def template(text: str, *, of_streams: bool = False) -> Write:
-    r"""Return what prints records by a template such as `%o %t %s\n`.
-
-    Raises:
-        UsageError: It names something else than a field or an escape.
-    """
-    parts: list[Write] = []
-    for part in re.findall(r"%.?|[^%]+", text, re.DOTALL):
-        if part[0] != "%":
-            fixed = bytes_of(part)
-            parts.append(lambda _, __, fixed=fixed: fixed)  # type: ignore[misc]
-        elif part[1:] in _FIELDS:
-            parts.append(_FIELDS[part[1:]])
-        elif part[1:] in _STREAM_FIELDS:
-            if not of_streams:
-                raise UsageError(f"only the records of a stream have {part}: add --stream")
-            parts.append(cast("Write", _STREAM_FIELDS[part[1:]]))
-        else:
-            names = " ".join(f"%{name}" for name in (*_FIELDS, *_STREAM_FIELDS))
-            raise UsageError(f"{part} is no field: {names} are")
-    return lambda record, time: b"".join([write(record, time) for write in parts])
-
-
-def as_json(record: Printed, time: float) -> bytes:
-    """Return a record as an object; data that is no text stands in base64."""
-    told: dict[str, object] = {"position": str(record.position), "time": time_text(time)}
-    if isinstance(record, StreamRecord):
-        headers = [{"name": name, **_told("value", value)} for name, value in record.headers]
-        key = _told("key", record.key, "key_base64")
-        told |= {"stream": record.stream, **key, "slot": record.slot, "headers": headers}
-    told |= _told("data", record.data)
-    return json.dumps(told, ensure_ascii=False).encode()
-
-
-def _told(name: str, data: bytes | None, otherwise: str = "base64") -> dict[str, object]:
-    if data is None:
-        return {name: None}
-    try:
-        return {name: data.decode()}
-    except UnicodeDecodeError:
-        return {otherwise: base64.b64encode(data).decode()}
-
-
-def frame(record: Printed, _time: float) -> bytes:
-    """Return a record behind its length."""
-    data = record.data or b""
-    return len(data).to_bytes(FRAME_BYTES, "big") + data
-
-
-def _keyed_line(key_end: bytes, end: bytes, record: Printed, _time: float) -> bytes:
-    key = record.key if isinstance(record, StreamRecord) else None
-    return (b"" if key is None else key + key_end) + (record.data or b"") + end
-
-
-def form_of(
-    output: str,
-    text: str | None,
-    delimiter: str,
-    *,
-    of_streams: bool = False,
-    key_end: bytes | None = None,
-) -> Form:
-    """Return the form that the options of `corfu read` name.
-
-    Raises:
-        UsageError: They make no sense.
-    """
-    if key_end is not None:
-        if text is not None or output != "text":
-            raise UsageError("--key-sep is for lines of text: leave it out, or -o and -f")
-        return Form(partial(_keyed_line, key_end, bytes_of(delimiter)))
-    if text is not None:
-        return Form(template(text, of_streams=of_streams))
-    match output:
-        case "json":
-            return Form(as_json, b"[", b",\n", b"]\n")
-        case "jsonl":
-            return Form(lambda record, time: as_json(record, time) + b"\n")
-        case "frames":
-            return Form(frame)
-        case _:
-            end = bytes_of(delimiter)
-            return Form(lambda record, _: (record.data or b"") + end)
-
-
-# The output of a command that prints much, for a reader who may take his time.
-#
-# It is written by a thread, so that a page that somebody reads for an hour holds up neither the
-# connection to the cluster nor Ctrl-C.
-
-_CHUNK_BYTES = 256 << 10
-"""Written at once: few calls for many records, and little memory."""
-
-_Job = tuple[bytes, asyncio.Future[None]]
-
-
-class Output:
-    """Bytes for one descriptor, in the order in which they were put."""
-
-    def __init__(self, descriptor: int) -> None:
-        self._descriptor = descriptor
-        self._parts: list[bytes] = []
-        self._bytes = 0
-        self._turn = asyncio.Lock()
-        self._loop = asyncio.get_running_loop()
-        self._jobs: queue.SimpleQueue[_Job] = queue.SimpleQueue()
-        # A daemon: a write to a reader who pauses cannot be ended, and must not keep us from it.
-        threading.Thread(target=self._work, name="output", daemon=True).start()
-
-    async def put(self, parts: Iterable[bytes]) -> None:
-        """Take more to be written; waits while there is much.
-
-        Raises:
-            OSError: It cannot be written.
-        """
-        for part in parts:
-            self._parts.append(part)
-            self._bytes += len(part)
-            if self._bytes >= _CHUNK_BYTES:
-                await self.flush()
-
-    async def flush(self) -> None:
-        """Wait until all that was put is written.
-
-        Raises:
-            OSError: It cannot be written.
-        """
-        async with self._turn:
-            if not self._parts:
-                return
-            data, self._parts, self._bytes = b"".join(self._parts), [], 0
-            written = self._loop.create_future()
-            self._jobs.put((data, written))
-            await written
-
-    def _work(self) -> None:
-        while True:
-            data, written = self._jobs.get()
-            failure: OSError | None = None
-            try:
-                write_whole(self._descriptor, data)
-            except OSError as error:
-                failure = error
-            try:
-                self._loop.call_soon_threadsafe(_settle, written, failure)
-            except RuntimeError:
-                # The command has ended meanwhile, and its loop with it.
-                return
-
-
-def _settle(written: asyncio.Future[None], failure: OSError | None) -> None:
-    if written.done():
-        return
-    if failure is None:
-        written.set_result(None)
-    else:
-        written.set_exception(failure)
-
-
-# Which records, and in which form.
 
 FLUSH_S = 0.05
 """A record is on its way to the reader of our output within this time."""

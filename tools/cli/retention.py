@@ -15,9 +15,10 @@ from corfu.errors import UnavailableError
 from corfu.health import duration_text, retention_text, size_text
 from corfu.messages import Retention, RetentionIs
 
-from .connection import cluster_option, output_option, run, timeout_option
 from .failure import CommandError, Status
-from .records import answer, on_terminal
+from .options import cluster_option, output_option, timeout_option
+from .prompts import answer, on_terminal
+from .runner import run
 from .tables import lost_text
 
 

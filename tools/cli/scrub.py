@@ -20,8 +20,10 @@ from corfu.health import leader_of
 from corfu.messages import Scrub, ScrubIs, StatusIs, UnitStatus
 from corfu.types import Address, Range
 
-from .connection import Asker, asking, cluster_option, output_option, run, timeout_option
+from .admin_client import Asker, asking
 from .failure import CommandError, Status
+from .options import cluster_option, output_option, timeout_option
+from .runner import run
 from .tables import lost_text
 
 _POLL_S = 0.25

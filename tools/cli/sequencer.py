@@ -16,18 +16,11 @@ from corfu.layout import Goal, GoalKind, Replica
 from corfu.messages import ReplicaRole, ReplicaStatus, StatusIs, Transfer
 from corfu.types import Address, Epoch, GoalId, ReplicaId, Slot
 
-from .connection import (
-    STATUS_TIMEOUT_S,
-    ask_health,
-    ask_replicas,
-    asking,
-    cluster_option,
-    output_option,
-    run,
-    timeout_option,
-)
+from .admin_client import ask_health, ask_replicas, asking
 from .failure import CommandError, Status
 from .goals import GOAL_HELP, Wishes, act, goal_options
+from .options import STATUS_TIMEOUT_S, cluster_option, output_option, timeout_option
+from .runner import run
 from .tables import plain_table, short, table_console
 
 _TRANSFER_ASK_S = 0.5

@@ -26,20 +26,12 @@ from corfu.layout import GoalStatus
 from corfu.messages import KeysAre
 from corfu.types import Address, UnitId
 
-from .connection import (
-    COMMIT_US,
-    STATUS_TIMEOUT_S,
-    Asker,
-    cluster_option,
-    output_option,
-    own_key,
-    run,
-    timeout_option,
-    with_any_key,
-)
+from .admin_client import COMMIT_US, Asker, with_any_key
 from .failure import Status
-from .goals import goal_as_json
+from .goal_text import goal_as_json
 from .key_status import key_lines, keys_json
+from .options import STATUS_TIMEOUT_S, cluster_option, output_option, own_key, timeout_option
+from .runner import run
 from .tables import gigabytes, place_text, plain_table, table_console
 
 if TYPE_CHECKING:

@@ -15,8 +15,9 @@ from corfu.errors import TrimmedError
 from corfu.health import duration_text, moment_text, retention_text, size_text
 from corfu.messages import Shape
 
-from .connection import cluster_option, output_option, run, timeout_option
-from .group import Groups
+from .group_client import Groups
+from .options import cluster_option, output_option, timeout_option
+from .runner import run
 from .tables import counted
 
 _LOOK_S, _STEP_MAX = 2.0, 8192

@@ -26,14 +26,24 @@ from corfu.health import departure_text, duration_text, rebuild_problems
 from corfu.layout import GoalStatus
 from corfu.messages import StatusIs
 
-from .appending import dictionary_option
 from .chain import chain_units, rebuild_text, rebuilds_of
-from .connection import TIMEOUT_S, cluster_option, output_option, run
+from .compression_options import dictionary_option
 from .failure import CommandError
-from .goals import progress
+from .goal_text import progress
 from .holes import hole_text
-from .looks import DROPPED, KAFKA_S, KafkaOnlooker, Look, Onlooker, answer_times, entries_rate, rate
-from .looks import state_of as values_of
+from .options import TIMEOUT_S, cluster_option, output_option
+from .polling import (
+    DROPPED,
+    KAFKA_S,
+    KafkaOnlooker,
+    Look,
+    Onlooker,
+    answer_times,
+    entries_rate,
+    rate,
+)
+from .runner import run
+from .snapshot_json import state_of as values_of
 from .tables import chain_text, counted, gigabytes, plain_table, table_console
 from .unit import state_of
 

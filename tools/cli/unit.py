@@ -12,15 +12,10 @@ from corfu.layout import GoalKind
 from corfu.messages import RebuildStatus, StatusIs, UnitStatus
 from corfu.types import Offset, UnitId
 
-from .connection import (
-    STATUS_TIMEOUT_S,
-    ask_health,
-    cluster_option,
-    output_option,
-    run,
-    timeout_option,
-)
+from .admin_client import ask_health
 from .goals import GOAL_HELP, Wishes, act, goal_options, new_goal
+from .options import STATUS_TIMEOUT_S, cluster_option, output_option, timeout_option
+from .runner import run
 from .tables import gigabytes, place_text, plain_table, short, table_console
 
 _ID = click.IntRange(0)

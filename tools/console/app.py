@@ -10,132 +10,31 @@ import asyncio
 import base64
 import contextlib
 import hashlib
-import hmac
 import json
-import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from importlib import resources
 from itertools import islice
 from pathlib import PurePath
-from types import FrameType
-from urllib.parse import urlsplit
 
-import click
 import msgspec
-import uvicorn
 from starlette.applications import Starlette
 from starlette.middleware import Middleware
 from starlette.requests import Request
 from starlette.responses import JSONResponse, PlainTextResponse, Response, StreamingResponse
 from starlette.routing import Route
-from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 import corfu
 from corfu.batches import BadBatchError, decode_records, expand_batch
 from corfu.errors import AccessError, CorfuError, UsageError
+from corfu.tools.cli.arguments import parse_place, parse_time
 from corfu.tools.cli.failure import CommandError
-from corfu.tools.cli.reading import last_place, place_before, time_text
-from corfu.tools.cli.records import parse_place, parse_time
+from corfu.tools.cli.reading import last_place, place_before
+from corfu.tools.cli.record_formats import time_text
 
-from .cluster import Deeds, Watcher, Wish
-from .command import HERE
+from .access import Guard
+from .actions import Deeds, Wish
 from .metrics import CONTENT_TYPE, exposition
-
-# Who may see the console, and who may change something through it.
-
-OPEN_TO_ALL = ("/livez", "/readyz", "/console.css")
-
-_HEADERS = {
-    # Nothing but what this process serves: no other host, no inline script.
-    "content-security-policy": "default-src 'none'; connect-src 'self'; script-src 'self'; "
-    "style-src 'self'; img-src 'self' data:; base-uri 'none'; form-action 'self'; "
-    "frame-ancestors 'none'",
-    "x-content-type-options": "nosniff",
-    "referrer-policy": "no-referrer",
-    "cache-control": "no-store",
-}
-_READING = ("GET", "HEAD")
-
-
-class Guard:
-    """Lets in who knows the token; without one, who asks for this machine by its own names.
-
-    A page of another site can have its own name lead to 127.0.0.1, and read all that is served
-    there to anybody.
-    """
-
-    def __init__(self, app: ASGIApp, token: str | None, question: bytes) -> None:
-        """Stand before an application; `question` is the page that asks for the token."""
-        self._app = app
-        self._token = token
-        self._question = question
-
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """See ASGI."""
-        if scope["type"] != "http":
-            await self._app(scope, receive, send)
-            return
-        request = Request(scope)
-        refused = self._refused(request)
-        if refused is None and request.method not in _READING:
-            refused = _refused_change(request)
-        await (refused or self._app)(scope, receive, _with_headers(send))
-
-    def _refused(self, request: Request) -> Response | None:
-        if request.url.path in OPEN_TO_ALL:
-            return None
-        if self._token is None:
-            if request.url.hostname in HERE:
-                return None
-            return PlainTextResponse("open it as 127.0.0.1, or give it a --token\n", 421)
-        # By port: browsers hand the cookies of one console to all others on its host.
-        cookie = f"corfu_token_{request.url.port or request.url.scheme}"
-        given = request.query_params.get("token", "")
-        if request.url.path == "/" and self._fits(given):
-            # From here on by the cookie: the address bar shows no token any more.
-            answer = Response(status_code=303, headers={"location": "/"})
-            answer.set_cookie(cookie, given, httponly=True, samesite="strict")
-            return answer
-        bearer = request.headers.get("authorization", "").removeprefix("Bearer ")
-        if self._fits(bearer) or self._fits(request.cookies.get(cookie, "")):
-            return None
-        if request.url.path == "/" and "text/html" in request.headers.get("accept", ""):
-            return Response(self._question, 401, media_type="text/html")
-        return PlainTextResponse("open /?token=TOKEN, or send Authorization: Bearer TOKEN\n", 401)
-
-    def _fits(self, given: str) -> bool:
-        token = self._token
-        return bool(token) and hmac.compare_digest(given.encode(), (token or "").encode())
-
-
-def _refused_change(request: Request) -> Response | None:
-    """Refuse what a page of another site can have a browser send, with the cookie of ours.
-
-    Another port of the same host is another site here, though cookies do not see the difference.
-    """
-    kind = request.headers.get("content-type", "").partition(";")[0].strip().lower()
-    if kind != "application/json":
-        # No form can send that; a script of another site has to ask first, and is not answered.
-        return PlainTextResponse("send it as application/json\n", 415)
-    told, origin = request.headers.get("sec-fetch-site"), request.headers.get("origin")
-    if told is not None:
-        is_ours = told == "same-origin"
-    else:
-        is_ours = origin is None or urlsplit(origin).netloc == request.headers.get("host")
-    return None if is_ours else PlainTextResponse("this comes from a page of another site\n", 403)
-
-
-def _with_headers(send: Send) -> Send:
-    async def sending(message: Message) -> None:
-        if message["type"] == "http.response.start":
-            more = [(name.encode(), value.encode()) for name, value in _HEADERS.items()]
-            message["headers"] = [*message.get("headers", []), *more]
-        await send(message)
-
-    return sending
-
-
-# The application.
+from .monitor import Watcher
 
 EVERY_S = 1.0
 """How often a page hears how the cluster is."""
@@ -324,51 +223,3 @@ def _inside(data: bytes) -> dict[str, object]:
         return {}
     shown = [(record.data or b"")[: _SHOWN_BYTES // len(records)] for record in records]
     return {"holds": expanded.records, "first": [base64.b64encode(each).decode() for each in shown]}
-
-
-# Serving it until a signal ends it.
-
-_END_S = 2
-"""So long an answer that is under way may take, once the process is to end."""
-
-
-class _Server(uvicorn.Server):
-    """Tells open pages of the end, else it would wait for them, and closes what was opened."""
-
-    def __init__(self, config: uvicorn.Config, watcher: Watcher, deeds: Deeds | None) -> None:
-        super().__init__(config)
-        self._watcher = watcher
-        self._deeds = deeds
-
-    def handle_exit(self, sig: int, frame: FrameType | None) -> None:
-        """Take a signal."""
-        self._watcher.closing.set()
-        super().handle_exit(sig, frame)
-
-    async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
-        """End all, before the signal is raised once more: that cancels whatever still runs."""
-        await super().shutdown(sockets)
-        if self._deeds is not None:
-            await self._deeds.close()
-        await self._watcher.close()
-
-
-async def serve(
-    cluster: str,
-    listening: socket.socket,
-    token: str | None,
-    *,
-    allow_admin: bool,
-    dictionaries: tuple[bytes, ...] = (),
-) -> None:
-    """Serve what there is to know of a cluster at a socket that listens."""
-    watcher = Watcher(cluster, dictionaries)
-    deeds = Deeds(watcher, lambda line: click.echo(line, err=True)) if allow_admin else None
-    config = uvicorn.Config(
-        application(watcher, token, deeds),
-        log_level="warning",
-        access_log=False,
-        lifespan="off",
-        timeout_graceful_shutdown=_END_S,
-    )
-    await _Server(config, watcher, deeds).serve(sockets=[listening])

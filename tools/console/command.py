@@ -6,16 +6,14 @@ import socket
 
 import click
 
-from corfu.addresses import parse_address, parse_addresses
+from corfu.addresses import LOOPBACK_HOSTS, parse_address, parse_addresses
 from corfu.errors import UsageError
 from corfu.keys import Role
-from corfu.tools.cli.appending import dictionary_option
-from corfu.tools.cli.connection import cluster_option, require_role, run
+from corfu.tools.cli.compression_options import dictionary_option
 from corfu.tools.cli.failure import CommandError, Status
+from corfu.tools.cli.options import cluster_option, require_role
+from corfu.tools.cli.runner import run
 from corfu.types import Address
-
-HERE = ("127.0.0.1", "::1", "localhost")
-"""Names of this machine that no other one can use."""
 
 
 @click.command(
@@ -63,7 +61,7 @@ def console(
         address = parse_address(listen, port_min=0)
     except UsageError as error:
         raise click.UsageError(str(error)) from error
-    if address.host not in HERE and not token:
+    if address.host not in LOOPBACK_HOSTS and not token:
         raise CommandError(
             f"others reach {address}: whoever opens the page reads all records. Give a --token",
             Status.USAGE,
@@ -87,7 +85,7 @@ async def _serve(
     allow_admin: bool,
 ) -> None:
     try:
-        from .app import serve
+        from .server import serve
     except ImportError as error:
         raise CommandError(
             f"{error.name} is missing: pip install 'corfu-log[console]'", Status.USAGE

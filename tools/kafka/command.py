@@ -6,14 +6,19 @@ import importlib.util
 
 import click
 
-from corfu.addresses import is_unspecified, parse_address, parse_addresses, parse_reachable
+from corfu.addresses import (
+    LOOPBACK_HOSTS,
+    is_unspecified,
+    parse_address,
+    parse_addresses,
+    parse_reachable,
+)
 from corfu.keys import Role
 from corfu.labels import SLOTS
 from corfu.messages import KeyHash
-from corfu.tools.cli.appending import dictionary_option
-from corfu.tools.cli.connection import cluster_option, own_key, require_role
+from corfu.tools.cli.compression_options import dictionary_option
 from corfu.tools.cli.failure import CommandError, Status
-from corfu.tools.console.command import HERE
+from corfu.tools.cli.options import cluster_option, own_key, require_role
 
 MECHANISMS = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512")
 
@@ -143,7 +148,7 @@ def kafka(
     if tls_cert is None and (tls_key or tls_client_ca):
         raise CommandError("TLS needs the gateway's certificate: add --tls-cert", Status.USAGE)
     role, mechanisms = _admission(
-        anonymous, sasl, is_private=bool(tls_cert) or address.host in HERE
+        anonymous, sasl, is_private=bool(tls_cert) or address.host in LOOPBACK_HOSTS
     )
     require_extra()
     # Here: `corfu --help` loads this module, and these take long.

@@ -24,8 +24,8 @@ import click
 import corfu
 from corfu.compression import ZSTD_LEVEL, CodecName, Compression, EntryCodec
 from corfu.entry import encode_entry
-from corfu.tools.cli.connection import run
-from corfu.tools.cli.dictionary import entries_of, train
+from corfu.tools.cli.dictionary_training import entries_of, train
+from corfu.tools.cli.runner import run
 from corfu.tools.cli.tables import plain_table, table_console
 
 _SEED = 5

@@ -37,11 +37,13 @@ import corfu
 from corfu.addresses import parse_addresses
 from corfu.errors import CorfuError
 from corfu.health import leader_of
-from corfu.tools.cli.appending import Lines, Totals, append_batches, groups
-from corfu.tools.cli.connection import ask_replicas, use_key
+from corfu.tools.cli.admin_client import ask_replicas
+from corfu.tools.cli.appending import Totals, append_batches
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.cli.local_cluster import LocalCluster, Shape, free_base_port, open_cluster
+from corfu.tools.cli.options import use_key
 from corfu.tools.cli.processes import Process, dying_with_us, last_line
+from corfu.tools.cli.splitting import Lines, groups
 
 PRODUCERS = 2
 SECONDS_MAX = 240.0

@@ -15,7 +15,7 @@ import corfu
 from corfu.addresses import parse_addresses
 from corfu.config import LinkSettings
 from corfu.errors import AppendUnknownError, NotAppendedError
-from corfu.tools.cli.connection import asking
+from corfu.tools.cli.admin_client import asking
 from corfu.tools.cli.local_cluster import LocalCluster
 from corfu.tools.cli.processes import dying_with_us
 from corfu.tools.lab.history.checker import CheckOptions, check

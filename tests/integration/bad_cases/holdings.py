@@ -6,7 +6,7 @@ import asyncio
 
 from corfu.addresses import parse_addresses
 from corfu.messages import Inspect, Inspected, InspectedOffset
-from corfu.tools.cli.connection import asking
+from corfu.tools.cli.admin_client import asking
 from corfu.tools.cli.local_cluster import LocalCluster
 from corfu.types import Offset, State
 

@@ -28,7 +28,7 @@ from corfu.messages import (
     Seal,
     Sealed,
 )
-from corfu.tools.cli.connection import ask_replicas
+from corfu.tools.cli.admin_client import ask_replicas
 from corfu.tools.cli.local_cluster import LocalCluster
 from corfu.tools.cli.processes import Process
 from corfu.tools.lab.history.checker import CheckOptions

@@ -12,7 +12,7 @@ from corfu.client.cluster import Cluster
 from corfu.errors import UnavailableError
 from corfu.layout import Goal, GoalKind, GoalStatus
 from corfu.messages import GoalIs
-from corfu.tools.cli.goals import set_goal, watch
+from corfu.tools.cli.goal_client import set_goal, watch
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World
 from corfu.types import GoalId, Offset, UnitId

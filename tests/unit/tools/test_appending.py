@@ -9,15 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from corfu.entry import RECORD_BYTES_MAX
-from corfu.tools.cli.appending import (
-    BATCH_BYTES,
-    BATCH_LINES,
-    batches,
-    cuttable,
-    groups,
-    split,
-)
+from corfu.tools.cli.appending import batches
 from corfu.tools.cli.failure import CommandError, Status
+from corfu.tools.cli.splitting import BATCH_BYTES, BATCH_LINES, cuttable, groups, split
 
 
 @given(st.lists(st.binary(max_size=20)), st.booleans())

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from corfu.errors import UsageError
 from corfu.messages import Message, StatusIs
 from corfu.runtime.driver import Driver
-from corfu.tools.cli.connection import Asker
+from corfu.tools.cli.admin_client import Asker
 from corfu.types import NO_INCARNATION, Address, ClusterId, RequestId
 from tests.unit.tools.test_health import ASKED, HEALTHY
 

@@ -9,7 +9,8 @@ from msgspec import structs
 
 from corfu.layout import Segment
 from corfu.messages import InspectedOffset, RebuildStatus
-from corfu.tools.cli.chain import Difference, compare, differences, rebuild_text, rebuilds_of
+from corfu.tools.cli.chain import rebuild_text, rebuilds_of
+from corfu.tools.cli.chain_compare import Difference, compare, differences
 from corfu.types import JUNK_ID, Digest, EntryId, Offset, Range, State, UnitId
 from tests.unit.tools.test_health import HEALTHY
 from tests.unit.tools.test_holes import Units, _layout

@@ -13,8 +13,8 @@ import yaml
 from msgspec import structs
 
 from corfu.messages import RebuildStatus
-from corfu.tools.cli.holes import Age, HoleRun, HoleState, Verdict
-from corfu.tools.cli.looks import state_of
+from corfu.tools.cli.hole_search import Age, HoleRun, HoleState, Verdict
+from corfu.tools.cli.snapshot_json import state_of
 from corfu.tools.console.metrics import exposition
 from corfu.tools.kafka.sight import Sight
 from corfu.types import Offset, UnitId

@@ -8,8 +8,9 @@ from urllib.parse import quote
 
 import pytest
 
+from corfu.tools.console.actions import Deeds
 from corfu.tools.console.app import application
-from corfu.tools.console.cluster import Deeds, Watcher
+from corfu.tools.console.monitor import Watcher
 
 HOST = "log.example:9780"
 JSON = "application/json"

@@ -13,15 +13,11 @@ from corfu.runtime.key_files import find_cluster_keys, find_key
 from corfu.sequencer import server as sequencer
 from corfu.sequencer.state import decode_bootstrap
 from corfu.storage_units import server as storage
-from corfu.tools.cli.deploy import (
-    format_server,
-    init,
-    place,
-    plan_of,
-    pods,
-    write_for_compose,
-    write_for_kubernetes,
-)
+from corfu.tools.cli.deploy import init
+from corfu.tools.cli.deploy_format import format_server
+from corfu.tools.cli.deploy_kubernetes import pods, write_for_kubernetes
+from corfu.tools.cli.deploy_machines import write_for_compose
+from corfu.tools.cli.deploy_plan import place, plan_of
 from corfu.tools.cli.failure import CommandError
 
 THREE = """
@@ -187,7 +183,7 @@ def test_pod_formats_its_folder_once(manifests, tmp_path, monkeypatch):
     text = of_kind(manifests, "ConfigMap")["clicks-bootstrap"]["data"]["bootstrap.json"]
     bootstrap = decode_bootstrap(text)
     # Names of pods lead nowhere here.
-    monkeypatch.setattr("corfu.tools.cli.deploy._ASK_S", 0.01)
+    monkeypatch.setattr("corfu.tools.cli.deploy_format._ASK_S", 0.01)
     for server in ("sequencer-2", "storage-3", "storage-7"):
         folder = tmp_path / server
         (folder / "begun").mkdir(parents=True)

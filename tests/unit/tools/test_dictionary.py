@@ -12,7 +12,7 @@ import zstandard
 from corfu.compression import dictionary_id
 from corfu.entry import packed_bytes
 from corfu.errors import UsageError
-from corfu.tools.cli.dictionary import entries_of, train
+from corfu.tools.cli.dictionary_training import entries_of, train
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.cli.main import main
 from tests.unit.corfu.compressing import clicks, without_libraries

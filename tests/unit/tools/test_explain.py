@@ -11,7 +11,7 @@ from corfu.entry import ClientId, EntryIds, encode_entry
 from corfu.layout import Segment
 from corfu.messages import InspectedOffset
 from corfu.tools.cli.entry import AtUnit, Content, Found, content_of, what_readers_get
-from corfu.tools.cli.holes import Age
+from corfu.tools.cli.hole_search import Age
 from corfu.types import JUNK_ID, Digest, EntryId, Offset, State, UnitId
 from tests.unit.corfu.client_world import make_layout
 

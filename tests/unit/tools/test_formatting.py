@@ -6,7 +6,7 @@ from pathlib import Path
 
 from corfu.runtime.disk import FileDisk
 from corfu.storage_units.recovery import UnitIdentity, read_identity
-from corfu.tools.cli.local_cluster import format_folders, format_unit_anew
+from corfu.tools.cli.formatting import format_folders, format_unit_anew
 from corfu.types import Address, SyncMode
 
 

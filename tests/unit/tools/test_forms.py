@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from corfu.entry import RECORD_BYTES_MAX
 from corfu.errors import UsageError
 from corfu.streams import StreamRecord
-from corfu.tools.cli.appending import framed
 from corfu.tools.cli.failure import CommandError
-from corfu.tools.cli.reading import bytes_of, form_of, frame, template
+from corfu.tools.cli.record_formats import bytes_of, form_of, frame, template
+from corfu.tools.cli.splitting import framed
 from corfu.types import Offset, Position, Record
 
 AT = 1_000_000_000.25

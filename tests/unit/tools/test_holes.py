@@ -10,19 +10,9 @@ from msgspec.structs import replace
 from corfu.config import BLOCK_OFFSETS
 from corfu.layout import Layout, Segment, Unit
 from corfu.messages import HolesAre, Inspect, Inspected, InspectedOffset, Message, TailSample
-from corfu.tools.cli.connection import Asker
-from corfu.tools.cli.holes import (
-    Age,
-    HoleRun,
-    HoleSearch,
-    HoleState,
-    Verdict,
-    advice,
-    age_of,
-    age_text,
-    judge,
-    wanted_span,
-)
+from corfu.tools.cli.admin_client import Asker
+from corfu.tools.cli.hole_search import Age, HoleRun, HoleSearch, HoleState, Verdict, age_of, judge
+from corfu.tools.cli.holes import advice, age_text, wanted_span
 from corfu.types import (
     JUNK_ID,
     NO_INCARNATION,

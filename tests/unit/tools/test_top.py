@@ -11,7 +11,7 @@ from rich.console import Console
 
 from corfu.health import assess
 from corfu.messages import TailIs
-from corfu.tools.cli.looks import Look, Server, Times, answer_times, entries_rate, rate
+from corfu.tools.cli.polling import Look, Server, Times, answer_times, entries_rate, rate
 from corfu.tools.cli.top import View, Window, keys_of, screen
 from corfu.types import NO_INCARNATION, Address, Epoch, Offset, RequestId
 from tests.unit.tools.test_health import ASKED, HEALTHY

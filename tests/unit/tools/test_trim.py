@@ -12,7 +12,7 @@ from corfu.client.log_client import Prefix
 from corfu.errors import UsageError
 from corfu.messages import TrimReached
 from corfu.tools.cli.failure import CommandError
-from corfu.tools.cli.records import (
+from corfu.tools.cli.trim import (
     as_json,
     confirm,
     plan_sentence,

@@ -20,8 +20,9 @@ from typing import Any, cast, get_args
 import click
 from rich.table import Table
 
-from corfu.tools.cli.connection import output_option, run
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Ended, Status
+from corfu.tools.cli.options import output_option
+from corfu.tools.cli.runner import run
 from corfu.tools.cli.tables import counted, plain_table, table_console
 from corfu.types import SyncMode
 

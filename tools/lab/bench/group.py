@@ -19,9 +19,10 @@ import click
 from rich.console import Console
 
 import corfu
-from corfu.tools.cli.connection import output_option, run
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
+from corfu.tools.cli.options import output_option
 from corfu.tools.cli.processes import dying_with_us
+from corfu.tools.cli.runner import run
 from corfu.tools.cli.tables import plain_table, table_console
 
 from .bench_command import Command, listed, target_options, wanted_of

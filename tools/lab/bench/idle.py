@@ -16,9 +16,9 @@ from pathlib import Path
 
 import click
 
-from corfu.tools.cli.connection import output_option
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.local_cluster import Shape, free_base_port
+from corfu.tools.cli.options import output_option
 from corfu.tools.cli.processes import dying_with_us, last_line
 from corfu.tools.cli.tables import plain_table, table_console
 

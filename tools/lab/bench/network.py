@@ -15,9 +15,10 @@ from pathlib import Path
 
 import click
 
-from corfu.tools.cli.connection import output_option, run
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Ended, Status
+from corfu.tools.cli.options import output_option
 from corfu.tools.cli.processes import dying_with_us
+from corfu.tools.cli.runner import run
 from corfu.tools.cli.tables import plain_table, table_console
 from corfu.types import SyncMode
 

@@ -20,8 +20,8 @@ from typing import NamedTuple
 import click
 
 from corfu.addresses import parse_addresses
-from corfu.tools.cli.connection import use_key
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
+from corfu.tools.cli.options import use_key
 from corfu.tools.cli.tables import table_console
 from corfu.types import Address
 

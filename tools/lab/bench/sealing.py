@@ -20,8 +20,8 @@ from typing import Any
 import click
 
 from corfu.runtime.serving import new_loop
-from corfu.tools.cli.connection import own_key, use_key
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
+from corfu.tools.cli.options import own_key, use_key
 from corfu.types import SyncMode
 
 from .bench_command import (

@@ -16,8 +16,9 @@ from pathlib import Path
 from corfu.addresses import parse_addresses
 from corfu.health import Health
 from corfu.storage_units.settings import JOURNAL_MB_DEFAULT
-from corfu.tools.cli.connection import ask_health, own_key, use_key
+from corfu.tools.cli.admin_client import ask_health
 from corfu.tools.cli.local_cluster import LocalCluster, Shape, free_base_port, open_cluster
+from corfu.tools.cli.options import own_key, use_key
 from corfu.types import Address, SyncMode
 
 # What processes use: their CPU time, and the datagrams that the kernel dropped before them.

@@ -22,8 +22,9 @@ from corfu.messages import GetToken, Grant, Message, NotLeader, Rejected, Reject
 from corfu.ports import Effect
 from corfu.runtime.committer import CommitLog
 from corfu.runtime.endpoint import Asking, open_asking
-from corfu.tools.cli.connection import ask_health, own_key
+from corfu.tools.cli.admin_client import ask_health
 from corfu.tools.cli.failure import CommandError, Status
+from corfu.tools.cli.options import own_key
 from corfu.types import Address, ClusterId, Epoch
 
 from .figures import Meter

@@ -21,8 +21,8 @@ import click
 from rich.console import Console
 from rich.table import Table
 
-from corfu.tools.cli.connection import output_option
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
+from corfu.tools.cli.options import output_option
 
 from .checker import RULES, CheckOptions, Violation, check, describe
 from .files import Recording, without_gc

@@ -22,7 +22,7 @@ import corfu
 from corfu.addresses import parse_addresses
 from corfu.errors import CorfuError, UnavailableError
 from corfu.health import Health, assess
-from corfu.tools.cli.connection import ask_replicas, asking, output_option, run, use_key
+from corfu.tools.cli.admin_client import ask_replicas, asking
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Ended, Status
 from corfu.tools.cli.local_cluster import (
     LocalCluster,
@@ -31,7 +31,9 @@ from corfu.tools.cli.local_cluster import (
     open_cluster,
     set_option,
 )
+from corfu.tools.cli.options import output_option, use_key
 from corfu.tools.cli.processes import ending, last_line
+from corfu.tools.cli.runner import run
 from corfu.tools.lab.history.check_command import judge_files
 from corfu.tools.lab.history.files import encode_history
 from corfu.tools.lab.history.operations import FinalLog, Operation

@@ -20,7 +20,7 @@ from corfu.sequencer.process import ReplicaProcess
 from corfu.sequencer.replica import ReplicaCore
 from corfu.sequencer.state import ReplicaState
 from corfu.storage_units.process import UnitProcess
-from corfu.tools.cli.goals import set_goal, watch
+from corfu.tools.cli.goal_client import set_goal, watch
 from corfu.tools.lab.history.checker import LostChain
 from corfu.types import GoalId, Offset, UnitId
 

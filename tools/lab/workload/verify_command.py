@@ -21,9 +21,10 @@ import corfu
 from corfu.compression import LEVELS_MAX, CodecName
 from corfu.errors import CorfuError, UnavailableError
 from corfu.keys import Role
-from corfu.tools.cli.appending import compression_of_options, dictionary_option
-from corfu.tools.cli.connection import cluster_option, output_option, require_role, run
+from corfu.tools.cli.compression_options import compression_of_options, dictionary_option
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
+from corfu.tools.cli.options import cluster_option, output_option, require_role
+from corfu.tools.cli.runner import run
 from corfu.tools.lab.history.check_command import (
     SOUND,
     TABLE_COLUMNS,

@@ -14,17 +14,17 @@ import corfu
 from corfu.client.packing import Submitted
 from corfu.log import Log
 from corfu.storage_units.settings import JOURNAL_MB_DEFAULT
-from corfu.tools.cli.connection import use_key
 from corfu.tools.cli.failure import CommandError
+from corfu.tools.cli.formatting import format_folders
 from corfu.tools.cli.local_cluster import (
     LocalCluster,
     Shape,
-    format_folders,
     free_base_port,
     open_cluster,
     server_program,
     wait_until_serving,
 )
+from corfu.tools.cli.options import use_key
 from corfu.tools.cli.processes import Process, Program, Role, stop_all
 from corfu.types import Address, SyncMode
 

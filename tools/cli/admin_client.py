@@ -1,19 +1,13 @@
-"""What every command that talks to a cluster shares: its options, and running its coroutine."""
+"""Client that sends single requests to replicas and units without opening the log."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
-import os
-import signal
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import replace
 from statistics import median
-from typing import Any, TypeVar
-
-import click
 
 from corfu.addresses import parse_addresses, tried_text
 from corfu.client.directory import Versions, replica_names
@@ -43,129 +37,12 @@ from corfu.messages import (
 from corfu.ports import DeniedError, Network, UnansweredError
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import asking_driver
-from corfu.runtime.key_files import KEY_VARIABLE, KeyFile, find_cluster_keys, find_key
+from corfu.runtime.key_files import find_cluster_keys
 from corfu.types import Address, ClusterId, Epoch, RequestId
 
-from .failure import CommandError, Ended, Status
-
-Command = TypeVar("Command", bound=Callable[..., object])
-Result = TypeVar("Result")
-
-TIMEOUT_S = 10.0
-STATUS_TIMEOUT_S = 2.0
-"""Longest wait for a replica to say how things stand, whatever --timeout allows."""
-
-
-def cluster_option(command: Command) -> Command:
-    """Add `--cluster`, which CORFU_CLUSTER stands in for, and `--key`."""
-    return click.option(
-        "--cluster",
-        envvar="CORFU_CLUSTER",
-        required=True,
-        show_envvar=True,
-        metavar="HOST:PORT,...",
-        help="Addresses of the sequencer replicas.",
-    )(key_option(command))
-
-
-def key_option(command: Command) -> Command:
-    """Add `--key`, which the command need not pass on: see `use_key`."""
-
-    def take(_context: object, _parameter: object, file: str | None) -> None:
-        if file is not None:
-            use_key(file)
-
-    return click.option(
-        "--key",
-        metavar="FILE",
-        expose_value=False,
-        callback=take,
-        help=f"Your key, if the cluster has keys (see corfu key).  [env var: {KEY_VARIABLE}]",
-    )(command)
-
-
-def use_key(file: KeyFile | None) -> None:
-    """Name the key, or none, for all that this process opens and for the processes it starts."""
-    os.environ[KEY_VARIABLE] = "" if file is None else os.fspath(file)
-
-
-def own_key() -> AccessKey | None:
-    """Return the key of this command, if it has one; raise UsageError if the file is no good."""
-    return find_key(warn=warn)
-
-
-def require_role(role: Role, doing: str) -> None:
-    """Refuse at the start what a key of a lower role would fail at later, or unnoticed."""
-    key = own_key()
-    if key is not None and key.role < role:
-        whose = f"{'an' if role is Role.ADMIN else 'a'} {role}'s"
-        raise CommandError(f"{doing} takes {whose} key, not a {key.role}'s", Status.USAGE)
-
-
-@functools.cache
-def warn(text: str) -> None:
-    """Print a warning, once."""
-    click.echo(f"warning: {text}", err=True)
-
-
-def timeout_option(command: Command) -> Command:
-    """Add `--timeout`."""
-    return click.option(
-        "--timeout",
-        type=click.FloatRange(min=0, min_open=True),
-        default=TIMEOUT_S,
-        show_default=True,
-        metavar="SECONDS",
-        help="Longest wait for one answer of the cluster.",
-    )(command)
-
-
-def output_option(command: Command) -> Command:
-    """Add `-o`."""
-    return click.option(
-        "-o",
-        "--output",
-        type=click.Choice(["text", "json"]),
-        default="text",
-        show_default=True,
-        help="How to print the result.",
-    )(command)
-
-
-def json_option(command: Command) -> Command:
-    """Add `--json`, as `as_json`: for commands whose `-o` names what they write."""
-    return click.option(
-        "--json", "as_json", is_flag=True, help="Print the result as one line of JSON."
-    )(command)
-
-
-def run(procedure: Coroutine[Any, Any, Result]) -> Result:
-    """Run a command's coroutine; Ctrl-C and SIGTERM cancel it, and are raised once it has ended."""
-    return asyncio.run(_terminable(procedure))
-
-
-async def _terminable(procedure: Coroutine[Any, Any, Result]) -> Result:
-    loop, task = asyncio.get_running_loop(), asyncio.current_task()
-    assert task is not None
-    terminated = False
-
-    def terminate() -> None:
-        nonlocal terminated
-        terminated = True
-        task.cancel()
-
-    loop.add_signal_handler(signal.SIGTERM, terminate)
-    try:
-        return await procedure
-    except asyncio.CancelledError:
-        if not terminated:
-            raise
-        raise Ended(Status.TERMINATED) from None
-    finally:
-        loop.remove_signal_handler(signal.SIGTERM)
-
-
-# Asking the processes of a cluster one thing each, without opening the log.
+from .failure import CommandError, Status
+from .options import own_key, warn
+from .runner import Result
 
 SERVER_S = 0.3
 """Longest wait for what a server of an earlier version does not answer."""

@@ -1,4 +1,4 @@
-"""Looking at a whole cluster again and again: what each process has counted, and its rates."""
+"""Periodic polling of a cluster: snapshots of its health and counters, and rates."""
 
 from __future__ import annotations
 
@@ -6,33 +6,28 @@ import asyncio
 import contextlib
 import time
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from itertools import pairwise
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import corfu
 from corfu.addresses import parse_addresses
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError
-from corfu.health import Health, departure_text, is_up, percent, with_filling, with_refused
+from corfu.health import Health, is_up, with_filling, with_refused
 from corfu.keys import AccessKey
-from corfu.layout import GoalStatus
-from corfu.messages import CountsAre, GetCounts, GetHoles, GetTail, HolesAre, TailIs, UnitStatus
+from corfu.messages import CountsAre, GetCounts, GetHoles, GetTail, HolesAre, TailIs
 from corfu.types import Address, ClusterId, Offset, Range
 
-from .chain import Rebuilds, chain_units, rebuilds_of
-from .connection import COMMIT_US, SERVER_S, STATUS_TIMEOUT_S, Asker, asking
+from .admin_client import COMMIT_US, SERVER_S, Asker, asking
 from .failure import CommandError
-from .goals import progress
-from .holes import HoleRun, HoleSearch, age_of, hole_text
-from .sequencer import lines_of
+from .hole_search import HoleRun, HoleSearch, age_of
+from .options import STATUS_TIMEOUT_S
 from .status import Left, missed
-from .unit import places_of
-from .unit import state_of as doing
 
 if TYPE_CHECKING:
     from corfu.tools.kafka.sight import Lookout, Sight
+
 
 DROPPED = "dropped_"
 """Begins the names of counts of what was received and was no use, by reason."""
@@ -305,134 +300,3 @@ def answer_times(looks: Iterable[Look], server: Address) -> Times | None:
     if not took:
         return None
     return Times(took[len(took) // 2], took[len(took) * 99 // 100])
-
-
-# As plain values, for `corfu top -o json` and for the console's page.
-
-State = dict[str, Any]
-
-
-def state_of(looks: Sequence[Look]) -> State:
-    """Return what the last of these looks saw, with rates since the one before."""
-    after = looks[-1]
-    before = looks[-2] if len(looks) > 1 else after
-    health, best, told = after.health, after.health.best, after.tail
-    passed_s = max(after.at - before.at, 1e-3)
-    rebuilds = rebuilds_of(before.health.best, best, passed_s)
-    return {
-        "cluster": best.layout.cluster.hex(),
-        "epoch": best.layout.epoch,
-        "leader": None if health.leader is None else health.leader.replica,
-        "tail": best.tail if told is None else told.tail,
-        "closed": best.closed_until if told is None else told.closed_until,
-        "trimmed": best.trim_mark,
-        "write_p50_ms": None if after.write_p50_s is None else after.write_p50_s * 1000,
-        "write_p99_ms": None if told is None else told.write_p99_us / 1000,
-        "past": [
-            {
-                "ago_s": round(after.at - newer.at, 1),
-                "entries_s": entries_rate(older, newer),
-                "write_p99_ms": None if newer.tail is None else newer.tail.write_p99_us / 1000,
-            }
-            for older, newer in pairwise(looks)
-        ],
-        "replicas": [
-            {
-                "id": each.member.replica,
-                "address": str(each.member.address),
-                "role": each.role,
-                "behind": each.behind,
-            }
-            for each in lines_of(health)
-        ],
-        **_places(after, rebuilds),
-        "left": [
-            {"unit": each.unit.id, "text": departure_text(each, at)} for each, at in after.left
-        ],
-        "holes": list(map(hole_text, after.holes)),
-        "goals": [
-            {"text": str(each.goal), "progress": progress(best)}
-            for each in best.goals
-            if each.status is GoalStatus.ACTIVE
-        ],
-        **_servers(looks, before, passed_s),
-        "problems": list(health.problems),
-        "remarks": list(health.remarks),
-    }
-
-
-def _places(look: Look, rebuilds: Rebuilds) -> State:
-    """Return who stands where: in the chains that take appends, in old ones, or in none."""
-    best = look.health.best
-    answer = {each.address for each in look.servers if each.counts is not None}
-    chains = best.layout.open_segment.chains
-    in_chains = {id_ for chain in chains for id_ in chain}
-
-    def unit(each: UnitStatus, state: str, behind: int) -> State:
-        copied = [(rebuild, left) for rebuild, left in rebuilds if rebuild.unit == each.unit]
-        lefts = [left for _, left in copied]
-        return {
-            "unit": each.unit,
-            "address": str(each.address),
-            "state": state,
-            "heard_ms": each.heard_ms,
-            "answers": each.address in answer,
-            "holds_up_to": each.local_tail,
-            "behind": behind,
-            "free_bytes": each.free_bytes,
-            "rebuild": None
-            if not copied
-            else {
-                "percent": percent(
-                    sum(rebuild.reached - rebuild.start for rebuild, _ in copied),
-                    sum(rebuild.end - rebuild.start for rebuild, _ in copied),
-                ),
-                "left_s": None if None in lefts else sum(left for left in lefts if left),
-            },
-        }
-
-    return {
-        "chains": [
-            [unit(each.status, each.state, each.behind) for each in chain_units(best, number)]
-            for number in range(len(chains))
-        ],
-        "others": [
-            unit(each, "old entries" if is_old and state == "up" else state, 0)
-            for each in sorted(best.units, key=lambda each: each.unit)
-            if each.unit not in in_chains
-            for state, is_old in [(doing(best, each), bool(places_of(best, each.unit)))]
-        ],
-        "drained": list(best.drained),
-        "segments": [
-            {"start": each.start, "end": each.end, "chains": [list(chain) for chain in each.chains]}
-            for each in best.layout.segments
-        ],
-    }
-
-
-def _servers(looks: Sequence[Look], before: Look, passed_s: float) -> State:
-    """Return what each process does a second, and how long its answers take."""
-    after = looks[-1]
-    older = {each.address: each for each in before.servers}
-    counted = {"bytes_s": "bytes_out", "again_s": "retransmits", "dropped_s": DROPPED}
-    servers: list[State] = []
-    for each in after.servers:
-        times = answer_times(looks, each.address)
-        rates = {
-            name: rate(older.get(each.address), each, prefix, passed_s)
-            for name, prefix in counted.items()
-        }
-        servers.append(
-            {
-                "name": each.name,
-                "address": str(each.address),
-                "answers": each.counts is not None,
-                "median_ms": None if times is None else times.median_s * 1000,
-                "p99_ms": None if times is None else times.p99_s * 1000,
-                "commits_s": rate(older.get(each.address), each, "commits", passed_s),
-                "commit_ms": each.commit_s * 1000 if each.commit_s else None,
-                **rates,
-            }
-        )
-    totals = {name: sum(each[name] or 0 for each in servers) for name in counted}
-    return {"servers": servers, **totals}

@@ -1,7 +1,7 @@
-"""The console as a client of its cluster: it watches it, and makes the changes operators ask for.
+"""Admin actions that operators request through the console.
 
-It looks once a second, while somebody asks. Every change shows its plan first.
-It uses the same functions as the command of that name.
+Every action has a plan that the page shows first. Each action uses the same functions as the
+`corfu` command of the same name.
 """
 
 from __future__ import annotations
@@ -12,226 +12,29 @@ import time
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated, Any, assert_never
+from typing import Annotated, Any, assert_never
 
 from msgspec import Meta, Struct
 
-import corfu
 from corfu.addresses import parse_addresses
-from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError
 from corfu.health import moment_text
-from corfu.keys import AccessKey, Role
 from corfu.layout import Goal, GoalKind, GoalStatus
 from corfu.messages import (
-    GroupsAre,
-    GroupSummary,
-    KeysAre,
-    ListGroups,
-    ListKeys,
-    ListStreams,
     StatusIs,
-    StreamsAre,
-    is_internal,
 )
-from corfu.tools.cli.connection import KEYS_S, SERVER_S, STATUS_TIMEOUT_S, TIMEOUT_S, Asker, asking
+from corfu.tools.cli.admin_client import asking
 from corfu.tools.cli.failure import CommandError, Status
-from corfu.tools.cli.goals import (
-    PATIENCE_S,
-    Wishes,
-    new_goal,
-    opened,
-    outcome_text,
-    progress,
-    set_goal,
-    watch,
-)
-from corfu.tools.cli.group import summary_json
-from corfu.tools.cli.key_status import has_keys, key_lines, listed_json
-from corfu.tools.cli.layout import history_json, remembered
-from corfu.tools.cli.looks import KAFKA_S, KafkaOnlooker, Look, Onlooker, state_of
-from corfu.tools.cli.records import plan_sentence, prefix_sentence, reached_sentence, trim_warnings
+from corfu.tools.cli.goal_client import set_goal, watch
+from corfu.tools.cli.goal_text import outcome_text, progress
+from corfu.tools.cli.goals import PATIENCE_S, Wishes, new_goal, opened
+from corfu.tools.cli.options import TIMEOUT_S
 from corfu.tools.cli.scrub import begin, scrub_text
 from corfu.tools.cli.sequencer import have_lead, transfer_plan
-from corfu.types import OFFSET_MAX, Address, ClusterId, Offset, ReplicaId
+from corfu.tools.cli.trim import plan_sentence, prefix_sentence, reached_sentence, trim_warnings
+from corfu.types import OFFSET_MAX, Offset, ReplicaId
 
-from .metrics import Listing
-
-if TYPE_CHECKING:
-    from corfu.tools.kafka.sight import Sight
-
-_FRESH_S = 0.9
-_KEYS_FRESH_S = 5.0
-
-_SHOWN_MAX = 200
-"""So many streams, and groups, are on the page; about so many are asked of the leader a second."""
-
-
-class Watcher:
-    """Shares each look among all who ask: a page left open costs the same as ten."""
-
-    def __init__(self, cluster: str, dictionaries: tuple[bytes, ...] = ()) -> None:
-        """Watch a cluster, given by its addresses; nothing is asked before somebody wants it."""
-        self.cluster = cluster
-        self.closing = asyncio.Event()
-        """Pages that are open are to hear no more: the process ends."""
-        self._onlooker = Onlooker(cluster)
-        self._turn = asyncio.Lock()
-        self._opening = asyncio.Lock()
-        self._log: tuple[tuple[ClusterId, AccessKey | None], LogClient] | None = None
-        self._listing: Listing | None = None
-        self._listing_until = 0.0
-        self._keys: KeysAre | None = None
-        self._keys_until = 0.0
-        self._dictionaries = dictionaries
-        self._gateways = KafkaOnlooker(cluster, dictionaries)
-        self._kafka_turn = asyncio.Lock()
-        self._kafka: Sight | None = None
-        self._kafka_until = 0.0
-
-    async def looks(self) -> tuple[Look, ...]:
-        """Return the last looks, ascending, the newest of them less than a second old.
-
-        Raises:
-            CommandError: No replica answers.
-            CorfuError: It cannot be asked.
-        """
-        async with self._turn:
-            looks = self._onlooker.looks
-            if not looks or time.monotonic() - looks[-1].at > _FRESH_S:
-                await self._onlooker.look()
-            return tuple(looks)
-
-    async def state(self) -> dict[str, Any]:
-        """Return what the page shows, also if nobody answers."""
-        try:
-            state = state_of(await self.looks())
-            listing = await self.listing()
-            keys = await self.keys()
-            kafka = await self.kafka()
-        except (CommandError, CorfuError) as error:
-            return {"error": str(error)}
-        return {
-            **state,
-            "listing": listing and _listing_json(listing, state["trimmed"]),
-            "kafka": kafka and kafka.as_json(),
-            "keys": keys
-            and {"summary": key_lines(keys), "used": has_keys(keys), "listed": listed_json(keys)},
-        }
-
-    async def keys(self) -> KeysAre | None:
-        """Return how far the cluster has keys; if ours is an admin's, also which there are."""
-        async with self._turn:
-            if time.monotonic() >= self._keys_until:
-                asker, health = await self._onlooker.asker(), self._onlooker.looks[-1].health
-                if asker.key is None or asker.key.role < Role.ADMIN:
-                    self._keys = await asker.keys(health)
-                else:
-                    leader = health.leader_address
-                    found = leader and await asker.ask(
-                        leader, ListKeys(asker.new_request()), KEYS_S
-                    )
-                    self._keys = found if isinstance(found, KeysAre) else None
-                self._keys_until = time.monotonic() + _KEYS_FRESH_S
-            return self._keys
-
-    async def listing(self) -> Listing | None:
-        """Return the streams and groups; None if the leader of the last look does not tell them."""
-        async with self._turn:
-            if time.monotonic() >= self._listing_until:
-                leader = self._onlooker.looks[-1].health.leader_address
-                found = await _ask_listing(await self._onlooker.asker(), leader) if leader else None
-                count = 0 if found is None else len(found.groups) + len(found.streams) / 10
-                self._listing = found
-                self._listing_until = time.monotonic() + max(_FRESH_S, count / _SHOWN_MAX)
-            return self._listing
-
-    async def kafka(self) -> Sight | None:
-        """Return the Kafka gateways, their topics and groups; None if none has ever run."""
-        async with self._kafka_turn:
-            if time.monotonic() >= self._kafka_until:
-                async with self._turn:
-                    look, key = self._onlooker.looks[-1], (await self._onlooker.asker()).key
-                self._kafka = await self._gateways.look(look, key, KAFKA_S)
-                self._kafka_until = time.monotonic() + _FRESH_S
-            return self._kafka
-
-    async def history(self) -> list[dict[str, object]]:
-        """Return the layouts that were active, newest first, with what each changed."""
-        health = (await self.looks())[-1].health
-        async with self._turn:
-            asker = await self._onlooker.asker()
-            past = await asker.past(health, STATUS_TIMEOUT_S)
-            return history_json(past, await remembered(asker, health))[::-1]
-
-    async def log(self) -> LogClient:
-        """Return the log, opened when it is needed first, or anew for another cluster or key.
-
-        Raises:
-            CommandError: No replica answers.
-            CorfuError: It cannot be opened.
-        """
-        whose = (await self.looks())[-1].whose
-        async with self._turn:
-            key = (await self._onlooker.asker()).key
-        now = whose, key
-        async with self._opening:
-            if self._log is not None and self._log[0] != now:
-                await self._close_log()
-            if self._log is None:
-                log = corfu.connect(
-                    self.cluster,
-                    timeout=STATUS_TIMEOUT_S,
-                    key=key,
-                    dictionary=self._dictionaries or None,
-                )
-                self._log = now, await log.__aenter__()
-            return self._log[1]
-
-    async def close(self) -> None:
-        """Close what was opened."""
-        await self._close_log()
-        await self._gateways.close()
-        await self._onlooker.close()
-
-    async def _close_log(self) -> None:
-        if self._log is not None:
-            (_, log), self._log = self._log, None
-            await log.close()
-
-
-async def _ask_listing(asker: Asker, leader: Address) -> Listing | None:
-    """Ask without patience: the rest of the page waits, and an old leader never answers."""
-    streams: list[str] = []
-    groups: list[GroupSummary] = []
-    while True:
-        page = await asker.ask(leader, ListStreams(asker.new_request(), len(streams)), SERVER_S)
-        if not isinstance(page, StreamsAre):
-            return None
-        streams += [each.name for each in page.streams]
-        if len(streams) >= page.total:
-            break
-    more = bool(streams)
-    while more:
-        after = groups[-1].name if groups else ""
-        page = await asker.ask(leader, ListGroups(asker.new_request(), after), STATUS_TIMEOUT_S)
-        if not isinstance(page, GroupsAre):
-            return None
-        groups += page.groups
-        more = page.more
-    return Listing(tuple(sorted(each for each in streams if not is_internal(each))), tuple(groups))
-
-
-def _listing_json(listing: Listing, trim_mark: Offset) -> dict[str, object]:
-    """Return what the page shows: of very many groups those that are furthest behind."""
-    behind = sorted(listing.groups, key=lambda each: each.cursor)[:_SHOWN_MAX]
-    return {
-        "streams": listing.streams[:_SHOWN_MAX],
-        "stream_count": len(listing.streams),
-        "groups": [summary_json(each, trim_mark) for each in sorted(behind, key=lambda g: g.name)],
-        "group_count": len(listing.groups),
-    }
-
+from .monitor import Watcher
 
 _KEPT = 20
 """So many deeds are told of, the newest."""

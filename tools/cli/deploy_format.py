@@ -1,0 +1,108 @@
+"""Formatting of one server's data folder, which a pod runs before its server starts."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+from dataclasses import dataclass
+from pathlib import Path
+
+from corfu.runtime.serving import formatting
+from corfu.sequencer.process import format_replica
+from corfu.sequencer.settings import SequencerSettings
+from corfu.sequencer.state import Bootstrap
+from corfu.storage_units.process import format_unit
+from corfu.storage_units.settings import UnitSettings
+from corfu.types import Incarnation, ReplicaId, UnitId
+
+from .admin_client import with_any_key
+from .failure import CommandError, Status
+from .runner import run
+
+_SERVER = re.compile(r"(sequencer|storage)-([1-9][0-9]{0,8})")
+_ASK_S = 2.0
+
+
+@dataclass(frozen=True, slots=True)
+class Formatted:
+    """What was done to the folder of a server.
+
+    Attributes:
+        done: False: it was formatted already.
+        spare: Whether it is a unit that no chain has yet; None: it is a replica, or was there.
+        text: The same for people.
+    """
+
+    done: bool
+    spare: bool | None
+    text: str
+
+
+def format_server(
+    bootstrap: Bootstrap, server: str, folder: Path, *, required: bool = False
+) -> Formatted:
+    """Format the folder of `sequencer-N` or `storage-N`, unless it is; return what was done.
+
+    A unit of the bootstrap gets the incarnation that stands there: so nobody has to tell the
+    replicas. That is for its first disk. Where the cluster has begun, an empty disk is another one,
+    and the unit a spare. If no replica answers, and it was, nothing is lost either: the replicas
+    know for which epoch the unit was sealed (rule `old-folder-not-sealed`).
+
+    Raises:
+        CommandError: The folder is in use, or the bootstrap lists no such replica.
+        OSError: It cannot be written.
+    """
+    found = _SERVER.fullmatch(server)
+    if found is None:
+        raise CommandError(f"{server!r} is neither sequencer-N nor storage-N", Status.USAGE)
+    role, id_ = found[1], int(found[2])
+    if (folder / "identity").exists():
+        text = f"{folder} is formatted already: nothing was done"
+        return Formatted(done=False, spare=None, text=text)
+    if folder.exists():
+        # What a format that was cut short left: the identity comes last, so nobody started it.
+        shutil.rmtree(folder)
+    in_use = CommandError(f"{folder} is in use by another process", Status.LOCAL)
+    if role == "sequencer":
+        known = {replica.id: replica.incarnation for replica in bootstrap.replicas}
+        if (replica := known.get(ReplicaId(id_))) is None:
+            raise CommandError(f"the bootstrap lists no replica {id_}", Status.USAGE)
+        with formatting(folder, in_use) as disk:
+            format_replica(
+                disk,
+                replica=ReplicaId(id_),
+                incarnation=replica,
+                bootstrap=bootstrap,
+                settings=SequencerSettings(),
+                required=required,
+            )
+        text = f"formatted {folder}: replica {id_} of cluster {bootstrap.cluster.hex()}"
+        return Formatted(done=True, spare=None, text=text)
+    incarnation = None if _has_begun(bootstrap) else _first_incarnation(bootstrap, UnitId(id_))
+    with formatting(folder, in_use) as disk:
+        format_unit(
+            disk,
+            cluster=bootstrap.cluster,
+            unit=UnitId(id_),
+            incarnation=incarnation or Incarnation(os.urandom(16)),
+            sync=bootstrap.sync,
+            settings=UnitSettings(),
+            required=required,
+        )
+    kind = "a spare" if incarnation is None else "of the first chains"
+    text = f"formatted {folder}: unit {id_} of cluster {bootstrap.cluster.hex()}, {kind}"
+    return Formatted(done=True, spare=incarnation is None, text=text)
+
+
+def _first_incarnation(bootstrap: Bootstrap, id_: UnitId) -> Incarnation | None:
+    return next((unit.incarnation for unit in bootstrap.units if unit.id == id_), None)
+
+
+def _has_begun(bootstrap: Bootstrap) -> bool:
+    """Tell whether a replica knows of an epoch: all units of the bootstrap had a folder then."""
+    replicas = tuple(each.address for each in bootstrap.replicas)
+    answers = run(with_any_key(replicas, lambda asker: asker.statuses(replicas, _ASK_S)))
+    return any(
+        answer.layout.epoch > 0 for answer in answers if answer.layout.cluster == bootstrap.cluster
+    )

@@ -1,0 +1,146 @@
+"""Kubernetes manifests for a cluster."""
+
+from __future__ import annotations
+
+import json
+import re
+import secrets
+import textwrap
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from corfu.errors import UsageError
+from corfu.sequencer.state import encode_bootstrap
+from corfu.types import Address
+
+from .deploy_machines import template
+from .deploy_plan import REPLICA_PORT, UNIT_PORT, Placed, Plan
+from .formatting import new_bootstrap, write_first_keys
+
+_PORTS = {"sequencer": REPLICA_PORT, "storage": UNIT_PORT}
+_NAME = re.compile(r"[a-z]([a-z0-9-]{0,38}[a-z0-9])?")
+
+
+@dataclass(frozen=True, slots=True)
+class _Servers:
+    """Pods that follow each other in number: the replicas, a chain, or the spares."""
+
+    name: str
+    role: str
+    ids: range
+    about: str
+
+
+def pods(plan: Plan, name: str) -> Placed:
+    """Return the servers of the cluster `name` as pods.
+
+    Of the machines in the file only their numbers count: Kubernetes finds nodes by itself.
+
+    Raises:
+        UsageError: It is no name for Kubernetes.
+    """
+    if not _NAME.fullmatch(name):
+        raise UsageError(f"{name!r} is no name for Kubernetes (a-z, 0-9 and -, up to 40): give -o")
+    domain = _domain(plan, name)
+    found: dict[str, dict[int, Address]] = {"sequencer": {}, "storage": {}}
+    for group in _groups(plan, name):
+        port = _PORTS[group.role]
+        found[group.role] |= {
+            id_: Address(f"{group.name}-{id_}.{domain}", port) for id_ in group.ids
+        }
+    chains = (range(1 + n * plan.copies, 1 + (n + 1) * plan.copies) for n in range(plan.chains))
+    return Placed(found["sequencer"], found["storage"], tuple(map(tuple, chains)))
+
+
+def write_for_kubernetes(plan: Plan, placed: Placed, folder: Path) -> None:
+    """Write the manifests of the cluster that is called as the folder.
+
+    Raises:
+        OSError: It is there already, or cannot be written.
+    """
+    folder.mkdir(parents=True)
+    key = write_first_keys(folder) if plan.keys else None
+    bootstrap = new_bootstrap(
+        sequencers=placed.replicas,
+        units=placed.units,
+        chains=placed.chains,
+        sync=plan.sync,
+        key=key,
+    )
+    words: dict[str, object] = {
+        "name": folder.name,
+        "namespace": plan.kubernetes.namespace,
+        "image": plan.image,
+        "cluster": placed.cluster,
+        "replica_port": REPLICA_PORT,
+        "unit_port": UNIT_PORT,
+        "bootstrap": textwrap.indent(encode_bootstrap(bootstrap), " " * 4),
+        "token": secrets.token_urlsafe(24),
+        "is_open": json.dumps(not plan.keys),
+        "keys_flag": "--require-keys, " if plan.keys else "",
+    }
+    text = template("kubernetes/shared").substitute(words)
+    for group in _groups(plan, folder.name):
+        own = _words(plan, placed, group, _domain(plan, folder.name))
+        text += template("kubernetes/servers").substitute(words | own)
+    (folder / "kubernetes.yaml").write_text(text)
+
+
+def _groups(plan: Plan, name: str) -> Iterator[_Servers]:
+    replicas = sum(machine.replica for machine in plan.machines.values())
+    yield _Servers(
+        f"{name}-sequencer", "sequencer", range(1, replicas + 1), "The sequencer replicas."
+    )
+    first = 1
+    for number in range(plan.chains):
+        ids = range(first, first + plan.copies)
+        about = f"The storage units of chain {number}, as the cluster begins."
+        yield _Servers(f"{name}-chain-{number}", "storage", ids, about)
+        first = ids.stop
+    ids = range(first, 1 + sum(machine.units for machine in plan.machines.values()))
+    about = "Spares, which take a lost unit's place. More: kubectl scale --replicas"
+    yield _Servers(f"{name}-spare", "storage", ids, about)
+
+
+def _domain(plan: Plan, name: str) -> str:
+    """Return where pods have their names; clients in other namespaces find them there, too."""
+    return f"{name}.{plan.kubernetes.namespace}.svc"
+
+
+def _words(plan: Plan, placed: Placed, group: _Servers, domain: str) -> dict[str, object]:
+    """Return what differs between the StatefulSets."""
+    of_unit = group.role == "storage"
+    port = _PORTS[group.role]
+    command = [f"corfu-{group.role}", "start", "/data/server", "--listen", f"0.0.0.0:{port}"]
+    command += ["--advertise", f"$(POD).{domain}:{port}"]
+    if of_unit:
+        command += ["--sequencers", placed.cluster, "--journal-mb", str(plan.journal_mb)]
+    storage_class = plan.kubernetes.storage_class
+    return {
+        "set": group.name,
+        "role": group.role,
+        "about": group.about,
+        "count": len(group.ids),
+        "first": group.ids.start,
+        "port": port,
+        "command": _listed(command, 12),
+        # Nobody loses a copy by two spares on one node.
+        "apart": "" if plan.together or group.name.endswith("-spare") else _apart(group.name),
+        "cpu": "500m" if of_unit else "250m",
+        "memory": "512Mi" if of_unit else "128Mi",
+        "disk": plan.kubernetes.disk if of_unit else "2Gi",
+        "storage_class": f"        storageClassName: {storage_class}\n" if storage_class else "",
+    }
+
+
+def _listed(words: list[str], indent: int) -> str:
+    return "\n".join(f"{' ' * indent}- {json.dumps(word)}" for word in words)
+
+
+def _apart(name: str) -> str:
+    return f"""\
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector: {{matchLabels: {{corfu-log/set: {name}}}}}
+"""

@@ -1,0 +1,123 @@
+"""Deployment files for systemd and Docker Compose: one folder per machine."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from importlib import resources
+from importlib.resources.abc import Traversable
+from pathlib import Path
+from string import Template
+from typing import NamedTuple
+
+from corfu.addresses import is_name
+from corfu.runtime.key_files import write_key_file
+from corfu.types import Address
+
+from .deploy_plan import Placed, Plan
+from .formatting import CLUSTER_KEY_FILE, format_folders, write_first_keys
+
+_FILES = resources.files("corfu.deploy")
+
+
+class _Server(NamedTuple):
+    """One process: `options` are those of its `start`."""
+
+    role: str
+    name: str
+    address: Address
+    options: tuple[str, ...]
+
+    @property
+    def local(self) -> Address:
+        """Where the machine itself finds it."""
+        return Address("127.0.0.1", self.address.port) if is_name(self.address) else self.address
+
+
+def write_for_systemd(plan: Plan, placed: Placed, folder: Path) -> None:
+    """Make a folder for each machine: formatted data, options, services, and what installs them.
+
+    Raises:
+        OSError: It is there already, or cannot be written.
+    """
+    _format(plan, placed, folder)
+    for server in _servers(plan, placed):
+        machine = folder / server.address.host
+        for part in ("etc", "services"):
+            (machine / part).mkdir(exist_ok=True)
+        options = f"CORFU_OPTIONS={' '.join(server.options)}\n"
+        (machine / "etc" / f"{server.name}.env").write_text(options)
+        _copy(_FILES / "systemd" / f"corfu-{server.role}@.service", machine / "services")
+        _copy(_FILES / "sysctl.d" / "60-corfu.conf", machine / "services")
+        _copy(_FILES / "install.sh", machine)
+
+
+def write_for_compose(plan: Plan, placed: Placed, folder: Path) -> None:
+    """Make a folder for each machine: formatted data, and a compose file that runs it.
+
+    Raises:
+        OSError: It is there already, or cannot be written.
+    """
+    _format(plan, placed, folder)
+    words = {"image": plan.image, "cluster": placed.cluster}
+    for host in {server.address.host for server in _servers(plan, placed)}:
+        text = template("compose/machine").substitute(words)
+        (folder / host / "compose.yaml").write_text(text)
+        # Compose knows no secret that may be missing.
+        (folder / host / CLUSTER_KEY_FILE).touch(0o600)
+        _copy(_FILES / "sysctl.d" / "60-corfu.conf", folder / host)
+    for server in _servers(plan, placed):
+        command = [f"corfu-{server.role}", "start", "/data", *server.options]
+        service = template("compose/server").substitute(
+            server=server.name, command=json.dumps(command), probed=server.local
+        )
+        with (folder / server.address.host / "compose.yaml").open("a") as file:
+            file.write(service)
+
+
+def template(name: str) -> Template:
+    """Load a YAML template from the deploy package."""
+    return Template((_FILES / f"{name}.yaml").read_text())
+
+
+def _copy(source: Traversable, folder: Path) -> None:
+    (folder / source.name).write_bytes(source.read_bytes())
+
+
+def _format(plan: Plan, placed: Placed, folder: Path) -> None:
+    """Format all data, each folder where its machine's part will be."""
+    folder.mkdir(parents=True)
+    formatted = folder / ".formatted"
+    formatted.mkdir()
+    key = write_first_keys(folder) if plan.keys else None
+    format_folders(
+        formatted,
+        sequencers=placed.replicas,
+        units=placed.units,
+        chains=placed.chains,
+        sync=plan.sync,
+        journal_mb=plan.journal_mb,
+        key=key,
+    )
+    for server in _servers(plan, placed):
+        data = folder / server.address.host / "data"
+        data.mkdir(parents=True, exist_ok=True)
+        (formatted / server.name).rename(data / server.name)
+    formatted.rmdir()
+    if key is not None:
+        for host in {server.address.host for server in _servers(plan, placed)}:
+            write_key_file(folder / host / CLUSTER_KEY_FILE, key)
+
+
+def _servers(plan: Plan, placed: Placed) -> Iterator[_Server]:
+    units = ("--sequencers", placed.cluster, "--journal-mb", str(plan.journal_mb))
+    for role, places, more in (
+        ("sequencer", placed.replicas, ()),
+        ("storage", placed.units, units),
+    ):
+        for id_, address in places.items():
+            here: tuple[str, ...] = ("--listen", str(address))
+            # A name may come to lead elsewhere: then the server listens there, too.
+            if is_name(address):
+                here = ("--listen", f"0.0.0.0:{address.port}", "--advertise", str(address))
+            yield _Server(role, f"{role}-{id_}", address, (*here, *more))

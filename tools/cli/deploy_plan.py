@@ -1,0 +1,157 @@
+"""The cluster description file, and the placement of servers on machines."""
+
+from __future__ import annotations
+
+import tomllib
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+import msgspec
+
+from corfu.addresses import parse_address
+from corfu.errors import UsageError
+from corfu.storage_units.settings import JOURNAL_MB
+from corfu.types import Address, SyncMode
+
+from .tables import counted
+
+REPLICA_PORT = 9700
+UNIT_PORT = 9710
+_UNITS_MAX = 100
+
+
+class Machine(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """What one machine is to run."""
+
+    replica: bool = False
+    units: int = 0
+
+
+class Kubernetes(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """What only Kubernetes has to know. `disk`: of each unit, as Kubernetes writes it."""
+
+    namespace: str = "default"
+    disk: str = "100Gi"
+    storage_class: str | None = None
+
+
+class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """What the file says.
+
+    `together`: units of one chain may share a machine. `image`: what containers are made of.
+    `keys`: whether the cluster requires them; None: no, but nobody has decided that.
+    """
+
+    machines: dict[str, Machine]
+    chains: int = 1
+    copies: int = 3
+    sync: SyncMode = SyncMode.ALWAYS
+    journal_mb: int = 32
+    together: bool = False
+    keys: bool | None = None
+    image: str = "corfu-log"
+    kubernetes: Kubernetes = Kubernetes()
+
+
+@dataclass(frozen=True, slots=True)
+class Placed:
+    """Which process is where, by its id, and the units of each chain, head first."""
+
+    replicas: Mapping[int, Address]
+    units: Mapping[int, Address]
+    chains: tuple[tuple[int, ...], ...]
+
+    @property
+    def cluster(self) -> str:
+        """What clients connect to."""
+        return ",".join(str(each) for each in self.replicas.values())
+
+    @property
+    def spares(self) -> tuple[int, ...]:
+        """The units that no chain needs."""
+        used = {id_ for chain in self.chains for id_ in chain}
+        return tuple(id_ for id_ in self.units if id_ not in used)
+
+
+def plan_of(text: str) -> Plan:
+    """Read a description.
+
+    Raises:
+        UsageError: It is none; the text names the place.
+    """
+    try:
+        plan = msgspec.convert(tomllib.loads(text), Plan)
+    except (tomllib.TOMLDecodeError, msgspec.ValidationError) as error:
+        raise UsageError(str(error)) from error
+    if plan.journal_mb not in JOURNAL_MB:
+        raise UsageError(f"journal_mb must be one of {', '.join(map(str, JOURNAL_MB))}")
+    if plan.chains < 1 or plan.copies < 1:
+        raise UsageError("chains and copies must be 1 or more")
+    for host, machine in plan.machines.items():
+        parse_address(f"[{host}]:1" if ":" in host else f"{host}:1")
+        if not 0 <= machine.units <= _UNITS_MAX:
+            raise UsageError(f"machine {host}: units must be 0 to {_UNITS_MAX}")
+    return plan
+
+
+def place(plan: Plan) -> Placed:
+    """Give every process an id and an address, and every chain its units.
+
+    A chain takes its units from the machines that have most of them left, each from another one.
+
+    Raises:
+        UsageError: There are too few machines, or units.
+    """
+    hosts = [host for host, machine in plan.machines.items() if machine.replica]
+    if len(hosts) not in (1, 3, 5):
+        raise UsageError(f"{counted(len(hosts), 'replica')}: there have to be 3 or 5 (1 for tests)")
+    replicas = {id_: Address(host, REPLICA_PORT) for id_, host in enumerate(hosts, 1)}
+    units: dict[int, Address] = {}
+    for host, machine in plan.machines.items():
+        for number in range(machine.units):
+            units[len(units) + 1] = Address(host, UNIT_PORT + number)
+    if len(units) < plan.chains * plan.copies:
+        raise UsageError(
+            f"{counted(plan.chains, 'chain')} of {counted(plan.copies, 'unit')} need "
+            f"{plan.chains * plan.copies} units, and there are {len(units)}"
+        )
+    left = dict(units)
+    chains: list[tuple[int, ...]] = []
+    heads: Counter[str] = Counter()
+    for _ in range(plan.chains):
+        chain: list[int] = []
+        for _ in range(plan.copies):
+            taken = {units[id_].host for id_ in chain}
+            others = {id_: at for id_, at in left.items() if at.host not in taken}
+            if not others and not plan.together:
+                raise UsageError(
+                    f"a chain of {plan.copies} units needs as many machines with units left: else "
+                    "one that fails takes several copies (together = true allows that)"
+                )
+            # A head has more to send than the others.
+            best = _best(others or left, left, Counter() if chain else heads)
+            chain.append(best)
+            del left[best]
+        heads[units[chain[0]].host] += 1
+        chains.append(tuple(chain))
+    return Placed(replicas, units, tuple(chains))
+
+
+def _best(choice: Mapping[int, Address], left: Mapping[int, Address], heads: Counter[str]) -> int:
+    """Return the unit of the machine with the fewest heads, then with the most units left."""
+    free = Counter(address.host for address in left.values())
+    return min(choice, key=lambda id_: (heads[choice[id_].host], -free[choice[id_].host], id_))
+
+
+def lines_of(placed: Placed) -> list[str]:
+    """Say what each machine runs, and which units make which chain."""
+    servers: dict[str, list[str]] = {}
+    for role, places in (("replica", placed.replicas), ("unit", placed.units)):
+        for id_, address in places.items():
+            servers.setdefault(address.host, []).append(f"{role} {id_}")
+    found = [f"{host}: {', '.join(names)}" for host, names in servers.items()]
+    found += [f"chain {n}: {'-'.join(map(str, chain))}" for n, chain in enumerate(placed.chains)]
+    if placed.spares:
+        found.append(f"spares: {', '.join(map(str, placed.spares))}")
+    return found

@@ -1,0 +1,106 @@
+"""Client for the requests that list, inspect, reset and remove consumer groups."""
+
+from __future__ import annotations
+
+import secrets
+from typing import TypeVar
+
+from corfu.client.directory import checked_name, nearest
+from corfu.client.log_client import LogClient
+from corfu.errors import UnavailableError
+from corfu.messages import (
+    GROUP_SLOTS,
+    GetGroup,
+    GroupDone,
+    GroupIs,
+    GroupRefusal,
+    GroupRefused,
+    GroupsAre,
+    GroupSummary,
+    ListGroups,
+    Message,
+    RangeCursor,
+    RemoveGroup,
+    ResetGroup,
+)
+from corfu.types import Offset, Position
+
+from .failure import CommandError, Status
+
+Reply = TypeVar("Reply", bound=Message)
+
+_RESET_TRIES = 10
+
+
+class Groups:
+    """Asks the leader about groups. A refusal is a CommandError."""
+
+    def __init__(self, log: LogClient) -> None:
+        self.log = log
+        self.trim_mark = Offset(0)
+        """As of the last listing."""
+        self._request = log.endpoint.new_request
+
+    async def all(self) -> list[GroupSummary]:
+        """Return all groups, by name."""
+        found: list[GroupSummary] = []
+        while True:
+            message = ListGroups(self._request(), found[-1].name if found else "")
+            page = expected(await self.ask(message, "list the groups"), GroupsAre)
+            found += page.groups
+            self.trim_mark = page.trim_mark
+            if not page.more:
+                return found
+
+    async def one(self, name: str) -> GroupIs:
+        """Return all about a group."""
+        message = GetGroup(self._request(), checked_name(name, "group"))
+        reply = await self.ask(message, f"find group {name!r}")
+        if _is_refused(reply, GroupRefusal.NO_GROUP):
+            like = nearest(name, [each.name for each in await self.all()])
+            hint = "corfu group ls lists them" if like is None else f"did you mean {like!r}?"
+            raise CommandError(f"there is no group {name!r}: {hint}", Status.NO)
+        return expected(reply, GroupIs)
+
+    async def reset(self, seen: GroupIs, cursor: Position, slot: int | None = None) -> None:
+        """Set all cursors of a group; or that of one slot, and then only forwards."""
+        name, id_, nonce = seen.summary.name, seen.summary.group, secrets.randbits(63) + 1
+        first, end = (0, GROUP_SLOTS) if slot is None else (slot, slot + 1)
+        for _ in range(_RESET_TRIES):
+            to = RangeCursor(first, end, seen.fence, cursor)
+            message = ResetGroup(self._request(), name, id_, to, slot is not None, nonce)
+            reply = await self._change(message, f"reset group {name!r}")
+            if not _is_refused(reply, GroupRefusal.OLD_FENCE):
+                expected(reply, GroupDone)
+                return
+            seen = await self.one(name)
+        raise CommandError(f"the slots of group {name} keep changing hands: try again", Status.NO)
+
+    async def remove(self, seen: GroupSummary) -> None:
+        """Remove a group."""
+        message = RemoveGroup(self._request(), seen.name, seen.group)
+        expected(await self._change(message, f"remove group {seen.name!r}"), GroupDone)
+
+    async def ask(self, message: Message, doing: str) -> Message:
+        """Return the leader's answer."""
+        deadline = self.log.endpoint.now() + self.log.settings.timeout_s
+        return await self.log.directory.ask(message, deadline, doing)
+
+    async def _change(self, message: Message, doing: str) -> Message:
+        try:
+            return await self.ask(message, doing)
+        except UnavailableError as error:
+            raise UnavailableError(f"{error}; it may have been done", "unknown") from error
+
+
+def _is_refused(reply: Message, reason: GroupRefusal) -> bool:
+    return isinstance(reply, GroupRefused) and reply.reason is reason
+
+
+def expected(reply: Message, kind: type[Reply]) -> Reply:
+    """Return a reply of this kind; raises CommandError for any other."""
+    if isinstance(reply, kind):
+        return reply
+    if isinstance(reply, GroupRefused):
+        raise CommandError(reply.detail, Status.NO)
+    raise CommandError(f"the leader answered {type(reply).__name__}", Status.NO)

@@ -1,0 +1,104 @@
+"""Command-line options and access key handling shared by commands that contact a cluster."""
+
+from __future__ import annotations
+
+import functools
+import os
+from collections.abc import Callable
+from typing import TypeVar
+
+import click
+
+from corfu.keys import AccessKey, Role
+from corfu.runtime.key_files import KEY_VARIABLE, KeyFile, find_key
+
+from .failure import CommandError, Status
+
+Command = TypeVar("Command", bound=Callable[..., object])
+
+TIMEOUT_S = 10.0
+STATUS_TIMEOUT_S = 2.0
+"""Longest wait for a replica to say how things stand, whatever --timeout allows."""
+
+
+def cluster_option(command: Command) -> Command:
+    """Add `--cluster`, which CORFU_CLUSTER stands in for, and `--key`."""
+    return click.option(
+        "--cluster",
+        envvar="CORFU_CLUSTER",
+        required=True,
+        show_envvar=True,
+        metavar="HOST:PORT,...",
+        help="Addresses of the sequencer replicas.",
+    )(key_option(command))
+
+
+def key_option(command: Command) -> Command:
+    """Add `--key`, which the command need not pass on: see `use_key`."""
+
+    def take(_context: object, _parameter: object, file: str | None) -> None:
+        if file is not None:
+            use_key(file)
+
+    return click.option(
+        "--key",
+        metavar="FILE",
+        expose_value=False,
+        callback=take,
+        help=f"Your key, if the cluster has keys (see corfu key).  [env var: {KEY_VARIABLE}]",
+    )(command)
+
+
+def use_key(file: KeyFile | None) -> None:
+    """Name the key, or none, for all that this process opens and for the processes it starts."""
+    os.environ[KEY_VARIABLE] = "" if file is None else os.fspath(file)
+
+
+def own_key() -> AccessKey | None:
+    """Return the key of this command, if it has one; raise UsageError if the file is no good."""
+    return find_key(warn=warn)
+
+
+def require_role(role: Role, doing: str) -> None:
+    """Refuse at the start what a key of a lower role would fail at later, or unnoticed."""
+    key = own_key()
+    if key is not None and key.role < role:
+        whose = f"{'an' if role is Role.ADMIN else 'a'} {role}'s"
+        raise CommandError(f"{doing} takes {whose} key, not a {key.role}'s", Status.USAGE)
+
+
+@functools.cache
+def warn(text: str) -> None:
+    """Print a warning, once."""
+    click.echo(f"warning: {text}", err=True)
+
+
+def timeout_option(command: Command) -> Command:
+    """Add `--timeout`."""
+    return click.option(
+        "--timeout",
+        type=click.FloatRange(min=0, min_open=True),
+        default=TIMEOUT_S,
+        show_default=True,
+        metavar="SECONDS",
+        help="Longest wait for one answer of the cluster.",
+    )(command)
+
+
+def output_option(command: Command) -> Command:
+    """Add `-o`."""
+    return click.option(
+        "-o",
+        "--output",
+        type=click.Choice(["text", "json"]),
+        default="text",
+        show_default=True,
+        help="How to print the result.",
+    )(command)
+
+
+def json_option(command: Command) -> Command:
+    """Add `--json`, as `as_json`: for commands whose `-o` names what they write."""
+    return click.option(
+        "--json", "as_json", is_flag=True, help="Print the result as one line of JSON."
+    )(command)

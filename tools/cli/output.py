@@ -1,0 +1,82 @@
+"""Buffered output for commands that print a lot to a reader that may be slow.
+
+A thread does the writing, so a pager that stays open for an hour blocks neither the connection to
+the cluster nor Ctrl-C.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import queue
+import threading
+from collections.abc import Iterable
+
+from corfu.runtime.standard_streams import write_whole
+
+_CHUNK_BYTES = 256 << 10
+"""Written at once: few calls for many records, and little memory."""
+
+_Job = tuple[bytes, asyncio.Future[None]]
+
+
+class Output:
+    """Bytes for one descriptor, in the order in which they were put."""
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+        self._parts: list[bytes] = []
+        self._bytes = 0
+        self._turn = asyncio.Lock()
+        self._loop = asyncio.get_running_loop()
+        self._jobs: queue.SimpleQueue[_Job] = queue.SimpleQueue()
+        # A daemon: a write to a reader who pauses cannot be ended, and must not keep us from it.
+        threading.Thread(target=self._work, name="output", daemon=True).start()
+
+    async def put(self, parts: Iterable[bytes]) -> None:
+        """Take more to be written; waits while there is much.
+
+        Raises:
+            OSError: It cannot be written.
+        """
+        for part in parts:
+            self._parts.append(part)
+            self._bytes += len(part)
+            if self._bytes >= _CHUNK_BYTES:
+                await self.flush()
+
+    async def flush(self) -> None:
+        """Wait until all that was put is written.
+
+        Raises:
+            OSError: It cannot be written.
+        """
+        async with self._turn:
+            if not self._parts:
+                return
+            data, self._parts, self._bytes = b"".join(self._parts), [], 0
+            written = self._loop.create_future()
+            self._jobs.put((data, written))
+            await written
+
+    def _work(self) -> None:
+        while True:
+            data, written = self._jobs.get()
+            failure: OSError | None = None
+            try:
+                write_whole(self._descriptor, data)
+            except OSError as error:
+                failure = error
+            try:
+                self._loop.call_soon_threadsafe(_settle, written, failure)
+            except RuntimeError:
+                # The command has ended meanwhile, and its loop with it.
+                return
+
+
+def _settle(written: asyncio.Future[None], failure: OSError | None) -> None:
+    if written.done():
+        return
+    if failure is None:
+        written.set_result(None)
+    else:
+        written.set_exception(failure)

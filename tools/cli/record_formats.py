@@ -1,0 +1,167 @@
+"""Output formats of records: lines, JSON, length-prefixed frames and templates."""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import partial
+from typing import cast
+
+from corfu.errors import UsageError
+from corfu.streams import StreamRecord
+from corfu.types import Record
+
+FRAME_BYTES = 4
+"""The length before each record of `frames`, big-endian."""
+
+Printed = Record | StreamRecord
+
+Write = Callable[[Printed, float], bytes]
+"""A record, and when it was appended in seconds since 1970, to what is printed for it."""
+
+_ESCAPES = {"n": b"\n", "t": b"\t", "r": b"\r", "0": b"\0", "\\": b"\\"}
+
+_FIELDS: dict[str, Write] = {
+    "s": lambda record, _: record.data or b"",
+    "S": lambda record, _: _length(record.data),
+    "p": lambda record, _: str(record.position).encode(),
+    "o": lambda record, _: b"%d" % record.position.offset,
+    "i": lambda record, _: b"%d" % record.position.index,
+    "t": lambda _, time: time_text(time).encode(),
+    "T": lambda _, time: b"%d" % round(time * 1e3),
+    "%": lambda _, __: b"%",
+}
+
+_STREAM_FIELDS: dict[str, Callable[[StreamRecord, float], bytes]] = {
+    "n": lambda record, _: record.stream.encode(),
+    "k": lambda record, _: record.key or b"",
+    "K": lambda record, _: _length(record.key),
+    "h": lambda record, _: b",".join(
+        name.encode() + (b"" if value is None else b"=" + value) for name, value in record.headers
+    ),
+}
+
+
+def _length(data: bytes | None) -> bytes:
+    return b"-1" if data is None else b"%d" % len(data)
+
+
+@dataclass(frozen=True, slots=True)
+class Form:
+    """How records are printed: each by `write`, with `between` them, and what frames them all."""
+
+    write: Write
+    begin: bytes = b""
+    between: bytes = b""
+    end: bytes = b""
+
+
+def time_text(seconds: float) -> str:
+    """Return a moment in ISO 8601, in UTC."""
+    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S.%f}Z"
+
+
+def bytes_of(text: str) -> bytes:
+    r"""Return the bytes that a text with escapes (\n \t \r \0 \\) stands for.
+
+    Raises:
+        UsageError: There is another escape.
+    """
+    found = b""
+    for part in re.findall(r"\\.?|[^\\]+", text, re.DOTALL):
+        if part[0] != "\\":
+            found += part.encode()
+        elif part[1:] in _ESCAPES:
+            found += _ESCAPES[part[1:]]
+        else:
+            raise UsageError(rf"{part} is no escape: \n, \t, \r, \0 and \\ are")
+    return found
+
+
+def template(text: str, *, of_streams: bool = False) -> Write:
+    r"""Return what prints records by a template such as `%o %t %s\n`.
+
+    Raises:
+        UsageError: It names something else than a field or an escape.
+    """
+    parts: list[Write] = []
+    for part in re.findall(r"%.?|[^%]+", text, re.DOTALL):
+        if part[0] != "%":
+            fixed = bytes_of(part)
+            parts.append(lambda _, __, fixed=fixed: fixed)  # type: ignore[misc]
+        elif part[1:] in _FIELDS:
+            parts.append(_FIELDS[part[1:]])
+        elif part[1:] in _STREAM_FIELDS:
+            if not of_streams:
+                raise UsageError(f"only the records of a stream have {part}: add --stream")
+            parts.append(cast("Write", _STREAM_FIELDS[part[1:]]))
+        else:
+            names = " ".join(f"%{name}" for name in (*_FIELDS, *_STREAM_FIELDS))
+            raise UsageError(f"{part} is no field: {names} are")
+    return lambda record, time: b"".join([write(record, time) for write in parts])
+
+
+def as_json(record: Printed, time: float) -> bytes:
+    """Return a record as an object; data that is no text stands in base64."""
+    told: dict[str, object] = {"position": str(record.position), "time": time_text(time)}
+    if isinstance(record, StreamRecord):
+        headers = [{"name": name, **_told("value", value)} for name, value in record.headers]
+        key = _told("key", record.key, "key_base64")
+        told |= {"stream": record.stream, **key, "slot": record.slot, "headers": headers}
+    told |= _told("data", record.data)
+    return json.dumps(told, ensure_ascii=False).encode()
+
+
+def _told(name: str, data: bytes | None, otherwise: str = "base64") -> dict[str, object]:
+    if data is None:
+        return {name: None}
+    try:
+        return {name: data.decode()}
+    except UnicodeDecodeError:
+        return {otherwise: base64.b64encode(data).decode()}
+
+
+def frame(record: Printed, _time: float) -> bytes:
+    """Return a record behind its length."""
+    data = record.data or b""
+    return len(data).to_bytes(FRAME_BYTES, "big") + data
+
+
+def _keyed_line(key_end: bytes, end: bytes, record: Printed, _time: float) -> bytes:
+    key = record.key if isinstance(record, StreamRecord) else None
+    return (b"" if key is None else key + key_end) + (record.data or b"") + end
+
+
+def form_of(
+    output: str,
+    text: str | None,
+    delimiter: str,
+    *,
+    of_streams: bool = False,
+    key_end: bytes | None = None,
+) -> Form:
+    """Return the form that the options of `corfu read` name.
+
+    Raises:
+        UsageError: They make no sense.
+    """
+    if key_end is not None:
+        if text is not None or output != "text":
+            raise UsageError("--key-sep is for lines of text: leave it out, or -o and -f")
+        return Form(partial(_keyed_line, key_end, bytes_of(delimiter)))
+    if text is not None:
+        return Form(template(text, of_streams=of_streams))
+    match output:
+        case "json":
+            return Form(as_json, b"[", b",\n", b"]\n")
+        case "jsonl":
+            return Form(lambda record, time: as_json(record, time) + b"\n")
+        case "frames":
+            return Form(frame)
+        case _:
+            end = bytes_of(delimiter)
+            return Form(lambda record, _: (record.data or b"") + end)

@@ -1,0 +1,38 @@
+"""Execution of the coroutine of a command, with cancellation on Ctrl-C and SIGTERM."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from collections.abc import Coroutine
+from typing import Any, TypeVar
+
+from .failure import Ended, Status
+
+Result = TypeVar("Result")
+
+
+def run(procedure: Coroutine[Any, Any, Result]) -> Result:
+    """Run a command's coroutine; Ctrl-C and SIGTERM cancel it, and are raised once it has ended."""
+    return asyncio.run(_terminable(procedure))
+
+
+async def _terminable(procedure: Coroutine[Any, Any, Result]) -> Result:
+    loop, task = asyncio.get_running_loop(), asyncio.current_task()
+    assert task is not None
+    terminated = False
+
+    def terminate() -> None:
+        nonlocal terminated
+        terminated = True
+        task.cancel()
+
+    loop.add_signal_handler(signal.SIGTERM, terminate)
+    try:
+        return await procedure
+    except asyncio.CancelledError:
+        if not terminated:
+            raise
+        raise Ended(Status.TERMINATED) from None
+    finally:
+        loop.remove_signal_handler(signal.SIGTERM)

@@ -1,0 +1,126 @@
+"""Splitting of input bytes into batches of records, by delimiter or by length prefix."""
+
+from __future__ import annotations
+
+import codecs
+import itertools
+from collections.abc import Callable, Iterable, Iterator
+
+from corfu.entry import RECORD_BYTES_MAX
+
+from .failure import CommandError, Status
+from .record_formats import FRAME_BYTES
+
+BATCH_BYTES = 48 << 10
+"""Lines of one call: an entry that still leaves in one burst, with its record lengths."""
+
+BATCH_LINES = 2048
+
+_WIDE_TEXTS = (
+    (codecs.BOM_UTF32_LE, "UTF-32"),
+    (codecs.BOM_UTF32_BE, "UTF-32"),
+    (codecs.BOM_UTF16_LE, "UTF-16"),
+    (codecs.BOM_UTF16_BE, "UTF-16"),
+)
+"""How such text begins; the first mark is longer, and begins as the third."""
+
+Lines = list[bytes]
+
+
+Cut = Callable[[Iterator[bytes]], Iterator[Lines]]
+"""What makes groups of records of the bytes that were read."""
+
+
+def cuttable(chunks: Iterator[bytes]) -> Iterator[bytes]:
+    """Hand chunks on, unless they begin as text whose line ends are no single bytes.
+
+    Raises:
+        CommandError: It is such text: cut at each newline byte, no line could be read again.
+    """
+    first = next(chunks, b"")
+    name = next((name for mark, name in _WIDE_TEXTS if first.startswith(mark)), None)
+    if name is not None:
+        text = codecs.getincrementaldecoder(name)("replace").decode(first)
+        if "\n" in text and "\ufffd" not in text:
+            raise CommandError(
+                f"this is {name} text, in which a line end is more than one byte: convert it "
+                f"first (iconv -f {name} -t UTF-8 FILE | corfu append)",
+                Status.USAGE,
+            )
+    yield first
+    yield from chunks
+
+
+def lines(chunks: Iterator[bytes]) -> Iterator[Lines]:
+    """Cut text into groups of whole lines, as `split` does; see `cuttable`."""
+    return split(cuttable(chunks))
+
+
+def framed(chunks: Iterator[bytes]) -> Iterator[Lines]:
+    """Take records that stand behind their lengths, as `corfu read -o frames` prints them.
+
+    Raises:
+        CommandError: There is no such record; those before it were yielded.
+    """
+    rest, seen = b"", 0
+    for chunk in chunks:
+        rest += chunk
+        found: Lines = []
+        at = 0
+        while (begin := at + FRAME_BYTES) <= len(rest):
+            length = int.from_bytes(rest[at:begin], "big")
+            if length > RECORD_BYTES_MAX:
+                yield from groups(found)
+                raise CommandError(
+                    f"record {seen + len(found) + 1:,} would have {length:,} bytes: these are no "
+                    "frames of `corfu read -o frames`",
+                    Status.USAGE,
+                )
+            if begin + length > len(rest):
+                break
+            found.append(rest[begin : begin + length])
+            at = begin + length
+        yield from groups(found)
+        rest, seen = rest[at:], seen + len(found)
+    if rest:
+        raise CommandError(f"the input ends within record {seen + 1:,}", Status.USAGE)
+
+
+def split(chunks: Iterator[bytes], delimiter: bytes = b"\n") -> Iterator[Lines]:
+    """Cut bytes into groups of whole lines; a last line without a line end counts.
+
+    A group is at most BATCH_BYTES long, or one line.
+
+    Raises:
+        CommandError: a line is longer than any record can be; those before it were yielded.
+    """
+    rest = b""
+    handed_over = 0
+    for chunk in chunks:
+        *lines, rest = (rest + chunk).split(delimiter)
+        if max(map(len, (*lines, rest))) > RECORD_BYTES_MAX:
+            fitting = list(itertools.takewhile(lambda line: len(line) <= RECORD_BYTES_MAX, lines))
+            yield from groups(fitting)
+            raise CommandError(
+                f"line {handed_over + len(fitting) + 1:,} has more than {RECORD_BYTES_MAX:,} "
+                "bytes, the most that a record can have",
+                Status.USAGE,
+            )
+        yield from groups(lines)
+        handed_over += len(lines)
+    if rest:
+        yield [rest]
+
+
+def groups(lines: Iterable[bytes]) -> Iterator[Lines]:
+    """Collect lines into groups of at most BATCH_BYTES, or one line."""
+    group: Lines = []
+    size = 0
+    for line in lines:
+        if group and (size + len(line) > BATCH_BYTES or len(group) == BATCH_LINES):
+            yield group
+            group, size = [], 0
+        group.append(line)
+        size += len(line) + 4
+    if group:
+        yield group

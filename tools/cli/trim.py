@@ -1,0 +1,172 @@
+"""`corfu trim`: delete a prefix of the log and report the space freed."""
+
+from __future__ import annotations
+
+import json
+
+import click
+
+import corfu
+from corfu.client.log_client import LogClient, Prefix
+from corfu.health import moment_text
+from corfu.messages import StatusIs, TrimReached
+from corfu.places import trim_end
+from corfu.types import Offset
+
+from .admin_client import ask_health
+from .arguments import OFFSET, OffsetCommand
+from .failure import CommandError, Status
+from .options import STATUS_TIMEOUT_S, cluster_option, output_option, timeout_option
+from .prompts import answer, on_terminal
+from .runner import run
+from .tables import counted, mebibytes
+
+
+@click.command(
+    cls=OffsetCommand,
+    epilog="""\
+\b
+Examples:
+  corfu trim 1000                  entries 0 to 999 are gone; on a terminal it asks before
+  corfu trim 1000 --yes            without a question
+  corfu trim 1000 --dry-run        how far it would go; changes nothing
+  corfu trim $(corfu tail) --yes   all that is there now
+  corfu trim 1000 -o json
+
+Units free whole journal files (32 MiB) once all in them is trimmed, so a small trim may free none.
+"at least" is said if a unit goes on freeing, or was not there to be asked.
+
+Kafka gateways keep their commits and configs in the log: let one of them run while you trim.
+""",
+)
+@click.argument("offset", type=OFFSET)
+@click.option("--dry-run", is_flag=True, help="Say how far it would go, and change nothing.")
+@click.option("--yes", is_flag=True, help="Do not ask, on a terminal either.")
+@cluster_option
+@timeout_option
+@output_option
+def trim(offset: int, dry_run: bool, yes: bool, cluster: str, timeout: float, output: str) -> None:
+    """Delete every entry below OFFSET, for ever; say what that freed.
+
+    An OFFSET above the tail is refused. The trim mark never goes back.
+    """
+    if dry_run:
+        status = run(ask_health(cluster, min(timeout, STATUS_TIMEOUT_S))).best
+        before, mark = planned(status, Offset(offset))
+        told: dict[str, object] = {"dry_run": True, "mark_before": before, "mark": mark}
+        sentence = plan_sentence(before, mark)
+        run(_warn(cluster, timeout))
+    else:
+        if not yes and on_terminal():
+            run(_warn(cluster, timeout))
+            confirm(run(_prefix(cluster, Offset(offset), timeout)))
+        reached = run(_trim(cluster, Offset(offset), timeout))
+        told, sentence = as_json(reached), reached_sentence(reached)
+    click.echo(json.dumps(told) if output == "json" else sentence)
+
+
+async def _trim(cluster: str, offset: Offset, timeout_s: float) -> TrimReached:
+    async with corfu.connect(cluster, timeout=timeout_s) as log:
+        return await log.trim_counting(offset)
+
+
+async def _prefix(cluster: str, offset: Offset, timeout_s: float) -> Prefix:
+    async with corfu.connect(cluster, timeout=timeout_s) as log:
+        return await log.prefix(offset)
+
+
+async def _warn(cluster: str, timeout_s: float) -> None:
+    async with corfu.connect(cluster, timeout=timeout_s) as log:
+        for warning in await trim_warnings(log, timeout_s):
+            click.echo(f"warning: {warning}", err=True)
+
+
+async def trim_warnings(log: LogClient, timeout_s: float) -> list[str]:
+    """Return what a trim does to Kafka's clients; nothing in a cluster without gateways."""
+    directory, deadline = log.directory, log.endpoint.now() + timeout_s
+    try:
+        if not await directory.has_gateways(deadline):
+            return []
+    except corfu.OldReplicaError:
+        # A cluster that cannot have streams has no gateways.
+        return []
+    await directory.refresh_shapes(deadline)
+    await directory.streams(deadline)
+    warnings = ["keep a Kafka gateway running during a trim, or groups may lose their commits"]
+    if names := sorted(name for name, shape in directory.shapes.items() if shape.compacted):
+        more = f" and {len(names) - 1:,} more" if len(names) > 1 else ""
+        warnings.append(
+            f"a trim also cuts compacted Kafka topics ({names[0]}{more}), "
+            "in which programs keep their state"
+        )
+    return warnings
+
+
+def confirm(prefix: Prefix) -> None:
+    """Say what would be deleted, and ask; nothing is asked where nothing would be.
+
+    Raises:
+        CommandError: The answer is not yes.
+    """
+    if prefix.start == prefix.end:
+        return
+    if answer(f"{prefix_sentence(prefix)}\nDelete them? [y/N]").lower() not in ("y", "yes"):
+        raise CommandError("not confirmed: nothing was trimmed", Status.NO)
+
+
+def prefix_sentence(prefix: Prefix) -> str:
+    """Say what a trim would delete, in this machine's time zone."""
+    count, last = prefix.end - prefix.start, prefix.end - 1
+    entries = f"up to {count:,} entries ({prefix.start} to {last})"
+    if count == 1:
+        entries = f"the entry at {last}"
+    times = ""
+    if prefix.times is not None:
+        first, newest = (moment_text(time // 10**6) for time in prefix.times)
+        times = f"appended {first} to {newest}, "
+    return f"This deletes for ever: {entries}, {times}on {counted(prefix.units, 'unit')}."
+
+
+def planned(status: StatusIs, offset: Offset) -> tuple[Offset, Offset]:
+    """Return the trim mark now, and where a trim would bring it, by the leader's own word.
+
+    Raises:
+        CommandError: No leader answered: only it knows the tail.
+        UsageError: The offset is above the tail.
+    """
+    if status.tail is None:
+        raise CommandError("no replica leads, so nobody knows the tail", Status.UNAVAILABLE)
+    return status.trim_mark, max(status.trim_mark, trim_end(offset, status.trim_mark, status.tail))
+
+
+def plan_sentence(before: Offset, mark: Offset) -> str:
+    """Say what a trim would do."""
+    if mark == before:
+        return f"would change nothing: trimmed below {before:,} already"
+    return (
+        f"would trim below {mark:,} (now below {before:,}): {counted(mark - before, 'offset')}, "
+        "holes and junk included"
+    )
+
+
+def as_json(reached: TrimReached) -> dict[str, object]:
+    """Return what `-o json` prints."""
+    return {
+        "dry_run": False,
+        "mark_before": reached.mark_before,
+        "mark": reached.mark,
+        "freed_files": reached.freed_files,
+        "freed_bytes": reached.freed_bytes,
+        "units": reached.units,
+        "at_least": reached.at_least,
+    }
+
+
+def reached_sentence(reached: TrimReached) -> str:
+    """Say what a trim did."""
+    least = "at least " if reached.at_least else ""
+    return (
+        f"trimmed below {reached.mark:,}: freed {least}"
+        f"{counted(reached.freed_files, 'journal file')} ({mebibytes(reached.freed_bytes)}) "
+        f"on {counted(reached.units, 'unit')}"
+    )

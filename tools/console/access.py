@@ -1,0 +1,103 @@
+"""Access control of the console: token authentication and cross-site request checks."""
+
+from __future__ import annotations
+
+import hmac
+from urllib.parse import urlsplit
+
+from starlette.requests import Request
+from starlette.responses import PlainTextResponse, Response
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from corfu.addresses import LOOPBACK_HOSTS
+
+OPEN_TO_ALL = ("/livez", "/readyz", "/console.css")
+
+_HEADERS = {
+    # Nothing but what this process serves: no other host, no inline script.
+    "content-security-policy": "default-src 'none'; connect-src 'self'; script-src 'self'; "
+    "style-src 'self'; img-src 'self' data:; base-uri 'none'; form-action 'self'; "
+    "frame-ancestors 'none'",
+    "x-content-type-options": "nosniff",
+    "referrer-policy": "no-referrer",
+    "cache-control": "no-store",
+}
+_READING = ("GET", "HEAD")
+
+
+class Guard:
+    """Lets in who knows the token; without one, who asks for this machine by its own names.
+
+    A page of another site can have its own name lead to 127.0.0.1, and read all that is served
+    there to anybody.
+    """
+
+    def __init__(self, app: ASGIApp, token: str | None, question: bytes) -> None:
+        """Stand before an application; `question` is the page that asks for the token."""
+        self._app = app
+        self._token = token
+        self._question = question
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """See ASGI."""
+        if scope["type"] != "http":
+            await self._app(scope, receive, send)
+            return
+        request = Request(scope)
+        refused = self._refused(request)
+        if refused is None and request.method not in _READING:
+            refused = _refused_change(request)
+        await (refused or self._app)(scope, receive, _with_headers(send))
+
+    def _refused(self, request: Request) -> Response | None:
+        if request.url.path in OPEN_TO_ALL:
+            return None
+        if self._token is None:
+            if request.url.hostname in LOOPBACK_HOSTS:
+                return None
+            return PlainTextResponse("open it as 127.0.0.1, or give it a --token\n", 421)
+        # By port: browsers hand the cookies of one console to all others on its host.
+        cookie = f"corfu_token_{request.url.port or request.url.scheme}"
+        given = request.query_params.get("token", "")
+        if request.url.path == "/" and self._fits(given):
+            # From here on by the cookie: the address bar shows no token any more.
+            answer = Response(status_code=303, headers={"location": "/"})
+            answer.set_cookie(cookie, given, httponly=True, samesite="strict")
+            return answer
+        bearer = request.headers.get("authorization", "").removeprefix("Bearer ")
+        if self._fits(bearer) or self._fits(request.cookies.get(cookie, "")):
+            return None
+        if request.url.path == "/" and "text/html" in request.headers.get("accept", ""):
+            return Response(self._question, 401, media_type="text/html")
+        return PlainTextResponse("open /?token=TOKEN, or send Authorization: Bearer TOKEN\n", 401)
+
+    def _fits(self, given: str) -> bool:
+        token = self._token
+        return bool(token) and hmac.compare_digest(given.encode(), (token or "").encode())
+
+
+def _refused_change(request: Request) -> Response | None:
+    """Refuse what a page of another site can have a browser send, with the cookie of ours.
+
+    Another port of the same host is another site here, though cookies do not see the difference.
+    """
+    kind = request.headers.get("content-type", "").partition(";")[0].strip().lower()
+    if kind != "application/json":
+        # No form can send that; a script of another site has to ask first, and is not answered.
+        return PlainTextResponse("send it as application/json\n", 415)
+    told, origin = request.headers.get("sec-fetch-site"), request.headers.get("origin")
+    if told is not None:
+        is_ours = told == "same-origin"
+    else:
+        is_ours = origin is None or urlsplit(origin).netloc == request.headers.get("host")
+    return None if is_ours else PlainTextResponse("this comes from a page of another site\n", 403)
+
+
+def _with_headers(send: Send) -> Send:
+    async def sending(message: Message) -> None:
+        if message["type"] == "http.response.start":
+            more = [(name.encode(), value.encode()) for name, value in _HEADERS.items()]
+            message["headers"] = [*message.get("headers", []), *more]
+        await send(message)
+
+    return sending

@@ -1,0 +1,58 @@
+"""HTTP server that runs the console until a signal stops it."""
+
+from __future__ import annotations
+
+import socket
+from types import FrameType
+
+import click
+import uvicorn
+
+from .actions import Deeds
+from .app import application
+from .monitor import Watcher
+
+_END_S = 2
+"""So long an answer that is under way may take, once the process is to end."""
+
+
+class _Server(uvicorn.Server):
+    """Tells open pages of the end, else it would wait for them, and closes what was opened."""
+
+    def __init__(self, config: uvicorn.Config, watcher: Watcher, deeds: Deeds | None) -> None:
+        super().__init__(config)
+        self._watcher = watcher
+        self._deeds = deeds
+
+    def handle_exit(self, sig: int, frame: FrameType | None) -> None:
+        """Take a signal."""
+        self._watcher.closing.set()
+        super().handle_exit(sig, frame)
+
+    async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
+        """End all, before the signal is raised once more: that cancels whatever still runs."""
+        await super().shutdown(sockets)
+        if self._deeds is not None:
+            await self._deeds.close()
+        await self._watcher.close()
+
+
+async def serve(
+    cluster: str,
+    listening: socket.socket,
+    token: str | None,
+    *,
+    allow_admin: bool,
+    dictionaries: tuple[bytes, ...] = (),
+) -> None:
+    """Serve what there is to know of a cluster at a socket that listens."""
+    watcher = Watcher(cluster, dictionaries)
+    deeds = Deeds(watcher, lambda line: click.echo(line, err=True)) if allow_admin else None
+    config = uvicorn.Config(
+        application(watcher, token, deeds),
+        log_level="warning",
+        access_log=False,
+        lifespan="off",
+        timeout_graceful_shutdown=_END_S,
+    )
+    await _Server(config, watcher, deeds).serve(sockets=[listening])
