@@ -22,13 +22,7 @@ from corfu.runtime.endpoint import open_endpoint
 from corfu.runtime.key_manager import KeyKeeper
 from corfu.types import Address, Ballot, Epoch, Incarnation, ReplicaId, Slot
 
-from .context import Shell, TermContext
-from .directory import Directory
-from .key_desk import ORDERS, KeyDesk
-from .keys import rules_of
-from .leader import LeaderTerm
-from .machine import member_of
-from .member import (
+from .events import (
     Alarm,
     GoalAsked,
     KeysAsked,
@@ -43,11 +37,11 @@ from .member import (
     TrimAsked,
     UnitsChanged,
 )
-from .replica import ReplicaCore
-from .roles import VoteMemory
-from .settings import SequencerSettings
-from .state import Bootstrap, MoveReplica, ReplicaState, first_state
-from .storage import (
+from .leader.context import Shell, TermContext
+from .leader.credentials import ORDERS, KeyDesk
+from .leader.term import LeaderTerm
+from .paxos.acceptor import VoteMemory
+from .paxos.storage import (
     ExpelledError,
     ReplicaIdentity,
     format_folder,
@@ -57,6 +51,12 @@ from .storage import (
     restore,
     snapshot_operations,
 )
+from .replica import ReplicaCore
+from .settings import SequencerSettings
+from .state.credentials import rules_of
+from .state.directory import Directory
+from .state.machine import member_of
+from .state.model import Bootstrap, MoveReplica, ReplicaState, first_state
 
 _SNAPSHOT_GATHER_S = 0.05
 """What is applied so soon after a slot goes into the same snapshot."""

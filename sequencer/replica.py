@@ -10,15 +10,13 @@ import math
 import random
 from collections.abc import Callable
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, get_args
+from typing import TYPE_CHECKING, get_args
 
 from corfu.addresses import is_unspecified
 from corfu.journal.planner import Journal
 from corfu.layout import Unit
 from corfu.messages import (
     FEATURE_RELAY,
-    EpochReason,
-    EpochTime,
     FeaturesAre,
     GetFeatures,
     GetHistory,
@@ -32,28 +30,21 @@ from corfu.messages import (
     GetTimes,
     GetToken,
     Heartbeat,
-    HistoryIs,
     HolesAre,
     ImagePart,
-    LayoutIs,
     Message,
     Moved,
     NotLeader,
     PaxosMessage,
     Probed,
     ReasonsAre,
-    RebuildStatus,
     Register,
-    Registered,
     Rejected,
     Rejection,
     RelayAppend,
-    ReplicaRole,
-    ReplicaStatus,
     ReportLatency,
     SetGoal,
     StateIs,
-    StatusIs,
     TailIs,
     TailSample,
     TimesAre,
@@ -74,33 +65,24 @@ from corfu.types import (
     ReplicaId,
     RequestId,
     Slot,
-    UnitId,
 )
 
-from . import tokens
-from .directory import Directory
-from .directory_desk import DirectoryDesk
-from .group import PaxosGroup
-from .group_desk import GroupDesk
-from .machine import member_of
-from .member import (
+from .events import (
     GoalAsked,
     MemberElsewhere,
     OrderCame,
     PendingEffects,
-    Phase,
     StateChanged,
     TermEnded,
     TrimAsked,
     UnitsChanged,
 )
-from .planning import NO_OUTAGE, Outage, find_outage, rebuilds
-from .retention import Ages, retention_of
-from .roles import Done
-from .settings import SequencerSettings
-from .state import HISTORY_MAX, Applied, Command, RegisterUnit, ReplicaState, ReserveOffsets
-from .storage import Past, ReplicaIdentity, Restored, directory_operations
-from .tokens import (
+from .handlers import tokens
+from .handlers.context import Handler
+from .handlers.directory import DirectoryDesk
+from .handlers.groups import GroupDesk
+from .handlers.status import EpochTimes, history_of, layout_is, registered, status_of
+from .handlers.tokens import (
     Answer,
     CarryDesk,
     GrantTimes,
@@ -110,14 +92,20 @@ from .tokens import (
     WaitingTails,
     WriteReports,
 )
-from .views import Newcomers, Probing, UnitViews, Whereabouts, known_units
+from .paxos.node import PaxosGroup
+from .paxos.proposer import Done
+from .paxos.storage import ReplicaIdentity, Restored, directory_operations
+from .settings import SequencerSettings
+from .state.directory import Directory
+from .state.machine import member_of
+from .state.model import Applied, Command, RegisterUnit, ReplicaState, ReserveOffsets
+from .state.retention import Ages, retention_of
+from .units.planner import NO_OUTAGE, Outage, find_outage
+from .units.tracker import Newcomers, Probing, UnitViews, Whereabouts, known_units
 
 if TYPE_CHECKING:
     from corfu.fastpath._native import PlainRole
 
-
-Handler = Callable[[Any, Address, float], None]
-"""Takes a message of one kind, its sender and the time."""
 
 _QUIET_EVERY = 40
 """Of so many rounds of probes a replica begins one while the leader that it follows misses nobody.
@@ -428,6 +416,10 @@ class ReplicaCore:
         """Note how another replica sees the units."""
         self._look_at_units(lambda: self.views.told(replica, views, now), now)
 
+    def unit_views(self, now: float) -> tuple[UnitView, ...]:
+        """Return this replica's view of the storage units, to report to the leader."""
+        return self.views.own(now)
+
     def is_dead(self, unit: Unit, now: float) -> bool:
         """Tell if a majority of replicas miss a unit, as this leader has heard."""
         group = self._group
@@ -732,172 +724,3 @@ def _on_one_machine(state: ReplicaState) -> bool:
     Such clusters could be made once, and go on.
     """
     return any(is_unspecified(unit.address) for unit in state.active.units)
-
-
-# What a replica tells tools: its part in the group, and how it sees replicas and units.
-
-LOST_SHOWN_MAX = 2_000
-"""Most ranges of lost offsets in one answer."""
-
-GONE_SHOWN_MAX = 100
-"""Most units that left, in one answer."""
-
-_ROLES = {
-    Phase.FOLLOWING: ReplicaRole.FOLLOWS,
-    Phase.IN_DOUBT: ReplicaRole.IN_DOUBT,
-    Phase.LEADING: ReplicaRole.LEADS,
-}
-
-
-def status_of(
-    request: RequestId, group: PaxosGroup, views: UnitViews, tail: Offset | None, now: float
-) -> StatusIs:
-    """Return the status; `tail` is None unless this replica grants."""
-    state = group.state
-    return StatusIs(
-        request=request,
-        replica=group.id,
-        incarnation=group.incarnation,
-        role=_ROLES.get(group.phase, ReplicaRole.ELECTING),
-        votes=group.votes,
-        granting=tail is not None,
-        ballot=group.ballot,
-        leader=group.leader,
-        leader_heard_ms=None if group.leader is None else _leader_heard_ms(group, now),
-        chosen_until=group.chosen_until,
-        applied=group.applied,
-        snapshot=group.snapshot,
-        layout=state.active,
-        pending_epoch=state.intent.layout.epoch if state.intent is not None else None,
-        tail=tail,
-        reserved_until=state.reserved_until,
-        closed_until=state.closed_until,
-        trim_mark=state.trim_mark,
-        lost=state.lost[:LOST_SHOWN_MAX],
-        units=tuple(views.status(unit, now) for unit in (*state.active.units, *state.registered)),
-        gone=_gone(state),
-        replicas=tuple(
-            ReplicaStatus(
-                member.id, member.incarnation, member.address, _heard_ms(group, member.id, now)
-            )
-            for member in state.replicas
-        ),
-        wanted_chains=state.wanted_chains,
-        wanted_replicas=state.wanted_replicas,
-        rebuilds=tuple(
-            RebuildStatus(each.unit.id, each.start, each.end, each.reached)
-            for each in rebuilds(state)
-        ),
-        goals=state.goals,
-        drained=state.drained,
-    )
-
-
-def history_of(request: RequestId, state: ReplicaState) -> HistoryIs:
-    """Return the activated layouts that are kept."""
-    active = () if state.activated is None else (state.activated,)
-    return HistoryIs(request, (*state.history, *active))
-
-
-def _gone(state: ReplicaState) -> tuple[UnitId, ...]:
-    """Return the units that left and are neither in the layout nor known as spares."""
-    known = {unit.id for unit in (*state.active.units, *state.registered)}
-    return tuple(sorted({gone.unit for gone in state.left} - known)[:GONE_SHOWN_MAX])
-
-
-def _leader_heard_ms(group: PaxosGroup, now: float) -> int:
-    if group.leader == group.id:
-        return 0
-    return max(0, round((now - group.leader_heard_at) * 1000))
-
-
-def _heard_ms(group: PaxosGroup, replica: ReplicaId, now: float) -> int | None:
-    if replica == group.id:
-        return 0
-    heard = group.heard_at.get(replica)
-    return None if heard is None else max(0, round((now - heard) * 1000))
-
-
-# What any replica answers of its own state, whether it leads or not.
-
-
-def layout_is(
-    request: RequestId, state: ReplicaState, leader: Address | None, *, newer_than: Epoch
-) -> LayoutIs:
-    """Return the activated layout, if it is newer than what the asker has, and the marks."""
-    # Activated layouts only: an intent that clients used could yet be replaced by another.
-    layout = state.activated
-    known = layout is not None and layout.epoch > newer_than
-    return LayoutIs(
-        request,
-        layout.epoch if layout is not None else Epoch(0),
-        layout if known else None,
-        leader,
-        state.trim_mark,
-        state.closed_until,
-        state.lost[:LOST_SHOWN_MAX],
-    )
-
-
-def registered(message: Register, state: ReplicaState, *, elsewhere: bool) -> Registered:
-    """Tell a unit what the state knows of it; `elsewhere`: it answers where it says it is not."""
-    unit = message.unit
-    gone = state.left_unit(unit.id, unit.incarnation)
-    return Registered(
-        message.request,
-        state.active.epoch,
-        state.listed(unit) is not None,
-        elsewhere,
-        gone is not None,
-        None if gone is None else gone.bound,
-        tuple(replica.address for replica in state.replicas),
-    )
-
-
-# When epochs became active, for people who look back. Pure; decides nothing.
-
-_LEARNING_S = 10.0
-"""For so long after its start a replica may hear of epochs that are old already."""
-
-
-class EpochTimes:
-    """The epochs that became active while this replica ran: when, and why, if it made them."""
-
-    def __init__(self, active: Epoch, now: float) -> None:
-        """Begin with what was active at the start: that began before."""
-        self._active = active
-        self._began_at = now
-        self._times: dict[Epoch, float] = {}
-        self.reasons: tuple[EpochReason, ...] = ()
-
-    def recall(self, past: Past, began: float) -> None:
-        """Take over what was noted before this process; `began`: when 1970 did, by its clock."""
-        self._times = {epoch: began + at for epoch, at in past.times.items()}
-        self.reasons = tuple(EpochReason(epoch, text) for epoch, text in past.reasons.items())
-
-    def noted(self, began: float) -> Past:
-        """Return what another process is to recall."""
-        return Past(
-            {epoch: at - began for epoch, at in self._times.items()},
-            {each.epoch: each.text for each in self.reasons},
-        )
-
-    def made(self, epoch: Epoch, reason: str) -> None:
-        """Note why this process has made an epoch."""
-        self.reasons = (*self.reasons, EpochReason(epoch, reason))[-HISTORY_MAX:]
-
-    def look(self, active: Epoch, now: float, *, own: bool) -> None:
-        """Note it if another epoch is active now; `own`: this process has made it just now."""
-        if active == self._active:
-            return
-        self._active = active
-        if own or now - self._began_at >= _LEARNING_S:
-            self._times[active] = now
-            if len(self._times) > HISTORY_MAX:
-                del self._times[next(iter(self._times))]
-
-    def told(self, now: float) -> tuple[EpochTime, ...]:
-        """Return how long ago each was activated, ascending."""
-        return tuple(
-            EpochTime(epoch, max(0, round((now - at) * 1000))) for epoch, at in self._times.items()
-        )

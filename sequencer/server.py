@@ -44,11 +44,18 @@ from corfu.runtime.standard_streams import occupy_standard_streams
 from corfu.runtime.udp import bind_udp, source_towards
 from corfu.types import Address, ClusterId, Incarnation, ReplicaId, Slot, SyncMode, UnitId
 
-from .directory import Directory
-from .keys import rules_of
+from .paxos.storage import (
+    IDENTITY_NAME,
+    ExpelledError,
+    ReplicaIdentity,
+    read_identity,
+    read_snapshot,
+)
 from .process import ReplicaProcess, format_joining, format_replica
 from .settings import SequencerSettings
-from .state import (
+from .state.credentials import rules_of
+from .state.directory import Directory
+from .state.model import (
     Bootstrap,
     ReplicaState,
     bootstrap_of,
@@ -56,7 +63,6 @@ from .state import (
     decode_image,
     encode_bootstrap,
 )
-from .storage import IDENTITY_NAME, ExpelledError, ReplicaIdentity, read_identity, read_snapshot
 
 # The command line of `corfu-sequencer`: what it takes, and how its words are read.
 

@@ -424,7 +424,7 @@ class OffsetIndex:
 
 @final
 class WriteReports:
-    """See `sequencer/tokens.py`."""
+    """See `sequencer/handlers/tokens.py`."""
 
     def __init__(self) -> None: ...
     def add(self, write_p99_us: int, tokens_lost: int, tokens_used: int, now: float) -> None: ...
@@ -433,7 +433,7 @@ class WriteReports:
 
 @final
 class GrantTimes:
-    """See `sequencer/tokens.py`."""
+    """See `sequencer/handlers/tokens.py`."""
 
     def __init__(self) -> None: ...
     def note(self, tail: int, now: float) -> None: ...
@@ -456,7 +456,7 @@ _Granted = tuple[int, int, int, int, int]
 
 @final
 class Carries:
-    """See `sequencer/tokens.py`."""
+    """See `sequencer/handlers/tokens.py`."""
 
     def __init__(self, now: float) -> None: ...
     def last(self, client: bytes) -> tuple[int, tuple[int, int, int, int] | None] | None: ...
@@ -466,7 +466,7 @@ class Carries:
 
 @final
 class Grants:
-    """See `sequencer/tokens.py`."""
+    """See `sequencer/handlers/tokens.py`."""
 
     window_end: int
     reserving: bool

@@ -19,9 +19,9 @@ from corfu.errors import CorfuError
 from corfu.layout import Goal, GoalKind
 from corfu.messages import KINDS, Message
 from corfu.ports import WriteAt
+from corfu.sequencer.paxos.storage import encode_snapshot
 from corfu.sequencer.settings import SequencerSettings
-from corfu.sequencer.state import decode_image
-from corfu.sequencer.storage import encode_snapshot
+from corfu.sequencer.state.model import decode_image
 from corfu.storage_units.process import UnitProcess
 from corfu.storage_units.recovery import IDENTITY_NAME
 from corfu.storage_units.settings import UnitSettings

@@ -7,9 +7,9 @@ from msgspec import structs
 from corfu.errors import CorruptionError
 from corfu.journal.format import DamagedRecordError
 from corfu.ports import Disk
-from corfu.sequencer import storage as replica_identity
+from corfu.sequencer.paxos import storage as replica_identity
+from corfu.sequencer.paxos.storage import SNAPSHOT_NAME, Restored, _read_applied, restore
 from corfu.sequencer.settings import SequencerSettings
-from corfu.sequencer.storage import SNAPSHOT_NAME, Restored, _read_applied, restore
 from corfu.storage_units import recovery as unit_identity
 from corfu.storage_units.index import cell_place, entry_digest
 from corfu.storage_units.recovery import FolderError, recover_store

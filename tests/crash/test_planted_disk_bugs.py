@@ -12,7 +12,7 @@ import corfu.journal.folder
 import corfu.journal.planner
 import corfu.journal.recovery
 import corfu.journal.scan
-import corfu.sequencer.storage
+import corfu.sequencer.paxos.storage
 import corfu.storage_units.index
 import corfu.storage_units.recovery
 import corfu.storage_units.unit
@@ -162,7 +162,7 @@ def cut_file_believed(patch: Patch) -> None:
 
 
 def snapshot_renamed_before_its_fsync(patch: Patch) -> None:
-    patch.setattr(corfu.sequencer.storage, "replace_file", without(Sync, replace_file))
+    patch.setattr(corfu.sequencer.paxos.storage, "replace_file", without(Sync, replace_file))
 
 
 def identity_written_in_place(patch: Patch) -> None:
@@ -218,12 +218,12 @@ def stored_told_before_it_is_durable(patch: Patch) -> None:
 
 
 def acceptor_that_votes_in_doubt(patch: Patch) -> None:
-    recover = corfu.sequencer.storage._recover
+    recover = corfu.sequencer.paxos.storage._recover
 
     def sure(*args: object) -> Recovered:
         return structs.replace(recover(*args), doubt=UnsettledEnd())  # type: ignore[arg-type]
 
-    patch.setattr(corfu.sequencer.storage, "_recover", sure)
+    patch.setattr(corfu.sequencer.paxos.storage, "_recover", sure)
 
 
 PLANTED: list[tuple[Callable[[Patch], None], str, str, str]] = [

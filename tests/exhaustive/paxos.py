@@ -6,7 +6,7 @@ from collections.abc import Callable, Hashable
 from typing import NamedTuple, cast
 
 from corfu.messages import Accept, Accepted, OpenSlot, Prepare, Promise
-from corfu.sequencer.roles import majority
+from corfu.sequencer.paxos.proposer import majority
 from corfu.types import NO_BALLOT, Ballot, Slot
 
 from .machine import Envelope, Node, Own

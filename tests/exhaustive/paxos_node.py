@@ -9,26 +9,23 @@ from __future__ import annotations
 
 import random
 from collections.abc import Hashable
-from types import SimpleNamespace
 from typing import NamedTuple
 
 from corfu.journal.format import JournalRecord, JournalSettings
 from corfu.messages import Heartbeat, HeartbeatAck, OpenSlot, PaxosMessage, Promise, UnitView
 from corfu.ports import Effect, Send, Tell
-from corfu.sequencer.election import Election, PaxosTerm
-from corfu.sequencer.group import PaxosGroup
-from corfu.sequencer.member import (
-    WITH_BALLOT,
-    Alarm,
-    Learning,
-    NoMember,
-    PaxosMember,
-    PendingEffects,
-)
-from corfu.sequencer.roles import Acceptor, Attempt, Learner, Proposal, VoteMemory
+from corfu.sequencer.events import Alarm, NoMember, PendingEffects
+from corfu.sequencer.paxos.acceptor import Acceptor, VoteMemory
+from corfu.sequencer.paxos.catchup import Learning
+from corfu.sequencer.paxos.context import WITH_BALLOT, PaxosMember
+from corfu.sequencer.paxos.election import Election
+from corfu.sequencer.paxos.learner import Learner
+from corfu.sequencer.paxos.node import PaxosGroup
+from corfu.sequencer.paxos.proposer import Attempt, Proposal
+from corfu.sequencer.paxos.replication import PaxosTerm
+from corfu.sequencer.paxos.storage import ReplicaIdentity, VoteJournal, format_folder, restore
 from corfu.sequencer.settings import SequencerSettings
-from corfu.sequencer.state import Applied, ReplicaState, ReserveOffsets, first_state
-from corfu.sequencer.storage import ReplicaIdentity, VoteJournal, format_folder, restore
+from corfu.sequencer.state.model import Applied, ReplicaState, ReserveOffsets, first_state
 from corfu.types import Ballot, Epoch, Incarnation, Offset, ReplicaId, Slot
 from tests.unit.corfu.fake_disk import FakeDisk
 from tests.unit.sequencer.group_bench import CLUSTER, bootstrap, incarnation, replica_address
@@ -313,7 +310,6 @@ class ReplicaNode:
 
     # What the group asks of its core.
 
-    views = SimpleNamespace(own=lambda now: ())
     waits_since = None
 
     def deposed(self) -> None:
@@ -324,6 +320,9 @@ class ReplicaNode:
 
     def confirmed(self, now: float) -> None:
         pass
+
+    def unit_views(self, now: float) -> tuple[UnitView, ...]:
+        return ()
 
     def told(self, replica: ReplicaId, views: tuple[UnitView, ...], now: float) -> None:
         pass

@@ -7,12 +7,15 @@ from typing import Any
 
 from corfu.journal.format import RecordHeader
 from corfu.messages import Accept, Accepted, Heartbeat, OpenSlot, PaxosMessage, Prepare
-from corfu.sequencer import member as member_module
-from corfu.sequencer import roles as proposer_module
-from corfu.sequencer import storage as storage_module
-from corfu.sequencer.election import PaxosTerm
-from corfu.sequencer.member import Learning, PaxosMember, Voting
-from corfu.sequencer.roles import AcceptedRecord, Acceptor, Attempt, Proposals
+from corfu.sequencer.paxos import context as member_module
+from corfu.sequencer.paxos import proposer as proposer_module
+from corfu.sequencer.paxos import storage as storage_module
+from corfu.sequencer.paxos.acceptor import AcceptedRecord, Acceptor
+from corfu.sequencer.paxos.catchup import Learning
+from corfu.sequencer.paxos.context import PaxosMember
+from corfu.sequencer.paxos.proposer import Attempt, Proposals
+from corfu.sequencer.paxos.replication import PaxosTerm
+from corfu.sequencer.paxos.voting import Voting
 from corfu.types import Ballot, ReplicaId, Slot
 
 from .planting import Patch

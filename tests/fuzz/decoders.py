@@ -44,9 +44,9 @@ from corfu.messages import (
     members_of,
 )
 from corfu.schema import field_names
-from corfu.sequencer import state
-from corfu.sequencer.state import first_state
-from corfu.sequencer.storage import SNAPSHOT_NAME, encode_snapshot, read_snapshot
+from corfu.sequencer.paxos.storage import SNAPSHOT_NAME, encode_snapshot, read_snapshot
+from corfu.sequencer.state import model as state
+from corfu.sequencer.state.model import first_state
 from corfu.storage_units.index import decode_index
 from corfu.tools.lab.history.files import HistoryFormatError, decode_history, encode_history
 from corfu.tools.lab.history.operations import Append, Mark, Operation, Outcome, Read

@@ -14,8 +14,8 @@ from corfu.link import core
 from corfu.link.cipher import Sealer
 from corfu.link.transfer import FRAGMENT_ACK, FRAGMENT_PROBE, Reassembly
 from corfu.messages import KINDS, Grant
-from corfu.sequencer import group
-from corfu.sequencer.tokens import Grants
+from corfu.sequencer.handlers.tokens import Grants
+from corfu.sequencer.paxos import node
 from corfu.storage_units.control import Repair
 from corfu.storage_units.writes import Writes
 from corfu.types import Offset
@@ -114,7 +114,7 @@ def strangers_are_taken(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def paxos_values_are_not_screened(monkeypatch: pytest.MonkeyPatch) -> None:
     """The other bugs that the fuzz found in replicas: unknown commands, and the last round."""
-    monkeypatch.setattr(group, "objection", lambda message, known, applied: None)
+    monkeypatch.setattr(node, "objection", lambda message, known, applied: None)
 
 
 def desk_grants_an_offset_twice(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,7 +11,7 @@ from msgspec import structs
 from corfu.keys import Role
 from corfu.messages import KINDS, CreateKey, ListKeys, RequireKeys, RevokeKey
 from corfu.messages.kinds import ROLES
-from corfu.sequencer.directory import Kind
+from corfu.sequencer.state.directory import Kind
 from tests.sim.test_directory import Scene
 from tests.size import sized
 

@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 import yaml
 
-from corfu.sequencer.state import encode_bootstrap
+from corfu.sequencer.state.model import encode_bootstrap
 from corfu.tools.cli.formatting import new_bootstrap
 from corfu.tools.cli.local_cluster import free_base_port
 from corfu.types import Address, SyncMode

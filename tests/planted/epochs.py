@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from corfu.sequencer import machine
-from corfu.sequencer.epochs import EpochMaker
-from corfu.sequencer.leader import ServedEpoch
+from corfu.sequencer.handlers.tokens import TokenDesk
+from corfu.sequencer.leader.reconfiguration import EpochMaker
+from corfu.sequencer.leader.term import ServedEpoch
 from corfu.sequencer.replica import ReplicaCore
 from corfu.sequencer.settings import SequencerSettings
-from corfu.sequencer.tokens import TokenDesk
+from corfu.sequencer.state import machine
 from corfu.storage_units.context import UnitContext
 from corfu.storage_units.control import Control
 from corfu.storage_units.recovery import Replayer

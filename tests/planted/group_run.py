@@ -10,7 +10,7 @@ import random
 from dataclasses import dataclass
 
 from corfu.messages import Accept, Accepted, Grant, HeartbeatAck, Message, Promise
-from corfu.sequencer.roles import majority
+from corfu.sequencer.paxos.proposer import majority
 from corfu.types import Ballot, Incarnation, ReplicaId, Slot
 from tests.unit.sequencer.group_bench import Pump
 

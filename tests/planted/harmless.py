@@ -11,8 +11,8 @@ No run may fail with one of these planted. If one does, it belongs among the bug
 
 from __future__ import annotations
 
-from corfu.sequencer import replica
-from corfu.sequencer.tokens import TokenDesk
+from corfu.sequencer.handlers import status
+from corfu.sequencer.handlers.tokens import TokenDesk
 from corfu.tools.lab.sim.disk import DiskLatency
 from corfu.tools.lab.sim.network import NetworkSettings
 
@@ -45,7 +45,7 @@ HARMLESS = (
         broken="Layout requests are answered with a layout that is not active yet.",
         edits=(
             edit(
-                replica,
+                status,
                 "layout_is",
                 (
                     "layout = state.activated",

@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 from corfu.runtime.committer import Committer
-from corfu.sequencer import roles
-from corfu.sequencer.election import Election, PaxosTerm
-from corfu.sequencer.member import Learning, PaxosMember, Voting
+from corfu.sequencer.paxos import proposer
+from corfu.sequencer.paxos.acceptor import Acceptor
+from corfu.sequencer.paxos.catchup import Learning
+from corfu.sequencer.paxos.context import PaxosMember
+from corfu.sequencer.paxos.election import Election
+from corfu.sequencer.paxos.learner import Learner
+from corfu.sequencer.paxos.proposer import Attempt, Proposals
+from corfu.sequencer.paxos.replication import PaxosTerm
+from corfu.sequencer.paxos.voting import Voting
 from corfu.sequencer.process import ReplicaProcess
-from corfu.sequencer.roles import Acceptor, Attempt, Learner, Proposals
 from corfu.tools.lab.sim.network import NetworkSettings
 
 from .bug import Bug, run_of
@@ -161,7 +166,7 @@ BUGS = (
         name="half-is-a-majority",
         broken="Half of the members, rounded down, count as a majority.",
         edits=(
-            edit(roles, "majority", ("return members // 2 + 1", "return planted(members // 2)")),
+            edit(proposer, "majority", ("return members // 2 + 1", "return planted(members // 2)")),
         ),
         options=_REPLICAS,
     ),

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from corfu.client import write
 from corfu.client.settings import ClientSettings
+from corfu.sequencer.handlers.tokens import CarryDesk
 from corfu.sequencer.settings import SequencerSettings
-from corfu.sequencer.tokens import CarryDesk
 from corfu.storage_units import writes
 from corfu.storage_units.reads import Answering
 from corfu.storage_units.writes import Writes

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from corfu.client.assignment import Share
 from corfu.client.filtered import _Search
-from corfu.sequencer.group_desk import GroupDesk
-from corfu.sequencer.runs import Statement
-from corfu.sequencer.sharing import Sharing
+from corfu.sequencer.handlers.group_coordinator import Sharing
+from corfu.sequencer.handlers.groups import GroupDesk
+from corfu.sequencer.state.groups import Statement
 from corfu.storage_units.reads import FilteredReads
 from corfu.tools.lab.workload.members import MemberOptions
 

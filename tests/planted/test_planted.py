@@ -10,9 +10,9 @@ import json
 import pytest
 from click.testing import CliRunner
 
-from corfu.sequencer import roles
-from corfu.sequencer.member import PaxosMember
-from corfu.sequencer.roles import Acceptor
+from corfu.sequencer.paxos import proposer
+from corfu.sequencer.paxos.acceptor import Acceptor
+from corfu.sequencer.paxos.context import PaxosMember
 from tests.size import sized
 
 from . import found as kept
@@ -117,11 +117,11 @@ def test_plant_of_many_edits_when_one_is_stale_changes_nothing() -> None:
 
 def test_plant_of_module_function_reaches_the_modules_that_imported_it() -> None:
     imported = function_of(vars(PaxosMember)["quorum"]).__globals__
-    before = roles.majority
-    with plant([edit(roles, "majority", ("+ 1", "+ planted(2)"))]) as planted:
-        assert roles.majority(3) == imported["majority"](3) == 3
+    before = proposer.majority
+    with plant([edit(proposer, "majority", ("+ 1", "+ planted(2)"))]) as planted:
+        assert proposer.majority(3) == imported["majority"](3) == 3
         assert planted.count == 2
-    assert roles.majority is imported["majority"] is before
+    assert proposer.majority is imported["majority"] is before
 
 
 @pytest.mark.parametrize(

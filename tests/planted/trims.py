@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from corfu.sequencer.repair import Rebuilder
-from corfu.sequencer.trimming import Closer, Trimming
+from corfu.sequencer.leader.repair import Rebuilder
+from corfu.sequencer.leader.trim import Closer, Trimming
 from corfu.storage_units.control import Control, Rebuilds
 from corfu.storage_units.recovery import UnitIdentity
 from corfu.tools.lab.sim.network import NetworkSettings

@@ -16,11 +16,11 @@ are named. What is known of each:
 from __future__ import annotations
 
 from corfu.client.relay import Carrier
-from corfu.sequencer import machine
-from corfu.sequencer.epochs import EpochMaker
-from corfu.sequencer.leader import ServedEpoch
-from corfu.sequencer.repair import Rebuilder
-from corfu.sequencer.roles import Acceptor
+from corfu.sequencer.leader.reconfiguration import EpochMaker
+from corfu.sequencer.leader.repair import Rebuilder
+from corfu.sequencer.leader.term import ServedEpoch
+from corfu.sequencer.paxos.acceptor import Acceptor
+from corfu.sequencer.state import machine
 
 from .bug import Bug
 from .epochs import STALE_WRITERS

@@ -18,7 +18,7 @@ from corfu.errors import (
 )
 from corfu.layout import Goal, GoalKind
 from corfu.messages import STREAMS_MAX, FindStreams, GetDirectory
-from corfu.sequencer.directory import Kind
+from corfu.sequencer.state.directory import Kind
 from corfu.tools.cli.goal_client import set_goal
 from corfu.tools.lab.sim.options import CALM, Options
 from corfu.tools.lab.sim.world import World

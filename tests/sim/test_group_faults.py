@@ -8,8 +8,8 @@ from itertools import count
 import pytest
 
 from corfu.client import assignment
-from corfu.sequencer import sharing
-from corfu.sequencer.directory import Directory
+from corfu.sequencer.handlers import group_coordinator
+from corfu.sequencer.state.directory import Directory
 from corfu.tools.lab.sim.groups import STAGES, MemberHost
 from corfu.tools.lab.sim.options import GROUP_KINDS, draw
 from corfu.tools.lab.sim.seed import simulate
@@ -45,7 +45,7 @@ def test_simulate_group_whose_queues_and_commands_are_always_full_breaks_no_rule
     small = {"QUEUED_BYTES_MAX": 2000, "_KEPT_BYTES": 500, "STUCK_S": 0.05, "_NEAR_OFFSETS": 2}
     for name, value in small.items():
         monkeypatch.setattr(assignment, name, value)
-    monkeypatch.setattr(sharing, "COMMAND_BYTES_MAX", 120)
+    monkeypatch.setattr(group_coordinator, "COMMAND_BYTES_MAX", 120)
     slow = MemberOptions(slow_share=0.05, slow_s_max=0.5)
     sound(seed, members_with(*GROUP_KINDS, members=3, member=slow))
 

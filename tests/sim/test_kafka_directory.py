@@ -29,7 +29,7 @@ from corfu.messages import (
     Retention,
     Shape,
 )
-from corfu.sequencer.runs import find_group
+from corfu.sequencer.state.groups import find_group
 from corfu.tools.cli.goal_client import set_goal
 from corfu.tools.kafka.seat import _DRAIN_S, Seat, seated
 from tests.sim.test_directory import Scene

@@ -10,7 +10,7 @@ from corfu.batches import make_batch
 from corfu.errors import AccessError
 from corfu.keys import Role, ScramHash
 from corfu.messages import GATEWAYS_GROUP, GetLogins, GroupHeartbeat
-from corfu.sequencer.runs import find_group
+from corfu.sequencer.state.groups import find_group
 from corfu.tools.kafka import messages as m
 from corfu.tools.kafka.command import MECHANISMS
 from corfu.tools.kafka.messages import Code

@@ -25,7 +25,7 @@ from corfu.messages import (
 )
 from corfu.ports import UnansweredError
 from corfu.runtime.key_manager import OPEN, RULES_NAME, rules_operations
-from corfu.sequencer import keys
+from corfu.sequencer.state import credentials
 from corfu.tools.cli.goal_client import set_goal
 from corfu.tools.lab.sim.options import CALM
 from corfu.types import GoalId
@@ -224,7 +224,7 @@ async def test_orders_that_make_no_sense_are_refused_and_a_revoked_name_is_free(
     assert await world.let_in(await world.create("shop")) == 3
     assert await world.let_in(shop) == 0
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(keys, "KEYS_MAX", 3)
+        patch.setattr(credentials, "KEYS_MAX", 3)
         await world.refused("at most 3 keys", "create", Role.READER, "more")
 
 

@@ -16,7 +16,7 @@ from itertools import chain
 import pytest
 from msgspec import structs
 
-from corfu.sequencer import epochs
+from corfu.sequencer.leader import failure_detector
 from corfu.storage_units.healing import Scrubbing
 from corfu.timers import Timer
 from corfu.tools.lab.sim.disk import DiskLatency
@@ -150,7 +150,7 @@ def test_simulate_log_that_stops_with_a_minority_is_found_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Liveness is checked: where no dead unit is left out, its chain stops with it."""
-    monkeypatch.setattr(epochs, "droppable", lambda *_, **__: frozenset())
+    monkeypatch.setattr(failure_detector, "droppable", lambda *_, **__: frozenset())
     options = Options(kinds=("late",), fault_gap_s=5.0, seconds=1.0, minority_stops=True)
     problems = [str(simulate(seed, options).problem) for seed in range(3)]
     assert any("liveness: clients did not go on" in problem for problem in problems)

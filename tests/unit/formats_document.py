@@ -16,14 +16,14 @@ import corfu.labels
 import corfu.layout
 import corfu.link.transfer
 import corfu.messages
-import corfu.sequencer.state
-import corfu.sequencer.storage
+import corfu.sequencer.paxos.storage
+import corfu.sequencer.state.model
 import corfu.storage_units.index
 import corfu.storage_units.recovery
 import corfu.storage_units.standing
 import corfu.types
-from corfu.sequencer import state
-from corfu.sequencer.runs import Statement
+from corfu.sequencer.state import model as state
+from corfu.sequencer.state.groups import Statement
 
 DATA_MESSAGES = {
     *corfu.messages.members_of(corfu.messages.DataMessage),
@@ -51,8 +51,8 @@ MODULES = (
     corfu.journal.state,
     corfu.link.transfer,
     corfu.messages,
-    corfu.sequencer.storage,
-    corfu.sequencer.state,
+    corfu.sequencer.paxos.storage,
+    corfu.sequencer.state.model,
     corfu.storage_units.recovery,
     corfu.storage_units.index,
     corfu.storage_units.standing,

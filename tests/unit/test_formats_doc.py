@@ -14,8 +14,8 @@ import corfu.journal.format
 import corfu.layout
 import corfu.link.transfer
 import corfu.messages
-import corfu.sequencer.state
-import corfu.sequencer.storage
+import corfu.sequencer.paxos.storage
+import corfu.sequencer.state.model
 import corfu.storage_units.index
 import corfu.storage_units.recovery
 import corfu.storage_units.standing
@@ -31,8 +31,9 @@ from corfu.journal.scan import scan_file
 from corfu.labels import batch_labels
 from corfu.link.core import Link
 from corfu.messages import Message
-from corfu.sequencer import state, storage
-from corfu.sequencer.roles import AcceptedRecord, Acceptor, PromisedRecord, VoteMemory
+from corfu.sequencer.paxos import storage
+from corfu.sequencer.paxos.acceptor import AcceptedRecord, Acceptor, PromisedRecord, VoteMemory
+from corfu.sequencer.state import model as state
 from corfu.types import Address, Incarnation, Slot
 from tests.unit.corfu.fake_disk import FakeDisk
 from tests.unit.formats_document import (
@@ -245,7 +246,7 @@ def test_unit_identity_example_agrees() -> None:
 
 
 def test_replica_identity_example_agrees() -> None:
-    identity, disk = corfu.sequencer.storage, FakeDisk()
+    identity, disk = corfu.sequencer.paxos.storage, FakeDisk()
     data = hex_of("replica-identity")
     assert identity.encode_identity(value_of("replica-identity")) == data
     disk.write("identity", 0, data)
@@ -307,4 +308,4 @@ def test_snapshot_example_agrees() -> None:
 
 def test_bootstrap_example_agrees() -> None:
     (text,) = re.findall(r"^```json\n(.*?)^```$", DOCUMENT, re.MULTILINE | re.DOTALL)
-    assert corfu.sequencer.state.decode_bootstrap(text) == NAMES["bootstrap"]
+    assert corfu.sequencer.state.model.decode_bootstrap(text) == NAMES["bootstrap"]

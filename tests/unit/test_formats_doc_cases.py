@@ -13,7 +13,7 @@ from corfu.journal.format import JournalRecord, JournalSettings, record_bytes
 from corfu.journal.planner import Journal
 from corfu.journal.recovery import create
 from corfu.link.transfer import fragments_of
-from corfu.sequencer.state import RaiseTrimMark
+from corfu.sequencer.state.model import RaiseTrimMark
 from corfu.storage_units.index import length_bound, length_code
 from corfu.storage_units.recovery import UnitIdentity
 from corfu.types import Offset

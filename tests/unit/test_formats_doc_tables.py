@@ -21,8 +21,8 @@ import corfu.journal.state
 import corfu.layout
 import corfu.link.transfer
 import corfu.messages
-import corfu.sequencer.state
-import corfu.sequencer.storage
+import corfu.sequencer.paxos.storage
+import corfu.sequencer.state.model
 import corfu.storage_units.index
 import corfu.storage_units.recovery
 import corfu.storage_units.standing
@@ -31,7 +31,9 @@ from corfu import codec, config, schema
 from corfu.messages import KINDS
 from corfu.runtime import key_manager
 from corfu.schema import field_names, is_struct
-from corfu.sequencer import directory, state, storage
+from corfu.sequencer.paxos import storage
+from corfu.sequencer.state import directory
+from corfu.sequencer.state import model as state
 from tests.unit.formats_document import DATA_MESSAGES, DOCUMENT, rows_of
 
 U64 = struct.Struct("<Q")
@@ -48,7 +50,7 @@ LAYOUTS: dict[str, tuple[struct.Struct, ...]] = {
     "Doubt record": (corfu.journal.state._DOUBT,),
     "Index file": (corfu.storage_units.index._HEADER,),
     "Identity of a unit": (corfu.storage_units.recovery._HEADER,),
-    "Identity of a replica": (corfu.sequencer.storage._HEADER,),
+    "Identity of a replica": (corfu.sequencer.paxos.storage._HEADER,),
     "Key rules": (key_manager._HEADER,),
     "Snapshot": (storage._SNAPSHOT,),
     "Directory": (state._IMAGE_HEAD, state._IMAGE_BODY),
@@ -133,8 +135,8 @@ def value_rows() -> list[list[str]]:
     files = (
         corfu.storage_units.recovery.UnitIdentity,
         corfu.storage_units.standing._Written,
-        corfu.sequencer.storage.ReplicaIdentity,
-        corfu.sequencer.state.ReplicaState,
+        corfu.sequencer.paxos.storage.ReplicaIdentity,
+        corfu.sequencer.state.model.ReplicaState,
     )
     for kind in (*outer, *files):
         _nested(kind, found)
@@ -228,7 +230,7 @@ def test_files_of_a_folder_have_the_names_of_the_code() -> None:
         f"`{journal.journal_name(1)}`",
         f"`{journal.spare_name(2**63)}`",
         f"`{corfu.storage_units.index.index_name(1)}`",
-        f"`{corfu.sequencer.storage.IDENTITY_NAME}`",
+        f"`{corfu.sequencer.paxos.storage.IDENTITY_NAME}`",
         f"`{storage.SNAPSHOT_NAME}`",
         f"`{storage.DIRECTORY_NAME}`",
         f"`{storage.PAST_NAME}`",

@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 
 from corfu.errors import UsageError
-from corfu.sequencer.state import decode_bootstrap
+from corfu.sequencer.state.model import decode_bootstrap
 
 from .deploy_format import format_server
 from .deploy_kubernetes import pods, write_for_kubernetes

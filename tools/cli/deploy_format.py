@@ -11,7 +11,7 @@ from pathlib import Path
 from corfu.runtime.serving import formatting
 from corfu.sequencer.process import format_replica
 from corfu.sequencer.settings import SequencerSettings
-from corfu.sequencer.state import Bootstrap
+from corfu.sequencer.state.model import Bootstrap
 from corfu.storage_units.process import format_unit
 from corfu.storage_units.settings import UnitSettings
 from corfu.types import Incarnation, ReplicaId, UnitId

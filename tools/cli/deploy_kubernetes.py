@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from corfu.errors import UsageError
-from corfu.sequencer.state import encode_bootstrap
+from corfu.sequencer.state.model import encode_bootstrap
 from corfu.types import Address
 
 from .deploy_machines import template

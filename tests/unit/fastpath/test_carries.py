@@ -6,9 +6,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from corfu.messages import GetToken, RelayAppend
-from corfu.sequencer import tokens
+from corfu.sequencer.handlers import tokens
+from corfu.sequencer.handlers.tokens import CarryDesk, TokenDesk
 from corfu.sequencer.settings import SequencerSettings
-from corfu.sequencer.tokens import CarryDesk, TokenDesk
 from corfu.types import Address, EntryId, Epoch, Incarnation, Offset, RequestId
 from tests.unit.corfu.client_world import make_layout
 from tests.unit.sequencer.front import Front, as_bytes

@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 
 from corfu.messages import GetTail, GetToken
 from corfu.schema import INTEGER_MAX
-from corfu.sequencer import tokens
-from corfu.sequencer.planning import NO_OUTAGE, Outage
+from corfu.sequencer.handlers import tokens
+from corfu.sequencer.handlers.tokens import TokenDesk
 from corfu.sequencer.settings import TOKENS_PER_REQUEST_MAX, SequencerSettings
-from corfu.sequencer.tokens import TokenDesk
+from corfu.sequencer.units.planner import NO_OUTAGE, Outage
 from corfu.types import Address, Epoch, Incarnation, Offset, RequestId
 from tests.unit.sequencer.front import Front, as_bytes
 

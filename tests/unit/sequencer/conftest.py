@@ -7,7 +7,7 @@ from types import ModuleType
 import pytest
 
 from corfu.fastpath import native
-from corfu.sequencer import tokens
+from corfu.sequencer.handlers import tokens
 
 
 @pytest.fixture(params=["python", "compiled"])

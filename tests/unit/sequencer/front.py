@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from corfu.codec import decode_body, decode_untrusted, encode, encode_whole
 from corfu.messages import GetToken, Grant, Message
-from corfu.sequencer.tokens import Answer, TokenDesk
+from corfu.sequencer.handlers.tokens import Answer, TokenDesk
 from corfu.types import Address, ClusterId
 
 if TYPE_CHECKING:

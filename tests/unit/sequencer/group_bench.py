@@ -19,12 +19,23 @@ from corfu.journal.format import JournalSettings
 from corfu.layout import Leader, Replica, Unit
 from corfu.messages import GetToken, Grant, Message, Probe, Probed
 from corfu.ports import Effect, Send, Tell
-from corfu.sequencer.member import Alarm, NoMember, TermBegins
+from corfu.sequencer.events import Alarm, NoMember, TermBegins
+from corfu.sequencer.paxos.storage import (
+    ReplicaIdentity,
+    read_identity,
+    restore,
+    snapshot_operations,
+)
 from corfu.sequencer.process import format_joining, format_replica
 from corfu.sequencer.replica import ReplicaCore as Core
 from corfu.sequencer.settings import SequencerSettings
-from corfu.sequencer.state import ActivateLayout, Applied, Bootstrap, ProposeLayout, SealedUnit
-from corfu.sequencer.storage import ReplicaIdentity, read_identity, restore, snapshot_operations
+from corfu.sequencer.state.model import (
+    ActivateLayout,
+    Applied,
+    Bootstrap,
+    ProposeLayout,
+    SealedUnit,
+)
 from corfu.tools.lab.sim.disk import SimDisk
 from corfu.types import (
     Address,

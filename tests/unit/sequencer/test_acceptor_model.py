@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from corfu.messages import Accepted, HeartbeatAck, Message, Nack, OpenSlot, Promise
-from corfu.sequencer.member import PaxosMember
-from corfu.sequencer.roles import Acceptor, VoteMemory
+from corfu.sequencer.paxos.acceptor import Acceptor, VoteMemory
+from corfu.sequencer.paxos.context import PaxosMember
 from corfu.types import Ballot, ReplicaId, Slot
 from tests.unit.machines import Plant, explore
 from tests.unit.sequencer.test_votes import Solo, value

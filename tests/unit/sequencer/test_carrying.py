@@ -16,9 +16,9 @@ from corfu.messages import (
     Relayed,
     Stored,
 )
-from corfu.sequencer import tokens
+from corfu.sequencer.handlers import tokens
+from corfu.sequencer.handlers.tokens import _BURST_BYTES, Carries, CarryDesk, TokenDesk
 from corfu.sequencer.settings import SequencerSettings
-from corfu.sequencer.tokens import _BURST_BYTES, Carries, CarryDesk, TokenDesk
 from corfu.types import Address, EntryId, Epoch, Offset, RequestId, UnitId
 from tests.unit.corfu.client_world import make_layout
 from tests.unit.sequencer.group_bench import incarnation
@@ -93,7 +93,7 @@ def test_entry_that_had_to_wait_for_its_offset_is_sent_by_its_client() -> None:
 def test_what_was_answered_is_kept_for_as_many_clients_as_anything_is_sent_for(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("corfu.sequencer.tokens._CLIENTS_MAX", 2)
+    monkeypatch.setattr("corfu.sequencer.handlers.tokens._CLIENTS_MAX", 2)
     desk = Desk()
     assert [kinds(desk.ask(7, client=client))[-1] for client in (1, 2, 3)] == [
         Relayed,

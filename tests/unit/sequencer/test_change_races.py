@@ -6,8 +6,8 @@ import pytest
 
 from corfu.layout import Replica
 from corfu.messages import Accept, Accepted, Catchup, Chosen, Heartbeat, Prepare, PreVote
-from corfu.sequencer.roles import VoteMemory
-from corfu.sequencer.state import Applied, Command, RegisterUnit, ReplaceReplica
+from corfu.sequencer.paxos.acceptor import VoteMemory
+from corfu.sequencer.state.model import Applied, Command, RegisterUnit, ReplaceReplica
 from corfu.types import Ballot, ReplicaId, Slot
 from tests.unit.sequencer.group_bench import Pump, incarnation, replica_address
 from tests.unit.sequencer.test_group import spoil_last_record

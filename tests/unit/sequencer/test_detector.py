@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from corfu.layout import Layout, Unit
 from corfu.messages import Probed, UnitView
-from corfu.sequencer.epochs import Condition, broken_links, droppable
-from corfu.sequencer.views import UnitViews
+from corfu.sequencer.leader.failure_detector import Condition, broken_links, droppable
+from corfu.sequencer.units.tracker import UnitViews
 from corfu.types import Epoch, Offset, ReplicaId, RequestId, SyncMode, UnitId
 from tests.unit.sequencer.group_bench import bootstrap, incarnation
 from tests.unit.sequencer.test_machine import unit

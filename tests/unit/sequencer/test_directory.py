@@ -12,24 +12,24 @@ from corfu.errors import CorruptionError, WireError
 from corfu.journal.execute import execute_all
 from corfu.journal.format import JournalSettings
 from corfu.messages import FindStreams, NotLeader, Transfer
-from corfu.sequencer import retention
-from corfu.sequencer.directory import (
-    CreateStreams,
-    Directory,
-    DirectoryCommand,
-    Kind,
-    OpenDirectory,
-)
-from corfu.sequencer.group import _values
-from corfu.sequencer.retention import STEP_S_MAX, Ages, StateTail, samples_of
-from corfu.sequencer.state import decode, encode
-from corfu.sequencer.storage import (
+from corfu.sequencer.paxos.node import _values
+from corfu.sequencer.paxos.storage import (
     directory_operations,
     read_identity,
     read_snapshot,
     restore,
     snapshot_operations,
 )
+from corfu.sequencer.state import retention
+from corfu.sequencer.state.directory import (
+    CreateStreams,
+    Directory,
+    DirectoryCommand,
+    Kind,
+    OpenDirectory,
+)
+from corfu.sequencer.state.model import decode, encode
+from corfu.sequencer.state.retention import STEP_S_MAX, Ages, StateTail, samples_of
 from tests.unit.sequencer.group_bench import SETTINGS, Pump
 
 

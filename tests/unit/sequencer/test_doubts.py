@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from corfu.messages import InspectedOffset, Resolution
-from corfu.sequencer.repair import Witness, resolution
+from corfu.sequencer.leader.repair import Witness, resolution
 from corfu.types import JUNK_ID, Digest, EntryId, Offset, State
 from tests.unit.sequencer.test_machine import unit
 

@@ -7,9 +7,9 @@ import pytest
 from corfu.journal.execute import execute_all
 from corfu.journal.planner import replace_file
 from corfu.messages import EpochReason, EpochTime
-from corfu.sequencer.replica import EpochTimes
-from corfu.sequencer.state import HISTORY_MAX
-from corfu.sequencer.storage import PAST_NAME, Past, past_operations, read_past
+from corfu.sequencer.handlers.status import EpochTimes
+from corfu.sequencer.paxos.storage import PAST_NAME, Past, past_operations, read_past
+from corfu.sequencer.state.model import HISTORY_MAX
 from corfu.tools.lab.sim.disk import SimDisk
 from corfu.types import Epoch
 

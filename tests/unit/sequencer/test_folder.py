@@ -8,10 +8,7 @@ from pathlib import Path
 import pytest
 
 from corfu.errors import CorruptionError, UsageError
-from corfu.sequencer.process import format_replica
-from corfu.sequencer.server import main
-from corfu.sequencer.state import decode_bootstrap, encode_bootstrap, first_state
-from corfu.sequencer.storage import (
+from corfu.sequencer.paxos.storage import (
     IDENTITY_NAME,
     SNAPSHOT_NAME,
     ReplicaIdentity,
@@ -21,6 +18,9 @@ from corfu.sequencer.storage import (
     read_snapshot,
     restore,
 )
+from corfu.sequencer.process import format_replica
+from corfu.sequencer.server import main
+from corfu.sequencer.state.model import decode_bootstrap, encode_bootstrap, first_state
 from corfu.tools.lab.sim.disk import SimDisk
 from corfu.types import ReplicaId, Slot
 from tests.unit.sequencer.group_bench import CLUSTER, SETTINGS, bootstrap, incarnation

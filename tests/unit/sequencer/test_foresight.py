@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from corfu.layout import GoalKind
-from corfu.sequencer.planning import Survey, foresee, steps_left
-from corfu.sequencer.state import CloseUntil, RecordRebuilt, RegisterUnit, ReplicaState
+from corfu.sequencer.state.model import CloseUntil, RecordRebuilt, RegisterUnit, ReplicaState
+from corfu.sequencer.units.planner import Survey, foresee, steps_left
 from corfu.types import Offset, UnitId
 from tests.unit.sequencer.test_goal_plans import begun, reborn
 from tests.unit.sequencer.test_goals import goal, stated

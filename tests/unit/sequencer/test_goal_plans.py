@@ -8,9 +8,9 @@ import pytest
 from msgspec.structs import replace
 
 from corfu.layout import GoalKind, Unit
-from corfu.sequencer.machine import active_goals, reached
-from corfu.sequencer.planning import Survey, changes, plan, rebuilds
-from corfu.sequencer.state import CloseUntil, RegisterUnit, ReplicaState
+from corfu.sequencer.state.machine import active_goals, reached
+from corfu.sequencer.state.model import CloseUntil, RegisterUnit, ReplicaState
+from corfu.sequencer.units.planner import Survey, changes, plan, rebuilds
 from corfu.types import UnitId
 from tests.size import some
 from tests.unit.sequencer.group_bench import incarnation

@@ -6,9 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 from corfu.layout import Goal, GoalKind, GoalStatus
-from corfu.sequencer.machine import ENDED_KEPT, apply, goal_record
-from corfu.sequencer.planning import plan
-from corfu.sequencer.state import AddGoal, EndGoal, LeftUnit, ReplicaState
+from corfu.sequencer.state.machine import ENDED_KEPT, apply, goal_record
+from corfu.sequencer.state.model import AddGoal, EndGoal, LeftUnit, ReplicaState
+from corfu.sequencer.units.planner import plan
 from corfu.types import GoalId, UnitId
 from tests.unit.sequencer.test_machine import LEADER, activated, bad, fresh, good
 from tests.unit.sequencer.test_planning import registered, survey

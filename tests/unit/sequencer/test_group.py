@@ -21,9 +21,9 @@ from corfu.messages import (
     Rejected,
     TailIs,
 )
-from corfu.sequencer.roles import VoteMemory
-from corfu.sequencer.state import RegisterUnit, encode
-from corfu.sequencer.tokens import SEEK_S
+from corfu.sequencer.handlers.tokens import SEEK_S
+from corfu.sequencer.paxos.acceptor import VoteMemory
+from corfu.sequencer.state.model import RegisterUnit, encode
 from corfu.types import Epoch, Incarnation, Slot
 from tests.size import some
 from tests.unit.sequencer.group_bench import (

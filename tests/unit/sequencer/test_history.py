@@ -8,8 +8,8 @@ from corfu import schema
 from corfu.codec import BODY_BYTES_MAX
 from corfu.layout import Layout, Segment
 from corfu.messages import HistoryIs
-from corfu.sequencer.replica import history_of
-from corfu.sequencer.state import (
+from corfu.sequencer.handlers.status import history_of
+from corfu.sequencer.state.model import (
     HISTORY_BYTES_MAX,
     HISTORY_MAX,
     ProposeLayout,

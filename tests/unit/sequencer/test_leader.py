@@ -13,9 +13,9 @@ from corfu.errors import UsageError
 from corfu.layout import Layout, Unit
 from corfu.messages import Refused, Sealed, Trim, TrimReached
 from corfu.ports import UnansweredError
-from corfu.sequencer.context import TermContext
-from corfu.sequencer.epochs import EpochMaker
-from corfu.sequencer.leader import ServedEpoch
+from corfu.sequencer.leader.context import TermContext
+from corfu.sequencer.leader.reconfiguration import EpochMaker
+from corfu.sequencer.leader.term import ServedEpoch
 from corfu.sequencer.process import ReplicaProcess
 from corfu.sequencer.replica import ReplicaCore
 from corfu.storage_units.process import UnitProcess, format_unit

@@ -12,13 +12,12 @@ from corfu.config import WINDOW_OFFSETS_MAX
 from corfu.errors import WireError
 from corfu.layout import Goal, GoalKind, Layout, Leader, Replica, Unit, problems
 from corfu.messages import Cell, KeyHash, KeyRules, RangeCursor, Retention, Shape, ShapedStream
-from corfu.sequencer.directory import CreateStreams, OpenDirectory, OpenKeys
-from corfu.sequencer.gateways import ChangeCell, ChangeShapes, OpenGateways
-from corfu.sequencer.keys import ChangeKeys
-from corfu.sequencer.machine import apply
-from corfu.sequencer.retention import ChangeRetention, StateTail
-from corfu.sequencer.runs import ChangeRuns, CreateGroup, DeleteGroup, ResetRuns, Statement
-from corfu.sequencer.state import (
+from corfu.sequencer.state.credentials import ChangeKeys
+from corfu.sequencer.state.directory import CreateStreams, OpenDirectory, OpenKeys
+from corfu.sequencer.state.gateways import ChangeCell, ChangeShapes, OpenGateways
+from corfu.sequencer.state.groups import ChangeRuns, CreateGroup, DeleteGroup, ResetRuns, Statement
+from corfu.sequencer.state.machine import apply
+from corfu.sequencer.state.model import (
     KINDS,
     ActivateLayout,
     AddGoal,
@@ -42,6 +41,7 @@ from corfu.sequencer.state import (
     encode,
     first_state,
 )
+from corfu.sequencer.state.retention import ChangeRetention, StateTail
 from corfu.types import Address, Ballot, Epoch, GoalId, Offset, Position, Range, ReplicaId, UnitId
 from tests.size import some
 from tests.unit.sequencer.group_bench import bootstrap, incarnation, replica_address

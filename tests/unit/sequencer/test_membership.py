@@ -17,9 +17,9 @@ from corfu.messages import (
     Transfer,
     Transferring,
 )
+from corfu.sequencer.paxos.acceptor import VoteMemory
 from corfu.sequencer.replica import ReplicaCore as Core
-from corfu.sequencer.roles import VoteMemory
-from corfu.sequencer.state import Applied, RegisterUnit, ReplaceReplica, changes_members
+from corfu.sequencer.state.model import Applied, RegisterUnit, ReplaceReplica, changes_members
 from corfu.types import Ballot, ReplicaId
 from tests.size import some
 from tests.unit.sequencer.group_bench import Pump, incarnation

@@ -8,10 +8,10 @@ import pytest
 from msgspec.structs import replace
 
 from corfu.layout import Replica, Unit
-from corfu.sequencer.machine import is_listed
 from corfu.sequencer.process import Moving, ReplicaProcess
-from corfu.sequencer.state import MoveReplica, changes_members, encode
-from corfu.sequencer.views import Whereabouts
+from corfu.sequencer.state.machine import is_listed
+from corfu.sequencer.state.model import MoveReplica, changes_members, encode
+from corfu.sequencer.units.tracker import Whereabouts
 from corfu.tools.lab.sim.disk import SimDiskWorker
 from corfu.tools.lab.sim.network import SimDatagrams
 from corfu.tools.lab.sim.world import Host, World

@@ -10,9 +10,9 @@ from msgspec.structs import replace
 from corfu.layout import Unit
 from corfu.messages import Probe
 from corfu.ports import Send
-from corfu.sequencer.member import PendingEffects
-from corfu.sequencer.state import first_state
-from corfu.sequencer.views import ANSWER_S, NEWCOMERS_MAX, Newcomers
+from corfu.sequencer.events import PendingEffects
+from corfu.sequencer.state.model import first_state
+from corfu.sequencer.units.tracker import ANSWER_S, NEWCOMERS_MAX, Newcomers
 from corfu.types import Address, RequestId, UnitId
 from tests.unit.sequencer.group_bench import bootstrap, incarnation, probed
 

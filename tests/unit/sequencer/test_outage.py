@@ -9,7 +9,7 @@ import pytest
 from corfu.client.log_client import LogClient
 from corfu.errors import NotAppendedError, UnavailableError
 from corfu.layout import Segment
-from corfu.sequencer.planning import NO_OUTAGE, Outage, find_outage
+from corfu.sequencer.units.planner import NO_OUTAGE, Outage, find_outage
 from corfu.tools.lab.sim.world import World
 from corfu.types import Offset, Range, UnitId
 from tests.unit.corfu.client_world import make_layout

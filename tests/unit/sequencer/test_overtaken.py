@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from corfu.messages import Catchup, Chosen, ChosenValue
-from corfu.sequencer.roles import Proposals
-from corfu.sequencer.state import Noop, encode
+from corfu.sequencer.paxos.proposer import Proposals
+from corfu.sequencer.state.model import Noop, encode
 from corfu.types import Ballot, ReplicaId, RequestId, Slot
 from tests.unit.sequencer.group_bench import Pump, incarnation, replica_address
 

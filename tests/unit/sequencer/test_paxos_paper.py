@@ -5,16 +5,8 @@ from __future__ import annotations
 import pytest
 
 from corfu.messages import OpenSlot, Promise
-from corfu.sequencer.roles import (
-    AcceptedRecord,
-    Acceptor,
-    Attempt,
-    PromisedRecord,
-    Proposals,
-    VoteMemory,
-    majority,
-    votes_again,
-)
+from corfu.sequencer.paxos.acceptor import AcceptedRecord, Acceptor, PromisedRecord, VoteMemory
+from corfu.sequencer.paxos.proposer import Attempt, Proposals, majority, votes_again
 from corfu.types import NO_BALLOT, Ballot, Incarnation, ReplicaId, RequestId, Slot
 
 ONE, TWO, THREE = ReplicaId(1), ReplicaId(2), ReplicaId(3)

@@ -7,8 +7,8 @@ import random
 from msgspec.structs import replace
 
 from corfu.layout import Layout, Unit
-from corfu.sequencer.planning import Survey, changes, plan, rebuilds
-from corfu.sequencer.state import CloseUntil, RecordRebuilt, RegisterUnit, ReplicaState
+from corfu.sequencer.state.model import CloseUntil, RecordRebuilt, RegisterUnit, ReplicaState
+from corfu.sequencer.units.planner import Survey, changes, plan, rebuilds
 from corfu.types import Address, Offset, UnitId
 from tests.size import some
 from tests.unit.sequencer.test_machine import (

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from corfu.messages import Probe
 from corfu.ports import Send
-from corfu.sequencer.member import PendingEffects
-from corfu.sequencer.state import first_state
-from corfu.sequencer.views import Probing, UnitViews, Whereabouts
+from corfu.sequencer.events import PendingEffects
+from corfu.sequencer.state.model import first_state
+from corfu.sequencer.units.tracker import Probing, UnitViews, Whereabouts
 from corfu.types import Address, ReplicaId, RequestId, UnitId
 from tests.unit.sequencer.group_bench import SETTINGS, bootstrap, incarnation, probed
 

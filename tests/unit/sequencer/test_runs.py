@@ -5,9 +5,9 @@ import random
 import pytest
 
 from corfu.messages import GROUPS_MAX, NO_MEMBER, RangeCursor
-from corfu.sequencer import runs
-from corfu.sequencer.directory import Directory, Kind
-from corfu.sequencer.runs import (
+from corfu.sequencer.state import groups
+from corfu.sequencer.state.directory import Directory, Kind
+from corfu.sequencer.state.groups import (
     ChangeRuns,
     CreateGroup,
     DeleteGroup,
@@ -71,7 +71,7 @@ def test_reset_happens_once_and_is_not_undone(directory):
     state(directory, A, None, run(0, 1024, 2, 8))
     state(directory, A, None, run(0, 1024, 2, 4))
     assert reset.apply(directory) is None
-    assert ResetRuns(1, run(0, 1024, 1, 3), False, 78).apply(directory) == runs.OLD_FENCE
+    assert ResetRuns(1, run(0, 1024, 1, 3), False, 78).apply(directory) == groups.OLD_FENCE
     assert ResetRuns(1, run(5, 6, 2, 7), True, 79).apply(directory) is None
     assert stored(directory) == [(0, 1024, A, 2, 8)]
 
@@ -84,10 +84,10 @@ def test_command_of_an_earlier_leader_takes_nothing(directory):
 
 
 def test_group_made_again_has_another_id_and_no_lower_fence(directory):
-    assert DeleteGroup("g", 1).apply(directory) == runs.HAS_MEMBERS
+    assert DeleteGroup("g", 1).apply(directory) == groups.HAS_MEMBERS
     state(directory, A, NO_MEMBER, run(0, 1024, 1, 5))
     assert DeleteGroup("g", 1).apply(directory) is None
-    assert runs.room_for_runs(directory) == runs.SLOT_RANGES_MAX
+    assert groups.room_for_runs(directory) == groups.SLOT_RANGES_MAX
     CreateGroup("g", (7,), Position(0, 0)).apply(directory)
     DeleteGroup("g", 1).apply(directory)
     assert stored(directory, 2) == [(0, 1024, NO_MEMBER, 2, 0)]
@@ -96,13 +96,13 @@ def test_group_made_again_has_another_id_and_no_lower_fence(directory):
 def test_limit_of_groups_has_its_own_error():
     directory = Directory()
     told = [CreateGroup(f"g{n}", (7,), Position(0, 0)).apply(directory) for n in range(10_001)]
-    assert told == [None] * GROUPS_MAX + [runs.TOO_MANY_GROUPS]
+    assert told == [None] * GROUPS_MAX + [groups.TOO_MANY_GROUPS]
 
 
 def test_limit_of_runs_stops_splits_and_no_hand_over(directory, monkeypatch):
     monkeypatch.setattr(runs, "SLOT_RANGES_MAX", 1)
-    assert CreateGroup("h", (7,), Position(0, 0)).apply(directory) == runs.TOO_MANY_RUNS
-    assert ResetRuns(1, run(5, 6, 1, 7), True, 1).apply(directory) == runs.TOO_MANY_RUNS
+    assert CreateGroup("h", (7,), Position(0, 0)).apply(directory) == groups.TOO_MANY_RUNS
+    assert ResetRuns(1, run(5, 6, 1, 7), True, 1).apply(directory) == groups.TOO_MANY_RUNS
     state(directory, A, None, run(0, 10, 1, 9))
     state(directory, A, B, run(512, 1024, 1, 5))
     state(directory, A, None, run(0, 512, 1, 7))
@@ -152,4 +152,4 @@ def test_random_statements_agree_with_a_list_of_all_slots(directory, seed):
         found = stored(directory)
         assert [each[2:] for each in found for _ in range(each[0], each[1])] == slots
         assert len(found) == 1 + sum(slots[n] != slots[n + 1] for n in range(1023))
-        assert runs.room_for_runs(directory) == runs.SLOT_RANGES_MAX - len(found)
+        assert groups.room_for_runs(directory) == groups.SLOT_RANGES_MAX - len(found)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from corfu.messages import Accept, Accepted, Message, Nack, OpenSlot, Promise
-from corfu.sequencer.group import ROUNDS_AHEAD_MAX, SLOTS_AHEAD_MAX
-from corfu.sequencer.member import ALARMS_MAX
+from corfu.sequencer.paxos.context import ALARMS_MAX
+from corfu.sequencer.paxos.node import ROUNDS_AHEAD_MAX, SLOTS_AHEAD_MAX
 from corfu.types import Ballot, ReplicaId, Slot
 from tests.unit.sequencer.group_bench import incarnation
 from tests.unit.sequencer.test_votes import NOOP, Solo, candidate, kinds

@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from corfu.messages import Block, Sealed
-from corfu.sequencer.epochs import seal_problems
-from corfu.sequencer.state import CloseUntil, ReplicaState
+from corfu.sequencer.leader.seal_check import seal_problems
+from corfu.sequencer.state.model import CloseUntil, ReplicaState
 from corfu.types import Epoch, Offset, RequestId, UnitId
 from tests.unit.sequencer.group_bench import incarnation
 from tests.unit.sequencer.test_machine import activated, fresh, good, proposal

@@ -20,11 +20,11 @@ from corfu.messages import (
     RemoveGroup,
     ResetGroup,
 )
-from corfu.sequencer import runs
-from corfu.sequencer.runs import ChangeRuns, OwnedRun, RunTable
+from corfu.sequencer.handlers.group_coordinator import Stretches
 from corfu.sequencer.settings import SequencerSettings
-from corfu.sequencer.sharing import Stretches
-from corfu.sequencer.state import decode
+from corfu.sequencer.state import groups
+from corfu.sequencer.state.groups import ChangeRuns, OwnedRun, RunTable
+from corfu.sequencer.state.model import decode
 from corfu.types import Position
 from tests.unit.sequencer.group_bench import Pump
 
@@ -170,7 +170,7 @@ def test_new_leader_counts_silence_from_its_own_start(bench):
     bench.run_until(bench.leader)
     assert bench.say(1).target == (0, 512)
     core = bench.core(bench.leader())
-    assert runs.leasing_ballot(core.directory) == core.ballot
+    assert groups.leasing_ballot(core.directory) == core.ballot
     bench.live(1, 9)
     assert bench.owners() == {1, 2}
     bench.live(1, 2)

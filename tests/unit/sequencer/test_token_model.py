@@ -10,9 +10,9 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from msgspec.structs import replace
 
 from corfu.messages import GetToken, Grant, Rejected, Rejection
-from corfu.sequencer import tokens
+from corfu.sequencer.handlers import tokens
+from corfu.sequencer.handlers.tokens import Answer, Grants, TokenDesk, _Client
 from corfu.sequencer.settings import SequencerSettings
-from corfu.sequencer.tokens import Answer, Grants, TokenDesk, _Client
 from corfu.types import Address, Epoch, Offset, RequestId
 from tests.unit.machines import Plant, explore
 from tests.unit.sequencer.front import Front

@@ -9,9 +9,9 @@ import pytest
 
 from corfu.config import WINDOW_OFFSETS_MAX
 from corfu.messages import GetToken, Grant, Rejected, Rejection
-from corfu.sequencer.planning import NO_OUTAGE, Outage
+from corfu.sequencer.handlers.tokens import Answer, Medians, TokenDesk
 from corfu.sequencer.settings import TOKENS_PER_REQUEST_MAX, SequencerSettings
-from corfu.sequencer.tokens import Answer, Medians, TokenDesk
+from corfu.sequencer.units.planner import NO_OUTAGE, Outage
 from corfu.types import Address, Epoch, Offset, RequestId, UnitId
 from tests.unit.sequencer.group_bench import incarnation
 

@@ -29,11 +29,13 @@ from corfu.messages import (
     TailIs,
 )
 from corfu.ports import Effect, Persist, Send, Tell
-from corfu.sequencer.member import Alarm, Phase
+from corfu.sequencer.events import Alarm
+from corfu.sequencer.paxos.acceptor import VoteMemory
+from corfu.sequencer.paxos.context import Phase
+from corfu.sequencer.paxos.storage import read_identity, restore, snapshot_operations
 from corfu.sequencer.process import format_replica
 from corfu.sequencer.replica import ReplicaCore
-from corfu.sequencer.roles import VoteMemory
-from corfu.sequencer.state import (
+from corfu.sequencer.state.model import (
     ActivateLayout,
     Command,
     Noop,
@@ -42,7 +44,6 @@ from corfu.sequencer.state import (
     encode,
     first_state,
 )
-from corfu.sequencer.storage import read_identity, restore, snapshot_operations
 from corfu.tools.lab.sim.disk import SimDisk
 from corfu.types import Ballot, Offset, ReplicaId, RequestId, Slot
 from tests.unit.sequencer.group_bench import (

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from corfu.sequencer.runs import OwnedRun, RunTable
+from corfu.sequencer.state.groups import OwnedRun, RunTable
 from corfu.tools.check import CheckOptions, check
 from corfu.tools.lab.history.check_command import summary_of
 from corfu.tools.lab.history.checker import STREAM_RULES

@@ -11,7 +11,7 @@ import yaml
 from corfu.errors import UsageError
 from corfu.runtime.key_files import find_cluster_keys, find_key
 from corfu.sequencer import server as sequencer
-from corfu.sequencer.state import decode_bootstrap
+from corfu.sequencer.state.model import decode_bootstrap
 from corfu.storage_units import server as storage
 from corfu.tools.cli.deploy import init
 from corfu.tools.cli.deploy_format import format_server

@@ -28,10 +28,10 @@ from corfu.messages import (
     RangeCursor,
 )
 from corfu.runtime.driver import Driver
-from corfu.sequencer.directory import Directory
 from corfu.sequencer.process import ReplicaProcess
-from corfu.sequencer.runs import ChangeRuns, OwnedRun, ResetRuns, RunTable, find_group
-from corfu.sequencer.state import decode
+from corfu.sequencer.state.directory import Directory
+from corfu.sequencer.state.groups import ChangeRuns, OwnedRun, ResetRuns, RunTable, find_group
+from corfu.sequencer.state.model import decode
 from corfu.streams import StreamRecord
 from corfu.tools.lab.history.operations import Cursors, Handling, Operation, RecordKey
 from corfu.tools.lab.workload.members import GROUPS, MemberWorkload, Overseer, place_of

@@ -18,7 +18,7 @@ from corfu.layout import Goal, GoalKind, GoalStatus, Layout
 from corfu.messages import GoalIs, Transfer, Transferring
 from corfu.sequencer.process import ReplicaProcess
 from corfu.sequencer.replica import ReplicaCore
-from corfu.sequencer.state import ReplicaState
+from corfu.sequencer.state.model import ReplicaState
 from corfu.storage_units.process import UnitProcess
 from corfu.tools.cli.goal_client import set_goal, watch
 from corfu.tools.lab.history.checker import LostChain

@@ -19,7 +19,7 @@ from corfu.keys import Role
 from corfu.layout import GoalStatus
 from corfu.sequencer.process import ReplicaProcess
 from corfu.sequencer.settings import SequencerSettings
-from corfu.sequencer.state import ReplicaState
+from corfu.sequencer.state.model import ReplicaState
 from corfu.storage_units.process import UnitProcess
 from corfu.storage_units.settings import UnitSettings
 from corfu.tools.lab.history.checker import CheckOptions, check

@@ -27,12 +27,12 @@ from corfu.keys import AccessKey, ClusterKey, Role
 from corfu.layout import Replica, Unit
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import open_endpoint
-from corfu.sequencer.directory import Directory
+from corfu.sequencer.paxos.storage import ExpelledError, ReplicaIdentity
 from corfu.sequencer.process import ReplicaProcess, format_joining, format_replica
 from corfu.sequencer.replica import ReplicaCore
 from corfu.sequencer.settings import SequencerSettings
-from corfu.sequencer.state import Bootstrap, ReplicaState
-from corfu.sequencer.storage import ExpelledError, ReplicaIdentity
+from corfu.sequencer.state.directory import Directory
+from corfu.sequencer.state.model import Bootstrap, ReplicaState
 from corfu.storage_units.process import UnitProcess, format_unit
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.standing import Standing
@@ -333,7 +333,7 @@ class World:
             identity,
             group.applied,
             group.state,
-            group.core.directory,
+            source.directory,
             self._sequencer_settings(),
             required=self.formats_required,
         )

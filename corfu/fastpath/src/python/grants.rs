@@ -63,7 +63,7 @@ fn granted(grant: &Grant) -> GrantFields {
     (grant.offset, grant.count, grant.window_end, grant.write_p99_us, grant.lost_permille)
 }
 
-/// See `sequencer/tokens.py`.
+/// See `sequencer/handlers/tokens.py`.
 #[pyclass(frozen)]
 #[derive(Default)]
 pub struct WriteReports(Shared<write_reports::WriteReports>);
@@ -88,7 +88,7 @@ impl WriteReports {
     }
 }
 
-/// See `sequencer/tokens.py`.
+/// See `sequencer/handlers/tokens.py`.
 #[pyclass(frozen)]
 #[derive(Default)]
 pub struct GrantTimes(Shared<grant_times::GrantTimes>);
@@ -116,7 +116,7 @@ impl GrantTimes {
 /// Offset, window end, p99 and permille.
 type CarriedFields = (u64, u64, u64, u64);
 
-/// See `sequencer/tokens.py`.
+/// See `sequencer/handlers/tokens.py`.
 #[pyclass(frozen)]
 pub struct Carries(Shared<relay::Carries>);
 
@@ -154,7 +154,7 @@ impl Carries {
     }
 }
 
-/// See `sequencer/tokens.py`.
+/// See `sequencer/handlers/tokens.py`.
 #[pyclass(frozen)]
 pub struct Grants(Shared<grants::Grants>);
 

@@ -1,5 +1,5 @@
 //! When offsets were granted, roughly: samples of the tail, from which the age of a hole follows.
-//! The twin of `sequencer/tokens.py`.
+//! The twin of `sequencer/handlers/tokens.py`.
 
 /// Most samples kept, and told in one answer.
 pub const SAMPLES_MAX: usize = 256;

@@ -1,6 +1,6 @@
-//! What was granted in one epoch, and to whom. The twin of `sequencer/tokens.py`.
+//! What was granted in one epoch, and to whom. The twin of `sequencer/handlers/tokens.py`.
 //!
-//! It answers the plain requests by itself: those that `TokenDesk.ask` (`sequencer/tokens.py`) would
+//! It answers the plain requests by itself: those that `TokenDesk.ask` (`sequencer/handlers/tokens.py`) would
 //! answer at once, and after which nothing has to be reserved.
 
 use std::collections::{BTreeMap, HashMap};
@@ -257,7 +257,7 @@ impl Grants {
 }
 
 impl Grants {
-    /// Takes an entry with the question for its offset: see `CarryDesk` in `sequencer/tokens.py`.
+    /// Takes an entry with the question for its offset: see `CarryDesk` in `sequencer/handlers/tokens.py`.
     fn carry(
         &mut self,
         carry: &Carry<'_>,

@@ -1,5 +1,5 @@
 //! What a leader has sent on with its grant, and how much more it may. The twin of `Carries` in
-//! `sequencer/tokens.py`, which says why.
+//! `sequencer/handlers/tokens.py`, which says why.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;

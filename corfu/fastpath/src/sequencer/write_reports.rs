@@ -1,4 +1,4 @@
-//! What clients report of their writes. The twin of `sequencer/tokens.py`.
+//! What clients report of their writes. The twin of `sequencer/handlers/tokens.py`.
 
 use std::collections::VecDeque;
 

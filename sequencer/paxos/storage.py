@@ -31,12 +31,13 @@ from corfu.journal.planner import Journal, replace_file
 from corfu.journal.recovery import Recovered, create, recover
 from corfu.ports import Disk, DiskOperation, SyncFolder
 from corfu.runtime.key_manager import REQUIRED, rules_operations
+from corfu.sequencer.settings import SequencerSettings
+from corfu.sequencer.state.directory import KEYS_VERSION, Directory
+from corfu.sequencer.state.model import ReplicaState, decode_image, encode_image
 from corfu.types import NO_BALLOT, Ballot, ClusterId, Epoch, Incarnation, ReplicaId, Slot
 
-from .directory import KEYS_VERSION, Directory
-from .roles import AcceptedRecord, Acceptor, Learner, PromisedRecord, VoteMemory
-from .settings import SequencerSettings
-from .state import ReplicaState, decode_image, encode_image
+from .acceptor import AcceptedRecord, Acceptor, PromisedRecord, VoteMemory
+from .learner import Learner
 
 # Who a replica is: the identity file of its folder.
 

@@ -10,47 +10,38 @@ import asyncio
 import contextlib
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Coroutine, Mapping
 from typing import Any
 
-from corfu.layout import Goal, GoalKind, GoalRecord, GoalStatus, Layout, Leader, Replica, Unit
+from corfu.layout import GoalKind, Layout, Unit
 from corfu.messages import (
-    GATEWAYS_VERSION,
-    DirectoryIs,
-    GetDirectory,
-    GetStatus,
-    GoalIs,
-    Rejected,
-    Rejection,
     Sealed,
-    SetGoal,
-    StatusIs,
     Trim,
     TrimReached,
 )
+from corfu.sequencer.events import (
+    GoalAsked,
+    RetentionAsked,
+    StateChanged,
+    ToldOfTerm,
+    TrimAsked,
+    UnitsChanged,
+)
+from corfu.sequencer.state.machine import (
+    active_goals,
+)
+from corfu.sequencer.units.planner import changes
+from corfu.sequencer.units.tracker import Key, Seen
 from corfu.types import Address, Offset, RequestId, UnitId
 
 from .context import RetryWait, TermContext
-from .epochs import Detector, EpochMaker, install
-from .key_desk import KeyTerm
-from .machine import (
-    active_goals,
-    apply,
-    cannot_be_cancelled,
-    goal_record,
-    is_listed,
-    member_of,
-    reached,
-    still_holds,
-)
-from .member import GoalAsked, RetentionAsked, StateChanged, ToldOfTerm, TrimAsked, UnitsChanged
-from .planning import Foreseen, Survey, changes, foresee, steps_left
+from .credentials import KeyTerm
+from .failure_detector import Detector
+from .goals import GoalDesk
+from .reconfiguration import EpochMaker, install
 from .repair import DoubtResolver, Rebuilder
-from .retaining import Retainer
-from .roles import majority
-from .state import AddGoal, EndGoal, ReplaceReplica
-from .trimming import Closer, Trimming, heads_of
-from .views import Key, Seen
+from .retention import Retainer
+from .trim import Closer, Trimming, heads_of
 
 INSTALL_S = 0.3
 """How long a new epoch waits for its installs before it grants tokens all the same."""
@@ -342,264 +333,3 @@ class LeaderTerm:
 
     def _closer(self) -> Closer | None:
         return None if self._served is None else self._served.closer
-
-
-# What the leader does about goals: answers who states one, and notes when one is reached.
-#
-# Async over ports only. That a goal goes on is not done here: every plan of a layout looks at the
-# goals in the state, whoever leads.
-
-_GOAL_LOOK_S = 0.05
-_DRAINS = (GoalKind.DRAIN_UNIT, GoalKind.REPLACE_UNIT)
-
-
-class GoalDesk:
-    """Takes goals for one leading term."""
-
-    def __init__(self, context: TermContext, survey: Callable[[], Survey], keys: KeyTerm) -> None:
-        self._context = context
-        self._survey = survey
-        self._begun_at = context.now()
-        self._members = MemberChange(context, keys)
-        self._asked: dict[RequestId, asyncio.Task[None]] = {}
-
-    def close(self) -> None:
-        """Answer nobody any more: the next leader does."""
-        for task in self._asked.values():
-            task.cancel()
-
-    def ask(self, request: SetGoal, sender: Address) -> None:
-        """Answer in the background; a request that comes again while it is looked at is one."""
-        context = self._context
-        if request.request in self._asked:
-            return
-        if len(self._asked) >= context.settings.waiting_max:
-            epoch = context.state.active.epoch
-            busy = Rejected(request.request, epoch, Rejection.BUSY, "too many wait")
-            context.shell.send(sender, busy)
-            return
-        task = context.spawn(self._answer(request, sender), "goal")
-        self._asked[request.request] = task
-
-    async def advance(self) -> None:
-        """Go on with each goal; end those that are reached, and those that must not go on."""
-        context = self._context
-        for goal in active_goals(context.state, *GoalKind):
-            state = context.state
-            if reached(state, goal):
-                if goal.replica is not None and not self._members.is_voting(goal.replica):
-                    continue
-                detail = f"reached in epoch {state.active.epoch}"
-                outcome = await context.decide(EndGoal(goal.id, done=True, detail=detail))
-                if outcome.accepted:
-                    context.log(f"the {goal} is done")
-            elif goal.kind is GoalKind.REPLACE_REPLICA:
-                await self._members.advance(goal)
-            elif goal.kind is GoalKind.ABANDON_CHAIN and state.intent is None:
-                # The operator was wrong: what this unit holds is not gone.
-                back = sorted({*goal.units} & self._survey().answering)
-                if back:
-                    detail = f"unit {back[0]} answers"
-                    await context.decide(EndGoal(goal.id, done=False, detail=detail))
-                    context.log(f"ALARM: the {goal} is called off: {detail}")
-
-    async def _answer(self, request: SetGoal, sender: Address) -> None:
-        try:
-            await self._wait_for_views()
-            reply = await (self._cancel(request) if request.undo else self._state(request))
-            self._context.shell.send(sender, reply)
-        finally:
-            del self._asked[request.request]
-
-    async def _wait_for_views(self) -> None:
-        """Wait until this leader has heard the units, or they had time enough to be heard."""
-        context = self._context
-        until = self._begun_at + context.settings.unit_silent_s
-        while context.now() < until:
-            state = context.state
-            if all(context.core.views.seen(u) for u in (*state.active.units, *state.registered)):
-                return
-            await context.shell.sleep(_GOAL_LOOK_S)
-
-    def _leader(self) -> Leader:
-        core = self._context.core
-        return Leader(core.identity.replica, core.ballot)
-
-    async def _state(self, request: SetGoal) -> GoalIs:
-        """State a goal, or find the one that was stated before."""
-        context, goal = self._context, request.goal
-        known = self._known(goal)
-        if known is not None:
-            left = (
-                self._members.steps_left(goal)
-                if goal.kind is GoalKind.REPLACE_REPLICA
-                else steps_left(context.state, self._survey(), self._leader())
-            )
-            return GoalIs(request.request, True, "", left, known)
-        if goal.kind is GoalKind.REPLACE_REPLICA:
-            foreseen = await self._members.foresee(goal)
-        else:
-            foreseen = foresee(context.state, self._survey(), goal, self._leader())
-        if foreseen.refusal is not None or request.dry_run:
-            return self._told(request, foreseen)
-        outcome = await context.decide(AddGoal(goal))
-        if not outcome.accepted:
-            return GoalIs(request.request, False, outcome.reason, (), None)
-        context.log(f"an operator asks for the {goal}")
-        record = goal_record(context.state, goal.id)
-        return GoalIs(request.request, True, "", foreseen.steps, record)
-
-    def _told(self, request: SetGoal, foreseen: Foreseen) -> GoalIs:
-        accepted = foreseen.refusal is None
-        return GoalIs(request.request, accepted, foreseen.refusal or "", foreseen.steps, None)
-
-    def _known(self, goal: Goal) -> GoalRecord | None:
-        """Return the goal of this id, or one that wants the same and still holds."""
-        state = self._context.state
-        known = goal_record(state, goal.id)
-        if known is not None:
-            return known
-        for record in reversed(state.goals):
-            holds = record.status is GoalStatus.ACTIVE or (
-                record.status is GoalStatus.DONE and still_holds(state, record.goal)
-            )
-            if holds and record.goal.same_request(goal):
-                return record
-        return None
-
-    async def _cancel(self, request: SetGoal) -> GoalIs:
-        """Cancel the goal that wants this, and undo what it changed."""
-        context, state = self._context, self._context.state
-        record = self._to_cancel(request.goal)
-        if record is None:
-            return GoalIs(request.request, False, f"there is no {request.goal}", (), None)
-        reason = cannot_be_cancelled(state, record)
-        steps: tuple[str, ...] = (f"the {record.goal} is lifted",)
-        if record.goal.kind in _DRAINS:
-            steps += (f"unit {record.goal.units[0]} may be used again",)
-        if reason is not None or request.dry_run:
-            return GoalIs(request.request, reason is None, reason or "", steps, record)
-        end = EndGoal(record.goal.id, done=False, detail="lifted by an operator")
-        outcome = await context.decide(end)
-        if outcome.accepted:
-            context.log(f"an operator lifts the {record.goal}")
-        return GoalIs(
-            request.request, outcome.accepted, outcome.reason, steps,
-            goal_record(context.state, record.goal.id),
-        )  # fmt: skip
-
-    def _to_cancel(self, goal: Goal) -> GoalRecord | None:
-        state = self._context.state
-        for record in reversed(state.goals):
-            other = record.goal
-            if record.status is GoalStatus.CANCELLED:
-                continue
-            # It is enough to say who was to go, whoever was to come.
-            both_drain = goal.kind in _DRAINS and other.kind in _DRAINS
-            if other.same_request(goal) or (both_drain and goal.units[:1] == other.units[:1]):
-                return record
-        return None
-
-
-# A change of the members: what forbids it, and doing it.
-
-_HEARD_S = 1.0
-"""A replica that was heard within this time is there."""
-
-
-class MemberChange:
-    """Replaces a replica, for one leading term."""
-
-    def __init__(self, context: TermContext, keys: KeyTerm) -> None:
-        self._context = context
-        self._keys = keys
-        self._said = ""
-
-    async def foresee(self, goal: Goal) -> Foreseen:
-        """Return what would be done for a goal that is stated now, or why it is refused."""
-        state = self._context.state
-        _, outcome = apply(state, AddGoal(goal))
-        if not outcome.accepted:
-            return Foreseen(outcome.reason, ())
-        refusal = self._majority_refusal(goal) or await self._newcomer_refusal(goal)
-        return Foreseen(refusal, self.steps_left(goal))
-
-    def steps_left(self, goal: Goal) -> tuple[str, ...]:
-        """Return what is still to happen for a goal, in words."""
-        assert goal.replica is not None
-        state, old, new = self._context.state, goal.replaced, goal.replica
-        steps: list[str] = []
-        if not is_listed(state.replicas, new):
-            if old == self._context.core.identity.replica:
-                steps.append(f"replica {old}, which leads, hands over to another")
-            steps.append(f"replica {new.id} at {new.address} takes the place of replica {old}")
-            steps.append(f"replica {old} ends when it hears of it")
-        if not is_listed(state.active.replicas, new):
-            steps.append("a new epoch tells clients and units; appends wait for it, well below 1 s")
-        return (*steps, f"replica {new.id} gets the state, and votes")
-
-    async def advance(self, goal: Goal) -> None:
-        """Do what is next for a goal that is not reached."""
-        context, new = self._context, goal.replica
-        assert new is not None
-        state = context.state
-        old = member_of(state, goal.replaced)
-        if old is None or is_listed(state.replicas, new):
-            return  # the epoch of the next leading term publishes it
-        if old.id == context.core.identity.replica:
-            # Its own term would end with the change, and it could go on with nothing.
-            context.shell.run(context.core.hand_over(context.now()))
-            return
-        reason = self._majority_refusal(goal) or await self._newcomer_refusal(goal)
-        if reason is not None:
-            self._say(f"the {goal} waits: {reason}")
-            return
-        await context.decide(ReplaceReplica(old.id, old.incarnation, new))
-
-    def is_voting(self, new: Replica) -> bool:
-        """Tell whether a member votes: it leads, or has lately followed this leader."""
-        core, now = self._context.core, self._context.now()
-        own = new.id == core.identity.replica
-        return own or core.group.is_followed_by(new.id, now, _HEARD_S)
-
-    def _majority_refusal(self, goal: Goal) -> str | None:
-        """Return why the group could be without a majority after the change."""
-        state = self._context.state
-        own = self._context.core.identity.replica
-        others = [member for member in state.replicas if member.id != goal.replaced]
-        there = [member for member in others if member.id == own or self._hears(member)]
-        # The new one counts: it answers, and needs nobody's vote to get the state.
-        if len(there) + 1 < majority(len(state.replicas)):
-            silent = [member.id for member in others if member not in there]
-            return f"replicas {silent} do not answer: no majority would be sure to be left"
-        return None
-
-    def _hears(self, member: Replica) -> bool:
-        context = self._context
-        heard = context.core.group.heard_at.get(member.id)
-        return heard is not None and context.now() - heard < _HEARD_S
-
-    async def _newcomer_refusal(self, goal: Goal) -> str | None:
-        """Return what is wrong with the replica that is to come."""
-        context, new = self._context, goal.replica
-        assert new is not None
-        answer = await context.ask(
-            new.address, GetStatus(context.shell.new_request()), context.settings.seal_s
-        )
-        if not isinstance(answer, StatusIs):
-            return f"replica {new.id} does not answer at {new.address}"
-        if (answer.replica, answer.incarnation) != (new.id, new.incarnation):
-            return f"another replica answers at {new.address}"
-        if context.core.directory.is_open:
-            ask = GetDirectory(context.shell.new_request())
-            answer = await context.ask(new.address, ask, context.settings.seal_s)
-            if not isinstance(answer, DirectoryIs):
-                return f"replica {new.id} runs a version without streams: upgrade it first"
-            if context.core.directory.has_gateways and answer.version < GATEWAYS_VERSION:
-                return f"replica {new.id} runs a version without Kafka gateways: upgrade it first"
-        return await self._keys.refusal(new)
-
-    def _say(self, text: str) -> None:
-        if text != self._said:
-            self._said = text
-            self._context.log(text)

@@ -16,9 +16,7 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from corfu.layout import Goal, GoalKind, GoalStatus, Layout, Leader, Segment, Unit
-from corfu.types import Offset, Range, UnitId
-
-from .machine import (
+from corfu.sequencer.state.machine import (
     abandoned_units,
     active_goals,
     apply,
@@ -27,7 +25,7 @@ from .machine import (
     reached,
     stand_ins,
 )
-from .state import (
+from corfu.sequencer.state.model import (
     ActivateLayout,
     AddGoal,
     CloseUntil,
@@ -37,6 +35,7 @@ from .state import (
     ReplicaState,
     SealedUnit,
 )
+from corfu.types import Offset, Range, UnitId
 
 # How the units are, as the leader sees them: what a plan goes by. Values only.
 

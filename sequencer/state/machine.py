@@ -27,7 +27,7 @@ from corfu.layout import (
 )
 from corfu.types import OFFSET_MAX, Epoch, GoalId, Incarnation, Offset, Range, ReplicaId, UnitId
 
-from .state import (
+from .model import (
     ACCEPTED,
     ActivateLayout,
     AddGoal,

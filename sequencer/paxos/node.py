@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from corfu.errors import WireError
 from corfu.layout import Replica
@@ -28,28 +28,21 @@ from corfu.messages import (
     Promise,
     TakeOver,
 )
+from corfu.sequencer.events import NoMember, PendingEffects, TermBegins
+from corfu.sequencer.settings import SequencerSettings
+from corfu.sequencer.state.machine import is_listed
+from corfu.sequencer.state.model import Command, ReplicaState, decode
 from corfu.types import Address, Ballot, Incarnation, ReplicaId, RequestId, Slot
 
-from .election import ROUNDS_PER_SLOT, Election, PaxosTerm
-from .machine import is_listed
-from .member import (
-    VOTES_BYTES_MAX,
-    WITH_BALLOT,
-    Learning,
-    NoMember,
-    PaxosMember,
-    PendingEffects,
-    Phase,
-    TermBegins,
-    Voting,
-)
-from .roles import AppliedSlot, Attempt, Done, VoteMemory
-from .settings import SequencerSettings
-from .state import Command, ReplicaState, decode
+from .acceptor import VoteMemory
+from .catchup import Learning
+from .context import VOTES_BYTES_MAX, WITH_BALLOT, PaxosHost, PaxosMember, Phase
+from .election import ROUNDS_PER_SLOT, Election
+from .learner import AppliedSlot
+from .proposer import Attempt, Done
+from .replication import PaxosTerm
 from .storage import ReplicaIdentity, Restored
-
-if TYPE_CHECKING:
-    from .replica import ReplicaCore
+from .voting import Voting
 
 # What a member's message must not contain, whatever its checksum says.
 #
@@ -124,7 +117,7 @@ class PaxosGroup:
         restored: Restored,
         rng: random.Random,
         outbox: PendingEffects,
-        core: ReplicaCore,
+        core: PaxosHost,
         now: float,
     ) -> None:
         self._member = PaxosMember(
@@ -500,7 +493,7 @@ class PaxosGroup:
                 member.learner.digest,
                 # To tell nothing of the units is to say that it waits longer. A quiet leader misses
                 # no unit; the next heartbeat of any other comes soon.
-                () if member.waits_longer else self.core.views.own(now),
+                () if member.waits_longer else self.core.unit_views(now),
             )
             member.send(message.replica, ack)
 

@@ -56,13 +56,22 @@ from corfu.messages import (
     Trim,
 )
 from corfu.runtime.key_manager import OPEN, REQUIRED, KeyKeeper
+from corfu.sequencer.paxos.proposer import majority
+from corfu.sequencer.state.credentials import (
+    Census,
+    KeyOrder,
+    KeyPlan,
+    describe,
+    is_done,
+    names_of,
+    revision_of,
+    rules_of,
+)
+from corfu.sequencer.state.directory import KEYS_VERSION, OpenKeys
+from corfu.sequencer.units.tracker import known_units, probe_of
 from corfu.types import Address, Incarnation, Offset, RequestId
 
 from .context import TermContext
-from .directory import KEYS_VERSION, OpenKeys
-from .keys import Census, KeyOrder, KeyPlan, describe, is_done, names_of, revision_of, rules_of
-from .roles import majority
-from .views import known_units, probe_of
 
 ORDERS = (
     *(Trim, SetGoal, Transfer, SetRetention, ResetGroup, RemoveGroup),

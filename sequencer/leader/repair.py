@@ -30,12 +30,12 @@ from corfu.messages import (
     ScrubIs,
     Sealed,
 )
+from corfu.sequencer.settings import SequencerSettings
+from corfu.sequencer.state.model import DeclareLost, RecordRebuilt
+from corfu.sequencer.units.planner import Rebuilding, rebuilds
 from corfu.types import JUNK_ID, OFFSET_MAX, Digest, Offset, Range, State, UnitId
 
 from .context import RetryWait, TermContext
-from .planning import Rebuilding, rebuilds
-from .settings import SequencerSettings
-from .state import DeclareLost, RecordRebuilt
 
 # Settling doubt: what a head cannot tell of an offset, the other units of its chain can.
 #

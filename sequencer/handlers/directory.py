@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from corfu.messages import (
     COMMANDS_STREAM,
@@ -42,17 +42,22 @@ from corfu.messages import (
     ShapeStreams,
     StreamsAre,
 )
+from corfu.sequencer.events import KeysAsked, PendingEffects, RetentionAsked
+from corfu.sequencer.paxos.proposer import Done
+from corfu.sequencer.state.directory import CreateStreams, DirectoryCommand, Kind, OpenDirectory
+from corfu.sequencer.state.gateways import (
+    ChangeCell,
+    ChangeShapes,
+    OpenGateways,
+    cell_of,
+    reshaped,
+    shape_of,
+)
+from corfu.sequencer.state.model import Applied
+from corfu.sequencer.state.retention import retention_problem
 from corfu.types import Address, Incarnation, RequestId
 
-from .directory import CreateStreams, DirectoryCommand, Kind, OpenDirectory
-from .gateways import ChangeCell, ChangeShapes, OpenGateways, cell_of, reshaped, shape_of
-from .member import KeysAsked, PendingEffects, RetentionAsked
-from .retention import retention_problem
-from .roles import Done
-from .state import Applied
-
-if TYPE_CHECKING:
-    from .replica import Handler, ReplicaCore
+from .context import Handler, HandlerContext
 
 PROPOSALS_MAX = 16
 """Most of its commands that are under way: the rest of a leader's open slots is for tokens."""
@@ -71,7 +76,7 @@ class _Poll(NamedTuple):
 class DirectoryDesk:
     """Takes the requests about streams and cells, and serves the other desks that keep rows."""
 
-    def __init__(self, core: ReplicaCore, outbox: PendingEffects, waiting_max: int) -> None:
+    def __init__(self, core: HandlerContext, outbox: PendingEffects, waiting_max: int) -> None:
         self._core = core
         self._out = outbox
         self._waiting_max = waiting_max

@@ -23,11 +23,11 @@ from corfu.messages import (
     RetentionIs,
     SetRetention,
 )
+from corfu.sequencer.state.model import RaiseTrimMark
+from corfu.sequencer.state.retention import ChangeRetention, retention_of
 from corfu.types import Address, Offset, Range, RequestId, UnitId
 
 from .context import TermContext
-from .retention import ChangeRetention, retention_of
-from .state import RaiseTrimMark
 
 _ASKED_MAX = 16
 

@@ -27,10 +27,9 @@ from corfu.messages import (
     RelayAppend,
     Relayed,
 )
+from corfu.sequencer.settings import STEADY_S, TOKENS_PER_REQUEST_MAX, SequencerSettings
+from corfu.sequencer.units.planner import NO_OUTAGE
 from corfu.types import Address, Epoch, Incarnation, Offset, RequestId
-
-from .planning import NO_OUTAGE
-from .settings import STEADY_S, TOKENS_PER_REQUEST_MAX, SequencerSettings
 
 if TYPE_CHECKING:
     from corfu.fastpath._native import PlainRole

@@ -11,7 +11,7 @@ from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby, pairwise
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from corfu.errors import LimitError
 from corfu.messages import (
@@ -31,10 +31,8 @@ from corfu.messages import (
     RangeCursor,
     SlotRange,
 )
-from corfu.timers import Timer
-from corfu.types import Address
-
-from .runs import (
+from corfu.sequencer.settings import SequencerSettings
+from corfu.sequencer.state.groups import (
     STATED,
     TOO_MANY_RUNS,
     ChangeRuns,
@@ -47,11 +45,13 @@ from .runs import (
     packed_runs,
     room_for_runs,
 )
-from .settings import SequencerSettings
-from .state import Applied
+from corfu.sequencer.state.model import Applied
+from corfu.sequencer.state.retention import Ages
+from corfu.timers import Timer, Timers
+from corfu.types import Address, Offset
 
-if TYPE_CHECKING:
-    from .replica import ReplicaCore
+from .context import HandlerContext
+from .directory import DirectoryDesk
 
 COMMAND_BYTES_MAX = 16_000
 CURSORS_EVERY_S = 0.25
@@ -78,6 +78,19 @@ _CALLS, _CALL_AGAIN_S = 5, 0.02
 _FULL_S = 0.01
 
 NO_SLOTS = SlotRange(0, 0)
+
+
+class GroupHandlerContext(HandlerContext, Protocol):
+    """The replica as the consumer group handlers see it."""
+
+    directory_desk: DirectoryDesk
+    timers: Timers
+    ages: Ages
+
+    @property
+    def tail(self) -> Offset | None:
+        """The first offset not yet granted; None unless this replica grants tokens."""
+        ...
 
 
 class Stretches:
@@ -211,7 +224,7 @@ class Sharing:
     """The members of all groups, for one term."""
 
     def __init__(
-        self, core: ReplicaCore, settings: SequencerSettings, timer: Timer, now: float
+        self, core: GroupHandlerContext, settings: SequencerSettings, timer: Timer, now: float
     ) -> None:
         """Begin a term; `timer` is to run `tick`."""
         self._core = core

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from heapq import nsmallest
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from corfu.messages import (
     GATEWAYS_GROUP,
@@ -30,34 +30,41 @@ from corfu.messages import (
     ResetGroup,
     name_problem,
 )
+from corfu.sequencer.settings import SequencerSettings
+from corfu.sequencer.state.directory import DirectoryCommand, Kind
+from corfu.sequencer.state.groups import (
+    HAS_MEMBERS,
+    NO_GROUP,
+    OLD_FENCE,
+    TOO_MANY_GROUPS,
+    TOO_MANY_RUNS,
+    CreateGroup,
+    DeleteGroup,
+    ResetRuns,
+    find_group,
+)
+from corfu.sequencer.state.model import Applied
 from corfu.types import Address, Offset, Position, StreamId
 
-from . import runs
-from .directory import DirectoryCommand, Kind
-from .runs import CreateGroup, DeleteGroup, ResetRuns, find_group
-from .settings import SequencerSettings
-from .sharing import NO_SLOTS, LiveGroup, Sharing
-from .state import Applied
-
-if TYPE_CHECKING:
-    from .replica import Handler, ReplicaCore
+from .context import Handler
+from .group_coordinator import NO_SLOTS, GroupHandlerContext, LiveGroup, Sharing
 
 _LISTED_MAX = 200
 """An answer to `ListGroups` ends once it names so many groups and streams: tokens wait for it."""
 
 _REFUSALS = {
-    runs.NO_GROUP: GroupRefusal.NO_GROUP,
-    runs.OLD_FENCE: GroupRefusal.OLD_FENCE,
-    runs.HAS_MEMBERS: GroupRefusal.HAS_MEMBERS,
-    runs.TOO_MANY_RUNS: GroupRefusal.TOO_MANY_RUNS,
-    runs.TOO_MANY_GROUPS: GroupRefusal.TOO_MANY_GROUPS,
+    NO_GROUP: GroupRefusal.NO_GROUP,
+    OLD_FENCE: GroupRefusal.OLD_FENCE,
+    HAS_MEMBERS: GroupRefusal.HAS_MEMBERS,
+    TOO_MANY_RUNS: GroupRefusal.TOO_MANY_RUNS,
+    TOO_MANY_GROUPS: GroupRefusal.TOO_MANY_GROUPS,
 }
 
 
 class GroupDesk:
     """Takes all requests about groups. Each is answered after a majority round."""
 
-    def __init__(self, core: ReplicaCore, settings: SequencerSettings) -> None:
+    def __init__(self, core: GroupHandlerContext, settings: SequencerSettings) -> None:
         self._core = core
         self._desk = core.directory_desk
         self._settings = settings
@@ -178,7 +185,7 @@ class GroupDesk:
                     self._sharing.call(group.members.get(owner))
 
         if self._sharing.group(message.group) is None:
-            self._refuse(message, sender, GroupRefusal.NO_GROUP, runs.NO_GROUP)
+            self._refuse(message, sender, GroupRefusal.NO_GROUP, NO_GROUP)
             return
         command = ResetRuns(message.group, message.to, message.forward_only, message.nonce)
         self._decide(command, message, sender, then)

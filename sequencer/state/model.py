@@ -32,11 +32,11 @@ from corfu.types import (
     UnitId,
 )
 
+from .credentials import ChangeKeys
 from .directory import CreateStreams, Directory, DirectoryCommand, OpenDirectory, OpenKeys
 from .gateways import ChangeCell, ChangeShapes, OpenGateways
-from .keys import ChangeKeys
+from .groups import ChangeRuns, CreateGroup, DeleteGroup, ResetRuns
 from .retention import ChangeRetention, StateTail
-from .runs import ChangeRuns, CreateGroup, DeleteGroup, ResetRuns
 
 HISTORY_MAX = 64
 """Most past layouts that are kept."""

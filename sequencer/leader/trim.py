@@ -11,11 +11,10 @@ from collections.abc import Callable
 
 from corfu.layout import Layout, Segment, Unit, overlap
 from corfu.messages import Fill, Filled, Trim, Trimmed, TrimReached, TrimTo
+from corfu.sequencer.state.model import CloseUntil, RaiseTrimMark
 from corfu.types import Offset, Range, UnitId
 
-from . import state
 from .context import RetryWait, TermContext
-from .state import CloseUntil
 
 # Closing: the leader settles every old offset with range fills, so that closed_until follows.
 #
@@ -177,7 +176,7 @@ class Trimming:
         if context.state.closed_until < target:
             # What is decided already goes at once, by way of the probes: a unit with a full disk
             # may need that room before it can take the junk that decides the rest.
-            await context.decide(state.RaiseTrimMark(target))
+            await context.decide(RaiseTrimMark(target))
         # What is trimmed must be decided: else a slow writer could be told that its entry is in
         # the log after it was trimmed away, and another that it is not.
         while context.state.closed_until < target:
@@ -185,7 +184,7 @@ class Trimming:
             if closer is not None:
                 closer.want(target)
             await context.shell.sleep(_CLOSE_POLL_S)
-        await context.decide(state.RaiseTrimMark(target))
+        await context.decide(RaiseTrimMark(target))
 
     async def _push(self, unit: Unit, mark: Offset) -> None:
         """Bring the trim mark to a unit, for as long as the layout has it."""

@@ -14,11 +14,10 @@ from msgspec.structs import replace
 from corfu.addresses import is_name, is_unspecified
 from corfu.layout import Replica, Unit
 from corfu.messages import Probe, Probed, UnitStatus, UnitView
+from corfu.sequencer.events import PendingEffects
+from corfu.sequencer.settings import SequencerSettings
+from corfu.sequencer.state.model import ReplicaState
 from corfu.types import Address, Epoch, Incarnation, Offset, ReplicaId, RequestId, UnitId
-
-from .member import PendingEffects
-from .settings import SequencerSettings
-from .state import ReplicaState
 
 Key = tuple[UnitId, Incarnation]
 

@@ -16,11 +16,10 @@ from msgspec.structs import replace
 from corfu.layout import Unit
 from corfu.messages import Message
 from corfu.ports import Clock, Effect, Network, UnansweredError
+from corfu.sequencer.replica import ReplicaCore
+from corfu.sequencer.settings import SequencerSettings
+from corfu.sequencer.state.model import Applied, Command, ReplicaState
 from corfu.types import Address
-
-from .replica import ReplicaCore
-from .settings import SequencerSettings
-from .state import Applied, Command, ReplicaState
 
 _FULL_S = 0.01
 _LOOK_S = 0.1

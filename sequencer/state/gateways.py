@@ -22,8 +22,8 @@ from corfu.messages import (
 from corfu.types import Offset, Position, StreamId
 
 from .directory import CreateStreams, Directory, DirectoryCommand, Kind, OpenDirectory
+from .groups import add_group
 from .retention import retention_of
-from .runs import add_group
 
 _SHAPE = struct.Struct("<HBQ")
 _RESHAPED = b"reshaped"

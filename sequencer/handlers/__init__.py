@@ -1,0 +1,1 @@
+"""Synchronous request handlers of a replica: tokens, directory, consumer groups and status."""

@@ -1,0 +1,199 @@
+"""What a replica tells tools: its part in the group, and how it sees replicas and units."""
+
+from __future__ import annotations
+
+from corfu.messages import (
+    EpochReason,
+    EpochTime,
+    HistoryIs,
+    LayoutIs,
+    RebuildStatus,
+    Register,
+    Registered,
+    ReplicaRole,
+    ReplicaStatus,
+    StatusIs,
+)
+from corfu.sequencer.paxos.context import Phase
+from corfu.sequencer.paxos.node import PaxosGroup
+from corfu.sequencer.paxos.storage import Past
+from corfu.sequencer.state.model import (
+    HISTORY_MAX,
+    ReplicaState,
+)
+from corfu.sequencer.units.planner import rebuilds
+from corfu.sequencer.units.tracker import UnitViews
+from corfu.types import (
+    Address,
+    Epoch,
+    Offset,
+    ReplicaId,
+    RequestId,
+    UnitId,
+)
+
+LOST_SHOWN_MAX = 2_000
+"""Most ranges of lost offsets in one answer."""
+
+GONE_SHOWN_MAX = 100
+"""Most units that left, in one answer."""
+
+_ROLES = {
+    Phase.FOLLOWING: ReplicaRole.FOLLOWS,
+    Phase.IN_DOUBT: ReplicaRole.IN_DOUBT,
+    Phase.LEADING: ReplicaRole.LEADS,
+}
+
+
+def status_of(
+    request: RequestId, group: PaxosGroup, views: UnitViews, tail: Offset | None, now: float
+) -> StatusIs:
+    """Return the status; `tail` is None unless this replica grants."""
+    state = group.state
+    return StatusIs(
+        request=request,
+        replica=group.id,
+        incarnation=group.incarnation,
+        role=_ROLES.get(group.phase, ReplicaRole.ELECTING),
+        votes=group.votes,
+        granting=tail is not None,
+        ballot=group.ballot,
+        leader=group.leader,
+        leader_heard_ms=None if group.leader is None else _leader_heard_ms(group, now),
+        chosen_until=group.chosen_until,
+        applied=group.applied,
+        snapshot=group.snapshot,
+        layout=state.active,
+        pending_epoch=state.intent.layout.epoch if state.intent is not None else None,
+        tail=tail,
+        reserved_until=state.reserved_until,
+        closed_until=state.closed_until,
+        trim_mark=state.trim_mark,
+        lost=state.lost[:LOST_SHOWN_MAX],
+        units=tuple(views.status(unit, now) for unit in (*state.active.units, *state.registered)),
+        gone=_gone(state),
+        replicas=tuple(
+            ReplicaStatus(
+                member.id, member.incarnation, member.address, _heard_ms(group, member.id, now)
+            )
+            for member in state.replicas
+        ),
+        wanted_chains=state.wanted_chains,
+        wanted_replicas=state.wanted_replicas,
+        rebuilds=tuple(
+            RebuildStatus(each.unit.id, each.start, each.end, each.reached)
+            for each in rebuilds(state)
+        ),
+        goals=state.goals,
+        drained=state.drained,
+    )
+
+
+def history_of(request: RequestId, state: ReplicaState) -> HistoryIs:
+    """Return the activated layouts that are kept."""
+    active = () if state.activated is None else (state.activated,)
+    return HistoryIs(request, (*state.history, *active))
+
+
+def _gone(state: ReplicaState) -> tuple[UnitId, ...]:
+    """Return the units that left and are neither in the layout nor known as spares."""
+    known = {unit.id for unit in (*state.active.units, *state.registered)}
+    return tuple(sorted({gone.unit for gone in state.left} - known)[:GONE_SHOWN_MAX])
+
+
+def _leader_heard_ms(group: PaxosGroup, now: float) -> int:
+    if group.leader == group.id:
+        return 0
+    return max(0, round((now - group.leader_heard_at) * 1000))
+
+
+def _heard_ms(group: PaxosGroup, replica: ReplicaId, now: float) -> int | None:
+    if replica == group.id:
+        return 0
+    heard = group.heard_at.get(replica)
+    return None if heard is None else max(0, round((now - heard) * 1000))
+
+
+# What any replica answers of its own state, whether it leads or not.
+
+
+def layout_is(
+    request: RequestId, state: ReplicaState, leader: Address | None, *, newer_than: Epoch
+) -> LayoutIs:
+    """Return the activated layout, if it is newer than what the asker has, and the marks."""
+    # Activated layouts only: an intent that clients used could yet be replaced by another.
+    layout = state.activated
+    known = layout is not None and layout.epoch > newer_than
+    return LayoutIs(
+        request,
+        layout.epoch if layout is not None else Epoch(0),
+        layout if known else None,
+        leader,
+        state.trim_mark,
+        state.closed_until,
+        state.lost[:LOST_SHOWN_MAX],
+    )
+
+
+def registered(message: Register, state: ReplicaState, *, elsewhere: bool) -> Registered:
+    """Tell a unit what the state knows of it; `elsewhere`: it answers where it says it is not."""
+    unit = message.unit
+    gone = state.left_unit(unit.id, unit.incarnation)
+    return Registered(
+        message.request,
+        state.active.epoch,
+        state.listed(unit) is not None,
+        elsewhere,
+        gone is not None,
+        None if gone is None else gone.bound,
+        tuple(replica.address for replica in state.replicas),
+    )
+
+
+# When epochs became active, for people who look back. Pure; decides nothing.
+
+_LEARNING_S = 10.0
+"""For so long after its start a replica may hear of epochs that are old already."""
+
+
+class EpochTimes:
+    """The epochs that became active while this replica ran: when, and why, if it made them."""
+
+    def __init__(self, active: Epoch, now: float) -> None:
+        """Begin with what was active at the start: that began before."""
+        self._active = active
+        self._began_at = now
+        self._times: dict[Epoch, float] = {}
+        self.reasons: tuple[EpochReason, ...] = ()
+
+    def recall(self, past: Past, began: float) -> None:
+        """Take over what was noted before this process; `began`: when 1970 did, by its clock."""
+        self._times = {epoch: began + at for epoch, at in past.times.items()}
+        self.reasons = tuple(EpochReason(epoch, text) for epoch, text in past.reasons.items())
+
+    def noted(self, began: float) -> Past:
+        """Return what another process is to recall."""
+        return Past(
+            {epoch: at - began for epoch, at in self._times.items()},
+            {each.epoch: each.text for each in self.reasons},
+        )
+
+    def made(self, epoch: Epoch, reason: str) -> None:
+        """Note why this process has made an epoch."""
+        self.reasons = (*self.reasons, EpochReason(epoch, reason))[-HISTORY_MAX:]
+
+    def look(self, active: Epoch, now: float, *, own: bool) -> None:
+        """Note it if another epoch is active now; `own`: this process has made it just now."""
+        if active == self._active:
+            return
+        self._active = active
+        if own or now - self._began_at >= _LEARNING_S:
+            self._times[active] = now
+            if len(self._times) > HISTORY_MAX:
+                del self._times[next(iter(self._times))]
+
+    def told(self, now: float) -> tuple[EpochTime, ...]:
+        """Return how long ago each was activated, ascending."""
+        return tuple(
+            EpochTime(epoch, max(0, round((now - at) * 1000))) for epoch, at in self._times.items()
+        )

@@ -1,0 +1,1 @@
+"""Asynchronous tasks of the leader: reconfiguration, failure detection, repair and trimming."""

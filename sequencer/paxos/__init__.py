@@ -1,0 +1,1 @@
+"""Multi-Paxos: acceptor, learner and proposer, leader election, and their durable storage."""

@@ -1,0 +1,1 @@
+"""The replicated state machine: its data, its commands and the rules that apply them."""
