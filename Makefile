@@ -38,7 +38,7 @@ check-python: $(INSTALLED)
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	@mkdir -p $(VIEW)
-	@ln -sfn ../../../corfu/__init__.py ../../../sequencer ../../../storage_units ../../../tools $(VIEW)
+	@ln -sfn ../../../corfu/__init__.py ../../../gateway ../../../sequencer ../../../storage_units ../../../tools $(VIEW)
 	$(BIN)/mypy
 
 check-fastpath: ## Formatting, lint and tests of the Rust fast path

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.xdist_group("sources")
 """All sources are parsed by one process, once."""
 
 ROOT = Path(__file__).parent.parent
-FOLDERS = ("sequencer", "storage_units", "tools")
+FOLDERS = ("gateway", "sequencer", "storage_units", "tools")
 """Parts of `corfu` beside its folder."""
 
 CORE_FREE_OF = {
@@ -48,6 +48,7 @@ SHELLS = (
     "corfu/opening.py",
     "corfu/fastpath/__init__.py",
     "corfu/sync",
+    "gateway/server.py",
     "sequencer/server.py",
     "sequencer/__main__.py",
     "storage_units/server.py",
@@ -55,10 +56,6 @@ SHELLS = (
     "tools/",
 )
 """The only files that may touch the outside world."""
-
-GATEWAY = "tools/kafka/"
-GATEWAY_SHELLS = ("tools/kafka/command.py", "tools/kafka/server.py")
-"""The simulator runs all of a gateway but these."""
 
 
 class Module:
@@ -144,9 +141,10 @@ def test_imports_across_parts_follow_the_rules() -> None:
     allowed = {
         "corfu": {"embedded"},
         "embedded": {"corfu", "storage_units"},
+        "gateway": {"corfu"},
         "sequencer": {"corfu"},
         "storage_units": {"corfu"},
-        "tools": {"corfu", "sequencer", "storage_units"},
+        "tools": {"corfu", "gateway", "sequencer", "storage_units"},
     }
     assert _offences(allowed) == []
 
@@ -216,7 +214,8 @@ def test_imports_at_load_time_make_no_cycle() -> None:
 
 
 @pytest.mark.parametrize(
-    ("package", "path"), [("asyncio_dgram", "corfu/runtime/udp.py"), ("kio", "tools/kafka/wire.py")]
+    ("package", "path"),
+    [("asyncio_dgram", "corfu/runtime/udp.py"), ("kio", "gateway/kafka/wire.py")],
 )
 def test_package_is_imported_by_one_file(package: str, path: str) -> None:
     users = {
@@ -229,11 +228,7 @@ def test_package_is_imported_by_one_file(package: str, path: str) -> None:
 
 @pytest.mark.parametrize(
     "module",
-    [
-        m
-        for m in MODULES
-        if not m.path.startswith(GATEWAY_SHELLS if m.path.startswith(GATEWAY) else SHELLS)
-    ],
+    [m for m in MODULES if not m.path.startswith(SHELLS)],
     ids=lambda module: module.path,
 )
 def test_logic_imports_nothing_of_the_outside_world(module: Module) -> None:

@@ -14,18 +14,26 @@ import struct
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
-from corfu.tools.kafka.classic import Join
-from corfu.tools.kafka.consumers import JOINS, LEAVES, RESTARTS, Beat, LiveGroup, check_beat
-from corfu.tools.kafka.groups import CONSUMER, Member, Regrouped, Roster
-from corfu.tools.kafka.messages import Code, RefusedError, SyncGroupRequest
-from corfu.tools.kafka.messages import ConsumerGroupHeartbeatRequest as Heartbeat
-from corfu.tools.kafka.subscriptions import (
+from corfu.gateway.kafka.messages import ConsumerGroupHeartbeatRequest as Heartbeat
+from corfu.gateway.kafka.messages import SyncGroupRequest
+from corfu.gateway.kafka.rebalance.classic import Join
+from corfu.gateway.kafka.rebalance.consumer import (
+    JOINS,
+    LEAVES,
+    RESTARTS,
+    Beat,
+    LiveGroup,
+    check_beat,
+)
+from corfu.gateway.kafka.rebalance.subscriptions import (
     Listed,
     read_assignment,
     read_subscription,
     share_of,
     write_assignment,
 )
+from corfu.gateway.state.errors import Code, RefusedError
+from corfu.gateway.state.groups import CONSUMER, Member, Regrouped, Roster
 
 from .machine import Envelope, Outcome, Own
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from corfu.tools.kafka.consumers import Consumers, LiveGroup
-from corfu.tools.kafka.groups import Regrouped
+from corfu.gateway.kafka.rebalance.consumer import Consumers, LiveGroup
+from corfu.gateway.state.groups import Regrouped
 from tests.planted.planting import edit, plant
 from tests.size import SIZE, sized
 

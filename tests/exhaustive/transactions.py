@@ -14,25 +14,17 @@ from typing import NamedTuple
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from corfu.gateway.core.broker import FencedError
+from corfu.gateway.core.commit_copier import due_copies
+from corfu.gateway.kafka import messages as m
+from corfu.gateway.kafka.handlers.transactions import Stragglers, TransactionDesk
+from corfu.gateway.state import transactions
+from corfu.gateway.state.commands import FENCED, End, Expire, TakeId
+from corfu.gateway.state.errors import Code, RefusedError
+from corfu.gateway.state.model import Ledger
+from corfu.gateway.state.partitions import Produced
+from corfu.gateway.state.transactions import EPOCH_MAX, IDLE_MS, Identity, Phase, Transactions
 from corfu.labels import BATCH_COPY, BATCH_JOINS, BATCH_TRANSACTIONAL, SLOTS
-from corfu.tools.kafka import messages as m
-from corfu.tools.kafka import transactions
-from corfu.tools.kafka.books import FencedError
-from corfu.tools.kafka.copies import due_copies
-from corfu.tools.kafka.ledger import FENCED, Ledger
-from corfu.tools.kafka.messages import Code, RefusedError
-from corfu.tools.kafka.partitions import Produced
-from corfu.tools.kafka.transaction_desk import Stragglers, TransactionDesk
-from corfu.tools.kafka.transactions import (
-    EPOCH_MAX,
-    IDLE_MS,
-    End,
-    Expire,
-    Identity,
-    Phase,
-    TakeId,
-    Transactions,
-)
 from tests.unit.kafka.transacting import GROUP, NAME, TIMEOUT_MS, TOPIC, Journal
 
 from .machine import Envelope, Outcome, Own

@@ -13,9 +13,9 @@ import confluent_kafka
 import pytest
 
 from corfu.addresses import parse_addresses
+from corfu.gateway.kafka import messages as m
+from corfu.gateway.kafka import wire
 from corfu.tools.cli.local_cluster import free_base_port
-from corfu.tools.kafka import messages as m
-from corfu.tools.kafka import wire
 from tests.integration.running import (
     DEADLINE_S,
     command,

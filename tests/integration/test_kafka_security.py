@@ -16,10 +16,10 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, Topi
 from confluent_kafka.admin import AdminClient
 from scramp import ScramClient
 
+from corfu.gateway.kafka import messages as m
+from corfu.gateway.kafka import wire
+from corfu.tools.cli.gateway import MECHANISMS, _admission
 from corfu.tools.cli.local_cluster import free_base_port
-from corfu.tools.kafka import messages as m
-from corfu.tools.kafka import wire
-from corfu.tools.kafka.command import MECHANISMS, _admission
 from tests.integration.browser import CHROMIUM, browser
 from tests.integration.running import (
     DEADLINE_S,

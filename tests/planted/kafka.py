@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from corfu import labels
-from corfu.tools.kafka.books import Books
-from corfu.tools.kafka.groups import Groups
-from corfu.tools.kafka.keeper import Keeper
-from corfu.tools.kafka.ledger import Claimed, Ledger
-from corfu.tools.kafka.offsets import OffsetDesk
-from corfu.tools.kafka.shelf import Shelf
-from corfu.tools.kafka.transactions import Transactions
+from corfu.gateway.core.broker import Books
+from corfu.gateway.core.read_cache import Shelf
+from corfu.gateway.core.recovery import Keeper
+from corfu.gateway.kafka.handlers.offsets import OffsetDesk
+from corfu.gateway.state import commands
+from corfu.gateway.state.commands import Claimed
+from corfu.gateway.state.groups import Groups
+from corfu.gateway.state.model import Ledger
+from corfu.gateway.state.transactions import Transactions
 
 from .bug import LOSSY, NEVER_S, Bug, run_of
 from .planting import edit
@@ -66,9 +68,12 @@ BUGS = (
         broken="A note of a former coordinator counts.",
         edits=(
             edit(
-                Ledger,
+                commands,
                 "_apply_notes",
-                ("self.is_fenced(slot, fence)", "self.is_fenced(slot, fence) and planted(False)"),
+                (
+                    "ledger.is_fenced(slot, fence)",
+                    "ledger.is_fenced(slot, fence) and planted(False)",
+                ),
             ),
         ),
         options=_SLEEPS,

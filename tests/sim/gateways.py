@@ -5,8 +5,8 @@ import functools
 import inspect
 from dataclasses import replace
 
+from corfu.gateway.kafka import messages as m
 from corfu.labels import SLOTS
-from corfu.tools.kafka import messages as m
 from corfu.tools.lab.sim.gateways import GatewayHost
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World

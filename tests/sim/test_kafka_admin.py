@@ -7,10 +7,10 @@ import pytest
 from aiokafka.partitioner import murmur2
 
 from corfu.batches import make_batch, open_batch
+from corfu.gateway.kafka import messages as m
+from corfu.gateway.kafka.handlers.configs import Resource, TopicDefaults
+from corfu.gateway.state.errors import Code
 from corfu.keys import Role
-from corfu.tools.kafka import messages as m
-from corfu.tools.kafka.configs import Resource, TopicDefaults
-from corfu.tools.kafka.messages import Code
 from tests.sim.gateways import played
 
 New = m.CreateTopicsRequest.Topic

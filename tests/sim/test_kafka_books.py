@@ -9,21 +9,16 @@ import pytest
 from corfu.client.chain_reader import Value
 from corfu.entry import encode_entry
 from corfu.errors import AppendUnknownError, ConflictError, UsageError
+from corfu.gateway.core.broker import Books, FencedError
+from corfu.gateway.core.recovery import BooksSettings
+from corfu.gateway.core.replay import Follower
+from corfu.gateway.core.topics import configure_topic, delete_topic, find_topics, make_topic
+from corfu.gateway.state.commands import TopicConfigured, encode_note
+from corfu.gateway.state.errors import Code, NewerFormatError, RefusedError
+from corfu.gateway.state.topics import PARTITIONS_MAX
 from corfu.labels import SLOTS, BatchLabel, Label, encode_headers
 from corfu.messages import KeyHash, Shape
 from corfu.sequencer.settings import SequencerSettings
-from corfu.tools.kafka.books import Books, BooksSettings, FencedError
-from corfu.tools.kafka.follower import Follower
-from corfu.tools.kafka.ledger import TopicConfigured
-from corfu.tools.kafka.messages import Code, RefusedError
-from corfu.tools.kafka.notes import NewerFormatError, encode_note
-from corfu.tools.kafka.topics import (
-    PARTITIONS_MAX,
-    configure_topic,
-    delete_topic,
-    find_topics,
-    make_topic,
-)
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World
 from corfu.types import State

@@ -10,6 +10,7 @@ from msgspec import structs
 
 from corfu.client.directory import SHAPES_EVERY_S, RetentionSetError
 from corfu.errors import LimitError, OldReplicaError, UnavailableError, UsageError
+from corfu.gateway.core.membership import _DRAIN_S, Seat, seated
 from corfu.layout import Goal, GoalKind
 from corfu.messages import (
     CELL_BYTES_MAX,
@@ -31,7 +32,6 @@ from corfu.messages import (
 )
 from corfu.sequencer.state.groups import find_group
 from corfu.tools.cli.goal_client import set_goal
-from corfu.tools.kafka.seat import _DRAIN_S, Seat, seated
 from tests.sim.test_directory import Scene
 from tests.size import sized
 

@@ -7,12 +7,13 @@ import pytest
 
 from corfu.batches import make_batch
 from corfu.errors import UnavailableError
-from corfu.tools.kafka import classic, group_admin
-from corfu.tools.kafka import messages as m
-from corfu.tools.kafka.books import BooksSettings
-from corfu.tools.kafka.groups import overview
-from corfu.tools.kafka.messages import Code
-from corfu.tools.kafka.subscriptions import read_assignment, write_assignment
+from corfu.gateway.core.monitor import overview
+from corfu.gateway.core.recovery import BooksSettings
+from corfu.gateway.kafka import messages as m
+from corfu.gateway.kafka.handlers import group_admin
+from corfu.gateway.kafka.rebalance import classic
+from corfu.gateway.kafka.rebalance.subscriptions import read_assignment, write_assignment
+from corfu.gateway.state.errors import Code
 
 from .gateways import played
 

@@ -8,13 +8,13 @@ from scramp import ScramClient
 
 from corfu.batches import make_batch
 from corfu.errors import AccessError
+from corfu.gateway.kafka import messages as m
+from corfu.gateway.kafka.handlers.sasl import CHECK_EVERY_S
+from corfu.gateway.state.errors import Code
 from corfu.keys import Role, ScramHash
 from corfu.messages import GATEWAYS_GROUP, GetLogins, GroupHeartbeat
 from corfu.sequencer.state.groups import find_group
-from corfu.tools.kafka import messages as m
-from corfu.tools.kafka.command import MECHANISMS
-from corfu.tools.kafka.messages import Code
-from corfu.tools.kafka.sasl import CHECK_EVERY_S
+from corfu.tools.cli.gateway import MECHANISMS
 from corfu.tools.lab.sim.gateways import GatewayHost
 from tests.sim.test_key_orders import played
 from tests.size import sized

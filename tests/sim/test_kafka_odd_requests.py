@@ -10,8 +10,8 @@ import pytest
 from msgspec import Struct
 
 from corfu.batches import make_batch
-from corfu.tools.kafka import messages as m
-from corfu.tools.kafka import wire
+from corfu.gateway.kafka import messages as m
+from corfu.gateway.kafka import wire
 from tests.sim.gateways import Scene
 from tests.size import sized
 

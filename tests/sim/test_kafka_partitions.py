@@ -12,12 +12,14 @@ from msgspec.structs import replace
 from corfu.batches import BATCH_BYTES_MAX, Codec, make_batch
 from corfu.client.chain_reader import Value
 from corfu.compression import Compression
+from corfu.gateway.core import read_cache as shelf
+from corfu.gateway.core.recovery import BooksSettings
+from corfu.gateway.kafka import messages as m
+from corfu.gateway.kafka.handlers import fetch as fetching
+from corfu.gateway.kafka.handlers.offsets import EARLIEST, LATEST, NEWEST_TIME
+from corfu.gateway.state import partitions
+from corfu.gateway.state.errors import Code
 from corfu.labels import partition_of, slot_of
-from corfu.tools.kafka import fetching, partitions, shelf
-from corfu.tools.kafka import messages as m
-from corfu.tools.kafka.books import BooksSettings
-from corfu.tools.kafka.messages import Code
-from corfu.tools.kafka.offsets import EARLIEST, LATEST, NEWEST_TIME
 from corfu.types import State
 from tests.sim.gateways import OPTIONS, played
 

@@ -5,16 +5,15 @@ import json
 
 from rich.console import Console
 
+from corfu.gateway.core import monitor as sight
+from corfu.gateway.core.monitor import Lookout, SeenTopic, Sight
+from corfu.gateway.kafka import messages as m
+from corfu.gateway.state.commands import TopicConfigured, encode_note
 from corfu.keys import Role
 from corfu.messages import COMMANDS_STREAM
 from corfu.tools.cli.polling import KafkaOnlooker
 from corfu.tools.cli.top import View, screen
 from corfu.tools.console.metrics import exposition
-from corfu.tools.kafka import messages as m
-from corfu.tools.kafka import sight
-from corfu.tools.kafka.ledger import TopicConfigured
-from corfu.tools.kafka.notes import encode_note
-from corfu.tools.kafka.sight import Lookout, SeenTopic, Sight
 from tests.sim.gateways import played
 from tests.unit.tools.test_top import look_at
 

@@ -6,11 +6,13 @@ import pytest
 from msgspec.structs import replace
 
 from corfu.entry import encode_entry
+from corfu.gateway.core import commit_copier as copies
+from corfu.gateway.core.commit_copier import Copier
+from corfu.gateway.kafka import messages as m
+from corfu.gateway.kafka.handlers import transactions as transaction_desk
+from corfu.gateway.state import transactions
+from corfu.gateway.state.errors import Code
 from corfu.labels import batch_labels, encode_batch_headers
-from corfu.tools.kafka import copies, transaction_desk, transactions
-from corfu.tools.kafka import messages as m
-from corfu.tools.kafka.copies import Copier
-from corfu.tools.kafka.messages import Code
 from corfu.tools.lab.sim.kafka_clients import Client, Told
 from corfu.tools.lab.sim.kafka_transactions import (
     TOPIC,

@@ -14,7 +14,7 @@ from corfu.runtime.udp import BUFFER_BYTES
 from corfu.sequencer import server as sequencer
 from corfu.storage_units import server as storage
 from corfu.tools.cli.failure import Status
-from corfu.tools.kafka.command import kafka
+from corfu.tools.cli.gateway import kafka
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 COMPOSE: dict[str, Any] = yaml.safe_load((DEPLOY / "compose.yaml").read_text())

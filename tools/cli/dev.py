@@ -139,7 +139,7 @@ def dev(
         raise CommandError(f"cannot run {command[0]}: there is no such command", Status.USAGE)
     kafka = kafka or gateways is not None or kafka_port is not None
     if kafka:
-        from corfu.tools.kafka.command import require_extra
+        from .gateway import require_extra
 
         require_extra()
     cluster = open_cluster(

@@ -39,7 +39,7 @@ SECTIONS: dict[str, dict[str, str]] = {
         "alive": "corfu.tools.cli.alive:alive",
         "top": "corfu.tools.cli.top:top",
         "console": "corfu.tools.console.command:console",
-        "gateway": "corfu.tools.kafka.command:gateway",
+        "gateway": "corfu.tools.cli.gateway:gateway",
         "entry": "corfu.tools.cli.entry:entry",
         "holes": "corfu.tools.cli.holes:holes",
         "unit": "corfu.tools.cli.unit:unit",

@@ -26,7 +26,7 @@ from .options import STATUS_TIMEOUT_S
 from .status import Left, missed
 
 if TYPE_CHECKING:
-    from corfu.tools.kafka.sight import Lookout, Sight
+    from corfu.gateway.core.monitor import Lookout, Sight
 
 
 DROPPED = "dropped_"
@@ -165,7 +165,7 @@ class KafkaOnlooker:
             await self.close()
         if self._open is None and not at.has_gateways:
             return None
-        from corfu.tools.kafka.sight import Lookout, Sight
+        from corfu.gateway.core.monitor import Lookout, Sight
 
         if at.health.leader is None:
             return Sight(problem="no replica leads")

@@ -48,7 +48,7 @@ from .tables import chain_text, counted, gigabytes, plain_table, table_console
 from .unit import state_of
 
 if TYPE_CHECKING:
-    from corfu.tools.kafka.sight import Sight
+    from corfu.gateway.core.monitor import Sight
 
 _SCROLLED = 5
 _KAFKA_ROWS = 20

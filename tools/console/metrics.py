@@ -18,7 +18,7 @@ from corfu.tools.cli.chain import chain_units
 from corfu.tools.cli.polling import DROPPED, Look
 
 if TYPE_CHECKING:
-    from corfu.tools.kafka.sight import Sight
+    from corfu.gateway.core.monitor import Sight
 
 PARTITION_SERIES_MAX = 10_000
 """A metric that would have more series, one for each partition, has none: the sums remain."""

@@ -36,7 +36,7 @@ from corfu.types import Address, ClusterId, Offset
 from .metrics import Listing
 
 if TYPE_CHECKING:
-    from corfu.tools.kafka.sight import Sight
+    from corfu.gateway.core.monitor import Sight
 
 
 _FRESH_S = 0.9

@@ -14,9 +14,9 @@ from typing import get_type_hints
 import corfu
 from corfu.batches import Flaw
 from corfu.errors import Outcome, PortableError, UnavailableError
+from corfu.gateway.state.errors import Code
 from corfu.journal.format import RecordHeader
 from corfu.tools.cli.failure import Status
-from corfu.tools.kafka.messages import Code
 from corfu.types import Address, Offset, Position
 
 SAMPLES: dict[object, object] = {

@@ -5,16 +5,16 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from corfu.tools.kafka.assignors import ASSIGNORS, assign
-from corfu.tools.kafka.groups import Member
-from corfu.tools.kafka.messages import Code, RefusedError
-from corfu.tools.kafka.subscriptions import (
+from corfu.gateway.kafka.rebalance.assignors import ASSIGNORS, assign
+from corfu.gateway.kafka.rebalance.subscriptions import (
     Catalog,
     Listed,
     places,
     read_assignment,
     write_assignment,
 )
+from corfu.gateway.state.errors import Code, RefusedError
+from corfu.gateway.state.groups import Member
 
 
 def assigned(members, **sizes):

@@ -6,11 +6,11 @@ import random
 
 import pytest
 
+from corfu.gateway.kafka import connection, wire
+from corfu.gateway.kafka import messages as m
+from corfu.gateway.kafka.connection import PATIENCE_S, Connection, Connections
+from corfu.gateway.state.errors import Code, RefusedError
 from corfu.keys import Role
-from corfu.tools.kafka import connection, wire
-from corfu.tools.kafka import messages as m
-from corfu.tools.kafka.connection import PATIENCE_S, Connection, Connections
-from corfu.tools.kafka.messages import Code, RefusedError
 from corfu.tools.lab.sim.gateways import Line
 from corfu.tools.lab.sim.loop import VirtualLoop
 

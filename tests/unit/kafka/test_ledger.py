@@ -10,21 +10,23 @@ from corfu.client.chain_reader import data_value
 from corfu.compression import Compression, EntryCodec, dictionary_id
 from corfu.entry import encode_entry
 from corfu.errors import MissingCodecError
-from corfu.labels import BatchLabel, Label, encode_batch_headers, encode_headers
-from corfu.tools.kafka.ledger import (
+from corfu.gateway.state.commands import (
     FENCED,
+    KINDS,
     SERIAL,
     Chunk,
     Claimed,
     Joined,
-    Ledger,
     Left,
-    OwnStreams,
     TopicDeleted,
     TopicMade,
+    apply_entry,
+    encode_note,
 )
-from corfu.tools.kafka.messages import Code
-from corfu.tools.kafka.notes import KINDS, At, encode_note
+from corfu.gateway.state.errors import Code
+from corfu.gateway.state.model import Ledger, OwnStreams
+from corfu.gateway.state.partitions import At
+from corfu.labels import BatchLabel, Label, encode_batch_headers, encode_headers
 from corfu.types import Position
 from tests.size import sized
 
@@ -36,7 +38,7 @@ TOPIC = (1 << 32) + STREAM
 def apply(ledger, entry, codec=CODEC):
     opened = ledger.open(data_value(ledger.at, entry, codec), codec)
     most = ledger.highest + opened.offsets
-    applied = ledger.apply(opened)
+    applied = apply_entry(ledger, opened)
     ends = [each.end for topic in ledger.topics.values() for each in topic.partitions]
     assert max(ends, default=0) <= ledger.highest <= most
     return applied

@@ -4,17 +4,15 @@ import pytest
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from corfu.labels import BATCH_TRANSACTIONAL, BatchLabel
-from corfu.tools.kafka.messages import Code
-from corfu.tools.kafka.notes import encode_note
-from corfu.tools.kafka.partitions import (
+from corfu.gateway.state.commands import IndexNote, due_note, encode_note, take_note
+from corfu.gateway.state.errors import Code
+from corfu.gateway.state.partitions import (
     ALL_PRODUCERS,
     NEVER,
     PAGE_PIECES_MAX,
     PRODUCER_IDLE_MS,
     PRODUCERS_MAX,
     Gap,
-    IndexNote,
     Native,
     Page,
     Partition,
@@ -23,6 +21,7 @@ from corfu.tools.kafka.partitions import (
     page_of,
     recounted,
 )
+from corfu.labels import BATCH_TRANSACTIONAL, BatchLabel
 from corfu.types import Position
 
 KEY, HERE = (1, 0), Position(9, 0)
@@ -109,9 +108,9 @@ def test_index_notes_keep_a_partition_small_and_its_pieces_without_gaps():
     partition = Partition()
     for sequence in range(999):
         count(partition, sequence)
-        while note := partition.due_note(KEY, 10, 10**6):
-            assert partition.take_note(note, HERE)
-            assert partition.take_note(note, HERE) is None
+        while note := due_note(partition, KEY, 10, 10**6):
+            assert take_note(partition, note, HERE)
+            assert take_note(partition, note, HERE) is None
     pieces = partition.pieces()
     assert [len(level) for level in partition.levels] == [9, 9, 9]
     assert [0, *(each.end for each in pieces)] == [*(each.offset for each in pieces), 999]
@@ -124,13 +123,13 @@ def test_untrue_index_note_changes_nothing(level, listed):
     for sequence in range(3):
         count(partition, sequence)
     before = partition.pieces()
-    assert partition.take_note(IndexNote(*KEY, level, before[listed]), HERE) is None
+    assert take_note(partition, IndexNote(*KEY, level, before[listed]), HERE) is None
     assert partition.levels == [before]
 
 
 def test_index_note_of_the_largest_pieces_fits_its_room():
     partition = Partition(levels=[[Page(*[NEVER] * 7, Position(NEVER, 4095))] * 200])
-    assert 4000 < len(encode_note(partition.due_note((NEVER, 1023), 2, 5000))) <= 5000
+    assert 4000 < len(encode_note(due_note(partition, (NEVER, 1023), 2, 5000))) <= 5000
 
 
 def test_native_pieces_are_folded_while_nobody_writes_index_notes():

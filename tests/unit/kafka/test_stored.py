@@ -4,8 +4,8 @@ from pathlib import Path
 
 from msgspec import inspect
 
-from corfu.tools.kafka.ledger import Ledger
-from corfu.tools.kafka.notes import KINDS
+from corfu.gateway.state.commands import KINDS
+from corfu.gateway.state.model import Ledger
 
 TEXT = (Path(__file__).parents[3] / "docs" / "formats.md").read_text()
 

@@ -2,23 +2,21 @@
 
 import pytest
 
-from corfu.labels import BATCH_TRANSACTIONAL
-from corfu.tools.kafka.copies import due_copies
-from corfu.tools.kafka.groups import Commit, Group, Member, Roster
-from corfu.tools.kafka.ledger import Ledger, TopicDeleted
-from corfu.tools.kafka.messages import Code
-from corfu.tools.kafka.transactions import (
-    EPOCH_MAX,
-    IDLE_MS,
-    TIMEOUT_MS_MAX,
+from corfu.gateway.core.commit_copier import due_copies
+from corfu.gateway.state.commands import (
     Announce,
     End,
     Expire,
     HoldOffsets,
     NewProducer,
     TakeId,
-    Transactions,
+    TopicDeleted,
 )
+from corfu.gateway.state.errors import Code
+from corfu.gateway.state.groups import Commit, Group, Member, Roster
+from corfu.gateway.state.model import Ledger
+from corfu.gateway.state.transactions import EPOCH_MAX, IDLE_MS, TIMEOUT_MS_MAX, Transactions
+from corfu.labels import BATCH_TRANSACTIONAL
 from tests.unit.kafka.transacting import GROUP, NAME, TIMEOUT_MS, TOPIC, Journal
 
 FENCED, BAD_STATE = Code.PRODUCER_FENCED, Code.INVALID_TXN_STATE

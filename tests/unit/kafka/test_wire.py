@@ -14,9 +14,10 @@ from kio.schema.errors import ErrorCode
 from kio.serial import entity_reader, entity_writer
 from msgspec import Struct
 
-from corfu.tools.kafka import messages as m
-from corfu.tools.kafka import wire
-from corfu.tools.kafka.messages import RESPONSES, Code, RefusedError
+from corfu.gateway.kafka import messages as m
+from corfu.gateway.kafka import wire
+from corfu.gateway.kafka.messages import RESPONSES
+from corfu.gateway.state.errors import Code, RefusedError
 
 pytestmark = pytest.mark.xdist_group("kafka wire")
 each_kind = pytest.mark.parametrize("kind", RESPONSES, ids=lambda kind: kind.__name__)

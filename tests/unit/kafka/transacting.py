@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 from corfu.client.chain_reader import Value
+from corfu.gateway.state.commands import (
+    FENCED,
+    TakeId,
+    TopicMade,
+    apply_entry,
+    decode_note,
+    encode_note,
+)
+from corfu.gateway.state.model import Ledger, Opened, slot_of_name
+from corfu.gateway.state.partitions import At, Marker, Produced
+from corfu.gateway.state.transactions import new_producer
 from corfu.labels import BATCH_JOINS, BATCH_TRANSACTIONAL, BatchLabel
-from corfu.tools.kafka.ledger import FENCED, Ledger, Opened, TopicMade, slot_of_name
-from corfu.tools.kafka.notes import At, decode_note, encode_note
-from corfu.tools.kafka.partitions import Marker, Produced
-from corfu.tools.kafka.transactions import TakeId, new_producer
 from corfu.types import Position, State
 
 TOPIC, NAME, GROUP = "orders", "billing-1", "billing"
@@ -63,7 +70,7 @@ class Journal:
             **fields | rest,
         )
         value = Value(self.at().position.offset, State.DATA, (), 0, 0, None, b"")
-        (verdict,) = self.ledger.apply(Opened(value, 1, [label])).verdicts
+        (verdict,) = apply_entry(self.ledger, Opened(value, 1, [label])).verdicts
         if type(verdict) is int:
             self.writers[partition][verdict] = by.producer
         return verdict

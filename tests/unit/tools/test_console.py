@@ -12,11 +12,11 @@ import pytest
 import yaml
 from msgspec import structs
 
+from corfu.gateway.core.monitor import Sight
 from corfu.messages import RebuildStatus
 from corfu.tools.cli.hole_search import Age, HoleRun, HoleState, Verdict
 from corfu.tools.cli.snapshot_json import state_of
 from corfu.tools.console.metrics import exposition
-from corfu.tools.kafka.sight import Sight
 from corfu.types import Offset, UnitId
 from tests.rules import ROOT
 from tests.unit.tools.test_top import look_at

@@ -9,15 +9,16 @@ from collections.abc import Callable
 from typing import Any
 
 from corfu.errors import UnavailableError
+from corfu.gateway.core.broker import Books
+from corfu.gateway.core.recovery import BooksSettings
+from corfu.gateway.kafka import wire
+from corfu.gateway.kafka.connection import Connection
+from corfu.gateway.kafka.handlers.configs import TopicDefaults
+from corfu.gateway.kafka.handlers.sasl import SaslSettings
+from corfu.gateway.kafka.messages import Buffer, ProduceRequest, Request
+from corfu.gateway.kafka.router import Gateway
 from corfu.keys import Role
-from corfu.tools.kafka import wire
-from corfu.tools.kafka.books import Books, BooksSettings
-from corfu.tools.kafka.command import MECHANISMS
-from corfu.tools.kafka.configs import TopicDefaults
-from corfu.tools.kafka.connection import Connection
-from corfu.tools.kafka.gateway import Gateway
-from corfu.tools.kafka.messages import Buffer, ProduceRequest, Request
-from corfu.tools.kafka.sasl import SaslSettings
+from corfu.tools.cli.gateway import MECHANISMS
 from corfu.types import Address
 
 from .loop import ProcessTasks

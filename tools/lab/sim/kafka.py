@@ -19,12 +19,13 @@ import xxhash
 
 from corfu.client.log_client import LogClient
 from corfu.errors import AppendError, UnavailableError
+from corfu.gateway.core.broker import Books
+from corfu.gateway.core.recovery import BooksSettings
+from corfu.gateway.state.commands import FENCED, Applied, Claimed, decode_note
+from corfu.gateway.state.errors import Code
+from corfu.gateway.state.model import Ledger
+from corfu.gateway.state.partitions import ALL_PRODUCERS
 from corfu.labels import BATCH_COPY, batch_labels
-from corfu.tools.kafka.books import Books, BooksSettings
-from corfu.tools.kafka.ledger import FENCED, Applied, Claimed, Ledger
-from corfu.tools.kafka.messages import Code
-from corfu.tools.kafka.notes import decode_note
-from corfu.tools.kafka.partitions import ALL_PRODUCERS
 from corfu.tools.lab.history.operations import FinalLog
 
 from .faults import Step

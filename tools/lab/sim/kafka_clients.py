@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypeVar
 
 from corfu.batches import BATCH_HEAD_BYTES, make_batch, open_batch
-from corfu.tools.kafka import messages as m
-from corfu.tools.kafka.messages import Code
+from corfu.gateway.kafka import messages as m
+from corfu.gateway.state.errors import Code
 
 from .gateways import GatewayHost, Line
 from .world import RuleBroken, World

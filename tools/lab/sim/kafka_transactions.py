@@ -17,8 +17,8 @@ from typing import Any, NamedTuple
 
 from corfu.batches import BATCH_HEAD_BYTES, make_batch, open_batch
 from corfu.client.log_client import LogClient
-from corfu.tools.kafka import messages as m
-from corfu.tools.kafka.messages import Code
+from corfu.gateway.kafka import messages as m
+from corfu.gateway.state.errors import Code
 from corfu.tools.lab.history.operations import FinalLog
 
 from .gateways import GatewayHost

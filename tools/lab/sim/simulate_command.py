@@ -21,8 +21,8 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
+from corfu.tools.cli.gateway import require_extra
 from corfu.tools.cli.processes import interrupts_held, pool_worker
-from corfu.tools.kafka.command import require_extra
 
 from .options import (
     Options,

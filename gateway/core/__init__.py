@@ -1,0 +1,1 @@
+"""The protocol-independent part of a gateway: replay, checkpoints, leadership and caching."""

@@ -1,0 +1,1 @@
+"""The Kafka protocol: messages, connections, and the routing of requests to handlers."""

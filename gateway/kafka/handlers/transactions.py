@@ -1,0 +1,359 @@
+"""The desk for producer ids and transactions: each request becomes a note, and gets its verdict."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Container, Iterable
+from contextlib import suppress
+from itertools import count
+from typing import TypeVar
+
+from corfu.errors import UnavailableError
+from corfu.gateway.core.broker import Books, FencedError
+from corfu.gateway.core.replay import LOG
+from corfu.gateway.kafka.messages import (
+    AddOffsetsToTxnRequest,
+    AddOffsetsToTxnResponse,
+    AddPartitionsToTxnRequest,
+    AddPartitionsToTxnResponse,
+    Caller,
+    DescribeTransactionsRequest,
+    DescribeTransactionsResponse,
+    EndTxnRequest,
+    EndTxnResponse,
+    InitProducerIdRequest,
+    InitProducerIdResponse,
+    ListTransactionsRequest,
+    ListTransactionsResponse,
+    Session,
+    TxnOffsetCommitRequest,
+    TxnOffsetCommitResponse,
+)
+from corfu.gateway.kafka.rebalance.subscriptions import compile_regex
+from corfu.gateway.state.commands import (
+    Announce,
+    Applied,
+    End,
+    Expire,
+    HoldOffsets,
+    NewProducer,
+    Note,
+    TakeId,
+)
+from corfu.gateway.state.errors import Code, RefusedError
+from corfu.gateway.state.groups import METADATA_MAX, Commit
+from corfu.gateway.state.model import slot_of_name
+from corfu.gateway.state.transactions import Identity, Phase, Transaction
+
+V = TypeVar("V")
+
+_SECOND_VERSION = 5
+"""From this version of EndTxn and TxnOffsetCommit on, transactions are of the second version."""
+
+_LOOK_S = 1.0
+"""Between two looks for transactions whose time is over."""
+
+_LOOKS_PER_SWEEP = 600
+"""Idle ids are looked for less often: Flink leaves one behind at each checkpoint."""
+
+_OFFSETS_S = 4.0
+"""Announced offsets are expected within so long: a little more than a failover takes."""
+
+_STATES = {each.value for each in Phase} | {
+    "PrepareCommit",
+    "PrepareAbort",
+    "PrepareEpochFence",
+    "Dead",
+}
+"""All that Kafka has."""
+
+
+class Stragglers:
+    """Tells the requests that a client has given up on, by the age of their connections.
+
+    In the first version nothing in a request says which transaction it means: a commit that was
+    held up, and repeated, would end the next one halfway. But a client repeats a request over a new
+    connection. So once a producer was heard on a connection, older ones no longer speak for it. Nor
+    do those from before this gateway led the slot: the repeat may have gone to another gateway.
+    """
+
+    def __init__(self) -> None:
+        self._led_since: dict[int, int] = {}
+        self._newest: dict[tuple[str, str | None], tuple[Identity, int]] = {}
+
+    def lead(self, slots: Iterable[int], accepted: int) -> None:
+        """Note that this gateway leads these slots, after it has `accepted` so many connections."""
+        self._led_since.update(dict.fromkeys(slots, accepted))
+
+    def hear(self, name: str, by: Identity, opened: int, group: str | None = None) -> bool:
+        """Note a request, and tell if it may be a straggler.
+
+        Args:
+            name: Its transactional id.
+            by: Who signed it.
+            opened: The number of its connection.
+            group: Whose offsets it has; these have a connection of their own.
+        """
+        newest = max(self._newest.get((name, group), (by, opened)), (by, opened))
+        self._newest[name, group] = newest
+        led_since = self._led_since.get(slot_of_name(name if group is None else group), 0)
+        return opened <= led_since or (by == newest[0] and opened < newest[1])
+
+    def keep(self, names: Container[str]) -> None:
+        """Forget all other transactional ids."""
+        self._newest = {key: each for key, each in self._newest.items() if key[0] in names}
+
+
+class TransactionDesk:
+    """Answers for the transactional ids whose slots this gateway leads."""
+
+    def __init__(self, books: Books, accepted: Callable[[], int]) -> None:
+        """`accepted` returns the number of the newest connection."""
+        self._books = books
+        self._stragglers = Stragglers()
+        self._expected: dict[str, tuple[float, Session]] = {}
+        """By transactional id: until when offsets should come, and where they were announced."""
+        books.on_applied.append(self._applied)
+        books.on_slots.append(lambda gained, _: self._stragglers.lead(gained, accepted()))
+
+    async def init_producer_id(
+        self, request: InitProducerIdRequest, caller: Caller
+    ) -> InitProducerIdResponse:
+        """Give a producer its id and epoch."""
+        name, had = request.transactional_id, Identity(request.producer_id, request.producer_epoch)
+        if (had.producer < 0) != (had.epoch < 0):
+            raise RefusedError(Code.INVALID_REQUEST)
+        verdict: Identity | Code
+        if name is None:
+            verdict = await self._write(NewProducer(), None)
+        else:
+            note = TakeId(name, request.transaction_timeout_ms, None if had.epoch < 0 else had)
+            verdict = await self._write(note, self._slot(name))
+        if isinstance(verdict, Code):
+            return InitProducerIdResponse(_told(verdict, knows_fenced=caller.version >= 4))
+        return InitProducerIdResponse(Code.NONE, *verdict)
+
+    async def add_partitions(
+        self, request: AddPartitionsToTxnRequest, caller: Caller
+    ) -> AddPartitionsToTxnResponse:
+        """Announce partitions: all of them, or none."""
+        name, topics = request.v3_and_below_transactional_id, request.v3_and_below_topics
+        by = Identity(request.v3_and_below_producer_id, request.v3_and_below_producer_epoch)
+        wanted = tuple((each.name, number) for each in topics for number in each.partitions)
+        known = await self._generations(wanted)
+        code = Code.OPERATION_NOT_ATTEMPTED
+        if all(each in known for each in wanted):
+            code = await self._announce(Announce(name, by, wanted), caller)
+        response = AddPartitionsToTxnResponse
+
+        def result(topic: str, number: int) -> AddPartitionsToTxnResponse.Partition:
+            is_known = (topic, number) in known
+            return response.Partition(number, code if is_known else Code.UNKNOWN_TOPIC_OR_PARTITION)
+
+        return response(
+            [response.Topic(t.name, [result(t.name, n) for n in t.partitions]) for t in topics]
+        )
+
+    async def add_offsets(
+        self, request: AddOffsetsToTxnRequest, caller: Caller
+    ) -> AddOffsetsToTxnResponse:
+        """Announce a group."""
+        by = Identity(request.producer_id, request.producer_epoch)
+        note = Announce(request.transactional_id, by, groups=(request.group_id,))
+        code = await self._announce(note, caller)
+        if not code:
+            self._expected[note.name] = self._books.now() + _OFFSETS_S, caller.session
+        return AddOffsetsToTxnResponse(code)
+
+    async def commit_offsets(
+        self, request: TxnOffsetCommitRequest, caller: Caller
+    ) -> TxnOffsetCommitResponse:
+        """Give a transaction a group's offsets. Clients ask the group's coordinator for this."""
+        wanted = {(t.name, p.partition_index): p for t in request.topics for p in t.partitions}
+        known = await self._generations(wanted)
+        commits: list[Commit] = []
+        refused: dict[tuple[str, int], Code] = {}
+        for key, each in wanted.items():
+            metadata = each.committed_metadata or ""
+            if key not in known:
+                refused[key] = Code.UNKNOWN_TOPIC_OR_PARTITION
+            elif len(metadata) > METADATA_MAX:
+                refused[key] = Code.OFFSET_METADATA_TOO_LARGE
+            else:
+                offset, epoch = each.committed_offset, each.committed_leader_epoch
+                commits.append(Commit(known[key], each.partition_index, offset, epoch, metadata))
+        code = await self._hold(request, tuple(commits), caller) if commits else Code.NONE
+        response = TxnOffsetCommitResponse
+        topics: dict[str, list[TxnOffsetCommitResponse.Partition]] = {}
+        for key in wanted:
+            topics.setdefault(key[0], []).append(response.Partition(key[1], refused.get(key, code)))
+        return response([response.Topic(*each) for each in topics.items()])
+
+    async def end(self, request: EndTxnRequest, caller: Caller) -> EndTxnResponse:
+        """Commit or abort."""
+        name, by = request.transactional_id, Identity(request.producer_id, request.producer_epoch)
+        slot, bumps = self._slot(name), caller.version >= _SECOND_VERSION
+        if not bumps:
+            self._refuse_straggler(name, by, caller.session)
+        verdict = await self._write(End(name, by, request.committed, bumps), slot)
+        if isinstance(verdict, Code):
+            return EndTxnResponse(_told(verdict, knows_fenced=caller.version >= 2))
+        return EndTxnResponse(Code.NONE, *verdict)
+
+    async def describe(
+        self, request: DescribeTransactionsRequest, _: Caller
+    ) -> DescribeTransactionsResponse:
+        """Describe transactional ids, whoever coordinates them."""
+        await self._catch_up()
+        return DescribeTransactionsResponse([*map(self._described, request.transactional_ids)])
+
+    async def list_all(
+        self, request: ListTransactionsRequest, _: Caller
+    ) -> ListTransactionsResponse:
+        """List the ids that this gateway coordinates: clients ask each one, and add up."""
+        pattern = request.transactional_id_pattern
+        regex = compile_regex(pattern, "TransactionalIdPattern") if pattern else None
+        await self._catch_up()
+        states, producers = {*request.state_filters}, {*request.producer_id_filters}
+        began_before_ms = self._books.wall_ms() - request.duration_filter
+        found = [
+            ListTransactionsResponse.Transaction(name, each.identity.producer, each.phase.value)
+            for name, each in self._books.ledger.transactions.transactors.items()
+            if self._coordinates(name)
+            and (not states or each.phase.value in states)
+            and (not producers or each.identity.producer in producers)
+            and (request.duration_filter < 0 or each.began_ms < began_before_ms)
+        ]
+        if regex is not None:
+            candidates, found = found, []
+            for candidate in candidates:
+                if regex.fullmatch(candidate.transactional_id):
+                    found.append(candidate)
+                # A costly regex and many ids must not hold up the gateway.
+                await self._books.log.endpoint.sleep(0)
+        return ListTransactionsResponse(Code.NONE, sorted(states - _STATES), found)
+
+    async def run(self) -> None:
+        """Abort the transactions whose time is over, and forget the ids that are idle."""
+        for look in count():
+            await self._books.log.endpoint.sleep(_LOOK_S)
+            self._wake_producers()
+            transactions, now_ms = self._books.ledger.transactions, self._books.wall_ms()
+            names: Iterable[str] = transactions.open
+            if look % _LOOKS_PER_SWEEP == 0:
+                names = transactions.transactors
+                self._stragglers.keep(names)
+            overdue = [name for name in names if transactions.transactors[name].is_overdue(now_ms)]
+            await asyncio.gather(*map(self._expire, filter(self._coordinates, overdue)))
+
+    def _wake_producers(self) -> None:
+        """Close the connection of each producer that has announced offsets, and sends none.
+
+        librdkafka (2.16) waits for a group's coordinator that has left the cluster, whatever its
+        timeout, until any of its connections changes. Other clients just connect again.
+        """
+        for name, (due, session) in list(self._expected.items()):
+            if self._books.now() >= due:
+                del self._expected[name]
+                session.close()
+
+    def _applied(self, applied: Applied) -> None:
+        for note in applied.notes:
+            if isinstance(note, HoldOffsets | End):
+                self._expected.pop(note.name, None)
+
+    async def _expire(self, name: str) -> None:
+        # If the note does not count, the next look finds the id again, here or elsewhere.
+        with suppress(UnavailableError):
+            if await self._books.write(Expire(name), slot_of_name(name)):
+                LOG.warning("aborted the transaction of %r: its time is over", name)
+
+    async def _announce(self, note: Announce, caller: Caller) -> Code:
+        slot = self._slot(note.name)
+        self._refuse_straggler(note.name, note.by, caller.session)
+        return _told(await self._write(note, slot), knows_fenced=caller.version >= 2)
+
+    async def _hold(
+        self, request: TxnOffsetCommitRequest, commits: tuple[Commit, ...], caller: Caller
+    ) -> Code:
+        name, by = request.transactional_id, Identity(request.producer_id, request.producer_epoch)
+        group, joins = request.group_id, caller.version >= _SECOND_VERSION
+        if not group:
+            return Code.INVALID_GROUP_ID
+        slot = self._slot(group)
+        if not joins:
+            self._refuse_straggler(name, by, caller.session, group)
+        member = request.member_id, request.group_instance_id, request.generation_id
+        note = HoldOffsets(name, by, group, commits, joins, *member)
+        return _told(await self._write(note, slot), knows_fenced=False)
+
+    def _described(self, name: str) -> DescribeTransactionsResponse.Transaction:
+        response, transactions = DescribeTransactionsResponse, self._books.ledger.transactions
+        transactor = transactions.transactors.get(name)
+        if transactor is None:
+            code = Code.TRANSACTIONAL_ID_NOT_FOUND if name else Code.INVALID_REQUEST
+            return response.Transaction(code, name)
+        topics = transactions.open.get(name, Transaction()).topics
+        return response.Transaction(
+            Code.NONE,
+            name,
+            transactor.phase.value,
+            transactor.timeout_ms,
+            transactor.began_ms,
+            *transactor.identity,
+            [response.Topic(topic, sorted(numbers)) for topic, numbers in topics.items()],
+        )
+
+    def _refuse_straggler(
+        self, name: str, by: Identity, session: Session, group: str | None = None
+    ) -> None:
+        """Nothing may be awaited between this and the note: the repeat could overtake it."""
+        if self._stragglers.hear(name, by, session.opened, group):
+            # A client that is still there asks again, over a new connection.
+            session.close()
+            raise RefusedError(Code.NOT_COORDINATOR)
+
+    def _coordinates(self, name: str) -> bool:
+        return self._books.fence(slot_of_name(name)) is not None
+
+    def _slot(self, name: str) -> int:
+        if not name:
+            raise RefusedError(Code.INVALID_REQUEST)
+        if not self._coordinates(name):
+            raise RefusedError(Code.NOT_COORDINATOR)
+        return slot_of_name(name)
+
+    async def _generations(self, wanted: Collection[tuple[str, int]]) -> dict[tuple[str, int], int]:
+        """Return the topic's generation for each of these partitions that exists."""
+
+        def known() -> dict[tuple[str, int], int]:
+            return {
+                (name, number): topic.generation
+                for name, number in wanted
+                if (topic := self._books.ledger.topic(name)) and 0 <= number < len(topic.partitions)
+            }
+
+        if len(known()) < len(wanted):
+            await self._catch_up()
+        return known()
+
+    async def _catch_up(self) -> None:
+        try:
+            await self._books.catch_up()
+        except UnavailableError as error:
+            raise RefusedError(Code.COORDINATOR_LOAD_IN_PROGRESS, str(error)) from error
+
+    async def _write(self, note: Note[V], slot: int | None) -> V:
+        try:
+            return await self._books.write(note, slot)
+        except FencedError as error:
+            raise RefusedError(Code.NOT_COORDINATOR, str(error)) from error
+        except UnavailableError as error:
+            # Not COORDINATOR_NOT_AVAILABLE: a producer without transactions has none to look for.
+            raise RefusedError(Code.COORDINATOR_LOAD_IN_PROGRESS, str(error)) from error
+
+
+def _told(code: Code, *, knows_fenced: bool) -> Code:
+    """Return a verdict as the request's version says it."""
+    is_unknown = code is Code.PRODUCER_FENCED and not knows_fenced
+    return Code.INVALID_PRODUCER_EPOCH if is_unknown else code

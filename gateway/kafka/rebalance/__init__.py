@@ -1,0 +1,1 @@
+"""Kafka's group rebalance protocols and partition assignors. No I/O."""

@@ -1,0 +1,195 @@
+"""What consumers ask for: topics by name or by regex, and the bytes in which classic ones say it.
+
+Pure.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+import re2
+
+from corfu.gateway.state.errors import Code, RefusedError
+from corfu.gateway.state.groups import Member, Share
+
+REGEX_BYTES_MAX = 256 << 10
+"""Of a compiled regex. RE2 takes time in proportion to this and to the length of the name."""
+_STEPS_AT_ONCE = 500_000
+"""Instructions times characters: some milliseconds at worst."""
+_STEPS_OF_A_CALL = 1000
+
+Place = tuple[bytes, int]
+"""A partition: the id of its topic, and its number."""
+
+
+def places(share: Share) -> set[Place]:
+    """Return the partitions of a share, one by one."""
+    return {(topic, number) for topic, numbers in share.items() for number in numbers}
+
+
+def share_of(partitions: Iterable[Place]) -> Share:
+    """Return the share that has these partitions."""
+    numbers: dict[bytes, list[int]] = {}
+    for topic, number in sorted(partitions):
+        numbers.setdefault(topic, []).append(number)
+    return {topic: tuple(each) for topic, each in numbers.items()}
+
+
+class Listed(NamedTuple):
+    """What assigning needs to know of a topic."""
+
+    id: bytes
+    partitions: int
+
+
+def compile_regex(text: str, field: str) -> re2._Regexp:
+    """Compile the regex in a field of a request, or raise RefusedError."""
+    options = re2.Options()
+    options.max_mem, options.log_errors, options.never_capture = REGEX_BYTES_MAX, False, True
+    try:
+        return re2.compile(text, options)
+    except re2.error as error:
+        why = error.args[0].decode(errors="replace")
+        raise RefusedError(
+            Code.INVALID_REGULAR_EXPRESSION,
+            f"{field} `{text}` is not a valid regular expression: {why}.",
+        ) from None
+
+
+class _Regex:
+    """A client's regex, and what is known of the names that it matches."""
+
+    def __init__(self, text: str) -> None:
+        self._compiled = compile_regex(text, "SubscribedTopicRegex")
+        self.matching: set[str] = set()
+        self._topics: Mapping[str, Listed] = {}
+        self._untried: list[str] = []
+
+    def study(self, topics: Mapping[str, Listed]) -> bool:
+        """Try some of the names that are new; returns whether there were any."""
+        if topics is not self._topics:
+            self._untried += [name for name in topics if name not in self._topics]
+            self.matching &= topics.keys()
+            self._topics = topics
+        steps = 0
+        while self._untried and steps < _STEPS_AT_ONCE:
+            name = self._untried.pop()
+            steps += _STEPS_OF_A_CALL + len(name) * self._compiled.programsize
+            if name in topics and self._compiled.fullmatch(name):
+                self.matching.add(name)
+        return steps > 0
+
+
+class Catalog:
+    """The topics as one group sees them."""
+
+    def __init__(self) -> None:
+        self.topics: Mapping[str, Listed] = {}
+        """By name. Another object whenever a topic has come or gone."""
+        self._regexes: dict[str, _Regex] = {}
+
+    def study(self, topics: Mapping[str, Listed], regexes: Iterable[str]) -> bool:
+        """Match a few more names. Call it until it returns False, and let others work between.
+
+        Raises:
+            RefusedError: A regex is malformed or too large.
+        """
+        self.topics = topics
+        for text in filter(None, regexes):
+            if text not in self._regexes:
+                self._regexes[text] = _Regex(text)
+            if self._regexes[text].study(topics):
+                return True
+        return False
+
+    def keep(self, regexes: Iterable[str]) -> None:
+        """Forget all other regexes."""
+        self._regexes = {text: self._regexes[text] for text in regexes if text in self._regexes}
+
+    def names(self, member: Member) -> list[str]:
+        """Return the topics that a member subscribes to. Its regex must have been studied."""
+        names = {*member.topics, *(self._regexes[member.regex].matching if member.regex else ())}
+        return sorted(name for name in names if name in self.topics)
+
+    def by_id(self, named: Mapping[str, Sequence[int]]) -> set[Place]:
+        """Return the partitions that a classic member means, as far as their topics exist."""
+        return {
+            (self.topics[name].id, number)
+            for name, numbers in named.items()
+            if name in self.topics
+            for number in numbers
+        }
+
+    def by_name(self, share: Share) -> dict[str, tuple[int, ...]]:
+        """Return a share as a classic member is told it."""
+        return {name: share[each.id] for name, each in self.topics.items() if each.id in share}
+
+
+# Kafka's ConsumerProtocolSubscription and ConsumerProtocolAssignment. Newer versions only add
+# fields at the end.
+
+
+class Subscription(NamedTuple):
+    """What a classic consumer joins with."""
+
+    topics: tuple[str, ...]
+    owned: dict[str, list[int]]
+
+
+def read_subscription(data: bytes) -> Subscription:
+    """Return what a classic consumer's metadata says, or raise RefusedError."""
+    reader = _Reader(data)
+    version = reader.number(2)
+    topics = {reader.name() for _ in reader.items()}
+    reader.user_data()
+    return Subscription(tuple(sorted(topics)), reader.partitions() if version else {})
+
+
+def read_assignment(data: bytes) -> tuple[dict[str, list[int]], bytes]:
+    """Return partitions and user data of a classic consumer's assignment, or raise RefusedError."""
+    if not data:
+        return {}, b""
+    reader = _Reader(data)
+    reader.number(2)
+    return reader.partitions(), reader.user_data()
+
+
+def write_assignment(named: Mapping[str, Sequence[int]]) -> bytes:
+    """Return the assignment of these partitions for a classic consumer."""
+    topics = [
+        struct.pack(f">h{len(name)}si{len(each)}i", len(name), name.encode(), len(each), *each)
+        for name, each in named.items()
+    ]
+    return b"".join([struct.pack(">hi", 0, len(topics)), *topics, struct.pack(">i", -1)])
+
+
+class _Reader:
+    _ITEMS_MAX = 200_000
+
+    def __init__(self, data: bytes) -> None:
+        self._data, self._at, self._items = data, 0, 0
+
+    def _take(self, size: int) -> bytes:
+        self._at += size
+        if size < 0 or self._at > len(self._data) or self._items > self._ITEMS_MAX:
+            raise RefusedError(Code.INCONSISTENT_GROUP_PROTOCOL, "a member's metadata is malformed")
+        return self._data[self._at - size : self._at]
+
+    def number(self, size: int) -> int:
+        return int.from_bytes(self._take(size), signed=True)
+
+    def items(self) -> range:
+        items = range(self.number(4))
+        self._items += len(items)
+        return items
+
+    def name(self) -> str:
+        return self._take(self.number(2)).decode(errors="replace")
+
+    def user_data(self) -> bytes:
+        return self._take(max(self.number(4), 0))
+
+    def partitions(self) -> dict[str, list[int]]:
+        return {self.name(): [self.number(4) for _ in self.items()] for _ in self.items()}

@@ -1,0 +1,523 @@
+"""The bytes of Kafka's messages.
+
+kio has Kafka's own schemas. From the one of a version, and the class in `messages`, this module
+writes a function that reads it and one that writes it, when that version is first met. kio's own
+readers and writers would give each version classes of its own, copy the records, and take longer
+than an append; the tests compare with them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import datetime
+import functools
+import io
+import struct
+import typing
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+from kio.index import load_request_schema, load_response_schema
+from kio.schema.api_versions.v3 import response as api_versions
+from kio.schema.errors import ErrorCode
+from kio.serial import entity_writer
+from kio.static.primitive import i16, i32Timedelta, i64
+from msgspec import Struct
+
+from corfu.gateway.state.errors import Code, RefusedError
+
+from .messages import (
+    FEATURES,
+    NO_ID,
+    RESPONSES,
+    ApiVersionsRequest,
+    Buffer,
+    FetchResponse,
+    FindCoordinatorResponse,
+    LeaveGroupResponse,
+    OffsetFetchResponse,
+    Request,
+    Response,
+)
+
+ITEMS_MAX = 200_000
+"""In all lists of a message together: a byte on the wire may become an object of a hundred."""
+
+_SIZE = struct.Struct(">i")
+_REQUEST_HEADER = struct.Struct(">hhih")
+_RESPONSE_START = struct.Struct(">ii")
+_STRING_BYTES_MAX = 2**15 - 1
+_COPIED_BYTES_MAX = 4096
+"""Fewer records than this are cheaper to copy than to send as a buffer of their own."""
+_FORMATS = {
+    "bool": "?",
+    "int8": "b",
+    "int16": "h",
+    "error_code": "h",
+    "int32": "i",
+    "timedelta_i32": "i",
+    "int64": "q",
+    "timedelta_i64": "q",
+    "datetime_i64": "q",
+    "uuid": "16s",
+}
+
+
+class MalformedError(Exception):
+    """Bytes that are not the message they claim to be."""
+
+
+class Header(Struct, frozen=True):
+    """How every request begins."""
+
+    api_key: int
+    version: int
+    correlation_id: int
+    client_id: str
+    end: int
+    """Where the part ends that all versions have in common."""
+
+
+def read_header(frame: memoryview) -> Header:
+    """Return the header of a request, given without its size; or raise MalformedError."""
+    if len(frame) < _REQUEST_HEADER.size:
+        raise MalformedError("a request is shorter than its header")
+    api_key, version, correlation_id, length = _REQUEST_HEADER.unpack_from(frame)
+    end = _REQUEST_HEADER.size + max(length, 0)
+    client_id = str(frame[_REQUEST_HEADER.size : end], "utf-8", "replace")
+    return Header(api_key, version, correlation_id, client_id, end)
+
+
+def read_request(kind: type[Request], header: Header, frame: memoryview) -> Request:
+    """Return a request of an offered version, whose records are views of `frame`.
+
+    Raises:
+        MalformedError: It is none.
+    """
+    try:
+        request: Request = _reader(kind, header.version, False)(frame, header.end)
+    except (struct.error, IndexError, ValueError) as error:
+        raise MalformedError(f"{kind.__name__} {header.version} is malformed: {error}") from None
+    return request
+
+
+def write_response(kind: type[Request], header: Header, response: Response) -> list[Buffer]:
+    """Return the buffers to send, one after the other, with the size in front."""
+    # ApiVersions is answered whatever its version: an unknown one in version 0, which all can read.
+    version = header.version if 0 <= header.version <= kind.versions[1] else 0
+    message = _as_of(response, version)
+    start = bytearray(_RESPONSE_START.size)
+    buffers = _writer(kind, version, type(message))(message, start)
+    if kind is ApiVersionsRequest and version >= 3:
+        start[-1:] = _feature_tags()
+    _RESPONSE_START.pack_into(start, 0, sum(map(len, buffers)) - _SIZE.size, header.correlation_id)
+    return buffers
+
+
+@functools.cache
+def _feature_tags() -> bytes:
+    """Return how the answer to ApiVersions ends: with the only tagged fields that are written."""
+    plain = api_versions.ApiVersionsResponse(
+        error_code=ErrorCode.none,
+        api_keys=(),
+        throttle_time=i32Timedelta.parse(datetime.timedelta()),
+    )
+    levels = [(name, i16(level)) for name, level in FEATURES.items()]
+    tagged = dataclasses.replace(
+        plain,
+        supported_features=tuple(
+            api_versions.SupportedFeatureKey(name=name, min_version=i16(1), max_version=level)
+            for name, level in levels
+        ),
+        finalized_features_epoch=i64(1),
+        finalized_features=tuple(
+            api_versions.FinalizedFeatureKey(
+                name=name, min_version_level=level, max_version_level=level
+            )
+            for name, level in levels
+        ),
+    )
+    without, with_tags = io.BytesIO(), io.BytesIO()
+    write = entity_writer(api_versions.ApiVersionsResponse)
+    write(without, plain)
+    write(with_tags, tagged)
+    return with_tags.getvalue()[without.tell() - 1 :]
+
+
+def write_request(request: Request, version: int, correlation_id: int, client_id: str) -> bytes:
+    """Return what a client sends, with the size in front."""
+    name = client_id.encode()
+    start = _REQUEST_HEADER.pack(request.api_key, version, correlation_id, len(name)) + name
+    frame = b"".join(_writer(type(request), version, type(request))(request, bytearray(start)))
+    return _SIZE.pack(len(frame)) + frame
+
+
+def read_response(kind: type[Request], version: int, frame: memoryview) -> Response:
+    """Return what a client is told, given without its size."""
+    response: Response = _reader(kind, version, True)(frame, _SIZE.size)
+    return response
+
+
+def _as_of(response: Response, version: int) -> Struct:
+    """Return what to write for a version that has one result where newer ones have a list."""
+    match response:
+        case FindCoordinatorResponse() if version < 4:
+            return response.coordinators[0]
+        case OffsetFetchResponse() if version < 8:
+            return response.groups[0]
+        case LeaveGroupResponse() if version < 3 and response.members and not response.error_code:
+            return response.members[0]
+    return response
+
+
+# Refusals
+
+_NAMING = {
+    *("name", "topic", "topic_id", "group_id", "key", "transactional_id"),
+    *("index", "partition", "partition_index", "resource_type", "resource_name"),
+}
+"""The fields by which a part of a response says what it answers."""
+
+
+def refusal(request: Request, error: RefusedError) -> Response:
+    """Return the response that refuses all of a request.
+
+    Where a response has no code of its own, each topic, partition or group asked for gets one.
+    """
+    response: Response = _refused(RESPONSES[type(request)], request, error)
+    return response
+
+
+def _refused(kind: type[Struct], asked: Any, error: RefusedError) -> Any:
+    names = kind.__struct_fields__
+    # The code of a whole Fetch is about its session only.
+    codes = [name for name in names if name.endswith("error_code") and kind is not FetchResponse]
+    fields: dict[str, Any] = dict.fromkeys(codes, error.code)
+    if "error_message" in names:
+        fields["error_message"] = error.text or None
+    for name in _NAMING.intersection(names):
+        if not isinstance(asked, Struct):
+            fields[name] = asked
+        elif hasattr(asked, source := "partition" if kind is FetchResponse.Partition else name):
+            fields[name] = getattr(asked, source)
+    # The first version of OffsetFetch has no code for the group.
+    if not codes or kind is OffsetFetchResponse.Group:
+        name, part = list(_parts(kind).items())[-1]
+        values = (getattr(asked, field) for field in asked.__struct_fields__)
+        items = next((value for value in values if isinstance(value, list | tuple)), ())
+        fields[name] = [_refused(part, item, error) for item in items]
+    return kind(**fields)
+
+
+# Schemas
+
+
+class _Field(Struct, frozen=True):
+    """A field of one version."""
+
+    name: str
+    form: str
+    """Kafka's name of its type, or of its items'; empty for a part."""
+    schema: Any
+    """Of a part."""
+    many: bool
+    nullable: bool
+    default: object
+
+
+def _fields(schema: Any) -> Iterator[_Field]:
+    """Yield the fields in their order on the wire, without the tagged ones: those are optional."""
+    for field in dataclasses.fields(schema):
+        if "tag" in field.metadata:
+            continue
+        form = field.metadata.get("kafka_type", "")
+        within = list(_within(field.type))
+        many = any(typing.get_origin(each) is tuple for each in within)
+        default: object = field.default
+        if isinstance(default, datetime.timedelta):
+            default = default // datetime.timedelta(milliseconds=1)
+        elif default is dataclasses.MISSING or default is None:
+            absent = {"uuid": NO_ID, "datetime_i64": -1}.get(form, 0)
+            default = absent if form in _FORMATS and not many else None
+        yield _Field(
+            # kio drops the unit from the names of times.
+            name=field.name + ("_ms" if form.startswith(("timedelta", "datetime")) else ""),
+            form=form,
+            schema=next(filter(dataclasses.is_dataclass, within), None),
+            many=many,
+            nullable=type(None) in typing.get_args(field.type),
+            default=default,
+        )
+
+
+def _within(annotation: Any) -> Iterator[Any]:
+    yield annotation
+    for argument in typing.get_args(annotation):
+        yield from _within(argument)
+
+
+@functools.cache
+def _parts(kind: type[Struct]) -> dict[str, type[Struct]]:
+    """Return the class of each field that holds a part, or a list of parts."""
+    return {
+        name: each
+        for name, annotation in typing.get_type_hints(kind).items()
+        for each in _within(annotation)
+        if isinstance(each, type) and issubclass(each, Struct)
+    }
+
+
+class _Source:
+    """A function for one version of a message, as it is being written."""
+
+    def __init__(self, kind: type[Request], version: int, *, response: bool) -> None:
+        load = load_response_schema if response else load_request_schema
+        self.schema = load(kind.api_key, version)
+        self.response = response
+        self.flexible = self.schema.__flexible__
+        # A client must be able to read this answer before it knows any version.
+        self.header_has_tags = self.flexible and not (response and kind is ApiVersionsRequest)
+        self._lines: list[str] = []
+        self._depth = 0
+        self._values: dict[str, Any] = {}
+
+    def name(self, value: object = None) -> str:
+        """Return a new name: for a variable, or for this value."""
+        name = f"v{len(self._values)}"
+        self._values[name] = value
+        return name
+
+    def add(self, *lines: str) -> None:
+        self._lines += [" " * self._depth + line for line in lines]
+
+    @contextlib.contextmanager
+    def block(self, line: str) -> Iterator[None]:
+        self.add(line)
+        self._depth += 1
+        yield
+        self._depth -= 1
+
+    def function(self, name: str) -> Any:
+        code = compile("\n".join(self._lines), f"<{self.schema.__module__}>", "exec")
+        exec(code, self._values)  # noqa: S102 - made of kio's schemas alone
+        return self._values[name]
+
+
+# Reading
+
+
+@functools.cache
+def _reader(kind: type[Request], version: int, response: bool) -> Callable[[memoryview, int], Any]:
+    source = _Reading(kind, version, response=response)
+    with source.block("def read(data, at):"):
+        source.add("items = 0")
+        if source.header_has_tags:
+            source.tags()
+        message = source.part(source.schema, RESPONSES[kind] if response else kind)
+        source.refuse("at > len(data)", "it ends too early")
+        source.add(f"return {message}")
+    return typing.cast("Callable[[memoryview, int], Any]", source.function("read"))
+
+
+class _Reading(_Source):
+    """Each method adds lines that read from `data` and move `at`; most return a variable's name."""
+
+    def refuse(self, condition: str, why: str) -> None:
+        self.add(f"if {condition}: raise ValueError({why!r})")
+
+    def count(self, items: str) -> None:
+        self.add(f"items += {items}")
+        self.refuse(f"items > {ITEMS_MAX}", f"it lists more than {ITEMS_MAX} things")
+
+    def tags(self) -> None:
+        self.add("if not data[at]: at += 1")
+        with self.block("else:"):
+            self.add(f"tags, at = {self.name(_read_varint)}(data, at)")
+            self.count("tags")
+            self.add(f"at = {self.name(_skip_tags)}(data, at, tags)")
+
+    def fixed(self, layout: str) -> str:
+        value, packing = self.name(), struct.Struct(">" + layout)
+        self.add(f"{value}, = {self.name(packing.unpack_from)}(data, at)", f"at += {packing.size}")
+        return value
+
+    def length(self, layout: str) -> str:
+        if not self.flexible:
+            return self.fixed(layout)
+        value = self.name()
+        self.add(
+            f"{value} = data[at] - 1",
+            f"if {value} < 127: at += 1",
+            f"else: {value}, at = {self.name(_read_varint)}(data, at); {value} -= 1",
+        )
+        return value
+
+    def part(self, schema: Any, kind: type[Struct]) -> str:
+        arguments = []
+        for field in _fields(schema):
+            inner = _parts(kind).get(field.name, Struct)
+            value = self.many(field, inner) if field.many else self.one(field, inner)
+            if field.name in kind.__struct_fields__:
+                arguments.append(f"{field.name}={value}")
+        if self.flexible:
+            self.tags()
+        return f"{self.name(kind)}({', '.join(arguments)})"
+
+    def many(self, field: _Field, kind: type[Struct]) -> str:
+        count = self.length("i")
+        with self.unless_null(count, field.name, field.nullable) as value:
+            self.count(count)
+            self.add(f"{value} = []")
+            with self.block(f"for _ in range({count}):"):
+                self.add(f"{value}.append({self.one(field, kind)})")
+        return value
+
+    def one(self, field: _Field, kind: type[Struct]) -> str:
+        if field.form in _FORMATS:
+            value = self.fixed(_FORMATS[field.form])
+            return f"{self.name(Code)}({value})" if field.form == "error_code" else value
+        nullable = field.nullable and not field.many
+        if field.schema:
+            if not nullable:
+                return self.part(field.schema, kind)
+            with self.unless_null(self.fixed("b"), field.name, nullable) as value:
+                self.add(f"{value} = {self.part(field.schema, kind)}")
+            return value
+        length = self.length("h" if field.form == "string" else "i")
+        view = f"data[at : at + {length}]"
+        with self.unless_null(length, field.name, nullable) as value:
+            if field.form == "string":
+                self.refuse(f"{length} > {_STRING_BYTES_MAX}", f"{field.name} is too long")
+                view = f"str({view}, 'utf-8', 'replace')"
+            elif field.form == "bytes":
+                view = f"bytes({view})"
+            elif self.response:
+                view = f"[{view}] if {length} else []"
+            self.add(f"{value} = {view}", f"at += {length}")
+        return value
+
+    @contextlib.contextmanager
+    def unless_null(self, length: str, name: str, nullable: bool) -> Iterator[str]:
+        value = self.name()
+        if nullable:
+            self.add(f"if {length} < 0: {value} = None")
+        else:
+            self.refuse(f"{length} < 0", f"{name} is null")
+        with self.block("else:"):
+            yield value
+
+
+def _read_varint(data: memoryview, at: int) -> tuple[int, int]:
+    value = 0
+    for index in range(5):
+        byte = data[at + index]
+        value |= (byte & 0x7F) << 7 * index
+        if byte < 0x80:
+            return value, at + index + 1
+    raise ValueError("a number is too long")
+
+
+def _skip_tags(data: memoryview, at: int, count: int) -> int:
+    for _ in range(count):
+        _, at = _read_varint(data, at)
+        length, at = _read_varint(data, at)
+        at += length
+    return at
+
+
+# Writing
+
+
+@functools.cache
+def _writer(
+    kind: type[Request], version: int, written: type[Struct]
+) -> Callable[[Struct, bytearray], list[Buffer]]:
+    source = _Writing(kind, version, response=written is not kind)
+    with source.block("def write(message, out):"):
+        source.add("buffers = [out]")
+        if source.header_has_tags:
+            source.add("out.append(0)")
+        source.part(source.schema, written, "message")
+        source.add("return buffers")
+    return typing.cast("Callable[[Struct, bytearray], list[Buffer]]", source.function("write"))
+
+
+class _Writing(_Source):
+    """Each method adds lines that write to `out`, the last of `buffers`.
+
+    None, where a version has no null, is written as empty.
+    """
+
+    def fixed(self, layout: str, *values: str) -> None:
+        if values:
+            self.add(f"out += {self.name(struct.Struct('>' + layout).pack)}({', '.join(values)})")
+
+    def length(self, layout: str, length: str) -> None:
+        if self.flexible:
+            self.add(
+                f"n = {length} + 1",
+                "while n > 127: out.append(n & 127 | 128); n >>= 7",
+                "out.append(n)",
+            )
+        else:
+            self.fixed(layout, length)
+
+    def part(self, schema: Any, kind: type[Struct], part: str) -> None:
+        layout, numbers = "", []
+        for field in _fields(schema):
+            known = field.name in kind.__struct_fields__
+            value = f"{part}.{field.name}" if known else self.name(field.default)
+            if field.form in _FORMATS and not field.many:
+                layout += _FORMATS[field.form]
+                numbers.append(value)
+                continue
+            self.fixed(layout, *numbers)
+            layout, numbers = "", []
+            write = self.many if field.many else self.one
+            write(field, _parts(kind).get(field.name, Struct), value)
+        self.fixed(layout, *numbers)
+        if self.flexible:
+            self.add("out.append(0)")
+
+    def many(self, field: _Field, kind: type[Struct], value: str) -> None:
+        self.length("i", f"({-field.nullable} if {value} is None else len({value}))")
+        item = self.name()
+        with self.block(f"for {item} in {value} or ():"):
+            if field.schema:
+                self.part(field.schema, kind, item)
+            else:
+                self.one(field, kind, item)
+
+    def one(self, field: _Field, kind: type[Struct], value: str) -> None:
+        if field.form in _FORMATS:
+            self.fixed(_FORMATS[field.form], value)
+        elif field.schema and field.nullable:
+            self.fixed("b", f"-1 if {value} is None else 1")
+            with self.block(f"if {value} is not None:"):
+                self.part(field.schema, kind, value)
+        elif field.schema:
+            self.part(field.schema, kind, f"({value} or {self.name(kind())})")
+        elif field.form == "records" and self.response:
+            self.length("i", f"sum(map(len, {value}))")
+            self.add(f"if {value}: out = {self.name(_add_records)}(buffers, out, {value})")
+        else:
+            layout = "h" if field.form == "string" else "i"
+            with self.block(f"if {value} is None:"):
+                self.length(layout, str(-field.nullable))
+            with self.block("else:"):
+                # The text of an error may quote a name that is as long as a string can be.
+                encode = f".encode()[:{_STRING_BYTES_MAX}]" if field.form == "string" else ""
+                self.add(f"data = {value}{encode}")
+                self.length(layout, "len(data)")
+                self.add("out += data")
+
+
+def _add_records(buffers: list[Buffer], out: bytearray, records: Sequence[Buffer]) -> bytearray:
+    for buffer in records:
+        if len(buffer) <= _COPIED_BYTES_MAX:
+            out += buffer
+        else:
+            out = bytearray()
+            buffers += (buffer, out)
+    return out

@@ -1,0 +1,204 @@
+"""A gateway as a process: its socket, clock, randomness, signals and log."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import logging
+import os
+import random
+import resource
+import signal
+import socket
+import ssl
+import time
+from dataclasses import dataclass
+
+import corfu
+from corfu.client.log_client import LogClient
+from corfu.errors import CorfuError, UsageError
+from corfu.gateway.core.broker import Books
+from corfu.gateway.core.replay import LOG, first_of
+from corfu.gateway.kafka.connection import PATIENCE_S
+from corfu.gateway.kafka.handlers.configs import TopicDefaults
+from corfu.gateway.kafka.handlers.sasl import SaslSettings
+from corfu.gateway.kafka.router import Gateway
+from corfu.keys import Role
+from corfu.runtime.server_log import LogHandler, LogLines
+from corfu.runtime.serving import new_loop
+from corfu.types import Address
+
+STOP_S_MAX = 5.0
+"""Longest wait to hand over. By then the others take over anyway."""
+
+_BACKLOG = 1024
+_KEEPALIVE_S = 300
+
+
+class ListenError(CorfuError):
+    """The gateway cannot bind its TCP address."""
+
+
+class Tls:
+    """The certificate of a gateway, from PEM files that may be renewed while it runs."""
+
+    def __init__(self, certificate: str, key: str | None, client_ca: str | None) -> None:
+        """Read the files; raises UsageError."""
+        self._files = certificate, key, client_ca
+        self.context = self._newest = self._read()
+        self.context.sni_callback = self._choose
+
+    def reload(self) -> None:
+        """Read the files again, for connections to come; if they are no good, change nothing."""
+        try:
+            self._newest = self._read()
+        except UsageError as error:
+            LOG.warning("keeping the old certificate: %s", error)
+        else:
+            LOG.info("read the certificate again")
+
+    def _choose(self, connection: ssl.SSLObject, _name: str | None, _first: object) -> None:
+        connection.context = self._newest
+
+    def _read(self) -> ssl.SSLContext:
+        certificate, key, client_ca = self._files
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        wanted = f"a certificate in {certificate} and its key, unencrypted, in {key or certificate}"
+        try:
+            # With no password at all, OpenSSL would ask the terminal for one.
+            context.load_cert_chain(certificate, key, password="")
+            if client_ca is not None:
+                wanted = f"certificates in {client_ca}"
+                context.load_verify_locations(client_ca)
+                context.verify_mode = ssl.CERT_REQUIRED
+        except OSError as error:
+            why = (error.reason or "not PEM") if isinstance(error, ssl.SSLError) else error.strerror
+            raise UsageError(f"TLS needs {wanted}: {why}") from error
+        return context
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Options:
+    """What `corfu gateway kafka` was told."""
+
+    cluster: str
+    connect_timeout_s: float
+    listen: Address
+    advertise: Address | None
+    node: int | None
+    defaults: TopicDefaults
+    dictionaries: tuple[bytes, ...]
+    anonymous: Role | None
+    """The role of a client that has not logged in."""
+    mechanisms: tuple[str, ...]
+    tls: Tls | None
+
+
+def serve(options: Options) -> None:
+    """Run a gateway until SIGINT or SIGTERM.
+
+    Raises:
+        ListenError: The port cannot be used.
+        CorfuError: The cluster does not answer at the start, or the gateway cannot go on.
+    """
+    # Each connection is an open file, and the usual soft limit is 1024.
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    with (
+        _bound(options.listen) as bound,
+        LogLines() as lines,
+        asyncio.Runner(loop_factory=new_loop) as runner,
+    ):
+        handler = LogHandler(lines)
+        handler.setLevel(logging.INFO)
+        LOG.setLevel(logging.INFO)
+        logging.basicConfig(handlers=[handler], format="%(message)s")
+        runner.run(_Server(options, bound, lines).run())
+
+
+def _bound(address: Address) -> socket.socket:
+    """Take the port without listening yet: until we are ready, clients should try another."""
+    bound = socket.socket(socket.AF_INET6 if ":" in address.host else socket.AF_INET)
+    try:
+        bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        bound.bind(address)
+    except OSError as error:
+        bound.close()
+        raise ListenError(f"cannot listen at {address}: {error.strerror}") from error
+    # Connections inherit these. They find clients whose machine is gone.
+    bound.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    bound.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_S)
+    bound.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return bound
+
+
+class _Server:
+    def __init__(self, options: Options, bound: socket.socket, lines: LogLines) -> None:
+        self._options = options
+        self._bound = bound
+        self._lines = lines
+        self._address = options.advertise or Address(options.listen.host, bound.getsockname()[1])
+        self._serving: Books | None = None
+
+    async def run(self) -> None:
+        work = asyncio.create_task(self._work())
+        for number in (signal.SIGINT, signal.SIGTERM):
+            asyncio.get_running_loop().add_signal_handler(number, self._stop, work)
+        if self._options.tls is not None:
+            asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, self._options.tls.reload)
+        await asyncio.wait([work])
+        if not work.cancelled():
+            work.result()
+
+    def _stop(self, work: asyncio.Task[None]) -> None:
+        """Hand over; at a second signal, or with nothing to hand over, end at once."""
+        books, self._serving = self._serving, None
+        if books is None:
+            work.cancel()
+        else:
+            books.stop()
+            asyncio.get_running_loop().call_later(STOP_S_MAX, work.cancel)
+
+    async def _work(self) -> None:
+        options = self._options
+        log = await corfu.connect(
+            options.cluster,
+            timeout=options.connect_timeout_s,
+            dictionary=options.dictionaries or None,
+        )
+        assert isinstance(log, LogClient)
+        try:
+            books = Books(
+                log,
+                *self._address,
+                rng=random.Random(os.urandom(16)),  # noqa: S311 - for ids, not for secrets
+                wall_ms=lambda: time.time_ns() // 1_000_000,
+                node=options.node,
+            )
+            gateway = Gateway(books, options.defaults, SaslSettings(options.mechanisms, os.urandom))
+            await first_of(gateway.run(), self._listen(gateway))
+        finally:
+            # Nobody waits for what is still on its way.
+            await log.close(timeout=0.1)
+
+    async def _listen(self, gateway: Gateway) -> None:
+        books, tls = gateway.books, self._options.tls
+        await books.ready.wait()
+        server = await asyncio.get_running_loop().create_server(
+            lambda: gateway.connect(self._options.anonymous),
+            sock=self._bound,
+            backlog=_BACKLOG,
+            ssl=None if tls is None else tls.context,
+            ssl_handshake_timeout=None if tls is None else PATIENCE_S,
+        )
+        with contextlib.closing(server):
+            self._serving = books
+            if mechanisms := ", ".join(self._options.mechanisms):
+                LOG.info("clients log in by SASL (%s) with a key's name and text", mechanisms)
+            gc.freeze()
+            self._lines.announce(
+                f"ready: gateway {books.node} of cluster {books.log.cluster} "
+                f"since {self._lines.now()} at {self._address}"
+            )
+            await asyncio.Future()

@@ -1,0 +1,1 @@
+"""The deterministic state machine that every gateway derives from the log. No I/O."""

@@ -1,0 +1,189 @@
+"""The command `corfu gateway kafka`."""
+
+from __future__ import annotations
+
+import importlib.util
+
+import click
+
+from corfu.addresses import (
+    LOOPBACK_HOSTS,
+    is_unspecified,
+    parse_address,
+    parse_addresses,
+    parse_reachable,
+)
+from corfu.keys import Role
+from corfu.labels import SLOTS
+from corfu.messages import KeyHash
+
+from .compression_options import dictionary_option
+from .failure import CommandError, Status
+from .options import TIMEOUT_S, cluster_option, own_key, require_role
+
+MECHANISMS = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512")
+
+_FILE = click.Path(exists=True, dir_okay=False)
+_EXTRA = ("kio", "crc32c", "cramjam", "lz4", "re2", "zstandard")
+
+
+def require_extra() -> None:
+    """Refuse at the start if a package is missing that some client would need later."""
+    for name in _EXTRA:
+        if importlib.util.find_spec(name) is None:
+            raise CommandError(f"{name} is missing: pip install 'corfu-log[kafka]'", Status.USAGE)
+
+
+@click.group(epilog="Example: corfu gateway kafka --listen 127.0.0.1:9092")
+def gateway() -> None:
+    """Serve the log to programs that were written for Kafka."""
+
+
+@gateway.command(
+    epilog="""\
+\b
+Examples:
+  corfu gateway kafka                              for clients on this machine
+  corfu gateway kafka --listen 0.0.0.0:9092 --advertise kafka1:9092
+  corfu gateway kafka --key gateway.key --tls-cert kafka1.crt --tls-key kafka1.key
+  kcat -b 127.0.0.1:9092 -P -t clicks <<< hello    then: corfu read --stream clicks
+
+A topic is a stream. A gateway keeps all it knows in the log and needs no folder. Start several:
+they share partitions and groups, and take over from one that dies.
+
+In a cluster with keys it needs a writer's. Its clients then log in by SASL: the user is a key's
+name, the password its text, and they get its role. Without a key it lets in whoever reaches it.
+
+It prints a line that begins with "ready" when it serves, and logs to stderr. Ctrl-C (or SIGTERM)
+hands its work to the others and exits with 0.
+"""
+)
+@click.option(
+    "--listen",
+    default="127.0.0.1:9092",
+    show_default=True,
+    metavar="HOST:PORT",
+    help="Where to listen; port 0 takes a free one.",
+)
+@click.option(
+    "--advertise",
+    metavar="HOST:PORT",
+    help="Where clients reach this very gateway.  [default: where it listens]",
+)
+@click.option(
+    "--node",
+    type=click.IntRange(0, 2**31 - 1),
+    metavar="ID",
+    help="Its broker id.  [default: the one this address had, else the lowest free one]",
+)
+@click.option(
+    "--partitions",
+    type=click.IntRange(1, SLOTS),
+    default=4,
+    show_default=True,
+    metavar="N",
+    help="Of a new topic whose maker does not say.",
+)
+@click.option(
+    "--key-hash",
+    type=click.Choice(["murmur2", "crc32"]),
+    default="murmur2",
+    show_default=True,
+    help="How native writers find a key's partition in a new topic: as Java or as librdkafka does.",
+)
+@click.option(
+    "--auto-create/--no-auto-create",
+    default=True,
+    show_default=True,
+    help="Make a topic when it is first used.",
+)
+@click.option(
+    "--tls-cert", type=_FILE, help="Speak TLS with this PEM chain; SIGHUP reads it again."
+)
+@click.option("--tls-key", type=_FILE, help="Its private key.  [default: in the same file]")
+@click.option(
+    "--tls-client-ca",
+    type=_FILE,
+    help="Take only clients with a certificate that one of these has signed.",
+)
+@click.option(
+    "--sasl",
+    type=click.Choice(MECHANISMS),
+    multiple=True,
+    help="Offer this mechanism; may be repeated.  [default: all, but PLAIN only with TLS or on "
+    "loopback]",
+)
+@click.option(
+    "--anonymous",
+    type=click.Choice(["reader", "writer", "admin"]),
+    help="The role of clients that do not log in.  [default: none with a key, else admin]",
+)
+@dictionary_option
+@cluster_option
+def kafka(
+    listen: str,
+    advertise: str | None,
+    node: int | None,
+    partitions: int,
+    key_hash: str,
+    auto_create: bool,
+    tls_cert: str | None,
+    tls_key: str | None,
+    tls_client_ca: str | None,
+    sasl: tuple[str, ...],
+    anonymous: str | None,
+    dictionaries: tuple[bytes, ...],
+    cluster: str,
+) -> None:
+    """Speak Kafka's protocol, until Ctrl-C."""
+    parse_addresses(cluster)
+    address = parse_address(listen, port_min=0)
+    advertised = None if advertise is None else parse_reachable(advertise)
+    if advertised is None and is_unspecified(address):
+        raise CommandError(
+            f"clients cannot be sent to {address}: say where they reach this gateway, "
+            "with --advertise HOST:PORT",
+            Status.USAGE,
+        )
+    require_role(Role.WRITER, "a gateway")
+    if tls_cert is None and (tls_key or tls_client_ca):
+        raise CommandError("TLS needs the gateway's certificate: add --tls-cert", Status.USAGE)
+    role, mechanisms = _admission(
+        anonymous, sasl, is_private=bool(tls_cert) or address.host in LOOPBACK_HOSTS
+    )
+    require_extra()
+    # Here: `corfu --help` loads this module, and these take long.
+    from corfu.gateway.kafka.handlers.configs import TopicDefaults
+    from corfu.gateway.server import ListenError, Options, Tls, serve
+
+    options = Options(
+        cluster=cluster,
+        connect_timeout_s=TIMEOUT_S,
+        listen=address,
+        advertise=advertised,
+        node=node,
+        defaults=TopicDefaults(partitions, KeyHash[key_hash.upper()], auto_create),
+        dictionaries=dictionaries,
+        anonymous=role,
+        mechanisms=mechanisms,
+        tls=None if tls_cert is None else Tls(tls_cert, tls_key, tls_client_ca),
+    )
+    try:
+        serve(options)
+    except ListenError as error:
+        raise CommandError(str(error), Status.LOCAL) from error
+
+
+def _admission(
+    anonymous: str | None, sasl: tuple[str, ...], *, is_private: bool
+) -> tuple[Role | None, tuple[str, ...]]:
+    """Return the role of clients that do not log in, and the mechanisms for those that do."""
+    role = None if anonymous is None else Role[anonymous.upper()]
+    if own_key() is not None:
+        # PLAIN sends the key itself, which also opens the servers.
+        return role, sasl or tuple(each for each in MECHANISMS if is_private or each != "PLAIN")
+    if sasl:
+        raise CommandError(
+            "--sasl checks the cluster's keys, so the gateway needs one: add --key", Status.USAGE
+        )
+    return role or Role.ADMIN, ()
