@@ -15,7 +15,6 @@ if TYPE_CHECKING:
     from corfu.client.settings import ClientSettings
     from corfu.compression import Compression
     from corfu.embedded.opening import local
-    from corfu.entry import Batch
     from corfu.errors import (
         AccessError,
         AppendError,
@@ -39,6 +38,7 @@ if TYPE_CHECKING:
     from corfu.labels import NewRecord
     from corfu.log import EARLIEST, LATEST, Edge, Log, LogStats, Place
     from corfu.member import Member
+    from corfu.read_batch import Batch
     from corfu.streams import Stream, StreamRecord
     from corfu.types import Position, Record, State
 
@@ -84,7 +84,7 @@ __all__ = [
 
 _HOMES = {
     "sync": "corfu",
-    "Batch": "corfu.entry",
+    "Batch": "corfu.read_batch",
     "connect": "corfu.client.connecting",
     "ClientSettings": "corfu.client.settings",
     "Compression": "corfu.compression",

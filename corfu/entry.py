@@ -18,16 +18,14 @@ that: one rule bounds what a forged entry costs. LZ4 has no frame: entries have 
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Sequence
 from functools import lru_cache
-from itertools import chain, repeat
-from typing import NamedTuple, NewType, overload
+from typing import NamedTuple
 
 from msgspec import Struct
 
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.errors import WireError
-from corfu.types import JUNK_ID, EntryId, Offset, Position, Record, share
 
 FORMAT_VERSION = 1
 
@@ -51,14 +49,14 @@ _SIZES = {
 }
 """What stands before the compressed bytes, by codec."""
 
-_LENGTH_BYTES = 4
+RECORD_LENGTH_BYTES = 4
 
 _EQUAL_MAX = 4096
 """Records of an entry that are cut apart by one format: it takes memory for each of them."""
 
 ENTRY_HEAD_BYTES = _HEAD.size
 
-RECORD_BYTES_MAX = ENTRY_BYTES_MAX - ENTRY_HEAD_BYTES - _LENGTH_BYTES
+RECORD_BYTES_MAX = ENTRY_BYTES_MAX - ENTRY_HEAD_BYTES - RECORD_LENGTH_BYTES
 """Largest record: it fills an entry alone."""
 
 
@@ -86,7 +84,7 @@ class Compressed(NamedTuple):
 
 def packed_bytes(record: bytes) -> int:
     """Return how many bytes a record adds to its entry."""
-    return _LENGTH_BYTES + len(record)
+    return RECORD_LENGTH_BYTES + len(record)
 
 
 def encode_entry(records: Sequence[bytes], timestamp_us: int, headers: bytes = b"") -> bytes:
@@ -135,7 +133,7 @@ def decode_entry(data: bytes) -> EntryBody:
     if version != FORMAT_VERSION or codec != CODEC_NONE:
         raise WireError(f"an entry of format {version}, codec {codec}")
     lengths_at = ENTRY_HEAD_BYTES + headers
-    at = lengths_at + _LENGTH_BYTES * count
+    at = lengths_at + RECORD_LENGTH_BYTES * count
     # The count is checked against the bytes there are before anything of its size is made.
     if reserved or reserved_too or not count or at > len(data):
         raise WireError("an entry whose head is malformed")
@@ -179,7 +177,7 @@ def decode_compressed(data: bytes) -> Compressed:
         raise WireError(f"an entry of format {version}, codec {codec}")
     packed = decode_sizes(codec, data, at)
     # Checked before anything of that size is made: this bounds what a forged entry can cost.
-    if not 0 < _LENGTH_BYTES * count <= packed.expanded_bytes <= ENTRY_BYTES_MAX - at:
+    if not 0 < RECORD_LENGTH_BYTES * count <= packed.expanded_bytes <= ENTRY_BYTES_MAX - at:
         raise WireError(f"an entry of {count} records in {packed.expanded_bytes} bytes")
     return packed._replace(plain_head=b"".join((data[:1], bytes((CODEC_NONE,)), data[2:at])))
 
@@ -222,7 +220,9 @@ def has_sound_head(data: bytes) -> bool:
     at = records_at(data)
     if len(data) < at + _EXPANDED.size:
         return False
-    return 0 < _LENGTH_BYTES * record_count_of(data) <= plain_bytes(data) - at < ENTRY_BYTES_MAX
+    return (
+        0 < RECORD_LENGTH_BYTES * record_count_of(data) <= plain_bytes(data) - at < ENTRY_BYTES_MAX
+    )
 
 
 def timestamp_us_of(data: bytes) -> int:
@@ -238,7 +238,7 @@ def record_count_of(data: bytes) -> int:
 def contents_of(data: bytes) -> tuple[int, int]:
     """Return how many records a sound entry holds, and how many bytes these have in all."""
     count = record_count_of(data)
-    return count, plain_bytes(data) - records_at(data) - _LENGTH_BYTES * count
+    return count, plain_bytes(data) - records_at(data) - RECORD_LENGTH_BYTES * count
 
 
 def plain_bytes(data: bytes) -> int:
@@ -248,186 +248,3 @@ def plain_bytes(data: bytes) -> int:
     at = records_at(data)
     (expanded,) = _EXPANDED.unpack_from(data, at)
     return at + int(expanded)
-
-
-# Records that came together, made only when they are looked at.
-
-
-class Part(NamedTuple):
-    """Records of one entry, at `offset`; the first of them has the index `first` in it.
-
-    `packed` is how many bytes they take there.
-    """
-
-    offset: Offset
-    first: int
-    data: Sequence[bytes]
-    timestamp_us: int = 0
-    packed: int = 0
-
-    def only(self, start: int, end: int | None = None) -> Part:
-        """Return some of them, by their places among these."""
-        data = self.data[start:end]
-        return self._replace(
-            first=self.first + start, data=data, packed=sum(map(packed_bytes, data))
-        )
-
-
-class Batch(Sequence[Record]):
-    """What a scan or a follower gives at once: records in order, as a sequence.
-
-    A record that is not kept lives only for its turn of a loop. Made all at once, records would
-    cost more than the way from the storage unit: measured, 1 us for each of 1 KB, half of it in
-    Python's collector of cycles, which looks at all that were made lately.
-    """
-
-    __slots__ = ("_length", "_parts")
-
-    def __init__(self, parts: Sequence[Part]) -> None:
-        """Hold the records of `parts`, which are in order."""
-        self._parts = parts
-        self._length = sum([len(part.data) for part in parts])
-
-    def __len__(self) -> int:
-        return self._length
-
-    def __iter__(self) -> Iterator[Record]:
-        return chain.from_iterable(map(_records, self._parts))
-
-    @overload
-    def __getitem__(self, index: int) -> Record: ...
-
-    @overload
-    def __getitem__(self, index: slice) -> tuple[Record, ...]: ...
-
-    def __getitem__(self, index: int | slice) -> Record | tuple[Record, ...]:
-        if isinstance(index, slice):
-            return tuple(self)[index]
-        if not -self._length <= index < self._length:
-            raise IndexError(f"a batch of {self._length} records has no index {index}")
-        left = index % self._length
-        for offset, first, data, timestamp_us, _ in self._parts:
-            if left < len(data):
-                time = timestamp_us / 1e6
-                return Record(Position(offset, first + left), data[left], time=time)
-            left -= len(data)
-        raise AssertionError("the length is the sum of all parts")
-
-    def __eq__(self, other: object) -> bool:
-        if isinstance(other, (Batch, tuple)):
-            return tuple(self) == tuple(other)
-        return NotImplemented
-
-    __hash__ = None  # type: ignore[assignment]
-
-    def __repr__(self) -> str:
-        return f"Batch{tuple(self)!r}"
-
-    @property
-    def entries(self) -> int:
-        """How many entries they are of."""
-        return len(self._parts)
-
-    @property
-    def bytes(self) -> int:
-        """How many bytes they have in all."""
-        return sum([part.packed for part in self._parts]) - _LENGTH_BYTES * self._length
-
-    def times(self) -> Iterator[float]:
-        """Return when each record was appended, in seconds since 1970.
-
-        It is what each one has as its `time`, without a look at the records themselves.
-        """
-        return chain.from_iterable(
-            repeat(part.timestamp_us / 1e6, len(part.data)) for part in self._parts
-        )
-
-    def before(self, end: Position) -> Batch:
-        """Return the part of it that stands before a position."""
-        kept: list[Part] = []
-        for part in self._parts:
-            if part.offset > end.offset:
-                break
-            if part.offset < end.offset:
-                kept.append(part)
-            elif end.index > part.first:
-                kept.append(part.only(0, end.index - part.first))
-        return Batch(kept)
-
-
-_Place = Callable[[Offset, int, dict[str, float]], Iterator[Record]]
-
-
-def _records(part: Part) -> Iterator[Record]:
-    offset, first, data, timestamp_us, _ = part
-    # One for all of them.
-    details = {"time": timestamp_us / 1e6}
-    placed: _Place | None = getattr(data, "placed", None)
-    if placed is not None:
-        # Records of the compiled module, which makes this cheapest.
-        return placed(offset, first, details)
-    # All but the last step in C: 0.2 us a record, against 0.8 by calling the two classes.
-    places = zip(repeat(offset), range(first, first + len(data)), strict=False)
-    positions = map(tuple.__new__, repeat(Position), places)
-    records = map(tuple.__new__, repeat(Record), zip(positions, data, strict=False))
-    return _timed(records, details)
-
-
-def _timed(records: Iterator[Record], details: dict[str, float]) -> Iterator[Record]:
-    for record in records:
-        share(record, details)
-        yield record
-
-
-# The ids of entries: no two are equal, and each tells which client made it.
-#
-#     client 6 random bytes, 4 random bytes, count u48
-#
-# A client draws its own bytes when its log is opened, and counts its ids from 0 on. The bytes
-# between are for a client that is there twice, as after a fork or in a copy of a running machine:
-# both go on from the same count, and may even be granted the same offset.
-
-ClientId = NewType("ClientId", bytes)
-"""Random bytes with which all entry ids of one opened log begin."""
-
-_CLIENT_BYTES = 6
-_RANDOM_BYTES = 4
-_COUNT_BYTES = 6
-
-
-def new_client_id(entropy: Callable[[int], bytes]) -> ClientId:
-    """Return the name of a log that is being opened."""
-    return ClientId(entropy(_CLIENT_BYTES))
-
-
-class EntryIds:
-    """Makes the entry ids of one client."""
-
-    def __init__(self, client: ClientId, entropy: Callable[[int], bytes]) -> None:
-        """Begin to count; `entropy` returns so many random bytes."""
-        self._client = client
-        self._entropy = entropy
-        self._count = 0
-
-    def new(self) -> EntryId:
-        """Return an id that no entry has."""
-        return EntryId(self.several(1))
-
-    def several(self, count: int) -> bytes:
-        """Return so many of them in a row."""
-        drawn, step = self._entropy(_RANDOM_BYTES * count), _RANDOM_BYTES
-        parts: list[bytes] = []
-        for at in range(0, len(drawn), step):
-            parts += (self._client, drawn[at : at + step], self._count.to_bytes(_COUNT_BYTES))
-            self._count += 1
-        return b"".join(parts)
-
-
-def client_of(id_: EntryId) -> ClientId | None:
-    """Return which client made an entry's id; None if it does not tell.
-
-    Ids of older clients are random throughout. Only a count below 2 ** 32 is taken for one: else
-    they would name clients that there never were. One in 65,536 of them does.
-    """
-    is_counted = id_[-_COUNT_BYTES:-4] == bytes(2) and id_ != JUNK_ID
-    return ClientId(id_[:_CLIENT_BYTES]) if is_counted else None

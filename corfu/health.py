@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime
-from itertools import pairwise
 from statistics import median
 
-from corfu.layout import Layout, Unit
+from corfu.display import duration_text, retention_text, size_text
 from corfu.messages import RebuildStatus, ReplicaRole, StatusIs, UnitStatus
-from corfu.types import Address, Epoch, Range, ReplicaId, UnitId
+from corfu.types import Address, Range, ReplicaId, UnitId
 
 SILENT_MS = 2000
 """A unit or replica not heard for longer counts as down; probes go out several times a second."""
@@ -357,89 +355,3 @@ def _abandoned(best: StatusIs) -> list[str]:
 def _range(offsets: Range) -> str:
     start, last = offsets.start, offsets.end - 1
     return f"offset {start}" if start == last else f"offsets {start} to {last}"
-
-
-# What became of the units that left the layout and have not come back. Pure.
-
-
-@dataclass(frozen=True, slots=True)
-class Departure:
-    """A unit that the layouts before `epoch` had; `given_up`: an operator abandoned its chain."""
-
-    unit: Unit
-    epoch: Epoch
-    given_up: bool
-
-
-def departures(past: Sequence[Layout], gone: Collection[UnitId]) -> tuple[Departure, ...]:
-    """Return how these units left, as far as the layouts that are kept can tell.
-
-    Args:
-        past: Activated layouts, ascending.
-        gone: Which units are looked for.
-    """
-    found: dict[UnitId, Departure] = {}
-    for before, after in pairwise(past):
-        stayed = {unit.id for unit in after.units}
-        for unit in before.units:
-            if unit.id in gone and unit.id not in stayed:
-                # A later one takes its place: it may have come back and left again.
-                given_up = _given_up(before, after, unit.id)
-                found[unit.id] = Departure(unit, after.epoch, given_up)
-    return tuple(found[id_] for id_ in sorted(found))
-
-
-def _given_up(before: Layout, after: Layout, id_: UnitId) -> bool:
-    return any(
-        id_ in chain and not after.segment_of(segment.start).chains[number]
-        for segment in before.segments
-        if segment.start < after.first_offset
-        for number, chain in enumerate(segment.chains)
-    )
-
-
-def departure_text(departure: Departure, at: float | None) -> str:
-    """Say when a unit left, and what to do now; `at`: seconds since 1970, None if nobody knows."""
-    unit = departure.unit
-    when = "" if at is None else f" at {moment_text(at)}"
-    left = f"unit {unit.id}, at {unit.address}, left the layout{when} (epoch {departure.epoch})"
-    if departure.given_up:
-        return f"{left}: it was abandoned, and comes back only if it is formatted anew"
-    return f"{left}: start it again, and it comes back by itself; if its disk is lost, add a spare"
-
-
-# Times and sizes as people read them.
-
-
-def size_text(count: int) -> str:
-    """Return a number of bytes, in powers of 1,000."""
-    for unit, factor in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
-        if count >= factor:
-            return f"{round(count / factor, 1):g} {unit}"
-    return f"{count} B"
-
-
-def retention_text(time_s: int, size_bytes: int) -> str:
-    """Return what a log keeps that has these bounds; 0 is none."""
-    units = (("d", 86400), ("h", 3600), ("min", 60), ("s", 1))
-    last = next(f"the last {time_s // each} {unit}" for unit, each in units if not time_s % each)
-    if time_s:
-        return f"{last}, up to {size_text(size_bytes)}" if size_bytes else last
-    return f"the newest {size_text(size_bytes)}" if size_bytes else "everything"
-
-
-def moment_text(seconds: float) -> str:
-    """Return a moment, in seconds since 1970, in this machine's time zone."""
-    return f"{datetime.fromtimestamp(seconds, UTC).astimezone():%Y-%m-%d %H:%M:%S}"
-
-
-def duration_text(seconds: float) -> str:
-    """Return how long something took, as exactly as it matters."""
-    if seconds < 60:
-        return f"{seconds:.1f} s"
-    minutes = int(seconds // 60)
-    if minutes < 60:
-        return f"{minutes} min"
-    if minutes < 24 * 60:
-        return f"{minutes // 60} h {minutes % 60} min"
-    return f"{minutes // (24 * 60)} d {minutes // 60 % 24} h"

@@ -8,22 +8,21 @@ hold into records and errors. What differs, a `Backend` provides.
 
 from __future__ import annotations
 
-import abc
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Sequence
 from contextlib import aclosing, suppress
 from copy import copy
 from datetime import datetime
 from types import TracebackType
-from typing import NamedTuple, Protocol, Self, TypeVar, assert_never, overload
+from typing import Self, TypeVar, assert_never, overload
 
+from corfu.backend import Backend, Edges
 from corfu.client.chain_reader import Value
 from corfu.client.directory import checked_name
 from corfu.client.packing import AnyRecord, Submitted, chunks
-from corfu.client.read import ValueCache
-from corfu.compression import EntryCodec
 from corfu.config import ENTRY_BYTES_MAX
-from corfu.entry import ENTRY_HEAD_BYTES, Batch, ClientId, Part
+from corfu.entry import ENTRY_HEAD_BYTES
+from corfu.entry_ids import ClientId
 from corfu.errors import (
     AppendError,
     CorfuError,
@@ -45,7 +44,6 @@ from corfu.places import (
     Edge,
     OnLost,
     Place,
-    ReadRange,
     begin_of,
     check_on_lost,
     check_start,
@@ -55,19 +53,14 @@ from corfu.places import (
     checked_timeout,
     end_of,
     offset_of,
-    seek_time,
     time_us,
     trim_end,
 )
+from corfu.read_batch import Batch, Part
+from corfu.seek import ReadRange, seek_time
 from corfu.stats import Appends, LogStats, Tally, stats_of
-from corfu.streams import (
-    Picker,
-    Stream,
-    StreamBatch,
-    StreamRecord,
-    checked_streams,
-    record_in_batch,
-)
+from corfu.stream_records import Picker, StreamBatch, record_in_batch
+from corfu.streams import Stream, StreamRecord, checked_streams
 from corfu.types import Offset, Position, Record, State, StreamId
 
 T = TypeVar("T")
@@ -871,103 +864,6 @@ async def _one_by_one(batches: AsyncGenerator[Iterable[T], None]) -> AsyncGenera
         async for batch in batches:
             for record in batch:
                 yield record
-
-
-# What one kind of log provides: a cluster's, or one in a folder. `Log` does all else, for both.
-
-
-class Edges(NamedTuple):
-    """Where a log begins, and the first offset not yet granted."""
-
-    trim_mark: Offset
-    tail: Offset
-
-
-class KnownEdges(Protocol):
-    """The edges as far as they are known without asking: they may have risen since."""
-
-    @property
-    def trim_mark(self) -> Offset:
-        """Every offset below it is trimmed."""
-
-    @property
-    def tail(self) -> Offset:
-        """Every offset below it is granted."""
-
-
-class Backend(abc.ABC):
-    """Entries and values by their offsets, as `Log` asks for them.
-
-    It is asked in its own event loop, only while the log is open, and for what can be. Whatever
-    waits ends with an error of `corfu.errors` at its deadline, and when the log is closed.
-    """
-
-    known: KnownEdges
-    codec: EntryCodec
-    cache: ValueCache
-    """Final values that were read or appended lately."""
-
-    @property
-    @abc.abstractmethod
-    def appends(self) -> Appends:
-        """What was appended since the log was opened, and how that went."""
-
-    @abc.abstractmethod
-    async def stream_ids(
-        self, names: Sequence[str], deadline: float, *, create: bool
-    ) -> tuple[StreamId, ...]:
-        """Return the ids of streams; one that is not there is created, or an UnknownStreamError."""
-
-    @abc.abstractmethod
-    async def append(self, records: tuple[AnyRecord, ...], deadline: float) -> tuple[Position, ...]:
-        """Append records that fit one entry, as one entry; see `Log.append`."""
-
-    @abc.abstractmethod
-    def submit(self, record: AnyRecord, deadline: float) -> Submitted:
-        """Queue a record for an entry; see `Log.submit`."""
-
-    @abc.abstractmethod
-    async def drain(self) -> None:
-        """Wait until what is queued and under way is less than it may be."""
-
-    @abc.abstractmethod
-    def scan(
-        self, start: Offset, end: Offset | None, timeout_s: float, only: Filter | None = None
-    ) -> AsyncGenerator[list[Value], None]:
-        """Yield what the offsets of `[start, end)`, below the tail, hold, in order.
-
-        Without an end it follows the log for ever. An empty list then says nothing: `Log` looks
-        whether it is still open, and comes again.
-
-        With `only` it may leave out junk, unwanted entries, and all trimmed offsets but the first.
-        The last value of a list tells how far it has looked: if need be, it is one without records.
-        """
-
-    @abc.abstractmethod
-    async def trim(self, end: Offset, deadline: float) -> Offset:
-        """Give up every offset below `end`, at most the tail; return the trim mark."""
-
-    @abc.abstractmethod
-    async def close(self, timeout_s: float) -> None:
-        """Bring appends to their end, for so long; then end all that waits, and free all."""
-
-    # A log that others write, too, has to ask them. For any other these follow from the above.
-
-    async def edges(self, deadline: float, *, linearizable: bool = True) -> Edges:
-        """Return the edges, the tail confirmed after the call; else perhaps of a moment ago."""
-        return Edges(self.known.trim_mark, self.known.tail)
-
-    async def read(self, offset: Offset, deadline: float) -> Value:
-        """Return what an offset holds; raises UnwrittenError at or above the tail."""
-        if offset >= self.known.tail:
-            raise UnwrittenError(offset)
-        left = deadline - asyncio.get_running_loop().time()
-        (values,) = [each async for each in self.scan(offset, Offset(offset + 1), left)]
-        return values[0]
-
-    async def fill(self, offset: Offset, deadline: float) -> State:
-        """Settle an offset below the tail, and return what it holds from now on."""
-        return (await self.read(offset, deadline)).state
 
 
 __all__ = ["EARLIEST", "LATEST", "Edge", "Log", "LogStats", "OnLost", "Place", "checked_offset"]

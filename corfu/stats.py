@@ -7,11 +7,12 @@ together when somebody looks, on whatever thread: so what may grow meanwhile is 
 
 from __future__ import annotations
 
-import math
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 
 from msgspec import Struct, field
+
+from corfu.histogram import Histogram
 
 SPAN_S = 5.0
 """A rate is that of the last one to two such spans."""
@@ -204,135 +205,3 @@ def stats_of(
         retransmissions=appends.retransmissions,
         failovers=appends.failovers,
     )
-
-
-# Latencies in a histogram of fixed relative width: percentiles without keeping every value.
-#
-# The layout is that of HDR histograms: each power of two is cut into 256 equal buckets, so a value
-# is told to within 0.4 %, from a nanosecond to an hour, in a few kilobytes. An own one, because the
-# library `hdrhistogram` takes 1.1 us for a value where this takes 0.15: at several 100,000 records
-# a second the measuring would be most of what is measured.
-
-SUB_BITS = 8
-"""Buckets in a power of two, as a power of two: a bucket's width is below 1/256 of its values."""
-
-EXACT_BELOW = 2 << SUB_BITS
-"""Every value below has a bucket of its own."""
-
-
-def bucket_of(value: int) -> int:
-    """Return the number of the bucket that holds `value`, which is not negative."""
-    if value < EXACT_BELOW:
-        return value
-    shift = value.bit_length() - (SUB_BITS + 1)
-    return (shift << SUB_BITS) + (value >> shift)
-
-
-def highest_of(bucket: int) -> int:
-    """Return the highest value that falls into `bucket`."""
-    if bucket < EXACT_BELOW:
-        return bucket
-    shift = (bucket >> SUB_BITS) - 1
-    return ((bucket - (shift << SUB_BITS) + 1) << shift) - 1
-
-
-class Histogram(Struct):
-    """How often each value came. Values are integers from 0 on, of whatever unit.
-
-    Attributes:
-        counts: How many values fell into each bucket that is not empty.
-        count: How many values there were.
-        total: Their sum.
-        lowest: The lowest, exactly; 0 if there was none.
-        highest: The highest, exactly; 0 if there was none.
-    """
-
-    counts: dict[int, int] = field(default_factory=dict)
-    count: int = 0
-    total: int = 0
-    lowest: int = 0
-    highest: int = 0
-
-    def record(self, value: int, times: int = 1) -> None:
-        """Count a value; one below 0 counts as 0."""
-        value = max(value, 0)
-        bucket = bucket_of(value)
-        self.counts[bucket] = self.counts.get(bucket, 0) + times
-        self._note(value, value, times, value * times)
-
-    def record_all(self, values: Iterable[int]) -> None:
-        """Count many values; cheaper than one by one."""
-        known = [max(value, 0) for value in values]
-        if not known:
-            return
-        counts, sub_bits, exact = self.counts, SUB_BITS, EXACT_BELOW
-        for value in known:
-            # `bucket_of`, written out: the call would be half of the cost.
-            if value < exact:
-                bucket = value
-            else:
-                shift = value.bit_length() - (sub_bits + 1)
-                bucket = (shift << sub_bits) + (value >> shift)
-            counts[bucket] = counts.get(bucket, 0) + 1
-        self._note(min(known), max(known), len(known), sum(known))
-
-    def merge(self, other: Histogram) -> None:
-        """Count all that `other` has counted."""
-        if not other.count:
-            return
-        for bucket, times in other.counts.items():
-            self.counts[bucket] = self.counts.get(bucket, 0) + times
-        self._note(other.lowest, other.highest, other.count, other.total)
-
-    def percentile(self, percent: float) -> int:
-        """Return a value that `percent` % of all do not exceed, at most one bucket too high.
-
-        100 gives the highest value exactly. 0 if nothing was recorded.
-        """
-        assert 0 < percent <= 100
-        if percent == 100:
-            return self.highest
-        # Rounded: 99.9 % of 1,000 is 999, and not the 999.0000000000001 that floats make of it.
-        wanted = math.ceil(round(self.count * percent / 100, 6))
-        seen = 0
-        for bucket in sorted(self.counts):
-            seen += self.counts[bucket]
-            if seen >= wanted:
-                return min(highest_of(bucket), self.highest)
-        return self.highest
-
-    @property
-    def mean(self) -> float:
-        """The mean, exactly; 0 if nothing was recorded."""
-        return self.total / self.count if self.count else 0.0
-
-    def as_json(self) -> dict[str, object]:
-        """Return what `from_json` takes, for another process."""
-        return {
-            "counts": [[bucket, self.counts[bucket]] for bucket in sorted(self.counts)],
-            "total": self.total,
-            "lowest": self.lowest,
-            "highest": self.highest,
-        }
-
-    @classmethod
-    def from_json(cls, stored: Mapping[str, object]) -> Histogram:
-        """Return the histogram that `as_json` wrote.
-
-        Raises:
-            ValueError: It is something else.
-        """
-        counts, total = stored.get("counts"), stored.get("total")
-        lowest, highest = stored.get("lowest"), stored.get("highest")
-        if not (isinstance(counts, list) and isinstance(total, int)):
-            raise ValueError("no histogram: counts or total is missing")  # noqa: TRY004
-        if not (isinstance(lowest, int) and isinstance(highest, int)):
-            raise ValueError("no histogram: lowest or highest is missing")  # noqa: TRY004
-        known = {int(bucket): int(times) for bucket, times in counts}
-        return cls(known, sum(known.values()), total, lowest, highest)
-
-    def _note(self, lowest: int, highest: int, count: int, total: int) -> None:
-        self.lowest = min(self.lowest, lowest) if self.count else lowest
-        self.highest = max(self.highest, highest)
-        self.count += count
-        self.total += total

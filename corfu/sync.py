@@ -42,13 +42,13 @@ import corfu.embedded.opening
 from corfu.client.settings import ClientSettings
 from corfu.compression import CodecName, Compression
 from corfu.config import LinkSettings
-from corfu.entry import Batch
 from corfu.errors import UsageError
 from corfu.keys import AccessKey
 from corfu.labels import NewRecord
 from corfu.log import EARLIEST, LATEST, Edge, Log, LogStats, OnLost, Place
 from corfu.member import Handle, Job, Member, NotAwaitedError, OnSlots, Worker
 from corfu.opening import Dictionary, Tracing
+from corfu.read_batch import Batch
 from corfu.runtime.event_loop import wind_up
 from corfu.runtime.key_files import KeyFile
 from corfu.runtime.program import say

@@ -31,7 +31,8 @@ from corfu.client.stream_resolver import Naming
 from corfu.client.tokens import Asked, TokenFetcher
 from corfu.client.write import Trouble, Writer, ask_fill
 from corfu.config import ENTRY_BYTES_MAX
-from corfu.entry import EntryIds, contents_of
+from corfu.entry import contents_of
+from corfu.entry_ids import EntryIds
 from corfu.errors import AppendError, AppendUnknownError, CorfuError, NotAppendedError
 from corfu.runtime.event_loop import lasting_task
 from corfu.runtime.loggers import LOG

@@ -25,7 +25,7 @@ from corfu.messages import (
     InProgressRecord,
     RangeCursor,
 )
-from corfu.streams import StreamRecord
+from corfu.stream_records import StreamRecord
 from corfu.types import Offset, Position
 
 QUEUED_BYTES_MAX = 8 << 20

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple, Self, TypeVar
 
 from msgspec.structs import replace
 
+from corfu.backend import Backend, Edges
 from corfu.client.append import Appender
 from corfu.client.chain_reader import Value
 from corfu.client.cluster import Cluster, Endpoint
@@ -26,15 +27,16 @@ from corfu.client.read import Reader, ValueCache, follow
 from corfu.client.settings import ClientSettings
 from corfu.client.tail_estimate import heard_tail
 from corfu.client.write import Trouble, ask_fill
-from corfu.entry import EntryIds, new_client_id
+from corfu.entry_ids import EntryIds, new_client_id
 from corfu.errors import AccessError, UnavailableError, UsageError
 from corfu.filters import Filter
 from corfu.keys import Role
 from corfu.link.access import role_text
-from corfu.log import Backend, Edges, Log
+from corfu.log import Log
 from corfu.member import Member, Terms
 from corfu.messages import Fill, HeldOffset, MemberId, Message, Rejected, Trim, TrimReached, Write
-from corfu.places import checked_offset, span_times, trim_end
+from corfu.places import checked_offset, trim_end
+from corfu.seek import span_times
 from corfu.stats import Appends
 from corfu.streams import GivenHeaders, Stream
 from corfu.types import Address, ClusterId, Offset, Position, State, StreamId

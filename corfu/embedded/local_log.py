@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
 
+from corfu.backend import Backend, Edges
 from corfu.client.chain_reader import Value, data_value
 from corfu.client.packing import AnyRecord, Call, Queue, Submitted, data_of, encode_calls
 from corfu.client.read import ValueCache
@@ -12,7 +13,8 @@ from corfu.client.stream_resolver import Naming
 from corfu.compression import Compression, EntryCodec
 from corfu.embedded.names import LocalNames
 from corfu.embedded.store import LocalStore
-from corfu.entry import ClientId, headers_of, plain_bytes
+from corfu.entry import headers_of, plain_bytes
+from corfu.entry_ids import ClientId
 from corfu.errors import (
     AppendUnknownError,
     ConflictError,
@@ -22,7 +24,7 @@ from corfu.errors import (
 )
 from corfu.filters import Filter
 from corfu.journal.format import JournalFullError
-from corfu.log import Backend, Edges, Log
+from corfu.log import Log
 from corfu.ports import DiskWorker
 from corfu.runtime.committer import Committer
 from corfu.runtime.event_loop import lasting_task

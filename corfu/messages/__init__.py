@@ -14,6 +14,7 @@ from corfu.messages.keys import *
 from corfu.messages.kinds import NUMBERED
 from corfu.messages.kinds import REPLIES as REPLIES
 from corfu.messages.kinds import Message as Message
+from corfu.messages.paxos import *
 from corfu.messages.sequencer import *
 from corfu.messages.units import *
 

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any, assert_never
 
 from msgspec import structs
 
-from corfu.addresses import Names
 from corfu.codec import encode
 from corfu.link import Link, LinkCounters
 from corfu.link.access import ROLE_BY_FIELDS, Denial, KeyPolicy
@@ -33,6 +32,7 @@ from corfu.messages import (
     ServerIs,
     SpaceIs,
 )
+from corfu.name_cache import Names
 from corfu.ports import (
     Datagrams,
     DeniedError,

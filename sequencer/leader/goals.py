@@ -9,7 +9,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from corfu.layout import Goal, GoalKind, GoalRecord, GoalStatus, Leader, Replica
+from corfu.goals import Goal, GoalKind, GoalRecord, GoalStatus
+from corfu.layout import Leader, Replica
 from corfu.messages import (
     GATEWAYS_VERSION,
     DirectoryIs,

@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 from collections.abc import Iterator
 
-from corfu.health import retention_text
+from corfu.display import retention_text
 from corfu.layout import Layout, overlap
 from corfu.messages import (
     MEASURE_OFFSETS,

@@ -13,7 +13,8 @@ from collections import OrderedDict
 from collections.abc import Coroutine, Mapping
 from typing import Any
 
-from corfu.layout import GoalKind, Layout, Unit
+from corfu.goals import GoalKind
+from corfu.layout import Layout, Unit
 from corfu.messages import (
     Sealed,
     Trim,

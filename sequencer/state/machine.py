@@ -13,18 +13,8 @@ from typing import assert_never
 from msgspec.structs import replace
 
 from corfu.config import WINDOW_OFFSETS_MAX
-from corfu.layout import (
-    Goal,
-    GoalKind,
-    GoalRecord,
-    GoalStatus,
-    Layout,
-    Replica,
-    Segment,
-    Unit,
-    merged,
-    problems,
-)
+from corfu.goals import Goal, GoalKind, GoalRecord, GoalStatus
+from corfu.layout import Layout, Replica, Segment, Unit, merged, problems
 from corfu.types import OFFSET_MAX, Epoch, GoalId, Incarnation, Offset, Range, ReplicaId, UnitId
 
 from .model import (

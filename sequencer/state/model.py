@@ -14,7 +14,8 @@ from msgspec.structs import replace
 
 from corfu import schema
 from corfu.errors import UsageError, WireError
-from corfu.layout import Goal, GoalRecord, Layout, Leader, Replica, Segment, Unit, problems
+from corfu.goals import Goal, GoalRecord
+from corfu.layout import Layout, Leader, Replica, Segment, Unit, problems
 from corfu.types import (
     NO_BALLOT,
     NO_INCARNATION,

@@ -15,7 +15,8 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from corfu.layout import Goal, GoalKind, GoalStatus, Layout, Leader, Segment, Unit
+from corfu.goals import Goal, GoalKind, GoalStatus
+from corfu.layout import Layout, Leader, Segment, Unit
 from corfu.sequencer.state.machine import (
     abandoned_units,
     active_goals,

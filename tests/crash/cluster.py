@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, replace
 from corfu import codec
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError
-from corfu.layout import Goal, GoalKind
+from corfu.goals import Goal, GoalKind
 from corfu.messages import KINDS, Message
 from corfu.ports import WriteAt
 from corfu.sequencer.paxos.storage import encode_snapshot

@@ -16,7 +16,7 @@ from corfu.errors import (
     UnknownStreamError,
     UsageError,
 )
-from corfu.layout import Goal, GoalKind
+from corfu.goals import Goal, GoalKind
 from corfu.messages import STREAMS_MAX, FindStreams, GetDirectory
 from corfu.sequencer.state.directory import Kind
 from corfu.tools.cli.goal_client import set_goal

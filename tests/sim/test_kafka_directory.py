@@ -11,7 +11,7 @@ from msgspec import structs
 from corfu.client.directory import SHAPES_EVERY_S, RetentionSetError
 from corfu.errors import LimitError, OldReplicaError, UnavailableError, UsageError
 from corfu.gateway.core.membership import _DRAIN_S, Seat, seated
-from corfu.layout import Goal, GoalKind
+from corfu.goals import Goal, GoalKind
 from corfu.messages import (
     CELL_BYTES_MAX,
     CELLS_MAX,

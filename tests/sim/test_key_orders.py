@@ -10,9 +10,9 @@ from corfu.client.cluster import Cluster
 from corfu.client.keys import KeyAdmin, key_status
 from corfu.client.settings import ClientSettings
 from corfu.errors import UsageError
+from corfu.goals import Goal, GoalKind
 from corfu.journal.execute import execute_all
 from corfu.keys import ClusterKey, Role, parse_key
-from corfu.layout import Goal, GoalKind
 from corfu.messages import (
     CreateKey,
     GetKeyUses,

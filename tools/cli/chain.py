@@ -13,8 +13,9 @@ from rich.console import Console
 from rich.progress import Progress
 
 from corfu.addresses import parse_addresses
-from corfu.health import duration_text, percent
-from corfu.layout import GoalKind
+from corfu.display import duration_text
+from corfu.goals import GoalKind
+from corfu.health import percent
 from corfu.messages import RebuildStatus, StatusIs, UnitStatus
 from corfu.types import Offset, Range, UnitId
 

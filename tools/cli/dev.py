@@ -16,7 +16,7 @@ from pathlib import Path
 
 import click
 
-from corfu.health import moment_text
+from corfu.display import moment_text
 from corfu.types import SyncMode
 
 from .failure import CommandError, Status

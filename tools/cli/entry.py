@@ -12,19 +12,20 @@ import click
 
 from corfu.addresses import parse_addresses
 from corfu.compression import Compression, EntryCodec, Missing
+from corfu.display import moment_text
 from corfu.entry import (
     CODEC_LZ4,
     CODEC_NONE,
     CODEC_ZSTD,
     CODEC_ZSTD_DICTIONARY,
-    client_of,
     decode_compressed,
     headers_of,
     record_count_of,
     timestamp_us_of,
 )
+from corfu.entry_ids import client_of
 from corfu.errors import WireError
-from corfu.health import Health, moment_text
+from corfu.health import Health
 from corfu.labels import NO_STREAM, BatchLabel, batch_indexes, batch_labels, summary_of
 from corfu.layout import Layout, Unit
 from corfu.messages import (

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from corfu.client.cluster import Cluster
 from corfu.errors import UnavailableError
-from corfu.layout import Goal, GoalRecord, GoalStatus
+from corfu.goals import Goal, GoalRecord, GoalStatus
 from corfu.messages import GoalIs, SetGoal, StatusIs
 from corfu.types import GoalId
 

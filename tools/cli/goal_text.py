@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corfu.layout import Goal, GoalRecord, GoalStatus
+from corfu.goals import Goal, GoalRecord, GoalStatus
 from corfu.messages import StatusIs
 
 

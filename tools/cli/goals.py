@@ -16,7 +16,7 @@ from rich.console import Console
 from corfu.addresses import parse_addresses
 from corfu.client.cluster import Cluster
 from corfu.client.settings import ClientSettings
-from corfu.layout import Goal, GoalKind, GoalRecord, GoalStatus
+from corfu.goals import Goal, GoalKind, GoalRecord, GoalStatus
 from corfu.messages import GoalIs, StatusIs
 from corfu.types import ClusterId, GoalId, UnitId
 

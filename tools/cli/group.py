@@ -12,7 +12,7 @@ import click
 
 import corfu
 from corfu.client.log_client import LogClient
-from corfu.health import duration_text
+from corfu.display import duration_text
 from corfu.messages import (
     NO_MEMBER,
     GroupIs,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from corfu.addresses import is_loopback
-from corfu.health import duration_text
+from corfu.display import duration_text
 from corfu.keys import cluster_key_of, role_of, show_key_name
 from corfu.messages.keys import KeysAre, ListedKey, Presence, ServerKeys
 

@@ -9,7 +9,8 @@ from typing import NamedTuple
 import click
 
 from corfu.addresses import parse_addresses
-from corfu.health import Health, moment_text
+from corfu.display import moment_text
+from corfu.health import Health
 from corfu.layout import Layout
 from corfu.messages import StatusIs
 from corfu.types import Epoch

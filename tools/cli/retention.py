@@ -11,8 +11,8 @@ from decimal import Decimal
 import click
 
 import corfu
+from corfu.display import duration_text, retention_text, size_text
 from corfu.errors import UnavailableError
-from corfu.health import duration_text, retention_text, size_text
 from corfu.messages import Retention, RetentionIs
 
 from .failure import CommandError, Status

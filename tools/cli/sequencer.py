@@ -11,8 +11,9 @@ import click
 
 from corfu.addresses import parse_addresses, parse_reachable
 from corfu.errors import UsageError
+from corfu.goals import Goal, GoalKind
 from corfu.health import Health, leader_of
-from corfu.layout import Goal, GoalKind, Replica
+from corfu.layout import Replica
 from corfu.messages import ReplicaRole, ReplicaStatus, StatusIs, Transfer
 from corfu.types import Address, Epoch, GoalId, ReplicaId, Slot
 

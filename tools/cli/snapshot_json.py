@@ -6,8 +6,9 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import Any
 
-from corfu.health import departure_text, percent
-from corfu.layout import GoalStatus
+from corfu.departures import departure_text
+from corfu.goals import GoalStatus
+from corfu.health import percent
 from corfu.messages import UnitStatus
 
 from .chain import Rebuilds, chain_units, rebuilds_of

@@ -12,17 +12,9 @@ from typing import TYPE_CHECKING
 import click
 
 from corfu.addresses import parse_addresses
-from corfu.health import (
-    Departure,
-    Health,
-    departure_text,
-    departures,
-    is_up,
-    with_filling,
-    with_refused,
-    with_slow,
-)
-from corfu.layout import GoalStatus
+from corfu.departures import Departure, departure_text, departures
+from corfu.goals import GoalStatus
+from corfu.health import Health, is_up, with_filling, with_refused, with_slow
 from corfu.messages import KeysAre
 from corfu.types import Address, UnitId
 

@@ -11,8 +11,8 @@ import click
 import corfu
 from corfu.client.directory import checked_name
 from corfu.client.log_client import LogClient
+from corfu.display import duration_text, moment_text, retention_text, size_text
 from corfu.errors import TrimmedError
-from corfu.health import duration_text, moment_text, retention_text, size_text
 from corfu.messages import Shape
 
 from .group_client import Groups

@@ -21,9 +21,11 @@ from rich.segment import Segment
 from rich.table import Table
 from rich.text import Text
 
+from corfu.departures import departure_text
+from corfu.display import duration_text
 from corfu.errors import CorfuError
-from corfu.health import departure_text, duration_text, rebuild_problems
-from corfu.layout import GoalStatus
+from corfu.goals import GoalStatus
+from corfu.health import rebuild_problems
 from corfu.messages import StatusIs
 
 from .chain import chain_units, rebuild_text, rebuilds_of

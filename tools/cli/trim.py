@@ -8,7 +8,7 @@ import click
 
 import corfu
 from corfu.client.log_client import LogClient, Prefix
-from corfu.health import moment_text
+from corfu.display import moment_text
 from corfu.messages import StatusIs, TrimReached
 from corfu.places import trim_end
 from corfu.types import Offset

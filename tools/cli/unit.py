@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 import click
 
+from corfu.goals import GoalKind
 from corfu.health import is_up, percent
-from corfu.layout import GoalKind
 from corfu.messages import RebuildStatus, StatusIs, UnitStatus
 from corfu.types import Offset, UnitId
 

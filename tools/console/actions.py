@@ -17,9 +17,9 @@ from typing import Annotated, Any, assert_never
 from msgspec import Meta, Struct
 
 from corfu.addresses import parse_addresses
+from corfu.display import moment_text
 from corfu.errors import CorfuError
-from corfu.health import moment_text
-from corfu.layout import Goal, GoalKind, GoalStatus
+from corfu.goals import Goal, GoalKind, GoalStatus
 from corfu.messages import (
     StatusIs,
 )

@@ -10,7 +10,7 @@ import pytest
 
 import corfu
 from corfu.client.log_client import LogClient
-from corfu.entry import EntryIds, client_of, new_client_id
+from corfu.entry_ids import EntryIds, client_of, new_client_id
 from corfu.messages import Message, Write
 from corfu.types import JUNK_ID, Address, EntryId
 from tests.unit.corfu.client_world import DROP, Drop, FakeCluster, run

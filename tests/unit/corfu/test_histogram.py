@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corfu.stats import EXACT_BELOW, Histogram, bucket_of, highest_of
+from corfu.histogram import EXACT_BELOW, Histogram, bucket_of, highest_of
 
 VALUES = st.integers(0, 10**13)
 

@@ -15,7 +15,7 @@ from corfu.embedded import names
 from corfu.embedded.folder import open_store
 from corfu.embedded.local_log import LocalLog
 from corfu.embedded.opening import local
-from corfu.entry import ClientId
+from corfu.entry_ids import ClientId
 from corfu.errors import (
     AppendUnknownError,
     LostError,

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from corfu.addresses import AGAIN_S, SILENT_S, UNKNOWN_AGAIN_S, Names
 from corfu.messages import Message, Ping, Pong
+from corfu.name_cache import AGAIN_S, SILENT_S, UNKNOWN_AGAIN_S, Names
 from corfu.ports import UnansweredError
 from corfu.runtime.driver import Driver
 from corfu.tools.lab.sim.loop import VirtualLoop

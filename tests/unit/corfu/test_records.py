@@ -11,7 +11,8 @@ import msgspec
 import pytest
 
 from corfu.client.log_client import LogClient
-from corfu.entry import Batch, Part, decode_entry, encode_entry
+from corfu.entry import decode_entry, encode_entry
+from corfu.read_batch import Batch, Part
 from corfu.types import Offset, Position, Record
 from tests.unit.corfu.client_world import FakeCluster, data, run
 

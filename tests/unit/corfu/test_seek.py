@@ -15,7 +15,8 @@ from corfu.client.log_client import LogClient
 from corfu.entry import encode_entry
 from corfu.errors import UsageError
 from corfu.messages import Read
-from corfu.places import seek_time, time_us
+from corfu.places import time_us
+from corfu.seek import seek_time
 from corfu.types import Offset, State
 from tests.unit.corfu.client_world import FakeCluster, data, junk_at, run
 

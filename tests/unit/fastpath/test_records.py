@@ -10,8 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corfu.entry import Batch, EntryBody, Part, decode_entry, encode_entry
+from corfu.entry import EntryBody, decode_entry, encode_entry
 from corfu.errors import WireError
+from corfu.read_batch import Batch, Part
 from corfu.types import Offset, Position, Record
 
 RECORDS = st.lists(st.binary(max_size=9), min_size=1, max_size=6)

@@ -10,7 +10,7 @@ from corfu.client.packing import Call, Queue, encode_calls
 from corfu.compression import Compression, EntryCodec
 from corfu.errors import WireError
 from corfu.labels import SLOTS, new_record, summary_of
-from corfu.streams import stream_records
+from corfu.stream_records import stream_records
 from tests.unit.fastpath.test_client import SETTINGS, SHAPES, STREAMS, World
 
 CODEC = EntryCodec(Compression())

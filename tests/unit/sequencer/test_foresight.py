@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from corfu.layout import GoalKind
+from corfu.goals import GoalKind
 from corfu.sequencer.state.model import CloseUntil, RecordRebuilt, RegisterUnit, ReplicaState
 from corfu.sequencer.units.planner import Survey, foresee, steps_left
 from corfu.types import Offset, UnitId

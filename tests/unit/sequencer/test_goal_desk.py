@@ -10,7 +10,7 @@ import pytest
 
 from corfu.client.cluster import Cluster
 from corfu.errors import UnavailableError
-from corfu.layout import Goal, GoalKind, GoalStatus
+from corfu.goals import Goal, GoalKind, GoalStatus
 from corfu.messages import GoalIs
 from corfu.tools.cli.goal_client import set_goal, watch
 from corfu.tools.lab.sim.options import Options

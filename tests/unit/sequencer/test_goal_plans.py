@@ -7,7 +7,8 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from corfu.layout import GoalKind, Unit
+from corfu.goals import GoalKind
+from corfu.layout import Unit
 from corfu.sequencer.state.machine import active_goals, reached
 from corfu.sequencer.state.model import CloseUntil, RegisterUnit, ReplicaState
 from corfu.sequencer.units.planner import Survey, changes, plan, rebuilds

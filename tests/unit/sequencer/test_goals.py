@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from corfu.layout import Goal, GoalKind, GoalStatus
+from corfu.goals import Goal, GoalKind, GoalStatus
 from corfu.sequencer.state.machine import ENDED_KEPT, apply, goal_record
 from corfu.sequencer.state.model import AddGoal, EndGoal, LeftUnit, ReplicaState
 from corfu.sequencer.units.planner import plan

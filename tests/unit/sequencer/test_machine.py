@@ -10,7 +10,8 @@ from msgspec.structs import replace
 from corfu import schema
 from corfu.config import WINDOW_OFFSETS_MAX
 from corfu.errors import WireError
-from corfu.layout import Goal, GoalKind, Layout, Leader, Replica, Unit, problems
+from corfu.goals import Goal, GoalKind
+from corfu.layout import Layout, Leader, Replica, Unit, problems
 from corfu.messages import Cell, KeyHash, KeyRules, RangeCursor, Retention, Shape, ShapedStream
 from corfu.sequencer.state.credentials import ChangeKeys
 from corfu.sequencer.state.directory import CreateStreams, OpenDirectory, OpenKeys

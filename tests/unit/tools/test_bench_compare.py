@@ -12,7 +12,7 @@ import pytest
 from rich.console import Console
 from rich.table import Table
 
-from corfu.stats import Histogram
+from corfu.histogram import Histogram
 from corfu.tools.lab.bench.compare import (
     ComparisonPlan,
     Findings,

@@ -9,7 +9,7 @@ import pytest
 from rich.console import Console
 
 from corfu.errors import NotAppendedError
-from corfu.stats import Histogram
+from corfu.histogram import Histogram
 from corfu.tools.lab.bench.figures import (
     ERRORS_KEPT,
     Figures,

@@ -7,7 +7,7 @@ import json
 
 from rich.console import Console
 
-from corfu.stats import Histogram
+from corfu.histogram import Histogram
 from corfu.tools.lab.bench.benchmark import WorkerReport, client_uses, rows_of
 from corfu.tools.lab.bench.figures import BenchResult, Figures
 from corfu.tools.lab.bench.jobs import Assignment, JobKind

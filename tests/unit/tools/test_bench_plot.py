@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from corfu.stats import Histogram
+from corfu.histogram import Histogram
 from corfu.tools.lab.bench.figures import BenchResult, Figures, svg, write_plot
 
 SVG = "{http://www.w3.org/2000/svg}"

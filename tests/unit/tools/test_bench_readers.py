@@ -12,8 +12,8 @@ import pytest
 
 import corfu
 from corfu.client.log_client import LogClient
-from corfu.entry import Part
 from corfu.errors import JunkError, LostError
+from corfu.read_batch import Part
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.lab.bench.figures import Meter
 from corfu.tools.lab.bench.jobs import Assignment, Following, JobKind, PointReading, Scanning

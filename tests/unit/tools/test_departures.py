@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from corfu.health import departure_text, departures, duration_text
+from corfu.departures import departure_text, departures
+from corfu.display import duration_text
 from corfu.layout import Layout, Segment
 from corfu.types import Epoch, Offset, UnitId
 from tests.unit.corfu.client_world import make_layout

@@ -7,7 +7,8 @@ from dataclasses import replace
 import pytest
 
 from corfu.compression import CodecName, Compression, EntryCodec
-from corfu.entry import ClientId, EntryIds, encode_entry
+from corfu.entry import encode_entry
+from corfu.entry_ids import ClientId, EntryIds
 from corfu.layout import Segment
 from corfu.messages import InspectedOffset
 from corfu.tools.cli.entry import AtUnit, Content, Found, content_of, what_readers_get

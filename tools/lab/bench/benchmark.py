@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import IO
 
-from corfu.stats import Histogram
+from corfu.histogram import Histogram
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.cli.processes import dying_with_us, ending, last_line
 

@@ -15,7 +15,7 @@ from rich.console import Console
 from rich.table import Table
 
 from corfu.fastpath import native
-from corfu.stats import Histogram
+from corfu.histogram import Histogram
 
 from .target import RoleUse
 

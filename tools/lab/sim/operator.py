@@ -14,7 +14,8 @@ from collections.abc import Callable, Coroutine
 from msgspec.structs import replace
 
 from corfu.errors import UnavailableError
-from corfu.layout import Goal, GoalKind, GoalStatus, Layout
+from corfu.goals import Goal, GoalKind, GoalStatus
+from corfu.layout import Layout
 from corfu.messages import GoalIs, Transfer, Transferring
 from corfu.sequencer.process import ReplicaProcess
 from corfu.sequencer.replica import ReplicaCore

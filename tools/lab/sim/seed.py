@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING
 from corfu.client.log_client import LogClient
 from corfu.client.settings import ClientSettings
 from corfu.errors import UnavailableError
+from corfu.goals import GoalStatus
 from corfu.keys import Role
-from corfu.layout import GoalStatus
 from corfu.sequencer.process import ReplicaProcess
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.model import ReplicaState

@@ -19,7 +19,7 @@ from itertools import cycle, islice
 from pathlib import Path
 from typing import Any, Literal, Protocol, get_args
 
-from corfu.stats import Histogram
+from corfu.histogram import Histogram
 from corfu.types import SyncMode
 
 Work = Literal["producer", "serial", "read"]

@@ -1,0 +1,39 @@
+"""Formatting of sizes, times and durations for display."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+
+def size_text(count: int) -> str:
+    """Return a number of bytes, in powers of 1,000."""
+    for unit, factor in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
+        if count >= factor:
+            return f"{round(count / factor, 1):g} {unit}"
+    return f"{count} B"
+
+
+def retention_text(time_s: int, size_bytes: int) -> str:
+    """Return what a log keeps that has these bounds; 0 is none."""
+    units = (("d", 86400), ("h", 3600), ("min", 60), ("s", 1))
+    last = next(f"the last {time_s // each} {unit}" for unit, each in units if not time_s % each)
+    if time_s:
+        return f"{last}, up to {size_text(size_bytes)}" if size_bytes else last
+    return f"the newest {size_text(size_bytes)}" if size_bytes else "everything"
+
+
+def moment_text(seconds: float) -> str:
+    """Return a moment, in seconds since 1970, in this machine's time zone."""
+    return f"{datetime.fromtimestamp(seconds, UTC).astimezone():%Y-%m-%d %H:%M:%S}"
+
+
+def duration_text(seconds: float) -> str:
+    """Return how long something took, as exactly as it matters."""
+    if seconds < 60:
+        return f"{seconds:.1f} s"
+    minutes = int(seconds // 60)
+    if minutes < 60:
+        return f"{minutes} min"
+    if minutes < 24 * 60:
+        return f"{minutes // 60} h {minutes % 60} min"
+    return f"{minutes // (24 * 60)} d {minutes // 60 % 24} h"
