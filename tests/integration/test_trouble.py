@@ -22,7 +22,7 @@ TAKE_A_TOKEN = """
 import asyncio, os
 from corfu.addresses import parse_addresses
 from corfu.messages import GetToken, Grant
-from corfu.tools.cli.connection import asking
+from corfu.tools.cli.admin_client import asking
 
 async def take(cluster):
     async with asking(parse_addresses(cluster)) as asker:
