@@ -10,7 +10,7 @@ import pytest
 from aiokafka.partitioner import DefaultPartitioner
 
 import corfu
-from corfu import Position, batches, streams
+from corfu import Position, batches, stream_records
 from corfu.batches import Codec
 from corfu.errors import ConflictError
 from corfu.labels import partition_of, slot_of
@@ -81,7 +81,7 @@ async def test_group_goes_on_in_the_middle_of_a_batch(log, world):
     await mixed(log)
     seen = []
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(streams, "_OPENED_BYTES", 1)
+        patch.setattr(stream_records, "_EXPANDED_BYTES_PER_BATCH", 1)
         for _ in range(7):
             async with join(log) as member:
                 seen.append(int((await anext(aiter(member))).data))
