@@ -8,7 +8,7 @@ import pytest
 
 from corfu import connect
 from corfu.messages import OpenGroup
-from corfu.tools.cli.group_client import Groups
+from corfu.tools.cli.group_client import GroupClient
 from tests.integration.browser import CHROMIUM, browser
 from tests.integration.running import DEADLINE_S, complaint, corfu, local_cluster, until
 from tests.integration.test_console import console, get
@@ -40,7 +40,7 @@ class Shop:
 
     async def make(self, name):
         message = OpenGroup(self.log.endpoint.new_request(), name, ("clicks",), None)
-        await Groups(self.log).ask(message, "make a group")
+        await GroupClient(self.log).ask(message, "make a group")
 
 
 @asynccontextmanager

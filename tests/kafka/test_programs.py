@@ -31,7 +31,7 @@ from confluent_kafka.admin import (
 
 import corfu
 from corfu.tools.cli.local_cluster import free_base_port
-from corfu.tools.cli.processes import dying_with_us
+from corfu.tools.cli.processes import terminate_with_parent
 from corfu.tools.lab.bench.peers import brokers
 from corfu.types import SyncMode
 from tests.integration.redundancy import leader_process, whole
@@ -101,7 +101,7 @@ class Trial:
     def _run(self, argv):
         with (self.folder / "program.log").open("a") as log:
             self.program = subprocess.Popen(
-                argv, cwd=self.folder, stdout=log, stderr=log, preexec_fn=dying_with_us()
+                argv, cwd=self.folder, stdout=log, stderr=log, preexec_fn=terminate_with_parent()
             )
         self.stack.callback(self.program.wait)
         self.stack.callback(self.program.kill)

@@ -15,7 +15,7 @@ import click
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 
-from corfu.tools.cli.processes import interrupts_held, pool_worker
+from corfu.tools.cli.processes import interrupts_deferred, pool_initializer
 
 from . import found as kept
 from .bug import Bug
@@ -45,8 +45,8 @@ def findings(
             yield name, work(name)
         return
     context = multiprocessing.get_context("spawn")
-    with ProcessPoolExecutor(jobs, mp_context=context, initializer=pool_worker()) as pool:
-        with interrupts_held():
+    with ProcessPoolExecutor(jobs, mp_context=context, initializer=pool_initializer()) as pool:
+        with interrupts_deferred():
             running = {pool.submit(work, name): name for name in names}
         for future in as_completed(running):
             yield running[future], future.result()

@@ -11,7 +11,7 @@ from corfu.gateway.kafka import messages as m
 from corfu.gateway.state.commands import TopicConfigured, encode_note
 from corfu.keys import Role
 from corfu.messages import COMMANDS_STREAM
-from corfu.tools.cli.polling import KafkaOnlooker
+from corfu.tools.cli.polling import GatewayPoller
 from corfu.tools.cli.top import View, screen
 from corfu.tools.console.metrics import exposition
 from tests.sim.gateways import played
@@ -103,7 +103,7 @@ def test_very_many_partitions_are_told_as_sums():
 
 
 async def test_cluster_without_gateways_is_asked_and_told_nothing():
-    assert await KafkaOnlooker("no address").look(LOOK, None, 1) is None
+    assert await GatewayPoller("no address").look(LOOK, None, 1) is None
     assert "kafka" not in (shown(None) + exposition(LOOK)).lower()
 
 

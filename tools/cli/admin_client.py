@@ -44,21 +44,21 @@ from .failure import CommandError, Status
 from .options import own_key, warn
 from .runner import Result
 
-SERVER_S = 0.3
+SERVER_TIMEOUT_S = 0.3
 """Longest wait for what a server of an earlier version does not answer."""
 
-KEYS_S = 1.5
+KEYS_TIMEOUT_S = 1.5
 """Longest wait for a replica that asks all servers about their keys."""
 
-SLOW_SERVER_S = 1.0
-_TRIES, _BETWEEN_S = 5, 0.03
+LATENCY_PROBE_TIMEOUT_S = 1.0
+_LATENCY_PROBES, _PROBE_INTERVAL_S = 5, 0.03
 
 COMMIT_US = "commit_us"
 """Among what servers count: how many microseconds a commit took lately, on the average."""
 
 
-class Asker:
-    """Asks replicas and units; made by `asking`."""
+class AdminClient:
+    """Asks replicas and units; made by `connect_admin`."""
 
     def __init__(self, driver: Driver, key: AccessKey | None = None) -> None:
         self._driver = driver
@@ -103,16 +103,16 @@ class Asker:
         return found
 
     async def _statuses(self, replicas: tuple[Address, ...], budget_s: float) -> list[StatusIs]:
-        asks = (_ask(self._driver, to, budget_s, self.denials) for to in replicas)
-        answers = await asyncio.gather(*asks)
+        requests = (_ask(self._driver, to, budget_s, self.denials) for to in replicas)
+        answers = await asyncio.gather(*requests)
         found = [answer for answer in answers if answer is not None]
         if len({answer.layout.cluster for answer in found}) > 1:
-            whose = ", ".join(
+            owners = ", ".join(
                 f"{to} belongs to {answer.layout.cluster.hex()}"
                 for to, answer in zip(replicas, answers, strict=True)
                 if answer is not None
             )
-            raise UsageError(f"the addresses are those of several clusters: {whose}")
+            raise UsageError(f"the addresses are those of several clusters: {owners}")
         if found:
             self._driver.link.cluster = found[0].layout.cluster
         return found
@@ -129,17 +129,20 @@ class Asker:
             to: each.refused for to, each in answers if isinstance(each, SpaceIs) and each.refused
         }
 
-    async def answer_times(self, servers: Sequence[Address]) -> dict[Address, float]:
+    async def response_times(self, servers: Sequence[Address]) -> dict[Address, float]:
         """Return how long each server takes to answer, in seconds: of some tries the middle one."""
 
         async def one(to: Address) -> float | None:
             took: list[float] = []
-            for _ in range(_TRIES):
+            for _ in range(_LATENCY_PROBES):
                 began = time.monotonic()
-                if await self.ask(to, GetServer(self.new_request()), SLOW_SERVER_S) is None:
+                if (
+                    await self.ask(to, GetServer(self.new_request()), LATENCY_PROBE_TIMEOUT_S)
+                    is None
+                ):
                     return None
                 took.append(time.monotonic() - began)
-                await asyncio.sleep(_BETWEEN_S)
+                await asyncio.sleep(_PROBE_INTERVAL_S)
             return median(took)
 
         found = zip(servers, await asyncio.gather(*map(one, servers)), strict=True)
@@ -154,9 +157,9 @@ class Asker:
             if isinstance(each, CountsAre)
         }
 
-    async def with_old(self, health: Health) -> Health:
+    async def with_outdated_replicas(self, health: Health) -> Health:
         """Add the replicas that do not know the directory."""
-        up, versions = _up(health), Versions()
+        up, versions = _live_replicas(health), Versions()
         await versions.survey(
             self._driver, [each for each in health.best.layout.replicas if each.address in up]
         )
@@ -172,9 +175,9 @@ class Asker:
         return replace(health, remarks=(*health.remarks, *remarks))
 
     async def _ask_each(
-        self, servers: Sequence[Address], question: type[GetServer | GetSpace | GetCounts]
+        self, servers: Sequence[Address], request_type: type[GetServer | GetSpace | GetCounts]
     ) -> list[tuple[Address, Message | None]]:
-        asked = (self.ask(to, question(self.new_request()), SERVER_S) for to in servers)
+        asked = (self.ask(to, request_type(self.new_request()), SERVER_TIMEOUT_S) for to in servers)
         return list(zip(servers, await asyncio.gather(*asked), strict=True))
 
     async def past(self, health: Health, budget_s: float) -> tuple[Layout, ...]:
@@ -197,7 +200,7 @@ class Asker:
         """Return when epochs became active, in seconds since 1970, as far as replicas know."""
 
         async def one(to: Address) -> None:
-            answer = await self.ask(to, GetTimes(self.new_request()), SERVER_S)
+            answer = await self.ask(to, GetTimes(self.new_request()), SERVER_TIMEOUT_S)
             now = time.time()
             if isinstance(answer, TimesAre):
                 for each in answer.epochs:
@@ -206,15 +209,18 @@ class Asker:
                     found[each.epoch] = min(at, found.get(each.epoch, at))
 
         found: dict[Epoch, float] = {}
-        await asyncio.gather(*map(one, _up(health)))
+        await asyncio.gather(*map(one, _live_replicas(health)))
         return found
 
     async def epoch_reasons(self, health: Health) -> dict[Epoch, str]:
         """Return why epochs were made, as far as replicas know."""
-        asks = (self.ask(to, GetReasons(self.new_request()), SERVER_S) for to in _up(health))
-        answers = await asyncio.gather(*asks)
-        told = [each.reasons for each in answers if isinstance(each, ReasonsAre)]
-        return {reason.epoch: reason.text for reasons in told for reason in reasons}
+        requests = (
+            self.ask(to, GetReasons(self.new_request()), SERVER_TIMEOUT_S)
+            for to in _live_replicas(health)
+        )
+        answers = await asyncio.gather(*requests)
+        report = [each.reasons for each in answers if isinstance(each, ReasonsAre)]
+        return {reason.epoch: reason.text for reasons in report for reason in reasons}
 
     async def health(self, cluster: str, budget_s: float) -> Health:
         """Ask the replicas of a cluster string, and judge the cluster.
@@ -234,35 +240,37 @@ class Asker:
         members = {each.address for answer in answers for each in answer.replicas}
         # Who is named by its host's name here and by its number there is the same.
         place = self._driver.place
-        spelt = {place(member) or member: member for member in members}
-        asked = tuple(spelt.get(place(each) or each, each) for each in asked)
+        member_by_address = {place(member) or member: member for member in members}
+        asked = tuple(member_by_address.get(place(each) or each, each) for each in asked)
         more = tuple(sorted(members - {*asked}))
         health = assess(asked, [*answers, *await self._statuses(more, budget_s)])
         return replace(health, remarks=(*health.remarks, *map(str, self.denials.values())))
 
     async def keys(self, health: Health) -> KeysAre | None:
         """Return how far the cluster has keys; None if the replica asked is too old to say."""
-        return await key_status(self._driver, health.leader_address or _up(health)[0], KEYS_S)
+        return await key_status(
+            self._driver, health.leader_address or _live_replicas(health)[0], KEYS_TIMEOUT_S
+        )
 
 
-def asking(
+def connect_admin(
     replicas: tuple[Address, ...], cluster: ClusterId | None = None
-) -> contextlib.AbstractAsyncContextManager[Asker]:
+) -> contextlib.AbstractAsyncContextManager[AdminClient]:
     """Open a socket from which these replicas, and the units of their cluster, can be asked."""
-    return asking_with(own_key(), replicas, cluster)
+    return connect_admin_with_key(own_key(), replicas, cluster)
 
 
 @contextlib.asynccontextmanager
-async def asking_with(
+async def connect_admin_with_key(
     key: AccessKey | None, replicas: tuple[Address, ...], cluster: ClusterId | None = None
-) -> AsyncIterator[Asker]:
+) -> AsyncIterator[AdminClient]:
     """Do the same with this key, or with none, whatever the command was given."""
     async with asking_driver(replicas, cluster, key=key) as driver:
-        yield Asker(driver, key)
+        yield AdminClient(driver, key)
 
 
 async def with_any_key(
-    replicas: tuple[Address, ...], look: Callable[[Asker], Awaitable[Result]]
+    replicas: tuple[Address, ...], query: Callable[[AdminClient], Awaitable[Result]]
 ) -> Result:
     """Look at a cluster whose replicas may not have our cluster key yet.
 
@@ -280,16 +288,16 @@ async def with_any_key(
     partial: list[Result] = []
     errors: list[DeniedError | CommandError] = []
     for each in (*keys, None):
-        async with asking_with(each, replicas) as asker:
+        async with connect_admin_with_key(each, replicas) as client:
             try:
-                found = await look(asker)
+                found = await query(client)
             except (DeniedError, CommandError) as error:
                 errors.append(error)
             else:
-                if not asker.denials:
+                if not client.denials:
                     return found
                 partial.append(found)
-            if not asker.may_lack_key:
+            if not client.may_lack_key:
                 break
     if partial:
         return partial[0]
@@ -306,14 +314,14 @@ async def statuses(
 
 async def ask_replicas(replicas: tuple[Address, ...], budget_s: float) -> list[StatusIs]:
     """Return what each replica that answers within `budget_s` says of the cluster."""
-    async with asking(replicas) as asker:
-        return await asker.statuses(replicas, budget_s)
+    async with connect_admin(replicas) as client:
+        return await client.statuses(replicas, budget_s)
 
 
 async def ask_health(cluster: str, budget_s: float) -> Health:
-    """Look once at a whole cluster; see `Asker.health`."""
-    async with asking(parse_addresses(cluster)) as asker:
-        return await asker.health(cluster, budget_s)
+    """Look once at a whole cluster; see `AdminClient.health`."""
+    async with connect_admin(parse_addresses(cluster)) as client:
+        return await client.health(cluster, budget_s)
 
 
 async def _ask(
@@ -330,6 +338,6 @@ async def _ask(
     return answer if isinstance(answer, StatusIs) else None
 
 
-def _up(health: Health) -> list[Address]:
+def _live_replicas(health: Health) -> list[Address]:
     """Return where the replicas are that answer."""
     return [replica.address for replica in health.replicas if replica.answer is not None]

@@ -13,7 +13,7 @@ from corfu.types import Address
 
 from .failure import CommandError, Status
 
-GREETING = (
+HANDSHAKE = (
     bytes.fromhex("c0f002f1 00000000 00010000 00000005 00000005")
     + bytes(48)
     + bytes.fromhex("03eca6ad8f9839c2 00 00000001")
@@ -24,13 +24,13 @@ Always the same, so a constant: to load what makes it takes longer than all the 
 command, which others run every few seconds.
 """
 
-ANSWER = bytes.fromhex("c0f002f0")
+ACK_PREFIX = bytes.fromhex("c0f002f0")
 """How the answer begins: magic, version, FragmentAck."""
 
 REFUSAL = bytes.fromhex("c0f002f2")
 """How that of a server begins that requires keys. It is a sign of life all the same."""
 
-_AGAIN_S = 0.5
+_RETRY_S = 0.5
 """A datagram may be lost: another one is sent after so long."""
 
 
@@ -72,7 +72,7 @@ def alive(server: str, whole: bool, cluster: str | None, key: str | None, timeou
         raise click.UsageError(str(error)) from error
     if whole and not cluster:
         raise click.UsageError("--whole needs --cluster, or CORFU_CLUSTER")
-    if not greet(address, timeout):
+    if not probe(address, timeout):
         raise CommandError(f"no server answers at {address}", Status.UNAVAILABLE)
     if whole and cluster:
         # Loaded here: a probe that runs every few seconds is to cost little.
@@ -82,32 +82,36 @@ def alive(server: str, whole: bool, cluster: str | None, key: str | None, timeou
 
         if key is not None:
             use_key(key)
-        look = with_any_key(parse_addresses(cluster), lambda asker: asker.health(cluster, timeout))
-        missing = run(look).missing
+        query = with_any_key(
+            parse_addresses(cluster), lambda client: client.health(cluster, timeout)
+        )
+        missing = run(query).missing
         if missing:
             raise CommandError(f"degraded: {missing[0]}", Status.NO)
 
 
-def greet(server: Address, budget_s: float) -> bool:
+def probe(server: Address, budget_s: float) -> bool:
     """Tell whether a server answers a greeting within `budget_s`.
 
     Raises:
         OSError: Its name leads nowhere, or this machine has no way there.
     """
-    family, kind, protocol, _, place = socket.getaddrinfo(*server, type=socket.SOCK_DGRAM)[0]
-    give_up = time.monotonic() + budget_s
-    with socket.socket(family, kind, protocol) as asking:
+    family, kind, protocol, _, socket_address = socket.getaddrinfo(*server, type=socket.SOCK_DGRAM)[
+        0
+    ]
+    deadline = time.monotonic() + budget_s
+    with socket.socket(family, kind, protocol) as connection:
         # Only its answers are taken, and a port where nobody listens is told at once.
-        asking.connect(place)
-        while (left := give_up - time.monotonic()) > 0:
-            asking.settimeout(min(left, _AGAIN_S))
+        connection.connect(socket_address)
+        while (remaining_s := deadline - time.monotonic()) > 0:
+            connection.settimeout(min(remaining_s, _RETRY_S))
             try:
-                asking.send(GREETING)
-                answer = asking.recv(65536)
+                connection.send(HANDSHAKE)
+                answer = connection.recv(65536)
             except TimeoutError:
                 continue
             except ConnectionRefusedError:
                 return False
-            if answer.startswith((ANSWER, REFUSAL)):
+            if answer.startswith((ACK_PREFIX, REFUSAL)):
                 return True
     return False

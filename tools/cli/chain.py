@@ -19,13 +19,13 @@ from corfu.health import percent
 from corfu.messages import RebuildStatus, StatusIs, UnitStatus
 from corfu.types import Offset, Range, UnitId
 
-from .admin_client import ask_health, asking
+from .admin_client import ask_health, connect_admin
 from .arguments import OFFSET
 from .chain_compare import Difference, compare
-from .failure import CommandError, Ended, Status
-from .goals import GOAL_HELP, Wishes, act, goal_options, new_goal, wanted_replicas
+from .failure import CommandError, SilentExit, Status
+from .goals import GOAL_HELP, GoalOptions, goal_options, new_goal, run_goal, wanted_replicas
 from .options import STATUS_TIMEOUT_S, cluster_option, output_option, timeout_option
-from .prompts import answer
+from .prompts import prompt
 from .runner import run
 from .tables import (
     chain_text,
@@ -81,13 +81,13 @@ Rebuilds = list[tuple[RebuildStatus, float | None]]
 """Each with the seconds that it takes still; None: it does not get on."""
 
 
-def rebuilds_of(before: StatusIs, after: StatusIs, passed_s: float) -> Rebuilds:
+def rebuilds_of(before: StatusIs, after: StatusIs, elapsed_s: float) -> Rebuilds:
     """Return what is being copied, by two looks at a cluster."""
     older = {(each.unit, each.start, each.end): each.reached for each in before.rebuilds}
     found: Rebuilds = []
     for each in after.rebuilds:
         done = each.reached - older.get((each.unit, each.start, each.end), each.reached)
-        found.append((each, None if done <= 0 else (each.end - each.reached) * passed_s / done))
+        found.append((each, None if done <= 0 else (each.end - each.reached) * elapsed_s / done))
     return found
 
 
@@ -116,13 +116,13 @@ def ls(cluster: str, timeout: float, output: str) -> None:
         return
     table = plain_table("chain", "head to tail", "state", "holds up to", "behind", "free disk")
     for number, units in enumerate(rows):
-        wrong = ", ".join(
+        unhealthy = ", ".join(
             f"{each.status.unit} {each.state}" for each in units if each.state != "up"
         )
         table.add_row(
             str(number),
             chain_text(chains[number]),
-            wrong or "up",
+            unhealthy or "up",
             f"{max((each.status.local_tail for each in units), default=0):,}",
             f"{max((each.behind for each in units), default=0):,}",
             gigabytes(min((each.status.free_bytes for each in units), default=0)),
@@ -147,7 +147,7 @@ def _as_json(number: int, units: tuple[ChainUnit, ...]) -> dict[str, object]:
     }
 
 
-_LOOK_AGAIN_S = 1.0
+_RATE_INTERVAL_S = 1.0
 
 
 @chain.command(
@@ -166,20 +166,20 @@ While a unit is being rebuilt this takes a second longer, to say how long that w
 @output_option
 def show(number: int, cluster: str, timeout: float, output: str) -> None:
     """Show chain N unit by unit: how far each is, its disk, and what is copied to it."""
-    status, rebuilds = run(_look_twice(cluster, min(timeout, STATUS_TIMEOUT_S)))
+    status, rebuilds = run(_status_with_rebuilds(cluster, min(timeout, STATUS_TIMEOUT_S)))
     chains = status.layout.open_segment.chains
     if number >= len(chains):
         raise CommandError(f"there is no chain {number}: there are {len(chains)}", Status.NO)
     units = chain_units(status, number)
     if output == "json":
         members = set(chains[number])
-        copied = [
+        rebuild_rows = [
             {"unit": each.unit, "start": each.start, "end": each.end, "reached": each.reached}
             | {"left_s": left}
             for each, left in rebuilds
             if each.unit in members
         ]
-        click.echo(json.dumps(_as_json(number, units) | {"rebuilds": copied}))
+        click.echo(json.dumps(_as_json(number, units) | {"rebuilds": rebuild_rows}))
         return
     console = table_console()
     table = plain_table("unit", "place", "address", "state", "holds up to", "behind", "free disk")
@@ -212,15 +212,15 @@ def rebuild_text(rebuild: RebuildStatus, left: float | None) -> str:
     return f"unit {rebuild.unit} is being rebuilt: offsets {span}, {done} %, {rest}"
 
 
-async def _look_twice(cluster: str, budget_s: float) -> tuple[StatusIs, Rebuilds]:
+async def _status_with_rebuilds(cluster: str, budget_s: float) -> tuple[StatusIs, Rebuilds]:
     """Return how things stand, and each rebuild with the time that it takes still."""
-    async with asking(parse_addresses(cluster)) as asker:
-        before = (await asker.health(cluster, budget_s)).best
+    async with connect_admin(parse_addresses(cluster)) as client:
+        before = (await client.health(cluster, budget_s)).best
         if not before.rebuilds:
             return before, []
         began = time.monotonic()
-        await asyncio.sleep(_LOOK_AGAIN_S)
-        after = (await asker.health(cluster, budget_s)).best
+        await asyncio.sleep(_RATE_INTERVAL_S)
+        after = (await client.health(cluster, budget_s)).best
     return after, rebuilds_of(before, after, time.monotonic() - began)
 
 
@@ -257,9 +257,9 @@ def check(
     budget_s = min(timeout, STATUS_TIMEOUT_S)
     span, found, silent = run(_check(cluster, budget_s, number, start, end))
     if output == "json":
-        told = [{"offset": each.offset, "chain": each.chain, "units": each.told} for each in found]
+        rows = [{"offset": each.offset, "chain": each.chain, "units": each.told} for each in found]
         click.echo(
-            json.dumps({"looked_at": list(span), "silent_units": silent, "differences": told})
+            json.dumps({"looked_at": list(span), "silent_units": silent, "differences": rows})
         )
     else:
         for each in found:
@@ -268,7 +268,7 @@ def check(
         compared = offsets_text(*span) if span.start < span.end else "none"
         click.echo(f"compared offsets {compared}: {counted(len(found), 'difference')}")
     if found:
-        raise Ended(Status.NO)
+        raise SilentExit(Status.NO)
     if silent:
         names = ", ".join(map(str, silent))
         raise CommandError(f"not all was compared: silent units: {names}", Status.UNAVAILABLE)
@@ -277,8 +277,8 @@ def check(
 async def _check(
     cluster: str, budget_s: float, number: int | None, start: Offset | None, end: Offset | None
 ) -> tuple[Range, list[Difference], list[UnitId]]:
-    async with asking(parse_addresses(cluster)) as asker:
-        status = (await asker.health(cluster, budget_s)).best
+    async with connect_admin(parse_addresses(cluster)) as client:
+        status = (await client.health(cluster, budget_s)).best
         last = min(status.closed_until, status.closed_until if end is None else end)
         newest = Offset(max(0, last - CHECKED_OFFSETS))
         first = max(status.trim_mark, newest if start is None else start)
@@ -288,7 +288,7 @@ async def _check(
         ) as progress:
             task = progress.add_task("asking the units", total=span.end - span.start)
             found, silent = await compare(
-                asker, status.layout, span, number, lambda seen: progress.advance(task, seen)
+                client, status.layout, span, number, lambda seen: progress.advance(task, seen)
             )
     return span, found, sorted(silent)
 
@@ -323,13 +323,13 @@ def add(
     Entries that are there stay where they are. The first unit named becomes the head, the last one
     answers reads.
     """
-    wishes = Wishes(cluster, timeout, dry_run, undo, no_wait, output)
-    wanted = len(units) if force or undo else wanted_replicas(wishes)
+    options = GoalOptions(cluster, timeout, dry_run, undo, no_wait, output)
+    wanted = len(units) if force or undo else wanted_replicas(options)
     if len(units) < wanted:
         raise CommandError(
             f"refused: a chain has {wanted} units here; with --force also fewer", Status.NO
         )
-    act(new_goal(GoalKind.ADD_CHAIN, *units), wishes)
+    run_goal(new_goal(GoalKind.ADD_CHAIN, *units), options)
 
 
 @chain.command(
@@ -362,17 +362,17 @@ def abandon(
     the log goes on over the other chains, or over spares. You vouch that the units are off: one
     that still serves a client would not know that it is given up. They come back only formatted.
     """
-    named = " ".join(map(str, units))
+    ids = " ".join(map(str, units))
 
     def confirm() -> None:
         if yes:
             return
-        said = answer(
+        typed = prompt(
             f"What they held is LOST for ever. To confirm that the units are off and will not "
-            f"come back, type their ids ({named})"
+            f"come back, type their ids ({ids})"
         )
-        if said.split() != named.split():
+        if typed.split() != ids.split():
             raise CommandError("not confirmed: nothing was done", Status.NO)
 
-    wishes = Wishes(cluster, timeout, dry_run, False, no_wait, output)
-    act(new_goal(GoalKind.ABANDON_CHAIN, *units), wishes, confirm)
+    options = GoalOptions(cluster, timeout, dry_run, False, no_wait, output)
+    run_goal(new_goal(GoalKind.ABANDON_CHAIN, *units), options, confirm)

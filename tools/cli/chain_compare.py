@@ -11,7 +11,7 @@ from corfu.layout import Layout, overlap
 from corfu.messages import InspectedOffset
 from corfu.types import Offset, Range, State, UnitId
 
-from .admin_client import Asker
+from .admin_client import AdminClient
 from .hole_search import inspect
 
 
@@ -21,13 +21,13 @@ class Difference:
 
     offset: Offset
     chain: int
-    told: dict[UnitId, str]
+    by_unit: dict[UnitId, str]
 
 
 def differences(
     chain: tuple[UnitId, ...],
     offsets: range,
-    told: Mapping[UnitId, Mapping[Offset, InspectedOffset]],
+    by_unit: Mapping[UnitId, Mapping[Offset, InspectedOffset]],
     number: int = 0,
 ) -> list[Difference]:
     """Compare what units hold at closed offsets, where each holds a value for ever.
@@ -37,23 +37,23 @@ def differences(
     found: list[Difference] = []
     for place in offsets:
         offset = Offset(place)
-        texts = {id_: _value_text(told[id_].get(offset)) for id_ in chain if id_ in told}
+        texts = {id_: _value_text(by_unit[id_].get(offset)) for id_ in chain if id_ in by_unit}
         values = {text for text in texts.values() if text != "trimmed"}
         if len(values) > 1 or values & {"damaged", "empty"}:
             found.append(Difference(offset, number, texts))
     return found
 
 
-def _value_text(held: InspectedOffset | None) -> str:
-    if held is None or held.tentative:
+def _value_text(inspected: InspectedOffset | None) -> str:
+    if inspected is None or inspected.tentative:
         return "empty"
-    if held.state is State.DATA:
-        return f"{held.entry_id.hex()[:8]} {held.digest:016x}"
-    return held.state.name.lower()
+    if inspected.state is State.DATA:
+        return f"{inspected.entry_id.hex()[:8]} {inspected.digest:016x}"
+    return inspected.state.name.lower()
 
 
 async def compare(
-    asker: Asker,
+    client: AdminClient,
     layout: Layout,
     span: Range,
     number: int | None,
@@ -76,18 +76,18 @@ async def compare(
             }
             wanted = sorted({id_ for chain in chains.values() for id_ in chain} - silent)
             answers = await asyncio.gather(
-                *(inspect(asker, layout.unit(id_), part) for id_ in wanted)
+                *(inspect(client, layout.unit(id_), part) for id_ in wanted)
             )
-            told = {
+            by_unit = {
                 id_: answer
                 for id_, answer in zip(wanted, answers, strict=True)
                 if answer is not None
             }
-            silent |= set(wanted) - told.keys()
+            silent |= set(wanted) - by_unit.keys()
             for place, chain in chains.items():
                 first = part.start + (place - part.start) % len(segment.chains)
                 offsets = range(first, part.end, len(segment.chains))
-                found += differences(chain, offsets, told, place)
+                found += differences(chain, offsets, by_unit, place)
         on_block(block.end - at)
         at = block.end
     return sorted(found, key=lambda each: each.offset), silent

@@ -84,10 +84,10 @@ or keys in it, but addresses. While nothing answers it is made, too, and says so
 def bundle(output: Path | None, logs: tuple[Path, ...], as_json: bool, cluster: str) -> None:
     """Write one archive that says how a cluster is, without anybody's records."""
     target = output or Path(f"corfu-bundle-{time.strftime('%Y%m%dT%H%M%S')}.tar.gz")
-    parts = {"about.json": json.dumps(_about(), indent=2).encode()}
+    parts = {"about.json": json.dumps(_versions(), indent=2).encode()}
     for number, log in enumerate(logs):
-        parts[f"logs/{number}-{log.name}"] = _end_of(log)
-    parts |= run(_said(cluster))
+        parts[f"logs/{number}-{log.name}"] = _log_tail(log)
+    parts |= run(_command_outputs(cluster))
     folder = target.name.removesuffix(".tar.gz")
     with tarfile.open(target, "x:gz") as archive:
         for name, content in parts.items():
@@ -100,7 +100,7 @@ def bundle(output: Path | None, logs: tuple[Path, ...], as_json: bool, cluster: 
         click.echo(f"{target}: {len(parts)} files")
 
 
-def _about() -> dict[str, object]:
+def _versions() -> dict[str, object]:
     """Return the versions of all that runs here."""
     libraries = (
         "corfu-log",
@@ -121,7 +121,7 @@ def _about() -> dict[str, object]:
     }
 
 
-def _end_of(log: Path) -> bytes:
+def _log_tail(log: Path) -> bytes:
     try:
         with log.open("rb") as file:
             file.seek(max(0, log.stat().st_size - _LOG_BYTES))
@@ -130,18 +130,20 @@ def _end_of(log: Path) -> bytes:
         raise CommandError(f"{log}: {error.strerror}", Status.LOCAL) from error
 
 
-async def _said(cluster: str) -> Parts:
+async def _command_outputs(cluster: str) -> Parts:
     """Return what each command says, and with which status it ends."""
-    answers = await asyncio.gather(*(_ask(command, cluster) for command in _COMMANDS.values()))
+    answers = await asyncio.gather(
+        *(_run_command(command, cluster) for command in _COMMANDS.values())
+    )
     parts: Parts = {}
-    for name, (printed, complaints, status) in zip(_COMMANDS, answers, strict=True):
-        parts[name] = printed
-        if complaints or status:
-            parts[f"{name}.errors"] = complaints + f"exit status {status}\n".encode()
+    for name, (stdout_text, stderr_text, status) in zip(_COMMANDS, answers, strict=True):
+        parts[name] = stdout_text
+        if stderr_text or status:
+            parts[f"{name}.errors"] = stderr_text + f"exit status {status}\n".encode()
     return parts
 
 
-async def _ask(command: tuple[str, ...], cluster: str) -> tuple[bytes, bytes, int]:
+async def _run_command(command: tuple[str, ...], cluster: str) -> tuple[bytes, bytes, int]:
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "corfu.tools", *command, "--cluster", cluster),
         stdin=asyncio.subprocess.DEVNULL,
@@ -150,13 +152,13 @@ async def _ask(command: tuple[str, ...], cluster: str) -> tuple[bytes, bytes, in
     )
     try:
         async with asyncio.timeout(_COMMAND_S):
-            printed, complaints = await process.communicate()
+            stdout_text, stderr_text = await process.communicate()
     except TimeoutError:
         process.kill()
-        printed, complaints = await process.communicate()
+        stdout_text, stderr_text = await process.communicate()
     except asyncio.CancelledError:
         process.kill()
         await process.wait()
         raise
     assert process.returncode is not None
-    return printed, complaints, process.returncode
+    return stdout_text, stderr_text, process.returncode

@@ -15,22 +15,22 @@ from corfu.sequencer.state.model import decode_bootstrap
 from .deploy_format import format_server
 from .deploy_kubernetes import pods, write_for_kubernetes
 from .deploy_machines import write_for_compose, write_for_systemd
-from .deploy_plan import Placed, Plan, lines_of, place, plan_of
+from .deploy_plan import ClusterPlan, Placement, parse_plan, place, placement_lines
 from .failure import CommandError, Status
 from .formatting import ADMIN_KEY_FILE, CLUSTER_KEY_FILE
 from .options import json_option, key_option, output_option
 
 
-def _as_json(plan: Plan, placed: Placed, folder: Path | None) -> dict[str, object]:
+def _as_json(plan: ClusterPlan, placement: Placement, folder: Path | None) -> dict[str, object]:
     """Return the same for programs; `folder`: where it was written, None if it was not."""
     return {
-        "cluster": placed.cluster,
+        "cluster": placement.cluster,
         "folder": None if folder is None else str(folder),
         "key": str(folder / ADMIN_KEY_FILE) if folder and plan.keys else None,
-        "replicas": [{"id": id_, "address": str(at)} for id_, at in placed.replicas.items()],
-        "units": [{"id": id_, "address": str(at)} for id_, at in placed.units.items()],
-        "chains": placed.chains,
-        "spares": placed.spares,
+        "replicas": [{"id": id_, "address": str(at)} for id_, at in placement.replicas.items()],
+        "units": [{"id": id_, "address": str(at)} for id_, at in placement.units.items()],
+        "chains": placement.chains,
+        "spares": placement.spares,
     }
 
 
@@ -45,7 +45,7 @@ def deploy() -> None:
     """Set up a cluster on machines of your own."""
 
 
-HOW = ("systemd", "compose", "kubernetes")
+PLATFORMS = ("systemd", "compose", "kubernetes")
 
 
 @deploy.command(
@@ -87,8 +87,8 @@ And for Kubernetes, which takes of the machines only how many there are:
 @click.option(
     "--for",
     "how",
-    type=click.Choice(HOW),
-    default=HOW[0],
+    type=click.Choice(PLATFORMS),
+    default=PLATFORMS[0],
     show_default=True,
     help="What starts the servers.",
 )
@@ -105,10 +105,10 @@ def init(file: Path, how: str, output: Path | None, dry_run: bool, as_json: bool
     """Check the description of a cluster, and write what each machine needs."""
     folder = output or file.with_suffix("")
     try:
-        plan = plan_of(file.read_text())
-        placed = place(plan)
+        plan = parse_plan(file.read_text())
+        placement = place(plan)
         if how == "kubernetes":
-            placed = pods(plan, folder.name)
+            placement = pods(plan, folder.name)
     except OSError as error:
         raise CommandError(f"{file}: {error.strerror}", Status.LOCAL) from error
     except (UsageError, UnicodeDecodeError) as error:
@@ -120,26 +120,26 @@ def init(file: Path, how: str, output: Path | None, dry_run: bool, as_json: bool
             err=True,
         )
     if not as_json:
-        for line in lines_of(placed):
+        for line in placement_lines(placement):
             click.echo(line)
     if dry_run:
         if as_json:
-            click.echo(json.dumps(_as_json(plan, placed, None)))
+            click.echo(json.dumps(_as_json(plan, placement, None)))
         return
     if folder.exists():
         raise CommandError(f"{folder} is there already: nothing was written", Status.LOCAL)
     try:
-        _WRITERS[how](plan, placed, folder)
+        _WRITERS[how](plan, placement, folder)
     except BaseException:
         shutil.rmtree(folder, ignore_errors=True)
         raise
     if as_json:
-        click.echo(json.dumps(_as_json(plan, placed, folder)))
+        click.echo(json.dumps(_as_json(plan, placement, folder)))
     else:
-        _print_next(plan, placed, how, folder)
+        _print_next(plan, placement, how, folder)
 
 
-def _print_next(plan: Plan, placed: Placed, how: str, folder: Path) -> None:
+def _print_next(plan: ClusterPlan, placement: Placement, how: str, folder: Path) -> None:
     click.echo(f"written to {folder}: {_NEXT[how].format(folder)}")
     if plan.keys and how == "kubernetes":
         click.echo(
@@ -148,7 +148,7 @@ def _print_next(plan: Plan, placed: Placed, how: str, folder: Path) -> None:
         )
     if plan.keys:
         click.echo(f"export CORFU_KEY={shlex.quote(str(folder.absolute() / ADMIN_KEY_FILE))}")
-    click.echo(f"export CORFU_CLUSTER={placed.cluster}")
+    click.echo(f"export CORFU_CLUSTER={placement.cluster}")
 
 
 _WRITERS = {
@@ -189,7 +189,7 @@ def format_(bootstrap: Path, server: str, folder: Path, require_keys: bool, outp
         decode_bootstrap(bootstrap.read_text()), server, folder, required=require_keys
     )
     if output == "json":
-        told = {"server": server, "folder": str(folder)}
-        click.echo(json.dumps({**told, "formatted": found.done, "spare": found.spare}))
+        report = {"server": server, "folder": str(folder)}
+        click.echo(json.dumps({**report, "formatted": found.done, "spare": found.spare}))
     else:
         click.echo(found.text)

@@ -25,7 +25,7 @@ _ASK_S = 2.0
 
 
 @dataclass(frozen=True, slots=True)
-class Formatted:
+class FormatResult:
     """What was done to the folder of a server.
 
     Attributes:
@@ -41,7 +41,7 @@ class Formatted:
 
 def format_server(
     bootstrap: Bootstrap, server: str, folder: Path, *, required: bool = False
-) -> Formatted:
+) -> FormatResult:
     """Format the folder of `sequencer-N` or `storage-N`, unless it is; return what was done.
 
     A unit of the bootstrap gets the incarnation that stands there: so nobody has to tell the
@@ -59,7 +59,7 @@ def format_server(
     role, id_ = found[1], int(found[2])
     if (folder / "identity").exists():
         text = f"{folder} is formatted already: nothing was done"
-        return Formatted(done=False, spare=None, text=text)
+        return FormatResult(done=False, spare=None, text=text)
     if folder.exists():
         # What a format that was cut short left: the identity comes last, so nobody started it.
         shutil.rmtree(folder)
@@ -78,8 +78,10 @@ def format_server(
                 required=required,
             )
         text = f"formatted {folder}: replica {id_} of cluster {bootstrap.cluster.hex()}"
-        return Formatted(done=True, spare=None, text=text)
-    incarnation = None if _has_begun(bootstrap) else _first_incarnation(bootstrap, UnitId(id_))
+        return FormatResult(done=True, spare=None, text=text)
+    incarnation = (
+        None if _cluster_has_started(bootstrap) else _first_incarnation(bootstrap, UnitId(id_))
+    )
     with formatting(folder, in_use) as disk:
         format_unit(
             disk,
@@ -92,17 +94,17 @@ def format_server(
         )
     kind = "a spare" if incarnation is None else "of the first chains"
     text = f"formatted {folder}: unit {id_} of cluster {bootstrap.cluster.hex()}, {kind}"
-    return Formatted(done=True, spare=incarnation is None, text=text)
+    return FormatResult(done=True, spare=incarnation is None, text=text)
 
 
 def _first_incarnation(bootstrap: Bootstrap, id_: UnitId) -> Incarnation | None:
     return next((unit.incarnation for unit in bootstrap.units if unit.id == id_), None)
 
 
-def _has_begun(bootstrap: Bootstrap) -> bool:
+def _cluster_has_started(bootstrap: Bootstrap) -> bool:
     """Tell whether a replica knows of an epoch: all units of the bootstrap had a folder then."""
     replicas = tuple(each.address for each in bootstrap.replicas)
-    answers = run(with_any_key(replicas, lambda asker: asker.statuses(replicas, _ASK_S)))
+    answers = run(with_any_key(replicas, lambda client: client.statuses(replicas, _ASK_S)))
     return any(
         answer.layout.epoch > 0 for answer in answers if answer.layout.cluster == bootstrap.cluster
     )

@@ -15,7 +15,7 @@ from corfu.sequencer.state.model import encode_bootstrap
 from corfu.types import Address
 
 from .deploy_machines import template
-from .deploy_plan import REPLICA_PORT, UNIT_PORT, Placed, Plan
+from .deploy_plan import REPLICA_PORT, UNIT_PORT, ClusterPlan, Placement
 from .formatting import new_bootstrap, write_first_keys
 
 _PORTS = {"sequencer": REPLICA_PORT, "storage": UNIT_PORT}
@@ -23,7 +23,7 @@ _NAME = re.compile(r"[a-z]([a-z0-9-]{0,38}[a-z0-9])?")
 
 
 @dataclass(frozen=True, slots=True)
-class _Servers:
+class _StatefulSet:
     """Pods that follow each other in number: the replicas, a chain, or the spares."""
 
     name: str
@@ -32,7 +32,7 @@ class _Servers:
     about: str
 
 
-def pods(plan: Plan, name: str) -> Placed:
+def pods(plan: ClusterPlan, name: str) -> Placement:
     """Return the servers of the cluster `name` as pods.
 
     Of the machines in the file only their numbers count: Kubernetes finds nodes by itself.
@@ -44,16 +44,16 @@ def pods(plan: Plan, name: str) -> Placed:
         raise UsageError(f"{name!r} is no name for Kubernetes (a-z, 0-9 and -, up to 40): give -o")
     domain = _domain(plan, name)
     found: dict[str, dict[int, Address]] = {"sequencer": {}, "storage": {}}
-    for group in _groups(plan, name):
+    for group in _stateful_sets(plan, name):
         port = _PORTS[group.role]
         found[group.role] |= {
             id_: Address(f"{group.name}-{id_}.{domain}", port) for id_ in group.ids
         }
     chains = (range(1 + n * plan.copies, 1 + (n + 1) * plan.copies) for n in range(plan.chains))
-    return Placed(found["sequencer"], found["storage"], tuple(map(tuple, chains)))
+    return Placement(found["sequencer"], found["storage"], tuple(map(tuple, chains)))
 
 
-def write_for_kubernetes(plan: Plan, placed: Placed, folder: Path) -> None:
+def write_for_kubernetes(plan: ClusterPlan, placement: Placement, folder: Path) -> None:
     """Write the manifests of the cluster that is called as the folder.
 
     Raises:
@@ -62,17 +62,17 @@ def write_for_kubernetes(plan: Plan, placed: Placed, folder: Path) -> None:
     folder.mkdir(parents=True)
     key = write_first_keys(folder) if plan.keys else None
     bootstrap = new_bootstrap(
-        sequencers=placed.replicas,
-        units=placed.units,
-        chains=placed.chains,
+        sequencers=placement.replicas,
+        units=placement.units,
+        chains=placement.chains,
         sync=plan.sync,
         key=key,
     )
-    words: dict[str, object] = {
+    values: dict[str, object] = {
         "name": folder.name,
         "namespace": plan.kubernetes.namespace,
         "image": plan.image,
-        "cluster": placed.cluster,
+        "cluster": placement.cluster,
         "replica_port": REPLICA_PORT,
         "unit_port": UNIT_PORT,
         "bootstrap": textwrap.indent(encode_bootstrap(bootstrap), " " * 4),
@@ -80,42 +80,44 @@ def write_for_kubernetes(plan: Plan, placed: Placed, folder: Path) -> None:
         "is_open": json.dumps(not plan.keys),
         "keys_flag": "--require-keys, " if plan.keys else "",
     }
-    text = template("kubernetes/shared").substitute(words)
-    for group in _groups(plan, folder.name):
-        own = _words(plan, placed, group, _domain(plan, folder.name))
-        text += template("kubernetes/servers").substitute(words | own)
+    text = template("kubernetes/shared").substitute(values)
+    for group in _stateful_sets(plan, folder.name):
+        own = _template_values(plan, placement, group, _domain(plan, folder.name))
+        text += template("kubernetes/servers").substitute(values | own)
     (folder / "kubernetes.yaml").write_text(text)
 
 
-def _groups(plan: Plan, name: str) -> Iterator[_Servers]:
+def _stateful_sets(plan: ClusterPlan, name: str) -> Iterator[_StatefulSet]:
     replicas = sum(machine.replica for machine in plan.machines.values())
-    yield _Servers(
+    yield _StatefulSet(
         f"{name}-sequencer", "sequencer", range(1, replicas + 1), "The sequencer replicas."
     )
     first = 1
     for number in range(plan.chains):
         ids = range(first, first + plan.copies)
         about = f"The storage units of chain {number}, as the cluster begins."
-        yield _Servers(f"{name}-chain-{number}", "storage", ids, about)
+        yield _StatefulSet(f"{name}-chain-{number}", "storage", ids, about)
         first = ids.stop
     ids = range(first, 1 + sum(machine.units for machine in plan.machines.values()))
     about = "Spares, which take a lost unit's place. More: kubectl scale --replicas"
-    yield _Servers(f"{name}-spare", "storage", ids, about)
+    yield _StatefulSet(f"{name}-spare", "storage", ids, about)
 
 
-def _domain(plan: Plan, name: str) -> str:
+def _domain(plan: ClusterPlan, name: str) -> str:
     """Return where pods have their names; clients in other namespaces find them there, too."""
     return f"{name}.{plan.kubernetes.namespace}.svc"
 
 
-def _words(plan: Plan, placed: Placed, group: _Servers, domain: str) -> dict[str, object]:
+def _template_values(
+    plan: ClusterPlan, placement: Placement, group: _StatefulSet, domain: str
+) -> dict[str, object]:
     """Return what differs between the StatefulSets."""
-    of_unit = group.role == "storage"
+    is_unit = group.role == "storage"
     port = _PORTS[group.role]
     command = [f"corfu-{group.role}", "start", "/data/server", "--listen", f"0.0.0.0:{port}"]
     command += ["--advertise", f"$(POD).{domain}:{port}"]
-    if of_unit:
-        command += ["--sequencers", placed.cluster, "--journal-mb", str(plan.journal_mb)]
+    if is_unit:
+        command += ["--sequencers", placement.cluster, "--journal-mb", str(plan.journal_mb)]
     storage_class = plan.kubernetes.storage_class
     return {
         "set": group.name,
@@ -124,21 +126,23 @@ def _words(plan: Plan, placed: Placed, group: _Servers, domain: str) -> dict[str
         "count": len(group.ids),
         "first": group.ids.start,
         "port": port,
-        "command": _listed(command, 12),
+        "command": _yaml_list(command, 12),
         # Nobody loses a copy by two spares on one node.
-        "apart": "" if plan.together or group.name.endswith("-spare") else _apart(group.name),
-        "cpu": "500m" if of_unit else "250m",
-        "memory": "512Mi" if of_unit else "128Mi",
-        "disk": plan.kubernetes.disk if of_unit else "2Gi",
+        "apart": ""
+        if plan.together or group.name.endswith("-spare")
+        else _anti_affinity(group.name),
+        "cpu": "500m" if is_unit else "250m",
+        "memory": "512Mi" if is_unit else "128Mi",
+        "disk": plan.kubernetes.disk if is_unit else "2Gi",
         "storage_class": f"        storageClassName: {storage_class}\n" if storage_class else "",
     }
 
 
-def _listed(words: list[str], indent: int) -> str:
-    return "\n".join(f"{' ' * indent}- {json.dumps(word)}" for word in words)
+def _yaml_list(values: list[str], indent: int) -> str:
+    return "\n".join(f"{' ' * indent}- {json.dumps(word)}" for word in values)
 
 
-def _apart(name: str) -> str:
+def _anti_affinity(name: str) -> str:
     return f"""\
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname

@@ -14,7 +14,7 @@ from corfu.addresses import is_name
 from corfu.runtime.key_files import write_key_file
 from corfu.types import Address
 
-from .deploy_plan import Placed, Plan
+from .deploy_plan import ClusterPlan, Placement
 from .formatting import CLUSTER_KEY_FILE, format_folders, write_first_keys
 
 _FILES = resources.files("corfu.deploy")
@@ -34,14 +34,14 @@ class _Server(NamedTuple):
         return Address("127.0.0.1", self.address.port) if is_name(self.address) else self.address
 
 
-def write_for_systemd(plan: Plan, placed: Placed, folder: Path) -> None:
+def write_for_systemd(plan: ClusterPlan, placement: Placement, folder: Path) -> None:
     """Make a folder for each machine: formatted data, options, services, and what installs them.
 
     Raises:
         OSError: It is there already, or cannot be written.
     """
-    _format(plan, placed, folder)
-    for server in _servers(plan, placed):
+    _format(plan, placement, folder)
+    for server in _servers(plan, placement):
         machine = folder / server.address.host
         for part in ("etc", "services"):
             (machine / part).mkdir(exist_ok=True)
@@ -52,21 +52,21 @@ def write_for_systemd(plan: Plan, placed: Placed, folder: Path) -> None:
         _copy(_FILES / "install.sh", machine)
 
 
-def write_for_compose(plan: Plan, placed: Placed, folder: Path) -> None:
+def write_for_compose(plan: ClusterPlan, placement: Placement, folder: Path) -> None:
     """Make a folder for each machine: formatted data, and a compose file that runs it.
 
     Raises:
         OSError: It is there already, or cannot be written.
     """
-    _format(plan, placed, folder)
-    words = {"image": plan.image, "cluster": placed.cluster}
-    for host in {server.address.host for server in _servers(plan, placed)}:
-        text = template("compose/machine").substitute(words)
+    _format(plan, placement, folder)
+    values = {"image": plan.image, "cluster": placement.cluster}
+    for host in {server.address.host for server in _servers(plan, placement)}:
+        text = template("compose/machine").substitute(values)
         (folder / host / "compose.yaml").write_text(text)
         # Compose knows no secret that may be missing.
         (folder / host / CLUSTER_KEY_FILE).touch(0o600)
         _copy(_FILES / "sysctl.d" / "60-corfu.conf", folder / host)
-    for server in _servers(plan, placed):
+    for server in _servers(plan, placement):
         command = [f"corfu-{server.role}", "start", "/data", *server.options]
         service = template("compose/server").substitute(
             server=server.name, command=json.dumps(command), probed=server.local
@@ -84,7 +84,7 @@ def _copy(source: Traversable, folder: Path) -> None:
     (folder / source.name).write_bytes(source.read_bytes())
 
 
-def _format(plan: Plan, placed: Placed, folder: Path) -> None:
+def _format(plan: ClusterPlan, placement: Placement, folder: Path) -> None:
     """Format all data, each folder where its machine's part will be."""
     folder.mkdir(parents=True)
     formatted = folder / ".formatted"
@@ -92,32 +92,37 @@ def _format(plan: Plan, placed: Placed, folder: Path) -> None:
     key = write_first_keys(folder) if plan.keys else None
     format_folders(
         formatted,
-        sequencers=placed.replicas,
-        units=placed.units,
-        chains=placed.chains,
+        sequencers=placement.replicas,
+        units=placement.units,
+        chains=placement.chains,
         sync=plan.sync,
         journal_mb=plan.journal_mb,
         key=key,
     )
-    for server in _servers(plan, placed):
+    for server in _servers(plan, placement):
         data = folder / server.address.host / "data"
         data.mkdir(parents=True, exist_ok=True)
         (formatted / server.name).rename(data / server.name)
     formatted.rmdir()
     if key is not None:
-        for host in {server.address.host for server in _servers(plan, placed)}:
+        for host in {server.address.host for server in _servers(plan, placement)}:
             write_key_file(folder / host / CLUSTER_KEY_FILE, key)
 
 
-def _servers(plan: Plan, placed: Placed) -> Iterator[_Server]:
-    units = ("--sequencers", placed.cluster, "--journal-mb", str(plan.journal_mb))
-    for role, places, more in (
-        ("sequencer", placed.replicas, ()),
-        ("storage", placed.units, units),
+def _servers(plan: ClusterPlan, placement: Placement) -> Iterator[_Server]:
+    units = ("--sequencers", placement.cluster, "--journal-mb", str(plan.journal_mb))
+    for role, places, role_options in (
+        ("sequencer", placement.replicas, ()),
+        ("storage", placement.units, units),
     ):
         for id_, address in places.items():
-            here: tuple[str, ...] = ("--listen", str(address))
+            address_options: tuple[str, ...] = ("--listen", str(address))
             # A name may come to lead elsewhere: then the server listens there, too.
             if is_name(address):
-                here = ("--listen", f"0.0.0.0:{address.port}", "--advertise", str(address))
-            yield _Server(role, f"{role}-{id_}", address, (*here, *more))
+                address_options = (
+                    "--listen",
+                    f"0.0.0.0:{address.port}",
+                    "--advertise",
+                    str(address),
+                )
+            yield _Server(role, f"{role}-{id_}", address, (*address_options, *role_options))

@@ -36,7 +36,7 @@ class Kubernetes(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     storage_class: str | None = None
 
 
-class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class ClusterPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """What the file says.
 
     `together`: units of one chain may share a machine. `image`: what containers are made of.
@@ -55,7 +55,7 @@ class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Placed:
+class Placement:
     """Which process is where, by its id, and the units of each chain, head first."""
 
     replicas: Mapping[int, Address]
@@ -74,14 +74,14 @@ class Placed:
         return tuple(id_ for id_ in self.units if id_ not in used)
 
 
-def plan_of(text: str) -> Plan:
+def parse_plan(text: str) -> ClusterPlan:
     """Read a description.
 
     Raises:
         UsageError: It is none; the text names the place.
     """
     try:
-        plan = msgspec.convert(tomllib.loads(text), Plan)
+        plan = msgspec.convert(tomllib.loads(text), ClusterPlan)
     except (tomllib.TOMLDecodeError, msgspec.ValidationError) as error:
         raise UsageError(str(error)) from error
     if plan.journal_mb not in JOURNAL_MB:
@@ -95,7 +95,7 @@ def plan_of(text: str) -> Plan:
     return plan
 
 
-def place(plan: Plan) -> Placed:
+def place(plan: ClusterPlan) -> Placement:
     """Give every process an id and an address, and every chain its units.
 
     A chain takes its units from the machines that have most of them left, each from another one.
@@ -130,28 +130,30 @@ def place(plan: Plan) -> Placed:
                     "one that fails takes several copies (together = true allows that)"
                 )
             # A head has more to send than the others.
-            best = _best(others or left, left, Counter() if chain else heads)
+            best = _best_unit(others or left, left, Counter() if chain else heads)
             chain.append(best)
             del left[best]
         heads[units[chain[0]].host] += 1
         chains.append(tuple(chain))
-    return Placed(replicas, units, tuple(chains))
+    return Placement(replicas, units, tuple(chains))
 
 
-def _best(choice: Mapping[int, Address], left: Mapping[int, Address], heads: Counter[str]) -> int:
+def _best_unit(
+    choice: Mapping[int, Address], left: Mapping[int, Address], heads: Counter[str]
+) -> int:
     """Return the unit of the machine with the fewest heads, then with the most units left."""
     free = Counter(address.host for address in left.values())
     return min(choice, key=lambda id_: (heads[choice[id_].host], -free[choice[id_].host], id_))
 
 
-def lines_of(placed: Placed) -> list[str]:
+def placement_lines(placement: Placement) -> list[str]:
     """Say what each machine runs, and which units make which chain."""
     servers: dict[str, list[str]] = {}
-    for role, places in (("replica", placed.replicas), ("unit", placed.units)):
+    for role, places in (("replica", placement.replicas), ("unit", placement.units)):
         for id_, address in places.items():
             servers.setdefault(address.host, []).append(f"{role} {id_}")
     found = [f"{host}: {', '.join(names)}" for host, names in servers.items()]
-    found += [f"chain {n}: {'-'.join(map(str, chain))}" for n, chain in enumerate(placed.chains)]
-    if placed.spares:
-        found.append(f"spares: {', '.join(map(str, placed.spares))}")
+    found += [f"chain {n}: {'-'.join(map(str, chain))}" for n, chain in enumerate(placement.chains)]
+    if placement.spares:
+        found.append(f"spares: {', '.join(map(str, placement.spares))}")
     return found

@@ -22,7 +22,7 @@ from corfu.types import SyncMode
 from .failure import CommandError, Status
 from .local_cluster import LocalCluster, Shape, open_cluster, set_option
 from .options import output_option, use_key
-from .processes import ending, last_line
+from .processes import exit_text, last_line
 from .tables import counted
 
 DEFAULT_FOLDER = Path("corfu-dev")
@@ -125,7 +125,7 @@ def dev(
     command: tuple[str, ...],
 ) -> None:
     """Run a cluster on this machine, until Ctrl-C or COMMAND's end."""
-    asked: dict[str, object] = {
+    requested: dict[str, object] = {
         "base_port": base_port,
         "sequencers": sequencers,
         "chains": chains,
@@ -143,7 +143,7 @@ def dev(
 
         require_extra()
     cluster = open_cluster(
-        folder.absolute(), lambda known: _shape(folder, known, _given(asked)), settings
+        folder.absolute(), lambda known: _shape(folder, known, _given(requested)), settings
     )
     use_key(cluster.key)
     try:
@@ -155,8 +155,8 @@ def dev(
     sys.exit(status)
 
 
-def _given(asked: dict[str, object]) -> dict[str, object]:
-    return {name: value for name, value in asked.items() if value is not None}
+def _given(requested: dict[str, object]) -> dict[str, object]:
+    return {name: value for name, value in requested.items() if value is not None}
 
 
 def _shape(folder: Path, known: Shape | None, given: dict[str, object]) -> Shape:
@@ -168,11 +168,11 @@ def _shape(folder: Path, known: Shape | None, given: dict[str, object]) -> Shape
             f"{folder} holds a cluster made without keys: --keys needs another --data", Status.USAGE
         )
     for name, value in given.items():
-        there = getattr(known, name)
-        if there != value:
+        existing = getattr(known, name)
+        if existing != value:
             option = "--" + name.replace("_", "-")
             raise CommandError(
-                f"{folder} holds a cluster made with {option} {there}: "
+                f"{folder} holds a cluster made with {option} {existing}: "
                 f"{option} {value} needs another --data",
                 Status.USAGE,
             )
@@ -228,8 +228,8 @@ async def _start_and_run(
     starting.result()
     # A command's own output must stay alone on stdout.
     if as_json:
-        told = {"folder": str(cluster.folder), **cluster.description()}
-        click.echo(json.dumps(told), err=bool(command))
+        description = {"folder": str(cluster.folder), **cluster.description()}
+        click.echo(json.dumps(description), err=bool(command))
     else:
         _announce(cluster, quiet=bool(command))
     if command:
@@ -271,9 +271,9 @@ async def _watch(cluster: LocalCluster) -> None:
         for process in cluster.deaths():
             status = process.status
             assert status is not None
-            said = f": {last_line(process.output())}" if status > 0 else ""
+            reason = f": {last_line(process.output())}" if status > 0 else ""
             name = f"{process.program.name} (pid {process.pid})"
-            click.echo(f"{moment_text(time.time())} {name} {ending(status)}{said}", err=True)
+            click.echo(f"{moment_text(time.time())} {name} {exit_text(status)}{reason}", err=True)
         await ended.wait()
 
 
@@ -287,18 +287,18 @@ async def _run_command(
     except OSError as error:
         raise CommandError(f"cannot run {command[0]}: {error.strerror}", Status.USAGE) from error
     # In a thread, for the system tells only who waits for it that a process has ended.
-    ending_ = asyncio.create_task(asyncio.to_thread(popen.wait))
+    exited = asyncio.create_task(asyncio.to_thread(popen.wait))
     try:
-        await asyncio.wait({ending_, stopped}, return_when=asyncio.FIRST_COMPLETED)
-        if not ending_.done() and stopped.result() == signal.SIGINT:
-            await asyncio.wait({ending_}, timeout=COMMAND_INTERRUPT_S)
-        if not ending_.done():
+        await asyncio.wait({exited, stopped}, return_when=asyncio.FIRST_COMPLETED)
+        if not exited.done() and stopped.result() == signal.SIGINT:
+            await asyncio.wait({exited}, timeout=COMMAND_INTERRUPT_S)
+        if not exited.done():
             popen.terminate()
-            await asyncio.wait({ending_}, timeout=COMMAND_TERMINATE_S)
+            await asyncio.wait({exited}, timeout=COMMAND_TERMINATE_S)
     finally:
         if popen.poll() is None:
             popen.kill()
-    status = await ending_
+    status = await exited
     return status if status >= 0 else 128 - status
 
 

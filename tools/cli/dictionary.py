@@ -27,7 +27,7 @@ from corfu.errors import UsageError
 from .appending import CHUNK_BYTES
 from .arguments import InputFile, PlaceArgument, PlaceType
 from .compression_options import dictionary_option
-from .dictionary_training import Trained, train
+from .dictionary_training import TrainedDictionary, train
 from .failure import CommandError, Status
 from .options import json_option, key_option, output_option, timeout_option
 from .runner import run
@@ -145,7 +145,7 @@ def train_command(
     if source is not None and (start is not None or end is not None):
         raise click.UsageError("--from and --to are places of a log: leave out --input")
     if target is not None and target.exists():
-        raise CommandError(_there_is(target), Status.LOCAL)
+        raise CommandError(_exists_message(target), Status.LOCAL)
     if source is not None:
         records = _lines(source, count)
     elif cluster is not None:
@@ -213,14 +213,14 @@ def _write(target: Path, dictionary: bytes) -> None:
             file.flush()
             os.fsync(file.fileno())
     except FileExistsError as error:
-        raise CommandError(_there_is(target), Status.LOCAL) from error
+        raise CommandError(_exists_message(target), Status.LOCAL) from error
 
 
-def _there_is(target: Path) -> str:
+def _exists_message(target: Path) -> str:
     return f"{target} is there: entries may need it, so it is not overwritten"
 
 
-def _as_json(trained: Trained, target: Path | None) -> dict[str, object]:
+def _as_json(trained: TrainedDictionary, target: Path | None) -> dict[str, object]:
     return {
         "id": f"{trained.id:016x}",
         "bytes": len(trained.dictionary),
@@ -240,7 +240,7 @@ def _as_json(trained: Trained, target: Path | None) -> dict[str, object]:
     }
 
 
-def _show(trained: Trained) -> None:
+def _show(trained: TrainedDictionary) -> None:
     click.echo(
         f"trained on {counted(trained.records, 'record')} ({trained.record_bytes:,} bytes), tried "
         f"on the {trained.held_out:,} that came next; bytes per record:"

@@ -28,7 +28,7 @@ ENTRY_BYTES = (0, 4_000, 60_000)
 
 
 @dataclass(frozen=True, slots=True)
-class Gain:
+class CompressionSizes:
     """What records take in entries of one size: all figures are bytes per record, head included."""
 
     entry_bytes: int
@@ -38,14 +38,14 @@ class Gain:
 
 
 @dataclass(frozen=True, slots=True)
-class Trained:
+class TrainedDictionary:
     """A dictionary, and what it does for records that it has not seen."""
 
     dictionary: bytes
     records: int
     record_bytes: int
     held_out: int
-    gains: tuple[Gain, ...]
+    gains: tuple[CompressionSizes, ...]
 
     @property
     def id(self) -> int:
@@ -53,7 +53,7 @@ class Trained:
         return dictionary_id(self.dictionary)
 
 
-def train(records: Sequence[bytes], dictionary_bytes: int, level: int) -> Trained:
+def train(records: Sequence[bytes], dictionary_bytes: int, level: int) -> TrainedDictionary:
     """Train on the first records and try the dictionary on the others.
 
     Args:
@@ -71,19 +71,23 @@ def train(records: Sequence[bytes], dictionary_bytes: int, level: int) -> Traine
         )
     zstandard = _zstandard()
     cut = len(records) - len(records) // HELD_OUT
-    seen, others = list(records[:cut]), records[cut:]
+    training, held_out = list(records[:cut]), records[cut:]
     try:
-        dictionary = zstandard.train_dictionary(dictionary_bytes, seen, level=level).as_bytes()
+        dictionary = zstandard.train_dictionary(dictionary_bytes, training, level=level).as_bytes()
     except zstandard.ZstdError as error:
         raise CommandError(
-            f"no dictionary comes of {len(seen):,} records of {sum(map(len, seen)):,} bytes: they "
+            f"no dictionary comes of {len(training):,} records of {sum(map(len, training)):,} bytes: they "
             f"are too few, too short or have too little in common ({error})",
             Status.NO,
         ) from error
     without = EntryCodec(Compression("zstd", level=level, bytes_min=0))
-    with_it = EntryCodec(Compression("zstd", level=level, bytes_min=0, dictionaries=(dictionary,)))
-    gains = tuple(_gain(others, size, without, with_it) for size in ENTRY_BYTES)
-    return Trained(dictionary, len(seen), sum(map(len, seen)), len(others), gains)
+    with_dictionary_codec = EntryCodec(
+        Compression("zstd", level=level, bytes_min=0, dictionaries=(dictionary,))
+    )
+    gains = tuple(_measure(held_out, size, without, with_dictionary_codec) for size in ENTRY_BYTES)
+    return TrainedDictionary(
+        dictionary, len(training), sum(map(len, training)), len(held_out), gains
+    )
 
 
 def _zstandard() -> Any:
@@ -96,16 +100,19 @@ def _zstandard() -> Any:
     return zstandard
 
 
-def _gain(
-    records: Sequence[bytes], entry_bytes: int, without: EntryCodec, with_it: EntryCodec
-) -> Gain:
+def _measure(
+    records: Sequence[bytes],
+    entry_bytes: int,
+    without: EntryCodec,
+    with_dictionary_codec: EntryCodec,
+) -> CompressionSizes:
     plain = compressed = with_dictionary = 0
     for entry in entries_of(records, entry_bytes):
         plain += len(encode_entry(entry, 0))
         compressed += len(without.encode(entry, 0))
-        with_dictionary += len(with_it.encode(entry, 0))
+        with_dictionary += len(with_dictionary_codec.encode(entry, 0))
     count = len(records)
-    return Gain(entry_bytes, plain / count, compressed / count, with_dictionary / count)
+    return CompressionSizes(entry_bytes, plain / count, compressed / count, with_dictionary / count)
 
 
 def entries_of(records: Sequence[bytes], entry_bytes: int) -> list[list[bytes]]:

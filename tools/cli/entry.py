@@ -39,9 +39,9 @@ from corfu.messages import (
 )
 from corfu.types import JUNK_ID, Offset, Range, State, StreamId, UnitId
 
-from .admin_client import Asker, asking
+from .admin_client import AdminClient, connect_admin
 from .arguments import OFFSET, OffsetCommand
-from .hole_search import Age, HoleState, Verdict, age_of, inspect, judge
+from .hole_search import Age, Diagnosis, HoleState, age_of, diagnose, inspect
 from .holes import age_text
 from .options import STATUS_TIMEOUT_S, cluster_option, output_option, timeout_option
 from .runner import run
@@ -59,28 +59,32 @@ _NO_CLIENT = "not told: the entry's id is one of an older release"
 
 
 @dataclass(frozen=True, slots=True)
-class AtUnit:
-    """What a unit says of an offset; without `answers`, nothing."""
+class UnitCopy:
+    """What a unit says of an offset; without `responded`, nothing."""
 
     unit: UnitId
-    answers: bool
-    held: InspectedOffset | None
+    responded: bool
+    inspected: InspectedOffset | None
 
     @property
     def state(self) -> State | None:
         """The state that counts: a tentative entry is EMPTY still."""
-        if not self.answers:
+        if not self.responded:
             return None
-        return State.EMPTY if self.held is None or self.held.tentative else self.held.state
+        return (
+            State.EMPTY
+            if self.inspected is None or self.inspected.tentative
+            else self.inspected.state
+        )
 
     @property
-    def word(self) -> str:
+    def state_text(self) -> str:
         """The state, as people say it."""
-        if not self.answers:
+        if not self.responded:
             return "no answer"
-        if self.held is not None and self.held.tentative:
+        if self.inspected is not None and self.inspected.tentative:
             return "tentative"
-        if self.held is not None and self.held.doubtful:
+        if self.inspected is not None and self.inspected.doubtful:
             return "in doubt"
         assert self.state is not None
         return self.state.name.lower()
@@ -88,26 +92,26 @@ class AtUnit:
     @property
     def durable(self) -> str:
         """Whether what it holds is on its disk, and on those of all units above."""
-        if self.held is None or self.held.state not in (State.DATA, State.JUNK):
+        if self.inspected is None or self.inspected.state not in (State.DATA, State.JUNK):
             return ""
-        return "here" if self.held.tentative else "yes"
+        return "here" if self.inspected.tentative else "yes"
 
     @property
     def client(self) -> str | None:
         """The client that appended the entry, as its log says it; None: none, or it is not told."""
-        client = None if self.held is None else client_of(self.held.entry_id)
+        client = None if self.inspected is None else client_of(self.inspected.entry_id)
         return None if client is None else client.hex()
 
     @property
     def name(self) -> tuple[str, str]:
         """Id and digest of the entry; both are empty where there is none."""
-        if self.held is None or self.held.entry_id == JUNK_ID:
+        if self.inspected is None or self.inspected.entry_id == JUNK_ID:
             return "", ""
-        return self.held.entry_id.hex(), f"{self.held.digest:016x}"
+        return self.inspected.entry_id.hex(), f"{self.inspected.digest:016x}"
 
 
 @dataclass(frozen=True, slots=True)
-class Content:
+class EntryInfo:
     """What an entry says of itself. `streams`: ids, with counts of records; None: unreadable."""
 
     records: int
@@ -119,7 +123,7 @@ class Content:
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class OffsetReport:
     """All that is known of an offset."""
 
     offset: Offset
@@ -127,8 +131,8 @@ class Found:
     tail: Offset | None
     trim_mark: Offset
     closed_until: Offset
-    units: tuple[AtUnit, ...]
-    content: Content | None
+    units: tuple[UnitCopy, ...]
+    content: EntryInfo | None
     age: Age | None
     names: Mapping[StreamId, str] = field(default_factory=dict)
 
@@ -139,7 +143,7 @@ class Found:
         return holders[-1].client if holders else None
 
 
-def content_of(entry: bytes) -> Content | None:
+def entry_info(entry: bytes) -> EntryInfo | None:
     """Return what the head of an entry's bytes says; None: it is of no format known here."""
     try:
         codec = entry[1]
@@ -148,7 +152,7 @@ def content_of(entry: bytes) -> Content | None:
     except (IndexError, WireError):
         return None
     streams = _streams_of(entry)
-    return Content(
+    return EntryInfo(
         record_count_of(entry),
         len(entry),
         _CODECS.get(codec, str(codec)),
@@ -176,7 +180,7 @@ def _streams_of(entry: bytes) -> tuple[tuple[StreamId, int], ...] | None:
     return tuple(counts.items())
 
 
-def streams_text(content: Content, names: Mapping[StreamId, str]) -> str:
+def streams_text(content: EntryInfo, names: Mapping[StreamId, str]) -> str:
     """Say of which streams an entry's records are; by its id, one whose name nobody has told."""
     if content.streams is None:
         return "streams unknown: its labels cannot be read here"
@@ -196,20 +200,20 @@ def batches_text(offset: Offset, batches: Sequence[BatchLabel]) -> str:
     )
 
 
-def what_readers_get(found: Found) -> str:
+def read_outcome_text(report: OffsetReport) -> str:
     """Say what a reader gets at an offset, and why."""
-    offset, tail = found.offset, found.tail
-    chain = [each.unit for each in found.units]
-    if offset < found.trim_mark:
-        return f"nothing: all below {found.trim_mark:,} is trimmed"
+    offset, tail = report.offset, report.tail
+    chain = [each.unit for each in report.units]
+    if offset < report.trim_mark:
+        return f"nothing: all below {report.trim_mark:,} is trimmed"
     if tail is not None and offset >= tail:
         return f"nothing yet: the tail is {tail:,}; followers wait for it"
     if not chain:
         return "an error: the chain that held it was given up, and it is lost (--skip-lost)"
-    states = [each.state for each in found.units]
-    verdict = judge(chain, states)
-    if verdict is not None:
-        return _unfinished(found, verdict)
+    states = [each.state for each in report.units]
+    diagnosis = diagnose(chain, states)
+    if diagnosis is not None:
+        return _incomplete_text(report, diagnosis)
     match states[-1]:
         case State.DATA:
             return f"the entry, from the tail unit {chain[-1]}"
@@ -221,15 +225,17 @@ def what_readers_get(found: Found) -> str:
             return "an error: it is lost (--skip-lost steps over it)"
 
 
-def _unfinished(found: Found, verdict: Verdict) -> str:
-    unit = verdict.waits_for
-    match verdict.state:
+def _incomplete_text(report: OffsetReport, diagnosis: Diagnosis) -> str:
+    unit = diagnosis.waits_for
+    match diagnosis.state:
         case HoleState.HOLE:
-            since = "" if found.age is None else f", granted {age_text(found.age)} ago"
-            nobody = "" if found.tail is not None else " No replica leads: only readers fill it."
+            since = "" if report.age is None else f", granted {age_text(report.age)} ago"
+            no_leader = (
+                "" if report.tail is not None else " No replica leads: only readers fill it."
+            )
             return (
                 f"nothing yet: no unit holds it{since}. It waits for its writer; a reader or the "
-                f"leader fills it with junk if that does not come.{nobody}"
+                f"leader fills it with junk if that does not come.{no_leader}"
             )
         case HoleState.HALF_WRITTEN:
             return (
@@ -237,80 +243,82 @@ def _unfinished(found: Found, verdict: Verdict) -> str:
                 "it passed on"
             )
         case HoleState.DAMAGED:
-            sound = [each.unit for each in found.units if each.state in (State.DATA, State.JUNK)]
-            if not sound:
+            intact = [each.unit for each in report.units if each.state in (State.DATA, State.JUNK)]
+            if not intact:
                 return f"nothing yet: it is damaged at unit {unit}, and no other unit holds it"
             return (
-                f"what unit {sound[0]} holds: it is damaged at unit {unit}, which is repaired from "
+                f"what unit {intact[0]} holds: it is damaged at unit {unit}, which is repaired from "
                 "there (corfu scrub tells how far that is)"
             )
         case HoleState.UNKNOWN:
             return f"nothing yet: unit {unit}, the head, does not answer. Start it again"
 
 
-async def look(asker: Asker, cluster: str, offset: Offset, budget_s: float) -> Found:
+async def inspect_offset(
+    client: AdminClient, cluster: str, offset: Offset, budget_s: float
+) -> OffsetReport:
     """Ask the replicas and the units of its chain about an offset. Changes nothing."""
-    health = await asker.health(cluster, budget_s)
+    health = await client.health(cluster, budget_s)
     best = health.best
     layout = best.layout
     chain = layout.chain_of(offset)
-    told = await asyncio.gather(*(_at_unit(asker, unit, offset) for unit in chain))
+    copies = await asyncio.gather(*(_inspect_unit(client, unit, offset) for unit in chain))
     holder = next(
         (
             unit
-            for unit, each in zip(reversed(chain), reversed(told), strict=True)
+            for unit, each in zip(reversed(chain), reversed(copies), strict=True)
             if each.state is State.DATA
         ),
         None,
     )
-    content = None if holder is None else await _content(asker, holder, layout, offset, budget_s)
-    return Found(
+    content = None if holder is None else await _content(client, holder, layout, offset, budget_s)
+    return OffsetReport(
         offset,
         layout,
         None if health.leader is None else health.leader.tail,
         best.trim_mark,
         best.closed_until,
-        tuple(told),
+        tuple(copies),
         content,
-        await _age(asker, health, offset, budget_s),
-        await _names(asker, health, budget_s) if content and content.streams else {},
+        await _age(client, health, offset, budget_s),
+        await _names(client, health, budget_s) if content and content.streams else {},
     )
 
 
-async def _names(asker: Asker, health: Health, budget_s: float) -> dict[StreamId, str]:
+async def _names(client: AdminClient, health: Health, budget_s: float) -> dict[StreamId, str]:
     """Return the names of the streams, as far as a leader tells them."""
     names: dict[StreamId, str] = {}
     while (leader := health.leader_address) is not None:
-        reply = await asker.ask(leader, ListStreams(asker.new_request(), len(names)), budget_s)
+        reply = await client.ask(leader, ListStreams(client.new_request(), len(names)), budget_s)
         if not isinstance(reply, StreamsAre) or not reply.streams:
             break
         names.update((stream.id, stream.name) for stream in reply.streams)
     return names
 
 
-async def _at_unit(asker: Asker, unit: Unit, offset: Offset) -> AtUnit:
-    told = await inspect(asker, unit, Range(offset, Offset(offset + 1)))
-    return AtUnit(unit.id, told is not None, None if told is None else told.get(offset))
+async def _inspect_unit(client: AdminClient, unit: Unit, offset: Offset) -> UnitCopy:
+    copies = await inspect(client, unit, Range(offset, Offset(offset + 1)))
+    return UnitCopy(unit.id, copies is not None, None if copies is None else copies.get(offset))
 
 
 async def _content(
-    asker: Asker, unit: Unit, layout: Layout, offset: Offset, budget_s: float
-) -> Content | None:
-    message = Copy(asker.new_request(), layout.epoch, offset, (offset,))
-    reply = await asker.ask(unit.address, message, budget_s)
+    client: AdminClient, unit: Unit, layout: Layout, offset: Offset, budget_s: float
+) -> EntryInfo | None:
+    message = Copy(client.new_request(), layout.epoch, offset, (offset,))
+    reply = await client.ask(unit.address, message, budget_s)
     if not isinstance(reply, Entries) or not reply.entries:
         return None
-    return content_of(reply.entries[0].entry)
+    return entry_info(reply.entries[0].entry)
 
 
-async def _age(asker: Asker, health: Health, offset: Offset, budget_s: float) -> Age | None:
+async def _age(client: AdminClient, health: Health, offset: Offset, budget_s: float) -> Age | None:
     """Return how long ago an offset was granted, while it is not closed."""
     leader, address = health.leader, health.leader_address
     if leader is None or address is None or leader.tail is None:
         return None
     if not leader.closed_until <= offset < leader.tail:
         return None
-    reply = await asker.ask(address, GetHoles(asker.new_request()), budget_s)
+    reply = await client.ask(address, GetHoles(client.new_request()), budget_s)
     return age_of(reply.samples, offset) if isinstance(reply, HolesAre) else None
 
 
@@ -336,39 +344,39 @@ the logger corfu.client). Nothing is changed: `corfu fill` settles a hole.
 def entry(offset: Offset, cluster: str, timeout: float, output: str) -> None:
     """Explain OFFSET: what each unit holds, and what a reader gets."""
 
-    async def procedure() -> Found:
-        async with asking(parse_addresses(cluster)) as asker:
-            return await look(asker, cluster, offset, min(timeout, STATUS_TIMEOUT_S))
+    async def procedure() -> OffsetReport:
+        async with connect_admin(parse_addresses(cluster)) as client:
+            return await inspect_offset(client, cluster, offset, min(timeout, STATUS_TIMEOUT_S))
 
-    found = run(procedure())
+    report = run(procedure())
     if output == "json":
-        click.echo(json.dumps(as_json(found)))
+        click.echo(json.dumps(as_json(report)))
     else:
-        _print(found)
+        _print(report)
 
 
-def as_json(found: Found) -> dict[str, object]:
+def as_json(report: OffsetReport) -> dict[str, object]:
     """Return what `-o json` prints."""
-    segment = found.layout.segment_of(found.offset)
-    content = found.content
+    segment = report.layout.segment_of(report.offset)
+    content = report.content
     return {
-        "offset": found.offset,
-        "epoch": found.layout.epoch,
+        "offset": report.offset,
+        "epoch": report.layout.epoch,
         "segment": {"start": segment.start, "end": segment.end},
-        "chain": found.offset % len(segment.chains) if segment.chains else None,
-        "tail": found.tail,
-        "trim_mark": found.trim_mark,
-        "closed": found.offset < found.closed_until,
-        "granted_ms_ago": None if found.age is None else found.age.ms,
+        "chain": report.offset % len(segment.chains) if segment.chains else None,
+        "tail": report.tail,
+        "trim_mark": report.trim_mark,
+        "closed": report.offset < report.closed_until,
+        "granted_ms_ago": None if report.age is None else report.age.ms,
         "units": [
             {
                 "unit": each.unit,
-                "state": each.word,
+                "state": each.state_text,
                 "entry_id": each.name[0] or None,
                 "digest": each.name[1] or None,
                 "durable": each.durable,
             }
-            for each in found.units
+            for each in report.units
         ],
         "entry": None
         if content is None
@@ -377,22 +385,22 @@ def as_json(found: Found) -> dict[str, object]:
             "bytes": content.bytes,
             "compression": content.codec,
             "appended": content.timestamp_us / 1e6,
-            "client": found.client,
+            "client": report.client,
             "streams": None
             if content.streams is None
             else [
-                {"id": id_, "name": found.names.get(id_), "records": count}
+                {"id": id_, "name": report.names.get(id_), "records": count}
                 for id_, count in content.streams
                 if id_ != NO_STREAM
             ],
         },
-        "readers_get": what_readers_get(found),
+        "readers_get": read_outcome_text(report),
     }
 
 
-def _print(found: Found) -> None:
+def _print(report: OffsetReport) -> None:
     console = table_console()
-    layout, offset = found.layout, found.offset
+    layout, offset = report.layout, report.offset
     segment = layout.segment_of(offset)
     number = offset % max(1, len(segment.chains))
     span = offsets_text(segment.start, segment.end)
@@ -400,24 +408,24 @@ def _print(found: Found) -> None:
         f"offset {offset:,}: chain {number} of the segment {span}, epoch {layout.epoch}",
         soft_wrap=True,
     )
-    if found.content is not None:
-        content = found.content
+    if report.content is not None:
+        content = report.content
         packed = "" if content.codec == "none" else f", {content.codec}"
         console.print(
             f"{counted(content.records, 'record')} in {content.bytes:,} bytes{packed}, appended "
             f"{moment_text(content.timestamp_us / 1e6)}",
             soft_wrap=True,
         )
-        if streams := streams_text(content, found.names):
+        if streams := streams_text(content, report.names):
             console.print(streams, soft_wrap=True)
         if content.batches:
             console.print(batches_text(offset, content.batches), soft_wrap=True)
-        console.print(f"client {found.client or _NO_CLIENT}", soft_wrap=True)
-    if found.units:
+        console.print(f"client {report.client or _NO_CLIENT}", soft_wrap=True)
+    if report.units:
         table = plain_table("unit", "place", "state", "entry id", "digest", "durable")
-        chain = tuple(each.unit for each in found.units)
-        for index, each in enumerate(found.units):
+        chain = tuple(each.unit for each in report.units)
+        for index, each in enumerate(report.units):
             place = place_text(number, index, chain)
-            table.add_row(str(each.unit), place, each.word, *each.name, each.durable)
+            table.add_row(str(each.unit), place, each.state_text, *each.name, each.durable)
         console.print(table)
-    console.print(f"readers get {what_readers_get(found)}", soft_wrap=True)
+    console.print(f"readers get {read_outcome_text(report)}", soft_wrap=True)

@@ -61,7 +61,7 @@ class CommandError(PortableError):
         self.status = status
 
 
-class Ended(PortableError):  # noqa: N818 - not an error: somebody wants no more
+class SilentExit(PortableError):  # noqa: N818 - not an error: somebody wants no more
     """A command was ended from outside; nothing is to be said about it."""
 
     def __init__(self, status: Status) -> None:

@@ -112,7 +112,7 @@ def new_bootstrap(
     )
 
 
-def format_unit_anew(folder: Path, journal_mb: int, *, keys: bool = False) -> None:
+def reformat_unit(folder: Path, journal_mb: int, *, keys: bool = False) -> None:
     """Replace a unit's data folder by an empty one, as after a change of disks.
 
     The unit keeps its id and its address; what it held is gone, and so is its incarnation. No

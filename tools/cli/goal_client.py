@@ -16,10 +16,10 @@ from corfu.types import GoalId
 
 from .admin_client import statuses
 
-_ANSWER_S = 3.0
+_REPLY_TIMEOUT_S = 3.0
 """A new leader listens for a second first, so that it does not call living units silent."""
 
-_LOOK_S = 0.25
+_POLL_S = 0.25
 _STATUS_S = 1.0
 
 
@@ -36,7 +36,7 @@ async def set_goal(
     while True:
         message = SetGoal(cluster.endpoint.new_request(), goal, dry_run, undo)
         try:
-            reply = await cluster.ask_leader(message, deadline, f"{goal}", _ANSWER_S)
+            reply = await cluster.ask_leader(message, deadline, f"{goal}", _REPLY_TIMEOUT_S)
         except UnavailableError as error:
             raise UnavailableError(str(error), "not_applied" if dry_run else "unknown") from error
         if isinstance(reply, GoalIs):
@@ -52,12 +52,12 @@ async def newest_status(cluster: Cluster) -> StatusIs | None:
 
 
 async def watch(
-    cluster: Cluster, id_: GoalId, tell: Callable[[StatusIs], None], patience_s: float
+    cluster: Cluster, id_: GoalId, on_status: Callable[[StatusIs], None], timeout_s: float
 ) -> GoalRecord:
-    """Wait until a goal has ended; return how. `tell` is given every status on the way.
+    """Wait until a goal has ended; return how. `on_status` is given every status on the way.
 
     Raises:
-        UnavailableError: For so long as `patience_s` no replica that knows the goal answered.
+        UnavailableError: For so long as `timeout_s` no replica that knows the goal answered.
     """
     heard_at = cluster.endpoint.now()
     while True:
@@ -65,9 +65,9 @@ async def watch(
         known = [] if status is None else [r for r in status.goals if r.goal.id == id_]
         if status is not None and known:
             heard_at = cluster.endpoint.now()
-            tell(status)
+            on_status(status)
             if known[0].status is not GoalStatus.ACTIVE:
                 return known[0]
-        elif cluster.endpoint.now() - heard_at >= patience_s:
+        elif cluster.endpoint.now() - heard_at >= timeout_s:
             raise UnavailableError("no replica that knows of it answers any more", "unknown")
-        await cluster.endpoint.sleep(_LOOK_S)
+        await cluster.endpoint.sleep(_POLL_S)

@@ -20,7 +20,7 @@ from corfu.goals import Goal, GoalKind, GoalRecord, GoalStatus
 from corfu.messages import GoalIs, StatusIs
 from corfu.types import ClusterId, GoalId, UnitId
 
-from .admin_client import asking
+from .admin_client import connect_admin
 from .failure import CommandError, Status
 from .goal_client import newest_status, set_goal, watch
 from .goal_text import goal_as_json, outcome_text, progress
@@ -29,7 +29,7 @@ from .runner import run
 
 Command = TypeVar("Command", bound=Callable[..., object])
 
-PATIENCE_S = 30.0
+WATCH_TIMEOUT_S = 30.0
 """So long a wait goes on though no replica answers: elections take less."""
 
 GOAL_HELP = """\
@@ -38,7 +38,7 @@ Exit status: 0 done (of a dry run: it can be done), 1 refused, or lifted by some
 
 
 @dataclass(frozen=True, slots=True)
-class Wishes:
+class GoalOptions:
     """How a command that states a goal is to go about it."""
 
     cluster: str
@@ -73,58 +73,58 @@ def new_goal(kind: GoalKind, *units: int) -> Goal:
     return Goal(GoalId(os.urandom(16)), kind, tuple(UnitId(id_) for id_ in units))
 
 
-def act(goal: Goal, wishes: Wishes, confirm: Callable[[], None] = lambda: None) -> None:
+def run_goal(goal: Goal, options: GoalOptions, confirm: Callable[[], None] = lambda: None) -> None:
     """Print the plan of a goal, carry it out, and wait for its end; raises what went wrong."""
-    plan = run(_ask(goal, wishes, dry_run=True))
+    plan = run(_ask(goal, options, dry_run=True))
     if not plan.accepted:
-        _refuse(plan, wishes)
-    if not wishes.json:
-        _print_plan(goal, plan, wishes)
-    if wishes.dry_run:
-        _report(plan, wishes)
+        _refuse(plan, options)
+    if not options.json:
+        _print_plan(goal, plan, options)
+    if options.dry_run:
+        _report(plan, options)
         return
-    if plan.record is None or wishes.undo:
+    if plan.record is None or options.undo:
         confirm()
-        plan = _state(goal, wishes)
+        plan = _submit(goal, options)
         if not plan.accepted:
-            _refuse(plan, wishes)
+            _refuse(plan, options)
     record = plan.record
     assert record is not None
-    if record.status is GoalStatus.ACTIVE and not (wishes.no_wait or wishes.undo):
-        record = _wait(record, wishes)
-    _report(plan, wishes, record)
-    if record.status is GoalStatus.CANCELLED and not wishes.undo:
+    if record.status is GoalStatus.ACTIVE and not (options.no_wait or options.undo):
+        record = _wait(record, options)
+    _report(plan, options, record)
+    if record.status is GoalStatus.CANCELLED and not options.undo:
         raise CommandError(f"{record.goal}: called off: {record.detail}", Status.NO)
 
 
 @contextlib.asynccontextmanager
-async def opened(wishes: Wishes) -> AsyncIterator[Cluster]:
+async def open_leader_client(options: GoalOptions) -> AsyncIterator[Cluster]:
     """Yield the way to the replicas, with a first layout."""
-    replicas = parse_addresses(wishes.cluster)
-    async with asking(replicas) as asker:
+    replicas = parse_addresses(options.cluster)
+    async with connect_admin(replicas) as client:
 
         def learn(cluster: ClusterId) -> None:
-            asker.driver.link.cluster = cluster
+            client.driver.link.cluster = cluster
 
         rng = random.Random()  # noqa: S311 - jitter
-        cluster = Cluster(asker.driver, ClientSettings(), rng, replicas, learn)
+        cluster = Cluster(client.driver, ClientSettings(), rng, replicas, learn)
         try:
-            await cluster.open(wishes.timeout)
+            await cluster.open(options.timeout)
             yield cluster
         finally:
             cluster.close()
 
 
-async def _ask(goal: Goal, wishes: Wishes, *, dry_run: bool) -> GoalIs:
-    async with opened(wishes) as cluster:
-        return await set_goal(cluster, goal, wishes.timeout, dry_run=dry_run, undo=wishes.undo)
+async def _ask(goal: Goal, options: GoalOptions, *, dry_run: bool) -> GoalIs:
+    async with open_leader_client(options) as cluster:
+        return await set_goal(cluster, goal, options.timeout, dry_run=dry_run, undo=options.undo)
 
 
-def wanted_replicas(wishes: Wishes) -> int:
+def wanted_replicas(options: GoalOptions) -> int:
     """Return how many units a chain is to have."""
 
     async def ask() -> int:
-        async with opened(wishes) as cluster:
+        async with open_leader_client(options) as cluster:
             status = await newest_status(cluster)
             if status is None:
                 raise CommandError("no replica answers", Status.UNAVAILABLE)
@@ -133,9 +133,9 @@ def wanted_replicas(wishes: Wishes) -> int:
     return run(ask())
 
 
-def _state(goal: Goal, wishes: Wishes) -> GoalIs:
+def _submit(goal: Goal, options: GoalOptions) -> GoalIs:
     try:
-        return run(_ask(goal, wishes, dry_run=False))
+        return run(_ask(goal, options, dry_run=False))
     except KeyboardInterrupt:
         click.echo(
             f"the {goal} may have been asked for; `corfu status` shows whether it was, "
@@ -145,20 +145,20 @@ def _state(goal: Goal, wishes: Wishes) -> GoalIs:
         raise
 
 
-def _wait(record: GoalRecord, wishes: Wishes) -> GoalRecord:
+def _wait(record: GoalRecord, options: GoalOptions) -> GoalRecord:
     console = Console(stderr=True)
-    shown = console.status("...") if console.is_terminal and not wishes.json else None
+    spinner = console.status("...") if console.is_terminal and not options.json else None
 
-    def tell(status: StatusIs) -> None:
-        if shown is not None:
-            shown.update(f"{record.goal}: {progress(status)}")
+    def on_status(status: StatusIs) -> None:
+        if spinner is not None:
+            spinner.update(f"{record.goal}: {progress(status)}")
 
     async def wait() -> GoalRecord:
-        async with opened(wishes) as cluster:
-            return await watch(cluster, record.goal.id, tell, PATIENCE_S)
+        async with open_leader_client(options) as cluster:
+            return await watch(cluster, record.goal.id, on_status, WATCH_TIMEOUT_S)
 
     try:
-        with shown or contextlib.nullcontext():
+        with spinner or contextlib.nullcontext():
             return run(wait())
     except KeyboardInterrupt:
         click.echo(
@@ -169,9 +169,9 @@ def _wait(record: GoalRecord, wishes: Wishes) -> GoalRecord:
         raise
 
 
-def _print_plan(goal: Goal, plan: GoalIs, wishes: Wishes) -> None:
+def _print_plan(goal: Goal, plan: GoalIs, options: GoalOptions) -> None:
     record = plan.record
-    if wishes.undo:
+    if options.undo:
         click.echo("plan:")
     elif record is None:
         click.echo(f"plan for the {goal}:")
@@ -183,14 +183,14 @@ def _print_plan(goal: Goal, plan: GoalIs, wishes: Wishes) -> None:
         click.echo(f"  {number}. {step}")
 
 
-def _refuse(plan: GoalIs, wishes: Wishes) -> None:
-    if wishes.json:
+def _refuse(plan: GoalIs, options: GoalOptions) -> None:
+    if options.json:
         click.echo(json.dumps(_as_json(plan, None), indent=2))
     raise CommandError(f"refused: {plan.reason}", Status.NO)
 
 
-def _report(plan: GoalIs, wishes: Wishes, record: GoalRecord | None = None) -> None:
-    if wishes.json:
+def _report(plan: GoalIs, options: GoalOptions, record: GoalRecord | None = None) -> None:
+    if options.json:
         click.echo(json.dumps(_as_json(plan, record), indent=2))
     elif record is not None:
         click.echo(outcome_text(record))

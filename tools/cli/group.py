@@ -23,9 +23,9 @@ from corfu.types import Offset, Position
 
 from .arguments import PlaceArgument, PlaceType, parse_place, parse_time
 from .failure import CommandError, Status
-from .group_client import Groups
+from .group_client import GroupClient
 from .options import Command, cluster_option, output_option, timeout_option
-from .prompts import answer, on_terminal
+from .prompts import on_terminal, prompt
 from .runner import Result, run
 from .tables import counted, plain_table, table_console
 
@@ -38,42 +38,42 @@ class _Options:
     dry_run: bool = False
     yes: bool = False
 
-    def run(self, work: Callable[[Groups], Awaitable[Result]]) -> Result:
+    def run(self, work: Callable[[GroupClient], Awaitable[Result]]) -> Result:
         async def connected() -> Result:
             async with corfu.connect(self.cluster, timeout=self.timeout) as log:
-                return await work(Groups(log))
+                return await work(GroupClient(log))
 
         return run(connected())
 
-    def carry_out(
+    def execute(
         self,
-        work: Callable[[Groups], Awaitable[None]],
+        work: Callable[[GroupClient], Awaitable[None]],
         verbs: tuple[str, str],
         what: str,
-        told: dict[str, object],
+        result: dict[str, object],
     ) -> None:
         """Ask, do and tell; `verbs` are what it would do, and what it has done."""
         plan = f"would {verbs[0]} {what}"
         if not self.dry_run:
-            asks = not self.yes and on_terminal()
-            if asks and answer(f"This {plan}.\nGo on? [y/N]").lower() not in ("y", "yes"):
+            must_confirm = not self.yes and on_terminal()
+            if must_confirm and prompt(f"This {plan}.\nGo on? [y/N]").lower() not in ("y", "yes"):
                 raise CommandError("not confirmed: nothing was changed", Status.NO)
             self.run(work)
-        self.tell(plan if self.dry_run else f"{verbs[1]} {what}", told)
+        self.print_result(plan if self.dry_run else f"{verbs[1]} {what}", result)
 
-    def tell(self, sentence: str, told: dict[str, object]) -> None:
-        as_json = json.dumps({"dry_run": self.dry_run, **told})
+    def print_result(self, sentence: str, result: dict[str, object]) -> None:
+        as_json = json.dumps({"dry_run": self.dry_run, **result})
         click.echo(as_json if self.output == "json" else sentence)
 
 
-def _asking_options(command: Command) -> Command:
+def _query_options(command: Command) -> Command:
     return cluster_option(timeout_option(output_option(command)))
 
 
-def _changing_options(command: Command) -> Command:
+def _change_options(command: Command) -> Command:
     dry = click.option("--dry-run", is_flag=True, help="Say what it would do, and change nothing.")
     yes = click.option("--yes", is_flag=True, help="Do not ask, on a terminal either.")
-    return dry(yes(_asking_options(command)))
+    return dry(yes(_query_options(command)))
 
 
 @click.group(
@@ -112,7 +112,7 @@ def _lag_text(offsets: int, lag_ms: int) -> str:
     return f"{counted(offsets, 'offset')}, {duration_text(lag_ms / 1000)}" if offsets else "none"
 
 
-def _say_if_trimmed(summary: GroupSummary, trim_mark: Offset) -> None:
+def _warn_if_trimmed(summary: GroupSummary, trim_mark: Offset) -> None:
     if summary.cursor.offset < trim_mark:
         click.echo(
             f"group {summary.name} stands at {summary.cursor}, but the log is trimmed below "
@@ -121,7 +121,7 @@ def _say_if_trimmed(summary: GroupSummary, trim_mark: Offset) -> None:
 
 
 @group.command(epilog="\b\nExamples:\n  corfu group ls\n  corfu group ls -o json")
-@_asking_options
+@_query_options
 def ls(**given: Any) -> None:
     """List the groups, with their lag.
 
@@ -130,7 +130,7 @@ def ls(**given: Any) -> None:
     """
     options = _Options(**given)
 
-    async def listed(groups: Groups) -> tuple[list[GroupSummary], Offset]:
+    async def listed(groups: GroupClient) -> tuple[list[GroupSummary], Offset]:
         return await groups.all(), groups.trim_mark
 
     found, trim_mark = options.run(listed)
@@ -148,29 +148,29 @@ def ls(**given: Any) -> None:
             )
         table_console().print(table)
         for each in found:
-            _say_if_trimmed(each, trim_mark)
+            _warn_if_trimmed(each, trim_mark)
 
 
 @group.command(
     epilog="\b\nExamples:\n  corfu group show recommender\n  corfu group show mail -o json"
 )
 @click.argument("name")
-@_asking_options
+@_query_options
 def show(name: str, **given: Any) -> None:
     """Show a group's members, its runs of slots, and the records that are in hand longest."""
     options = _Options(**given)
-    seen = options.run(lambda groups: groups.one(name))
+    info = options.run(lambda groups: groups.one(name))
     if options.output == "json":
-        click.echo(json.dumps(_group_json(seen)))
+        click.echo(json.dumps(_group_json(info)))
     else:
-        _print_group(seen)
+        _print_group(info)
 
 
 def _member_id(member: MemberId) -> str | None:
     return None if member == NO_MEMBER else f"{member:016x}"
 
 
-def _group_json(seen: GroupIs) -> dict[str, object]:
+def _group_json(info: GroupIs) -> dict[str, object]:
     members = [
         {
             "id": _member_id(each.member),
@@ -182,7 +182,7 @@ def _group_json(seen: GroupIs) -> dict[str, object]:
                 for slot, position, for_ms in each.in_progress
             ],
         }
-        for each in seen.members
+        for each in info.members
     ]
     runs = [
         {
@@ -192,38 +192,38 @@ def _group_json(seen: GroupIs) -> dict[str, object]:
             "lag_offsets": each.lag_offsets,
             "lag_s": each.lag_ms / 1000,
         }
-        for each in seen.ranges
+        for each in info.ranges
     ]
-    summary = summary_json(seen.summary, seen.trim_mark)
-    return {**summary, "tail": seen.tail, "members": members, "runs": runs}
+    summary = summary_json(info.summary, info.trim_mark)
+    return {**summary, "tail": info.tail, "members": members, "runs": runs}
 
 
 def _slots_text(first: int, end: int) -> str:
     return {0: "none: it leaves", 1: str(first)}.get(end - first, f"{first}-{end - 1}")
 
 
-def _print_group(seen: GroupIs) -> None:
+def _print_group(info: GroupIs) -> None:
     from rich.markup import escape
 
-    summary, console = seen.summary, table_console()
+    summary, console = info.summary, table_console()
     click.echo(
         f"group {summary.name} reads {', '.join(summary.streams)}; "
         f"{counted(summary.members, 'member')}; "
         f"lag: {_lag_text(summary.lag_offsets, summary.lag_ms)}"
     )
-    _say_if_trimmed(summary, seen.trim_mark)
+    _warn_if_trimmed(summary, info.trim_mark)
     members = plain_table("member", "its share of the slots", "last heard")
     runs = plain_table("slots", "member", "fence", "cursor", "lag")
     in_progress = plain_table("record in hand", "for", "slot", "member")
     names: dict[MemberId, str] = {}
-    for each in seen.members:
+    for each in info.members:
         label = escape("".join(filter(str.isprintable, each.label)))
         name = names[each.member] = f"{label} ({each.member >> 40:06x})".lstrip()
         members.add_row(name, _slots_text(*each.target), f"{each.silent_ms / 1000:.1f} s ago")
         for slot, position, for_ms in each.in_progress:
             if for_ms >= 1000:
                 in_progress.add_row(str(position), duration_text(for_ms / 1000), str(slot), name)
-    for one in seen.ranges:
+    for one in info.ranges:
         first, end, fence, cursor = one.run
         owner, lag = names.get(one.member, "nobody"), _lag_text(one.lag_offsets, one.lag_ms)
         runs.add_row(_slots_text(first, end), owner, str(fence), str(cursor), lag)
@@ -233,7 +233,7 @@ def _print_group(seen: GroupIs) -> None:
             console.print(table)
 
 
-_Aim = str | Position | float
+_ResetTarget = str | Position | float
 """An end of the log by its name, a position, or a time."""
 
 
@@ -241,7 +241,7 @@ def _position(place: PlaceArgument) -> Position:
     return place if isinstance(place, Position) else Position(place, 0)
 
 
-def _parse_aim(_context: click.Context, _option: click.Parameter, text: str) -> _Aim:
+def _parse_target(_context: click.Context, _option: click.Parameter, text: str) -> _ResetTarget:
     if text in ("beginning", "end"):
         return text
     with suppress(ValueError):
@@ -253,15 +253,17 @@ def _parse_aim(_context: click.Context, _option: click.Parameter, text: str) -> 
     )
 
 
-async def _cursor_for(log: LogClient, seen: GroupIs, aim: _Aim) -> Position:
-    if isinstance(aim, str):
-        return Position(seen.trim_mark if aim == "beginning" else await log.tail(), 0)
-    if not isinstance(aim, Position):
-        return Position(await log.seek(aim), 0)
-    if not Position(seen.trim_mark, 0) <= aim <= Position(seen.tail, 0):
-        text = f"{aim} is not in the log, which goes from {seen.trim_mark} to its tail {seen.tail}"
+async def _cursor_for(log: LogClient, info: GroupIs, target: _ResetTarget) -> Position:
+    if isinstance(target, str):
+        return Position(info.trim_mark if target == "beginning" else await log.tail(), 0)
+    if not isinstance(target, Position):
+        return Position(await log.seek(target), 0)
+    if not Position(info.trim_mark, 0) <= target <= Position(info.tail, 0):
+        text = (
+            f"{target} is not in the log, which goes from {info.trim_mark} to its tail {info.tail}"
+        )
         raise CommandError(text, Status.USAGE)
-    return aim
+    return target
 
 
 @group.command(
@@ -278,29 +280,29 @@ Examples:
 @click.option(
     "--to",
     required=True,
-    callback=_parse_aim,
+    callback=_parse_target,
     metavar="WHERE",
     help="beginning, end, a position or a time: the first record to be handed out.",
 )
-@_changing_options
-def reset(name: str, to: _Aim, **given: Any) -> None:
+@_change_options
+def reset(name: str, to: _ResetTarget, **given: Any) -> None:
     """Move all cursors of a group, back or forwards.
 
     Members need not be stopped: they go on from the new place, under a new fence.
     """
     options = _Options(**given)
 
-    async def plan(groups: Groups) -> tuple[GroupIs, Position]:
-        seen = await groups.one(name)
-        return seen, await _cursor_for(groups.log, seen, to)
+    async def plan(groups: GroupClient) -> tuple[GroupIs, Position]:
+        info = await groups.one(name)
+        return info, await _cursor_for(groups.log, info, to)
 
-    seen, cursor = options.run(plan)
-    lowest, highest = seen.summary.cursor, max(each.run.cursor for each in seen.ranges)
+    info, cursor = options.run(plan)
+    lowest, highest = info.summary.cursor, max(each.run.cursor for each in info.ranges)
     effects = [f"records from there up to {highest} come again"] if cursor < highest else []
     if lowest < cursor:
         effects.append(f"records from {lowest} up to there are passed over")
-    options.carry_out(
-        lambda groups: groups.reset(seen, cursor),
+    options.execute(
+        lambda groups: groups.reset(info, cursor),
         ("reset", "reset"),
         f"group {name} to {cursor}: {'; '.join(effects) or 'that is where it stood'}",
         {
@@ -312,20 +314,20 @@ def reset(name: str, to: _Aim, **given: Any) -> None:
     )
 
 
-async def _skipped(log: LogClient, seen: GroupIs, position: Position) -> tuple[int, int]:
+async def _skipped(log: LogClient, info: GroupIs, position: Position) -> tuple[int, int]:
     """Return a record's slot, and how many of its records up to that one are not known as done."""
-    for member in seen.members:
-        for held in member.in_progress:
-            if held.position == position:
+    for member in info.members:
+        for pending in member.in_progress:
+            if pending.position == position:
                 # A slot's records are handed out one after the other.
-                return held.slot, 1
-    streams, end = seen.summary.streams, Position(position.offset, position.index + 1)
+                return pending.slot, 1
+    streams, end = info.summary.streams, Position(position.offset, position.index + 1)
     slots: list[int] = []
-    if position.offset < seen.tail:
+    if position.offset < info.tail:
         slots = [record.slot async for record in log.scan(position, end, streams=streams)]
     if not slots:
         raise CommandError(f"{position} is no record of {' or '.join(streams)}", Status.NO)
-    cursor = next(each.run.cursor for each in seen.ranges if slots[0] < each.run.end)
+    cursor = next(each.run.cursor for each in info.ranges if slots[0] < each.run.end)
     count = 0
     if cursor < end:
         async with aclosing(log.scan(cursor, end, streams=streams)) as records:
@@ -349,7 +351,7 @@ Examples:
     is_flag=True,
     help="Also skip earlier records of its slot that are not known to be done.",
 )
-@_changing_options
+@_change_options
 def skip(name: str, position: PlaceArgument, with_earlier: bool, **given: Any) -> None:
     """Pass over one record on which a group hangs or crashes.
 
@@ -357,43 +359,43 @@ def skip(name: str, position: PlaceArgument, with_earlier: bool, **given: Any) -
     """
     options, at = _Options(**given), _position(position)
 
-    async def plan(groups: Groups) -> tuple[GroupIs, int, int]:
-        seen = await groups.one(name)
-        return seen, *await _skipped(groups.log, seen, at)
+    async def plan(groups: GroupClient) -> tuple[GroupIs, int, int]:
+        info = await groups.one(name)
+        return info, *await _skipped(groups.log, info, at)
 
-    seen, slot, count = options.run(plan)
-    told: dict[str, object] = {"name": name, "position": str(at), "slot": slot, "records": count}
+    info, slot, count = options.run(plan)
+    result: dict[str, object] = {"name": name, "position": str(at), "slot": slot, "records": count}
     if not count:
-        options.tell(f"group {name} is past {at} already", told)
+        options.print_result(f"group {name} is past {at} already", result)
         return
     earlier = counted(count - 1, "earlier record")
     if count > 1 and not with_earlier:
         text = f"{earlier} of slot {slot} may not be done, and would be skipped too"
         raise CommandError(f"{text}: add --with-earlier if that is meant", Status.NO)
-    options.carry_out(
-        lambda groups: groups.reset(seen, Position(at.offset, at.index + 1), slot),
+    options.execute(
+        lambda groups: groups.reset(info, Position(at.offset, at.index + 1), slot),
         ("skip", "skipped"),
         f"{at}{f' and {earlier}' if count > 1 else ''} in slot {slot} of group {name}",
-        told,
+        result,
     )
 
 
 @group.command(epilog="\b\nExamples:\n  corfu group rm trial --dry-run\n  corfu group rm trial")
 @click.argument("name")
-@_changing_options
+@_change_options
 def rm(name: str, **given: Any) -> None:
     """Remove a group that has no members, with its cursors. No record is deleted."""
     options = _Options(**given)
-    seen = options.run(lambda groups: groups.one(name)).summary
-    if seen.members:
+    info = options.run(lambda groups: groups.one(name)).summary
+    if info.members:
         raise CommandError(
-            f"group {name} has {counted(seen.members, 'member')}: stop all first (one that was "
+            f"group {name} has {counted(info.members, 'member')}: stop all first (one that was "
             "killed counts until its lease is over)",
             Status.NO,
         )
-    options.carry_out(
-        lambda groups: groups.remove(seen),
+    options.execute(
+        lambda groups: groups.remove(info),
         ("remove", "removed"),
-        f"group {name}, with its cursor at {seen.cursor}",
-        {"name": name, "cursor": str(seen.cursor)},
+        f"group {name}, with its cursor at {info.cursor}",
+        {"name": name, "cursor": str(info.cursor)},
     )

@@ -32,7 +32,7 @@ Reply = TypeVar("Reply", bound=Message)
 _RESET_TRIES = 10
 
 
-class Groups:
+class GroupClient:
     """Asks the leader about groups. A refusal is a CommandError."""
 
     def __init__(self, log: LogClient) -> None:
@@ -57,38 +57,38 @@ class Groups:
         message = GetGroup(self._request(), checked_name(name, "group"))
         reply = await self.ask(message, f"find group {name!r}")
         if _is_refused(reply, GroupRefusal.NO_GROUP):
-            like = nearest(name, [each.name for each in await self.all()])
-            hint = "corfu group ls lists them" if like is None else f"did you mean {like!r}?"
+            similar = nearest(name, [each.name for each in await self.all()])
+            hint = "corfu group ls lists them" if similar is None else f"did you mean {similar!r}?"
             raise CommandError(f"there is no group {name!r}: {hint}", Status.NO)
         return expected(reply, GroupIs)
 
-    async def reset(self, seen: GroupIs, cursor: Position, slot: int | None = None) -> None:
+    async def reset(self, current: GroupIs, cursor: Position, slot: int | None = None) -> None:
         """Set all cursors of a group; or that of one slot, and then only forwards."""
-        name, id_, nonce = seen.summary.name, seen.summary.group, secrets.randbits(63) + 1
+        name, id_, nonce = current.summary.name, current.summary.group, secrets.randbits(63) + 1
         first, end = (0, GROUP_SLOTS) if slot is None else (slot, slot + 1)
         for _ in range(_RESET_TRIES):
-            to = RangeCursor(first, end, seen.fence, cursor)
+            to = RangeCursor(first, end, current.fence, cursor)
             message = ResetGroup(self._request(), name, id_, to, slot is not None, nonce)
             reply = await self._change(message, f"reset group {name!r}")
             if not _is_refused(reply, GroupRefusal.OLD_FENCE):
                 expected(reply, GroupDone)
                 return
-            seen = await self.one(name)
+            current = await self.one(name)
         raise CommandError(f"the slots of group {name} keep changing hands: try again", Status.NO)
 
-    async def remove(self, seen: GroupSummary) -> None:
+    async def remove(self, current: GroupSummary) -> None:
         """Remove a group."""
-        message = RemoveGroup(self._request(), seen.name, seen.group)
-        expected(await self._change(message, f"remove group {seen.name!r}"), GroupDone)
+        message = RemoveGroup(self._request(), current.name, current.group)
+        expected(await self._change(message, f"remove group {current.name!r}"), GroupDone)
 
-    async def ask(self, message: Message, doing: str) -> Message:
+    async def ask(self, message: Message, operation: str) -> Message:
         """Return the leader's answer."""
         deadline = self.log.endpoint.now() + self.log.settings.timeout_s
-        return await self.log.directory.ask(message, deadline, doing)
+        return await self.log.directory.ask(message, deadline, operation)
 
-    async def _change(self, message: Message, doing: str) -> Message:
+    async def _change(self, message: Message, operation: str) -> Message:
         try:
-            return await self.ask(message, doing)
+            return await self.ask(message, operation)
         except UnavailableError as error:
             raise UnavailableError(f"{error}; it may have been done", "unknown") from error
 

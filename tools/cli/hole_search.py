@@ -12,7 +12,7 @@ from corfu.layout import Layout, Segment, Unit, overlap
 from corfu.messages import Inspect, Inspected, InspectedOffset, TailSample
 from corfu.types import JUNK_ID, Digest, Offset, Range, State, UnitId
 
-from .admin_client import Asker
+from .admin_client import AdminClient
 
 INSPECT_S = 1.0
 """A unit that is silent for so long is not asked again in the same search."""
@@ -32,7 +32,7 @@ class HoleState(enum.Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class Diagnosis:
     """What an offset is, and for which unit it waits; a hole waits for its writer, or a fill."""
 
     state: HoleState
@@ -57,7 +57,7 @@ class HoleRun:
         count: How many they are.
         chain: Number of their chain in its segment.
         units: The units of the chain, head first.
-        verdict: What they are.
+        diagnosis: What they are.
         age: Of the first one: the oldest.
     """
 
@@ -66,33 +66,33 @@ class HoleRun:
     count: int
     chain: int
     units: tuple[UnitId, ...]
-    verdict: Verdict
+    diagnosis: Diagnosis
     age: Age
 
 
-def judge(chain: Sequence[UnitId], states: Sequence[State | None]) -> Verdict | None:
+def diagnose(chain: Sequence[UnitId], states: Sequence[State | None]) -> Diagnosis | None:
     """Return what an offset is by what its chain's units say of it; None if it is whole.
 
     A state of None: the unit does not answer.
     """
     for id_, state in zip(chain, states, strict=True):
         if state is State.DAMAGED:
-            return Verdict(HoleState.DAMAGED, id_)
+            return Diagnosis(HoleState.DAMAGED, id_)
     lacking = [at for at, state in enumerate(states) if state is None or state is State.EMPTY]
     if not lacking:
         return None
     first = lacking[0]
     # What a unit holds, every unit before it holds: one that soundly lacks it has lost it.
-    if states[first] is State.EMPTY and any(_held(state) for state in states[first:]):
-        return Verdict(HoleState.DAMAGED, chain[first])
+    if states[first] is State.EMPTY and any(_is_written(state) for state in states[first:]):
+        return Diagnosis(HoleState.DAMAGED, chain[first])
     if first > 0:
-        return Verdict(HoleState.HALF_WRITTEN, chain[first])
+        return Diagnosis(HoleState.HALF_WRITTEN, chain[first])
     if states[0] is None:
-        return Verdict(HoleState.UNKNOWN, chain[0])
-    return Verdict(HoleState.HOLE, None)
+        return Diagnosis(HoleState.UNKNOWN, chain[0])
+    return Diagnosis(HoleState.HOLE, None)
 
 
-def _held(state: State | None) -> bool:
+def _is_written(state: State | None) -> bool:
     return state is not None and state is not State.EMPTY
 
 
@@ -108,7 +108,9 @@ def age_of(samples: Sequence[TailSample], offset: Offset) -> Age:
     raise AssertionError("the first sample lies at or below the offset")
 
 
-async def inspect(asker: Asker, unit: Unit, span: Range) -> dict[Offset, InspectedOffset] | None:
+async def inspect(
+    client: AdminClient, unit: Unit, span: Range
+) -> dict[Offset, InspectedOffset] | None:
     """Return what a unit knows of the offsets of a range; None if it does not answer.
 
     Nor is another one's answer its own that has taken its address.
@@ -116,8 +118,8 @@ async def inspect(asker: Asker, unit: Unit, span: Range) -> dict[Offset, Inspect
     known: dict[Offset, InspectedOffset] = {}
     at = span.start
     while at < span.end:
-        message = Inspect(asker.new_request(), at, span.end)
-        reply = await asker.ask(unit.address, message, INSPECT_S)
+        message = Inspect(client.new_request(), at, span.end)
+        reply = await client.ask(unit.address, message, INSPECT_S)
         if not isinstance(reply, Inspected) or reply.start != at or reply.end <= at:
             return None
         if (reply.unit, reply.incarnation) != (unit.id, unit.incarnation):
@@ -135,7 +137,7 @@ class HoleSearch:
 
     def __init__(
         self,
-        asker: Asker,
+        client: AdminClient,
         layout: Layout,
         samples: Sequence[TailSample],
         older_than_ms: int,
@@ -144,13 +146,13 @@ class HoleSearch:
         """Prepare a search.
 
         Args:
-            asker: Reaches the units.
+            client: Reaches the units.
             layout: Says which chain an offset belongs to.
             samples: Say how old it is.
             older_than_ms: Younger offsets count as on their way.
             silent: Units that are known not to answer: they are not asked.
         """
-        self._asker = asker
+        self._client = client
         self._layout = layout
         self._samples = samples
         self._older_than_ms = older_than_ms
@@ -175,55 +177,58 @@ class HoleSearch:
         return tuple(sorted(found, key=lambda run: (run.start, run.chain)))
 
     async def _block(self, block: Range) -> None:
-        pieces = [
+        parts = [
             (segment, part)
             for segment in self._layout.segments
             if (part := overlap(segment, block)).start < part.end
         ]
-        wanted = {id_ for segment, _ in pieces for chain in segment.chains for id_ in chain}
+        wanted = {id_ for segment, _ in parts for chain in segment.chains for id_ in chain}
         units = [unit for unit in self._layout.units if unit.id in wanted - self._silent]
         answers = await asyncio.gather(*(self._inspect(unit, block) for unit in units))
-        held = {
+        states_by_unit = {
             unit.id: answer
             for unit, answer in zip(units, answers, strict=True)
             if answer is not None
         }
-        self._silent.update(unit.id for unit in units if unit.id not in held)
-        for segment, part in pieces:
-            self._judge_part(segment, part, held)
+        self._silent.update(unit.id for unit in units if unit.id not in states_by_unit)
+        for segment, part in parts:
+            self._diagnose_part(segment, part, states_by_unit)
 
-    def _judge_part(
-        self, segment: Segment, part: Range, held: dict[UnitId, dict[Offset, State]]
+    def _diagnose_part(
+        self, segment: Segment, part: Range, states_by_unit: dict[UnitId, dict[Offset, State]]
     ) -> None:
         for number in range(part.start, part.end) if segment.chains else ():
             offset = Offset(number)
             index = offset % len(segment.chains)
             chain = segment.chains[index]
             # An abandoned chain's offsets are LOST: decided.
-            states = [held[id_].get(offset, State.EMPTY) if id_ in held else None for id_ in chain]
-            verdict = judge(chain, states) if chain else None
-            if verdict is not None:
-                self._add(segment, index, offset, verdict)
+            states = [
+                states_by_unit[id_].get(offset, State.EMPTY) if id_ in states_by_unit else None
+                for id_ in chain
+            ]
+            diagnosis = diagnose(chain, states) if chain else None
+            if diagnosis is not None:
+                self._add(segment, index, offset, diagnosis)
 
-    def _add(self, segment: Segment, index: int, offset: Offset, verdict: Verdict) -> None:
+    def _add(self, segment: Segment, index: int, offset: Offset, diagnosis: Diagnosis) -> None:
         age = age_of(self._samples, offset)
         if age.ms < self._older_than_ms:
             return
         place = (segment.start, index)
         run = self._open.get(place)
         step = len(segment.chains)
-        if run is not None and run.end - 1 + step == offset and run.verdict == verdict:
+        if run is not None and run.end - 1 + step == offset and run.diagnosis == diagnosis:
             self._open[place] = replace(run, end=Offset(offset + 1), count=run.count + 1)
             return
         if run is not None:
             self._runs.append(run)
         self._open[place] = HoleRun(
-            offset, Offset(offset + 1), 1, index, segment.chains[index], verdict, age
+            offset, Offset(offset + 1), 1, index, segment.chains[index], diagnosis, age
         )
 
     async def _inspect(self, unit: Unit, block: Range) -> dict[Offset, State] | None:
         """Return the state of each offset of a block that a unit knows anything of."""
-        told = await inspect(self._asker, unit, block)
-        if told is None:
+        inspected = await inspect(self._client, unit, block)
+        if inspected is None:
             return None
-        return {each.offset: each.state for each in told.values() if not each.tentative}
+        return {each.offset: each.state for each in inspected.values() if not each.tentative}

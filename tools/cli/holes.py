@@ -17,23 +17,23 @@ from corfu.layout import Layout
 from corfu.messages import GetHoles, HolesAre
 from corfu.types import Offset, Range, UnitId
 
-from .admin_client import Asker, asking
+from .admin_client import AdminClient, connect_admin
 from .arguments import OFFSET
 from .failure import CommandError, Status
 from .hole_search import Age, HoleRun, HoleSearch, HoleState
 from .options import STATUS_TIMEOUT_S, cluster_option, output_option, timeout_option
 from .runner import run
-from .tables import chain_text, lost_text, offsets_text, plain_table, table_console
+from .tables import chain_text, offset_range_text, offsets_text, plain_table, table_console
 
-LOOKED_AT_MAX = 1 << 18
+SEARCH_OFFSETS_MAX = 1 << 18
 """Most offsets that one command asks the units about: some seconds of work."""
 
 _TRIES = 3
-_TRY_AGAIN_S = 0.3
+_RETRY_S = 0.3
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class HoleReport:
     """What a search found; `rest` was not looked at."""
 
     closed_until: Offset
@@ -93,12 +93,12 @@ def holes(
 
 async def _search(
     cluster: str, budget_s: float, older_than_ms: int, start: Offset | None, end: Offset | None
-) -> Found:
-    async with asking(parse_addresses(cluster)) as asker:
-        layout, told = await _ask_leader(asker, cluster, budget_s)
-        wanted = wanted_span(told, start, end)
-        span = Range(wanted.start, min(wanted.end, Offset(wanted.start + LOOKED_AT_MAX)))
-        search = HoleSearch(asker, layout, told.samples, older_than_ms)
+) -> HoleReport:
+    async with connect_admin(parse_addresses(cluster)) as client:
+        layout, leader_view = await _ask_leader(client, cluster, budget_s)
+        wanted = wanted_span(leader_view, start, end)
+        span = Range(wanted.start, min(wanted.end, Offset(wanted.start + SEARCH_OFFSETS_MAX)))
+        search = HoleSearch(client, layout, leader_view.samples, older_than_ms)
         # Only on a terminal: elsewhere it would be noise between the lines of others.
         with Progress(
             console=Console(stderr=True), transient=True, disable=not sys.stderr.isatty()
@@ -107,32 +107,34 @@ async def _search(
             runs = await search.run(span, lambda seen: progress.advance(task, seen))
     rest = Range(span.end, wanted.end)
     silent = tuple(sorted(search.silent))
-    return Found(told.closed_until, told.tail, span, rest, runs, silent)
+    return HoleReport(leader_view.closed_until, leader_view.tail, span, rest, runs, silent)
 
 
-async def _ask_leader(asker: Asker, cluster: str, budget_s: float) -> tuple[Layout, HolesAre]:
+async def _ask_leader(
+    client: AdminClient, cluster: str, budget_s: float
+) -> tuple[Layout, HolesAre]:
     """Return the active layout, and what the leader of just this epoch says."""
     for _ in range(_TRIES):
-        health = await asker.health(cluster, budget_s)
+        health = await client.health(cluster, budget_s)
         for replica in health.replicas:
             if replica.answer is None or replica.answer is not health.leader:
                 continue
-            reply = await asker.ask(replica.address, GetHoles(asker.new_request()), budget_s)
+            reply = await client.ask(replica.address, GetHoles(client.new_request()), budget_s)
             # In another epoch offsets may belong to other units than that layout says.
             if isinstance(reply, HolesAre) and reply.epoch == health.best.layout.epoch:
                 return health.best.layout, reply
-        await asyncio.sleep(_TRY_AGAIN_S)
+        await asyncio.sleep(_RETRY_S)
     raise CommandError("no replica leads, so nobody knows the tail", Status.UNAVAILABLE)
 
 
-def wanted_span(told: HolesAre, start: Offset | None, end: Offset | None) -> Range:
+def wanted_span(leader_view: HolesAre, start: Offset | None, end: Offset | None) -> Range:
     """Return what to look at: what the user asked for, within `[closed_until, tail)`."""
-    first = told.closed_until if start is None else max(told.closed_until, start)
-    last = told.tail if end is None else min(told.tail, end)
+    first = leader_view.closed_until if start is None else max(leader_view.closed_until, start)
+    last = leader_view.tail if end is None else min(leader_view.tail, end)
     return Range(first, max(first, last))
 
 
-def as_json(found: Found, count: int | None) -> dict[str, object]:
+def as_json(found: HoleReport, count: int | None) -> dict[str, object]:
     """Return what `-o json` prints."""
     shown = found.runs[:count]
     return {
@@ -148,8 +150,8 @@ def as_json(found: Found, count: int | None) -> dict[str, object]:
                 "count": each.count,
                 "chain": each.chain,
                 "units": list(each.units),
-                "state": each.verdict.state.value,
-                "waits_for": each.verdict.waits_for,
+                "state": each.diagnosis.state.value,
+                "waits_for": each.diagnosis.waits_for,
                 "age_ms": each.age.ms,
                 "age_is_at_least": each.age.at_least,
             }
@@ -159,16 +161,16 @@ def as_json(found: Found, count: int | None) -> dict[str, object]:
     }
 
 
-def _print(found: Found, count: int | None) -> None:
+def _print(found: HoleReport, count: int | None) -> None:
     console = table_console()
     if found.runs:
         table = plain_table("offsets", "count", "state", "age", "chain", "waits for")
         for each in found.runs[:count]:
-            waits = each.verdict.waits_for
+            waits = each.diagnosis.waits_for
             table.add_row(
                 f"{each.start:,}" if each.count == 1 else offsets_text(each.start, each.end),
                 f"{each.count:,}",
-                each.verdict.state.value,
+                each.diagnosis.state.value,
                 age_text(each.age),
                 f"{each.chain} ({chain_text(each.units)})",
                 "its writer, or a fill" if waits is None else f"unit {waits}",
@@ -190,7 +192,7 @@ def _print(found: Found, count: int | None) -> None:
         )
 
 
-LEFT_OPEN_MS = 10_000
+STUCK_AGE_MS = 10_000
 """A hole that is older waits for more than the leader's next round."""
 
 
@@ -198,12 +200,12 @@ def advice(runs: Sequence[HoleRun]) -> list[str]:
     """Return what is to be done about offsets that are not whole."""
     if not runs:
         return []
-    old = [run.verdict.waits_for for run in runs if run.age.ms >= LEFT_OPEN_MS]
+    old = [run.diagnosis.waits_for for run in runs if run.age.ms >= STUCK_AGE_MS]
     names = ", ".join(map(str, sorted({id_ for id_ in old if id_ is not None})))
     lines = ["nothing to do: readers and the leader close them, mostly within seconds"]
     if old:
         lines = [f"open for long: corfu status says why{names and f', and look at unit {names}'}"]
-    if any(run.verdict.state is HoleState.DAMAGED for run in runs):
+    if any(run.diagnosis.state is HoleState.DAMAGED for run in runs):
         lines.append("damaged: units heal it from others of their chain, at once with corfu scrub")
     return lines
 
@@ -217,9 +219,9 @@ def age_text(age: Age) -> str:
 
 def hole_text(run: HoleRun) -> str:
     """Say in one line which offsets wait, and for what."""
-    which = lost_text(run.start, run.end)
+    which = offset_range_text(run.start, run.end)
     if run.count > 1:
         which += f" of chain {run.chain}"
-    waits = run.verdict.waits_for
+    waits = run.diagnosis.waits_for
     what = "its writer, or a fill" if waits is None else f"unit {waits}"
-    return f"{which}: {run.verdict.state.value} for {age_text(run.age)}, waits for {what}"
+    return f"{which}: {run.diagnosis.state.value} for {age_text(run.age)}, waits for {what}"

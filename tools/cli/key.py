@@ -22,10 +22,10 @@ from corfu.messages import KeysAre, KeysChanged
 from corfu.runtime.key_files import find_cluster_keys, write_key_file
 from corfu.types import ClusterId
 
-from .admin_client import asking_with
+from .admin_client import connect_admin_with_key
 from .failure import CommandError, Status, text_of
 from .formatting import ADMIN_KEY_FILE, CLUSTER_KEY_FILE, write_first_keys
-from .goals import Wishes, opened
+from .goals import GoalOptions, open_leader_client
 from .key_status import ago_text, has_keys, key_lines, key_state, keys_json, listed_json
 from .options import (
     STATUS_TIMEOUT_S,
@@ -36,18 +36,18 @@ from .options import (
     timeout_option,
     warn,
 )
-from .prompts import answer, on_terminal
+from .prompts import on_terminal, prompt
 from .runner import Result, run
 from .tables import plain_table, table_console
 
-Order = Callable[[KeyAdmin, float, bool], Awaitable[KeysChanged]]
+KeyChange = Callable[[KeyAdmin, float, bool], Awaitable[KeysChanged]]
 """Is given the deadline, and whether it is a dry run."""
 
 _dry_run_option = click.option("--dry-run", is_flag=True, help="Print the plan, and do nothing.")
 _yes_option = click.option("--yes", is_flag=True, help="Do not ask, on a terminal either.")
 
 
-def _order_options(command: Command) -> Command:
+def _change_options(command: Command) -> Command:
     return _dry_run_option(cluster_option(timeout_option(output_option(command))))
 
 
@@ -110,12 +110,12 @@ def init(
         made = write_first_keys(folder, id_)
     create = "corfu key create writer NAME > NAME.key, for each program"
     if id_ is None:
-        whose = "a new cluster (a running one would refuse them: name it with --cluster)"
+        target = "a new cluster (a running one would refuse them: name it with --cluster)"
         steps = [f"give --key {file} to bootstrap, format and start", _export(admin), create]
     else:
-        whose = f"cluster {id_.hex()}"
-        steps = [*_hand_out(file), _export(admin), create, "corfu key require"]
-    done = f"{'would write' if dry_run else 'wrote'} {file} and {admin} for {whose}"
+        target = f"cluster {id_.hex()}"
+        steps = [*_distribution_steps(file), _export(admin), create, "corfu key require"]
+    done = f"{'would write' if dry_run else 'wrote'} {file} and {admin} for {target}"
     _report_files(done, steps, made, file, admin, output)
 
 
@@ -123,12 +123,12 @@ async def _id_of_keyless(cluster: str, timeout_s: float) -> ClusterId:
     """Return the id of a running cluster, unless it has keys."""
     advice = "use the cluster.key of its servers; corfu key rotate adds another to that file"
     refusal = CommandError(f"this cluster has keys already: {advice}", Status.NO)
-    async with asking_with(None, parse_addresses(cluster)) as asker:
+    async with connect_admin_with_key(None, parse_addresses(cluster)) as client:
         try:
-            health = await asker.health(cluster, min(timeout_s, STATUS_TIMEOUT_S))
+            health = await client.health(cluster, min(timeout_s, STATUS_TIMEOUT_S))
         except AccessError as error:
             raise refusal from error
-        found = await asker.keys(health)
+        found = await client.keys(health)
     if found is not None and has_keys(found):
         raise refusal
     return health.best.layout.cluster
@@ -165,7 +165,7 @@ def rotate(file: Path, dry_run: bool, output: str) -> None:
             admin.unlink()
             raise
     steps = [
-        *_hand_out(file),
+        *_distribution_steps(file),
         _export(admin),
         "corfu key create, with the same name, for each key that corfu key ls marks as old",
         f"corfu key revoke {known[-1].id.hex()}",
@@ -176,7 +176,7 @@ def rotate(file: Path, dry_run: bool, output: str) -> None:
     _report_files(f"{done} {admin}", steps, made, file, admin, output)
 
 
-def _hand_out(file: Path) -> list[str]:
+def _distribution_steps(file: Path) -> list[str]:
     return [
         f"copy {file} to each server: as /etc/corfu/cluster.key for systemd, else give it --key",
         "restart the servers one by one; corfu status says which are left",
@@ -195,7 +195,7 @@ def _require_absent(file: Path) -> None:
 def _report_files(
     done: str, steps: list[str], made: ClusterKey | None, file: Path, admin: Path, output: str
 ) -> None:
-    told = {
+    report = {
         "dry_run": made is None,
         "cluster_id": None if made is None else made.cluster.hex(),
         "cluster_key": None if made is None else made.id.hex(),
@@ -203,7 +203,7 @@ def _report_files(
         "admin_key_file": str(admin),
         "next": steps,
     }
-    click.echo(json.dumps(told) if output == "json" else f"{done}\nnext:\n{_numbered(steps)}")
+    click.echo(json.dumps(report) if output == "json" else f"{done}\nnext:\n{_numbered(steps)}")
 
 
 def _numbered(steps: Sequence[str]) -> str:
@@ -237,10 +237,10 @@ A key is handed out once. Only its owner can read the file.
     type=click.Path(dir_okay=False, path_type=Path),
     help="A new file for the key.  [default: the standard output; on a terminal NAME.key]",
 )
-@_order_options
+@_change_options
 def create(role: str, name: str, file: Path | None, **options: Any) -> None:
     """Make a key for one program or person."""
-    wishes = Wishes(undo=False, no_wait=False, **options)
+    opts = GoalOptions(undo=False, no_wait=False, **options)
     checked_name(name, "key")
     if file is None and sys.stdout.isatty():
         file = Path(f"{name}.key")
@@ -249,20 +249,20 @@ def create(role: str, name: str, file: Path | None, **options: Any) -> None:
         if not os.access(file.parent, os.W_OK):
             raise CommandError(f"cannot write into {file.parent}: no key was made", Status.LOCAL)
 
-    def order(admin: KeyAdmin, deadline: float) -> Awaitable[KeysChanged]:
-        return admin.create(Role[role.upper()], name, deadline, dry_run=wishes.dry_run)
+    def change(admin: KeyAdmin, deadline: float) -> Awaitable[KeysChanged]:
+        return admin.create(Role[role.upper()], name, deadline, dry_run=opts.dry_run)
 
-    if wishes.dry_run:
-        plan = _ask(wishes, order)
-        click.echo(json.dumps(_as_json(plan, wishes)) if wishes.json else _plan_text(plan))
+    if opts.dry_run:
+        plan = _ask(opts, change)
+        click.echo(json.dumps(_as_json(plan, opts)) if opts.json else _plan_text(plan))
         return
     again = f"corfu key revoke {name}, and create it again"
-    done = _give(wishes, order, f"if corfu key ls shows the key: {again}")
+    done = _apply(opts, change, f"if corfu key ls shows the key: {again}")
     made = parse_key(done.key)
-    told = {**_as_json(done, wishes), "name": name, "role": role, "id": show_key_name(made.name)}
+    report = {**_as_json(done, opts), "name": name, "role": role, "id": show_key_name(made.name)}
     try:
         if file is None:
-            _print_secret(json.dumps({**told, "key": done.key}) if wishes.json else done.key)
+            _print_secret(json.dumps({**report, "key": done.key}) if opts.json else done.key)
         else:
             write_key_file(file, made)
     except OSError as error:
@@ -270,7 +270,7 @@ def create(role: str, name: str, file: Path | None, **options: Any) -> None:
         raise CommandError(why, Status.LOCAL) from error
     if file is not None:
         text = f"wrote the {role} key {name} to {file}"
-        click.echo(json.dumps({**told, "file": str(file)}) if wishes.json else text)
+        click.echo(json.dumps({**report, "file": str(file)}) if opts.json else text)
     for warning in done.warnings:
         warn(warning)
 
@@ -301,9 +301,9 @@ Servers forget whom they have heard when they restart.
 @output_option
 def ls(**options: Any) -> None:
     """List the keys: name, role, and when and where each was last heard."""
-    wishes = Wishes(dry_run=False, undo=False, no_wait=False, **options)
-    found = _ask(wishes, KeyAdmin.list)
-    if wishes.json:
+    opts = GoalOptions(dry_run=False, undo=False, no_wait=False, **options)
+    found = _ask(opts, KeyAdmin.list)
+    if opts.json:
         click.echo(json.dumps({**keys_json(found), "keys": listed_json(found)}))
     else:
         _print_keys(found)
@@ -334,14 +334,14 @@ Until keys are required they protect nothing, and servers talk to each other une
 )
 @click.option("--undo", is_flag=True, help="Let programs without a key in again.")
 @_yes_option
-@_order_options
+@_change_options
 def require(yes: bool, **options: Any) -> None:
     """Have all servers refuse programs that have no key."""
-    wishes = Wishes(no_wait=False, **options)
-    _act(
-        lambda admin, deadline, dry: admin.require(deadline, undo=wishes.undo, dry_run=dry),
-        wishes,
-        "the cluster is open to all" if wishes.undo else "keys are required",
+    opts = GoalOptions(no_wait=False, **options)
+    _plan_and_apply(
+        lambda admin, deadline, dry: admin.require(deadline, undo=opts.undo, dry_run=dry),
+        opts,
+        "the cluster is open to all" if opts.undo else "keys are required",
         yes=yes,
     )
 
@@ -360,32 +360,34 @@ No key can revoke itself: use another admin's, or cluster.key.
 @click.argument("name")
 @click.option("--undo", is_flag=True, help="Accept the key again.")
 @_yes_option
-@_order_options
+@_change_options
 def revoke(name: str, yes: bool, **options: Any) -> None:
     """Have all servers refuse a key."""
-    wishes = Wishes(no_wait=False, **options)
-    _act(
-        lambda admin, deadline, dry: admin.revoke(name, deadline, undo=wishes.undo, dry_run=dry),
-        wishes,
-        f"{name} is {'accepted' if wishes.undo else 'revoked'}",
+    opts = GoalOptions(no_wait=False, **options)
+    _plan_and_apply(
+        lambda admin, deadline, dry: admin.revoke(name, deadline, undo=opts.undo, dry_run=dry),
+        opts,
+        f"{name} is {'accepted' if opts.undo else 'revoked'}",
         yes=yes,
     )
 
 
-def _act(order: Order, wishes: Wishes, outcome: str, *, yes: bool) -> None:
+def _plan_and_apply(change: KeyChange, opts: GoalOptions, outcome: str, *, yes: bool) -> None:
     """Print the plan, ask if it warns of something, and give the order."""
-    plan = done = _ask(wishes, lambda admin, deadline: order(admin, deadline, True))
-    asks = bool(plan.steps and plan.warnings) and not (yes or wishes.dry_run) and on_terminal()
-    if asks or not wishes.json:
-        click.echo(_plan_text(plan), err=wishes.json)
-    if asks and answer("Go on? [y/N]").lower() not in ("y", "yes"):
+    plan = done = _ask(opts, lambda admin, deadline: change(admin, deadline, True))
+    must_confirm = (
+        bool(plan.steps and plan.warnings) and not (yes or opts.dry_run) and on_terminal()
+    )
+    if must_confirm or not opts.json:
+        click.echo(_plan_text(plan), err=opts.json)
+    if must_confirm and prompt("Go on? [y/N]").lower() not in ("y", "yes"):
         raise CommandError("not confirmed: nothing was changed", Status.NO)
-    if not wishes.dry_run:
+    if not opts.dry_run:
         advice = "it may have been done; the same command makes sure"
-        done = _give(wishes, lambda admin, deadline: order(admin, deadline, False), advice)
-    if wishes.json:
-        click.echo(json.dumps(_as_json(done, wishes)))
-    elif not wishes.dry_run:
+        done = _apply(opts, lambda admin, deadline: change(admin, deadline, False), advice)
+    if opts.json:
+        click.echo(json.dumps(_as_json(done, opts)))
+    elif not opts.dry_run:
         click.echo(f"done: {outcome}")
         if done.pending:
             click.echo(
@@ -393,7 +395,7 @@ def _act(order: Order, wishes: Wishes, outcome: str, *, yes: bool) -> None:
             )
 
 
-def _ask(wishes: Wishes, call: Callable[[KeyAdmin, float], Awaitable[Result]]) -> Result:
+def _ask(opts: GoalOptions, call: Callable[[KeyAdmin, float], Awaitable[Result]]) -> Result:
     if own_key() is None:
         raise CommandError(
             "this takes an admin's key: give --key FILE, or set CORFU_KEY "
@@ -402,9 +404,9 @@ def _ask(wishes: Wishes, call: Callable[[KeyAdmin, float], Awaitable[Result]]) -
         )
 
     async def ask() -> Result:
-        async with opened(wishes) as cluster:
+        async with open_leader_client(opts) as cluster:
             try:
-                return await call(KeyAdmin(cluster), cluster.endpoint.now() + wishes.timeout)
+                return await call(KeyAdmin(cluster), cluster.endpoint.now() + opts.timeout)
             except AccessError:
                 raise
             except UsageError as error:
@@ -413,12 +415,12 @@ def _ask(wishes: Wishes, call: Callable[[KeyAdmin, float], Awaitable[Result]]) -
     return run(ask())
 
 
-def _give(
-    wishes: Wishes, order: Callable[[KeyAdmin, float], Awaitable[KeysChanged]], advice: str
+def _apply(
+    opts: GoalOptions, change: Callable[[KeyAdmin, float], Awaitable[KeysChanged]], advice: str
 ) -> KeysChanged:
     """Give an order; `advice` is for who does not learn what became of it."""
     try:
-        return _ask(wishes, order)
+        return _ask(opts, change)
     except KeyboardInterrupt:
         click.echo(advice, err=True)
         raise
@@ -433,9 +435,9 @@ def _plan_text(plan: KeysChanged) -> str:
     return "\n".join([steps, *(f"warning: {each}" for each in plan.warnings)])
 
 
-def _as_json(done: KeysChanged, wishes: Wishes) -> dict[str, object]:
+def _as_json(done: KeysChanged, opts: GoalOptions) -> dict[str, object]:
     return {
-        "dry_run": wishes.dry_run,
+        "dry_run": opts.dry_run,
         "steps": done.steps,
         "warnings": done.warnings,
         "pending": done.pending,

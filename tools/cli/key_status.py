@@ -12,7 +12,7 @@ from corfu.messages.keys import KeysAre, ListedKey, Presence, ServerKeys
 from .tables import counted
 
 _NAMED_MAX = 8
-_DANGER = "whoever reaches this cluster can read and delete it"
+_OPEN_WARNING = "whoever reaches this cluster can read and delete it"
 
 
 def has_keys(found: KeysAre) -> bool:
@@ -25,21 +25,21 @@ def key_lines(found: KeysAre) -> list[str]:
     if not has_keys(found):
         if all(is_loopback(each.address) for each in found.servers):
             return ["none"]
-        return [f"none, {_DANGER}: corfu key init"]
+        return [f"none, {_OPEN_WARNING}: corfu key init"]
     lacking = [each for each in found.servers if not each.cluster_keys]
     if lacking and found.current is None and not found.required:
-        return [_spread(found, lacking, "no key")]
+        return [_rollout_text(found, lacking, "no key")]
     return [_required(found) if found.required else _open(found), *_rotation(found)]
 
 
 def _open(found: KeysAre) -> str:
     lately = f"since {ago_text(found.watched_s)}"
     if not found.keyless:
-        return f"open, {_DANGER}; no program without a key {lately}: corfu key require"
+        return f"open, {_OPEN_WARNING}; no program without a key {lately}: corfu key require"
     hosts = [f"{each.address.host} ({ago_text(each.ago_s)})" for each in found.keyless]
     return (
-        f"open, {_DANGER}; corfu key require would lock out programs on "
-        f"{counted(len(hosts), 'host')}: {_named(hosts)}. Give them keys: corfu key create"
+        f"open, {_OPEN_WARNING}; corfu key require would lock out programs on "
+        f"{counted(len(hosts), 'host')}: {_name_list(hosts)}. Give them keys: corfu key create"
     )
 
 
@@ -50,7 +50,7 @@ def _required(found: KeysAre) -> str:
         if each.presence is not Presence.AWAY and not each.required
     ]
     if late:
-        return f"required, but not yet by {_named(late)}: if that lasts, read the leader's log"
+        return f"required, but not yet by {_name_list(late)}: if that lasts, read the leader's log"
     return "required"
 
 
@@ -72,11 +72,11 @@ def _rotation(found: KeysAre) -> list[str]:
                 f"marks as old, then corfu key revoke {id_.hex()}"
             )
         elif lacking and id_ != found.current:
-            lines.append(f"cluster key {id_.hex()} is {_spread(found, lacking, 'not yet')}")
+            lines.append(f"cluster key {id_.hex()} is {_rollout_text(found, lacking, 'not yet')}")
     return lines
 
 
-def _spread(found: KeysAre, lacking: Sequence[ServerKeys], lack: str) -> str:
+def _rollout_text(found: KeysAre, lacking: Sequence[ServerKeys], lack: str) -> str:
     """Say how many servers have a cluster key, and why the others do not."""
     reasons = {
         Presence.ANSWERS: lack,
@@ -84,7 +84,7 @@ def _spread(found: KeysAre, lacking: Sequence[ServerKeys], lack: str) -> str:
         Presence.AWAY: "no answer",
     }
     who = "; ".join(
-        f"{reason}: {_named(names)}"
+        f"{reason}: {_name_list(names)}"
         for presence, reason in reasons.items()
         if (names := [each.server for each in lacking if each.presence is presence])
     )
@@ -95,7 +95,7 @@ def _spread(found: KeysAre, lacking: Sequence[ServerKeys], lack: str) -> str:
     )
 
 
-def _named(names: Sequence[str]) -> str:
+def _name_list(names: Sequence[str]) -> str:
     more = len(names) - _NAMED_MAX
     return ", ".join(names[:_NAMED_MAX]) + (f" and {more:,} more" if more > 0 else "")
 

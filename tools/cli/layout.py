@@ -15,12 +15,12 @@ from corfu.layout import Layout
 from corfu.messages import StatusIs
 from corfu.types import Epoch
 
-from .admin_client import Asker, asking
+from .admin_client import AdminClient, connect_admin
 from .failure import CommandError, Status
 from .layout_changes import changes
 from .options import STATUS_TIMEOUT_S, cluster_option, output_option, timeout_option
 from .runner import run
-from .tables import chain_text, lost_text, offsets_text, plain_table, short, table_console
+from .tables import chain_text, offset_range_text, offsets_text, plain_table, short, table_console
 
 
 @click.group(
@@ -55,14 +55,14 @@ of chains) of its segment. LOST: the chain was abandoned, with all that it held.
 def show(epoch: int | None, cluster: str, timeout: float, output: str) -> None:
     """Show the segments and chains of the active layout, or of an earlier one."""
     budget_s = min(timeout, STATUS_TIMEOUT_S)
-    health, past = run(_look(cluster, budget_s, wants_past=epoch is not None))
+    health, past = run(_fetch(cluster, budget_s, wants_past=epoch is not None))
     best = health.best
     shown = best.layout if epoch is None else _find(past, best.layout, Epoch(epoch))
-    told = best if shown is best.layout else None
+    status = best if shown is best.layout else None
     if output == "json":
-        click.echo(json.dumps(layout_json(shown) | ({} if told is None else status_json(told))))
+        click.echo(json.dumps(layout_json(shown) | ({} if status is None else status_json(status))))
     else:
-        _print(shown, told)
+        _print(shown, status)
 
 
 @layout.command(
@@ -85,10 +85,10 @@ null), why it was made as long as the replica is that made it.
 @output_option
 def history(count: int | None, cluster: str, timeout: float, output: str) -> None:
     """List the layouts that were active, what each changed, and why."""
-    health, past, known = run(_look_back(cluster, min(timeout, STATUS_TIMEOUT_S)))
+    health, past, known = run(_fetch_history(cluster, min(timeout, STATUS_TIMEOUT_S)))
     if output == "json":
-        said = history_json(past, known)
-        click.echo(json.dumps(said if count is None else said[-count:]))
+        entries = history_json(past, known)
+        click.echo(json.dumps(entries if count is None else entries[-count:]))
         return
     rows = with_changes(past)
     rows = rows if count is None else rows[-count:]
@@ -113,7 +113,7 @@ def with_changes(past: tuple[Layout, ...]) -> list[tuple[Layout, tuple[str, ...]
     ]
 
 
-class Remembered(NamedTuple):
+class EpochDetails(NamedTuple):
     """When epochs became active and why they were made, as far as replicas remember it."""
 
     times: Mapping[Epoch, float]
@@ -124,37 +124,37 @@ class Remembered(NamedTuple):
         return self.times.get(epoch), self.reasons.get(epoch)
 
 
-async def remembered(asker: Asker, health: Health) -> Remembered:
+async def epoch_details(client: AdminClient, health: Health) -> EpochDetails:
     """Ask the replicas what they remember."""
-    return Remembered(await asker.epoch_times(health), await asker.epoch_reasons(health))
+    return EpochDetails(await client.epoch_times(health), await client.epoch_reasons(health))
 
 
-def history_json(past: tuple[Layout, ...], known: Remembered) -> list[dict[str, object]]:
+def history_json(past: tuple[Layout, ...], known: EpochDetails) -> list[dict[str, object]]:
     """Return what `-o json` prints of past layouts."""
     found = []
     for each, what in with_changes(past):
         at, why = known.of(each.epoch)
-        told = {"activated_at": at, "reason": why, "changes": list(what)}
-        found.append(layout_json(each) | told)
+        status = {"activated_at": at, "reason": why, "changes": list(what)}
+        found.append(layout_json(each) | status)
     return found
 
 
-async def _look(
+async def _fetch(
     cluster: str, budget_s: float, *, wants_past: bool
 ) -> tuple[Health, tuple[Layout, ...]]:
     """Return the health of a cluster and, if wanted, its activated layouts, ascending."""
-    async with asking(parse_addresses(cluster)) as asker:
-        health = await asker.health(cluster, budget_s)
-        return health, await asker.past(health, budget_s) if wants_past else ()
+    async with connect_admin(parse_addresses(cluster)) as client:
+        health = await client.health(cluster, budget_s)
+        return health, await client.past(health, budget_s) if wants_past else ()
 
 
-async def _look_back(
+async def _fetch_history(
     cluster: str, budget_s: float
-) -> tuple[Health, tuple[Layout, ...], Remembered]:
+) -> tuple[Health, tuple[Layout, ...], EpochDetails]:
     """Return also when and why epochs were made."""
-    async with asking(parse_addresses(cluster)) as asker:
-        health = await asker.health(cluster, budget_s)
-        return health, await asker.past(health, budget_s), await remembered(asker, health)
+    async with connect_admin(parse_addresses(cluster)) as client:
+        health = await client.health(cluster, budget_s)
+        return health, await client.past(health, budget_s), await epoch_details(client, health)
 
 
 def _find(past: tuple[Layout, ...], active: Layout, epoch: Epoch) -> Layout:
@@ -194,14 +194,14 @@ def layout_json(shown: Layout) -> dict[str, object]:
     }
 
 
-def status_json(told: StatusIs) -> dict[str, object]:
+def status_json(status: StatusIs) -> dict[str, object]:
     """Return what `-o json` adds to the active layout."""
     return {
-        "wanted": {"chains": told.wanted_chains, "replicas": told.wanted_replicas},
-        "pending_epoch": told.pending_epoch,
-        "trim_mark": told.trim_mark,
-        "closed_until": told.closed_until,
-        "lost": [list(lost) for lost in told.lost],
+        "wanted": {"chains": status.wanted_chains, "replicas": status.wanted_replicas},
+        "pending_epoch": status.pending_epoch,
+        "trim_mark": status.trim_mark,
+        "closed_until": status.closed_until,
+        "lost": [list(lost) for lost in status.lost],
     }
 
 
@@ -210,17 +210,17 @@ def _leader(shown: Layout) -> str:
     return f"replica {shown.leader.replica}, ballot {ballot.round}.{ballot.replica}"
 
 
-def _print(shown: Layout, told: StatusIs | None) -> None:
+def _print(shown: Layout, status: StatusIs | None) -> None:
     console = table_console()
     console.print(
         f"epoch {shown.epoch}, from offset {shown.first_offset:,} on, leader: {_leader(shown)}, "
         f"sync {shown.sync}, at least {shown.min_replicas} units a chain",
         soft_wrap=True,
     )
-    if told is not None:
+    if status is not None:
         console.print(
-            f"wanted: {told.wanted_chains} chains of {told.wanted_replicas} units; trimmed below "
-            f"{told.trim_mark:,}, closed below {told.closed_until:,}",
+            f"wanted: {status.wanted_chains} chains of {status.wanted_replicas} units; trimmed below "
+            f"{status.trim_mark:,}, closed below {status.closed_until:,}",
             soft_wrap=True,
         )
     segments = plain_table("offsets", "chains, head to tail unit")
@@ -232,9 +232,9 @@ def _print(shown: Layout, told: StatusIs | None) -> None:
     for each in shown.units:
         units.add_row(str(each.id), short(each.incarnation), str(each.address))
     console.print(units)
-    if told is None:
+    if status is None:
         return
-    if told.pending_epoch is not None:
-        console.print(f"epoch {told.pending_epoch} is being made", style="red")
-    for lost in told.lost:
-        console.print(f"lost: {lost_text(lost.start, lost.end)}", style="red")
+    if status.pending_epoch is not None:
+        console.print(f"epoch {status.pending_epoch} is being made", style="red")
+    for lost in status.lost:
+        console.print(f"lost: {offset_range_text(lost.start, lost.end)}", style="red")

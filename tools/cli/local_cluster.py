@@ -43,7 +43,7 @@ from .formatting import (
     ADMIN_KEY_FILE,
     CLUSTER_KEY_FILE,
     format_folders,
-    format_unit_anew,
+    reformat_unit,
     write_first_keys,
 )
 from .processes import Process, Program, Role, stop_all
@@ -51,7 +51,7 @@ from .processes import Process, Program, Role, stop_all
 HOST = "127.0.0.1"
 _PROTOCOLS = {socket.SOCK_DGRAM: "UDP", socket.SOCK_STREAM: "TCP"}
 FORMAT = 1
-WAITING = "serving nothing until the cluster has dropped it"
+WAITING_LOG_TEXT = "serving nothing until the cluster has dropped it"
 """What a unit says when it is ready and its folder may have lost entries."""
 
 GATEWAY_READY_S_MAX = 600.0
@@ -249,11 +249,11 @@ class LocalCluster:
         found = {process.program: _identity(process.output()) for process in self.processes}
         # Replicas come last; if as many say one thing as another, it is theirs that counts.
         clusters = [cluster for _, cluster in reversed(found.values())]
-        usual = max(clusters, key=clusters.count)
+        majority = max(clusters, key=clusters.count)
         for program, (id_, cluster) in found.items():
-            if cluster != usual:
+            if cluster != majority:
                 raise CommandError(
-                    f"{program.data} belongs to cluster {cluster}, the others to {usual}",
+                    f"{program.data} belongs to cluster {cluster}, the others to {majority}",
                     Status.LOCAL,
                 )
             if id_ != program.id:
@@ -265,7 +265,7 @@ class LocalCluster:
     def _require_a_serving_unit(self) -> None:
         """Refuse a folder of which no unit may be served; the cluster would wait for ever."""
         units = [process for process in self.processes if process.program.role == "storage"]
-        if all(WAITING in process.output() for process in units):
+        if all(WAITING_LOG_TEXT in process.output() for process in units):
             raise CommandError(
                 f"{self.folder} was not stopped in order before the machine's last boot, and with "
                 "--sync os that may have lost acknowledged entries: begin anew with another --data",
@@ -296,11 +296,11 @@ class LocalCluster:
         await again.ready()
         return again
 
-    async def format_anew(self, process: Process) -> None:
+    async def reformat(self, process: Process) -> None:
         """Give a unit whose process has ended an empty folder, as after a change of disks."""
         assert process.status is not None
         folder, journal_mb = process.program.data, self.shape.journal_mb
-        await asyncio.to_thread(format_unit_anew, folder, journal_mb, keys=self.shape.keys)
+        await asyncio.to_thread(reformat_unit, folder, journal_mb, keys=self.shape.keys)
 
     def deaths(self) -> list[Process]:
         """Return each process that has ended by itself, once."""
@@ -360,11 +360,11 @@ class LocalCluster:
 
 
 def open_cluster(
-    folder: Path, wish: Callable[[Shape | None], Shape], settings: tuple[str, ...] = ()
+    folder: Path, choose_shape: Callable[[Shape | None], Shape], settings: tuple[str, ...] = ()
 ) -> LocalCluster:
     """Lock `folder`, format it if it is new, and return its cluster, not yet started.
 
-    `wish` is given the shape that the folder has (None: it is new) and returns the one to run
+    `choose_shape` is given the shape that the folder has (None: it is new) and returns the one to run
     with; it raises if what the user asks for does not fit. `settings` are what the replicas are
     started with, as `NAME=VALUE`; the folder does not remember them.
 
@@ -384,9 +384,9 @@ def open_cluster(
     except OSError as error:
         raise CommandError(f"cannot use {folder}: {error.strerror}", Status.LOCAL) from error
     try:
-        _take(lock, folder)
+        _acquire_lock(lock, folder)
         known = _read_shape(folder)
-        shape = wish(known)
+        shape = choose_shape(known)
         if known is None:
             # Looked at before the folder is made for these ports for ever.
             for address in (
@@ -414,7 +414,7 @@ def free_base_port(count: int, kind: socket.SocketKind = socket.SOCK_DGRAM) -> i
     raise CommandError(f"found no {count} free {_PROTOCOLS[kind]} ports in a row", Status.LOCAL)
 
 
-def _take(lock: IO[str], folder: Path) -> None:
+def _acquire_lock(lock: IO[str], folder: Path) -> None:
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:

@@ -17,7 +17,7 @@ import click
 
 from corfu.errors import CorfuError
 
-from .failure import STATUS_HELP, CommandError, Ended, Status, status_of, text_of
+from .failure import STATUS_HELP, CommandError, SilentExit, Status, status_of, text_of
 
 SECTIONS: dict[str, dict[str, str]] = {
     "Records": {
@@ -70,22 +70,22 @@ COMMANDS = {name: where for each in (*SECTIONS.values(), LAB) for name, where in
 class LazyGroup(click.Group):
     """Imports the module of each command when that command is looked up.
 
-    `homes` has, for each command's name, its module and its object there: `module:name`.
+    `locations` has, for each command's name, its module and its object there: `module:name`.
     """
 
-    def __init__(self, *args: Any, homes: Mapping[str, str], **options: Any) -> None:
+    def __init__(self, *args: Any, locations: Mapping[str, str], **options: Any) -> None:
         super().__init__(*args, **options)
-        self._homes = homes
+        self._locations = locations
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """Return the names in the order in which a person meets them."""
-        return list(self._homes)
+        return list(self._locations)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Import and return a command; None if there is none of this name."""
-        if cmd_name not in self._homes:
+        if cmd_name not in self._locations:
             return None
-        module_name, attribute = self._homes[cmd_name].split(":")
+        module_name, attribute = self._locations[cmd_name].split(":")
         command = getattr(importlib.import_module(module_name), attribute)
         assert isinstance(command, click.Command)
         _summarise(command)
@@ -121,9 +121,9 @@ class Commands(LazyGroup):
         try:
             return super().invoke(ctx)
         except KeyboardInterrupt as error:
-            raise Ended(Status.INTERRUPTED) from error
+            raise SilentExit(Status.INTERRUPTED) from error
         except BrokenPipeError as error:
-            raise Ended(Status.BROKEN_PIPE) from error
+            raise SilentExit(Status.BROKEN_PIPE) from error
 
 
 def _show_version(context: click.Context, _option: click.Parameter, wanted: bool) -> None:
@@ -141,7 +141,7 @@ def _show_version(context: click.Context, _option: click.Parameter, wanted: bool
 
 @click.command(
     cls=Commands,
-    homes=COMMANDS | ALIASES,
+    locations=COMMANDS | ALIASES,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
     epilog=f"""\
 \b
@@ -188,7 +188,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     except click.Abort:
         # What click makes of Ctrl-C while it reads the arguments.
         sys.exit(Status.INTERRUPTED)
-    except Ended as ended:
+    except SilentExit as ended:
         _end(ended.status)
     except BrokenPipeError:
         _end(Status.BROKEN_PIPE)

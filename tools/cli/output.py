@@ -26,7 +26,7 @@ class Output:
         self._descriptor = descriptor
         self._parts: list[bytes] = []
         self._bytes = 0
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._loop = asyncio.get_running_loop()
         self._jobs: queue.SimpleQueue[_Job] = queue.SimpleQueue()
         # A daemon: a write to a reader who pauses cannot be ended, and must not keep us from it.
@@ -50,7 +50,7 @@ class Output:
         Raises:
             OSError: It cannot be written.
         """
-        async with self._turn:
+        async with self._lock:
             if not self._parts:
                 return
             data, self._parts, self._bytes = b"".join(self._parts), [], 0
@@ -67,13 +67,13 @@ class Output:
             except OSError as error:
                 failure = error
             try:
-                self._loop.call_soon_threadsafe(_settle, written, failure)
+                self._loop.call_soon_threadsafe(_resolve, written, failure)
             except RuntimeError:
                 # The command has ended meanwhile, and its loop with it.
                 return
 
 
-def _settle(written: asyncio.Future[None], failure: OSError | None) -> None:
+def _resolve(written: asyncio.Future[None], failure: OSError | None) -> None:
     if written.done():
         return
     if failure is None:

@@ -19,11 +19,11 @@ from corfu.keys import AccessKey
 from corfu.messages import CountsAre, GetCounts, GetHoles, GetTail, HolesAre, TailIs
 from corfu.types import Address, ClusterId, Offset, Range
 
-from .admin_client import COMMIT_US, SERVER_S, Asker, asking
+from .admin_client import COMMIT_US, SERVER_TIMEOUT_S, AdminClient, connect_admin
 from .failure import CommandError
 from .hole_search import HoleRun, HoleSearch, age_of
 from .options import STATUS_TIMEOUT_S
-from .status import Left, missed
+from .status import DepartedUnit, missing_units
 
 if TYPE_CHECKING:
     from corfu.gateway.core.monitor import Lookout, Sight
@@ -34,7 +34,7 @@ DROPPED = "dropped_"
 
 
 @dataclass(frozen=True, slots=True)
-class Server:
+class ServerSample:
     """What one process has counted, and how long its answer took; None: it gave none."""
 
     name: str
@@ -53,12 +53,12 @@ class Server:
 HOLE_AGE_MS = 2000
 """The leader closes what is whole once a second; what is older waits for something."""
 
-_HOLES_SOUGHT = 4096
+_HOLE_SEARCH_OFFSETS = 4096
 """So many offsets are looked at: the first that wait say what all wait for."""
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
+class ClusterSnapshot:
     """A cluster at one moment.
 
     Attributes:
@@ -73,9 +73,9 @@ class Look:
     at: float
     health: Health
     tail: TailIs | None
-    servers: tuple[Server, ...]
+    servers: tuple[ServerSample, ...]
     holes: tuple[HoleRun, ...] = ()
-    left: tuple[Left, ...] = ()
+    left: tuple[DepartedUnit, ...] = ()
 
     @property
     def write_p50_s(self) -> float | None:
@@ -90,53 +90,59 @@ class Look:
         return any((each.counts or {}).get("has_gateways") for each in self.servers)
 
     @property
-    def whose(self) -> ClusterId:
+    def cluster_id(self) -> ClusterId:
         """Which cluster was seen."""
         return self.health.best.layout.cluster
 
 
-_KEPT = 120
+_SNAPSHOTS_MAX = 120
 """So many looks are remembered: two minutes, at the usual pace."""
 
-_GAP_S = 15.0
+_GAP_S_MAX = 15.0
 """Rates over a longer time than this would say nothing of now."""
 
 
-class Onlooker:
+class ClusterPoller:
     """Looks at a cluster again and again, for hours, whatever becomes of it."""
 
     def __init__(self, cluster: str) -> None:
         """Look at the cluster at these addresses; opens nothing yet."""
         self.cluster = cluster
-        self.looks: deque[Look] = deque(maxlen=_KEPT)
+        self.snapshots: deque[ClusterSnapshot] = deque(maxlen=_SNAPSHOTS_MAX)
         """The last looks, ascending, of one cluster and without a long gap."""
-        self._open: tuple[Asker, contextlib.AsyncExitStack] | None = None
+        self._open: tuple[AdminClient, contextlib.AsyncExitStack] | None = None
 
-    async def look(self) -> Look:
+    async def look(self) -> ClusterSnapshot:
         """Look once more.
 
         Raises:
             CommandError: No replica answers.
             CorfuError: The addresses are of several clusters, or there is no socket.
         """
-        before = self.looks[-1] if self.looks else None
+        before = self.snapshots[-1] if self.snapshots else None
         try:
-            newest = await _look(await self.asker(), self.cluster, STATUS_TIMEOUT_S, before)
+            newest = await _take_snapshot(
+                await self.client(), self.cluster, STATUS_TIMEOUT_S, before
+            )
         except (CommandError, CorfuError):
             # Whoever knows one cluster hears no other one that has come to its addresses.
             await self.close()
             raise
-        if before is not None and (newest.at - before.at > _GAP_S or newest.whose != before.whose):
-            self.looks.clear()
-        self.looks.append(newest)
+        if before is not None and (
+            newest.at - before.at > _GAP_S_MAX or newest.cluster_id != before.cluster_id
+        ):
+            self.snapshots.clear()
+        self.snapshots.append(newest)
         return newest
 
-    async def asker(self) -> Asker:
+    async def client(self) -> AdminClient:
         """Return what reaches the cluster."""
         if self._open is None:
             async with contextlib.AsyncExitStack() as stack:
-                asker = await stack.enter_async_context(asking(parse_addresses(self.cluster)))
-                self._open = asker, stack.pop_all()
+                client = await stack.enter_async_context(
+                    connect_admin(parse_addresses(self.cluster))
+                )
+                self._open = client, stack.pop_all()
         return self._open[0]
 
     async def close(self) -> None:
@@ -146,11 +152,11 @@ class Onlooker:
             await stack.aclose()
 
 
-KAFKA_S = 1.0
+KAFKA_TIMEOUT_S = 1.0
 """What is shown every second waits no longer than this for the gateways' ledger."""
 
 
-class KafkaOnlooker:
+class GatewayPoller:
     """Looks at Kafka gateways, with a log of its own. Where there are none it does nothing."""
 
     def __init__(self, cluster: str, dictionaries: tuple[bytes, ...] = ()) -> None:
@@ -159,9 +165,11 @@ class KafkaOnlooker:
         self._dictionaries = dictionaries
         self._open: tuple[tuple[ClusterId, AccessKey | None], LogClient, Lookout] | None = None
 
-    async def look(self, at: Look, key: AccessKey | None, patience_s: float) -> Sight | None:
+    async def look(
+        self, at: ClusterSnapshot, key: AccessKey | None, timeout_s: float
+    ) -> Sight | None:
         """Look at the cluster that `at` has seen; None if it has no gateways. One at a time."""
-        if self._open is not None and self._open[0] != (at.whose, key):
+        if self._open is not None and self._open[0] != (at.cluster_id, key):
             await self.close()
         if self._open is None and not at.has_gateways:
             return None
@@ -180,98 +188,104 @@ class KafkaOnlooker:
                 log = await connecting.__aenter__()
             except CorfuError as error:
                 return Sight(problem=str(error))
-            self._open = (at.whose, key), log, Lookout(log)
-        return await self._open[2].look(patience_s)
+            self._open = (at.cluster_id, key), log, Lookout(log)
+        return await self._open[2].look(timeout_s)
 
     async def close(self) -> None:
         """Close what was opened."""
         if self._open is not None:
-            (_, log, lookout), self._open = self._open, None
-            await lookout.close()
+            (_, log, gateway_monitor), self._open = self._open, None
+            await gateway_monitor.close()
             await log.close()
 
 
-async def _look(asker: Asker, cluster: str, budget_s: float, before: Look | None) -> Look:
+async def _take_snapshot(
+    client: AdminClient, cluster: str, budget_s: float, before: ClusterSnapshot | None
+) -> ClusterSnapshot:
     """Ask everybody once; `before` is the last look, and spares some questions.
 
     Raises:
         CommandError: No replica answers.
     """
-    health = await asker.health(cluster, budget_s)
+    health = await client.health(cluster, budget_s)
     best = health.best
     servers = [(f"replica {each.id}", each.address) for each in health.replicas]
     servers += [(f"unit {each.unit}", each.address) for each in best.units]
 
-    async def counted(name: str, address: Address) -> Server:
+    async def sample(name: str, address: Address) -> ServerSample:
         began = time.monotonic()
-        answer = await asker.ask(address, GetCounts(asker.new_request()), SERVER_S)
+        answer = await client.ask(address, GetCounts(client.new_request()), SERVER_TIMEOUT_S)
         took_s = time.monotonic() - began
         if not isinstance(answer, CountsAre):
-            return Server(name, address, None)
-        return Server(name, address, {each.name: each.value for each in answer.counts}, took_s)
+            return ServerSample(name, address, None)
+        return ServerSample(
+            name, address, {each.name: each.value for each in answer.counts}, took_s
+        )
 
     async def tail() -> TailIs | None:
         leader = health.leader_address
         if leader is None:
             return None
-        answer = await asker.ask(leader, GetTail(asker.new_request(), False), SERVER_S)
+        answer = await client.ask(leader, GetTail(client.new_request(), False), SERVER_TIMEOUT_S)
         return answer if isinstance(answer, TailIs) else None
 
     up = [each.address for each in health.replicas if each.answer is not None]
     up += [each.address for each in best.units if is_up(each)]
-    told, found, refused = await asyncio.gather(
-        tail(), asyncio.gather(*(counted(*each) for each in servers)), asker.refused(up)
+    report, found, refused = await asyncio.gather(
+        tail(), asyncio.gather(*(sample(*each) for each in servers)), client.refused(up)
     )
-    holes = await _holes(asker, health, told)
-    left = await _left(asker, health, before, budget_s)
+    holes = await _holes(client, health, report)
+    left = await _departed_units(client, health, before, budget_s)
     health = with_refused(health, refused)
     health = with_filling(health, {each.address: each.counts or {} for each in found})
-    return Look(time.monotonic(), health, told, tuple(found), holes, left)
+    return ClusterSnapshot(time.monotonic(), health, report, tuple(found), holes, left)
 
 
-async def _holes(asker: Asker, health: Health, told: TailIs | None) -> tuple[HoleRun, ...]:
+async def _holes(client: AdminClient, health: Health, report: TailIs | None) -> tuple[HoleRun, ...]:
     """Return what the log waits for, if it closes nothing just now."""
     best, leader = health.best, health.leader_address
-    if told is None or leader is None or told.closed_until >= told.tail:
+    if report is None or leader is None or report.closed_until >= report.tail:
         return ()
-    answer = await asker.ask(leader, GetHoles(asker.new_request()), SERVER_S)
+    answer = await client.ask(leader, GetHoles(client.new_request()), SERVER_TIMEOUT_S)
     # In another epoch offsets may belong to other units than this layout says.
     if not isinstance(answer, HolesAre) or answer.epoch != best.layout.epoch:
         return ()
     if age_of(answer.samples, answer.closed_until).ms < HOLE_AGE_MS:
         return ()
     silent = [each.unit for each in best.units if not is_up(each)]
-    search = HoleSearch(asker, best.layout, answer.samples, HOLE_AGE_MS, silent)
-    end = min(answer.tail, answer.closed_until + _HOLES_SOUGHT)
+    search = HoleSearch(client, best.layout, answer.samples, HOLE_AGE_MS, silent)
+    end = min(answer.tail, answer.closed_until + _HOLE_SEARCH_OFFSETS)
     return await search.run(Range(answer.closed_until, Offset(end)), lambda _seen: None)
 
 
-async def _left(
-    asker: Asker, health: Health, before: Look | None, budget_s: float
-) -> tuple[Left, ...]:
+async def _departed_units(
+    client: AdminClient, health: Health, before: ClusterSnapshot | None, budget_s: float
+) -> tuple[DepartedUnit, ...]:
     """Return the units that are missed, as the last look did if none left or came since."""
     now = health.best
     if before is not None:
         old = before.health.best
         if (old.layout, old.gone, old.drained) == (now.layout, now.gone, now.drained):
             return before.left
-    return await missed(asker, health, budget_s)
+    return await missing_units(client, health, budget_s)
 
 
-def rate(before: Server | None, after: Server, prefix: str, passed_s: float) -> float | None:
+def rate(
+    before: ServerSample | None, after: ServerSample, prefix: str, elapsed_s: float
+) -> float | None:
     """Return how much more a second a server has counted, over all names that begin so."""
     if before is None or before.counts is None or after.counts is None:
         return None
-    more = _sum(after.counts, prefix) - _sum(before.counts, prefix)
+    delta = _sum(after.counts, prefix) - _sum(before.counts, prefix)
     # It was started again meanwhile.
-    return None if more < 0 else more / passed_s
+    return None if delta < 0 else delta / elapsed_s
 
 
 def _sum(counts: Mapping[str, int], prefix: str) -> int:
     return sum(value for name, value in counts.items() if name.startswith(prefix))
 
 
-def entries_rate(before: Look, after: Look) -> float | None:
+def entries_rate(before: ClusterSnapshot, after: ClusterSnapshot) -> float | None:
     """Return how many entries a second were appended between two looks; None: nobody knows."""
     if before.tail is None or after.tail is None or after.at <= before.at:
         return None
@@ -282,21 +296,21 @@ def entries_rate(before: Look, after: Look) -> float | None:
 
 
 @dataclass(frozen=True, slots=True)
-class Times:
+class Latency:
     """How long a server took to answer, over several looks."""
 
     median_s: float
     p99_s: float
 
 
-def answer_times(looks: Iterable[Look], server: Address) -> Times | None:
+def response_latency(snapshots: Iterable[ClusterSnapshot], server: Address) -> Latency | None:
     """Return how long the answers of a server took; None if it gave none."""
     took = sorted(
         each.answer_s
-        for one in looks
+        for one in snapshots
         for each in one.servers
         if each.address == server and each.counts is not None
     )
     if not took:
         return None
-    return Times(took[len(took) // 2], took[len(took) * 99 // 100])
+    return Latency(took[len(took) // 2], took[len(took) * 99 // 100])

@@ -71,7 +71,7 @@ class Process:
                 stderr=subprocess.STDOUT,
                 # Its own session: Ctrl-C at the terminal reaches us alone, and we stop it in order.
                 start_new_session=True,
-                preexec_fn=dying_with_us(),
+                preexec_fn=terminate_with_parent(),
             )
 
     @property
@@ -101,15 +101,15 @@ class Process:
             CommandError: it ended, or is not ready in time.
         """
         loop = asyncio.get_running_loop()
-        give_up = loop.time() + budget_s
+        deadline = loop.time() + budget_s
         while not any(line.startswith("ready") for line in self.output().splitlines()):
             if self.status is not None:
                 self.death_reported = True
                 raise CommandError(
-                    f"{self.program.name} {ending(self.status)}: {last_line(self.output())}",
+                    f"{self.program.name} {exit_text(self.status)}: {last_line(self.output())}",
                     Status.LOCAL,
                 )
-            if loop.time() > give_up:
+            if loop.time() > deadline:
                 raise CommandError(
                     f"{self.program.name} is not ready after {budget_s:.0f} s, see {self.log_path}",
                     Status.LOCAL,
@@ -162,15 +162,15 @@ async def stop_all(processes: Sequence[Process], budget_s: float = STOP_S_MAX) -
         pass  # the rest is killed below, and returned
     finally:
         # Also when we are cancelled while waiting: nobody is left behind.
-        stubborn = [process for process in processes if process.status is None]
-        for process in stubborn:
+        survivors = [process for process in processes if process.status is None]
+        for process in survivors:
             process.signal(signal.SIGKILL)
-    for process in stubborn:
+    for process in survivors:
         await process.ended()
-    return stubborn
+    return survivors
 
 
-def ending(status: int) -> str:
+def exit_text(status: int) -> str:
     """Say in words how a process ended."""
     if status >= 0:
         return f"exited with status {status}"
@@ -185,39 +185,39 @@ def last_line(text: str) -> str:
     return lines[-1] if lines else "it printed nothing"
 
 
-def dying_with_us() -> Callable[[], None]:
+def terminate_with_parent() -> Callable[[], None]:
     """Return a `preexec_fn` for a child that gets SIGTERM when this process dies."""
     return functools.partial(_die_with_parent, os.getpid())
 
 
-def pool_worker() -> Callable[[], None]:
+def pool_initializer() -> Callable[[], None]:
     """Return an `initializer` for a pool's processes: they end with this one, and silently.
 
-    Start them while `interrupts_held`, or Ctrl-C finds them before they are ready.
+    Start them while `interrupts_deferred`, or Ctrl-C finds them before they are ready.
     """
-    return functools.partial(_begin_worker, os.getpid())
+    return functools.partial(_init_worker, os.getpid())
 
 
 @contextlib.contextmanager
-def interrupts_held() -> Iterator[None]:
+def interrupts_deferred() -> Iterator[None]:
     """Hold Ctrl-C back in here; in threads and processes that are begun here, permanently.
 
     For the main thread only. The mask is for what is begun; the handler, for an older thread that
     the signal may reach instead of this one.
     """
-    came: list[int] = []
-    handler = signal.signal(signal.SIGINT, lambda number, _frame: came.append(number))
+    received: list[int] = []
+    handler = signal.signal(signal.SIGINT, lambda number, _frame: received.append(number))
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
     try:
         yield
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
         signal.signal(signal.SIGINT, handler)
-        if came:
+        if received:
             signal.raise_signal(signal.SIGINT)
 
 
-def _begin_worker(parent: int) -> None:
+def _init_worker(parent: int) -> None:
     _die_with_parent(parent)
     signal.signal(signal.SIGINT, lambda _number, _frame: os._exit(int(Status.INTERRUPTED)))
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})

@@ -12,7 +12,7 @@ def on_terminal() -> bool:
     return all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr))
 
 
-def answer(question: str) -> str:
+def prompt(question: str) -> str:
     """Ask on stderr; return what was typed, "" if nothing was or the input has ended."""
     try:
         return str(click.prompt(question, err=True, default="", show_default=False))

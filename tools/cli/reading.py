@@ -20,20 +20,20 @@ from corfu.types import Offset, Position
 
 from .failure import CommandError, Status
 from .output import Output
-from .record_formats import Form, Printed
+from .record_formats import AnyRecord, RecordFormat
 
-Batches = AsyncGenerator[Sequence[Printed], None]
+Batches = AsyncGenerator[Sequence[AnyRecord], None]
 
 
 FLUSH_S = 0.05
 """A record is on its way to the reader of our output within this time."""
 
-SOON_S = 1.0
+TAIL_TIMEOUT_S = 1.0
 """So long a confirmed tail is waited for before what units hold is printed without one."""
 
 
 @dataclass(frozen=True, slots=True)
-class ReadWish:
+class ReadOptions:
     """What `corfu read` was asked for."""
 
     start: Place | None
@@ -45,25 +45,25 @@ class ReadWish:
     on_lost: OnLost
     verbose: bool
     dictionaries: tuple[bytes, ...]
-    form: Form
+    form: RecordFormat
     streams: tuple[str, ...] = ()
 
 
-async def read_records(cluster: str, wish: ReadWish, timeout_s: float) -> None:
+async def read_records(cluster: str, options: ReadOptions, timeout_s: float) -> None:
     """Print what was wished for."""
-    async with corfu.connect(cluster, timeout=timeout_s, dictionary=wish.dictionaries) as log:
+    async with corfu.connect(cluster, timeout=timeout_s, dictionary=options.dictionaries) as log:
         began = time.monotonic()
         try:
-            if wish.follow:
-                await _follow(log, wish)
+            if options.follow:
+                await _follow(log, options)
             else:
-                await _read(log, wish, timeout_s)
+                await _read(log, options, timeout_s)
         finally:
-            if wish.verbose:
+            if options.verbose:
                 stats = log.stats
-                looked = stats.cache_hits + stats.cache_misses
+                lookups = stats.cache_hits + stats.cache_misses
                 click.echo(
-                    f"{time.monotonic() - began:.3f} s; {stats.cache_hits:,} of {looked:,} "
+                    f"{time.monotonic() - began:.3f} s; {stats.cache_hits:,} of {lookups:,} "
                     f"offsets ({stats.cache_hit_ratio:.0%}) were in memory",
                     err=True,
                 )
@@ -77,12 +77,12 @@ def _scan(
     return log.scan_batches(start, end, on_lost=on_lost)
 
 
-async def _place(log: corfu.Log, wish: ReadWish) -> Place | Edge:
-    if wish.since is not None:
-        return await log.seek(wish.since)
-    if wish.last is not None:
-        return await last_place(log, wish.last, wish.on_lost, wish.streams)
-    return corfu.EARLIEST if wish.start is None else wish.start
+async def _start_place(log: corfu.Log, options: ReadOptions) -> Place | Edge:
+    if options.since is not None:
+        return await log.seek(options.since)
+    if options.last is not None:
+        return await last_place(log, options.last, options.on_lost, options.streams)
+    return corfu.EARLIEST if options.start is None else options.start
 
 
 _BACK_OFFSETS = 64
@@ -94,7 +94,7 @@ async def last_place(
 ) -> Place | Edge:
     """Return the place from which `count` records are there; EARLIEST if there are fewer."""
     try:
-        end = await log.tail(timeout=SOON_S)
+        end = await log.tail(timeout=TAIL_TIMEOUT_S)
     except UnavailableError:
         end = await log.tail(linearizable=False)
     return await place_before(log, end, count, on_lost, streams)
@@ -125,55 +125,55 @@ async def place_before(
     return corfu.EARLIEST if count else place
 
 
-async def _follow(log: corfu.Log, wish: ReadWish) -> None:
-    place = await _place(log, wish)
-    batches = log.follow_batches(place, streams=wish.streams or None, on_lost=wish.on_lost)
-    printing = _Printing(wish)
+async def _follow(log: corfu.Log, options: ReadOptions) -> None:
+    place = await _start_place(log, options)
+    batches = log.follow_batches(place, streams=options.streams or None, on_lost=options.on_lost)
+    printing = _RecordPrinter(options)
     await printing.print(batches)
     await printing.end()
 
 
-async def _read(log: corfu.Log, wish: ReadWish, timeout_s: float) -> None:
-    place, printing = await _place(log, wish), _Printing(wish)
+async def _read(log: corfu.Log, options: ReadOptions, timeout_s: float) -> None:
+    place, printing = await _start_place(log, options), _RecordPrinter(options)
     try:
-        tail = await log.tail(timeout=min(timeout_s, SOON_S))
+        tail = await log.tail(timeout=min(timeout_s, TAIL_TIMEOUT_S))
     except UnavailableError:
         # Units tell what they hold without a leader; only where the log ends nobody can say.
-        held = await log.tail(linearizable=False)
-        if isinstance(place, Edge) or offset_of(place) < held:
-            is_all = wish.end is not None and end_of(wish.end) <= held
-            end = wish.end if is_all else held
-            await printing.print(_scan(log, place, end, wish.on_lost, wish.streams))
+        unconfirmed_tail = await log.tail(linearizable=False)
+        if isinstance(place, Edge) or offset_of(place) < unconfirmed_tail:
+            is_all = options.end is not None and end_of(options.end) <= unconfirmed_tail
+            end = options.end if is_all else unconfirmed_tail
+            await printing.print(_scan(log, place, end, options.on_lost, options.streams))
             if is_all or printing.is_done:
                 await printing.end()
                 return
-            place = held
-        tail = await _confirmed_tail(log, held)
+            place = unconfirmed_tail
+        tail = await _confirmed_tail(log, unconfirmed_tail)
     if not isinstance(place, Edge) and offset_of(place) > tail:
         # An empty answer would look as if nothing had been appended yet.
         raise UnwrittenError(offset_of(place), f"the tail is {tail}")
-    await printing.print(_scan(log, place, wish.end, wish.on_lost, wish.streams))
+    await printing.print(_scan(log, place, options.end, options.on_lost, options.streams))
     await printing.end()
 
 
-async def _confirmed_tail(log: corfu.Log, held: Offset) -> Offset:
+async def _confirmed_tail(log: corfu.Log, unconfirmed_tail: Offset) -> Offset:
     try:
         return await log.tail()
     except UnavailableError as error:
         text = (
             f"the end is not confirmed: no majority of the replicas answers. Units hold entries "
-            f"below offset {held}; whether more were appended is not known"
+            f"below offset {unconfirmed_tail}; whether more were appended is not known"
         )
         raise CommandError(text, Status.UNAVAILABLE) from error
 
 
-class _Printing:
+class _RecordPrinter:
     """Prints records, in the form and as many as were wished for."""
 
-    def __init__(self, wish: ReadWish) -> None:
-        self._left = wish.count
-        self._form = wish.form
-        self._before = wish.form.begin
+    def __init__(self, options: ReadOptions) -> None:
+        self._left = options.count
+        self._form = options.form
+        self._before = options.form.begin
         """What is to come before the next record."""
         self._output = Output(sys.stdout.fileno())
 
@@ -210,7 +210,7 @@ class _Printing:
                     batch = await anext(batches, None)
                     if batch is None:
                         break
-                    await self._output.put(self._written(batch))
+                    await self._output.put(self._encoded(batch))
                     if self._left is not None:
                         self._left -= min(self._left, len(batch))
         except CorfuError:
@@ -218,7 +218,7 @@ class _Printing:
             raise
         await self._output.flush()
 
-    def _written(self, batch: Sequence[Printed]) -> Iterator[bytes]:
+    def _encoded(self, batch: Sequence[AnyRecord]) -> Iterator[bytes]:
         write, between = self._form.write, self._form.between
         for record in islice(batch, self._left):
             if self._before:

@@ -18,14 +18,14 @@ from corfu.types import Record
 FRAME_BYTES = 4
 """The length before each record of `frames`, big-endian."""
 
-Printed = Record | StreamRecord
+AnyRecord = Record | StreamRecord
 
-Write = Callable[[Printed, float], bytes]
+RecordEncoder = Callable[[AnyRecord, float], bytes]
 """A record, and when it was appended in seconds since 1970, to what is printed for it."""
 
 _ESCAPES = {"n": b"\n", "t": b"\t", "r": b"\r", "0": b"\0", "\\": b"\\"}
 
-_FIELDS: dict[str, Write] = {
+_FIELDS: dict[str, RecordEncoder] = {
     "s": lambda record, _: record.data or b"",
     "S": lambda record, _: _length(record.data),
     "p": lambda record, _: str(record.position).encode(),
@@ -51,10 +51,10 @@ def _length(data: bytes | None) -> bytes:
 
 
 @dataclass(frozen=True, slots=True)
-class Form:
+class RecordFormat:
     """How records are printed: each by `write`, with `between` them, and what frames them all."""
 
-    write: Write
+    write: RecordEncoder
     begin: bytes = b""
     between: bytes = b""
     end: bytes = b""
@@ -65,7 +65,7 @@ def time_text(seconds: float) -> str:
     return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S.%f}Z"
 
 
-def bytes_of(text: str) -> bytes:
+def unescape(text: str) -> bytes:
     r"""Return the bytes that a text with escapes (\n \t \r \0 \\) stands for.
 
     Raises:
@@ -82,16 +82,16 @@ def bytes_of(text: str) -> bytes:
     return found
 
 
-def template(text: str, *, of_streams: bool = False) -> Write:
+def template(text: str, *, of_streams: bool = False) -> RecordEncoder:
     r"""Return what prints records by a template such as `%o %t %s\n`.
 
     Raises:
         UsageError: It names something else than a field or an escape.
     """
-    parts: list[Write] = []
+    parts: list[RecordEncoder] = []
     for part in re.findall(r"%.?|[^%]+", text, re.DOTALL):
         if part[0] != "%":
-            fixed = bytes_of(part)
+            fixed = unescape(part)
             parts.append(lambda _, __, fixed=fixed: fixed)  # type: ignore[misc]
         elif part[1:] in _FIELDS:
             parts.append(_FIELDS[part[1:]])
@@ -105,63 +105,63 @@ def template(text: str, *, of_streams: bool = False) -> Write:
     return lambda record, time: b"".join([write(record, time) for write in parts])
 
 
-def as_json(record: Printed, time: float) -> bytes:
+def as_json(record: AnyRecord, time: float) -> bytes:
     """Return a record as an object; data that is no text stands in base64."""
-    told: dict[str, object] = {"position": str(record.position), "time": time_text(time)}
+    fields: dict[str, object] = {"position": str(record.position), "time": time_text(time)}
     if isinstance(record, StreamRecord):
-        headers = [{"name": name, **_told("value", value)} for name, value in record.headers]
-        key = _told("key", record.key, "key_base64")
-        told |= {"stream": record.stream, **key, "slot": record.slot, "headers": headers}
-    told |= _told("data", record.data)
-    return json.dumps(told, ensure_ascii=False).encode()
+        headers = [{"name": name, **_json_field("value", value)} for name, value in record.headers]
+        key = _json_field("key", record.key, "key_base64")
+        fields |= {"stream": record.stream, **key, "slot": record.slot, "headers": headers}
+    fields |= _json_field("data", record.data)
+    return json.dumps(fields, ensure_ascii=False).encode()
 
 
-def _told(name: str, data: bytes | None, otherwise: str = "base64") -> dict[str, object]:
+def _json_field(name: str, data: bytes | None, binary_name: str = "base64") -> dict[str, object]:
     if data is None:
         return {name: None}
     try:
         return {name: data.decode()}
     except UnicodeDecodeError:
-        return {otherwise: base64.b64encode(data).decode()}
+        return {binary_name: base64.b64encode(data).decode()}
 
 
-def frame(record: Printed, _time: float) -> bytes:
+def frame(record: AnyRecord, _time: float) -> bytes:
     """Return a record behind its length."""
     data = record.data or b""
     return len(data).to_bytes(FRAME_BYTES, "big") + data
 
 
-def _keyed_line(key_end: bytes, end: bytes, record: Printed, _time: float) -> bytes:
+def _keyed_line(key_separator: bytes, end: bytes, record: AnyRecord, _time: float) -> bytes:
     key = record.key if isinstance(record, StreamRecord) else None
-    return (b"" if key is None else key + key_end) + (record.data or b"") + end
+    return (b"" if key is None else key + key_separator) + (record.data or b"") + end
 
 
-def form_of(
+def record_format(
     output: str,
     text: str | None,
     delimiter: str,
     *,
     of_streams: bool = False,
-    key_end: bytes | None = None,
-) -> Form:
+    key_separator: bytes | None = None,
+) -> RecordFormat:
     """Return the form that the options of `corfu read` name.
 
     Raises:
         UsageError: They make no sense.
     """
-    if key_end is not None:
+    if key_separator is not None:
         if text is not None or output != "text":
             raise UsageError("--key-sep is for lines of text: leave it out, or -o and -f")
-        return Form(partial(_keyed_line, key_end, bytes_of(delimiter)))
+        return RecordFormat(partial(_keyed_line, key_separator, unescape(delimiter)))
     if text is not None:
-        return Form(template(text, of_streams=of_streams))
+        return RecordFormat(template(text, of_streams=of_streams))
     match output:
         case "json":
-            return Form(as_json, b"[", b",\n", b"]\n")
+            return RecordFormat(as_json, b"[", b",\n", b"]\n")
         case "jsonl":
-            return Form(lambda record, time: as_json(record, time) + b"\n")
+            return RecordFormat(lambda record, time: as_json(record, time) + b"\n")
         case "frames":
-            return Form(frame)
+            return RecordFormat(frame)
         case _:
-            end = bytes_of(delimiter)
-            return Form(lambda record, _: (record.data or b"") + end)
+            end = unescape(delimiter)
+            return RecordFormat(lambda record, _: (record.data or b"") + end)

@@ -12,15 +12,15 @@ from corfu.client.directory import checked_name
 from corfu.places import OnLost
 from corfu.types import Offset
 
-from .appending import Totals, append_records, so_far
+from .appending import Totals, append_records, appended_text
 from .arguments import OFFSET, InputFile, OffsetCommand, PlaceArgument, PlaceType, TimeType
 from .compression_options import compression_of_options, compression_options, dictionary_option
 from .failure import CommandError, Status, text_of
 from .options import cluster_option, output_option, timeout_option
-from .reading import ReadWish, read_records
-from .record_formats import bytes_of, form_of
+from .reading import ReadOptions, read_records
+from .record_formats import record_format, unescape
 from .runner import run
-from .splitting import Cut, framed, lines, split
+from .splitting import Splitter, lines, split, split_frames
 
 
 @click.command(
@@ -70,22 +70,24 @@ def append(
 ) -> None:
     """Append each line of FILE (or of the standard input) as a record."""
     chosen = compression_of_options(compression, level, dictionaries)
-    cut = _cut(delimiter, frames=frames)
+    splitter = _splitter(delimiter, frames=frames)
     stream = None if stream is None else checked_name(stream)
-    key_end = _key_end(key_sep, has_stream=stream is not None)
+    key_separator = _key_separator(key_sep, has_stream=stream is not None)
     totals = run(
-        append_records(cluster, file, timeout, chosen, cut, stream=stream, key_end=key_end)
+        append_records(
+            cluster, file, timeout, chosen, splitter, stream=stream, key_separator=key_separator
+        )
     )
     try:
-        click.echo(json.dumps(totals.as_json()) if output == "json" else _sentence(totals))
+        click.echo(json.dumps(totals.as_json()) if output == "json" else _summary(totals))
     except BrokenPipeError:
         raise
     except OSError as error:
         # Nobody should append them again because of this.
-        raise CommandError(f"{text_of(error)}; {so_far(totals)}", Status.LOCAL) from error
+        raise CommandError(f"{text_of(error)}; {appended_text(totals)}", Status.LOCAL) from error
 
 
-def _key_end(key_sep: str | None, *, has_stream: bool) -> bytes | None:
+def _key_separator(key_sep: str | None, *, has_stream: bool) -> bytes | None:
     """Return what `--key-sep` stands for."""
     if key_sep is None:
         return None
@@ -93,24 +95,24 @@ def _key_end(key_sep: str | None, *, has_stream: bool) -> bytes | None:
         raise click.UsageError("only the records of a stream have keys: add --stream")
     if not key_sep:
         raise click.UsageError("--key-sep needs a character, or more")
-    return bytes_of(key_sep)
+    return unescape(key_sep)
 
 
-def _cut(delimiter: str | None, *, frames: bool) -> Cut:
+def _splitter(delimiter: str | None, *, frames: bool) -> Splitter:
     """Return what cuts the input into records."""
     if frames:
         if delimiter is not None:
             raise click.UsageError("--delimiter and --frames exclude each other")
-        return framed
+        return split_frames
     if delimiter is None:
         return lines
-    end = bytes_of(delimiter)
+    end = unescape(delimiter)
     if not end:
         raise click.UsageError("--delimiter needs a character, or more")
     return lambda chunks: split(chunks, end)
 
 
-def _sentence(totals: Totals) -> str:
+def _summary(totals: Totals) -> str:
     if totals.first is None:
         return "appended nothing"
     return (
@@ -211,12 +213,14 @@ def read(
         raise click.UsageError("an array has an end, and --follow none: use -o jsonl")
     on_lost: OnLost = "skip" if skip_lost else "raise"
     streams = tuple(map(checked_name, streams))
-    key_end = _key_end(key_sep, has_stream=bool(streams))
-    form = form_of(output, template, delimiter, of_streams=bool(streams), key_end=key_end)
-    wish = ReadWish(
+    key_separator = _key_separator(key_sep, has_stream=bool(streams))
+    form = record_format(
+        output, template, delimiter, of_streams=bool(streams), key_separator=key_separator
+    )
+    options = ReadOptions(
         start, since, last, end, count, follow, on_lost, verbose, dictionaries, form, streams
     )
-    run(read_records(cluster, wish, timeout))
+    run(read_records(cluster, options, timeout))
 
 
 @click.command(

@@ -17,9 +17,9 @@ from corfu.messages import Retention, RetentionIs
 
 from .failure import CommandError, Status
 from .options import cluster_option, output_option, timeout_option
-from .prompts import answer, on_terminal
+from .prompts import on_terminal, prompt
 from .runner import run
-from .tables import lost_text
+from .tables import offset_range_text
 
 
 class Amount(click.ParamType[int]):
@@ -115,13 +115,13 @@ def set_(
         raise click.UsageError("give --time, --bytes or both")
     bounds = time_s or 0, size_bytes or 0
     if dry_run:
-        _print(run(_look(cluster, timeout, Retention(0, *bounds))), output, dry_run=True)
+        _print(run(_measure(cluster, timeout, Retention(0, *bounds))), output, dry_run=True)
         return
     if not yes and on_terminal():
-        plan = run(_look(cluster, timeout, Retention(0, *bounds)))
+        plan = run(_measure(cluster, timeout, Retention(0, *bounds)))
         if plan.mark > plan.trim_mark:
-            said = answer(f"This deletes for ever: {_going(plan)}.\nDelete them? [y/N]")
-            if said.lower() not in ("y", "yes"):
+            typed = prompt(f"This deletes for ever: {_expiring_text(plan)}.\nDelete them? [y/N]")
+            if typed.lower() not in ("y", "yes"):
                 raise CommandError("not confirmed: the retention is as it was", Status.NO)
     run(_change(cluster, timeout, *bounds, output))
 
@@ -132,7 +132,7 @@ def set_(
 @output_option
 def show(cluster: str, timeout: float, output: str) -> None:
     """Show the retention, how large and how old the log is, and what goes next."""
-    _print(run(_look(cluster, timeout, None)), output, dry_run=False)
+    _print(run(_measure(cluster, timeout, None)), output, dry_run=False)
 
 
 @retention.command(epilog="\b\nExamples:\n  corfu retention off")
@@ -144,7 +144,7 @@ def off(cluster: str, timeout: float, output: str) -> None:
     run(_change(cluster, timeout, 0, 0, output))
 
 
-async def _look(cluster: str, timeout_s: float, trial: Retention | None) -> RetentionIs:
+async def _measure(cluster: str, timeout_s: float, trial: Retention | None) -> RetentionIs:
     async with corfu.connect(cluster, timeout=timeout_s) as log:
         # First what any leader answers at once: then a long wait can only be for the units.
         await log.directory.retention(log.endpoint.now() + timeout_s)
@@ -168,16 +168,16 @@ async def _change(
         click.echo(f"the log keeps {retention_text(time_s, size_bytes)}")
 
 
-def _going(plan: RetentionIs) -> str:
+def _expiring_text(plan: RetentionIs) -> str:
     if plan.mark <= plan.trim_mark:
         return "nothing"
-    return f"{lost_text(plan.trim_mark, plan.mark)}, at least {size_text(plan.trimmable_bytes)}"
+    return f"{offset_range_text(plan.trim_mark, plan.mark)}, at least {size_text(plan.trimmable_bytes)}"
 
 
 def _print(plan: RetentionIs, output: str, *, dry_run: bool) -> None:
     time_s, size_bytes = plan.retention.time_s, plan.retention.size_bytes
     if output == "json":
-        told = {
+        report = {
             "dry_run": dry_run,
             "time_s": time_s or None,
             "bytes": size_bytes or None,
@@ -188,7 +188,7 @@ def _print(plan: RetentionIs, output: str, *, dry_run: bool) -> None:
             "oldest_s": plan.oldest_s,
             "unmeasured_units": plan.unmeasured,
         }
-        click.echo(json.dumps(told))
+        click.echo(json.dumps(report))
         return
     keeps, goes = ("would keep", "would go now") if dry_run else ("keeps", "goes now")
     click.echo(f"the log {keeps} {retention_text(time_s, size_bytes)}")
@@ -197,7 +197,7 @@ def _print(plan: RetentionIs, output: str, *, dry_run: bool) -> None:
         holds += f"; the oldest entry counts as {duration_text(plan.oldest_s)} old"
     click.echo(f"it holds {holds if plan.held_bytes or plan.unmeasured else 'no entries'}")
     if time_s or size_bytes:
-        click.echo(f"{goes}: {_going(plan)}")
+        click.echo(f"{goes}: {_expiring_text(plan)}")
     if time_s and plan.held_bytes and not plan.oldest_s:
         click.echo("note: the age of these entries counts from now; corfu trim deletes them sooner")
     if plan.unmeasured:

@@ -7,7 +7,7 @@ import signal
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
-from .failure import Ended, Status
+from .failure import SilentExit, Status
 
 Result = TypeVar("Result")
 
@@ -33,6 +33,6 @@ async def _terminable(procedure: Coroutine[Any, Any, Result]) -> Result:
     except asyncio.CancelledError:
         if not terminated:
             raise
-        raise Ended(Status.TERMINATED) from None
+        raise SilentExit(Status.TERMINATED) from None
     finally:
         loop.remove_signal_handler(signal.SIGTERM)

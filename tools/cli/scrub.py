@@ -20,65 +20,65 @@ from corfu.health import leader_of
 from corfu.messages import Scrub, ScrubIs, StatusIs, UnitStatus
 from corfu.types import Address, Range
 
-from .admin_client import Asker, asking
+from .admin_client import AdminClient, connect_admin
 from .failure import CommandError, Status
 from .options import cluster_option, output_option, timeout_option
 from .runner import run
-from .tables import lost_text
+from .tables import offset_range_text
 
 _POLL_S = 0.25
 _ASK_S = 2.0
-_PLAIN_LINE_S = 5.0
+_TEXT_LINE_S = 5.0
 """Without a terminal: a line that often."""
 
-_HEAL_S = 20.0
+_REPAIR_TIMEOUT_S = 20.0
 """A unit whose damage has not become less for so long does not heal by itself."""
 
 
 @dataclass(slots=True)
-class Watch:
+class ScrubProgress:
     """What one unit has answered, and how its pass goes."""
 
     unit: UnitStatus
-    patience_s: float
-    told: ScrubIs | None = None
+    timeout_s: float
+    reply: ScrubIs | None = None
     passes_before: int = -1
     heard_at: float = 0.0
-    better_at: float = 0.0
+    progress_at: float = 0.0
     silent: bool = False
 
     @property
     def checked(self) -> bool:
         """The pass that was asked for has ended."""
-        told = self.told
-        return told is not None and not told.running and told.passes > self.passes_before
+        reply = self.reply
+        return reply is not None and not reply.running and reply.passes > self.passes_before
 
     @property
-    def sound(self) -> bool:
+    def intact(self) -> bool:
         """Nothing is damaged at the unit now, as far as it knows."""
-        return self.told is not None and not self.told.left and not self.told.doubt
+        return self.reply is not None and not self.reply.left and not self.reply.doubt
 
-    def over(self, now: float) -> bool:
+    def is_finished(self, now: float) -> bool:
         """Tell whether there is nothing to wait for any more."""
-        healed = self.sound or now - self.better_at >= _HEAL_S
-        return self.silent or (self.checked and healed)
+        repaired = self.intact or now - self.progress_at >= _REPAIR_TIMEOUT_S
+        return self.silent or (self.checked and repaired)
 
-    async def look(self, asker: Asker) -> None:
+    async def look(self, client: AdminClient) -> None:
         """Ask the unit once; begin its pass if none was begun, or the unit has restarted since."""
-        told = self.told
-        start = told is None or (not told.running and told.passes <= self.passes_before)
-        request = Scrub(asker.new_request(), self.unit.unit, self.unit.incarnation, start)
-        answer = await asker.ask(self.unit.address, request, min(_ASK_S, self.patience_s))
+        reply = self.reply
+        start = reply is None or (not reply.running and reply.passes <= self.passes_before)
+        request = Scrub(client.new_request(), self.unit.unit, self.unit.incarnation, start)
+        answer = await client.ask(self.unit.address, request, min(_ASK_S, self.timeout_s))
         now = time.monotonic()
         if not isinstance(answer, ScrubIs):
             # Down, or another incarnation by now.
-            self.silent = now - self.heard_at >= self.patience_s
+            self.silent = now - self.heard_at >= self.timeout_s
             return
         if start:
             self.passes_before = answer.passes if answer.running else answer.passes - 1
-        if told is None or (answer.left, answer.repaired) != (told.left, told.repaired):
-            self.better_at = now
-        self.told, self.heard_at, self.silent = answer, now, False
+        if reply is None or (answer.left, answer.repaired) != (reply.left, reply.repaired):
+            self.progress_at = now
+        self.reply, self.heard_at, self.silent = answer, now, False
 
 
 @click.command(
@@ -107,51 +107,51 @@ def scrub(units: tuple[int, ...], no_wait: bool, cluster: str, timeout: float, o
     """Have the units check all they hold, and heal what is damaged."""
     asked = parse_addresses(cluster)
     try:
-        watches, lost = run(_scrub(asked, units, timeout, wait=not no_wait))
+        trackers, lost = run(_scrub(asked, units, timeout, wait=not no_wait))
     except KeyboardInterrupt:
         click.echo("corfu: the units go on with the scrub; `corfu scrub` shows it", err=True)
         raise
     if output == "json":
-        click.echo(json.dumps(as_json(watches, lost), indent=2))
+        click.echo(json.dumps(as_json(trackers, lost), indent=2))
     else:
-        _print(watches, lost, begun=no_wait)
-    sys.exit(_status(watches, lost))
+        _print(trackers, lost, begun=no_wait)
+    sys.exit(_status(trackers, lost))
 
 
 async def _scrub(
-    replicas: tuple[Address, ...], wanted: Sequence[int], patience_s: float, *, wait: bool
-) -> tuple[list[Watch], tuple[Range, ...]]:
-    async with asking(replicas) as asker:
-        watches = await begin(asker, replicas, wanted, patience_s)
+    replicas: tuple[Address, ...], wanted: Sequence[int], timeout_s: float, *, wait: bool
+) -> tuple[list[ScrubProgress], tuple[Range, ...]]:
+    async with connect_admin(replicas) as client:
+        trackers = await begin(client, replicas, wanted, timeout_s)
         if wait:
-            await _watch(asker, watches)
+            await _watch(client, trackers)
         else:
-            for watch in watches:
-                watch.silent = watch.told is None
-        return watches, (await _best_status(asker, replicas)).lost
+            for tracker in trackers:
+                tracker.silent = tracker.reply is None
+        return trackers, (await _best_status(client, replicas)).lost
 
 
 async def begin(
-    asker: Asker, replicas: tuple[Address, ...], wanted: Sequence[int], patience_s: float
-) -> list[Watch]:
+    client: AdminClient, replicas: tuple[Address, ...], wanted: Sequence[int], timeout_s: float
+) -> list[ScrubProgress]:
     """Have units begin (without any in `wanted`: all), and return what follows each.
 
     Raises:
         CommandError: One is none of the cluster, or no replica answers.
     """
-    known = {unit.unit: unit for unit in (await _best_status(asker, replicas)).units}
+    known = {unit.unit: unit for unit in (await _best_status(client, replicas)).units}
     for number in wanted:
         if number not in known:
             raise CommandError(f"the cluster has no unit {number}", Status.USAGE)
     chosen = [unit for id_, unit in sorted(known.items()) if not wanted or id_ in wanted]
     begun = time.monotonic()
-    watches = [Watch(unit, patience_s, heard_at=begun) for unit in chosen]
-    await asyncio.gather(*(watch.look(asker) for watch in watches))
-    return watches
+    trackers = [ScrubProgress(unit, timeout_s, heard_at=begun) for unit in chosen]
+    await asyncio.gather(*(tracker.look(client) for tracker in trackers))
+    return trackers
 
 
-async def _best_status(asker: Asker, replicas: tuple[Address, ...]) -> StatusIs:
-    answers = await asker.statuses(replicas, _ASK_S)
+async def _best_status(client: AdminClient, replicas: tuple[Address, ...]) -> StatusIs:
+    answers = await client.statuses(replicas, _ASK_S)
     if not answers:
         raise CommandError(
             f"no replica answers at {', '.join(map(str, replicas))}", Status.UNAVAILABLE
@@ -159,105 +159,107 @@ async def _best_status(asker: Asker, replicas: tuple[Address, ...]) -> StatusIs:
     return leader_of(answers) or max(answers, key=lambda answer: answer.applied)
 
 
-async def _watch(asker: Asker, watches: list[Watch]) -> None:
+async def _watch(client: AdminClient, trackers: list[ScrubProgress]) -> None:
     """Follow all units to the end, and show it on stderr."""
     console = Console(stderr=True, highlight=False)
     with Live(console=console, transient=True, auto_refresh=False) as live:
-        line_at = time.monotonic() + _PLAIN_LINE_S
-        while left := [watch for watch in watches if not watch.over(time.monotonic())]:
-            await asyncio.gather(*(watch.look(asker) for watch in left))
+        line_at = time.monotonic() + _TEXT_LINE_S
+        while left := [
+            tracker for tracker in trackers if not tracker.is_finished(time.monotonic())
+        ]:
+            await asyncio.gather(*(tracker.look(client) for tracker in left))
             if console.is_terminal:
-                live.update(_picture(watches), refresh=True)
+                live.update(_progress_table(trackers), refresh=True)
             elif time.monotonic() >= line_at:
-                line_at += _PLAIN_LINE_S
-                click.echo(", ".join(map(scrub_text, watches)), err=True)
+                line_at += _TEXT_LINE_S
+                click.echo(", ".join(map(scrub_text, trackers)), err=True)
             await asyncio.sleep(_POLL_S)
 
 
-def scrub_text(watch: Watch) -> str:
+def scrub_text(tracker: ScrubProgress) -> str:
     """Say how far one unit is."""
-    told = watch.told
-    if told is None:
-        return f"unit {watch.unit.unit} does not answer"
-    share = 100 if watch.checked else 100 * told.bytes_done // max(1, told.bytes_total)
-    return f"unit {watch.unit.unit} {share} %, {told.left} damaged"
+    reply = tracker.reply
+    if reply is None:
+        return f"unit {tracker.unit.unit} does not answer"
+    percent = 100 if tracker.checked else 100 * reply.bytes_done // max(1, reply.bytes_total)
+    return f"unit {tracker.unit.unit} {percent} %, {reply.left} damaged"
 
 
-def _picture(watches: Sequence[Watch]) -> Table:
+def _progress_table(trackers: Sequence[ScrubProgress]) -> Table:
     table = Table.grid(padding=(0, 2))
-    for watch in watches:
-        told = watch.told
-        if told is None:
-            table.add_row(f"unit {watch.unit.unit}", "", "does not answer", "")
+    for tracker in trackers:
+        reply = tracker.reply
+        if reply is None:
+            table.add_row(f"unit {tracker.unit.unit}", "", "does not answer", "")
             continue
-        total = max(1, told.bytes_total)
+        total = max(1, reply.bytes_total)
         table.add_row(
-            f"unit {watch.unit.unit}",
-            ProgressBar(total=total, completed=total if watch.checked else told.bytes_done),
-            f"{told.bytes_done / 1e6:,.1f} MB",
-            f"{told.left:,} damaged" if told.left else "",
+            f"unit {tracker.unit.unit}",
+            ProgressBar(total=total, completed=total if tracker.checked else reply.bytes_done),
+            f"{reply.bytes_done / 1e6:,.1f} MB",
+            f"{reply.left:,} damaged" if reply.left else "",
         )
     return table
 
 
-def as_json(watches: Sequence[Watch], lost: Sequence[Range]) -> dict[str, object]:
+def as_json(trackers: Sequence[ScrubProgress], lost: Sequence[Range]) -> dict[str, object]:
     """Return what `-o json` prints."""
     return {
-        "sound": _status(watches, lost) is Status.OK,
+        "sound": _status(trackers, lost) is Status.OK,
         "units": [
-            {"id": watch.unit.unit, "address": str(watch.unit.address), **_counts(watch)}
-            for watch in watches
+            {"id": tracker.unit.unit, "address": str(tracker.unit.address), **_counts(tracker)}
+            for tracker in trackers
         ],
         "lost": [list(each) for each in lost],
     }
 
 
-def _counts(watch: Watch) -> dict[str, object]:
-    told = watch.told
-    if told is None or watch.silent:
+def _counts(tracker: ScrubProgress) -> dict[str, object]:
+    reply = tracker.reply
+    if reply is None or tracker.silent:
         return {"answers": False}
     return {
         "answers": True,
-        "checked": watch.checked,
-        "bytes": told.bytes_done,
-        "damaged": told.damaged,
-        "repaired": told.repaired,
-        "left": told.left,
-        "offsets": list(told.offsets),
-        "doubt": told.doubt,
+        "checked": tracker.checked,
+        "bytes": reply.bytes_done,
+        "damaged": reply.damaged,
+        "repaired": reply.repaired,
+        "left": reply.left,
+        "offsets": list(reply.offsets),
+        "doubt": reply.doubt,
     }
 
 
-def _print(watches: Sequence[Watch], lost: Sequence[Range], *, begun: bool) -> None:
+def _print(trackers: Sequence[ScrubProgress], lost: Sequence[Range], *, begun: bool) -> None:
     console = Console(highlight=False)
     table = Table(box=None, pad_edge=False)
     for heading in ("unit", "checked", "damaged", "repaired", "still damaged"):
         table.add_column(heading)
-    for watch in watches:
-        told, number = watch.told, str(watch.unit.unit)
-        if told is None or watch.silent:
+    for tracker in trackers:
+        reply, number = tracker.reply, str(tracker.unit.unit)
+        if reply is None or tracker.silent:
             table.add_row(number, "does not answer", "", "", "")
             continue
-        size = f"{told.bytes_done / 1e6:,.1f} MB"
-        checked = size if watch.checked else "begun" if begun else f"{size}, not all"
-        left = f"{told.left:,}{_listed(told)}" + (" and what cannot be named" * told.doubt)
-        table.add_row(number, checked, f"{told.damaged:,}", f"{told.repaired:,}", left)
+        size = f"{reply.bytes_done / 1e6:,.1f} MB"
+        checked = size if tracker.checked else "begun" if begun else f"{size}, not all"
+        left = f"{reply.left:,}{_listed(reply)}" + (" and what cannot be named" * reply.doubt)
+        table.add_row(number, checked, f"{reply.damaged:,}", f"{reply.repaired:,}", left)
     console.print(table)
     for each in lost:
-        console.print(f"lost: {lost_text(each.start, each.end)}", style="red")
-    if not begun and _status(watches, lost) is Status.OK:
+        console.print(f"lost: {offset_range_text(each.start, each.end)}", style="red")
+    if not begun and _status(trackers, lost) is Status.OK:
         console.print("all is sound", style="green")
 
 
-def _listed(told: ScrubIs) -> str:
-    if not told.left:
+def _listed(reply: ScrubIs) -> str:
+    if not reply.left:
         return ""
-    shown = ", ".join(map(str, told.offsets[:5]))
-    return f" (offsets {shown}{', ...' if told.left > 5 else ''})"
+    shown = ", ".join(map(str, reply.offsets[:5]))
+    return f" (offsets {shown}{', ...' if reply.left > 5 else ''})"
 
 
-def _status(watches: Sequence[Watch], lost: Sequence[Range]) -> Status:
-    if any(watch.silent for watch in watches):
+def _status(trackers: Sequence[ScrubProgress], lost: Sequence[Range]) -> Status:
+    if any(tracker.silent for tracker in trackers):
         return Status.UNAVAILABLE
-    damaged = any(not watch.sound for watch in watches)
+    damaged = any(not tracker.intact for tracker in trackers)
     return Status.NO if damaged or lost else Status.OK

@@ -17,15 +17,15 @@ from corfu.layout import Replica
 from corfu.messages import ReplicaRole, ReplicaStatus, StatusIs, Transfer
 from corfu.types import Address, Epoch, GoalId, ReplicaId, Slot
 
-from .admin_client import ask_health, ask_replicas, asking
+from .admin_client import ask_health, ask_replicas, connect_admin
 from .failure import CommandError, Status
-from .goals import GOAL_HELP, Wishes, act, goal_options
+from .goals import GOAL_HELP, GoalOptions, goal_options, run_goal
 from .options import STATUS_TIMEOUT_S, cluster_option, output_option, timeout_option
 from .runner import run
 from .tables import plain_table, short, table_console
 
 _TRANSFER_ASK_S = 0.5
-_TRANSFER_LOOK_S = 0.1
+_TRANSFER_POLL_S = 0.1
 
 _ROLES = {
     ReplicaRole.LEADS: "leads",
@@ -134,15 +134,15 @@ def as_json(health: Health) -> dict[str, object]:
 
 def _line_json(line: ReplicaLine) -> dict[str, object]:
     member, answer = line.member, line.answer
-    told: dict[str, object] = {
+    row: dict[str, object] = {
         "id": member.replica,
         "incarnation": member.incarnation.hex(),
         "address": str(member.address),
         "role": line.role,
     }
     if answer is None:
-        return told
-    return told | {
+        return row
+    return row | {
         "grants": answer.granting,
         "votes": answer.votes,
         "ballot": [answer.ballot.round, answer.ballot.replica],
@@ -179,7 +179,7 @@ def _print(health: Health) -> None:
                 str(answer.applied),
                 str(line.behind),
                 str(answer.snapshot),
-                _hears(answer.leader, answer.leader_heard_ms, member.replica),
+                _leader_text(answer.leader, answer.leader_heard_ms, member.replica),
             ]
         table.add_row(*row)
     console.print(table)
@@ -188,7 +188,7 @@ def _print(health: Health) -> None:
             console.print(f"replica {line.member.replica} does not vote", style="red")
 
 
-def _hears(leader: ReplicaId | None, heard_ms: int | None, own: ReplicaId) -> str:
+def _leader_text(leader: ReplicaId | None, heard_ms: int | None, own: ReplicaId) -> str:
     if leader is None or heard_ms is None:
         return "nobody"
     return "itself" if leader == own else f"{leader}, {heard_ms} ms ago"
@@ -226,13 +226,13 @@ def replace(
     output: str,
 ) -> None:
     """Put the replica that runs at NEW-ADDRESS in the place of the replica OLD."""
-    answer = run(_newcomer(address, min(timeout, STATUS_TIMEOUT_S)))
+    answer = run(_new_replica_status(address, min(timeout, STATUS_TIMEOUT_S)))
     new = Replica(answer.replica, answer.incarnation, address)
     goal = Goal(GoalId(os.urandom(16)), GoalKind.REPLACE_REPLICA, (), new, ReplicaId(old))
-    act(goal, Wishes(cluster, timeout, dry_run, undo, no_wait, output))
+    run_goal(goal, GoalOptions(cluster, timeout, dry_run, undo, no_wait, output))
 
 
-async def _newcomer(address: Address, budget_s: float) -> StatusIs:
+async def _new_replica_status(address: Address, budget_s: float) -> StatusIs:
     answers = await ask_replicas((address,), budget_s)
     if not answers:
         raise CommandError(
@@ -264,10 +264,10 @@ answers, 4 it was asked and does not lead in time.
 @output_option
 def transfer(replica: int, dry_run: bool, cluster: str, timeout: float, output: str) -> None:
     """Have REPLICA lead."""
-    before, epoch = run(have_lead(cluster, ReplicaId(replica), timeout, dry_run=dry_run))
+    before, epoch = run(transfer_leadership(cluster, ReplicaId(replica), timeout, dry_run=dry_run))
     if output == "json":
-        told = {"leader_before": before, "leader": before if dry_run else replica, "epoch": epoch}
-        click.echo(json.dumps(told, indent=2))
+        row = {"leader_before": before, "leader": before if dry_run else replica, "epoch": epoch}
+        click.echo(json.dumps(row, indent=2))
     elif before == replica:
         click.echo(f"replica {replica} leads already")
     elif dry_run:
@@ -281,7 +281,7 @@ def transfer_plan(before: int, to: int) -> str:
     return f"replica {before} asks replica {to} to lead; a new epoch is made"
 
 
-async def have_lead(
+async def transfer_leadership(
     cluster: str, to: ReplicaId, timeout_s: float, *, dry_run: bool
 ) -> tuple[ReplicaId, Epoch]:
     """Have a replica lead; return who led before, and the epoch now.
@@ -291,8 +291,8 @@ async def have_lead(
     """
     loop = asyncio.get_running_loop()
     until = loop.time() + timeout_s
-    async with asking(parse_addresses(cluster)) as asker:
-        health = await asker.health(cluster, min(timeout_s, STATUS_TIMEOUT_S))
+    async with connect_admin(parse_addresses(cluster)) as client:
+        health = await client.health(cluster, min(timeout_s, STATUS_TIMEOUT_S))
         leader = health.leader
         if leader is None:
             raise CommandError("no replica leads", Status.UNAVAILABLE)
@@ -314,7 +314,7 @@ async def have_lead(
                 return before, leader.layout.epoch
             if leader is not None:
                 at = leader.layout.replica(leader.replica).address
-                await asker.ask(at, Transfer(asker.new_request(), to), _TRANSFER_ASK_S)
-            await asyncio.sleep(_TRANSFER_LOOK_S)
-            leader = leader_of(await asker.statuses(members, _TRANSFER_ASK_S))
+                await client.ask(at, Transfer(client.new_request(), to), _TRANSFER_ASK_S)
+            await asyncio.sleep(_TRANSFER_POLL_S)
+            leader = leader_of(await client.statuses(members, _TRANSFER_ASK_S))
     raise CommandError(f"replica {to} does not lead after {timeout_s:g} s", Status.UNKNOWN)

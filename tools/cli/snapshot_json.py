@@ -14,37 +14,37 @@ from corfu.messages import UnitStatus
 from .chain import Rebuilds, chain_units, rebuilds_of
 from .goal_text import progress
 from .holes import hole_text
-from .polling import DROPPED, Look, answer_times, entries_rate, rate
+from .polling import DROPPED, ClusterSnapshot, entries_rate, rate, response_latency
 from .sequencer import lines_of
 from .unit import places_of
-from .unit import state_of as doing
+from .unit import snapshot_json as doing
 
 State = dict[str, Any]
 
 
-def state_of(looks: Sequence[Look]) -> State:
+def snapshot_json(snapshots: Sequence[ClusterSnapshot]) -> State:
     """Return what the last of these looks saw, with rates since the one before."""
-    after = looks[-1]
-    before = looks[-2] if len(looks) > 1 else after
-    health, best, told = after.health, after.health.best, after.tail
-    passed_s = max(after.at - before.at, 1e-3)
-    rebuilds = rebuilds_of(before.health.best, best, passed_s)
+    after = snapshots[-1]
+    before = snapshots[-2] if len(snapshots) > 1 else after
+    health, best, tail = after.health, after.health.best, after.tail
+    elapsed_s = max(after.at - before.at, 1e-3)
+    rebuilds = rebuilds_of(before.health.best, best, elapsed_s)
     return {
         "cluster": best.layout.cluster.hex(),
         "epoch": best.layout.epoch,
         "leader": None if health.leader is None else health.leader.replica,
-        "tail": best.tail if told is None else told.tail,
-        "closed": best.closed_until if told is None else told.closed_until,
+        "tail": best.tail if tail is None else tail.tail,
+        "closed": best.closed_until if tail is None else tail.closed_until,
         "trimmed": best.trim_mark,
         "write_p50_ms": None if after.write_p50_s is None else after.write_p50_s * 1000,
-        "write_p99_ms": None if told is None else told.write_p99_us / 1000,
+        "write_p99_ms": None if tail is None else tail.write_p99_us / 1000,
         "past": [
             {
                 "ago_s": round(after.at - newer.at, 1),
                 "entries_s": entries_rate(older, newer),
                 "write_p99_ms": None if newer.tail is None else newer.tail.write_p99_us / 1000,
             }
-            for older, newer in pairwise(looks)
+            for older, newer in pairwise(snapshots)
         ],
         "replicas": [
             {
@@ -55,7 +55,7 @@ def state_of(looks: Sequence[Look]) -> State:
             }
             for each in lines_of(health)
         ],
-        **_places(after, rebuilds),
+        **_units_json(after, rebuilds),
         "left": [
             {"unit": each.unit.id, "text": departure_text(each, at)} for each, at in after.left
         ],
@@ -65,39 +65,39 @@ def state_of(looks: Sequence[Look]) -> State:
             for each in best.goals
             if each.status is GoalStatus.ACTIVE
         ],
-        **_servers(looks, before, passed_s),
+        **_servers_json(snapshots, before, elapsed_s),
         "problems": list(health.problems),
         "remarks": list(health.remarks),
     }
 
 
-def _places(look: Look, rebuilds: Rebuilds) -> State:
+def _units_json(snapshot: ClusterSnapshot, rebuilds: Rebuilds) -> State:
     """Return who stands where: in the chains that take appends, in old ones, or in none."""
-    best = look.health.best
-    answer = {each.address for each in look.servers if each.counts is not None}
+    best = snapshot.health.best
+    responding = {each.address for each in snapshot.servers if each.counts is not None}
     chains = best.layout.open_segment.chains
     in_chains = {id_ for chain in chains for id_ in chain}
 
     def unit(each: UnitStatus, state: str, behind: int) -> State:
-        copied = [(rebuild, left) for rebuild, left in rebuilds if rebuild.unit == each.unit]
-        lefts = [left for _, left in copied]
+        unit_rebuilds = [(rebuild, left) for rebuild, left in rebuilds if rebuild.unit == each.unit]
+        remaining = [left for _, left in unit_rebuilds]
         return {
             "unit": each.unit,
             "address": str(each.address),
             "state": state,
             "heard_ms": each.heard_ms,
-            "answers": each.address in answer,
+            "answers": each.address in responding,
             "holds_up_to": each.local_tail,
             "behind": behind,
             "free_bytes": each.free_bytes,
             "rebuild": None
-            if not copied
+            if not unit_rebuilds
             else {
                 "percent": percent(
-                    sum(rebuild.reached - rebuild.start for rebuild, _ in copied),
-                    sum(rebuild.end - rebuild.start for rebuild, _ in copied),
+                    sum(rebuild.reached - rebuild.start for rebuild, _ in unit_rebuilds),
+                    sum(rebuild.end - rebuild.start for rebuild, _ in unit_rebuilds),
                 ),
-                "left_s": None if None in lefts else sum(left for left in lefts if left),
+                "left_s": None if None in remaining else sum(left for left in remaining if left),
             },
         }
 
@@ -110,7 +110,7 @@ def _places(look: Look, rebuilds: Rebuilds) -> State:
             unit(each, "old entries" if is_old and state == "up" else state, 0)
             for each in sorted(best.units, key=lambda each: each.unit)
             if each.unit not in in_chains
-            for state, is_old in [(doing(best, each), bool(places_of(best, each.unit)))]
+            for state, is_old in [(unit_state(best, each), bool(places_of(best, each.unit)))]
         ],
         "drained": list(best.drained),
         "segments": [
@@ -120,17 +120,19 @@ def _places(look: Look, rebuilds: Rebuilds) -> State:
     }
 
 
-def _servers(looks: Sequence[Look], before: Look, passed_s: float) -> State:
+def _servers_json(
+    snapshots: Sequence[ClusterSnapshot], before: ClusterSnapshot, elapsed_s: float
+) -> State:
     """Return what each process does a second, and how long its answers take."""
-    after = looks[-1]
+    after = snapshots[-1]
     older = {each.address: each for each in before.servers}
-    counted = {"bytes_s": "bytes_out", "again_s": "retransmits", "dropped_s": DROPPED}
+    counter_prefixes = {"bytes_s": "bytes_out", "again_s": "retransmits", "dropped_s": DROPPED}
     servers: list[State] = []
     for each in after.servers:
-        times = answer_times(looks, each.address)
+        times = response_latency(snapshots, each.address)
         rates = {
-            name: rate(older.get(each.address), each, prefix, passed_s)
-            for name, prefix in counted.items()
+            name: rate(older.get(each.address), each, prefix, elapsed_s)
+            for name, prefix in counter_prefixes.items()
         }
         servers.append(
             {
@@ -139,10 +141,10 @@ def _servers(looks: Sequence[Look], before: Look, passed_s: float) -> State:
                 "answers": each.counts is not None,
                 "median_ms": None if times is None else times.median_s * 1000,
                 "p99_ms": None if times is None else times.p99_s * 1000,
-                "commits_s": rate(older.get(each.address), each, "commits", passed_s),
+                "commits_s": rate(older.get(each.address), each, "commits", elapsed_s),
                 "commit_ms": each.commit_s * 1000 if each.commit_s else None,
                 **rates,
             }
         )
-    totals = {name: sum(each[name] or 0 for each in servers) for name in counted}
+    totals = {name: sum(each[name] or 0 for each in servers) for name in counter_prefixes}
     return {"servers": servers, **totals}

@@ -16,7 +16,7 @@ BATCH_BYTES = 48 << 10
 
 BATCH_LINES = 2048
 
-_WIDE_TEXTS = (
+_WIDE_BOMS = (
     (codecs.BOM_UTF32_LE, "UTF-32"),
     (codecs.BOM_UTF32_BE, "UTF-32"),
     (codecs.BOM_UTF16_LE, "UTF-16"),
@@ -27,18 +27,18 @@ _WIDE_TEXTS = (
 Lines = list[bytes]
 
 
-Cut = Callable[[Iterator[bytes]], Iterator[Lines]]
+Splitter = Callable[[Iterator[bytes]], Iterator[Lines]]
 """What makes groups of records of the bytes that were read."""
 
 
-def cuttable(chunks: Iterator[bytes]) -> Iterator[bytes]:
+def reject_wide_text(chunks: Iterator[bytes]) -> Iterator[bytes]:
     """Hand chunks on, unless they begin as text whose line ends are no single bytes.
 
     Raises:
         CommandError: It is such text: cut at each newline byte, no line could be read again.
     """
     first = next(chunks, b"")
-    name = next((name for mark, name in _WIDE_TEXTS if first.startswith(mark)), None)
+    name = next((name for mark, name in _WIDE_BOMS if first.startswith(mark)), None)
     if name is not None:
         text = codecs.getincrementaldecoder(name)("replace").decode(first)
         if "\n" in text and "\ufffd" not in text:
@@ -52,11 +52,11 @@ def cuttable(chunks: Iterator[bytes]) -> Iterator[bytes]:
 
 
 def lines(chunks: Iterator[bytes]) -> Iterator[Lines]:
-    """Cut text into groups of whole lines, as `split` does; see `cuttable`."""
-    return split(cuttable(chunks))
+    """Cut text into groups of whole lines, as `split` does; see `reject_wide_text`."""
+    return split(reject_wide_text(chunks))
 
 
-def framed(chunks: Iterator[bytes]) -> Iterator[Lines]:
+def split_frames(chunks: Iterator[bytes]) -> Iterator[Lines]:
     """Take records that stand behind their lengths, as `corfu read -o frames` prints them.
 
     Raises:
@@ -95,19 +95,19 @@ def split(chunks: Iterator[bytes], delimiter: bytes = b"\n") -> Iterator[Lines]:
         CommandError: a line is longer than any record can be; those before it were yielded.
     """
     rest = b""
-    handed_over = 0
+    yielded = 0
     for chunk in chunks:
         *lines, rest = (rest + chunk).split(delimiter)
         if max(map(len, (*lines, rest))) > RECORD_BYTES_MAX:
             fitting = list(itertools.takewhile(lambda line: len(line) <= RECORD_BYTES_MAX, lines))
             yield from groups(fitting)
             raise CommandError(
-                f"line {handed_over + len(fitting) + 1:,} has more than {RECORD_BYTES_MAX:,} "
+                f"line {yielded + len(fitting) + 1:,} has more than {RECORD_BYTES_MAX:,} "
                 "bytes, the most that a record can have",
                 Status.USAGE,
             )
         yield from groups(lines)
-        handed_over += len(lines)
+        yielded += len(lines)
     if rest:
         yield [rest]
 

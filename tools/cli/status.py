@@ -18,7 +18,7 @@ from corfu.health import Health, is_up, with_filling, with_refused, with_slow
 from corfu.messages import KeysAre
 from corfu.types import Address, UnitId
 
-from .admin_client import COMMIT_US, Asker, with_any_key
+from .admin_client import COMMIT_US, AdminClient, with_any_key
 from .failure import Status
 from .goal_text import goal_as_json
 from .key_status import key_lines, keys_json
@@ -32,24 +32,24 @@ if TYPE_CHECKING:
 Compiled = Mapping[Address, bool]
 """Which servers have the compiled path, of those that have said it."""
 
-Left = tuple[Departure, float | None]
+DepartedUnit = tuple[Departure, float | None]
 """A unit that left and has not come back, and when; None if nobody knows."""
 
-_ASKED_PLAINLY = (
+_UNAUTHENTICATED_NOTE = (
     "a replica does not know your key, so this was asked without one, and could be forged: "
     "if all servers have cluster.key by now, check your key"
 )
 
 
 @dataclass(frozen=True, slots=True)
-class Shown:
+class StatusReport:
     """What the command shows."""
 
     health: Health
     compiled: Compiled
     answer_s: Mapping[Address, float]
     commit_s: Mapping[Address, float]
-    left: tuple[Left, ...]
+    left: tuple[DepartedUnit, ...]
     keys: KeysAre | None
 
 
@@ -72,50 +72,52 @@ confirmed by a majority.
 def status(cluster: str, timeout: float, output: str) -> None:
     """Show the leader, the chains, the tail, and what needs attention."""
     budget_s = min(timeout, STATUS_TIMEOUT_S)
-    look = run(
-        with_any_key(parse_addresses(cluster), lambda asker: _look(asker, cluster, budget_s))
+    report = run(
+        with_any_key(parse_addresses(cluster), lambda client: _collect(client, cluster, budget_s))
     )
     if output == "json":
-        click.echo(json.dumps(as_json(look), indent=2))
+        click.echo(json.dumps(as_json(report), indent=2))
     else:
-        _print(look)
-    sys.exit(Status.NO if look.health.problems else Status.OK)
+        _print(report)
+    sys.exit(Status.NO if report.health.problems else Status.OK)
 
 
-async def _look(asker: Asker, cluster: str, budget_s: float) -> Shown:
-    health = await asker.health(cluster, budget_s)
+async def _collect(client: AdminClient, cluster: str, budget_s: float) -> StatusReport:
+    health = await client.health(cluster, budget_s)
     replicas = [each.address for each in health.replicas if each.answer is not None]
     units = [each.address for each in health.best.units if is_up(each)]
     servers = [*replicas, *units]
-    compiled, refused = await asyncio.gather(asker.compiled(servers), asker.refused(servers))
+    compiled, refused = await asyncio.gather(client.compiled(servers), client.refused(servers))
     answer_s, counts, left, keys, health = await asyncio.gather(
-        asker.answer_times(units),
-        asker.counts(servers),
-        missed(asker, health, budget_s),
-        asker.keys(health),
-        asker.with_old(health),
+        client.response_times(units),
+        client.counts(servers),
+        missing_units(client, health, budget_s),
+        client.keys(health),
+        client.with_outdated_replicas(health),
     )
     commit_s = {to: us / 1e6 for to in units if (us := counts.get(to, {}).get(COMMIT_US))}
     health = with_filling(health, counts)
     health = with_slow(with_refused(health, refused), answer_s, commit_s)
-    if asker.key is None and own_key() is not None:
-        health = replace(health, remarks=(*health.remarks, _ASKED_PLAINLY))
-    return Shown(health, compiled, answer_s, commit_s, left, keys)
+    if client.key is None and own_key() is not None:
+        health = replace(health, remarks=(*health.remarks, _UNAUTHENTICATED_NOTE))
+    return StatusReport(health, compiled, answer_s, commit_s, left, keys)
 
 
-async def missed(asker: Asker, health: Health, budget_s: float) -> tuple[Left, ...]:
+async def missing_units(
+    client: AdminClient, health: Health, budget_s: float
+) -> tuple[DepartedUnit, ...]:
     """Return the units that are missed: none that an operator has drained."""
     gone = set(health.best.gone) - set(health.best.drained)
     if not gone:
         return ()
-    found = departures(await asker.past(health, budget_s), gone)
-    times = await asker.epoch_times(health)
+    found = departures(await client.past(health, budget_s), gone)
+    times = await client.epoch_times(health)
     return tuple((each, times.get(each.epoch)) for each in found)
 
 
-def as_json(look: Shown) -> dict[str, object]:
+def as_json(report: StatusReport) -> dict[str, object]:
     """Return what `-o json` prints."""
-    health, compiled = look.health, look.compiled
+    health, compiled = report.health, report.compiled
     best, leader = health.best, health.leader
     return {
         "healthy": not health.problems,
@@ -148,8 +150,8 @@ def as_json(look: Shown) -> dict[str, object]:
                 "local_tail": unit.local_tail,
                 "free_bytes": unit.free_bytes,
                 "compiled": compiled.get(unit.address),
-                "answer_s": look.answer_s.get(unit.address),
-                "commit_s": look.commit_s.get(unit.address),
+                "answer_s": report.answer_s.get(unit.address),
+                "commit_s": report.commit_s.get(unit.address),
             }
             for unit in best.units
         ],
@@ -161,7 +163,7 @@ def as_json(look: Shown) -> dict[str, object]:
                 "at": at,
                 "abandoned": each.given_up,
             }
-            for each, at in look.left
+            for each, at in report.left
         ],
         "segments": [
             {
@@ -181,12 +183,12 @@ def as_json(look: Shown) -> dict[str, object]:
             goal_as_json(record) for record in best.goals if record.status is GoalStatus.ACTIVE
         ],
         "drained": list(best.drained),
-        "keys": None if look.keys is None else keys_json(look.keys),
+        "keys": None if report.keys is None else keys_json(report.keys),
     }
 
 
-def _print(look: Shown) -> None:
-    console, health, compiled = table_console(), look.health, look.compiled
+def _print(report: StatusReport) -> None:
+    console, health, compiled = table_console(), report.health, report.compiled
     best = health.best
     leader = "none" if health.leader is None else f"replica {health.leader.replica}"
     tail = "unknown" if best.tail is None else f"{best.tail:,}"
@@ -197,12 +199,12 @@ def _print(look: Shown) -> None:
     )
     console.print(_replica_table(health, compiled))
     console.print(_unit_table(health, compiled))
-    for line in () if look.keys is None else key_lines(look.keys):
+    for line in () if report.keys is None else key_lines(report.keys):
         console.print(f"keys: {line}", soft_wrap=True, emoji=False)
     for record in best.goals:
         if record.status is GoalStatus.ACTIVE:
             console.print(f"under way: {record.goal}", style="yellow", soft_wrap=True)
-    for remark in (*health.remarks, *(departure_text(each, at) for each, at in look.left)):
+    for remark in (*health.remarks, *(departure_text(each, at) for each, at in report.left)):
         console.print(f"note: {remark}", style="yellow", soft_wrap=True)
     for problem in health.problems:
         console.print(f"degraded: {problem}", style="red", soft_wrap=True)
@@ -220,7 +222,7 @@ def _replica_table(health: Health, compiled: Compiled) -> Table:
             str(replica.address),
             state,
             "" if answer is None else str(answer.applied),
-            _yes(compiled.get(replica.address)),
+            _yes_no(compiled.get(replica.address)),
         )
     return table
 
@@ -236,7 +238,9 @@ def _unit_table(health: Health, compiled: Compiled) -> Table:
     ]
     in_chains = {id_ for _, id_ in places}
     listed = {unit.id for unit in layout.units}
-    places += [(_place(id_, listed, health), id_) for id_ in units if id_ not in in_chains]
+    places += [
+        (_role_outside_chains(id_, listed, health), id_) for id_ in units if id_ not in in_chains
+    ]
     for place, id_ in places:
         unit = units.get(id_)
         address: Address = layout.unit(id_).address if unit is None else unit.address
@@ -250,16 +254,16 @@ def _unit_table(health: Health, compiled: Compiled) -> Table:
                 "up" if is_up(unit) else "down",
                 f"{unit.local_tail:,}",
                 gigabytes(unit.free_bytes),
-                _yes(compiled.get(unit.address)),
+                _yes_no(compiled.get(unit.address)),
             )
     return table
 
 
-def _yes(known: bool | None) -> str:
+def _yes_no(known: bool | None) -> str:
     return "" if known is None else "yes" if known else "no"
 
 
-def _place(id_: UnitId, listed: set[UnitId], health: Health) -> str:
+def _role_outside_chains(id_: UnitId, listed: set[UnitId], health: Health) -> str:
     """Return what a unit is for that stands in no open chain."""
     if id_ in listed:
         return "old entries"

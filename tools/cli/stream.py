@@ -15,12 +15,12 @@ from corfu.display import duration_text, moment_text, retention_text, size_text
 from corfu.errors import TrimmedError
 from corfu.messages import Shape
 
-from .group_client import Groups
+from .group_client import GroupClient
 from .options import cluster_option, output_option, timeout_option
 from .runner import run
 from .tables import counted
 
-_LOOK_S, _STEP_MAX = 2.0, 8192
+_SEARCH_S, _STEP_MAX = 2.0, 8192
 
 
 @click.group(
@@ -92,27 +92,29 @@ def ls(cluster: str, timeout: float, output: str) -> None:
 @output_option
 def show(name: str, count: bool, cluster: str, timeout: float, output: str) -> None:
     """Show a stream's last record, and the groups that read it."""
-    told = run(_show(checked_name(name), cluster, timeout, count=count))
+    details = run(_show(checked_name(name), cluster, timeout, count=count))
     if output == "json":
-        click.echo(json.dumps(told))
+        click.echo(json.dumps(details))
         return
-    kept = told["retention"]
-    click.echo(f"stream {name}, id {told['id']}")
-    if shape := told.get("kafka"):
+    kept = details["retention"]
+    click.echo(f"stream {name}, id {details['id']}")
+    if shape := details.get("kafka"):
         compacted = ", compacted" if shape["compacted"] else ""
         partitions = counted(shape["partitions"], "partition")
         click.echo(f"for Kafka: {partitions}, keys by {shape['hash']}{compacted}")
     if count:
-        click.echo(f"{counted(told['records'], 'record')}, {size_text(told['bytes'])} of data")
-    if last := told["last"]:
+        click.echo(
+            f"{counted(details['records'], 'record')}, {size_text(details['bytes'])} of data"
+        )
+    if last := details["last"]:
         click.echo(f"last record at {last['position']}, of {_time_text(last['time'])}")
     else:
-        click.echo(f"no record from offset {told['looked_from']:,} on")
+        click.echo(f"no record from offset {details['looked_from']:,} on")
     click.echo(f"the log keeps {retention_text(kept['time_s'] or 0, kept['bytes'] or 0)}")
-    for group in told["groups"]:
+    for group in details["groups"]:
         members, lag = counted(group["members"], "member"), duration_text(group["lag_s"])
         click.echo(f"group {group['name']} reads it: {members}, {lag} behind")
-    if not told["groups"]:
+    if not details["groups"]:
         click.echo(
             "no native group reads it; `corfu top` shows Kafka's" if shape else "no group reads it"
         )
@@ -133,7 +135,7 @@ async def _show(name: str, cluster: str, timeout_s: float, *, count: bool) -> di
             },
             "groups": [
                 {"name": each.name, "members": each.members, "lag_s": each.lag_ms / 1000}
-                for each in await Groups(log).all()
+                for each in await GroupClient(log).all()
                 if name in each.streams
             ],
             **await (
@@ -167,8 +169,8 @@ async def _count(log: LogClient, name: str, start: int, end: int | None = None) 
 async def _last(log: LogClient, name: str, trim_mark: int) -> dict[str, Any]:
     """Look backwards from the tail in growing steps, for some seconds at most."""
     end: int = await log.tail()
-    step, give_up, last = 16, log.endpoint.now() + _LOOK_S, None
-    while last is None and end > trim_mark and log.endpoint.now() < give_up:
+    step, deadline, last = 16, log.endpoint.now() + _SEARCH_S, None
+    while last is None and end > trim_mark and log.endpoint.now() < deadline:
         start = max(trim_mark, end - step)
         last = (await _count(log, name, start, end))["last"]
         end, step = start, min(2 * step, _STEP_MAX)

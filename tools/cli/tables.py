@@ -53,7 +53,7 @@ def offsets_text(start: Offset, end: Offset | None) -> str:
     return f"from {start:,} on" if end is None else f"{start:,} to {end - 1:,}"
 
 
-def lost_text(start: Offset, end: Offset) -> str:
+def offset_range_text(start: Offset, end: Offset) -> str:
     """Return a range with its noun: `offset 3`, `offsets 3 to 9`."""
     return f"offset {start:,}" if end - start == 1 else f"offsets {offsets_text(start, end)}"
 

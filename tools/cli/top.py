@@ -36,23 +36,23 @@ from .holes import hole_text
 from .options import TIMEOUT_S, cluster_option, output_option
 from .polling import (
     DROPPED,
-    KAFKA_S,
-    KafkaOnlooker,
-    Look,
-    Onlooker,
-    answer_times,
+    KAFKA_TIMEOUT_S,
+    ClusterPoller,
+    ClusterSnapshot,
+    GatewayPoller,
     entries_rate,
     rate,
+    response_latency,
 )
 from .runner import run
-from .snapshot_json import state_of as values_of
+from .snapshot_json import snapshot_json as values_of
 from .tables import chain_text, counted, gigabytes, plain_table, table_console
-from .unit import state_of
+from .unit import snapshot_json
 
 if TYPE_CHECKING:
     from corfu.gateway.core.monitor import Sight
 
-_SCROLLED = 5
+_SCROLL_LINES = 5
 _KAFKA_ROWS = 20
 
 _KEYS = "c chains  u units  s servers  p problems in full  j k scroll  space halt  q end"
@@ -63,39 +63,39 @@ _KEYS_WITH_KAFKA = _KEYS.replace("p problems in full", "g Kafka  p problems")
 class View:
     """What whoever looks wants to see."""
 
-    parts: set[str] = field(default_factory=lambda: {"chains", "kafka"})
-    halted: bool = False
-    ended: bool = False
-    skipped: int = 0
+    sections: set[str] = field(default_factory=lambda: {"chains", "kafka"})
+    paused: bool = False
+    quit: bool = False
+    scroll: int = 0
     """So many lines at the top are not shown."""
 
     def press(self, key: str) -> None:
         """Do what a key stands for; any other changes nothing."""
         match key:
             case "q" | "\x1b":
-                self.ended = True
+                self.quit = True
             case " ":
-                self.halted = not self.halted
+                self.paused = not self.paused
             case "c":
-                self.parts ^= {"chains"}
+                self.sections ^= {"chains"}
             case "u":
-                self.parts ^= {"units"}
+                self.sections ^= {"units"}
             case "s":
-                self.parts ^= {"servers"}
+                self.sections ^= {"servers"}
             case "g":
-                self.parts ^= {"kafka"}
+                self.sections ^= {"kafka"}
             case "p":
-                self.parts ^= {"problems"}
+                self.sections ^= {"problems"}
             case "j":
-                self.skipped += _SCROLLED
+                self.scroll += _SCROLL_LINES
             case "k":
-                self.skipped = max(0, self.skipped - _SCROLLED)
+                self.scroll = max(0, self.scroll - _SCROLL_LINES)
             case _:
                 pass
 
 
 @dataclass(frozen=True, slots=True)
-class Window:
+class Viewport:
     """As many lines of something as there is room for, from one on; the end stays in sight."""
 
     content: RenderableType
@@ -103,26 +103,28 @@ class Window:
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         lines = console.render_lines(self.content, options.update(height=None))
-        room = options.height or len(lines)
-        self.view.skipped = min(self.view.skipped, max(0, len(lines) - room))
-        for line in lines[self.view.skipped :][:room]:
+        height = options.height or len(lines)
+        self.view.scroll = min(self.view.scroll, max(0, len(lines) - height))
+        for line in lines[self.view.scroll :][:height]:
             yield from line
             yield Segment.line()
 
 
-def screen(looks: Sequence[Look], view: View, kafka: Sight | None = None) -> RenderableType:
+def screen(
+    snapshots: Sequence[ClusterSnapshot], view: View, kafka: Sight | None = None
+) -> RenderableType:
     """Return what is shown of the last looks: the newest, with rates since the one before."""
-    after = looks[-1]
-    before = looks[-2] if len(looks) > 1 else after
+    after = snapshots[-1]
+    before = snapshots[-2] if len(snapshots) > 1 else after
     best = after.health.best
-    passed_s = max(after.at - before.at, 1e-3)
+    elapsed_s = max(after.at - before.at, 1e-3)
     lines: list[RenderableType] = [
         _title(after),
         Text(_appends(before, after)),
-        Text(_network(before, after, passed_s)),
+        Text(_network(before, after, elapsed_s)),
         *([] if kafka is None else [_kafka_summary(kafka)]),
-        *_troubles(after, in_full="problems" in view.parts),
-        *(Text(rebuild_text(*each)) for each in rebuilds_of(before.health.best, best, passed_s)),
+        *_problems(after, in_full="problems" in view.sections),
+        *(Text(rebuild_text(*each)) for each in rebuilds_of(before.health.best, best, elapsed_s)),
         *(
             Text(f"under way: {each.goal}: {progress(best)}", style="yellow")
             for each in best.goals
@@ -130,40 +132,40 @@ def screen(looks: Sequence[Look], view: View, kafka: Sight | None = None) -> Ren
         ),
     ]
     for name, table in (("chains", _chains), ("units", _units)):
-        if name in view.parts:
+        if name in view.sections:
             lines += [Text(""), table(best)]
-    if "servers" in view.parts:
-        lines += [Text(""), _servers(looks, before, passed_s)]
-    if kafka is not None and "kafka" in view.parts:
+    if "servers" in view.sections:
+        lines += [Text(""), _servers(snapshots, before, elapsed_s)]
+    if kafka is not None and "kafka" in view.sections:
         lines += [each for t in _kafka_tables(kafka) if t.rows for each in (Text(""), t)]
     return Group(*lines)
 
 
-def _title(look: Look) -> Text:
-    health = look.health
+def _title(snapshot: ClusterSnapshot) -> Text:
+    health = snapshot.health
     leader = "nobody leads" if health.leader is None else f"replica {health.leader.replica} leads"
     state = ("degraded", "bold red") if health.problems else ("healthy", "bold green")
     return Text.assemble((f"epoch {health.best.layout.epoch}, {leader}: ", "bold"), state)
 
 
-def _appends(before: Look, after: Look) -> str:
-    told = after.tail
-    if told is None:
+def _appends(before: ClusterSnapshot, after: ClusterSnapshot) -> str:
+    tail = after.tail
+    if tail is None:
         return "appends: none are possible now"
     entries = entries_rate(before, after)
-    usual = "" if after.write_p50_s is None else f"p50 {after.write_p50_s * 1000:,.1f}, "
+    p50 = "" if after.write_p50_s is None else f"p50 {after.write_p50_s * 1000:,.1f}, "
     return (
         f"appends: {'unknown' if entries is None else f'{entries:,.0f}'} entries/s, "
-        f"{usual}p99 {told.write_p99_us / 1000:,.1f} ms; tail {told.tail:,}, "
-        f"{max(0, told.tail - told.closed_until):,} not closed yet"
+        f"{p50}p99 {tail.write_p99_us / 1000:,.1f} ms; tail {tail.tail:,}, "
+        f"{max(0, tail.tail - tail.closed_until):,} not closed yet"
     )
 
 
-def _network(before: Look, after: Look, passed_s: float) -> str:
+def _network(before: ClusterSnapshot, after: ClusterSnapshot, elapsed_s: float) -> str:
     older = {each.address: each for each in before.servers}
 
     def total(prefix: str) -> float:
-        rates = [rate(older.get(each.address), each, prefix, passed_s) for each in after.servers]
+        rates = [rate(older.get(each.address), each, prefix, elapsed_s) for each in after.servers]
         return sum(each for each in rates if each is not None)
 
     return (
@@ -172,14 +174,16 @@ def _network(before: Look, after: Look, passed_s: float) -> str:
     )
 
 
-def _troubles(look: Look, *, in_full: bool) -> Iterator[Text]:
+def _problems(snapshot: ClusterSnapshot, *, in_full: bool) -> Iterator[Text]:
     """Yield what is wrong, a line each: the chains below are to stay on the screen."""
     # How a rebuild gets on stands below.
-    copied = set(rebuild_problems(look.health.best))
-    said = [(problem, "red") for problem in look.health.problems if problem not in copied]
-    said += [(hole_text(each), "red") for each in look.holes]
-    said += [(departure_text(each, at), "yellow") for each, at in look.left]
-    for text, style in said:
+    rebuilding = set(rebuild_problems(snapshot.health.best))
+    messages = [
+        (problem, "red") for problem in snapshot.health.problems if problem not in rebuilding
+    ]
+    messages += [(hole_text(each), "red") for each in snapshot.holes]
+    messages += [(departure_text(each, at), "yellow") for each, at in snapshot.left]
+    for text, style in messages:
         yield Text(text, style, no_wrap=not in_full, overflow="fold" if in_full else "ellipsis")
 
 
@@ -195,11 +199,11 @@ def _chains(best: StatusIs) -> Table:
     table = _table("chain", "head to tail", "state", "holds up to>", "behind>", "free disk>")
     for number, chain in enumerate(best.layout.open_segment.chains):
         units = chain_units(best, number)
-        wrong = [f"{each.status.unit} {each.state}" for each in units if each.state != "up"]
+        unhealthy = [f"{each.status.unit} {each.state}" for each in units if each.state != "up"]
         table.add_row(
             str(number),
             chain_text(chain),
-            ", ".join(wrong) or "up",
+            ", ".join(unhealthy) or "up",
             f"{max((each.status.local_tail for each in units), default=0):,}",
             f"{max((each.behind for each in units), default=0):,}",
             gigabytes(min((each.status.free_bytes for each in units), default=0)),
@@ -212,26 +216,28 @@ def _units(best: StatusIs) -> Table:
     for each in sorted(best.units, key=lambda each: each.unit):
         heard = "never" if each.heard_ms is None else f"{duration_text(each.heard_ms / 1000)} ago"
         table.add_row(
-            *(str(each.unit), str(each.address), state_of(best, each), heard),
+            *(str(each.unit), str(each.address), snapshot_json(best, each), heard),
             *(f"{each.local_tail:,}", gigabytes(each.free_bytes)),
         )
     return table
 
 
-def _servers(looks: Sequence[Look], before: Look, passed_s: float) -> Table:
+def _servers(
+    snapshots: Sequence[ClusterSnapshot], before: ClusterSnapshot, elapsed_s: float
+) -> Table:
     older = {each.address: each for each in before.servers}
     table = _table(
         *("server", "answers>", "p99>", "MB/s out>", "again/s>", "dropped/s>", "commits/s>"),
         "commit>",
     )
-    for each in looks[-1].servers:
+    for each in snapshots[-1].servers:
         rates = [
-            rate(older.get(each.address), each, prefix, passed_s)
+            rate(older.get(each.address), each, prefix, elapsed_s)
             for prefix in ("bytes_out", "retransmits", DROPPED, "commits")
         ]
         texts = ["" if value is None else f"{value:,.0f}" for value in rates[1:]]
         out = "" if rates[0] is None else f"{rates[0] / 1e6:,.1f}"
-        times = answer_times(looks, each.address)
+        times = response_latency(snapshots, each.address)
         took = ["", ""]
         if times is not None:
             took = [f"{times.median_s * 1000:.1f} ms", f"{times.p99_s * 1000:.1f} ms"]
@@ -258,24 +264,24 @@ def _kafka_tables(kafka: Sight) -> tuple[Table, ...]:
     for each in kafka.gateways:
         state = "up" if each.up else "down"
         gateways.add_row(
-            str(each.id), _harmless(each.address), state, f"{each.partitions:,}", f"{each.groups:,}"
+            str(each.id), _escaped(each.address), state, f"{each.partitions:,}", f"{each.groups:,}"
         )
     heading = "topic" if len(kafka.topics) <= _KAFKA_ROWS else "busiest topics"
     topics = _table(heading, "partitions>", "offsets>", "records/s>")
     for topic in kafka.busiest(_KAFKA_ROWS):
-        pace = "" if topic.records_s is None else f"{topic.records_s:,.0f}"
-        topics.add_row(topic.name, f"{len(topic.ends):,}", f"{sum(topic.ends):,}", pace)
+        records_rate = "" if topic.records_s is None else f"{topic.records_s:,.0f}"
+        topics.add_row(topic.name, f"{len(topic.ends):,}", f"{sum(topic.ends):,}", records_rate)
     heading = "group" if len(kafka.groups) <= _KAFKA_ROWS else "groups furthest behind"
     groups = _table(heading, "state", "members>", "lag>", "most in partition")
     for group in kafka.furthest_behind(_KAFKA_ROWS):
         lag = sum(group.lag.values())
         worst = "{} {}".format(*max(group.lag, key=group.lag.__getitem__)) if lag else ""
         members, behind = f"{len(group.members):,}", f"{lag:,}" if group.lag else ""
-        groups.add_row(_harmless(group.name), group.state, members, behind, worst)
+        groups.add_row(_escaped(group.name), group.state, members, behind, worst)
     return gateways, topics, groups
 
 
-def _harmless(name: str) -> Text:
+def _escaped(name: str) -> Text:
     """Return a name that any client may choose: it is no markup, and does not steer a terminal."""
     return Text("".join(each if each.isprintable() else repr(each)[1:-1] for each in name[:249]))
 
@@ -309,8 +315,8 @@ def top(
     """Watch rates, latencies, chains and rebuilds, until q."""
     run(
         _watch(
-            Onlooker(cluster),
-            KafkaOnlooker(cluster, dictionaries),
+            ClusterPoller(cluster),
+            GatewayPoller(cluster, dictionaries),
             every,
             count,
             as_json=output == "json",
@@ -318,56 +324,63 @@ def top(
     )
 
 
-async def _look(onlooker: Onlooker, gateways: KafkaOnlooker, patience_s: float) -> Sight | None:
-    return await gateways.look(await onlooker.look(), (await onlooker.asker()).key, patience_s)
+async def _poll(poller: ClusterPoller, gateways: GatewayPoller, timeout_s: float) -> Sight | None:
+    return await gateways.look(await poller.look(), (await poller.client()).key, timeout_s)
 
 
 async def _watch(
-    onlooker: Onlooker, gateways: KafkaOnlooker, every_s: float, count: int | None, *, as_json: bool
+    poller: ClusterPoller,
+    gateways: GatewayPoller,
+    every_s: float,
+    count: int | None,
+    *,
+    as_json: bool,
 ) -> None:
-    alone = table_console()
+    console = table_console()
     try:
-        if alone.is_terminal and sys.stdin.isatty() and not as_json:
-            await _draw(onlooker, gateways, every_s, count)
+        if console.is_terminal and sys.stdin.isatty() and not as_json:
+            await _draw(poller, gateways, every_s, count)
             return
         # A script may take one look only: it waits for the first reading of the ledger.
-        await _look(onlooker, gateways, TIMEOUT_S)
+        await _poll(poller, gateways, TIMEOUT_S)
         for _ in range(count or sys.maxsize):
             await asyncio.sleep(every_s)
-            kafka = await _look(onlooker, gateways, KAFKA_S)
+            kafka = await _poll(poller, gateways, KAFKA_TIMEOUT_S)
             if as_json:
-                state = {**values_of(onlooker.looks), "kafka": kafka and kafka.as_json()}
+                state = {**values_of(poller.snapshots), "kafka": kafka and kafka.as_json()}
                 click.echo(json.dumps(state))
             else:
                 view = View({"chains", "servers", "kafka", "problems"})
-                alone.print(screen(onlooker.looks, view, kafka))
+                console.print(screen(poller.snapshots, view, kafka))
     finally:
         await gateways.close()
-        await onlooker.close()
+        await poller.close()
 
 
-def _screen(whole: Layout) -> Live:
+def _full_screen(layout: Layout) -> Live:
     """Return the whole terminal; nothing is drawn but when we say so."""
-    return Live(whole, console=Console(highlight=False), screen=True, auto_refresh=False)
+    return Live(layout, console=Console(highlight=False), screen=True, auto_refresh=False)
 
 
 async def _draw(
-    onlooker: Onlooker, gateways: KafkaOnlooker, every_s: float, count: int | None
+    poller: ClusterPoller, gateways: GatewayPoller, every_s: float, count: int | None
 ) -> None:
     """Draw the screen anew with each look and each key, until whoever looks ends it."""
-    kafka = await _look(onlooker, gateways, KAFKA_S)
-    view, pressed, trouble = View(), asyncio.Event(), ""
-    whole = Layout()
-    whole.split_column(Layout(name="all"), Layout(name="keys", size=1))
+    kafka = await _poll(poller, gateways, KAFKA_TIMEOUT_S)
+    view, pressed, last_error = View(), asyncio.Event(), ""
+    layout = Layout()
+    layout.split_column(Layout(name="all"), Layout(name="keys", size=1))
     loop = asyncio.get_running_loop()
     due = loop.time() + every_s
-    with _keys(view, pressed), _screen(whole) as live:
-        while not view.ended and count != 0:
-            said = [Text(trouble, "bold red")] if trouble else []
-            whole["all"].update(Window(Group(*said, screen(onlooker.looks, view, kafka)), view))
-            halted = "  (halted)" if view.halted else ""
+    with _keys(view, pressed), _full_screen(layout) as live:
+        while not view.quit and count != 0:
+            messages = [Text(last_error, "bold red")] if last_error else []
+            layout["all"].update(
+                Viewport(Group(*messages, screen(poller.snapshots, view, kafka)), view)
+            )
+            paused = "  (halted)" if view.paused else ""
             keys = _KEYS if kafka is None else _KEYS_WITH_KAFKA
-            whole["keys"].update(Text(keys + halted, "dim", no_wrap=True))
+            layout["keys"].update(Text(keys + paused, "dim", no_wrap=True))
             live.refresh()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(due):
@@ -376,14 +389,14 @@ async def _draw(
             if loop.time() < due:
                 # A key: who holds one down to scroll is to see the cluster go on.
                 continue
-            if not view.halted:
+            if not view.paused:
                 count = None if count is None else count - 1
                 try:
-                    kafka = await _look(onlooker, gateways, KAFKA_S)
-                    trouble = ""
+                    kafka = await _poll(poller, gateways, KAFKA_TIMEOUT_S)
+                    last_error = ""
                 except (CommandError, CorfuError) as error:
                     # It may come back; what was seen last stays on the screen.
-                    trouble = str(error)
+                    last_error = str(error)
             due = loop.time() + every_s
 
 

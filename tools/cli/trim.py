@@ -17,7 +17,7 @@ from .admin_client import ask_health
 from .arguments import OFFSET, OffsetCommand
 from .failure import CommandError, Status
 from .options import STATUS_TIMEOUT_S, cluster_option, output_option, timeout_option
-from .prompts import answer, on_terminal
+from .prompts import on_terminal, prompt
 from .runner import run
 from .tables import counted, mebibytes
 
@@ -53,7 +53,7 @@ def trim(offset: int, dry_run: bool, yes: bool, cluster: str, timeout: float, ou
     if dry_run:
         status = run(ask_health(cluster, min(timeout, STATUS_TIMEOUT_S))).best
         before, mark = planned(status, Offset(offset))
-        told: dict[str, object] = {"dry_run": True, "mark_before": before, "mark": mark}
+        result: dict[str, object] = {"dry_run": True, "mark_before": before, "mark": mark}
         sentence = plan_sentence(before, mark)
         run(_warn(cluster, timeout))
     else:
@@ -61,8 +61,8 @@ def trim(offset: int, dry_run: bool, yes: bool, cluster: str, timeout: float, ou
             run(_warn(cluster, timeout))
             confirm(run(_prefix(cluster, Offset(offset), timeout)))
         reached = run(_trim(cluster, Offset(offset), timeout))
-        told, sentence = as_json(reached), reached_sentence(reached)
-    click.echo(json.dumps(told) if output == "json" else sentence)
+        result, sentence = as_json(reached), reached_sentence(reached)
+    click.echo(json.dumps(result) if output == "json" else sentence)
 
 
 async def _trim(cluster: str, offset: Offset, timeout_s: float) -> TrimReached:
@@ -110,7 +110,7 @@ def confirm(prefix: Prefix) -> None:
     """
     if prefix.start == prefix.end:
         return
-    if answer(f"{prefix_sentence(prefix)}\nDelete them? [y/N]").lower() not in ("y", "yes"):
+    if prompt(f"{prefix_sentence(prefix)}\nDelete them? [y/N]").lower() not in ("y", "yes"):
         raise CommandError("not confirmed: nothing was trimmed", Status.NO)
 
 

@@ -13,7 +13,7 @@ from corfu.messages import RebuildStatus, StatusIs, UnitStatus
 from corfu.types import Offset, UnitId
 
 from .admin_client import ask_health
-from .goals import GOAL_HELP, Wishes, act, goal_options, new_goal
+from .goals import GOAL_HELP, GoalOptions, goal_options, new_goal, run_goal
 from .options import STATUS_TIMEOUT_S, cluster_option, output_option, timeout_option
 from .runner import run
 from .tables import gigabytes, place_text, plain_table, short, table_console
@@ -195,8 +195,8 @@ def drain(
     have copied them. It is not used again, also when it comes back with an empty disk, before
     --undo.
     """
-    wishes = Wishes(cluster, timeout, dry_run, undo, no_wait, output)
-    act(new_goal(GoalKind.DRAIN_UNIT, unit_id), wishes)
+    options = GoalOptions(cluster, timeout, dry_run, undo, no_wait, output)
+    run_goal(new_goal(GoalKind.DRAIN_UNIT, unit_id), options)
 
 
 @unit.command(
@@ -229,5 +229,5 @@ def replace(
 
     If NEW is needed elsewhere meanwhile, as a unit has died there, another spare takes the place.
     """
-    wishes = Wishes(cluster, timeout, dry_run, undo, no_wait, output)
-    act(new_goal(GoalKind.REPLACE_UNIT, old, new), wishes)
+    options = GoalOptions(cluster, timeout, dry_run, undo, no_wait, output)
+    run_goal(new_goal(GoalKind.REPLACE_UNIT, old, new), options)

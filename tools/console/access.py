@@ -11,7 +11,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from corfu.addresses import LOOPBACK_HOSTS
 
-OPEN_TO_ALL = ("/livez", "/readyz", "/console.css")
+PUBLIC_PATHS = ("/livez", "/readyz", "/console.css")
 
 _HEADERS = {
     # Nothing but what this process serves: no other host, no inline script.
@@ -22,21 +22,21 @@ _HEADERS = {
     "referrer-policy": "no-referrer",
     "cache-control": "no-store",
 }
-_READING = ("GET", "HEAD")
+_SAFE_METHODS = ("GET", "HEAD")
 
 
-class Guard:
+class AccessMiddleware:
     """Lets in who knows the token; without one, who asks for this machine by its own names.
 
     A page of another site can have its own name lead to 127.0.0.1, and read all that is served
     there to anybody.
     """
 
-    def __init__(self, app: ASGIApp, token: str | None, question: bytes) -> None:
-        """Stand before an application; `question` is the page that asks for the token."""
+    def __init__(self, app: ASGIApp, token: str | None, login_page: bytes) -> None:
+        """Stand before an application; `login_page` is the page that asks for the token."""
         self._app = app
         self._token = token
-        self._question = question
+        self._login_page = login_page
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """See ASGI."""
@@ -44,13 +44,13 @@ class Guard:
             await self._app(scope, receive, send)
             return
         request = Request(scope)
-        refused = self._refused(request)
-        if refused is None and request.method not in _READING:
-            refused = _refused_change(request)
+        refused = self._check_token(request)
+        if refused is None and request.method not in _SAFE_METHODS:
+            refused = _check_same_origin(request)
         await (refused or self._app)(scope, receive, _with_headers(send))
 
-    def _refused(self, request: Request) -> Response | None:
-        if request.url.path in OPEN_TO_ALL:
+    def _check_token(self, request: Request) -> Response | None:
+        if request.url.path in PUBLIC_PATHS:
             return None
         if self._token is None:
             if request.url.hostname in LOOPBACK_HOSTS:
@@ -59,24 +59,24 @@ class Guard:
         # By port: browsers hand the cookies of one console to all others on its host.
         cookie = f"corfu_token_{request.url.port or request.url.scheme}"
         given = request.query_params.get("token", "")
-        if request.url.path == "/" and self._fits(given):
+        if request.url.path == "/" and self._matches(given):
             # From here on by the cookie: the address bar shows no token any more.
             answer = Response(status_code=303, headers={"location": "/"})
             answer.set_cookie(cookie, given, httponly=True, samesite="strict")
             return answer
         bearer = request.headers.get("authorization", "").removeprefix("Bearer ")
-        if self._fits(bearer) or self._fits(request.cookies.get(cookie, "")):
+        if self._matches(bearer) or self._matches(request.cookies.get(cookie, "")):
             return None
         if request.url.path == "/" and "text/html" in request.headers.get("accept", ""):
-            return Response(self._question, 401, media_type="text/html")
+            return Response(self._login_page, 401, media_type="text/html")
         return PlainTextResponse("open /?token=TOKEN, or send Authorization: Bearer TOKEN\n", 401)
 
-    def _fits(self, given: str) -> bool:
+    def _matches(self, given: str) -> bool:
         token = self._token
         return bool(token) and hmac.compare_digest(given.encode(), (token or "").encode())
 
 
-def _refused_change(request: Request) -> Response | None:
+def _check_same_origin(request: Request) -> Response | None:
     """Refuse what a page of another site can have a browser send, with the cookie of ours.
 
     Another port of the same host is another site here, though cookies do not see the difference.
@@ -85,12 +85,16 @@ def _refused_change(request: Request) -> Response | None:
     if kind != "application/json":
         # No form can send that; a script of another site has to ask first, and is not answered.
         return PlainTextResponse("send it as application/json\n", 415)
-    told, origin = request.headers.get("sec-fetch-site"), request.headers.get("origin")
-    if told is not None:
-        is_ours = told == "same-origin"
+    fetch_site, origin = request.headers.get("sec-fetch-site"), request.headers.get("origin")
+    if fetch_site is not None:
+        is_same_origin = fetch_site == "same-origin"
     else:
-        is_ours = origin is None or urlsplit(origin).netloc == request.headers.get("host")
-    return None if is_ours else PlainTextResponse("this comes from a page of another site\n", 403)
+        is_same_origin = origin is None or urlsplit(origin).netloc == request.headers.get("host")
+    return (
+        None
+        if is_same_origin
+        else PlainTextResponse("this comes from a page of another site\n", 403)
+    )
 
 
 def _with_headers(send: Send) -> Send:

@@ -31,12 +31,12 @@ from corfu.tools.cli.failure import CommandError
 from corfu.tools.cli.reading import last_place, place_before
 from corfu.tools.cli.record_formats import time_text
 
-from .access import Guard
-from .actions import Deeds, Wish
+from .access import AccessMiddleware
+from .actions import ActionRequest, ActionRunner
 from .metrics import CONTENT_TYPE, exposition
-from .monitor import Watcher
+from .monitor import ClusterMonitor
 
-EVERY_S = 1.0
+EVENT_INTERVAL_S = 1.0
 """How often a page hears how the cluster is."""
 
 RECORDS_MAX = 200
@@ -44,95 +44,99 @@ _SHOWN_BYTES = 16 << 10
 """So much of a record is handed to the page; it says how long it is."""
 
 _SHOWN_OF_BATCH = 10
-_LOOKED_FOR_S = 5.0
-_WISH_BYTES_MAX = 1 << 10
+_SCAN_TIMEOUT_S = 5.0
+_REQUEST_BYTES_MAX = 1 << 10
 
-_KINDS = {".html": "text/html", ".css": "text/css", ".js": "text/javascript"}
+_MEDIA_TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript"}
 _ADMIN = "admin.js"
 
 
 def application(
-    watcher: Watcher, token: str | None = None, deeds: Deeds | None = None
+    monitor: ClusterMonitor, token: str | None = None, actions: ActionRunner | None = None
 ) -> Starlette:
-    """Return the application: it shows what `watcher` knows, and with `deeds` changes things."""
+    """Return the application: it shows what `monitor` knows, and with `actions` changes things."""
     files = {
         each.name: each.read_bytes()
         for each in resources.files(__package__).joinpath("page").iterdir()
-        if PurePath(each.name).suffix in _KINDS
+        if PurePath(each.name).suffix in _MEDIA_TYPES
     }
     # A page that stays open for weeks loads itself anew when it is another one.
     page = hashlib.sha256(b"".join(files[name] for name in sorted(files))).hexdigest()[:16]
-    question = files.pop("token.html")
-    if deeds is None:
+    login_page = files.pop("token.html")
+    if actions is None:
         del files[_ADMIN]
 
     async def events(_request: Request) -> Response:
         # A proxy that collects answers would hand on nothing.
         headers = {"x-accel-buffering": "no"}
-        return StreamingResponse(_events(watcher, deeds, page), 200, headers, "text/event-stream")
+        return StreamingResponse(_events(monitor, actions, page), 200, headers, "text/event-stream")
 
     async def history(_request: Request) -> Response:
-        return JSONResponse(await watcher.history())
+        return JSONResponse(await monitor.history())
 
     async def records(request: Request) -> Response:
-        return JSONResponse(await _records(await watcher.log(), request))
+        return JSONResponse(await _records(await monitor.log(), request))
 
     async def metrics(_request: Request) -> Response:
-        looks = await watcher.looks()
-        listing, keys = await watcher.listing(), await watcher.keys()
-        text = exposition(looks[-1], listing, keys, await watcher.kafka())
+        snapshots = await monitor.snapshots()
+        listing, keys = await monitor.listing(), await monitor.keys()
+        text = exposition(snapshots[-1], listing, keys, await monitor.kafka())
         return Response(text, headers={"content-type": CONTENT_TYPE})
 
     async def live(_request: Request) -> Response:
         return PlainTextResponse("ok\n")
 
     async def ready(_request: Request) -> Response:
-        leads = (await watcher.looks())[-1].health.leader is not None
+        leads = (await monitor.snapshots())[-1].health.leader is not None
         return PlainTextResponse("ok\n" if leads else "no replica leads\n", 200 if leads else 503)
 
     routes = [
-        Route("/events", _answering(events)),
-        Route("/history", _answering(history)),
-        Route("/records", _answering(records)),
-        Route("/metrics", _answering(metrics)),
+        Route("/events", _with_json_errors(events)),
+        Route("/history", _with_json_errors(history)),
+        Route("/records", _with_json_errors(records)),
+        Route("/metrics", _with_json_errors(metrics)),
         Route("/livez", live),
-        Route("/readyz", _answering(ready)),
+        Route("/readyz", _with_json_errors(ready)),
         *(Route(f"/{name}".replace("index.html", ""), _file(name, files[name])) for name in files),
-        *([] if deeds is None else _admin_routes(deeds)),
+        *([] if actions is None else _admin_routes(actions)),
     ]
-    return Starlette(routes=routes, middleware=[Middleware(Guard, token=token, question=question)])
+    return Starlette(
+        routes=routes, middleware=[Middleware(AccessMiddleware, token=token, login_page=login_page)]
+    )
 
 
-def _admin_routes(deeds: Deeds) -> list[Route]:
+def _admin_routes(actions: ActionRunner) -> list[Route]:
     async def plan(request: Request) -> Response:
-        return JSONResponse({"steps": await deeds.plan(await _wish(request))})
+        return JSONResponse({"steps": await actions.plan(await _parse_action(request))})
 
     async def begin(request: Request) -> Response:
         who = "somebody" if request.client is None else request.client.host
-        return JSONResponse({"number": deeds.begin(await _wish(request), who).number}, 202)
+        return JSONResponse(
+            {"number": actions.begin(await _parse_action(request), who).number}, 202
+        )
 
     return [
-        Route("/plan", _answering(plan), methods=["POST"]),
-        Route("/deeds", _answering(begin), methods=["POST"]),
+        Route("/plan", _with_json_errors(plan), methods=["POST"]),
+        Route("/deeds", _with_json_errors(begin), methods=["POST"]),
     ]
 
 
-async def _wish(request: Request) -> Wish:
+async def _parse_action(request: Request) -> ActionRequest:
     body = b""
     async for part in request.stream():
         body += part
-        if len(body) > _WISH_BYTES_MAX:
+        if len(body) > _REQUEST_BYTES_MAX:
             raise ValueError("no wish is so long")
-    return msgspec.json.decode(body, type=Wish)
+    return msgspec.json.decode(body, type=ActionRequest)
 
 
-Answering = Callable[[Request], Awaitable[Response]]
+Endpoint = Callable[[Request], Awaitable[Response]]
 
 
-def _answering(answer: Answering) -> Answering:
+def _with_json_errors(answer: Endpoint) -> Endpoint:
     """Let a page hear in words why something cannot be answered."""
 
-    async def answering(request: Request) -> Response:
+    async def endpoint(request: Request) -> Response:
         try:
             return await answer(request)
         except AccessError as error:
@@ -143,11 +147,11 @@ def _answering(answer: Answering) -> Answering:
         except (CorfuError, CommandError) as error:
             return JSONResponse({"error": str(error)}, 503)
 
-    return answering
+    return endpoint
 
 
-def _file(name: str, content: bytes) -> Answering:
-    kind = f"{_KINDS[PurePath(name).suffix]}; charset=utf-8"
+def _file(name: str, content: bytes) -> Endpoint:
+    kind = f"{_MEDIA_TYPES[PurePath(name).suffix]}; charset=utf-8"
 
     async def answer(_request: Request) -> Response:
         return Response(content, headers={"content-type": kind})
@@ -155,14 +159,16 @@ def _file(name: str, content: bytes) -> Answering:
     return answer
 
 
-async def _events(watcher: Watcher, deeds: Deeds | None, page: str) -> AsyncIterator[bytes]:
-    while not watcher.closing.is_set():
-        state = {**await watcher.state(), "page": page}
-        if deeds is not None:
-            state["deeds"] = deeds.as_json()
+async def _events(
+    monitor: ClusterMonitor, actions: ActionRunner | None, page: str
+) -> AsyncIterator[bytes]:
+    while not monitor.closing.is_set():
+        state = {**await monitor.state(), "page": page}
+        if actions is not None:
+            state["deeds"] = actions.as_json()
         yield b"data: " + json.dumps(state).encode() + b"\n\n"
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(watcher.closing.wait(), EVERY_S)
+            await asyncio.wait_for(monitor.closing.wait(), EVENT_INTERVAL_S)
 
 
 async def _records(log: corfu.Log, request: Request) -> dict[str, object]:
@@ -171,23 +177,23 @@ async def _records(log: corfu.Log, request: Request) -> dict[str, object]:
     Raises:
         ValueError: The question makes no sense.
     """
-    asked = request.query_params
-    count = min(RECORDS_MAX, max(1, int(asked.get("count", 50))))
+    query = request.query_params
+    count = min(RECORDS_MAX, max(1, int(query.get("count", 50))))
     tail = await log.tail(linearizable=False)
     place: corfu.Place | corfu.Edge
     end: corfu.Place | None = None
-    if asked.get("from"):
-        place = parse_place(asked["from"])
-    elif asked.get("before"):
-        end = parse_place(asked["before"])
+    if query.get("from"):
+        place = parse_place(query["from"])
+    elif query.get("before"):
+        end = parse_place(query["before"])
         place = await place_before(log, end, count, "skip")
-    elif asked.get("time"):
-        place = await log.seek(parse_time(asked["time"]))
+    elif query.get("time"):
+        place = await log.seek(parse_time(query["time"]))
     else:
         place = await last_place(log, count, "skip")
     found: list[dict[str, object]] = []
     try:
-        async with asyncio.timeout(_LOOKED_FOR_S):
+        async with asyncio.timeout(_SCAN_TIMEOUT_S):
             async for batch in log.scan_batches(place, end, on_lost="skip"):
                 for record in islice(batch, count - len(found)):
                     found.append(_as_json(record))
@@ -197,7 +203,7 @@ async def _records(log: corfu.Log, request: Request) -> dict[str, object]:
                     break
     except TimeoutError:
         # What was found is of use all the same.
-        error = f"what comes then could not be read within {_LOOKED_FOR_S:g} s"
+        error = f"what comes then could not be read within {_SCAN_TIMEOUT_S:g} s"
         return {"records": found, "tail": tail, "error": error}
     except CorfuError as error:
         return {"records": found, "tail": tail, "error": str(error)}
@@ -210,11 +216,11 @@ def _as_json(record: corfu.Record) -> dict[str, object]:
         "time": time_text(record.time),
         "bytes": len(record.data),
         "data": base64.b64encode(record.data[:_SHOWN_BYTES]).decode(),
-        **_inside(record.data),
+        **_kafka_batch_preview(record.data),
     }
 
 
-def _inside(data: bytes) -> dict[str, object]:
+def _kafka_batch_preview(data: bytes) -> dict[str, object]:
     """Return how the data of a Kafka batch begin; nothing if it is none that can be opened here."""
     try:
         expanded = expand_batch(data)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from corfu.health import is_up, may_be_off
 from corfu.messages import GroupSummary, KeysAre, RebuildStatus
 from corfu.tools.cli.chain import chain_units
-from corfu.tools.cli.polling import DROPPED, Look
+from corfu.tools.cli.polling import DROPPED, ClusterSnapshot
 
 if TYPE_CHECKING:
     from corfu.gateway.core.monitor import Sight
@@ -27,7 +27,7 @@ CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 Sample = tuple[dict[str, str], float]
 
-_COUNTED = {
+_COUNTERS = {
     "datagrams_in": ("corfu_datagrams_received_total", "Datagrams received."),
     "datagrams_out": ("corfu_datagrams_sent_total", "Datagrams sent."),
     "bytes_in": ("corfu_received_bytes_total", "Bytes received."),
@@ -53,42 +53,42 @@ class Listing:
 
 
 def exposition(
-    look: Look,
+    snapshot: ClusterSnapshot,
     listing: Listing | None = None,
     keys: KeysAre | None = None,
     kafka: Sight | None = None,
 ) -> str:
     """Return all metrics as Prometheus reads them; no `listing`: no leader has told it."""
     gauges = [
-        *_gauges(look),
-        *_group_gauges(listing, look.health.best.trim_mark),
+        *_gauges(snapshot),
+        *_group_gauges(listing, snapshot.health.best.trim_mark),
         *_key_gauges(keys),
         *([] if kafka is None else _gateway_gauges(kafka) + _consumer_gauges(kafka)),
     ]
     lines = [line for each in gauges for line in _family(*each, kind="gauge")]
-    for counted, (name, meaning) in _COUNTED.items():
+    for counter, (name, help_text) in _COUNTERS.items():
         samples = [
-            ({"server": each.name}, float(each.counts[counted]))
-            for each in look.servers
-            if each.counts is not None and counted in each.counts
+            ({"server": each.name}, float(each.counts[counter]))
+            for each in snapshot.servers
+            if each.counts is not None and counter in each.counts
         ]
-        lines += _family(name, meaning, samples, kind="counter")
+        lines += _family(name, help_text, samples, kind="counter")
     drops = [
         ({"server": each.name, "reason": key.removeprefix(DROPPED)}, float(value))
-        for each in look.servers
+        for each in snapshot.servers
         for key, value in (each.counts or {}).items()
         if key.startswith(DROPPED)
     ]
-    meaning = "Received bytes that were no use, by reason."
-    lines += _family("corfu_datagrams_dropped_total", meaning, drops, kind="counter")
-    lines += _commit_times(look)
+    help_text = "Received bytes that were no use, by reason."
+    lines += _family("corfu_datagrams_dropped_total", help_text, drops, kind="counter")
+    lines += _commit_times(snapshot)
     return "\n".join(lines) + "\n"
 
 
-def _commit_times(look: Look) -> list[str]:
+def _commit_times(snapshot: ClusterSnapshot) -> list[str]:
     name = "corfu_fsync_duration_seconds"
     lines = _family(name, "How long commits took, to write and to sync.", [], kind="histogram")
-    for each in look.servers:
+    for each in snapshot.servers:
         counts = each.counts or {}
         if _COMMIT_TOTAL_US not in counts:
             continue
@@ -103,10 +103,10 @@ def _commit_times(look: Look) -> list[str]:
     return lines
 
 
-def _gauges(look: Look) -> list[tuple[str, str, list[Sample]]]:
-    best, health = look.health.best, look.health
-    tail = best.tail if look.tail is None else look.tail.tail
-    p99_s = None if look.tail is None else look.tail.write_p99_us / 1e6
+def _gauges(snapshot: ClusterSnapshot) -> list[tuple[str, str, list[Sample]]]:
+    best, health = snapshot.health.best, snapshot.health
+    tail = best.tail if snapshot.tail is None else snapshot.tail.tail
+    p99_s = None if snapshot.tail is None else snapshot.tail.write_p99_us / 1e6
     replicas = [({"replica": str(each.id)}, each) for each in health.replicas]
     units = [({"unit": str(each.unit)}, each) for each in best.units]
     leader = None if health.leader is None else health.leader.replica
@@ -123,7 +123,7 @@ def _gauges(look: Look) -> list[tuple[str, str, list[Sample]]]:
                     },
                     1,
                 )
-                for each in look.servers
+                for each in snapshot.servers
                 if each.counts is not None
                 for key in each.counts
                 if key.startswith(_VERSION)
@@ -133,18 +133,22 @@ def _gauges(look: Look) -> list[tuple[str, str, list[Sample]]]:
         ("corfu_problems", "What `corfu status` calls degraded.", [({}, len(health.problems))]),
         ("corfu_trim_offset", "All below is trimmed.", [({}, best.trim_mark)]),
         ("corfu_closed_offset", "All below is decided.", [({}, best.closed_until)]),
-        ("corfu_log_tail_offset", "First offset not yet granted.", _known(tail)),
+        ("corfu_log_tail_offset", "First offset not yet granted.", _optional_sample(tail)),
         (
             "corfu_holes",
             "Offsets that have waited for 2 s, of the first 4,096 that are not closed.",
-            [({}, sum(each.count for each in look.holes))],
+            [({}, sum(each.count for each in snapshot.holes))],
         ),
         (
             "corfu_write_p50_seconds",
             "The median of writes, as clients report it.",
-            _known(look.write_p50_s),
+            _optional_sample(snapshot.write_p50_s),
         ),
-        ("corfu_write_p99_seconds", "The p99 of writes, as clients report it.", _known(p99_s)),
+        (
+            "corfu_write_p99_seconds",
+            "The p99 of writes, as clients report it.",
+            _optional_sample(p99_s),
+        ),
         (
             "corfu_replica_up",
             "Whether a replica answers.",
@@ -192,7 +196,7 @@ def _gauges(look: Look) -> list[tuple[str, str, list[Sample]]]:
             "corfu_rebuild_ratio",
             "How much of what a unit is to copy it has.",
             [
-                ({"unit": str(unit)}, _share([e for e in best.rebuilds if e.unit == unit]))
+                ({"unit": str(unit)}, _rebuild_ratio([e for e in best.rebuilds if e.unit == unit]))
                 for unit in sorted({each.unit for each in best.rebuilds})
             ],
         ),
@@ -201,7 +205,7 @@ def _gauges(look: Look) -> list[tuple[str, str, list[Sample]]]:
             "How long a commit took lately, on the average.",
             [
                 ({"server": each.name}, each.commit_s)
-                for each in look.servers
+                for each in snapshot.servers
                 if each.commit_s is not None
             ],
         ),
@@ -212,7 +216,7 @@ def _group_gauges(listing: Listing | None, trim_mark: int) -> list[tuple[str, st
     groups = [] if listing is None else [({"group": each.name}, each) for each in listing.groups]
     streams = None if listing is None else len(listing.streams)
     return [
-        ("corfu_streams", "How many streams there are.", _known(streams)),
+        ("corfu_streams", "How many streams there are.", _optional_sample(streams)),
         (
             "corfu_group_stream_info",
             "Which streams a group reads.",
@@ -248,12 +252,12 @@ def _key_gauges(keys: KeysAre | None) -> list[tuple[str, str, list[Sample]]]:
         (
             "corfu_keys_required",
             "Whether programs without a key are refused.",
-            _known(None if keys is None else keys.required),
+            _optional_sample(None if keys is None else keys.required),
         ),
         (
             "corfu_keyless_hosts",
             "Hosts from which servers that have keys have heard a program without one.",
-            _known(None if keys is None else len(keys.keyless)),
+            _optional_sample(None if keys is None else len(keys.keyless)),
         ),
     ]
 
@@ -297,7 +301,11 @@ def _gateway_gauges(kafka: Sight) -> list[tuple[str, str, list[Sample]]]:
             "The sum of the end offsets of a topic's partitions.",
             [(name, sum(each.ends)) for name, each in topics],
         ),
-        ("corfu_kafka_partition_end_offset", "A partition's next offset.", _if_few(ends)),
+        (
+            "corfu_kafka_partition_end_offset",
+            "A partition's next offset.",
+            _within_series_limit(ends),
+        ),
     ]
 
 
@@ -325,7 +333,7 @@ def _consumer_gauges(kafka: Sight) -> list[tuple[str, str, list[Sample]]]:
         (
             "corfu_kafka_partition_lag_offsets",
             "End minus committed offset of a group in one partition.",
-            _if_few(
+            _within_series_limit(
                 ({"group": group, "topic": topic, "partition": str(number)}, lag)
                 for group, topic, number, lag in lags
             ),
@@ -333,22 +341,22 @@ def _consumer_gauges(kafka: Sight) -> list[tuple[str, str, list[Sample]]]:
     ]
 
 
-def _if_few(samples: Iterable[Sample]) -> list[Sample]:
+def _within_series_limit(samples: Iterable[Sample]) -> list[Sample]:
     first = list(islice(samples, PARTITION_SERIES_MAX + 1))
     return first if len(first) <= PARTITION_SERIES_MAX else []
 
 
-def _known(value: float | None) -> list[Sample]:
+def _optional_sample(value: float | None) -> list[Sample]:
     return [] if value is None else [({}, value)]
 
 
-def _share(rebuilds: list[RebuildStatus]) -> float:
+def _rebuild_ratio(rebuilds: list[RebuildStatus]) -> float:
     done = sum(each.reached - each.start for each in rebuilds)
     return done / max(1, sum(each.end - each.start for each in rebuilds))
 
 
-def _family(name: str, meaning: str, samples: Iterable[Sample], *, kind: str) -> list[str]:
-    lines = [f"# HELP {name} {meaning}", f"# TYPE {name} {kind}"]
+def _family(name: str, help_text: str, samples: Iterable[Sample], *, kind: str) -> list[str]:
+    lines = [f"# HELP {name} {help_text}", f"# TYPE {name} {kind}"]
     return lines + [_line(name, labels, value) for labels, value in samples]
 
 

@@ -23,14 +23,14 @@ from corfu.messages import (
     StreamsAre,
     is_internal,
 )
-from corfu.tools.cli.admin_client import KEYS_S, SERVER_S, Asker
+from corfu.tools.cli.admin_client import KEYS_TIMEOUT_S, SERVER_TIMEOUT_S, AdminClient
 from corfu.tools.cli.failure import CommandError
 from corfu.tools.cli.group import summary_json
 from corfu.tools.cli.key_status import has_keys, key_lines, listed_json
-from corfu.tools.cli.layout import history_json, remembered
+from corfu.tools.cli.layout import epoch_details, history_json
 from corfu.tools.cli.options import STATUS_TIMEOUT_S
-from corfu.tools.cli.polling import KAFKA_S, KafkaOnlooker, Look, Onlooker
-from corfu.tools.cli.snapshot_json import state_of
+from corfu.tools.cli.polling import KAFKA_TIMEOUT_S, ClusterPoller, ClusterSnapshot, GatewayPoller
+from corfu.tools.cli.snapshot_json import snapshot_json
 from corfu.types import Address, ClusterId, Offset
 
 from .metrics import Listing
@@ -46,7 +46,7 @@ _SHOWN_MAX = 200
 """So many streams, and groups, are on the page; about so many are asked of the leader a second."""
 
 
-class Watcher:
+class ClusterMonitor:
     """Shares each look among all who ask: a page left open costs the same as ten."""
 
     def __init__(self, cluster: str, dictionaries: tuple[bytes, ...] = ()) -> None:
@@ -54,37 +54,37 @@ class Watcher:
         self.cluster = cluster
         self.closing = asyncio.Event()
         """Pages that are open are to hear no more: the process ends."""
-        self._onlooker = Onlooker(cluster)
-        self._turn = asyncio.Lock()
-        self._opening = asyncio.Lock()
+        self._poller = ClusterPoller(cluster)
+        self._lock = asyncio.Lock()
+        self._open_lock = asyncio.Lock()
         self._log: tuple[tuple[ClusterId, AccessKey | None], LogClient] | None = None
         self._listing: Listing | None = None
         self._listing_until = 0.0
         self._keys: KeysAre | None = None
         self._keys_until = 0.0
         self._dictionaries = dictionaries
-        self._gateways = KafkaOnlooker(cluster, dictionaries)
-        self._kafka_turn = asyncio.Lock()
+        self._gateways = GatewayPoller(cluster, dictionaries)
+        self._kafka_lock = asyncio.Lock()
         self._kafka: Sight | None = None
         self._kafka_until = 0.0
 
-    async def looks(self) -> tuple[Look, ...]:
+    async def snapshots(self) -> tuple[ClusterSnapshot, ...]:
         """Return the last looks, ascending, the newest of them less than a second old.
 
         Raises:
             CommandError: No replica answers.
             CorfuError: It cannot be asked.
         """
-        async with self._turn:
-            looks = self._onlooker.looks
-            if not looks or time.monotonic() - looks[-1].at > _FRESH_S:
-                await self._onlooker.look()
-            return tuple(looks)
+        async with self._lock:
+            snapshots = self._poller.snapshots
+            if not snapshots or time.monotonic() - snapshots[-1].at > _FRESH_S:
+                await self._poller.look()
+            return tuple(snapshots)
 
     async def state(self) -> dict[str, Any]:
         """Return what the page shows, also if nobody answers."""
         try:
-            state = state_of(await self.looks())
+            state = snapshot_json(await self.snapshots())
             listing = await self.listing()
             keys = await self.keys()
             kafka = await self.kafka()
@@ -100,15 +100,15 @@ class Watcher:
 
     async def keys(self) -> KeysAre | None:
         """Return how far the cluster has keys; if ours is an admin's, also which there are."""
-        async with self._turn:
+        async with self._lock:
             if time.monotonic() >= self._keys_until:
-                asker, health = await self._onlooker.asker(), self._onlooker.looks[-1].health
-                if asker.key is None or asker.key.role < Role.ADMIN:
-                    self._keys = await asker.keys(health)
+                client, health = await self._poller.client(), self._poller.snapshots[-1].health
+                if client.key is None or client.key.role < Role.ADMIN:
+                    self._keys = await client.keys(health)
                 else:
                     leader = health.leader_address
-                    found = leader and await asker.ask(
-                        leader, ListKeys(asker.new_request()), KEYS_S
+                    found = leader and await client.ask(
+                        leader, ListKeys(client.new_request()), KEYS_TIMEOUT_S
                     )
                     self._keys = found if isinstance(found, KeysAre) else None
                 self._keys_until = time.monotonic() + _KEYS_FRESH_S
@@ -116,10 +116,10 @@ class Watcher:
 
     async def listing(self) -> Listing | None:
         """Return the streams and groups; None if the leader of the last look does not tell them."""
-        async with self._turn:
+        async with self._lock:
             if time.monotonic() >= self._listing_until:
-                leader = self._onlooker.looks[-1].health.leader_address
-                found = await _ask_listing(await self._onlooker.asker(), leader) if leader else None
+                leader = self._poller.snapshots[-1].health.leader_address
+                found = await _ask_listing(await self._poller.client(), leader) if leader else None
                 count = 0 if found is None else len(found.groups) + len(found.streams) / 10
                 self._listing = found
                 self._listing_until = time.monotonic() + max(_FRESH_S, count / _SHOWN_MAX)
@@ -127,21 +127,21 @@ class Watcher:
 
     async def kafka(self) -> Sight | None:
         """Return the Kafka gateways, their topics and groups; None if none has ever run."""
-        async with self._kafka_turn:
+        async with self._kafka_lock:
             if time.monotonic() >= self._kafka_until:
-                async with self._turn:
-                    look, key = self._onlooker.looks[-1], (await self._onlooker.asker()).key
-                self._kafka = await self._gateways.look(look, key, KAFKA_S)
+                async with self._lock:
+                    snapshot, key = self._poller.snapshots[-1], (await self._poller.client()).key
+                self._kafka = await self._gateways.look(snapshot, key, KAFKA_TIMEOUT_S)
                 self._kafka_until = time.monotonic() + _FRESH_S
             return self._kafka
 
     async def history(self) -> list[dict[str, object]]:
         """Return the layouts that were active, newest first, with what each changed."""
-        health = (await self.looks())[-1].health
-        async with self._turn:
-            asker = await self._onlooker.asker()
-            past = await asker.past(health, STATUS_TIMEOUT_S)
-            return history_json(past, await remembered(asker, health))[::-1]
+        health = (await self.snapshots())[-1].health
+        async with self._lock:
+            client = await self._poller.client()
+            past = await client.past(health, STATUS_TIMEOUT_S)
+            return history_json(past, await epoch_details(client, health))[::-1]
 
     async def log(self) -> LogClient:
         """Return the log, opened when it is needed first, or anew for another cluster or key.
@@ -150,11 +150,11 @@ class Watcher:
             CommandError: No replica answers.
             CorfuError: It cannot be opened.
         """
-        whose = (await self.looks())[-1].whose
-        async with self._turn:
-            key = (await self._onlooker.asker()).key
-        now = whose, key
-        async with self._opening:
+        cluster_id = (await self.snapshots())[-1].cluster_id
+        async with self._lock:
+            key = (await self._poller.client()).key
+        now = cluster_id, key
+        async with self._open_lock:
             if self._log is not None and self._log[0] != now:
                 await self._close_log()
             if self._log is None:
@@ -171,7 +171,7 @@ class Watcher:
         """Close what was opened."""
         await self._close_log()
         await self._gateways.close()
-        await self._onlooker.close()
+        await self._poller.close()
 
     async def _close_log(self) -> None:
         if self._log is not None:
@@ -179,12 +179,14 @@ class Watcher:
             await log.close()
 
 
-async def _ask_listing(asker: Asker, leader: Address) -> Listing | None:
+async def _ask_listing(client: AdminClient, leader: Address) -> Listing | None:
     """Ask without patience: the rest of the page waits, and an old leader never answers."""
     streams: list[str] = []
     groups: list[GroupSummary] = []
     while True:
-        page = await asker.ask(leader, ListStreams(asker.new_request(), len(streams)), SERVER_S)
+        page = await client.ask(
+            leader, ListStreams(client.new_request(), len(streams)), SERVER_TIMEOUT_S
+        )
         if not isinstance(page, StreamsAre):
             return None
         streams += [each.name for each in page.streams]
@@ -193,7 +195,7 @@ async def _ask_listing(asker: Asker, leader: Address) -> Listing | None:
     more = bool(streams)
     while more:
         after = groups[-1].name if groups else ""
-        page = await asker.ask(leader, ListGroups(asker.new_request(), after), STATUS_TIMEOUT_S)
+        page = await client.ask(leader, ListGroups(client.new_request(), after), STATUS_TIMEOUT_S)
         if not isinstance(page, GroupsAre):
             return None
         groups += page.groups

@@ -8,33 +8,35 @@ from types import FrameType
 import click
 import uvicorn
 
-from .actions import Deeds
+from .actions import ActionRunner
 from .app import application
-from .monitor import Watcher
+from .monitor import ClusterMonitor
 
-_END_S = 2
+_SHUTDOWN_TIMEOUT_S = 2
 """So long an answer that is under way may take, once the process is to end."""
 
 
 class _Server(uvicorn.Server):
     """Tells open pages of the end, else it would wait for them, and closes what was opened."""
 
-    def __init__(self, config: uvicorn.Config, watcher: Watcher, deeds: Deeds | None) -> None:
+    def __init__(
+        self, config: uvicorn.Config, monitor: ClusterMonitor, actions: ActionRunner | None
+    ) -> None:
         super().__init__(config)
-        self._watcher = watcher
-        self._deeds = deeds
+        self._monitor = monitor
+        self._actions = actions
 
     def handle_exit(self, sig: int, frame: FrameType | None) -> None:
         """Take a signal."""
-        self._watcher.closing.set()
+        self._monitor.closing.set()
         super().handle_exit(sig, frame)
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
         """End all, before the signal is raised once more: that cancels whatever still runs."""
         await super().shutdown(sockets)
-        if self._deeds is not None:
-            await self._deeds.close()
-        await self._watcher.close()
+        if self._actions is not None:
+            await self._actions.close()
+        await self._monitor.close()
 
 
 async def serve(
@@ -46,13 +48,15 @@ async def serve(
     dictionaries: tuple[bytes, ...] = (),
 ) -> None:
     """Serve what there is to know of a cluster at a socket that listens."""
-    watcher = Watcher(cluster, dictionaries)
-    deeds = Deeds(watcher, lambda line: click.echo(line, err=True)) if allow_admin else None
+    monitor = ClusterMonitor(cluster, dictionaries)
+    actions = (
+        ActionRunner(monitor, lambda line: click.echo(line, err=True)) if allow_admin else None
+    )
     config = uvicorn.Config(
-        application(watcher, token, deeds),
+        application(monitor, token, actions),
         log_level="warning",
         access_log=False,
         lifespan="off",
-        timeout_graceful_shutdown=_END_S,
+        timeout_graceful_shutdown=_SHUTDOWN_TIMEOUT_S,
     )
-    await _Server(config, watcher, deeds).serve(sockets=[listening])
+    await _Server(config, monitor, actions).serve(sockets=[listening])

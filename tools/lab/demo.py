@@ -42,7 +42,7 @@ from corfu.tools.cli.appending import Totals, append_batches
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.cli.local_cluster import LocalCluster, Shape, free_base_port, open_cluster
 from corfu.tools.cli.options import use_key
-from corfu.tools.cli.processes import Process, dying_with_us, last_line
+from corfu.tools.cli.processes import Process, last_line, terminate_with_parent
 from corfu.tools.cli.splitting import Lines, groups
 
 PRODUCERS = 2
@@ -142,7 +142,7 @@ class Demo:
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
             start_new_session=True,
-            preexec_fn=dying_with_us(),
+            preexec_fn=terminate_with_parent(),
         )
         self.workers.append(DemoClient(name, process))
 

@@ -15,9 +15,9 @@ import corfu
 from corfu.addresses import parse_addresses
 from corfu.config import LinkSettings
 from corfu.errors import AppendUnknownError, NotAppendedError
-from corfu.tools.cli.admin_client import asking
+from corfu.tools.cli.admin_client import connect_admin
 from corfu.tools.cli.local_cluster import LocalCluster
-from corfu.tools.cli.processes import dying_with_us
+from corfu.tools.cli.processes import terminate_with_parent
 from corfu.tools.lab.history.checker import CheckOptions, check
 from corfu.tools.lab.history.files import decode_history
 from corfu.tools.lab.history.operations import Append, FinalLog, Operation, Outcome
@@ -158,7 +158,7 @@ class ClientProcess:
                 stdout=log,
                 stderr=log,
                 start_new_session=True,
-                preexec_fn=dying_with_us(),
+                preexec_fn=terminate_with_parent(),
             )
         await self.more(5)
 
@@ -233,5 +233,5 @@ async def judge(
     assert len(set(keys)) == len(keys), "every record is there once"
     if units:
         layout = (await status_of(cluster)).layout
-        async with asking(parse_addresses(cluster.cluster), layout.cluster) as asker:
+        async with connect_admin(parse_addresses(cluster.cluster), layout.cluster) as asker:
             await compare_units(asker.driver, layout, final)

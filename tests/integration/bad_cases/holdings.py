@@ -6,7 +6,7 @@ import asyncio
 
 from corfu.addresses import parse_addresses
 from corfu.messages import Inspect, Inspected, InspectedOffset
-from corfu.tools.cli.admin_client import asking
+from corfu.tools.cli.admin_client import connect_admin
 from corfu.tools.cli.local_cluster import LocalCluster
 from corfu.types import Offset, State
 
@@ -24,7 +24,7 @@ async def held(
     address = cluster.process("storage", unit).program.address
     stop = Offset(start + INSPECTED_OFFSETS if end is None else end)
     replicas = parse_addresses(cluster.cluster)
-    async with asking(replicas) as asker:
+    async with connect_admin(replicas) as asker:
         while True:
             if await asker.statuses(replicas, INSPECT_S):
                 request = Inspect(asker.new_request(), Offset(start), stop)

@@ -76,7 +76,7 @@ async def test_disk_wiped_and_wiped_again_on_the_same_address_during_a_failover(
             unit = cluster.process("storage", MIDDLE)
             for _ in range(2):
                 await unit.kill()
-                await cluster.format_anew(unit)
+                await cluster.reformat(unit)
                 unit = await cluster.restart(unit)
                 # The first of the two is just about to be met by this leader.
                 await leader.kill()

@@ -9,7 +9,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 
-from corfu.tools.cli.processes import dying_with_us
+from corfu.tools.cli.processes import terminate_with_parent
 from tests.integration.bad_cases.network import OwnNetwork
 from tests.integration.hostile.proxy import MARK, Chaos, as_json
 from tests.integration.running import DEADLINE_S, ROOT
@@ -31,7 +31,7 @@ def chaos(network: OwnNetwork, options: Chaos) -> Iterator[Chaotic]:
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         start_new_session=True,
-        preexec_fn=dying_with_us(),
+        preexec_fn=terminate_with_parent(),
     )
     assert process.stdout is not None
     told = Chaotic()

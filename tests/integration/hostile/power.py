@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from corfu.tools.cli.processes import dying_with_us
+from corfu.tools.cli.processes import terminate_with_parent
 from tests.integration.running import DEADLINE_S, ROOT
 
 
@@ -87,7 +87,7 @@ def power(folder: Path, *, lies: bool = False) -> Iterator[Power]:
             stdout=subprocess.PIPE,
             stderr=log,
             start_new_session=True,
-            preexec_fn=dying_with_us(),
+            preexec_fn=terminate_with_parent(),
         )
     try:
         give_up = time.monotonic() + DEADLINE_S

@@ -29,7 +29,7 @@ from corfu.compression import Compression, EntryCodec
 from corfu.entry import headers_of
 from corfu.fastpath import native
 from corfu.labels import BatchLabel, Label, batch_labels, encode_headers
-from corfu.tools.cli.entry import batches_text, content_of
+from corfu.tools.cli.entry import batches_text, entry_info
 from tests.unit.corfu.batching import RECORDS, entry_of, signed, with_body, xerial, xerial_frame
 
 SOUND = make_batch(RECORDS)
@@ -197,7 +197,7 @@ def test_native_entries_have_no_batch_labels():
 
 
 def test_corfu_entry_says_what_is_inside_batches():
-    content = content_of(entry_of((4, 0, RECORDS), (4, 512, RECORDS[:2])))
+    content = entry_info(entry_of((4, 0, RECORDS), (4, 512, RECORDS[:2])))
     assert content.streams == ((4, 5),)
     assert batches_text(17, content.batches).splitlines() == [
         "17.0 is a Kafka batch of partition 0, and holds 17.2 to 17.4",

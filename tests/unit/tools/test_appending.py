@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from corfu.entry import RECORD_BYTES_MAX
 from corfu.tools.cli.appending import batches
 from corfu.tools.cli.failure import CommandError, Status
-from corfu.tools.cli.splitting import BATCH_BYTES, BATCH_LINES, cuttable, groups, split
+from corfu.tools.cli.splitting import BATCH_BYTES, BATCH_LINES, groups, reject_wide_text, split
 
 
 @given(st.lists(st.binary(max_size=20)), st.booleans())
@@ -62,7 +62,7 @@ def test_groups_stay_within_their_bounds() -> None:
 @pytest.mark.parametrize("text", ["a\n", "Ελλάδα\n日本\n"])
 def test_text_of_wide_characters_is_refused_with_what_to_do(encoding: str, text: str) -> None:
     with pytest.raises(CommandError, match=f"iconv -f {encoding} -t UTF-8") as refused:
-        list(cuttable(iter([text.encode(encoding), b"more"])))
+        list(reject_wide_text(iter([text.encode(encoding), b"more"])))
     assert refused.value.status is Status.USAGE
 
 
@@ -77,7 +77,7 @@ def test_text_of_wide_characters_is_refused_with_what_to_do(encoding: str, text:
     ],
 )
 def test_other_bytes_are_cut_as_they_are(chunks: list[bytes]) -> None:
-    assert b"".join(cuttable(iter(chunks))) == b"".join(chunks)
+    assert b"".join(reject_wide_text(iter(chunks))) == b"".join(chunks)
 
 
 async def test_batches_of_a_source_that_cannot_be_read_name_it(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from corfu.errors import UsageError
 from corfu.messages import Message, StatusIs
 from corfu.runtime.driver import Driver
-from corfu.tools.cli.admin_client import Asker
+from corfu.tools.cli.admin_client import AdminClient
 from corfu.types import NO_INCARNATION, Address, ClusterId, RequestId
 from tests.unit.tools.test_health import ASKED, HEALTHY
 
@@ -29,9 +29,9 @@ class TwoClusters:
 
 
 def test_addresses_of_several_clusters_are_refused_and_each_is_named() -> None:
-    asker = Asker(cast("Driver", TwoClusters()))
+    client = AdminClient(cast("Driver", TwoClusters()))
     with pytest.raises(UsageError) as refused:
-        asyncio.run(asker.statuses(ASKED[:2], 1.0))
+        asyncio.run(client.statuses(ASKED[:2], 1.0))
     assert str(refused.value).endswith(
         f"{ASKED[0]} belongs to {'00' * 8}, {ASKED[1]} belongs to {'01' * 8}"
     )

@@ -46,16 +46,16 @@ def test_units_differ_where_one_holds_another_value_or_none(
     held: tuple[InspectedOffset | None, ...], differ: bool
 ) -> None:
     units = (A, B, C)[: len(held)]
-    told = {
+    by_unit = {
         id_: {} if each is None else {Offset(4): each}
         for id_, each in zip(units, held, strict=True)
     }
-    assert bool(differences(units, range(4, 5), told)) is differ
+    assert bool(differences(units, range(4, 5), by_unit)) is differ
 
 
 def test_difference_names_what_each_unit_that_answers_holds() -> None:
-    told = {A: {Offset(4): data(255)}, C: {Offset(4): value(State.JUNK)}}
-    assert differences((A, B, C), range(4, 5), told, 2) == [
+    by_unit = {A: {Offset(4): data(255)}, C: {Offset(4): value(State.JUNK)}}
+    assert differences((A, B, C), range(4, 5), by_unit, 2) == [
         Difference(Offset(4), 2, {A: "69696969 00000000000000ff", C: "junk"})
     ]
 
@@ -82,8 +82,8 @@ def test_rebuild_says_how_long_it_takes_still() -> None:
 
     def left_s(before: int, after: int) -> float | None:
         best = HEALTHY[0]
-        looks = [structs.replace(best, rebuilds=(at(reached),)) for reached in (before, after)]
-        ((_, left),) = rebuilds_of(*looks, 2.0)
+        snapshots = [structs.replace(best, rebuilds=(at(reached),)) for reached in (before, after)]
+        ((_, left),) = rebuilds_of(*snapshots, 2.0)
         return left
 
     assert left_s(100, 200) == 16.0

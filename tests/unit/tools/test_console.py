@@ -14,8 +14,8 @@ from msgspec import structs
 
 from corfu.gateway.core.monitor import Sight
 from corfu.messages import RebuildStatus
-from corfu.tools.cli.hole_search import Age, HoleRun, HoleState, Verdict
-from corfu.tools.cli.snapshot_json import state_of
+from corfu.tools.cli.hole_search import Age, Diagnosis, HoleRun, HoleState
+from corfu.tools.cli.snapshot_json import snapshot_json
 from corfu.tools.console.metrics import exposition
 from corfu.types import Offset, UnitId
 from tests.rules import ROOT
@@ -26,7 +26,7 @@ SAMPLE = re.compile(r'(corfu_[a-z0-9_]+)(\{([a-z_]+="[^"\n]*",?)+\})? [0-9.e+-]+
 
 def test_state_is_plain_values_with_rates_between_two_looks() -> None:
     before = look_at(10.0, 100, {"retransmits": 5})
-    state = state_of([before, look_at(12.0, 300, {"retransmits": 25})])
+    state = snapshot_json([before, look_at(12.0, 300, {"retransmits": 25})])
     assert json.loads(json.dumps(state)) == state
     assert (state["again_s"], state["tail"]) == (10.0, 300)
     assert state["past"] == [{"ago_s": 0.0, "entries_s": 100.0, "write_p99_ms": 1.5}]
@@ -40,11 +40,11 @@ def test_state_tells_of_holes_spares_and_how_far_rebuilds_are() -> None:
     spare = structs.replace(best.units[0], unit=UnitId(7))
     rebuild = RebuildStatus(UnitId(2), Offset(0), Offset(100), Offset(25))
     best = structs.replace(best, units=(*best.units, spare), rebuilds=(rebuild,))
-    verdict = Verdict(HoleState.HALF_WRITTEN, UnitId(2))
+    diagnosis = Diagnosis(HoleState.HALF_WRITTEN, UnitId(2))
     run = HoleRun(
-        Offset(17), Offset(18), 1, 0, (UnitId(1), UnitId(2)), verdict, Age(2500, at_least=False)
+        Offset(17), Offset(18), 1, 0, (UnitId(1), UnitId(2)), diagnosis, Age(2500, at_least=False)
     )
-    state = state_of([replace(look, health=replace(look.health, best=best), holes=(run,))])
+    state = snapshot_json([replace(look, health=replace(look.health, best=best), holes=(run,))])
     assert state["holes"] == ["offset 17: half-written for 2.5 s, waits for unit 2"]
     assert [(each["unit"], each["state"]) for each in state["others"]] == [(7, "spare")]
     assert state["chains"][0][1]["rebuild"] == {"percent": 25, "left_s": None}

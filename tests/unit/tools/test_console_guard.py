@@ -8,9 +8,9 @@ from urllib.parse import quote
 
 import pytest
 
-from corfu.tools.console.actions import Deeds
+from corfu.tools.console.actions import ActionRunner
 from corfu.tools.console.app import application
-from corfu.tools.console.monitor import Watcher
+from corfu.tools.console.monitor import ClusterMonitor
 
 HOST = "log.example:9780"
 JSON = "application/json"
@@ -28,8 +28,8 @@ def call(
     is_admin: bool = True,
 ) -> tuple[int, dict[str, str], bytes]:
     """Send one request to an application of its own; return status, headers and body."""
-    watcher = Watcher("127.0.0.1:1")
-    deeds = Deeds(watcher, lambda _line: None) if is_admin else None
+    monitor = ClusterMonitor("127.0.0.1:1")
+    actions = ActionRunner(monitor, lambda _line: None) if is_admin else None
     path, _, query = target.partition("?")
     lines = {"host": HOST, **headers}
     scope = {
@@ -53,7 +53,7 @@ def call(
     async def send(message: Any) -> None:
         sent.append(message)
 
-    asyncio.run(application(watcher, token, deeds)(scope, receive, send))
+    asyncio.run(application(monitor, token, actions)(scope, receive, send))
     told = {name.decode().lower(): value.decode() for name, value in sent[0]["headers"]}
     return sent[0]["status"], told, b"".join(each.get("body", b"") for each in sent[1:])
 

@@ -17,7 +17,7 @@ from corfu.tools.cli.deploy import init
 from corfu.tools.cli.deploy_format import format_server
 from corfu.tools.cli.deploy_kubernetes import pods, write_for_kubernetes
 from corfu.tools.cli.deploy_machines import write_for_compose
-from corfu.tools.cli.deploy_plan import place, plan_of
+from corfu.tools.cli.deploy_plan import parse_plan, place
 from corfu.tools.cli.failure import CommandError
 
 THREE = """
@@ -30,20 +30,20 @@ chains = 2
 
 
 def test_units_of_a_chain_are_on_different_machines_and_heads_as_well() -> None:
-    placed = place(plan_of(THREE))
-    assert placed.cluster == "10.0.0.1:9700,10.0.0.2:9700,seq-3.example:9700"
-    assert len(placed.units) == 7
-    hosts = [[placed.units[id_].host for id_ in chain] for chain in placed.chains]
+    placement = place(parse_plan(THREE))
+    assert placement.cluster == "10.0.0.1:9700,10.0.0.2:9700,seq-3.example:9700"
+    assert len(placement.units) == 7
+    hosts = [[placement.units[id_].host for id_ in chain] for chain in placement.chains]
     assert [len(set(each)) for each in hosts] == [3, 3]
     assert len({each[0] for each in hosts}) == 2
-    assert len({(at.host, at.port) for at in placed.units.values()}) == 7
+    assert len({(at.host, at.port) for at in placement.units.values()}) == 7
 
 
 def test_units_may_share_a_machine_only_if_the_file_says_so() -> None:
     one = 'copies = 2\n{}\n[machines]\n"10.0.0.1" = {{replica = true, units = 3}}'
     with pytest.raises(UsageError, match="together = true"):
-        place(plan_of(one.format("")))
-    assert place(plan_of(one.format("together = true"))).chains == ((1, 2),)
+        place(parse_plan(one.format("")))
+    assert place(parse_plan(one.format("together = true"))).chains == ((1, 2),)
 
 
 @pytest.mark.parametrize(
@@ -63,14 +63,14 @@ def test_description_that_makes_no_cluster_is_refused_with_the_reason(
     old: str, new: str, text: str
 ) -> None:
     with pytest.raises(UsageError, match=re.escape(text) if " " in text else text):
-        place(plan_of(THREE.replace(old, new, 1)))
+        place(parse_plan(THREE.replace(old, new, 1)))
 
 
 def test_description_in_the_help_makes_a_cluster() -> None:
     epilog = init.epilog
     assert epilog is not None
     lines = click.unstyle(epilog).split("cluster.toml:\n")[1].split("\n\n")[0]
-    assert len(place(plan_of(lines)).chains) == 2
+    assert len(place(parse_plan(lines)).chains) == 2
 
 
 def started(command):
@@ -80,9 +80,9 @@ def started(command):
 
 
 def test_compose_files_start_what_the_plan_places(tmp_path):
-    plan = plan_of("journal_mb = 4\n" + THREE)
-    placed = place(plan)
-    write_for_compose(plan, placed, tmp_path / "clicks")
+    plan = parse_plan("journal_mb = 4\n" + THREE)
+    placement = place(plan)
+    write_for_compose(plan, placement, tmp_path / "clicks")
     found = {}
     for file in (tmp_path / "clicks").glob("*/compose.yaml"):
         services = yaml.safe_load(file.read_text())["services"]
@@ -92,17 +92,17 @@ def test_compose_files_start_what_the_plan_places(tmp_path):
             service = services[name]
             assert service["volumes"] == [f"./data/{name}:/data"]
             assert service["network_mode"] == "host"
-            assert service["environment"]["CORFU_CLUSTER"] == placed.cluster
+            assert service["environment"]["CORFU_CLUSTER"] == placement.cluster
             options = started(service["command"])
             found[name] = options.advertise or options.listen
-    wanted = {f"sequencer-{id_}": at for id_, at in placed.replicas.items()}
-    assert found == wanted | {f"storage-{id_}": at for id_, at in placed.units.items()}
+    wanted = {f"sequencer-{id_}": at for id_, at in placement.replicas.items()}
+    assert found == wanted | {f"storage-{id_}": at for id_, at in placement.units.items()}
 
 
 @pytest.fixture(scope="module")
 def manifests(tmp_path_factory):
     folder = tmp_path_factory.mktemp("pods") / "clicks"
-    plan = plan_of(THREE + '[kubernetes]\nnamespace = "logs"\nstorage_class = "fast"\n')
+    plan = parse_plan(THREE + '[kubernetes]\nnamespace = "logs"\nstorage_class = "fast"\n')
     write_for_kubernetes(plan, pods(plan, "clicks"), folder)
     return list(yaml.safe_load_all((folder / "kubernetes.yaml").read_text()))
 
@@ -115,7 +115,7 @@ def of_kind(manifests, kind):
 def test_compose_gives_servers_the_cluster_key_or_none(tmp_path, monkeypatch, keys):
     machine = '[machines]\n"10.0.0.1" = {replica = true, units = 1}'
     plan, folder = (
-        plan_of(f"keys = {keys}\ncopies = 1\njournal_mb = 4\n{machine}"),
+        parse_plan(f"keys = {keys}\ncopies = 1\njournal_mb = 4\n{machine}"),
         tmp_path / "log",
     )
     write_for_compose(plan, place(plan), folder)
@@ -131,7 +131,7 @@ def test_compose_gives_servers_the_cluster_key_or_none(tmp_path, monkeypatch, ke
 
 
 def test_pods_of_a_cluster_with_keys_wait_for_a_secret_that_is_in_no_manifest(tmp_path):
-    plan, folder = plan_of("keys = true" + THREE), tmp_path / "clicks"
+    plan, folder = parse_plan("keys = true" + THREE), tmp_path / "clicks"
     write_for_kubernetes(plan, pods(plan, "clicks"), folder)
     text = (folder / "kubernetes.yaml").read_text()
     assert "corfu-key-" not in text
@@ -200,4 +200,4 @@ def test_pod_formats_its_folder_once(manifests, tmp_path, monkeypatch):
 
 def test_cluster_needs_a_name_that_kubernetes_takes():
     with pytest.raises(UsageError, match="no name for Kubernetes"):
-        pods(plan_of(THREE), "Clicks_1")
+        pods(parse_plan(THREE), "Clicks_1")

@@ -11,7 +11,7 @@ from corfu.entry import encode_entry
 from corfu.entry_ids import ClientId, EntryIds
 from corfu.layout import Segment
 from corfu.messages import InspectedOffset
-from corfu.tools.cli.entry import AtUnit, Content, Found, content_of, what_readers_get
+from corfu.tools.cli.entry import EntryInfo, OffsetReport, UnitCopy, entry_info, read_outcome_text
 from corfu.tools.cli.hole_search import Age
 from corfu.types import JUNK_ID, Digest, EntryId, Offset, State, UnitId
 from tests.unit.corfu.client_world import make_layout
@@ -22,24 +22,26 @@ DATA, JUNK, EMPTY, DAMAGED, LOST = (
 )  # fmt: skip
 
 
-def at(unit: int, state: State | str | None) -> AtUnit:
+def at(unit: int, state: State | str | None) -> UnitCopy:
     if state is None:
-        return AtUnit(UnitId(unit), answers=False, held=None)
+        return UnitCopy(UnitId(unit), responded=False, inspected=None)
     if state is EMPTY:
-        return AtUnit(UnitId(unit), answers=True, held=None)
+        return UnitCopy(UnitId(unit), responded=True, inspected=None)
     tentative = state == "tentative"
     known = DATA if tentative else state
     assert isinstance(known, State)
     name = (ID, Digest(7), 30) if known is DATA else (JUNK_ID, Digest(0), 0)
-    return AtUnit(UnitId(unit), True, InspectedOffset(Offset(9), known, *name, tentative=tentative))
+    return UnitCopy(
+        UnitId(unit), True, InspectedOffset(Offset(9), known, *name, tentative=tentative)
+    )
 
 
 def found(
     *states: State | str | None, offset: int = 9, tail: int | None = 20, trim_mark: int = 3
-) -> Found:
+) -> OffsetReport:
     units = tuple(at(number, state) for number, state in enumerate(states, 1))
     layout = make_layout(segments=(Segment(Offset(0), None, (tuple(u.unit for u in units),)),))
-    return Found(
+    return OffsetReport(
         Offset(offset), layout, None if tail is None else Offset(tail), Offset(trim_mark),
         Offset(5), units, None, Age(1500, at_least=False),
     )  # fmt: skip
@@ -63,19 +65,19 @@ def found(
 def test_readers_get_what_the_chain_can_give(
     states: tuple[State | str | None, ...], text: str
 ) -> None:
-    assert text in what_readers_get(found(*states))
+    assert text in read_outcome_text(found(*states))
 
 
 def test_readers_get_nothing_below_the_trim_mark_and_above_the_tail() -> None:
-    assert "below 10 is trimmed" in what_readers_get(found(DATA, trim_mark=10))
-    assert "the tail is 9" in what_readers_get(found(EMPTY, tail=9))
-    assert "only readers fill it" in what_readers_get(found(EMPTY, tail=None))
+    assert "below 10 is trimmed" in read_outcome_text(found(DATA, trim_mark=10))
+    assert "the tail is 9" in read_outcome_text(found(EMPTY, tail=9))
+    assert "only readers fill it" in read_outcome_text(found(EMPTY, tail=None))
 
 
 def test_client_is_told_only_by_ids_that_name_one() -> None:
     assert found(DATA, DATA).client is None
     id_ = EntryIds(ClientId(b"client"), bytes).new()
-    unit = AtUnit(UnitId(1), True, InspectedOffset(Offset(9), DATA, id_, Digest(7), 30))
+    unit = UnitCopy(UnitId(1), True, InspectedOffset(Offset(9), DATA, id_, Digest(7), 30))
     assert replace(found(DATA), units=(unit,)).client == b"client".hex()
     # Readers get the tail unit's.
     assert replace(found(DATA, DATA), units=(unit, at(2, DATA))).client is None
@@ -93,10 +95,10 @@ def test_content_is_told_without_expanding_anything(codec: CodecName | None) -> 
     if codec == "lz4":
         pytest.importorskip("lz4")
     body = EntryCodec(Compression(codec), None).encode([b"abc" * 50] * 7, 1_500_000)
-    assert content_of(body) == Content(7, len(body), codec or "none", 1_500_000)
+    assert entry_info(body) == EntryInfo(7, len(body), codec or "none", 1_500_000)
 
 
 def test_content_of_a_later_format_is_not_guessed() -> None:
-    assert content_of(b"") is None
+    assert entry_info(b"") is None
     plain = encode_entry([b"a"], 5)
-    assert content_of(plain[:1] + b"\x09" + plain[2:]) is None
+    assert entry_info(plain[:1] + b"\x09" + plain[2:]) is None

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from corfu.runtime.disk import FileDisk
 from corfu.storage_units.recovery import UnitIdentity, read_identity
-from corfu.tools.cli.formatting import format_folders, format_unit_anew
+from corfu.tools.cli.formatting import format_folders, reformat_unit
 from corfu.types import Address, SyncMode
 
 
@@ -31,7 +31,7 @@ def test_format_unit_anew_keeps_who_it_is_and_nothing_else(tmp_path: Path) -> No
     folder = tmp_path / "storage-1"
     (folder / "left-behind").write_text("of the old disk")
     before = _identity(folder)
-    format_unit_anew(folder, 4)
+    reformat_unit(folder, 4)
     after = _identity(folder)
     assert (after.cluster, after.unit, after.sync) == (before.cluster, before.unit, SyncMode.OS)
     assert after.incarnation != before.incarnation

@@ -12,8 +12,8 @@ from corfu.entry import RECORD_BYTES_MAX
 from corfu.errors import UsageError
 from corfu.streams import StreamRecord
 from corfu.tools.cli.failure import CommandError
-from corfu.tools.cli.record_formats import bytes_of, form_of, frame, template
-from corfu.tools.cli.splitting import framed
+from corfu.tools.cli.record_formats import frame, record_format, template, unescape
+from corfu.tools.cli.splitting import split_frames
 from corfu.types import Offset, Position, Record
 
 AT = 1_000_000_000.25
@@ -40,14 +40,14 @@ def test_template_with_an_unknown_field_or_escape_is_refused(text: str) -> None:
 
 
 def test_delimiter_may_be_any_characters() -> None:
-    assert bytes_of(r"\0") == b"\0"
-    assert form_of("text", None, r"--\n").write(RECORD, AT) == RECORD.data + b"--\n"
+    assert unescape(r"\0") == b"\0"
+    assert record_format("text", None, r"--\n").write(RECORD, AT) == RECORD.data + b"--\n"
 
 
 def test_json_has_position_time_and_data_as_text_or_in_base64() -> None:
-    told = json.loads(form_of("jsonl", None, "").write(RECORD, AT))
+    told = json.loads(record_format("jsonl", None, "").write(RECORD, AT))
     assert told == {"position": "17.3", "time": "2001-09-09T01:46:40.250000Z", "data": "é\n"}
-    told = json.loads(form_of("json", None, "").write(Record(RECORD.position, b"\xff"), AT))
+    told = json.loads(record_format("json", None, "").write(Record(RECORD.position, b"\xff"), AT))
     assert told["base64"] == "/w=="
     assert "data" not in told
 
@@ -56,7 +56,7 @@ def test_json_has_position_time_and_data_as_text_or_in_base64() -> None:
 def test_frames_are_taken_back_however_they_are_cut(records: list[bytes], size: int) -> None:
     whole = b"".join(frame(Record(RECORD.position, data), AT) for data in records)
     chunks = [whole[at : at + size] for at in range(0, len(whole), size)]
-    assert [each for group in framed(iter(chunks)) for each in group] == records
+    assert [each for group in split_frames(iter(chunks)) for each in group] == records
 
 
 def test_frames_that_are_none_are_refused_after_those_before() -> None:
@@ -65,7 +65,7 @@ def test_frames_that_are_none_are_refused_after_those_before() -> None:
         ((RECORD_BYTES_MAX + 1).to_bytes(4, "big"), "record 2 would have"),
         (good[:-1], "ends within record 2"),
     ):
-        groups = framed(iter([good + bad]))
+        groups = split_frames(iter([good + bad]))
         assert next(groups) == [b"a"]
         with pytest.raises(CommandError, match=text):
             next(groups)
@@ -76,7 +76,7 @@ def test_record_of_a_stream_is_printed_with_its_key_and_headers() -> None:
     record = StreamRecord("clicks", RECORD.position, None, b"\xff", headers, AT, 7)
     write = template("%n|%k|%K|%h|%s|%S", of_streams=True)
     assert write(record, AT) == b"clicks|\xff|1|a=1,a,b=\xff||-1"
-    assert json.loads(form_of("jsonl", None, "").write(record, AT)) == {
+    assert json.loads(record_format("jsonl", None, "").write(record, AT)) == {
         "position": "17.3",
         "time": "2001-09-09T01:46:40.250000Z",
         "stream": "clicks",

@@ -10,8 +10,16 @@ from msgspec.structs import replace
 from corfu.config import BLOCK_OFFSETS
 from corfu.layout import Layout, Segment, Unit
 from corfu.messages import HolesAre, Inspect, Inspected, InspectedOffset, Message, TailSample
-from corfu.tools.cli.admin_client import Asker
-from corfu.tools.cli.hole_search import Age, HoleRun, HoleSearch, HoleState, Verdict, age_of, judge
+from corfu.tools.cli.admin_client import AdminClient
+from corfu.tools.cli.hole_search import (
+    Age,
+    Diagnosis,
+    HoleRun,
+    HoleSearch,
+    HoleState,
+    age_of,
+    diagnose,
+)
 from corfu.tools.cli.holes import advice, age_text, wanted_span
 from corfu.types import (
     JUNK_ID,
@@ -45,23 +53,23 @@ EMPTY, DATA, JUNK, TRIMMED, DAMAGED, LOST = (
         ((DATA, DATA, DATA), None),
         ((JUNK, JUNK, TRIMMED), None),
         ((LOST, LOST, LOST), None),
-        ((EMPTY, EMPTY, EMPTY), Verdict(HoleState.HOLE, None)),
-        ((EMPTY, None, EMPTY), Verdict(HoleState.HOLE, None)),
-        ((DATA, EMPTY, EMPTY), Verdict(HoleState.HALF_WRITTEN, B)),
-        ((DATA, DATA, EMPTY), Verdict(HoleState.HALF_WRITTEN, C)),
-        ((DATA, None, EMPTY), Verdict(HoleState.HALF_WRITTEN, B)),
-        ((DATA, DATA, None), Verdict(HoleState.HALF_WRITTEN, C)),
-        ((None, EMPTY, EMPTY), Verdict(HoleState.UNKNOWN, A)),
-        ((None, DATA, DATA), Verdict(HoleState.UNKNOWN, A)),
-        ((DATA, DAMAGED, DATA), Verdict(HoleState.DAMAGED, B)),
-        ((DAMAGED, None, EMPTY), Verdict(HoleState.DAMAGED, A)),
-        ((EMPTY, DATA, DATA), Verdict(HoleState.DAMAGED, A)),
+        ((EMPTY, EMPTY, EMPTY), Diagnosis(HoleState.HOLE, None)),
+        ((EMPTY, None, EMPTY), Diagnosis(HoleState.HOLE, None)),
+        ((DATA, EMPTY, EMPTY), Diagnosis(HoleState.HALF_WRITTEN, B)),
+        ((DATA, DATA, EMPTY), Diagnosis(HoleState.HALF_WRITTEN, C)),
+        ((DATA, None, EMPTY), Diagnosis(HoleState.HALF_WRITTEN, B)),
+        ((DATA, DATA, None), Diagnosis(HoleState.HALF_WRITTEN, C)),
+        ((None, EMPTY, EMPTY), Diagnosis(HoleState.UNKNOWN, A)),
+        ((None, DATA, DATA), Diagnosis(HoleState.UNKNOWN, A)),
+        ((DATA, DAMAGED, DATA), Diagnosis(HoleState.DAMAGED, B)),
+        ((DAMAGED, None, EMPTY), Diagnosis(HoleState.DAMAGED, A)),
+        ((EMPTY, DATA, DATA), Diagnosis(HoleState.DAMAGED, A)),
     ],
 )
 def test_verdict_on_an_offset_names_the_unit_it_waits_for(
-    states: tuple[State | None, ...], verdict: Verdict | None
+    states: tuple[State | None, ...], diagnosis: Diagnosis | None
 ) -> None:
-    assert judge((A, B, C), states) == verdict
+    assert diagnose((A, B, C), states) == diagnosis
 
 
 def test_age_counts_from_the_last_sample_before_the_grant() -> None:
@@ -87,7 +95,7 @@ def test_span_is_what_is_asked_for_between_closed_until_and_tail() -> None:
     assert wanted_span(told, None, Offset(7)) == (100, 100)
 
 
-class Units(Asker):
+class Units(AdminClient):
     """Units that say what a table says; one without a table is silent."""
 
     def __init__(self, held: dict[UnitId, dict[int, State]], trim_mark: int = 0) -> None:
@@ -147,7 +155,9 @@ def _search(
 
 
 def _brief(runs: tuple[HoleRun, ...]) -> list[tuple[int, int, int, int, HoleState, int | None]]:
-    return [(r.start, r.end, r.count, r.chain, r.verdict.state, r.verdict.waits_for) for r in runs]
+    return [
+        (r.start, r.end, r.count, r.chain, r.diagnosis.state, r.diagnosis.waits_for) for r in runs
+    ]
 
 
 def test_search_finds_nothing_where_all_is_whole() -> None:
@@ -200,7 +210,7 @@ def test_search_believes_no_other_incarnation() -> None:
     units = Units({A: {}, B: {}})
     units.incarnation = Incarnation(bytes(15) + b"\x01")
     found, search = _search(units, ONE, 0, 1)
-    assert [run.verdict.state for run in found] == [HoleState.UNKNOWN]
+    assert [run.diagnosis.state for run in found] == [HoleState.UNKNOWN]
     assert search.silent == {A, B}
 
 
@@ -225,7 +235,7 @@ def test_search_leaves_out_what_is_too_young() -> None:
 def test_advice_is_to_wait_or_says_whom_a_hole_waits_for() -> None:
     def run(state: HoleState, waits_for: UnitId | None, ms: int) -> HoleRun:
         age = Age(ms, at_least=False)
-        return HoleRun(Offset(5), Offset(6), 1, 0, (A, B, C), Verdict(state, waits_for), age)
+        return HoleRun(Offset(5), Offset(6), 1, 0, (A, B, C), Diagnosis(state, waits_for), age)
 
     assert advice(()) == []
     (young,) = advice([run(HoleState.HALF_WRITTEN, B, 500), run(HoleState.HOLE, None, 900)])

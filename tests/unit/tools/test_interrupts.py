@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from corfu.tools.cli.processes import interrupts_held
+from corfu.tools.cli.processes import interrupts_deferred
 
 
 def test_interrupt_that_another_thread_takes_waits_for_the_end_of_the_block() -> None:
@@ -17,7 +17,7 @@ def test_interrupt_that_another_thread_takes_waits_for_the_end_of_the_block() ->
     older.start()
 
     def start_all() -> None:
-        with interrupts_held():
+        with interrupts_deferred():
             assert older.ident is not None
             signal.pthread_kill(older.ident, signal.SIGINT)
             over.set()
@@ -34,7 +34,7 @@ def test_interrupt_that_another_thread_takes_waits_for_the_end_of_the_block() ->
 
 
 def test_interrupt_before_and_after_the_block_is_heard_at_once() -> None:
-    with interrupts_held():
+    with interrupts_deferred():
         pass
     with pytest.raises(KeyboardInterrupt):
         signal.raise_signal(signal.SIGINT)

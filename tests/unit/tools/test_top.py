@@ -11,31 +11,38 @@ from rich.console import Console
 
 from corfu.health import assess
 from corfu.messages import TailIs
-from corfu.tools.cli.polling import Look, Server, Times, answer_times, entries_rate, rate
-from corfu.tools.cli.top import View, Window, keys_of, screen
+from corfu.tools.cli.polling import (
+    ClusterSnapshot,
+    Latency,
+    ServerSample,
+    entries_rate,
+    rate,
+    response_latency,
+)
+from corfu.tools.cli.top import View, Viewport, keys_of, screen
 from corfu.types import NO_INCARNATION, Address, Epoch, Offset, RequestId
 from tests.unit.tools.test_health import ASKED, HEALTHY
 
 HERE = Address("127.0.0.1", 9700)
 
 
-def server(counts: Mapping[str, int] | None) -> Server:
-    return Server("unit 1", HERE, counts, 0.002)
+def server(counts: Mapping[str, int] | None) -> ServerSample:
+    return ServerSample("unit 1", HERE, counts, 0.002)
 
 
-def look_at(at: float, tail: int | None, counts: Mapping[str, int] | None) -> Look:
+def look_at(at: float, tail: int | None, counts: Mapping[str, int] | None) -> ClusterSnapshot:
     health = assess(ASKED, HEALTHY)
     told = None
     if tail is not None:
         request = RequestId(NO_INCARNATION, 1)
         told = TailIs(request, Epoch(4), Offset(tail), Offset(0), Offset(tail - 3), 1500, 0)
-    return Look(at, health, told, (server(counts),))
+    return ClusterSnapshot(at, health, told, (server(counts),))
 
 
-def shown(before: Look, after: Look, *parts: str) -> str:
+def shown(before: ClusterSnapshot, after: ClusterSnapshot, *sections: str) -> str:
     console = Console(width=80)
     with console.capture() as captured:
-        console.print(screen([before, after], View(set(parts))))
+        console.print(screen([before, after], View(set(sections))))
     return captured.get()
 
 
@@ -80,14 +87,14 @@ def test_rate_across_a_new_epoch_is_unknown() -> None:
 
 
 def test_server_that_answers_has_a_median_and_a_p99() -> None:
-    looks = [
+    snapshots = [
         replace(look_at(at, 5, {}), servers=(replace(server({}), answer_s=at / 1000),))
         for at in range(1, 101)
     ]
-    assert answer_times(looks, HERE) == Times(0.051, 0.1)
-    assert answer_times(looks, Address("127.0.0.1", 1)) is None
+    assert response_latency(snapshots, HERE) == Latency(0.051, 0.1)
+    assert response_latency(snapshots, Address("127.0.0.1", 1)) is None
     silent = replace(look_at(1, 5, {}), servers=(server(None),))
-    assert answer_times([silent], HERE) is None
+    assert response_latency([silent], HERE) is None
 
 
 def test_problems_are_a_line_each_and_the_keys_p_j_k_show_the_rest() -> None:
@@ -101,7 +108,7 @@ def test_problems_are_a_line_each_and_the_keys_p_j_k_show_the_rest() -> None:
 
     def first_line() -> str:
         with console.capture() as captured:
-            console.print(Window(screen([look], view), view), height=20)
+            console.print(Viewport(screen([look], view), view), height=20)
         lines = captured.get().splitlines()
         assert len(lines) == 20
         return lines[0]
@@ -127,6 +134,6 @@ def test_keys_show_halt_and_end() -> None:
     view = View()
     for key in "gcs x":
         view.press(key)
-    assert (view.parts, view.halted, view.ended) == ({"servers"}, True, False)
+    assert (view.sections, view.paused, view.quit) == ({"servers"}, True, False)
     view.press("q")
-    assert view.ended
+    assert view.quit

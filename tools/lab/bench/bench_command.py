@@ -57,7 +57,7 @@ Examples:
 {STATUS_HELP}"""
 
 
-@click.group(cls=LazyGroup, homes=COMMANDS, epilog=EPILOG)
+@click.group(cls=LazyGroup, locations=COMMANDS, epilog=EPILOG)
 def bench() -> None:
     """Measure how fast a cluster is, and what that costs."""
 

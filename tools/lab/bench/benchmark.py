@@ -15,7 +15,7 @@ from typing import IO
 
 from corfu.histogram import Histogram
 from corfu.tools.cli.failure import CommandError, Status
-from corfu.tools.cli.processes import dying_with_us, ending, last_line
+from corfu.tools.cli.processes import exit_text, last_line, terminate_with_parent
 
 from .figures import BenchResult, Figures, machine, together
 from .jobs import Assignment, WorkTime
@@ -255,7 +255,7 @@ class Worker:
         if status != 0 or (self.report is None and self.ready.is_set()):
             self._errors.seek(0)
             said = last_line(self._errors.read().decode(errors="replace"))
-            raise CommandError(f"client {self.name} {ending(status)}: {said}", Status.NO)
+            raise CommandError(f"client {self.name} {exit_text(status)}: {said}", Status.NO)
 
     def _take(self, said: dict[str, object]) -> None:
         match said:
@@ -404,7 +404,7 @@ async def _start(name: str, role: str, assignment: Assignment) -> Worker:
         limit=LINE_BYTES_MAX,
         # Ctrl-C at the terminal reaches us alone.
         start_new_session=True,
-        preexec_fn=dying_with_us(),
+        preexec_fn=terminate_with_parent(),
     )
     return Worker(name, role, assignment, process, errors)
 

@@ -20,7 +20,7 @@ from typing import Any, cast, get_args
 import click
 from rich.table import Table
 
-from corfu.tools.cli.failure import STATUS_HELP, CommandError, Ended, Status
+from corfu.tools.cli.failure import STATUS_HELP, CommandError, SilentExit, Status
 from corfu.tools.cli.options import output_option
 from corfu.tools.cli.runner import run
 from corfu.tools.cli.tables import counted, plain_table, table_console
@@ -537,7 +537,7 @@ def compare_command(
     )
     _run(plan, findings, output)
     if findings.failed:
-        raise Ended(Status.NO)
+        raise SilentExit(Status.NO)
 
 
 def _run(plan: ComparisonPlan, findings: Findings, output: str) -> None:

@@ -25,7 +25,7 @@ from corfu.messages import (
     RemoveGroup,
 )
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
-from corfu.tools.cli.group_client import Groups, expected
+from corfu.tools.cli.group_client import GroupClient, expected
 from corfu.types import Offset, Position
 
 from .bench_command import (
@@ -48,7 +48,7 @@ _STREAM = "bench.cursors"
 class _Member:
     """The only member of a group of its own. It reads nothing, and all its cursors move."""
 
-    def __init__(self, groups: Groups, runs: int) -> None:
+    def __init__(self, groups: GroupClient, runs: int) -> None:
         self._groups = groups
         self._request = groups.log.endpoint.new_request
         self._name = f"bench.{secrets.token_hex(6)}"
@@ -100,7 +100,7 @@ class StatingCursors(LogJob):
         await super().open()
         await self.log.stream(_STREAM).create()
         for _ in range(self._assignment.sessions):
-            member = _Member(Groups(self.log), self._assignment.batch)
+            member = _Member(GroupClient(self.log), self._assignment.batch)
             await member.join()
             self._members.append(member)
 

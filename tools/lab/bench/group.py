@@ -21,7 +21,7 @@ from rich.console import Console
 import corfu
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.options import output_option
-from corfu.tools.cli.processes import dying_with_us
+from corfu.tools.cli.processes import terminate_with_parent
 from corfu.tools.cli.runner import run
 from corfu.tools.cli.tables import plain_table, table_console
 
@@ -101,7 +101,7 @@ class Trial:
             *(sys.executable, "-m", __name__, self.stream.name, str(path), *map(str, arguments)),
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
-            preexec_fn=dying_with_us(),
+            preexec_fn=terminate_with_parent(),
             start_new_session=True,
         )
         self.workers.append(worker)

@@ -19,7 +19,7 @@ import click
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.local_cluster import Shape, free_base_port
 from corfu.tools.cli.options import output_option
-from corfu.tools.cli.processes import dying_with_us, last_line
+from corfu.tools.cli.processes import last_line, terminate_with_parent
 from corfu.tools.cli.tables import plain_table, table_console
 
 from .figures import machine
@@ -164,7 +164,7 @@ def _running(shape: Shape) -> Iterator[dict[str, int]]:
         with (
             (folder / "said").open("w+b") as said,
             subprocess.Popen(  # noqa: S603 - our own command line
-                argv, stdout=subprocess.PIPE, stderr=said, preexec_fn=dying_with_us()
+                argv, stdout=subprocess.PIPE, stderr=said, preexec_fn=terminate_with_parent()
             ) as parent,
         ):
             try:

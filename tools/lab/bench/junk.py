@@ -16,7 +16,7 @@ from corfu import codec
 from corfu.config import SEAL_BYTES
 from corfu.link.cipher import HEAD, MAGIC, NOTE, NOTE_BYTES, PLAIN_MAGIC, TO_SERVER
 from corfu.tools.cli.failure import CommandError, Status
-from corfu.tools.cli.processes import dying_with_us
+from corfu.tools.cli.processes import terminate_with_parent
 
 HOST = "127.0.0.1"
 JUNK_BYTES = SEAL_BYTES + codec.HEADER_BYTES
@@ -51,7 +51,7 @@ class JunkSender:
             stdout=subprocess.PIPE,
             bufsize=0,
             start_new_session=True,
-            preexec_fn=dying_with_us(),
+            preexec_fn=terminate_with_parent(),
         )
 
     @contextlib.contextmanager

@@ -15,9 +15,9 @@ from pathlib import Path
 
 import click
 
-from corfu.tools.cli.failure import STATUS_HELP, CommandError, Ended, Status
+from corfu.tools.cli.failure import STATUS_HELP, CommandError, SilentExit, Status
 from corfu.tools.cli.options import output_option
-from corfu.tools.cli.processes import dying_with_us
+from corfu.tools.cli.processes import terminate_with_parent
 from corfu.tools.cli.runner import run
 from corfu.tools.cli.tables import plain_table, table_console
 from corfu.types import SyncMode
@@ -119,7 +119,7 @@ async def _start_wire(devices: dict[str, str], distance: Distance) -> asyncio.su
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         start_new_session=True,
-        preexec_fn=dying_with_us(),
+        preexec_fn=terminate_with_parent(),
     )
     assert wire.stdout is not None
     if not await wire.stdout.readline():
@@ -322,7 +322,7 @@ def network(
     for text in failed:
         click.echo(text, err=True)
     if failed:
-        raise Ended(Status.NO)
+        raise SilentExit(Status.NO)
 
 
 def _say(text: str) -> None:

@@ -17,7 +17,7 @@ from corfu.layout import Layout
 from corfu.messages import StatusIs, UnitStatus
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.cli.local_cluster import LocalCluster
-from corfu.tools.cli.processes import Process, dying_with_us, ending, last_line
+from corfu.tools.cli.processes import Process, exit_text, last_line, terminate_with_parent
 from corfu.tools.lab.workload.clients import GROUP, Load
 from corfu.tools.lab.workload.members import Overseer
 from corfu.types import ReplicaId, UnitId
@@ -476,7 +476,7 @@ class Faults:
     async def _wipe(self, process: Process, down_s: float) -> Process:
         """Kill a unit, give it an empty folder, and start it; returns the new process."""
         await process.kill()
-        await self._cluster.format_anew(process)
+        await self._cluster.reformat(process)
         await asyncio.sleep(down_s)
         return await self._cluster.restart(process)
 
@@ -494,7 +494,7 @@ class Faults:
             status = await process.terminate()
             if status != 0:
                 raise CommandError(
-                    f"{process.program.name} was told to stop and {ending(status)}: "
+                    f"{process.program.name} was told to stop and {exit_text(status)}: "
                     f"{last_line(process.output())}",
                     Status.NO,
                 )
@@ -543,7 +543,7 @@ async def _command(cluster: str, *arguments: str) -> None:
         stdout=asyncio.subprocess.DEVNULL,
         stderr=asyncio.subprocess.PIPE,
         env={**os.environ, "CORFU_CLUSTER": cluster},
-        preexec_fn=dying_with_us(),
+        preexec_fn=terminate_with_parent(),
     )
     try:
         _, said = await process.communicate()

@@ -22,8 +22,8 @@ import corfu
 from corfu.addresses import parse_addresses
 from corfu.errors import CorfuError, UnavailableError
 from corfu.health import Health, assess
-from corfu.tools.cli.admin_client import ask_replicas, asking
-from corfu.tools.cli.failure import STATUS_HELP, CommandError, Ended, Status
+from corfu.tools.cli.admin_client import ask_replicas, connect_admin
+from corfu.tools.cli.failure import STATUS_HELP, CommandError, SilentExit, Status
 from corfu.tools.cli.local_cluster import (
     LocalCluster,
     Shape,
@@ -32,7 +32,7 @@ from corfu.tools.cli.local_cluster import (
     set_option,
 )
 from corfu.tools.cli.options import output_option, use_key
-from corfu.tools.cli.processes import ending, last_line
+from corfu.tools.cli.processes import exit_text, last_line
 from corfu.tools.cli.runner import run
 from corfu.tools.lab.history.check_command import judge_files
 from corfu.tools.lab.history.files import encode_history
@@ -284,7 +284,7 @@ def _run_in(folder: Path | None, shape: Shape, wish: NemesisWish) -> NemesisRepo
     temporary = Path(tempfile.mkdtemp(prefix="corfu-nemesis-"))
     try:
         report = _run(temporary, shape, wish)
-    except (KeyboardInterrupt, Ended, CommandError):
+    except (KeyboardInterrupt, SilentExit, CommandError):
         shutil.rmtree(temporary, ignore_errors=True)
         raise
     if report.violations:
@@ -577,7 +577,7 @@ class NemesisRun:
         for process in self._cluster.deaths():
             assert process.status is not None
             raise Violated(
-                f"{process.program.name} {ending(process.status)}: {last_line(process.output())}"
+                f"{process.program.name} {exit_text(process.status)}: {last_line(process.output())}"
             )
         if health is None:
             return None
@@ -637,7 +637,9 @@ class NemesisRun:
             if health is None:
                 raise FinalLogError("no replica answers")
             layout = health.best.layout
-            async with asking(parse_addresses(self._cluster.cluster), layout.cluster) as asker:
+            async with connect_admin(
+                parse_addresses(self._cluster.cluster), layout.cluster
+            ) as asker:
                 await compare_units(asker.driver, layout, final)
         return final
 

@@ -22,7 +22,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.gateway import require_extra
-from corfu.tools.cli.processes import interrupts_held, pool_worker
+from corfu.tools.cli.processes import interrupts_deferred, pool_initializer
 
 from .options import (
     Options,
@@ -275,12 +275,12 @@ def _reports(seeds: Iterable[int], jobs: int, wishes: Wishes) -> Generator[SeedR
     context = multiprocessing.get_context("spawn")
     left = iter(seeds)
     pool = ProcessPoolExecutor(
-        jobs, mp_context=context, initializer=pool_worker(), max_tasks_per_child=200
+        jobs, mp_context=context, initializer=pool_initializer(), max_tasks_per_child=200
     )
 
     def begin(count: int) -> set[Future[SeedReport]]:
         # To submit may start a process, also later: each ends after some seeds.
-        with interrupts_held():
+        with interrupts_deferred():
             return {pool.submit(run, seed) for seed in itertools.islice(left, count)}
 
     try:

@@ -23,7 +23,13 @@ import corfu
 from corfu.client.settings import ClientSettings
 from corfu.compression import CodecName
 from corfu.tools.cli.failure import CommandError, Status
-from corfu.tools.cli.processes import POLL_S, READY_S_MAX, dying_with_us, ending, last_line
+from corfu.tools.cli.processes import (
+    POLL_S,
+    READY_S_MAX,
+    exit_text,
+    last_line,
+    terminate_with_parent,
+)
 from corfu.tools.lab.history.files import decode_history, encode_operation
 from corfu.tools.lab.history.operations import Operation, Outcome
 
@@ -291,7 +297,7 @@ class Load:
                 stderr=log,
                 # Ctrl-C at the terminal reaches us alone.
                 start_new_session=True,
-                preexec_fn=dying_with_us(),
+                preexec_fn=terminate_with_parent(),
             )
         return WorkloadProcess(name, process, history, log_path)
 
@@ -373,7 +379,7 @@ class Load:
             status = client.process.returncode
             if status is not None:
                 raise CommandError(
-                    f"client {client.name} {ending(status)}: {last_line(client.log.read_text())}",
+                    f"client {client.name} {exit_text(status)}: {last_line(client.log.read_text())}",
                     Status.NO,
                 )
 
@@ -405,7 +411,7 @@ def _complaint(client: WorkloadProcess, budget_s: float) -> str | None:
     if status is None:
         return f"client {client.name}: an operation had not ended after {budget_s:.0f} s"
     if status != 0:
-        return f"client {client.name} {ending(status)}: {last_line(client.log.read_text())}"
+        return f"client {client.name} {exit_text(status)}: {last_line(client.log.read_text())}"
     return None
 
 

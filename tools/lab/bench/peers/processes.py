@@ -21,7 +21,7 @@ from importlib import import_module
 from pathlib import Path
 
 from corfu.runtime.serving import new_loop
-from corfu.tools.cli.processes import dying_with_us, ending, last_line
+from corfu.tools.cli.processes import exit_text, last_line, terminate_with_parent
 
 from . import (
     CONTENDERS,
@@ -57,7 +57,7 @@ class PeerProcess:
                 cwd=log.parent,
                 # Its own session: Ctrl-C at the terminal reaches us alone, and we stop it in order.
                 start_new_session=True,
-                preexec_fn=dying_with_us(),
+                preexec_fn=terminate_with_parent(),
             )
 
     @property
@@ -70,7 +70,7 @@ class PeerProcess:
         status = self._popen.poll()
         if status is not None:
             said = last_line(self.log.read_text(errors="replace"))
-            raise PeerError(f"{self.name} {ending(status)}: {said}")
+            raise PeerError(f"{self.name} {exit_text(status)}: {said}")
 
     def terminate(self) -> None:
         """Ask the process to end."""
@@ -222,7 +222,7 @@ async def client_process(job: PeerJob) -> Measured:
         stderr=asyncio.subprocess.PIPE,
         # Ctrl-C at the terminal reaches us alone.
         start_new_session=True,
-        preexec_fn=dying_with_us(),
+        preexec_fn=terminate_with_parent(),
     )
     budget_s = job.warm_s + job.seconds + 2 * TIMEOUT_S
     try:
@@ -237,7 +237,7 @@ async def client_process(job: PeerJob) -> Measured:
     status = await process.wait()
     if status != 0:
         said = last_line(complaint.decode(errors="replace"))
-        raise PeerError(f"its client {ending(status)}: {said}")
+        raise PeerError(f"its client {exit_text(status)}: {said}")
     measured = Measured.from_json(json.loads(output))
     if not measured.records and job.work != "fill":
         raise PeerError(f"{job.work}: not one record in {job.seconds:g} s")
