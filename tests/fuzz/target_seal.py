@@ -105,7 +105,7 @@ class SealTarget:
             about = rng.choice((plain, guard.sealer.way(peer)[0], greeting and greeting.nonce))
             number = rng.choice((rng.choice(EDGES) % 2**32, rng.randrange(1500), rng.randrange(8)))
             note = NOTE.pack(rng.randrange(max(Says) + 2), about or b"", number)
-            yield "a note", self._sealed(guard, key, seal.NOTE, peer, note)
+            yield "a note", self._sealed(guard, key, cipher.CONTROL, peer, note)
 
     def _sealed(self, guard, key, direction, peer, plain):
         self._counter += self._rng.choice((1, 1, 1, 2, seal.WINDOW))

@@ -36,7 +36,7 @@ class Twins:
         self.seed = seed
         self.both = [
             each.Sealer(ROLE_BY_KIND, ANSWER_BY_KIND, random.Random(f"{key} {seed}").randbytes)
-            for each in (seal, lane)
+            for each in (cipher, lane)
         ]
         if key.role is Role.SERVER:
             self.serve(CLUSTER, [OLD.secret, NEW.secret], [], True)
