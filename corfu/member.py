@@ -13,9 +13,15 @@ from datetime import datetime
 from types import TracebackType
 from typing import TYPE_CHECKING, NamedTuple, Protocol, Self
 
-from corfu.client.assignment import Change, Feed, Hand, Reading, Share
+from corfu.client.assignment import Assignment, AssignmentChange, ReaderState, ReadPlan, WorkerState
 from corfu.client.cluster import Cluster
-from corfu.client.heartbeat import Bell, Voice, Words, error_of, soon
+from corfu.client.heartbeat import (
+    HeartbeatLoop,
+    HeartbeatRunner,
+    ThreadSafeEvent,
+    call_soon_if_open,
+    error_of,
+)
 from corfu.errors import TrimmedError, UnavailableError, UsageError
 from corfu.messages import (
     GROUP_SLOTS,
@@ -27,7 +33,7 @@ from corfu.messages import (
     OpenGroup,
 )
 from corfu.places import EARLIEST, Edge, OnLost, Place, offset_of
-from corfu.runtime.event_loop import lasting_task
+from corfu.runtime.event_loop import background_task
 from corfu.runtime.loggers import LOG
 from corfu.streams import StreamRecord
 from corfu.types import Position
@@ -71,13 +77,15 @@ class Member:
     done last may come again.
     """
 
-    def __init__(self, log: LogClient, terms: Terms, voice: Voice, id_: MemberId) -> None:
+    def __init__(self, log: LogClient, terms: Terms, voice: HeartbeatRunner, id_: MemberId) -> None:
         self._log = log
         self._terms = terms
         self._cluster = log._backend.cluster
         self._voice = voice
         self._id = id_
-        self._share = Share(voice.now, voice.lock(), tells=terms.on_slots is not None)
+        self._share = Assignment(
+            voice.now, voice.lock(), reports_changes=terms.on_slots is not None
+        )
         self._entered = False
         self._stopped = False
         self._failure: BaseException | None = None
@@ -109,7 +117,7 @@ class Member:
         reached it waits. Errors are those of `Log.follow`.
         """
         self._log._enter()
-        return self._loop_with(Worker(self, Bell()))
+        return self._loop_with(Worker(self, ThreadSafeEvent()))
 
     def done(self) -> None:
         """Count the record that the loop has in hand as done, before a `break`."""
@@ -125,7 +133,7 @@ class Member:
         self._stopped = True
         if self._talking is not None:
             # Not here: a signal may have come while this thread has the share's lock.
-            soon(self._talking.get_loop(), self._share.leave)
+            call_soon_if_open(self._talking.get_loop(), self._share.leave)
 
     async def run(
         self, handle: Handle, *, parallel: int = 1, tries: int = 1, dead: str | None = None
@@ -147,7 +155,7 @@ class Member:
         """
         self._log._enter()
         self._begin_run(handle, parallel, tries, dead)
-        workers = [Worker(self, Bell(), _TURN_S / parallel) for _ in range(parallel)]
+        workers = [Worker(self, ThreadSafeEvent(), _TURN_S / parallel) for _ in range(parallel)]
         tasks: list[asyncio.Task[None]] = []
         job = Job(handle, tries, dead, workers, [])
         try:
@@ -172,14 +180,16 @@ class Member:
         self._entered = True
         group = await log._backend._run(self._open_group(deadline))
         log._enter()
-        loop, admitted = asyncio.get_running_loop(), Bell()
+        loop, admitted = asyncio.get_running_loop(), ThreadSafeEvent()
         who, label = (terms.group, group, self._id), terms.label or self._voice.label
 
         async def talk(cluster: Cluster) -> None:
-            await Words(cluster, self._share, who, label[-MEMBER_LABEL_MAX:]).say_all(admitted.ring)
+            await HeartbeatLoop(
+                cluster, self._share, who, label[-MEMBER_LABEL_MAX:]
+            ).run_until_left(admitted.notify)
 
-        self._reading = lasting_task(loop, self._keep_reading())
-        self._talking = lasting_task(loop, self._voice.run(talk, self._cluster))
+        self._reading = background_task(loop, self._keep_reading())
+        self._talking = background_task(loop, self._voice.run(talk, self._cluster))
         self._talking.add_done_callback(self._talk_ended)
         self._talking.add_done_callback(lambda _: admitted.set())
         log._members.append(self)
@@ -202,7 +212,7 @@ class Member:
         traceback: TracebackType | None,
     ) -> None:
         try:
-            await self._wind_up(Worker(self, Bell()))
+            await self._wind_up(Worker(self, ThreadSafeEvent()))
         finally:
             await self._exit(failed=error is not None)
 
@@ -284,7 +294,7 @@ class Member:
             return ""
         self._stopped = True
         # The workers of a `run` in another task still tell of the slots that they have in hand.
-        self._share.leave(tells=self._running)
+        self._share.leave(reports_changes=self._running)
         try:
             await asyncio.wait((talking,), timeout=timeout_s)
         finally:
@@ -311,25 +321,25 @@ class Member:
 
     async def _keep_reading(self) -> None:
         """Keep a task at each reading that the share wants."""
-        share, changed = self._share, Bell()
-        share.wake_readers = changed.ring
-        readers: dict[Feed, tuple[Reading, asyncio.Task[None]]] = {}
+        share, changed = self._share, ThreadSafeEvent()
+        share.wake_readers = changed.notify
+        readers: dict[ReaderState, tuple[ReadPlan, asyncio.Task[None]]] = {}
         try:
             while True:
-                for feed in (share.front, share.back):
+                for feed in (share.front, share.catch_up):
                     if feed in readers and readers[feed][0] is not feed.reading:
                         readers[feed][1].cancel()
                         await asyncio.wait((readers[feed][1],))
                         del readers[feed]
                     if feed not in readers and (reading := feed.reading) is not None:
                         readers[feed] = reading, asyncio.create_task(self._feed(feed, reading))
-                await changed.rung()
+                await changed.wait_and_clear()
         finally:
             for _, task in readers.values():
                 task.cancel()
             await asyncio.gather(*(task for _, task in readers.values()), return_exceptions=True)
 
-    async def _feed(self, feed: Feed, reading: Reading) -> None:
+    async def _feed(self, feed: ReaderState, reading: ReadPlan) -> None:
         start, group = reading.start, self._terms.group
         while True:
             try:
@@ -347,16 +357,16 @@ class Member:
                 self._share.fail(feed, reading, error)
             return
 
-    async def _follow(self, feed: Feed, reading: Reading, start: Position) -> None:
-        terms, room = self._terms, Bell()
-        feed.wake = room.ring
+    async def _follow(self, feed: ReaderState, reading: ReadPlan, start: Position) -> None:
+        terms, room = self._terms, ThreadSafeEvent()
+        feed.wake = room.notify
         batches = self._log._read_streams(
             terms.streams, start, follow=True, slots=reading.slots, on_lost=terms.on_lost
         )
         async with aclosing(batches):
             while feed.reading is reading:
                 while feed.is_full:
-                    await room.rung()
+                    await room.wait_and_clear()
                 self._share.put(feed, reading, *await anext(batches))
 
     async def _bury(self, record: StreamRecord, error: Exception, dead: str) -> None:
@@ -382,12 +392,12 @@ class NotAwaitedError(UsageError):
 
 
 class Waker(Protocol):
-    """What a worker waits at; see `Bell`."""
+    """What a worker waits at; see `ThreadSafeEvent`."""
 
-    def ring(self) -> None:
+    def notify(self) -> None:
         """Wake it, from any thread."""
 
-    async def rung(self) -> None:
+    async def wait_and_clear(self) -> None:
         """Wait until it was rung since the last time."""
 
 
@@ -411,7 +421,7 @@ class Worker:
     """Takes a member's records one at a time. `corfu.sync` has one that blocks where this waits."""
 
     def __init__(self, member: Member, bell: Waker, turn_s: float = _TURN_S) -> None:
-        self.hand = Hand(bell.ring, self._skipped)
+        self.hand = WorkerState(bell.notify, self._skipped)
         self.halted = False
         self._member = member
         self._share = member._share
@@ -458,10 +468,10 @@ class Worker:
     async def let_go(self) -> None:
         """Let go of all slots that have no record in hand, and tell the program so."""
         self._share.leave()
-        while isinstance(change := self._share.take(self.hand), Change):
+        while isinstance(change := self._share.take(self.hand), AssignmentChange):
             await self._tell(change)
 
-    async def _tell(self, change: Change) -> None:
+    async def _tell(self, change: AssignmentChange) -> None:
         """Tell the program of the change in hand."""
         on_slots = self._member._terms.on_slots
         assert on_slots is not None
@@ -487,7 +497,7 @@ class Worker:
             taken = share.take(self.hand)
             if isinstance(taken, StreamRecord):
                 return taken
-            await (self._bell.rung() if taken is None else self._tell(taken))
+            await (self._bell.wait_and_clear() if taken is None else self._tell(taken))
 
     async def _handle(self, record: StreamRecord, job: Job) -> bool:
         """Try a record as often as the job says; tell whether it is done."""
@@ -516,13 +526,13 @@ class Worker:
                 return True
             for _ in range(round(pause_s / _LOOK_S)):
                 await self._sleep(_LOOK_S)
-                if self.halted or not self._share.keeps(self.hand):
+                if self.halted or not self._share.may_retry(self.hand):
                     return False
             pause_s = min(2 * pause_s, _RETRY_S_MAX)
 
     def _skipped(self) -> None:
         if (task := self._handling) is not None:
-            soon(task.get_loop(), self._interrupt)
+            call_soon_if_open(task.get_loop(), self._interrupt)
 
     def _interrupt(self) -> None:
         # The handler may have ended by itself meanwhile, and something else be in hand.

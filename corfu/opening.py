@@ -1,4 +1,4 @@
-"""What both ways to open a log share: `corfu.connect` and `corfu.local` return an `Opening`."""
+"""What both ways to open a log share: `corfu.connect` and `corfu.local` return an `LogOpener`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ L = TypeVar("L", bound=Log)
 _HOW = "write `async with {call}(...) as log:` or `log = await {call}(...)`"
 
 
-class Opening(abc.ABC, Generic[L]):
+class LogOpener(abc.ABC, Generic[L]):
     """Opens a log: `async with connect(...) as log`, or `log = await connect(...)`."""
 
     call: str

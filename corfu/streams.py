@@ -9,7 +9,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING
 
 from corfu.client.directory import checked_name
-from corfu.client.packing import Bulk, Submitted
+from corfu.client.packing import EntrySize, Submitted
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.errors import UsageError
 from corfu.labels import (
@@ -228,7 +228,7 @@ def _check_size(record: NewRecord) -> None:
     most = HEADERS_BYTES_MAX - frame_bytes(record.columns, 1, 1)
     if record.label_bytes > most:
         raise UsageError(f"key and headers of {record.label_bytes} bytes; the most is {most}")
-    size, over = len(record.data or b""), Bulk((record,)).entry_bytes - ENTRY_BYTES_MAX
+    size, over = len(record.data or b""), EntrySize((record,)).entry_bytes - ENTRY_BYTES_MAX
     if over > 0:
         raise UsageError(
             f"a record of {size} bytes; with its key and headers the most is {size - over}"

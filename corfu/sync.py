@@ -49,9 +49,9 @@ from corfu.log import EARLIEST, LATEST, Edge, Log, LogStats, OnLost, Place
 from corfu.member import Handle, Job, Member, NotAwaitedError, OnSlots, Worker
 from corfu.opening import Dictionary, Tracing
 from corfu.read_batch import Batch
-from corfu.runtime.event_loop import wind_up
+from corfu.runtime.event_loop import shut_down_loop
 from corfu.runtime.key_files import KeyFile
-from corfu.runtime.program import say
+from corfu.runtime.program import print_error
 from corfu.streams import GivenHeaders, Stream, StreamRecord
 from corfu.types import Offset, Position, Record, State
 
@@ -399,13 +399,17 @@ class SyncLog:
                 failure, lost = verdict, lost + 1
         if lost:
             why = f": {failure}" if str(failure or "") else ""
-            say(f"corfu: the program ended before {lost} submitted records were appended{why}")
+            print_error(
+                f"corfu: the program ended before {lost} submitted records were appended{why}"
+            )
 
     def _overlook(self, failure: BaseException) -> None:
         """Say what nobody has asked for: once, since others may fail for the same reason."""
         if not self._has_overlooked:
             self._has_overlooked = True
-            say(f"corfu: a submitted record failed, and nobody looked at its future: {failure}")
+            print_error(
+                f"corfu: a submitted record failed, and nobody looked at its future: {failure}"
+            )
 
     def __enter__(self) -> Self:
         return self
@@ -465,7 +469,7 @@ class SyncLog:
         try:
             self._loop.run_forever()
             # What the log left: generators that were not closed, and their tasks.
-            wind_up(self._loop)
+            shut_down_loop(self._loop)
             self._loop.run_until_complete(self._loop.shutdown_default_executor())
         finally:
             self._loop.close()
@@ -674,10 +678,10 @@ class _BlockingBell:
     def __init__(self) -> None:
         self._rings: queue.SimpleQueue[None] = queue.SimpleQueue()
 
-    def ring(self) -> None:
+    def notify(self) -> None:
         self._rings.put(None)
 
-    async def rung(self) -> None:
+    async def wait_and_clear(self) -> None:
         self._rings.get()
 
 

@@ -21,7 +21,7 @@ from corfu.client.log_client import LogClient
 from corfu.client.packing import Submitted
 from corfu.errors import CorfuError
 from corfu.log import Log
-from corfu.runtime.event_loop import lasting_task
+from corfu.runtime.event_loop import background_task
 from corfu.streams import Stream
 from corfu.types import Position, Record, State
 
@@ -165,7 +165,7 @@ class _Spans:
     def _complete(self, batch: _Batch) -> None:
         if self._batch is batch:
             self._batch = None
-        task = lasting_task(asyncio.get_running_loop(), self._end(batch))
+        task = background_task(asyncio.get_running_loop(), self._end(batch))
         self._ending.add(task)
         task.add_done_callback(self._ending.discard)
 

@@ -25,7 +25,7 @@ from corfu.gateway.kafka.handlers.configs import TopicDefaults
 from corfu.gateway.kafka.handlers.sasl import SaslSettings
 from corfu.gateway.kafka.router import Gateway
 from corfu.keys import Role
-from corfu.runtime.server_log import LogHandler, LogLines
+from corfu.runtime.server_log import LogHandler, ServerLog
 from corfu.runtime.serving import new_loop
 from corfu.types import Address
 
@@ -107,7 +107,7 @@ def serve(options: Options) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     with (
         _bound(options.listen) as bound,
-        LogLines() as lines,
+        ServerLog() as lines,
         asyncio.Runner(loop_factory=new_loop) as runner,
     ):
         handler = LogHandler(lines)
@@ -134,7 +134,7 @@ def _bound(address: Address) -> socket.socket:
 
 
 class _Server:
-    def __init__(self, options: Options, bound: socket.socket, lines: LogLines) -> None:
+    def __init__(self, options: Options, bound: socket.socket, lines: ServerLog) -> None:
         self._options = options
         self._bound = bound
         self._lines = lines

@@ -19,7 +19,7 @@ from corfu.messages import GetStatus, Moved, StatusIs
 from corfu.ports import Datagrams, Disk, DiskOperation, DiskWorker, UnansweredError
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import open_endpoint
-from corfu.runtime.key_manager import KeyKeeper
+from corfu.runtime.key_manager import KeyManager
 from corfu.types import Address, Ballot, Epoch, Incarnation, ReplicaId, Slot
 
 from .events import (
@@ -189,7 +189,7 @@ class ReplicaProcess:
         self._native = native
         self._wall = wall
         self._keys = keys
-        self._keeper: KeyKeeper | None = None
+        self._keeper: KeyManager | None = None
         self._key_desk: KeyDesk | None = None
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._term: LeaderTerm | None = None
@@ -210,7 +210,7 @@ class ReplicaProcess:
         return self._core
 
     @property
-    def keeper(self) -> KeyKeeper:
+    def keeper(self) -> KeyManager:
         """Its keys and their rules; there from `start` on."""
         assert self._keeper is not None
         return self._keeper
@@ -224,7 +224,7 @@ class ReplicaProcess:
             OSError: From the disk.
         """
         identity = read_identity(self._disk)
-        keeper = self._keeper = KeyKeeper(
+        keeper = self._keeper = KeyManager(
             self._keys, identity.cluster, identity.incarnation,
             disk=self._disk, worker=self._worker, log=self._log,
         )  # fmt: skip

@@ -28,16 +28,16 @@ from corfu.runtime.disk import FileDisk, ThreadDiskWorker
 from corfu.runtime.endpoint import asking_driver
 from corfu.runtime.key_files import find_cluster_keys
 from corfu.runtime.key_manager import check_cluster
-from corfu.runtime.server_log import LogLines, complain, run_logged
+from corfu.runtime.server_log import ServerLog, complain, run_logged
 from corfu.runtime.serving import (
     LOCK_NAME,
     add_key_argument,
     cluster_to_make,
-    drops_told,
     formatting,
     link_settings,
     locked,
     new_loop,
+    reporting_drops,
     say,
 )
 from corfu.runtime.standard_streams import occupy_standard_streams
@@ -318,7 +318,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
 
 
-def _ending(options: argparse.Namespace, log: LogLines | None, work: Callable[[], int]) -> int:
+def _ending(options: argparse.Namespace, log: ServerLog | None, work: Callable[[], int]) -> int:
     """Return the exit status of `work`, also where it raises what it is documented to."""
     try:
         return work()
@@ -337,7 +337,7 @@ def _in_use() -> CorruptionError:
     return CorruptionError(LOCK_NAME, "in use by another process")
 
 
-def _complain(text: str, status: int, log: LogLines | None = None) -> int:
+def _complain(text: str, status: int, log: ServerLog | None = None) -> int:
     complain(f"corfu-sequencer: {text}", log)
     return status
 
@@ -494,7 +494,7 @@ def _locked(folder: Path) -> Iterator[None]:
         yield
 
 
-def _start(options: argparse.Namespace, log: LogLines) -> int:
+def _start(options: argparse.Namespace, log: ServerLog) -> int:
     options.keys = find_cluster_keys(options.key, log.tell)
     with _locked(options.folder), asyncio.Runner(loop_factory=new_loop) as runner:
         return runner.run(_serve(options, log))
@@ -515,7 +515,7 @@ def own_address(disk: Disk) -> Address:
     raise UsageError("this replica is no member (yet): say where to listen (--listen HOST:PORT)")
 
 
-async def _serve(options: argparse.Namespace, log: LogLines) -> int:
+async def _serve(options: argparse.Namespace, log: ServerLog) -> int:
     loop = asyncio.get_running_loop()
     disk = FileDisk(options.folder)
     listen: Address = options.listen or own_address(disk)
@@ -568,7 +568,7 @@ async def _serve(options: argparse.Namespace, log: LogLines) -> int:
         f"ready: replica {identity.replica} of cluster {identity.cluster.hex()} "
         f"since {log.now()} at {datagrams.address}"
     )
-    with drops_told(datagrams, log.tell):
+    with reporting_drops(datagrams, log.tell):
         failure = await ended
     if failure is None:
         await process.drain()

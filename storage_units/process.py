@@ -31,7 +31,7 @@ from corfu.ports import (
 )
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import open_endpoint
-from corfu.runtime.key_manager import OPEN, REQUIRED, KeyKeeper, rules_operations
+from corfu.runtime.key_manager import OPEN, REQUIRED, KeyManager, rules_operations
 from corfu.types import Address, ClusterId, Epoch, Incarnation, Offset, SyncMode, UnitId
 
 from .recovery import (
@@ -377,7 +377,7 @@ class UnitProcess:
             keys: Its cluster keys, oldest first.
         """
         self._keys = keys
-        self._keeper: KeyKeeper | None = None
+        self._keeper: KeyManager | None = None
         self._version = FORMAT_VERSION
         self._source_towards = source_towards
         self._disk = disk
@@ -427,7 +427,7 @@ class UnitProcess:
         return self._identity
 
     @property
-    def keeper(self) -> KeyKeeper:
+    def keeper(self) -> KeyManager:
         """Its keys and their rules; there from `start` on."""
         assert self._keeper is not None
         return self._keeper
@@ -443,7 +443,7 @@ class UnitProcess:
         """
         identity = self._identity = read_identity(self._disk)
         self._version = identity_version(self._disk)
-        self._keeper = KeyKeeper(
+        self._keeper = KeyManager(
             self._keys, identity.cluster, identity.incarnation, disk=self._disk,
             worker=self._worker, log=self._log, had_rules=self._version == WITH_KEYS_VERSION,
         )  # fmt: skip

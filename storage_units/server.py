@@ -21,15 +21,15 @@ from corfu.errors import CorfuError, CorruptionError, UsageError
 from corfu.fastpath import native
 from corfu.runtime.disk import FileDisk, ThreadDiskWorker
 from corfu.runtime.key_files import find_cluster_keys
-from corfu.runtime.server_log import LogLines, complain, run_logged
+from corfu.runtime.server_log import ServerLog, complain, run_logged
 from corfu.runtime.serving import (
     add_key_argument,
     cluster_to_make,
-    drops_told,
     formatting,
     link_settings,
     locked,
     new_loop,
+    reporting_drops,
     say,
 )
 from corfu.runtime.standard_streams import occupy_standard_streams
@@ -78,7 +78,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
 
 
-def _ending(options: argparse.Namespace, log: LogLines | None, work: Callable[[], int]) -> int:
+def _ending(options: argparse.Namespace, log: ServerLog | None, work: Callable[[], int]) -> int:
     """Return the exit status of `work`, also where it raises what it is documented to."""
     try:
         return work()
@@ -262,7 +262,7 @@ def _read(parse: Callable[[str], Address], text: str) -> Address:
         raise argparse.ArgumentTypeError(str(error)) from None
 
 
-def _complain(text: str, status: int, log: LogLines | None = None) -> int:
+def _complain(text: str, status: int, log: ServerLog | None = None) -> int:
     complain(f"corfu-storage: {text}", log)
     return status
 
@@ -302,7 +302,7 @@ def _locked(folder: Path) -> Iterator[None]:
         yield
 
 
-def _start(options: argparse.Namespace, log: LogLines) -> int:
+def _start(options: argparse.Namespace, log: ServerLog) -> int:
     folder: Path = options.folder
     if folder.is_dir() and not (folder / "identity").exists():
         raise FolderError("no storage unit was formatted in this folder")
@@ -319,7 +319,7 @@ class _Reborn(Exception):  # noqa: N818 - no failure
     """The folder has a new incarnation; the unit is to be started again on it."""
 
 
-async def _serve(options: argparse.Namespace, boot_id: str, log: LogLines) -> int | None:
+async def _serve(options: argparse.Namespace, boot_id: str, log: ServerLog) -> int | None:
     """Run the unit to its end; returns the exit status, None to run it again."""
     loop = asyncio.get_running_loop()
     try:
@@ -369,7 +369,7 @@ async def _serve(options: argparse.Namespace, boot_id: str, log: LogLines) -> in
         f"ready: unit {identity.unit} of cluster {identity.cluster.hex()} "
         f"since {log.now()} at {datagrams.address}{idle}"
     )
-    with drops_told(datagrams, log.tell):
+    with reporting_drops(datagrams, log.tell):
         failure = await ended
     if failure is None:
         await process.drain()

@@ -12,29 +12,35 @@ from functools import partial
 
 from corfu.client.cluster import Cluster
 from corfu.client.directory import DirectoryClient
-from corfu.client.fan_out import SPREAD_BYTES_MAX, Ways
-from corfu.client.fast_path import Compiled, HandedOver, Load, Plain, may_be_plain
+from corfu.client.fan_out import FAN_OUT_BYTES_MAX, FeatureCache
+from corfu.client.fast_path import (
+    FastPathAppender,
+    FastPathBinding,
+    Handover,
+    PendingLoad,
+    supports_fast_path,
+)
 from corfu.client.packing import (
     AnyRecord,
-    Bulk,
     Call,
-    Carriage,
     Encode,
+    EntrySize,
     GrantedToken,
     OutgoingEntry,
     Queue,
+    RelayRequest,
     Submitted,
     encode_calls,
 )
-from corfu.client.relay import Carrier
-from corfu.client.stream_resolver import Naming
-from corfu.client.tokens import Asked, TokenFetcher
-from corfu.client.write import Trouble, Writer, ask_fill
+from corfu.client.relay import RelayWriter
+from corfu.client.stream_resolver import StreamResolver
+from corfu.client.tokens import TokenFetcher, TokenRequest
+from corfu.client.write import Inconclusive, Writer, ask_fill
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.entry import contents_of
 from corfu.entry_ids import EntryIds
 from corfu.errors import AppendError, AppendUnknownError, CorfuError, NotAppendedError
-from corfu.runtime.event_loop import lasting_task
+from corfu.runtime.event_loop import background_task
 from corfu.runtime.loggers import LOG
 from corfu.stats import Appends, Tally
 from corfu.types import EntryId, Offset, Position
@@ -67,7 +73,7 @@ class Appender:
         *,
         names: DirectoryClient,
         here: Callable[[], bool],
-        compiled: Compiled | None = None,
+        compiled: FastPathBinding | None = None,
         submit: Callable[..., object],
         failed: Callable[[Exception], None],
     ) -> None:
@@ -85,7 +91,9 @@ class Appender:
         """
         self._cluster = cluster
         self._settings = cluster.settings
-        self._naming = Naming(names, self._spawn, moved=self._moved, refuse=self._refuse)
+        self._resolver = StreamResolver(
+            names, self._spawn, on_progress=self._on_progress, refuse=self._refuse
+        )
         self._encode: Encode = partial(
             encode_calls, cluster.codec, names.known, shapes=names.shapes
         )
@@ -96,21 +104,21 @@ class Appender:
         self._entries: dict[OutgoingEntry, int] = {}
         """What is in flight, with the bytes that it counts for."""
         self._bytes_in_flight = 0
-        self._stranded: dict[OutgoingEntry, int] = {}
+        self._stalled: dict[OutgoingEntry, int] = {}
         """Those of them that wait for units that do not answer, perhaps for long: others may leave
         in their place. At most as many as may be in flight, and as many bytes."""
-        self._bytes_stranded = 0
-        self._ahead: set[OutgoingEntry] = set()
+        self._bytes_stalled = 0
+        self._awaiting_token: set[OutgoingEntry] = set()
         """Those made here that had no token yet. The compiled path waits for them: its requests
         leave some turns sooner, so later calls would get earlier offsets."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._tokens = TokenFetcher(cluster, self._spawn, self._fill_unused)
-        self._ways = Ways(cluster, self._spawn, self._carry_plainly)
-        self._carrier = Carrier(cluster, self._tokens, self._ways)
-        self._writer = Writer(cluster, self._tokens, self._strand, self._ways)
-        self._pump_timer: asyncio.Handle | None = None
-        self._pump_at = 0.0
-        self._pump_soon = False
+        self._features = FeatureCache(cluster, self._spawn, self._update_fast_path_relay)
+        self._relay = RelayWriter(cluster, self._tokens, self._features)
+        self._writer = Writer(cluster, self._tokens, self._mark_stalled, self._features)
+        self._flush_timer: asyncio.Handle | None = None
+        self._flush_at = 0.0
+        self._flush_soon = False
         self._deadlines: list[tuple[float, int, Call]] = []
         self._calls = 0
         self._deadlines_max = _DEADLINES_KEPT_MIN
@@ -118,10 +126,10 @@ class Appender:
         self._idle: asyncio.Future[None] | None = None
         self._room: asyncio.Future[None] | None = None
         self._closing = False
-        self._done = Tally()
-        self._plain: Plain | None = None
-        if compiled is not None and may_be_plain(self._settings):
-            self._plain = Plain(
+        self._completed = Tally()
+        self._fast_path: FastPathAppender | None = None
+        if compiled is not None and supports_fast_path(self._settings):
+            self._fast_path = FastPathAppender(
                 compiled,
                 cluster,
                 self._tokens,
@@ -129,18 +137,18 @@ class Appender:
                 here=here,
                 new_ids=ids.several,
                 wall_us=wall_us,
-                wake=self._pump_in,
-                landed=self._landed,
+                wake=self._flush_in,
+                on_completed=self._on_fast_path_completed,
                 handed_over=self._take_over,
                 otherwise=submit,
                 failed=failed,
             )
-            cluster.watch = self._look
+            cluster.on_change = self._on_cluster_change
 
     @property
-    def plain(self) -> Plain | None:
+    def fast_path(self) -> FastPathAppender | None:
         """The compiled path; None: there is none, or nothing would be plain."""
-        return self._plain
+        return self._fast_path
 
     @property
     def is_idle(self) -> bool:
@@ -150,9 +158,9 @@ class Appender:
     @property
     def appends(self) -> Appends:
         """What was appended so far, and what is under way."""
-        done = self._done
-        if self._plain is not None:
-            done = done.plus(*self._plain.client.tally())
+        done = self._completed
+        if self._fast_path is not None:
+            done = done.plus(*self._fast_path.client.tally())
         return Appends(
             done=done,
             entries_under_way=len(self._entries) + self._load.entries,
@@ -162,12 +170,14 @@ class Appender:
         )
 
     @property
-    def spreads(self) -> bool:
+    def uses_fan_out(self) -> bool:
         """Whether a small record that is appended now is to be spread over its chain from here.
 
         The compiled path does not know how, only how to have the leader do it.
         """
-        if not self._ways.pay or (self._plain is not None and self._plain.client.carries):
+        if not self._features.fan_out_pays or (
+            self._fast_path is not None and self._fast_path.client.carries
+        ):
             return False
         return self.is_idle
 
@@ -181,28 +191,30 @@ class Appender:
             NotAppendedError: Certainly not in the log, now or ever.
             AppendUnknownError: The time was over before the fate was known.
         """
-        if self._plain is not None and self._plain.takes(bulk := Bulk(records)):
-            is_spread = bulk.packed <= SPREAD_BYTES_MAX and self.spreads
-            if not is_spread and (positions := await self._plain.append(records, deadline)):
+        if self._fast_path is not None and self._fast_path.accepts(bulk := EntrySize(records)):
+            fans_out = bulk.packed <= FAN_OUT_BYTES_MAX and self.uses_fan_out
+            if not fans_out and (positions := await self._fast_path.append(records, deadline)):
                 return positions
         call = self._enqueue(records, deadline)
-        self._schedule_pump()
+        self._schedule_flush()
         return await call.positions()
 
     def begin_entry(self, body: bytes, deadline: float) -> asyncio.Future[Position]:
         """Let a complete entry leave now, past the queue; return the future of its verdict."""
         future: asyncio.Future[Position] = asyncio.get_running_loop().create_future()
-        plain = None if len(body) <= SPREAD_BYTES_MAX and self.spreads else self._plain
-        if plain is not None and plain.begin_entry(body, deadline, future):
+        fast_path = (
+            None if len(body) <= FAN_OUT_BYTES_MAX and self.uses_fan_out else self._fast_path
+        )
+        if fast_path is not None and fast_path.begin_entry(body, deadline, future):
             return future
         call = Call((), deadline, future, self._endpoint.now())
         entry = OutgoingEntry(
-            [call], self._new_entry_id(), 0, ordered=False, encode=_as_it_is(body)
+            [call], self._new_entry_id(), 0, ordered=False, encode=_pre_encoded(body)
         )
         entry.alone = self.is_idle
         self._put_in_flight(entry)
-        self._update_compiled_path()
-        self._watch(call)
+        self._sync_fast_path()
+        self._track_deadline(call)
         return future
 
     def submit(self, record: AnyRecord, deadline: float) -> Submitted:
@@ -216,8 +228,8 @@ class Appender:
         if submitted is None:
             submitted = Submitted(self._enqueue((record,), deadline, collecting=True), 0)
         # While a pump is due, only a full entry has a reason to leave earlier, and once.
-        if self._pump_timer is None or (queue.packed >= target and not self._pump_soon):
-            self._schedule_pump()
+        if self._flush_timer is None or (queue.packed >= target and not self._flush_soon):
+            self._schedule_flush()
         return submitted
 
     async def drain(self) -> None:
@@ -242,21 +254,21 @@ class Appender:
         AppendUnknownError, what certainly stands nowhere as NotAppendedError.
         """
         self._closing = True
-        self._update_compiled_path()
+        self._sync_fast_path()
         if not self.is_idle:
             self._idle = asyncio.get_running_loop().create_future()
-            self._pump()
+            self._flush()
             try:
                 async with asyncio.timeout(timeout_s):
                     await self._idle
             except TimeoutError:
                 self._end_all()
-        for handle in (self._pump_timer, self._expiry):
+        for handle in (self._flush_timer, self._expiry):
             if handle is not None:
                 handle.cancel()
-        if self._plain is not None:
-            self._plain.close()
-        self._note_room()
+        if self._fast_path is not None:
+            self._fast_path.close()
+        self._notify_if_room()
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
@@ -264,12 +276,12 @@ class Appender:
 
     def fail(self, why: str) -> None:
         """End everything at once: something here has broken, and is not to be trusted any more."""
-        plain, self._plain = self._plain, None
+        fast_path, self._fast_path = self._fast_path, None
         self._closing = True
-        if plain is not None:
-            self._done = self._done.plus(*plain.client.tally())
-            plain.close()
-            for future in plain.client.abandon():
+        if fast_path is not None:
+            self._completed = self._completed.plus(*fast_path.client.tally())
+            fast_path.close()
+            for future in fast_path.client.abandon():
                 if not future.done():
                     future.set_exception(AppendUnknownError(why))
         for entry in list(self._entries):
@@ -278,22 +290,22 @@ class Appender:
         self._queue.fail_all(lambda: NotAppendedError(why))
         for task in list(self._tasks):
             task.cancel()
-        self._note_room()
+        self._notify_if_room()
 
     def _end_all(self) -> None:
-        if self._plain is not None:
-            self._plain.end()
+        if self._fast_path is not None:
+            self._fast_path.end()
         self._queue.fail_all(lambda: NotAppendedError("the log was closed"))
         for entry in list(self._entries):
             for call in list(entry.calls):
-                call.fail(self._verdict(entry, "the log was closed"))
+                call.fail(self._timeout_error(entry, "the log was closed"))
 
     # From the queue into flight.
 
     @property
-    def _load(self) -> Load:
+    def _load(self) -> PendingLoad:
         """What the compiled path has without a verdict."""
-        return Load(0, 0, 0) if self._plain is None else self._plain.load
+        return PendingLoad(0, 0, 0) if self._fast_path is None else self._fast_path.load
 
     @property
     def _queued(self) -> int:
@@ -309,21 +321,21 @@ class Appender:
     ) -> Call:
         future: asyncio.Future[Position] = asyncio.get_running_loop().create_future()
         call = Call(records, deadline, future, self._endpoint.now(), collecting=collecting)
-        if self._plain is not None and self._plain.client.open:
+        if self._fast_path is not None and self._fast_path.client.open:
             # Log order is call order: what was queued before goes on before this.
-            self._plain.hand_over_calls()
+            self._fast_path.hand_over_calls()
         self._queue.put(call)
-        self._update_compiled_path()
-        self._watch(call)
+        self._sync_fast_path()
+        self._track_deadline(call)
         if call.columns:
-            self._naming.want(call)
+            self._resolver.resolve(call)
         return call
 
-    def _moved(self) -> None:
+    def _on_progress(self) -> None:
         """Go on: something has left the queue or the flight, or may leave now."""
-        self._pump()
-        self._note_room()
-        self._note_idle()
+        self._flush()
+        self._notify_if_room()
+        self._notify_if_idle()
 
     def _refuse(self, call: Call, error: CorfuError) -> None:
         """End a call that is queued."""
@@ -331,63 +343,63 @@ class Appender:
             self._fail_queued(call)
         call.fail(error)
 
-    def _wait_for_company_s(self) -> float:
+    def _batching_delay_s(self) -> float:
         load = self._load
         if self._queue.packed + load.queued >= self._settings.entry_bytes_target:
             return 0.0
         return self._settings.gather_s if self._entries or load.entries else self._settings.linger_s
 
-    def _schedule_pump(self) -> None:
-        self._pump_in(self._wait_for_company_s())
+    def _schedule_flush(self) -> None:
+        self._flush_in(self._batching_delay_s())
 
-    def _pump_in(self, delay_s: float) -> None:
+    def _flush_in(self, delay_s: float) -> None:
         loop = asyncio.get_running_loop()
         at = loop.time() + delay_s
-        if self._pump_timer is not None:
-            if self._pump_at <= at:
+        if self._flush_timer is not None:
+            if self._flush_at <= at:
                 return
-            self._pump_timer.cancel()
-        self._pump_at = at
-        self._pump_soon = delay_s <= 0
+            self._flush_timer.cancel()
+        self._flush_at = at
+        self._flush_soon = delay_s <= 0
         # Even with no delay one turn later: what is queued in the same turn goes together.
         if delay_s > 0:
-            self._pump_timer = loop.call_at(at, self._pump)
+            self._flush_timer = loop.call_at(at, self._flush)
         else:
-            self._pump_timer = loop.call_soon(self._pump)
+            self._flush_timer = loop.call_soon(self._flush)
 
-    def _pump(self) -> None:
+    def _flush(self) -> None:
         """Make entries of all that may leave now: only for these are tokens asked for."""
-        if self._pump_timer is not None:
-            self._pump_timer.cancel()
-            self._pump_timer = None
+        if self._flush_timer is not None:
+            self._flush_timer.cancel()
+            self._flush_timer = None
         if self._queue:
             while self._queue and self._has_room():
                 calls = self._queue.take(self._settings.entry_bytes_target)
                 if not calls:
                     break
                 self._start_entry(calls)
-            self._update_compiled_path()
-        if self._plain is not None:
-            self._plain.pump()
+            self._sync_fast_path()
+        if self._fast_path is not None:
+            self._fast_path.pump()
 
-    def _update_compiled_path(self) -> None:
+    def _sync_fast_path(self) -> None:
         """Let the compiled path take new records, but only while none are queued here."""
-        plain = self._plain
-        if plain is not None:
+        fast_path = self._fast_path
+        if fast_path is not None:
             busy = self._queue or (self._settings.ordered and self._entries)
-            plain.client.open = plain.known and not busy and not self._closing
-            plain.client.set_elsewhere(*self._counted, bool(self._ahead))
-            plain.client.saw(self._cluster.tail)
+            fast_path.client.open = fast_path.known and not busy and not self._closing
+            fast_path.client.set_elsewhere(*self._active_load, bool(self._awaiting_token))
+            fast_path.client.saw(self._cluster.tail)
 
     @property
-    def _counted(self) -> tuple[int, int]:
+    def _active_load(self) -> tuple[int, int]:
         """How many entries count for what may be in flight, and their bytes."""
-        entries = len(self._entries) - len(self._stranded)
-        return entries, self._bytes_in_flight - self._bytes_stranded
+        entries = len(self._entries) - len(self._stalled)
+        return entries, self._bytes_in_flight - self._bytes_stalled
 
     def _has_room(self) -> bool:
         load = self._load
-        entries, size = self._counted
+        entries, size = self._active_load
         entries += load.entries
         if not entries:
             return True
@@ -414,8 +426,8 @@ class Appender:
             encode=self._encode,
         )
         entry.alone = self.is_idle
-        if self._plain is not None:
-            self._ahead.add(entry)
+        if self._fast_path is not None:
+            self._awaiting_token.add(entry)
         self._put_in_flight(entry)
 
     def _put_in_flight(self, entry: OutgoingEntry) -> None:
@@ -427,69 +439,71 @@ class Appender:
 
     # With the compiled path.
 
-    def _look(self) -> None:
-        if self._plain is not None:
-            self._plain.look()
-            if not self._plain.known:
+    def _on_cluster_change(self) -> None:
+        if self._fast_path is not None:
+            self._fast_path.look()
+            if not self._fast_path.known:
                 # Here somebody looks for the leader as long as a record waits for it.
-                self._plain.hand_over_calls()
-            self._update_compiled_path()
+                self._fast_path.hand_over_calls()
+            self._sync_fast_path()
 
-    def _carry_plainly(self) -> None:
+    def _update_fast_path_relay(self) -> None:
         """Let the compiled path have small entries carried, while that pays for all chains."""
-        if self._plain is None:
+        if self._fast_path is None:
             return
-        if not self._ways.pay:
-            self._plain.client.stop_carrying()
-        elif self._ways.carries:
+        if not self._features.fan_out_pays:
+            self._fast_path.client.stop_carrying()
+        elif self._features.carries:
             layout = self._cluster.layout
             chains = layout.open_segment.chains
-            self._plain.client.carry(layout.epoch, chains, self._ways.longest_s)
+            self._fast_path.client.carry(layout.epoch, chains, self._features.longest_s)
 
-    def _landed(self, offset: Offset, queued: bool) -> None:
+    def _on_fast_path_completed(self, offset: Offset, queued: bool) -> None:
         """Entries of the compiled path have their verdict, the last one at `offset`.
 
-        As after `_land`.
+        As after `_complete`.
         """
         if self.is_idle:
-            self._ways.learn(offset)
+            self._features.learn(offset)
         if queued or self._queue.packed:
-            self._pump()
+            self._flush()
         if self._room is not None:
-            self._note_room()
+            self._notify_if_room()
         if self._idle is not None:
-            self._note_idle()
+            self._notify_if_idle()
 
-    def _take_over(self, handed_over: list[HandedOver], calls: list[Call]) -> None:
+    def _take_over(self, handed_over: list[Handover], calls: list[Call]) -> None:
         """Take over what the compiled path gives up, and bring it to its verdict."""
         for each in handed_over:
             entries = []
             for id_, body, own in each.entries:
                 entry = OutgoingEntry(
-                    own, id_, 0, ordered=self._settings.ordered, encode=_as_it_is(body)
+                    own, id_, 0, ordered=self._settings.ordered, encode=_pre_encoded(body)
                 )
-                if each.carried is not None and each.request is not None:
-                    first, heard = each.carried
-                    carriage = Carriage(each.request, each.layout, first)
-                    entry.take_over_carriage(carriage, each.granted)
+                if each.relayed is not None and each.request is not None:
+                    first, any_unit_replied = each.relayed
+                    relay_request = RelayRequest(each.request, each.layout, first)
+                    entry.take_over_relay(relay_request, each.granted)
                     if each.granted is not None:
-                        self._carrier.ended(heard=heard)
+                        self._relay.record_timeout(any_unit_replied=any_unit_replied)
                 elif each.granted is not None:
                     entry.take_over(each.granted, each.request)
                 entries.append(entry)
-            if each.granted is None and each.request is not None and each.carried is None:
-                self._tokens.take_over(entries, Asked(each.request, each.layout, len(entries)))
+            if each.granted is None and each.request is not None and each.relayed is None:
+                self._tokens.take_over(
+                    entries, TokenRequest(each.request, each.layout, len(entries))
+                )
             for entry in entries:
                 entry.alone = self.is_idle and len(entries) == 1
                 self._put_in_flight(entry)
                 for call in entry.calls:
-                    self._watch(call)
+                    self._track_deadline(call)
         for call in calls:
             self._queue.put(call)
-            self._watch(call)
-        self._update_compiled_path()
+            self._track_deadline(call)
+        self._sync_fast_path()
         if calls:
-            self._schedule_pump()
+            self._schedule_flush()
 
     async def _append_entry(self, entry: OutgoingEntry) -> None:
         """Append an entry, and tell its calls what became of it."""
@@ -497,16 +511,16 @@ class Appender:
         began = self._endpoint.now()
         try:
             offset = None
-            if entry.carriage is not None or self._carrier.suits(entry):
-                offset = await self._carrier.carry(entry)
+            if entry.relay_request is not None or self._relay.should_relay(entry):
+                offset = await self._relay.carry(entry)
             if offset is None:
-                if entry in self._ahead:
+                if entry in self._awaiting_token:
                     await self._take_first_token(entry)
                 offset = await self._writer.append(entry)
         except AppendError as error:
             self._fail(entry, error)
         except asyncio.CancelledError:
-            self._fail(entry, self._verdict(entry, entry.trouble))
+            self._fail(entry, self._timeout_error(entry, entry.last_error))
             raise
         except BaseException:
             self._fail(entry, AppendUnknownError("the client broke; see the traceback"))
@@ -514,55 +528,55 @@ class Appender:
         else:
             self._cluster.saw(offset)
             entry.appended(offset)
-            self._count(entry, began)
+            self._record_stats(entry, began)
             if entry.alone:
-                self._ways.learn(offset)
+                self._features.learn(offset)
         finally:
-            self._land(entry)
+            self._complete(entry)
             took_s = self._endpoint.now() - began
             if took_s >= _SLOW_S:
-                LOG.warning("an append took %.1f s: %s", took_s, entry.trouble)
+                LOG.warning("an append took %.1f s: %s", took_s, entry.last_error)
 
     async def _take_first_token(self, entry: OutgoingEntry) -> None:
         entry.granted = entry.granted or await self._tokens.take(entry)
-        self._ahead.remove(entry)
-        if not self._ahead:
-            self._update_compiled_path()
+        self._awaiting_token.remove(entry)
+        if not self._awaiting_token:
+            self._sync_fast_path()
             if self._load.queued:
-                self._pump_in(0.0)
+                self._flush_in(0.0)
 
-    def _count(self, entry: OutgoingEntry, began: float) -> None:
+    def _record_stats(self, entry: OutgoingEntry, began: float) -> None:
         # Those of calls that were given up meanwhile stand in the log, too.
         began = min([began, *(call.began for call in entry.calls[:1])])
         records, size = contents_of(entry.body)
-        self._done.add_append(self._endpoint.now(), began, records, size)
+        self._completed.add_append(self._endpoint.now(), began, records, size)
 
-    def _strand(self, entry: OutgoingEntry) -> None:
+    def _mark_stalled(self, entry: OutgoingEntry) -> None:
         """Let others leave in the place of an entry that waits for units that do not answer."""
         settings, size = self._settings, self._entries[entry]
         if (
             settings.ordered
-            or entry in self._stranded
-            or len(self._stranded) >= settings.entries_in_flight_max
-            or self._bytes_stranded + size > settings.bytes_in_flight_max
+            or entry in self._stalled
+            or len(self._stalled) >= settings.entries_in_flight_max
+            or self._bytes_stalled + size > settings.bytes_in_flight_max
         ):
             return
-        self._stranded[entry] = size
-        self._bytes_stranded += size
-        self._update_compiled_path()
-        self._pump()
+        self._stalled[entry] = size
+        self._bytes_stalled += size
+        self._sync_fast_path()
+        self._flush()
 
-    def _land(self, entry: OutgoingEntry) -> None:
+    def _complete(self, entry: OutgoingEntry) -> None:
         """Take an entry out of flight: it has its verdict."""
         self._bytes_in_flight -= self._entries.pop(entry)
         for call in entry.calls:
             call.release()
-        self._ahead.discard(entry)
-        self._bytes_stranded -= self._stranded.pop(entry, 0)
-        self._update_compiled_path()
-        self._moved()
+        self._awaiting_token.discard(entry)
+        self._bytes_stalled -= self._stalled.pop(entry, 0)
+        self._sync_fast_path()
+        self._on_progress()
 
-    def _note_room(self) -> None:
+    def _notify_if_room(self) -> None:
         room = self._room
         if room is not None and self._unsettled_bytes < self._settings.queue_bytes_max:
             self._room = None
@@ -583,13 +597,13 @@ class Appender:
             lambda: NotAppendedError("an append that was called before it failed"), behind=behind
         )
 
-    def _note_idle(self) -> None:
+    def _notify_if_idle(self) -> None:
         if self._idle is not None and not self._idle.done() and self.is_idle:
             self._idle.set_result(None)
 
     # Deadlines.
 
-    def _watch(self, call: Call) -> None:
+    def _track_deadline(self, call: Call) -> None:
         self._calls += 1
         heapq.heappush(self._deadlines, (call.deadline, self._calls, call))
         kept = self._deadlines
@@ -618,18 +632,18 @@ class Appender:
             if not call.future.done():
                 self._expire(call)
         self._set_expiry()
-        self._note_room()
+        self._notify_if_room()
 
     def _expire(self, call: Call) -> None:
         entry = call.entry
         if entry is None:
             self._refuse(call, NotAppendedError(f"not sent in time{self._why_queued()}"))
             return
-        call.fail(self._verdict(entry, entry.trouble))
+        call.fail(self._timeout_error(entry, entry.last_error))
         if self._settings.ordered and not entry.failed:
             entry.failed = True
             for other in entry.calls:
-                other.fail(self._verdict(entry, "an append in the same entry failed"))
+                other.fail(self._timeout_error(entry, "an append in the same entry failed"))
             self._fail_queued(None)
         if entry.unsettled is None:
             # Nothing of the entry is under way, so it may still leave without this call.
@@ -641,15 +655,15 @@ class Appender:
                     # else would take the entry out: in ordered mode all would wait for ever. No
                     # Write of it has left, so its calls' end, not appended, stays true.
                     self._tokens.leave(entry)
-                    self._land(entry)
+                    self._complete(entry)
 
     def _why_queued(self) -> str:
         first = self._queue.first()
-        if first is not None and first.unnamed:
+        if first is not None and first.unresolved:
             return ": no leader has told the id of a stream"
-        return "".join(f": {entry.trouble}" for entry in list(self._entries)[:1])
+        return "".join(f": {entry.last_error}" for entry in list(self._entries)[:1])
 
-    def _verdict(self, entry: OutgoingEntry, why: str) -> AppendError:
+    def _timeout_error(self, entry: OutgoingEntry, why: str) -> AppendError:
         """Return the honest end of a call whose entry is still on its way.
 
         Certain only if no offset is unsettled at which a Write of it has left.
@@ -670,17 +684,17 @@ class Appender:
             answer = await ask_fill(
                 self._cluster, granted.token.offset, self._settings.unit_budget_s
             )
-            if not isinstance(answer, Trouble):
+            if not isinstance(answer, Inconclusive):
                 return
             await self._cluster.refresh()
 
     def _spawn(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
-        task = lasting_task(asyncio.get_running_loop(), work)
+        task = background_task(asyncio.get_running_loop(), work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
 
 
-def _as_it_is(body: bytes) -> Encode:
+def _pre_encoded(body: bytes) -> Encode:
     """Return what encodes an entry that has its bytes already."""
     return lambda _calls, _id, _now_us: body

@@ -17,7 +17,7 @@ import xxhash
 from msgspec import Struct, field
 
 from corfu.client.cluster import Cluster, Spawn
-from corfu.client.write import Trouble, ask_fill, describe, without_chain
+from corfu.client.write import Inconclusive, ask_fill, describe_reply, state_without_chain
 from corfu.compression import EntryCodec, Missing
 from corfu.config import PART_BYTES_MAX
 from corfu.entry import (
@@ -247,7 +247,7 @@ class _Parts:
     def _join(self, reply: Message) -> None:
         message = self._message
         if not isinstance(reply, Entries) or reply.epoch != message.epoch:
-            raise Retry(describe(reply, self._unit))
+            raise Retry(describe_reply(reply, self._unit))
         start, end = reply.offset, reply.end
         if not message.offset <= start <= end <= message.end:
             raise Retry(f"unit {self._unit} answered about another range")
@@ -297,8 +297,8 @@ class ChainReader:
         found = Found()
         if not span.units:
             for offset in map(Offset, span.offsets(start, end)):
-                gone = without_chain(self._cluster, span.layout, offset)
-                if isinstance(gone, Trouble):
+                gone = state_without_chain(self._cluster, span.layout, offset)
+                if isinstance(gone, Inconclusive):
                     raise Retry(gone.text)
                 found.values[offset] = Value(offset, gone.state)
             return found, end
@@ -310,7 +310,7 @@ class ChainReader:
             return await self._read_parts(span, message, found)
         reply = await self._ask(span.tail_unit.address, message, wait_s)
         if not isinstance(reply, Entries) or reply.epoch != span.layout.epoch:
-            raise Retry(describe(reply, span.tail_unit.id))
+            raise Retry(describe_reply(reply, span.tail_unit.id))
         if reply.offset != start or not start < reply.end <= end:
             raise Retry(f"unit {span.tail_unit.id} answered about another range")
         return found, self._take_reply(span, reply, found)
@@ -395,7 +395,7 @@ class ChainReader:
         def take(reply: Message) -> bool:
             nonlocal trouble
             if not isinstance(reply, Entries) or reply.epoch != message.epoch:
-                trouble = Retry(describe(reply, unit.id))
+                trouble = Retry(describe_reply(reply, unit.id))
                 return True
             found = Found()
             try:
@@ -491,7 +491,7 @@ class ChainReader:
                 *(ask_fill(self._cluster, o, budget, only_if_written=True) for o in part)
             )
             for offset, answer in zip(part, answers, strict=True):
-                if isinstance(answer, Trouble):
+                if isinstance(answer, Inconclusive):
                     raise Retry(answer.text)
                 if isinstance(answer, NotWritten):
                     empty.append(offset)
@@ -527,7 +527,7 @@ class ChainReader:
                 start = span.first_from(Offset(start + 1))
                 continue
             if not isinstance(reply, Filled) or reply.epoch != span.layout.epoch:
-                raise Retry(describe(reply, span.head.id, after=len(span.units) > 1))
+                raise Retry(describe_reply(reply, span.head.id, after=len(span.units) > 1))
             if not start < reply.end:
                 raise Retry(f"the fill of {start} made no progress")
             # A list may be shorter than asked for: go on from there.

@@ -30,7 +30,7 @@ from corfu.messages import (
     TailIs,
 )
 from corfu.ports import Clock, DeniedError, Network, OtherClusterError, UnansweredError
-from corfu.runtime.event_loop import lasting_task
+from corfu.runtime.event_loop import background_task
 from corfu.runtime.loggers import LOG
 from corfu.types import Address, ClusterId, Epoch, Offset
 
@@ -45,13 +45,13 @@ _SECOND_ASK_S = 0.05
 _LATE_S = 1.0
 """So long a replica that did not answer by then is passed over when the layout is asked for."""
 
-_OTHERS_S = 0.2
+_SEED_CHECK_S = 0.2
 """How long an address that was given, and is no member's, may take to say whose it is."""
 
 _HOLE_WAIT_S_MAX = 10.0
 """However slow writers are said to be: well below the time that a read takes by default."""
 
-_TELL_EVERY_S = 5.0
+_LATENCY_REPORT_S = 5.0
 """The leader hears this often how long the writes of a client take."""
 
 
@@ -73,15 +73,15 @@ class Endpoint(Network, Clock, Protocol):
 class Backoff(Struct):
     """Waiting times that double, each drawn from its upper half so that clients spread out."""
 
-    longest_s: float
+    ceiling_s: float
     """Of the next one."""
-    most_s: float
+    max_s: float
     rng: random.Random
 
     def next_s(self) -> float:
         """Return the next time to wait, in seconds."""
-        delay = self.longest_s * self.rng.uniform(0.5, 1.0)
-        self.longest_s = min(self.longest_s * 2, self.most_s)
+        delay = self.ceiling_s * self.rng.uniform(0.5, 1.0)
+        self.ceiling_s = min(self.ceiling_s * 2, self.max_s)
         return delay
 
 
@@ -100,7 +100,7 @@ class SharedRound(Generic[T]):
     async def join(self) -> T:
         """Return the result of the first run that begins from now on."""
         if self._next is None:
-            self._next = lasting_task(asyncio.get_running_loop(), self._begin())
+            self._next = background_task(asyncio.get_running_loop(), self._begin())
         # One caller's cancellation is no other caller's.
         return await asyncio.shield(self._next)
 
@@ -139,9 +139,9 @@ class Cluster:
         self.trim_mark = Offset(0)
         self.tail = Offset(0)
         """Every offset below was granted: proves "below the tail", never "at or above"."""
-        self.watch: Callable[[], None] = lambda: None
+        self.on_change: Callable[[], None] = lambda: None
         """Is called whenever another layout or another leader is known."""
-        self.gone: Callable[[UsageError], None] = lambda why: None
+        self.on_fatal_error: Callable[[UsageError], None] = lambda why: None
         """Is called when this cluster is gone or refuses this client, with the error to raise."""
         self.retries = 0
         """How often `retried` was called."""
@@ -149,10 +149,10 @@ class Cluster:
         """How often another epoch took over."""
         self.write_p99_s = 0.0
         self.lost_permille = 0
-        self.telling = False
-        """Whether `tell_median` has still to do what it was asked for last."""
+        self.latency_report_pending = False
+        """Whether `schedule_latency_report` has still to do what it was asked for last."""
         self._layout: Layout | None = None
-        self._given = sequencers
+        self._seeds = sequencers
         self._turn = rng.randrange(len(sequencers))
         self._leader: Address | None = None
         # Who did not answer, and until when it is asked only if there is no other: for one more
@@ -161,9 +161,9 @@ class Cluster:
         self._silent_until = 0.0
         self._late: Address | None = None
         self._late_until = 0.0
-        self._greets_all = False
+        self._keeps_all_alive = False
         self._silent_times = 0
-        self._strangers: dict[Address, ClusterId] = {}
+        self._foreign_clusters: dict[Address, ClusterId] = {}
         """Replicas in whose place another cluster answers."""
         self._denials: dict[Address, DeniedError] = {}
         """Replicas that refuse this client."""
@@ -186,13 +186,13 @@ class Cluster:
     def replicas(self) -> tuple[Address, ...]:
         """All known addresses of replicas: the layout's, then those given that it lacks."""
         if self._layout is None:
-            return self._given
+            return self._seeds
         known = tuple(replica.address for replica in self._layout.replicas)
-        return known + tuple(address for address in self._given if address not in known)
+        return known + tuple(address for address in self._seeds if address not in known)
 
     def run_until_closed(self, work: Coroutine[object, object, None]) -> None:
         """Do something in the background."""
-        self._background.append(lasting_task(asyncio.get_running_loop(), work))
+        self._background.append(background_task(asyncio.get_running_loop(), work))
 
     def close(self) -> None:
         """End the asks that are shared, and what runs in the background."""
@@ -227,31 +227,31 @@ class Cluster:
             await self.refresh()
             if self._layout is None:
                 late = self.endpoint.now() >= deadline
-                if self._denials and (late or 2 * len(self._denials) > len(self._given)):
+                if self._denials and (late or 2 * len(self._denials) > len(self._seeds)):
                     raise AccessError(str(next(iter(self._denials.values()))))
                 if late:
-                    tried = tried_text(self._given, self.endpoint.place)
+                    tried = tried_text(self._seeds, self.endpoint.place)
                     raise UnavailableError(
                         f"no sequencer replica told an active layout within {timeout_s:g} s; "
                         f"tried {tried}"
                     )
                 await self.endpoint.sleep(backoff.next_s())
-        await self._check_given()
+        await self._check_seeds()
 
-    async def _check_given(self) -> None:
+    async def _check_seeds(self) -> None:
         """Raise UsageError if somebody of another cluster is at an address that was given.
 
         A client that found that one first would append to another log.
         """
-        members = {self._at(replica.address) for replica in self.layout.replicas}
-        others = [given for given in self._given if self._at(given) not in members]
-        await asyncio.gather(*(self._ask_layout_of(other, _OTHERS_S) for other in others))
+        members = {self._resolved(replica.address) for replica in self.layout.replicas}
+        others = [seed for seed in self._seeds if self._resolved(seed) not in members]
+        await asyncio.gather(*(self._ask_layout_of(other, _SEED_CHECK_S) for other in others))
         for other in others:
-            stranger = self._strangers.get(self._at(other))
-            if stranger is not None:
+            foreign = self._foreign_clusters.get(self._resolved(other))
+            if foreign is not None:
                 raise UsageError(
                     f"the addresses are those of two clusters: {other} belongs to "
-                    f"{stranger.hex()}, others to {self.layout.cluster.hex()}"
+                    f"{foreign.hex()}, others to {self.layout.cluster.hex()}"
                 )
 
     async def refresh(self) -> bool:
@@ -292,41 +292,43 @@ class Cluster:
         to = self._leader or self._leader_by_layout() or self._next_replica()
         if self._is_silent(to):
             to = self._next_replica()
-        trouble = "no replica was asked"
+        last_error = "no replica was asked"
         redirects = 0
         while (left := deadline - self.endpoint.now()) > 0:
             try:
                 reply = await (ask or self.endpoint.ask)(
-                    to, message, min(left, self._patience_s(to, budget_s))
+                    to, message, min(left, self._replica_budget_s(to, budget_s))
                 )
             except (OtherClusterError, DeniedError) as error:
-                trouble = str(error)
-                self._turned_away(to, error)
-                self._follow(None)
+                last_error = str(error)
+                self._record_refusal(to, error)
+                self._set_leader(None)
                 to = self._next_replica()
                 await self.endpoint.sleep(backoff.next_s())
                 continue
             except UnansweredError:
-                trouble = f"replica {to} did not answer"
-                self._silent_times = self._silent_times + 1 if self._at(to) == self._silent else 1
-                self._silent = self._at(to)
+                last_error = f"replica {to} did not answer"
+                self._silent_times = (
+                    self._silent_times + 1 if self._resolved(to) == self._silent else 1
+                )
+                self._silent = self._resolved(to)
                 self._silent_until = self.endpoint.now() + budget_s
-                self._follow(None)
+                self._set_leader(None)
                 silent, to = to, self._next_replica()
                 LOG.info("%s: replica %s does not answer, asking %s", doing, silent, to)
                 continue
             if self._denials:
-                self._denials.pop(self._at(to), None)
-            if self._strangers:
-                self._strangers.pop(self._at(to), None)
-            if self._at(to) == self._silent:
+                self._denials.pop(self._resolved(to), None)
+            if self._foreign_clusters:
+                self._foreign_clusters.pop(self._resolved(to), None)
+            if self._resolved(to) == self._silent:
                 self._silent = None
             if not isinstance(reply, NotLeader):
                 # By its number: the compiled path knows no names.
-                self._follow(self._at(to))
+                self._set_leader(self._resolved(to))
                 return reply
-            trouble = "the replicas that answered know no leader"
-            self._follow(None)
+            last_error = "the replicas that answered know no leader"
+            self._set_leader(None)
             newer = self._layout is not None and reply.epoch > self._layout.epoch
             if newer and await self.refresh() and reply.leader is None:
                 # Whoever has just made that epoch is about to grant; the next in turn may be dead.
@@ -342,7 +344,7 @@ class Cluster:
                 redirects = 0
                 to = self._next_replica()
                 await self.endpoint.sleep(backoff.next_s())
-        raise UnavailableError(f"{doing}: no leader answered in time: {trouble}")
+        raise UnavailableError(f"{doing}: no leader answered in time: {last_error}")
 
     async def confirmed_tail(self, deadline: float) -> TailIs:
         """Return the tail, confirmed by a majority in a round begun after this call.
@@ -360,7 +362,7 @@ class Cluster:
                 return reply
         raise UnavailableError("tail: no leader confirmed it in time")
 
-    async def cheap_tail(self, deadline: float) -> TailIs:
+    async def unconfirmed_tail(self, deadline: float) -> TailIs:
         """Return a tail that was true at some moment of this leader's term, unconfirmed."""
         backoff = self.backoff()
         while self.endpoint.now() < deadline:
@@ -389,21 +391,21 @@ class Cluster:
         self.write_p99_s = p99_us / 1e6
         self.lost_permille = lost_permille
 
-    def tell_median(self, usual_s: Callable[[], float]) -> None:
+    def schedule_latency_report(self, usual_s: Callable[[], float]) -> None:
         """Have the leader told, in some seconds, how long writes take by then: `ReportLatency`."""
-        self.telling = True
-        asyncio.get_running_loop().call_later(_TELL_EVERY_S, self._tell_median, usual_s)
+        self.latency_report_pending = True
+        asyncio.get_running_loop().call_later(_LATENCY_REPORT_S, self._report_latency, usual_s)
 
-    def _tell_median(self, usual_s: Callable[[], float]) -> None:
-        self.telling = False
+    def _report_latency(self, usual_s: Callable[[], float]) -> None:
+        self.latency_report_pending = False
         leader = self._leader or self._leader_by_layout()
         if leader is not None and (median_us := int(usual_s() * 1e6)):
             self.endpoint.send(leader, ReportLatency(self.endpoint.new_request(), median_us))
 
-    def _follow(self, leader: Address | None) -> None:
+    def _set_leader(self, leader: Address | None) -> None:
         if leader != self._leader:
             self._leader = leader
-            self.watch()
+            self.on_change()
 
     def _leader_by_layout(self) -> Address | None:
         if self._layout is None:
@@ -411,16 +413,16 @@ class Cluster:
         id_ = self._layout.leader.replica
         return next((r.address for r in self._layout.replicas if r.id == id_), None)
 
-    def _at(self, replica: Address) -> Address:
+    def _resolved(self, replica: Address) -> Address:
         return self.endpoint.place(replica) or replica
 
     def _is_silent(self, replica: Address) -> bool:
         silent = self._silent is not None and self.endpoint.now() < self._silent_until
-        return silent and self._at(replica) == self._silent
+        return silent and self._resolved(replica) == self._silent
 
-    def _patience_s(self, replica: Address, budget_s: float) -> float:
+    def _replica_budget_s(self, replica: Address, budget_s: float) -> float:
         """Return how long a replica may take: one that was silent a quarter at first, then more."""
-        if self._silent is None or self._at(replica) != self._silent:
+        if self._silent is None or self._resolved(replica) != self._silent:
             return budget_s
         return budget_s * 2.0 ** min(0, self._silent_times - 3)
 
@@ -429,7 +431,7 @@ class Cluster:
         replicas = self.replicas
         for _ in replicas:
             self._turn = (self._turn + 1) % len(replicas)
-            late = self._at(replicas[self._turn]) == self._late
+            late = self._resolved(replicas[self._turn]) == self._late
             late = late and self.endpoint.now() < self._late_until
             if not late and not self._is_silent(replicas[self._turn]):
                 break
@@ -443,7 +445,7 @@ class Cluster:
             for wait_s in (_SECOND_ASK_S, None):
                 replica = self._next_replica()
                 ask = self._ask_layout_of(replica, budget_s)
-                asks.add(lasting_task(loop, ask))
+                asks.add(background_task(loop, ask))
                 done, _ = await asyncio.wait(
                     asks, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED
                 )
@@ -451,7 +453,7 @@ class Cluster:
                     return
                 if wait_s is not None:
                     # After a failure this one is asked again soon, and would cost as much again.
-                    self._late = self._at(replica)
+                    self._late = self._resolved(replica)
                     self._late_until = self.endpoint.now() + _LATE_S
         finally:
             for each in asks:
@@ -463,40 +465,42 @@ class Cluster:
         try:
             reply = await self.endpoint.ask(replica, message, budget_s)
         except (OtherClusterError, DeniedError) as error:
-            self._turned_away(replica, error)
+            self._record_refusal(replica, error)
             return
         except UnansweredError:
             return
-        self._strangers.pop(self._at(replica), None)
-        self._denials.pop(self._at(replica), None)
+        self._foreign_clusters.pop(self._resolved(replica), None)
+        self._denials.pop(self._resolved(replica), None)
         if isinstance(reply, LayoutIs):
             self._learn_layout(reply)
 
-    def greet_all(self) -> None:
+    def keep_alive_all_units(self) -> None:
         """Keep the ways back open from the units in the middle of chains, too, from now on."""
-        if not self._greets_all:
-            self._greets_all = True
-            self._greet()
+        if not self._keeps_all_alive:
+            self._keeps_all_alive = True
+            self._update_keep_alives()
 
-    def _greet(self) -> None:
-        self.endpoint.greet(_who_answers(self.layout, middle=self._greets_all))
+    def _update_keep_alives(self) -> None:
+        self.endpoint.greet(_reply_sources(self.layout, middle=self._keeps_all_alive))
 
-    def _turned_away(self, replica: Address, error: OtherClusterError | DeniedError) -> None:
+    def _record_refusal(self, replica: Address, error: OtherClusterError | DeniedError) -> None:
         """Note that a replica will not serve this client. One alone may just lag behind."""
         if isinstance(error, OtherClusterError):
-            self._met_stranger(replica, error.cluster)
+            self._record_foreign_cluster(replica, error.cluster)
             return
-        self._denials[self._at(replica)] = error
+        self._denials[self._resolved(replica)] = error
         certain = sum(each.certain for each in self._denials.values())
         if error.certain and self._layout is not None and 2 * certain > len(self._layout.replicas):
-            self.gone(AccessError(str(error)))
+            self.on_fatal_error(AccessError(str(error)))
 
-    def _met_stranger(self, replica: Address, cluster: ClusterId) -> None:
+    def _record_foreign_cluster(self, replica: Address, cluster: ClusterId) -> None:
         """Note that another cluster is at an address; this one is gone if most of it is."""
-        self._strangers[self._at(replica)] = cluster
+        self._foreign_clusters[self._resolved(replica)] = cluster
         replicas = self.layout.replicas
-        if 2 * sum(self._at(each.address) in self._strangers for each in replicas) > len(replicas):
-            self.gone(
+        if 2 * sum(
+            self._resolved(each.address) in self._foreign_clusters for each in replicas
+        ) > len(replicas):
+            self.on_fatal_error(
                 UsageError(
                     f"another cluster, {cluster.hex()}, is where {self.layout.cluster.hex()} "
                     "was, to which this log belongs: open the log anew"
@@ -505,27 +509,29 @@ class Cluster:
 
     def _learn_layout(self, reply: LayoutIs) -> None:
         self.trim_mark = max(self.trim_mark, reply.trim_mark)
-        layout, held = reply.layout, self._layout
+        layout, current = reply.layout, self._layout
         if layout is None or problems(layout):
             return
         # Never back an epoch: a lagging replica's layout could call a granted offset ungranted.
-        if held is not None and (layout.epoch <= held.epoch or layout.cluster != held.cluster):
+        if current is not None and (
+            layout.epoch <= current.epoch or layout.cluster != current.cluster
+        ):
             return
-        if held is None and self._on_cluster is not None:
+        if current is None and self._on_cluster is not None:
             self._on_cluster(layout.cluster)
         self._layout = layout
-        if held is not None:
+        if current is not None:
             self.failovers += 1
             chains = layout.open_segment.chains
             LOG.info(
                 "epoch %d: replica %d leads, chains %s",
                 *(layout.epoch, layout.leader.replica, [list(chain) for chain in chains]),
             )
-        self._greet()
+        self._update_keep_alives()
         self._leader = reply.leader
         # Everything below T was granted or will never be: it is below the tail.
         self.tail = max(self.tail, layout.first_offset)
-        self.watch()
+        self.on_change()
 
     async def _ask_tail(self) -> TailIs | None:
         """One round; None if it led to nothing and should be begun again."""
@@ -553,7 +559,7 @@ class Cluster:
         self.learn_write_times(reply.write_p99_us, reply.lost_permille)
 
 
-def _who_answers(layout: Layout, *, middle: bool) -> tuple[Address, ...]:
+def _reply_sources(layout: Layout, *, middle: bool) -> tuple[Address, ...]:
     """Return the addresses of all replicas, heads and tail units, and perhaps of those between."""
     chains = [chain for segment in layout.segments for chain in segment.chains if chain]
     ends = {id_ for chain in chains for id_ in (chain[0], chain[-1])}

@@ -16,8 +16,13 @@ from msgspec.structs import replace
 
 from corfu.addresses import is_loopback, is_name, parse_addresses
 from corfu.client.cluster import Cluster
-from corfu.client.fast_path import Compiled
-from corfu.client.heartbeat import Bell, Talk, Voice, soon
+from corfu.client.fast_path import FastPathBinding
+from corfu.client.heartbeat import (
+    HeartbeatRunner,
+    HeartbeatTask,
+    ThreadSafeEvent,
+    call_soon_if_open,
+)
 from corfu.client.log_client import LogClient
 from corfu.client.settings import ClientSettings
 from corfu.compression import CodecName, Compression, EntryCodec, compression_of
@@ -26,17 +31,17 @@ from corfu.errors import UnavailableError, UsageError
 from corfu.fastpath import native
 from corfu.keys import AccessKey, Role
 from corfu.log import close_with_loop
-from corfu.opening import Dictionary, Opening, Trace, Tracing, dictionaries_of, trace_of
+from corfu.opening import Dictionary, LogOpener, Trace, Tracing, dictionaries_of, trace_of
 from corfu.places import checked_timeout
 from corfu.runtime.endpoint import open_asking
-from corfu.runtime.event_loop import OwnLoop, until_loop_ends, wind_up
+from corfu.runtime.event_loop import EventLoopCheck, shut_down_loop, until_loop_ends
 from corfu.runtime.key_files import KeyFile, find_key
-from corfu.runtime.loggers import say_opened
-from corfu.runtime.program import LeftOpen, process_id
+from corfu.runtime.loggers import log_opened
+from corfu.runtime.program import UnclosedLogGuard, process_id
 from corfu.types import Address, ClusterId
 
 
-class Connecting(Opening[LogClient]):
+class ClusterLogOpener(LogOpener[LogClient]):
     """A log being opened: `async with connect(...) as log`, or `log = await connect(...)`."""
 
     call = "corfu.connect"
@@ -80,13 +85,13 @@ class Connecting(Opening[LogClient]):
 
         ending = False
 
-        async def ends() -> None:
+        async def on_loop_end() -> None:
             nonlocal ending
             ending = True
             await close_with_loop(log)
 
         async def close() -> None:
-            left_open.closed()
+            guard.closed()
             # If the log is closed because the loop ends, that is what runs.
             if not ending:
                 await lifetime.aclose()
@@ -99,25 +104,25 @@ class Connecting(Opening[LogClient]):
             entropy=os.urandom,
             sequencers=self._sequencers,
             pid=process_id,
-            here=OwnLoop(),
+            here=EventLoopCheck(),
             wall_us=lambda: time.time_ns() // 1000,
             on_cluster=learn,
             on_close=close,
-            compiled=None if module is None else Compiled(module, driver, self._link),
+            compiled=None if module is None else FastPathBinding(module, driver, self._link),
             retransmissions=lambda: driver.counters().retransmits,
-            voice=ThreadVoice(self._link, self._key),
+            heartbeat_runner=ThreadHeartbeatRunner(self._link, self._key),
             role=Role.ADMIN if self._key is None else self._key.role,
         )
         logs.append(log)
-        left_open = LeftOpen(lambda: log.appending)
-        lifetime = until_loop_ends(ends)
+        guard = UnclosedLogGuard(lambda: log.appending)
+        lifetime = until_loop_ends(on_loop_end)
         try:
             await anext(lifetime)
             await log.open()
         except BaseException:
             await log.close(timeout=0)
             raise
-        say_opened(log.client_id, f"the log of cluster {log.cluster}")
+        log_opened(log.client_id, f"the log of cluster {log.cluster}")
         if self._trace is not None:
             self._trace(log, log.cluster)
         return log
@@ -132,7 +137,7 @@ def lease_now() -> float:
 _LEASE_CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
-class ThreadVoice(Voice):
+class ThreadHeartbeatRunner(HeartbeatRunner):
     """Gives each member's words a thread and a socket: a handler that blocks keeps its slots."""
 
     def __init__(self, link: LinkSettings, key: AccessKey | None = None) -> None:
@@ -141,34 +146,40 @@ class ThreadVoice(Voice):
         self._key = key
 
     def lock(self) -> AbstractContextManager[object]:
-        """See `Voice`."""
+        """See `HeartbeatRunner`."""
         return threading.Lock()
 
-    async def run(self, talk: Talk, cluster: Cluster) -> None:
-        """See `Voice`."""
-        loop, ended = asyncio.new_event_loop(), Bell()
-        talking = loop.create_task(
-            self._talk(talk, cluster.replicas, cluster.layout.cluster, cluster.settings)
+    async def run(self, heartbeats: HeartbeatTask, cluster: Cluster) -> None:
+        """See `HeartbeatRunner`."""
+        loop, ended = asyncio.new_event_loop(), ThreadSafeEvent()
+        sending = loop.create_task(
+            self._run_on_own_socket(
+                heartbeats, cluster.replicas, cluster.layout.cluster, cluster.settings
+            )
         )
 
         def serve() -> None:
             try:
-                loop.run_until_complete(asyncio.wait((talking,)))
-                wind_up(loop)
+                loop.run_until_complete(asyncio.wait((sending,)))
+                shut_down_loop(loop)
             finally:
                 loop.close()
-                ended.ring()
+                ended.notify()
 
         threading.Thread(target=serve, name="corfu-words", daemon=True).start()
         try:
             await ended.wait()
         finally:
-            soon(loop, talking.cancel)
+            call_soon_if_open(loop, sending.cancel)
             await ended.wait()
-        talking.result()
+        sending.result()
 
-    async def _talk(
-        self, talk: Talk, replicas: tuple[Address, ...], id_: ClusterId, settings: ClientSettings
+    async def _run_on_own_socket(
+        self,
+        heartbeats: HeartbeatTask,
+        replicas: tuple[Address, ...],
+        id_: ClusterId,
+        settings: ClientSettings,
     ) -> None:
         failure: asyncio.Queue[Exception] = asyncio.Queue()
         try:
@@ -179,21 +190,21 @@ class ThreadVoice(Voice):
             raise UnavailableError(f"no local socket: {error}") from error
         rng = random.Random(os.urandom(16))  # noqa: S311 - for jitter only
         cluster = Cluster(endpoint.driver, settings, rng, replicas)
-        cluster.gone = failure.put_nowait
+        cluster.on_fatal_error = failure.put_nowait
 
-        async def open_and_talk() -> None:
+        async def open_and_send() -> None:
             await cluster.open(settings.timeout_s)
-            await talk(cluster)
+            await heartbeats(cluster)
 
-        talking, failing = asyncio.create_task(open_and_talk()), asyncio.create_task(failure.get())
+        sending, failing = asyncio.create_task(open_and_send()), asyncio.create_task(failure.get())
         try:
-            await asyncio.wait((talking, failing), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((sending, failing), return_when=asyncio.FIRST_COMPLETED)
             if failing.done():
                 raise failing.result()
-            talking.result()
+            sending.result()
         finally:
-            talking.cancel()
-            await asyncio.wait((talking,))
+            sending.cancel()
+            await asyncio.wait((sending,))
             cluster.close()
             await endpoint.close()
 
@@ -214,7 +225,7 @@ def connect(
     settings: ClientSettings | None = None,
     link: LinkSettings | None = None,
     tracing: Tracing = False,
-) -> Connecting:
+) -> ClusterLogOpener:
     """Open the log of a running cluster.
 
     Args:
@@ -271,4 +282,4 @@ def connect(
             # On one machine a slow answer means busy, not far, and spreading would add to that.
             settings = replace(settings, spread_path_s=math.inf)
     link = link or LinkSettings()
-    return Connecting(sequencers, settings, link, trace_of(tracing), find_key(key))
+    return ClusterLogOpener(sequencers, settings, link, trace_of(tracing), find_key(key))

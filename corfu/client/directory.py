@@ -56,7 +56,7 @@ from corfu.types import StreamId
 if TYPE_CHECKING:
     from corfu.client.cluster import Cluster
 
-_PATIENCE_S = 0.5
+_SURVEY_AFTER_S = 0.5
 """After so long without an answer the replicas are asked whether they know the directory."""
 
 _MEASURE_S = 5.0
@@ -92,7 +92,7 @@ def nearest(name: str, names: Iterable[str]) -> str | None:
     return by_lower[found[0]] if found else None
 
 
-class Versions:
+class VersionSurvey:
     """Which replicas know a version of the directory, as far as `survey` has found out."""
 
     def __init__(self, version: int = DIRECTORY_VERSION) -> None:
@@ -146,7 +146,7 @@ class DirectoryClient:
         self._watches = False
         self._listed = 0
         """How many of the oldest streams are known."""
-        self._turn = asyncio.Lock()
+        self._lookup_lock = asyncio.Lock()
         self._refusal: OldReplicaError | None = None
 
     async def stream_ids(
@@ -160,13 +160,13 @@ class DirectoryClient:
             UsageError: No stream can have such a name.
             UnavailableError: See `ask`.
         """
-        if self._lacking(names):
-            await self._find_in_turn(names, deadline, create=create)
-        if lacking := self._lacking(names):
+        if self._unknown_names(names):
+            await self._find_serialized(names, deadline, create=create)
+        if missing := self._unknown_names(names):
             if create:
                 raise LimitError("streams", STREAMS_MAX)
-            others = (await self.streams(deadline)).keys() - lacking
-            raise UnknownStreamError(lacking[0], nearest(lacking[0], sorted(others)))
+            others = (await self.streams(deadline)).keys() - missing
+            raise UnknownStreamError(missing[0], nearest(missing[0], sorted(others)))
         return tuple(self.known[name] for name in names)
 
     async def streams(self, deadline: float) -> dict[str, StreamId]:
@@ -219,7 +219,7 @@ class DirectoryClient:
         """Make the gateways' stream and group. The first time, every replica must answer."""
         message = ShapeStreams(self._cluster.endpoint.new_request(), ())
         await self.has_gateways(deadline)
-        self._take(await self.expect(ShapesAre, message, deadline, "start a gateway"))
+        self._apply_shapes(await self.expect(ShapesAre, message, deadline, "start a gateway"))
 
     async def shape_streams(self, shapes: Mapping[str, Shape], deadline: float) -> None:
         """Do what `ShapeStreams` says; then `known` and `shapes` tell what stands.
@@ -233,7 +233,7 @@ class DirectoryClient:
             part = streams[at : at + SHAPES_PER_COMMAND_MAX]
             message = ShapeStreams(self._cluster.endpoint.new_request(), part)
             doing = f"shape stream {part[0].name!r}"
-            self._take(await self.expect(ShapesAre, message, deadline, doing))
+            self._apply_shapes(await self.expect(ShapesAre, message, deadline, doing))
 
     async def refresh_shapes(self, deadline: float, names: Sequence[str] = ()) -> None:
         """Get the shapes of these streams anew; by default of all that are known."""
@@ -267,14 +267,14 @@ class DirectoryClient:
         opens_gateways = isinstance(message, ShapeStreams) and COMMANDS_STREAM not in self.known
         if self.known and not opens_gateways:
             return await self._ask(message, deadline, doing, budget_s)
-        versions = Versions(GATEWAYS_VERSION if opens_gateways else DIRECTORY_VERSION)
+        versions = VersionSurvey(GATEWAYS_VERSION if opens_gateways else DIRECTORY_VERSION)
         loop = asyncio.get_running_loop()
         asking = loop.create_task(self._ask(message, deadline, doing, budget_s))
-        doubting = loop.create_task(self._raise_if_old(versions))
+        surveying = loop.create_task(self._raise_if_old(versions))
         try:
-            await asyncio.wait((asking, doubting), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((asking, surveying), return_when=asyncio.FIRST_COMPLETED)
             if not asking.done():
-                doubting.result()
+                surveying.result()
             return await asking
         except UnavailableError as error:
             most_answer = 2 * len(versions.silent) < len(self._cluster.layout.replicas)
@@ -287,7 +287,7 @@ class DirectoryClient:
             ) from error
         finally:
             asking.cancel()
-            doubting.cancel()
+            surveying.cancel()
 
     async def _ask(
         self, message: Message, deadline: float, doing: str, budget_s: float | None
@@ -305,10 +305,10 @@ class DirectoryClient:
             if cluster.endpoint.now() >= deadline:
                 raise UnavailableError(f"{doing}: the leader is not ready: {reply.detail}")
 
-    async def _raise_if_old(self, versions: Versions) -> None:
+    async def _raise_if_old(self, versions: VersionSurvey) -> None:
         """Find out, after a while, why no answer comes: an old leader cannot say it."""
         cluster = self._cluster
-        await cluster.endpoint.sleep(_PATIENCE_S)
+        await cluster.endpoint.sleep(_SURVEY_AFTER_S)
         await versions.survey(cluster.endpoint, cluster.layout.replicas)
         if versions.old and versions.version == GATEWAYS_VERSION:
             raise OldReplicaError(replica_names(versions.old), "Kafka gateways")
@@ -316,28 +316,30 @@ class DirectoryClient:
             self._refusal = OldReplicaError(replica_names(versions.old))
             raise self._refusal
 
-    def _lacking(self, names: Sequence[str]) -> list[str]:
-        lacking = (name for name in dict.fromkeys(names) if name not in self.known)
-        return [name if is_internal(name) else checked_name(name) for name in lacking]
+    def _unknown_names(self, names: Sequence[str]) -> list[str]:
+        missing = (name for name in dict.fromkeys(names) if name not in self.known)
+        return [name if is_internal(name) else checked_name(name) for name in missing]
 
-    async def _find_in_turn(self, names: Sequence[str], deadline: float, *, create: bool) -> None:
+    async def _find_serialized(
+        self, names: Sequence[str], deadline: float, *, create: bool
+    ) -> None:
         """Ask for ids, one caller at a time: a thousand first appends to a stream ask once."""
         endpoint, refusal = self._cluster.endpoint, self._refusal
-        doing = f"{'create' if create else 'find'} stream {self._lacking(names)[0]!r}"
+        doing = f"{'create' if create else 'find'} stream {self._unknown_names(names)[0]!r}"
         try:
             async with asyncio.timeout(deadline - endpoint.now()):
-                await self._turn.acquire()
+                await self._lookup_lock.acquire()
         except TimeoutError:
             raise UnavailableError(f"{doing}: no leader answered in time") from None
         try:
             if self._refusal is not None and self._refusal is not refusal:
                 raise OldReplicaError(self._refusal.replicas)
-            lacking = self._lacking(names)
-            for at in range(0, len(lacking), NAMES_PER_MESSAGE_MAX):
-                part = tuple(lacking[at : at + NAMES_PER_MESSAGE_MAX])
+            missing = self._unknown_names(names)
+            for at in range(0, len(missing), NAMES_PER_MESSAGE_MAX):
+                part = tuple(missing[at : at + NAMES_PER_MESSAGE_MAX])
                 await self._find(part, deadline, doing, create=create)
         finally:
-            self._turn.release()
+            self._lookup_lock.release()
 
     async def _find(
         self, names: tuple[str, ...], deadline: float, doing: str, *, create: bool
@@ -375,16 +377,16 @@ class DirectoryClient:
 
     async def _get_shapes(self, names: tuple[str, ...], deadline: float) -> int:
         """Learn streams with their shapes; return the lowest `ShapesAre.reshaped`."""
-        told = []
+        revisions = []
         for at in range(0, max(1, len(names)), NAMES_PER_MESSAGE_MAX):
             part = names[at : at + NAMES_PER_MESSAGE_MAX]
             message = GetShapes(self._cluster.endpoint.new_request(), part)
             reply = await self.expect(ShapesAre, message, deadline, "get the shapes of streams")
-            self._take(reply)
-            told.append(reply.reshaped)
-        return min(told)
+            self._apply_shapes(reply)
+            revisions.append(reply.reshaped)
+        return min(revisions)
 
-    def _take(self, reply: ShapesAre) -> None:
+    def _apply_shapes(self, reply: ShapesAre) -> None:
         for each in reply.shapes:
             # Answers overtake each other.
             if self.shapes.get(each.name, each.shape).revision <= each.shape.revision:

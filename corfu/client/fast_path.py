@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from corfu.client.cluster import Cluster, Endpoint
 from corfu.client.directory import DirectoryClient
-from corfu.client.packing import AnyRecord, Bulk, Call, GrantedToken, positions_from
+from corfu.client.packing import AnyRecord, Call, EntrySize, GrantedToken, positions_from
 from corfu.client.settings import ClientSettings
 from corfu.client.tokens import TokenFetcher
 from corfu.config import BURST_BYTES_MAX, LinkSettings
@@ -40,11 +40,11 @@ _TIMER_SLACK_S = 0.0005
 """uvloop rounds timers to milliseconds."""
 
 
-class PlainEndpoint(Endpoint, Protocol):
+class FastPathEndpoint(Endpoint, Protocol):
     """An endpoint that has the compiled path."""
 
-    def attach(self, role: PlainRole, looked: Callable[[], None]) -> None:
-        """Let a role take what arrives and is plain; `looked` is called after each look."""
+    def attach(self, role: PlainRole, after_poll: Callable[[], None]) -> None:
+        """Let a role take what arrives and is plain; `after_poll` is called after each look."""
         ...
 
     def new_request(self, count: int = 1) -> RequestId:
@@ -56,15 +56,15 @@ class PlainEndpoint(Endpoint, Protocol):
         ...
 
 
-class Compiled(NamedTuple):
+class FastPathBinding(NamedTuple):
     """The compiled module, and an endpoint that has it."""
 
     native: ModuleType
-    endpoint: PlainEndpoint
+    endpoint: FastPathEndpoint
     link: LinkSettings
 
 
-class Load(NamedTuple):
+class PendingLoad(NamedTuple):
     """Bytes queued; entries in flight, and their bytes."""
 
     queued: int
@@ -72,22 +72,22 @@ class Load(NamedTuple):
     bytes: int
 
 
-class HandedOver(NamedTuple):
+class Handover(NamedTuple):
     """An entry to go on with, or several that one request is to get tokens for.
 
     A `request` is under way: with a token it is a Write, so the entry may be in the log. So it may
-    be if it was `carried`: it left with the request, for this offset or a later one; and whether a
+    be if it was `relayed`: it left with the request, for this offset or a later one; and whether a
     unit has said that it has it.
     """
 
     entries: list[tuple[EntryId, bytes, list[Call]]]
     granted: GrantedToken | None
     request: RequestId | None
-    carried: tuple[Offset, bool] | None
+    relayed: tuple[Offset, bool] | None
     layout: Layout
 
 
-def may_be_plain(settings: ClientSettings) -> bool:
+def supports_fast_path(settings: ClientSettings) -> bool:
     """Tell whether anything is plain with these settings: entries as they are, in one burst."""
     fits = settings.entry_bytes_target + _WRITE_BYTES <= BURST_BYTES_MAX
     return settings.compression.codec is None and fits
@@ -101,7 +101,7 @@ class LongBursts:
     """Says which long entries travel in one burst, not as a transfer: rule `long-burst-first`."""
 
     def __init__(self) -> None:
-        self._doubt = 0
+        self._penalty = 0
         """Doubles with each burst that fails, and wears off by one with each that is tried."""
         self._transfers = 0
         """So many of the next ones are transferred."""
@@ -111,21 +111,23 @@ class LongBursts:
         if self._transfers:
             self._transfers -= 1
             return False
-        self._doubt = max(0, self._doubt - 1)
+        self._penalty = max(0, self._penalty - 1)
         return True
 
     def failed(self) -> None:
         """Note that one had no answer in time. Those that were under way together count once."""
         if not self._transfers:
-            self._transfers = self._doubt = min(_TRANSFERS_MAX, 2 * self._doubt + _TRANSFERS_MIN)
+            self._transfers = self._penalty = min(
+                _TRANSFERS_MAX, 2 * self._penalty + _TRANSFERS_MIN
+            )
 
 
-class Plain:
+class FastPathAppender:
     """Gives the compiled client what it needs, and its answers to who waits for them."""
 
     def __init__(
         self,
-        compiled: Compiled,
+        compiled: FastPathBinding,
         cluster: Cluster,
         tokens: TokenFetcher,
         directory: DirectoryClient,
@@ -134,8 +136,8 @@ class Plain:
         new_ids: Callable[[int], bytes],
         wall_us: Callable[[], int],
         wake: Callable[[float], None],
-        landed: Callable[[Offset, bool], None],
-        handed_over: Callable[[list[HandedOver], list[Call]], None],
+        on_completed: Callable[[Offset, bool], None],
+        handed_over: Callable[[list[Handover], list[Call]], None],
         otherwise: Callable[..., object],
         failed: Callable[[Exception], None],
     ) -> None:
@@ -150,7 +152,7 @@ class Plain:
             new_ids: Returns so many ids for entries.
             wall_us: Microseconds since 1970.
             wake: Sees to it that `pump` is called after so many seconds.
-            landed: Is called when entries have ended, with the last one's offset and whether more
+            on_completed: Is called when entries have ended, with the last one's offset and whether more
                 is queued.
             handed_over: Takes what is to be gone on with, and the calls that were queued.
             otherwise: `Log.submit`, for what is not plain.
@@ -163,7 +165,7 @@ class Plain:
         self._names = directory.names
         self._new_ids = new_ids
         self._wall_us = wall_us
-        self._landed = landed
+        self._on_completed = on_completed
         self._wake_later = wake
         self._handed_over = handed_over
         self._session = compiled.endpoint.new_request().client
@@ -208,10 +210,10 @@ class Plain:
         self._bursts = LongBursts()
         self.known = False
         """Whether so much is known of the cluster that something can be plain."""
-        compiled.endpoint.attach(self._role, self._looked)
-        tokens.also_asked = self.client.oldest
+        compiled.endpoint.attach(self._role, self._after_poll)
+        tokens.oldest_fast_path_request = self.client.oldest
 
-    def takes(self, bulk: Bulk) -> bool:
+    def accepts(self, bulk: EntrySize) -> bool:
         """Tell whether records may go this way: it is open, and they leave in one burst."""
         fits = _WRITE_BYTES + bulk.entry_bytes <= BURST_BYTES_MAX
         return self.client.open and fits
@@ -248,7 +250,7 @@ class Plain:
             self._layouts.clear()
         self._layouts[layout.epoch] = layout
         self.known = self.client.look(layout.epoch, leader, segment.start, heads)
-        self._give()
+        self._hand_over()
 
     def pump(self) -> None:
         """Make entries of all that may leave now, and ask for a token for each."""
@@ -260,7 +262,7 @@ class Plain:
         if asked:
             self._endpoint.release(self._role)
         if client.stirs(self._timer_at):
-            self._stir()
+            self._service()
 
     def _create_future(self) -> asyncio.Future[Position]:
         assert self._loop is not None
@@ -276,12 +278,12 @@ class Plain:
     def hand_over_calls(self) -> None:
         """Give up what is queued: something comes behind it that is not plain."""
         self.client.hand_over_calls()
-        self._give()
+        self._hand_over()
 
     def end(self) -> None:
         """Give up everything."""
         self.client.end()
-        self._give()
+        self._hand_over()
 
     def close(self) -> None:
         """End the timer."""
@@ -289,28 +291,28 @@ class Plain:
             self._timer.cancel()
 
     @property
-    def load(self) -> Load:
+    def load(self) -> PendingLoad:
         """What has no verdict yet."""
-        return Load(*self.client.load())
+        return PendingLoad(*self.client.load())
 
-    def _looked(self) -> None:
-        told = self.client.tell()
-        if told is not None:
-            offset, p99_us, lost_permille, queued = told
+    def _after_poll(self) -> None:
+        completed = self.client.tell()
+        if completed is not None:
+            offset, p99_us, lost_permille, queued = completed
             self._cluster.saw(Offset(offset))
             self._cluster.learn_write_times(p99_us, lost_permille)
-            if not self._cluster.telling:
-                self._cluster.tell_median(lambda: self.client.usual_s)
-            self._landed(Offset(offset), queued)
+            if not self._cluster.latency_report_pending:
+                self._cluster.schedule_latency_report(lambda: self.client.usual_s)
+            self._on_completed(Offset(offset), queued)
         if self.client.stirs(self._timer_at):
-            self._stir()
+            self._service()
 
-    def _stir(self) -> None:
+    def _service(self) -> None:
         """Go on with what was given up, or is due before the timer."""
-        self._give()
+        self._hand_over()
         self._arm()
 
-    def _give(self) -> None:
+    def _hand_over(self) -> None:
         """Hand over what the compiled path has given up."""
         given, calls = self.client.handed_over()
         if not given and not calls:
@@ -318,7 +320,7 @@ class Plain:
         # How long to wait for the answers that it did not get.
         self._tokens.statistics.usual_s = self.client.usual_s
         handed_over = []
-        for epoch, sequence, token, carried, entries in given:
+        for epoch, sequence, token, relayed, entries in given:
             granted = None
             if token is not None:
                 own = Token(Epoch(epoch), Offset(token[0]))
@@ -327,11 +329,11 @@ class Plain:
                     self._bursts.failed()
             request = None if sequence is None else RequestId(self._session, sequence)
             handed_over.append(
-                HandedOver(
+                Handover(
                     [(EntryId(id_), body, self._calls(own)) for id_, body, own in entries],
                     granted,
                     request,
-                    None if carried is None else (Offset(carried[0]), carried[1]),
+                    None if relayed is None else (Offset(relayed[0]), relayed[1]),
                     self._layouts[epoch],
                 )
             )
@@ -362,5 +364,5 @@ class Plain:
         self._timer, self._timer_at = None, math.inf
         if self.client.tick(self._endpoint.now()):
             self._endpoint.release(self._role)
-        self._give()
+        self._hand_over()
         self._arm()

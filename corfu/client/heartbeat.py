@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Protocol
 
-from corfu.client.assignment import Saying
+from corfu.client.assignment import HeartbeatPayload
 from corfu.client.cluster import Cluster
 from corfu.errors import LimitError, UnavailableError, UsageError
 from corfu.messages import (
@@ -23,20 +23,20 @@ from corfu.messages import (
     MemberId,
     Message,
 )
-from corfu.runtime.event_loop import lasting_task
+from corfu.runtime.event_loop import background_task
 from corfu.runtime.loggers import LOG
 from corfu.types import Address
 
-_WORD_S = 3.0
+_HEARTBEAT_BUDGET_S = 3.0
 """So long one word is repeated. The next one says more, and its lease would last longer."""
 
 _LISTEN_S = 60.0
 """Longer than any pause between two words."""
 
-Talk = Callable[[Cluster], Coroutine[object, object, None]]
+HeartbeatTask = Callable[[Cluster], Coroutine[object, object, None]]
 
 
-class Voice:
+class HeartbeatRunner:
     """Where the words of members leave from: this one, from the log's own loop and endpoint."""
 
     def __init__(self, now: Callable[[], float], label: str = "") -> None:
@@ -48,32 +48,32 @@ class Voice:
         """Return a new lock that keeps the talk apart from the rest of a member."""
         return nullcontext()
 
-    async def run(self, talk: Talk, cluster: Cluster) -> None:
+    async def run(self, heartbeats: HeartbeatTask, cluster: Cluster) -> None:
         """Talk to the end, or until this is cancelled."""
-        await talk(cluster)
+        await heartbeats(cluster)
 
 
-class Bell(asyncio.Event):
-    """An event of the running loop that any thread can set, by `ring`."""
+class ThreadSafeEvent(asyncio.Event):
+    """An event of the running loop that any thread can set, by `notify`."""
 
     def __init__(self) -> None:
         super().__init__()
         self._own_loop = asyncio.get_running_loop()
 
-    def ring(self) -> None:
+    def notify(self) -> None:
         """Set it, now or soon."""
         if asyncio._get_running_loop() is self._own_loop:
             self.set()
         else:
-            soon(self._own_loop, self.set)
+            call_soon_if_open(self._own_loop, self.set)
 
-    async def rung(self) -> None:
+    async def wait_and_clear(self) -> None:
         """Wait until it was rung since the last time."""
         await self.wait()
         self.clear()
 
 
-def soon(loop: asyncio.AbstractEventLoop, call: Callable[[], object]) -> None:
+def call_soon_if_open(loop: asyncio.AbstractEventLoop, call: Callable[[], object]) -> None:
     """Have a loop call something, from any thread; in one that is closed nobody waits for it."""
     with suppress(RuntimeError):
         loop.call_soon_threadsafe(call)
@@ -88,56 +88,60 @@ def error_of(refused: GroupRefused) -> UsageError:
     return UsageError(refused.detail)
 
 
-class Speaker(Protocol):
-    """For whom words are said: the `Share` of a member that reads, or a gateway."""
+class HeartbeatSource(Protocol):
+    """For whom words are said: the `Assignment` of a member that reads, or a gateway."""
 
-    wake_words: Callable[[], None]
+    wake_heartbeat: Callable[[], None]
     """It calls this when it has news."""
 
     def now(self) -> float:
         """Return the time by the clock of its lease."""
 
-    def word(self) -> Saying:
+    def word(self) -> HeartbeatPayload:
         """Return all that there is to say now."""
 
     def heard(self, answer: GroupHeartbeatReply, sent: float) -> None:
         """Take the answer to the newest word, which first left at `sent`."""
 
 
-class Words:
+class HeartbeatLoop:
     """The words of one member, one at a time. Made in the loop from which they leave."""
 
     def __init__(
-        self, cluster: Cluster, share: Speaker, who: tuple[str, GroupId, MemberId], label: str
+        self,
+        cluster: Cluster,
+        source: HeartbeatSource,
+        identity: tuple[str, GroupId, MemberId],
+        label: str,
     ) -> None:
         self._cluster = cluster
-        self._share = share
-        self._who = who
+        self._source = source
+        self._identity = identity
         self._label = label
-        self._due = Bell()
+        self._due = ThreadSafeEvent()
         self._listening: asyncio.Task[bool] | None = None
-        share.wake_words = self._due.ring
+        source.wake_heartbeat = self._due.notify
 
-    async def say_all(self, admitted: Callable[[], None]) -> None:
+    async def run_until_left(self, admitted: Callable[[], None]) -> None:
         """Go on, whoever answers or not, until the member has left and its cursors are durable.
 
         Raises:
             UsageError: The leader refuses the member.
         """
-        share, endpoint, backoff = self._share, self._cluster.endpoint, self._cluster.backoff()
+        source, endpoint, backoff = self._source, self._cluster.endpoint, self._cluster.backoff()
         try:
             for number in itertools.count(1):
                 self._due.clear()
-                said = share.word()._asdict()
+                payload = source.word()._asdict()
                 word = GroupHeartbeat(
-                    endpoint.new_request(), *self._who, number, self._label, **said
+                    endpoint.new_request(), *self._identity, number, self._label, **payload
                 )
-                sent = share.now()
-                answer = await self._say(word)
+                sent = source.now()
+                answer = await self._send(word)
                 if isinstance(answer, GroupRefused):
                     raise error_of(answer)
                 if isinstance(answer, GroupHeartbeatReply) and answer.number == number:
-                    share.heard(answer, sent)
+                    source.heard(answer, sent)
                     admitted()
                     if word.leaving and not answer.ranges:
                         return
@@ -150,8 +154,8 @@ class Words:
         finally:
             await self._stop_listening()
 
-    async def _say(self, word: GroupHeartbeat) -> Message | None:
-        deadline = self._cluster.endpoint.now() + _WORD_S
+    async def _send(self, word: GroupHeartbeat) -> Message | None:
+        deadline = self._cluster.endpoint.now() + _HEARTBEAT_BUDGET_S
         try:
             return await self._cluster.ask_leader(
                 word, deadline, f"group {word.name}", ask=self._ask
@@ -175,7 +179,7 @@ class Words:
             return False
 
         asking = self._cluster.endpoint.ask_parts(to, word, budget_s, _LISTEN_S, take)
-        listening = self._listening = lasting_task(loop, asking)
+        listening = self._listening = background_task(loop, asking)
         await asyncio.wait((first, listening), return_when=asyncio.FIRST_COMPLETED)
         if not first.done():
             listening.result()

@@ -65,29 +65,33 @@ class KeyAdmin:
         self, role: Role, label: str, deadline: float, *, dry_run: bool = False
     ) -> KeysChanged:
         """Make a key; the answer's `key` is its text."""
-        order = CreateKey(self._new_request(), role, _checked(label), dry_run)
-        return await self._order(order, deadline, "create the key")
+        command = CreateKey(self._new_request(), role, _checked(label), dry_run)
+        return await self._execute(command, deadline, "create the key")
 
     async def require(
         self, deadline: float, *, undo: bool = False, dry_run: bool = False
     ) -> KeysChanged:
         """Have all servers refuse programs without a key; with `undo`, let them in again."""
-        order = RequireKeys(self._new_request(), undo, dry_run)
-        return await self._order(order, deadline, "open the cluster" if undo else "require keys")
+        command = RequireKeys(self._new_request(), undo, dry_run)
+        return await self._execute(
+            command, deadline, "open the cluster" if undo else "require keys"
+        )
 
     async def revoke(
         self, label: str, deadline: float, *, undo: bool = False, dry_run: bool = False
     ) -> KeysChanged:
         """Have all servers refuse a key, or a cluster key given by its id; or `undo` that."""
-        order = RevokeKey(
+        command = RevokeKey(
             self._new_request(), "@".join(map(_checked, label.split("@", 1))), undo, dry_run
         )
-        return await self._order(order, deadline, "restore the key" if undo else "revoke the key")
+        return await self._execute(
+            command, deadline, "restore the key" if undo else "revoke the key"
+        )
 
-    async def _order(
-        self, order: CreateKey | RequireKeys | RevokeKey, deadline: float, doing: str
+    async def _execute(
+        self, command: CreateKey | RequireKeys | RevokeKey, deadline: float, doing: str
     ) -> KeysChanged:
-        reply = await self._ask(order, deadline, doing, changes=not order.dry_run)
+        reply = await self._ask(command, deadline, doing, changes=not command.dry_run)
         if not isinstance(reply, KeysChanged):
             raise UnavailableError(f"{doing}: the leader answered {type(reply).__name__}")
         if reply.refusal:

@@ -19,14 +19,14 @@ from corfu.client.append import Appender
 from corfu.client.chain_reader import Value
 from corfu.client.cluster import Cluster, Endpoint
 from corfu.client.directory import DirectoryClient
-from corfu.client.fast_path import Compiled
+from corfu.client.fast_path import FastPathBinding
 from corfu.client.filtered import FilteredReader
-from corfu.client.heartbeat import Voice
+from corfu.client.heartbeat import HeartbeatRunner
 from corfu.client.packing import AnyRecord, Submitted
 from corfu.client.read import Reader, ValueCache, follow
 from corfu.client.settings import ClientSettings
-from corfu.client.tail_estimate import heard_tail
-from corfu.client.write import Trouble, ask_fill
+from corfu.client.tail_estimate import estimate_tail
+from corfu.client.write import Inconclusive, ask_fill
 from corfu.entry_ids import EntryIds, new_client_id
 from corfu.errors import AccessError, UnavailableError, UsageError
 from corfu.filters import Filter
@@ -46,14 +46,14 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_LEADER_S = 1.5
+_LEADER_SEARCH_S = 1.5
 """So long a leader is looked for, where its word is wanted only if there is one."""
 
 _TRIM_BUDGET_S = 2.0
 """A trim passes Paxos and reaches every unit before it is answered."""
 
 
-def _no_writer(message: type[Message]) -> AccessError:
+def _writer_required(message: type[Message]) -> AccessError:
     return AccessError(role_text(message, Role.WRITER, Role.READER))
 
 
@@ -83,8 +83,8 @@ class ClusterBackend(Backend):
         self._settings = cluster.settings
         self._on_close = on_close
         self._retransmissions = retransmissions
-        self._only_reads = role is Role.READER
-        self._over: UsageError | None = None
+        self._read_only = role is Role.READER
+        self._end_error: UsageError | None = None
         """Why what waits has been ended."""
         self._calls: set[asyncio.Task[object]] = set()
         self._work: set[asyncio.Task[None]] = set()
@@ -95,7 +95,7 @@ class ClusterBackend(Backend):
 
     async def close(self, timeout_s: float) -> None:
         """See `Backend`."""
-        self._over = self._over or UsageError("the log was closed")
+        self._end_error = self._end_error or UsageError("the log was closed")
         await self.appender.close(timeout_s)
         tasks = [*self._calls, *self._work]
         for task in tasks:
@@ -107,7 +107,7 @@ class ClusterBackend(Backend):
 
     def fail(self, why: UsageError) -> None:
         """End all that waits, at once, with this error."""
-        self._over = why
+        self._end_error = why
         self.appender.fail(str(why))
         for task in (*self._calls, *self._work):
             task.cancel()
@@ -120,7 +120,7 @@ class ClusterBackend(Backend):
     async def edges(self, deadline: float, *, linearizable: bool = True) -> Edges:
         """See `Backend`."""
         if not linearizable:
-            return await self._run(self._cheap_edges(deadline))
+            return await self._run(self._unconfirmed_edges(deadline))
         tail = await self._run(self.cluster.confirmed_tail(deadline))
         return Edges(max(tail.trim_mark, self.cluster.trim_mark), tail.tail)
 
@@ -132,20 +132,20 @@ class ClusterBackend(Backend):
 
     async def append(self, records: tuple[AnyRecord, ...], deadline: float) -> tuple[Position, ...]:
         """See `Backend`."""
-        if self._only_reads:
-            raise _no_writer(Write)
+        if self._read_only:
+            raise _writer_required(Write)
         return await self.appender.append(records, deadline)
 
     def submit(self, record: AnyRecord, deadline: float) -> Submitted:
         """See `Backend`."""
-        if self._only_reads:
-            raise _no_writer(Write)
+        if self._read_only:
+            raise _writer_required(Write)
         return self.appender.submit(record, deadline)
 
     def begin_entry(self, entry: bytes, deadline: float) -> asyncio.Future[Position]:
         """See `LogClient.append_entry`."""
-        if self._only_reads:
-            raise _no_writer(Write)
+        if self._read_only:
+            raise _writer_required(Write)
         return self.appender.begin_entry(entry, deadline)
 
     async def drain(self) -> None:
@@ -158,8 +158,8 @@ class ClusterBackend(Backend):
 
     async def read_in_burst(self, offset: Offset) -> Value | None:
         """See `FilteredReader`; only with the compiled path, and near the cluster."""
-        plain = self.appender.plain
-        if plain is None or not plain.client.is_near():
+        fast_path = self.appender.fast_path
+        if fast_path is None or not fast_path.client.is_near():
             return None
         return await self._run(self._filtered.read_in_burst(offset))
 
@@ -169,15 +169,15 @@ class ClusterBackend(Backend):
         """See `Backend`."""
         if only is not None:
             reader = self._filtered if only.whole is None else self._heads
-            return self._each(reader.scan(start, end, timeout_s, only))
+            return self._until_closed(reader.scan(start, end, timeout_s, only))
         if end is None:
-            return self._each(follow(self.cluster, self.reader, start))
-        return self._each(self.reader.windows(start, end, timeout_s))
+            return self._until_closed(follow(self.cluster, self.reader, start))
+        return self._until_closed(self.reader.windows(start, end, timeout_s))
 
     async def fill(self, offset: Offset, deadline: float) -> State:
         """See `Backend`."""
-        if self._only_reads:
-            raise _no_writer(Fill)
+        if self._read_only:
+            raise _writer_required(Fill)
         return await self._run(self._fill(offset, deadline))
 
     async def trim(self, end: Offset, deadline: float) -> Offset:
@@ -193,7 +193,7 @@ class ClusterBackend(Backend):
 
     # Inside.
 
-    async def _each(
+    async def _until_closed(
         self, values: AsyncGenerator[list[Value], None]
     ) -> AsyncGenerator[list[Value], None]:
         """Yield what `values` does; each wait for it ends when the log is closed."""
@@ -201,31 +201,31 @@ class ClusterBackend(Backend):
             while (found := await self._run(anext(values, None))) is not None:
                 yield found
 
-    async def _cheap_edges(self, deadline: float) -> Edges:
-        soon = min(deadline, self._endpoint.now() + _LEADER_S)
+    async def _unconfirmed_edges(self, deadline: float) -> Edges:
+        soon = min(deadline, self._endpoint.now() + _LEADER_SEARCH_S)
         try:
-            tail = (await self.cluster.cheap_tail(soon)).tail
+            tail = (await self.cluster.unconfirmed_tail(soon)).tail
         except UnavailableError:
-            tail = await heard_tail(self.cluster, deadline)
+            tail = await estimate_tail(self.cluster, deadline)
         return Edges(self.cluster.trim_mark, tail)
 
     async def _fill(self, offset: Offset, deadline: float) -> State:
         backoff = self.cluster.backoff()
-        trouble = "no time"
+        last_error = "no time"
         while (left := deadline - self._endpoint.now()) > 0:
             budget = min(left, self._settings.unit_budget_s)
             answer = await ask_fill(self.cluster, offset, budget)
             if isinstance(answer, HeldOffset):
                 return answer.state
-            trouble = answer.text if isinstance(answer, Trouble) else "nothing was filled"
+            last_error = answer.text if isinstance(answer, Inconclusive) else "nothing was filled"
             if not await self.cluster.refresh():
                 await self._endpoint.sleep(backoff.next_s())
-        raise UnavailableError(f"fill {offset}: {trouble}", "unknown")
+        raise UnavailableError(f"fill {offset}: {last_error}", "unknown")
 
     async def _trim(self, offset: Offset, deadline: float, *, count_freed: bool) -> TrimReached:
         backoff = self.cluster.backoff()
         message = Trim(self._endpoint.new_request(), offset, count_freed)
-        trouble = "no time"
+        last_error = "no time"
         while self._endpoint.now() < deadline:
             try:
                 reply = await self.cluster.ask_leader(message, deadline, "trim", _TRIM_BUDGET_S)
@@ -236,10 +236,10 @@ class ClusterBackend(Backend):
                 self.cluster.trim_mark = max(self.cluster.trim_mark, reply.mark)
                 return reply
             if isinstance(reply, Rejected):
-                trouble = f"rejected: {reply.reason.name} {reply.detail}".rstrip()
+                last_error = f"rejected: {reply.reason.name} {reply.detail}".rstrip()
             await self.cluster.refresh()
             await self._endpoint.sleep(backoff.next_s())
-        raise UnavailableError(f"trim: {trouble}", "unknown")
+        raise UnavailableError(f"trim: {last_error}", "unknown")
 
     async def _run(self, work: Coroutine[object, object, T]) -> T:
         """Await `work` so that `close()` can end it, without touching the caller's task."""
@@ -249,8 +249,8 @@ class ClusterBackend(Backend):
             return await task
         except asyncio.CancelledError:
             own = asyncio.current_task()
-            if self._over and task.cancelled() and not (own and own.cancelling()):
-                raise copy(self._over) from None
+            if self._end_error and task.cancelled() and not (own and own.cancelling()):
+                raise copy(self._end_error) from None
             raise
         finally:
             self._calls.discard(task)
@@ -293,9 +293,9 @@ class LogClient(Log):
         wall_us: Callable[[], int] | None = None,
         on_cluster: Callable[[ClusterId], None] | None = None,
         on_close: Callable[[], Awaitable[None]] | None = None,
-        compiled: Compiled | None = None,
+        compiled: FastPathBinding | None = None,
         retransmissions: Callable[[], int] = lambda: 0,
-        voice: Voice | None = None,
+        heartbeat_runner: HeartbeatRunner | None = None,
         role: Role = Role.ADMIN,
     ) -> None:
         """Make a client; nothing is sent before `open`.
@@ -316,16 +316,16 @@ class LogClient(Log):
             on_close: Called when all is done: frees the endpoint.
             compiled: Appends by itself while nothing is odd; None: all is Python's.
             retransmissions: Returns how often the endpoint has sent something again.
-            voice: For members of groups; None: their words and leases are the endpoint's.
+            heartbeat_runner: For members of groups; None: their words and leases are the endpoint's.
             role: That of the endpoint's key, if it has one.
         """
         self.settings = settings
-        self._voice = voice or Voice(endpoint.now)
+        self._heartbeat_runner = heartbeat_runner or HeartbeatRunner(endpoint.now)
         self._entropy = entropy
         self._endpoint = endpoint
         native = None if compiled is None else compiled.native
         cluster = Cluster(endpoint, settings, rng, sequencers, on_cluster, native)
-        cluster.gone = self._end
+        cluster.on_fatal_error = self._end
         client_id = new_client_id(entropy)
         directory = DirectoryClient(cluster)
         appender = Appender(
@@ -347,8 +347,8 @@ class LogClient(Log):
             pid=pid,
             here=here,
         )
-        plain = appender.plain
-        self._client = None if plain is None or role is Role.READER else plain.client
+        fast_path = appender.fast_path
+        self._client = None if fast_path is None or role is Role.READER else fast_path.client
         if self._client is not None:
             # One compiled call for each record, without a frame of Python in between.
             self.__dict__["submit"] = self._client.submit
@@ -403,7 +403,7 @@ class LogClient(Log):
 
     def _member(self, terms: Terms) -> Member:
         id_ = MemberId(int.from_bytes(self._entropy(8)) or 1)
-        return Member(self, terms, self._voice, id_)
+        return Member(self, terms, self._heartbeat_runner, id_)
 
     def _end(self, why: UsageError) -> None:
         """End all calls with this error, and let no other begin."""
@@ -417,12 +417,12 @@ class LogClient(Log):
 
     def _new_stream(self, name: str) -> Stream:
         client = self._client
-        return Stream(self, name) if client is None else _CompiledStream(self, name, client)
+        return Stream(self, name) if client is None else _FastPathStream(self, name, client)
 
     async def append(self, data: bytes, *, timeout: float | None = None) -> Position:
         """See `Log`."""
         client = self._client
-        if client is not None and not self._backend.appender.spreads and self._here():
+        if client is not None and not self._backend.appender.uses_fan_out and self._here():
             future = client.begin(data, timeout)
             if future is not None:
                 try:
@@ -491,7 +491,7 @@ class LogClient(Log):
         return Prefix(trim_mark, end, times, len(units))
 
 
-class _CompiledStream(Stream):
+class _FastPathStream(Stream):
     """A stream whose plain records go straight to the compiled path, as those of its log do."""
 
     _log: LogClient
@@ -512,7 +512,7 @@ class _CompiledStream(Stream):
     ) -> Position:
         """See `Stream`."""
         log, client = self._log, self._log._client
-        if client is not None and not log._backend.appender.spreads and log._here():
+        if client is not None and not log._backend.appender.uses_fan_out and log._here():
             future = self._writer.begin(data, key, headers, time, timeout)
             if future is not None:
                 try:

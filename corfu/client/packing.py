@@ -43,7 +43,7 @@ _LOOK_BACK_CALLS = 16
 """Among so many of the last calls a submitted record looks for one of its stream."""
 
 
-class Bulk:
+class EntrySize:
     """The room that records take in an entry.
 
     `packed` counts their lengths, their data and their `label_bytes`. What their labels take
@@ -95,19 +95,19 @@ class Bulk:
 
 
 def _fits(packed: int, labels: int, columns: int, count: int, runs: int, bytes_max: int) -> bool:
-    """Tell whether records fit an entry, and their labels its headers; see `Bulk`."""
+    """Tell whether records fit an entry, and their labels its headers; see `EntrySize`."""
     frame = columns and frame_bytes(columns, count, runs)
     return ENTRY_HEAD_BYTES + packed + frame <= bytes_max and labels + frame <= HEADERS_BYTES_MAX
 
 
-class Call(Bulk):
+class Call(EntrySize):
     """What was handed in together and stands together in one entry.
 
     That is one call of `append`, one entry's part of an `append_many`, or the records of many calls
     of `submit`: such a call is `collecting` while it is the last one queued, and takes more.
 
     `future` is given the position of the first record; the others follow it. `began` is when the
-    call did, or that for the first of its records. `unnamed` counts its streams whose ids are not
+    call did, or that for the first of its records. `unresolved` counts its streams whose ids are not
     known yet: it waits for them, and so does all that is queued behind it.
     """
 
@@ -122,12 +122,12 @@ class Call(Bulk):
         *,
         collecting: bool = False,
     ) -> None:
-        Bulk.__init__(self, records)
+        EntrySize.__init__(self, records)
         self.records = list(records)
         self.deadline = deadline
         self.future = future
         self.began = began
-        self.unnamed = 0
+        self.unresolved = 0
         self.collecting = collecting
         self.entry: OutgoingEntry | None = None
 
@@ -236,7 +236,7 @@ class GrantedToken(Struct, frozen=True):
     window_end: Offset
 
 
-class Carriage(Struct, frozen=True):
+class RelayRequest(Struct, frozen=True):
     """The request with which an entry went to the leader (`corfu.client.relay`).
 
     `first` is the least offset that it may have got, in the epoch of the layout.
@@ -255,7 +255,7 @@ class OutgoingEntry:
     that nothing else was under way when it was made; `failed`, that its calls were told so, in
     ordered mode; `started`, that its task has made its first step. `granted` is a token that it has
     already, and `request` the Write under way with that: the compiled path leaves them. `offered`
-    tells that later units of the chain may have it from elsewhere than from its head; `carriage`,
+    tells that later units of the chain may have it from elsewhere than from its head; `relay_request`,
     that it has left with a request for its token, whose answer is unknown.
     """
 
@@ -281,11 +281,11 @@ class OutgoingEntry:
         self.started = False
         self.offered = False
         self.unsettled: Offset | None = None
-        self.trouble = "no token was granted"
+        self.last_error = "no token was granted"
         self.task: asyncio.Task[None] | None = None
         self.granted: GrantedToken | None = None
         self.request: RequestId | None = None
-        self.carriage: Carriage | None = None
+        self.relay_request: RelayRequest | None = None
         for call in calls:
             call.entry = self
         self._form(id_, now_us, encode)
@@ -301,14 +301,14 @@ class OutgoingEntry:
         self.granted, self.request = granted, request
         if request is not None:
             self.unsettled = granted.token.offset
-            self.trouble = f"a write at {granted.token.offset} was not answered in time"
+            self.last_error = f"a write at {granted.token.offset} was not answered in time"
 
-    def take_over_carriage(self, carriage: Carriage, granted: GrantedToken | None) -> None:
+    def take_over_relay(self, relay_request: RelayRequest, granted: GrantedToken | None) -> None:
         """Note that the leader has it, and may have sent it on, and its token if that is known."""
         self.offered = True
-        self.trouble = "the leader or a unit did not answer in time"
+        self.last_error = "the leader or a unit did not answer in time"
         if granted is None:
-            self.carriage, self.unsettled = carriage, carriage.first
+            self.relay_request, self.unsettled = relay_request, relay_request.first
         else:
             self.granted, self.unsettled = granted, granted.token.offset
 
@@ -428,7 +428,7 @@ class Queue:
         """
         taken: list[Call] = []
         packed = labels = columns = count = runs = 0
-        while (call := self.first()) is not None and not call.unnamed:
+        while (call := self.first()) is not None and not call.unresolved:
             if call.columns and not self._sorted and self._sorts(bytes_target):
                 self._sort()
             packed += call.packed
@@ -445,9 +445,9 @@ class Queue:
     def _sort(self) -> None:
         """Bring the calls of each stream together, where the first of them stands."""
         calls: deque[Call] = deque()
-        for _, stretch in groupby(self._calls, lambda call: call.only_stream is None):
+        for _, group in groupby(self._calls, lambda call: call.only_stream is None):
             by_stream: dict[str | None, list[Call]] = {}
-            for call in stretch:
+            for call in group:
                 by_stream.setdefault(call.only_stream, []).append(call)
             for same in by_stream.values():
                 calls += same
@@ -471,19 +471,19 @@ class Queue:
 
 def chunks(records: tuple[R, ...], bytes_max: int) -> list[tuple[R, ...]]:
     """Cut the records of one call into runs that each fit an entry, as few as possible."""
-    whole = Bulk(records)
+    whole = EntrySize(records)
     if _fits(whole.packed, whole.label_bytes, whole.columns, whole.count, whole.runs, bytes_max):
         return [records] if records else []
     result: list[tuple[R, ...]] = []
-    start, size, bulk = 0, ENTRY_HEAD_BYTES, Bulk()
+    start, size, sizes = 0, ENTRY_HEAD_BYTES, EntrySize()
     for index, record in enumerate(records):
         if whole.columns or not isinstance(record, bytes):
-            fits = bulk.add(record, bytes_max if index else None)
+            fits = sizes.add(record, bytes_max if index else None)
         else:
             size += _LENGTH_BYTES + len(record)
             fits = size <= bytes_max or not index
         if not fits:
             result.append(records[start:index])
-            start, bulk = index, Bulk((record,))
-            size = bulk.entry_bytes
+            start, sizes = index, EntrySize((record,))
+            size = sizes.entry_bytes
     return [*result, records[start:]]

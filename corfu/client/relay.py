@@ -15,10 +15,10 @@ import contextlib
 from collections.abc import Callable, Iterator
 
 from corfu.client.cluster import Cluster
-from corfu.client.fan_out import Ways
-from corfu.client.packing import Carriage, GrantedToken, OutgoingEntry
+from corfu.client.fan_out import FeatureCache
+from corfu.client.packing import GrantedToken, OutgoingEntry, RelayRequest
 from corfu.client.tokens import TokenFetcher
-from corfu.client.write import Trouble, describe, held_in
+from corfu.client.write import Inconclusive, describe_reply, offset_state_in
 from corfu.errors import AppendUnknownError, UnavailableError
 from corfu.layout import Layout, Unit
 from corfu.messages import (
@@ -38,12 +38,12 @@ from corfu.messages import (
 from corfu.ports import UnansweredError
 from corfu.types import Epoch, Offset, State, Token, UnitId
 
-_UNHEARD_MAX = 2
+_SILENT_RELAYS_MAX = 2
 """So often in a row all units may keep silent. Then they see the client at another address than the
 leader does, as behind some firewalls, and cannot answer it."""
 
 
-class _Answers:
+class _RelayReplies:
     """What came back of one `RelayAppend`, from the leader and from the units."""
 
     def __init__(self, entry: OutgoingEntry, layout: Layout, now: Callable[[], float]) -> None:
@@ -54,11 +54,11 @@ class _Answers:
         """The entry's token, as soon as anybody has named it."""
         self.sent: bool | None = None
         """Whether the leader has sent the entry on; False: it never will."""
-        self.times = (0, 0)
+        self.write_times = (0, 0)
         """What the leader has heard from all writers."""
         self.stored: dict[UnitId, float] = {}
         """Who has the entry on disk, and when that was heard."""
-        self.heard_at = 0.0
+        self.leader_replied_at = 0.0
         """When the leader's answer came."""
 
     @property
@@ -74,72 +74,75 @@ class _Answers:
         chain = self._layout.chain_of(self.granted.token.offset)
         return all(unit.id in self.stored for unit in chain)
 
-    def take(self, message: Message) -> bool:
+    def handle(self, message: Message) -> bool:
         """Take an answer; tell whether no other one is to be waited for."""
         epoch = self._layout.epoch
         match message:
             case Grant() | Relayed() if message.epoch == epoch:
                 self.sent = isinstance(message, Relayed)
-                self.times = message.write_p99_us, message.lost_permille
-                self.heard_at = self._now()
-                self.name(message.offset, message.window_end)
+                self.write_times = message.write_p99_us, message.lost_permille
+                self.leader_replied_at = self._now()
+                self.set_offset(message.offset, message.window_end)
                 return not self.sent or self.complete
             case Stored(_, named, offset, entry_id, unit) if (named, entry_id) == (
                 epoch,
                 self._entry.id,
             ):
-                self.name(offset)
+                self.set_offset(offset)
                 self.stored[unit] = self._now()
                 return self.complete
             case AlreadyWritten() | Refused() | WrongEpoch():
                 # Of a unit: the leader has sent the entry there.
-                self._entry.trouble = f"a unit answered {type(message).__name__}"
-                self.name(message.offset)
+                self._entry.last_error = f"a unit answered {type(message).__name__}"
+                self.set_offset(message.offset)
             case Rejected() if message.epoch == epoch:
                 self.sent = False
-                self._entry.trouble = f"the leader refused tokens: {message.reason.name}"
+                self._entry.last_error = f"the leader refused tokens: {message.reason.set_offset}"
             case _:
                 # From another replica, or about another epoch: it cannot know.
                 pass
         return True
 
-    def name(self, offset: Offset, window_end: Offset | None = None) -> None:
+    def set_offset(self, offset: Offset, window_end: Offset | None = None) -> None:
         """Note for which offset the token is."""
         if self.granted is None or window_end is not None:
             token = Token(self._layout.epoch, offset)
             self.granted = GrantedToken(token, self._layout, window_end or Offset(offset + 1))
 
 
-class Carrier:
+class RelayWriter:
     """Has entries carried, where that pays and works."""
 
-    def __init__(self, cluster: Cluster, tokens: TokenFetcher, ways: Ways) -> None:
+    def __init__(self, cluster: Cluster, tokens: TokenFetcher, features: FeatureCache) -> None:
         self._cluster = cluster
         self._endpoint = cluster.endpoint
         self._tokens = tokens
-        self._ways = ways
+        self._features = features
         self._epoch = Epoch(0)
-        self._unheard = 0
+        self._silent_relays = 0
         # How long after the leader's answer the last unit's comes, and how much that varies.
-        self._late_s = 0.0
-        self._varies_s = 0.0
+        self._lag_s = 0.0
+        self._lag_variation_s = 0.0
 
-    def suits(self, entry: OutgoingEntry) -> bool:
+    def should_relay(self, entry: OutgoingEntry) -> bool:
         """Tell whether an entry is to be carried."""
-        if not (entry.alone and entry.granted is None and self._ways.carry(entry)):
+        if not (entry.alone and entry.granted is None and self._features.carry(entry)):
             return False
         if self._endpoint.now() >= entry.deadline:
             # Nothing of it is to leave: it certainly was not appended.
             return False
-        self._look()
-        return self._unheard < _UNHEARD_MAX
+        self._reset_if_new_epoch()
+        return self._silent_relays < _SILENT_RELAYS_MAX
 
-    def _look(self) -> None:
+    def _reset_if_new_epoch(self) -> None:
         """Begin anew in another epoch."""
         epoch = self._cluster.layout.epoch
         if epoch != self._epoch:
-            self._epoch, self._unheard = epoch, 0
-            self._late_s, self._varies_s = self._ways.longest_s, self._ways.longest_s / 4
+            self._epoch, self._silent_relays = epoch, 0
+            self._lag_s, self._lag_variation_s = (
+                self._features.longest_s,
+                self._features.longest_s / 4,
+            )
 
     async def carry(self, entry: OutgoingEntry) -> Offset | None:
         """Have an entry carried; return where it stands.
@@ -151,63 +154,67 @@ class Carrier:
         """
         endpoint, cluster = self._endpoint, self._cluster
         # One that has left already is asked for again by the same request.
-        by = entry.carriage or Carriage(endpoint.new_request(), cluster.layout, cluster.tail)
-        entry.carriage = None
-        message = self._tokens.carry(entry, by)
-        answers = _Answers(entry, by.layout, endpoint.now)
+        relay = entry.relay_request or RelayRequest(
+            endpoint.new_request(), cluster.layout, cluster.tail
+        )
+        entry.relay_request = None
+        message = self._tokens.carry(entry, relay)
+        replies = _RelayReplies(entry, relay.layout, endpoint.now)
         # From here on it may come to stand there, or a little later.
-        entry.unsettled, entry.offered = by.first, True
-        entry.trouble = "the leader did not answer"
+        entry.unsettled, entry.offered = relay.first, True
+        entry.last_error = "the leader did not answer"
         began = endpoint.now()
         budget_s = min(cluster.settings.replica_budget_s, entry.deadline - began)
-        gap_s = self._late_s + 4 * self._varies_s
+        gap_s = self._lag_s + 4 * self._lag_variation_s
         try:
             if cluster.leader is not None and budget_s > 0:
                 with contextlib.suppress(UnansweredError):
-                    await endpoint.ask_parts(cluster.leader, message, budget_s, gap_s, answers.take)
-            if answers.silent:
-                await self._find_out(entry, message, answers)
+                    await endpoint.ask_parts(
+                        cluster.leader, message, budget_s, gap_s, replies.handle
+                    )
+            if replies.silent:
+                await self._resolve_token(entry, message, replies)
         finally:
             self._tokens.answered(message.request)
-        granted = answers.granted
+        granted = replies.granted
         if granted is not None:
             cluster.saw(granted.token.offset)
-        if answers.sent is False:
+        if replies.sent is False:
             # Nothing of it has left.
             entry.unsettled, entry.offered, entry.granted = None, False, granted
             return None
         assert granted is not None
         entry.unsettled = granted.token.offset
-        if answers.complete:
-            self._learn(answers)
+        if replies.complete:
+            self._record_success(replies)
             self._tokens.statistics.add(endpoint.now() - began, junked=False)
             entry.unsettled = None
             return granted.token.offset
-        self.ended(heard=bool(answers.stored))
+        self.record_timeout(any_unit_replied=bool(replies.stored))
         # Lost, or late: no more patience than a whole append takes, or each loss would add to it.
-        most_s = max(self._ways.longest_s, self._tokens.statistics.usual_s) / 4
-        self._varies_s = min(2 * self._varies_s, most_s)
+        max_s = max(self._features.longest_s, self._tokens.statistics.usual_s) / 4
+        self._lag_variation_s = min(2 * self._lag_variation_s, max_s)
         entry.granted = granted
         return None
 
-    def ended(self, *, heard: bool) -> None:
+    def record_timeout(self, *, any_unit_replied: bool) -> None:
         """Note that not all units have answered in time, and whether any has."""
-        self._look()
-        self._unheard = 0 if heard else self._unheard + 1
+        self._reset_if_new_epoch()
+        self._silent_relays = 0 if any_unit_replied else self._silent_relays + 1
 
-    def _learn(self, answers: _Answers) -> None:
-        self._unheard = 0
-        if answers.sent:
-            self._cluster.learn_write_times(*answers.times)
-            if not self._cluster.telling:
-                self._cluster.tell_median(lambda: self._tokens.statistics.usual_s)
+    def _record_success(self, replies: _RelayReplies) -> None:
+        self._silent_relays = 0
+        if replies.sent:
+            self._cluster.learn_write_times(*replies.write_times)
+            if not self._cluster.latency_report_pending:
+                self._cluster.schedule_latency_report(lambda: self._tokens.statistics.usual_s)
             # As for round trips (RFC 6298, section 2).
-            late_s = max(0.0, max(answers.stored.values()) - answers.heard_at)
-            self._varies_s += (abs(late_s - self._late_s) - self._varies_s) / 4
-            self._late_s += (late_s - self._late_s) / 8
+            lag_s = max(0.0, max(replies.stored.values()) - replies.leader_replied_at)
+            self._lag_variation_s += (abs(lag_s - self._lag_s) - self._lag_variation_s) / 4
+            self._lag_s += (lag_s - self._lag_s) / 8
 
-    async def _find_out(
-        self, entry: OutgoingEntry, message: RelayAppend, answers: _Answers
+    async def _resolve_token(
+        self, entry: OutgoingEntry, message: RelayAppend, replies: _RelayReplies
     ) -> None:
         """Ask until somebody names the token, or look for the entry once its epoch is over.
 
@@ -216,38 +223,38 @@ class Carrier:
         cluster, backoff = self._cluster, self._cluster.backoff()
         while (now := self._endpoint.now()) < entry.deadline:
             if cluster.layout.epoch > message.epoch:
-                found = await self._look_for(entry, message)
-                if isinstance(found, Trouble):
-                    entry.trouble = found.text
+                found = await self._search_by_filling(entry, message)
+                if isinstance(found, Inconclusive):
+                    entry.last_error = found.text
                 elif found is None:
-                    answers.sent = False
+                    replies.sent = False
                     return
                 else:
                     # With a token of an older epoch that offset is settled, and nothing written.
-                    answers.name(found)
+                    replies.set_offset(found)
                     return
             else:
                 until = min(entry.deadline, now + 2 * cluster.settings.replica_budget_s)
                 try:
-                    answers.take(await cluster.ask_leader(message, until, "append"))
+                    replies.handle(await cluster.ask_leader(message, until, "append"))
                 except UnavailableError as error:
-                    entry.trouble = str(error)
-                if not answers.silent:
+                    entry.last_error = str(error)
+                if not replies.silent:
                     return
             if not await cluster.refresh():
                 await self._endpoint.sleep(backoff.next_s())
         raise AppendUnknownError(
-            f"time ran out while the leader may have written the entry: {entry.trouble}"
+            f"time ran out while the leader may have written the entry: {entry.last_error}"
         )
 
-    async def _look_for(
+    async def _search_by_filling(
         self, entry: OutgoingEntry, message: RelayAppend
-    ) -> Offset | Trouble | None:
+    ) -> Offset | Inconclusive | None:
         """Fill all that an entry may have been for; return where it may stand; None: nowhere."""
         cluster, layout = self._cluster, self._cluster.layout
         budget_s = cluster.settings.unit_budget_s
         end = Offset(min(message.offset + RELAY_OFFSETS_MAX, layout.first_offset))
-        for start, stop, head in _runs(layout, message.offset, end):
+        for start, stop, head in _chain_ranges(layout, message.offset, end):
             if head is None:
                 # What stood there is lost.
                 return start
@@ -257,23 +264,27 @@ class Carrier:
                 try:
                     reply = await self._endpoint.ask(head.address, fill, budget_s)
                 except UnansweredError:
-                    return Trouble(f"unit {head.id} did not answer a fill of {at}", silent=True)
+                    return Inconclusive(
+                        f"unit {head.id} did not answer a fill of {at}", silent=True
+                    )
                 if not (
                     isinstance(reply, Filled) and reply.epoch == layout.epoch and at < reply.end
                 ):
-                    return Trouble(describe(reply, head.id, after=len(layout.chain_of(at)) > 1))
+                    return Inconclusive(
+                        describe_reply(reply, head.id, after=len(layout.chain_of(at)) > 1)
+                    )
                 for held in reply.held:
                     if held.entry_id == entry.id or held.state is State.LOST:
                         return held.offset
                 # What is trimmed begins below all else: the first offset tells whether any is.
-                first = held_in(reply, Offset(at + (start - at) % chains))
+                first = offset_state_in(reply, Offset(at + (start - at) % chains))
                 if first is not None and first.state is State.TRIMMED:
                     return first.offset
                 at = reply.end
         return None
 
 
-def _runs(
+def _chain_ranges(
     layout: Layout, start: Offset, end: Offset
 ) -> Iterator[tuple[Offset, Offset, Unit | None]]:
     """Cut a range into those of single chains: where each begins and ends, and its head."""

@@ -28,7 +28,7 @@ class StreamNames(Protocol):
         """See `Backend`."""
 
 
-class Naming:
+class StreamResolver:
     """Has the streams made, or looked up, that queued calls wait for."""
 
     def __init__(
@@ -36,7 +36,7 @@ class Naming:
         names: StreamNames,
         spawn: Callable[[Coroutine[object, object, None]], object],
         *,
-        moved: Callable[[], None],
+        on_progress: Callable[[], None],
         refuse: Callable[[Call, CorfuError], None],
     ) -> None:
         """Make one for which nobody waits.
@@ -44,27 +44,29 @@ class Naming:
         Args:
             names: Tells the ids.
             spawn: Runs something until the log is closed.
-            moved: Is called when a call no longer holds up the queue.
+            on_progress: Is called when a call no longer holds up the queue.
             refuse: Ends a queued call whose stream cannot be made.
         """
         self._names = names
         self._spawn = spawn
-        self._moved = moved
+        self._on_progress = on_progress
         self._refuse = refuse
         self._waiting: dict[str, list[Call]] = {}
 
-    def want(self, call: Call) -> None:
+    def resolve(self, call: Call) -> None:
         """See to it that the streams of a call that was just queued are there."""
         names = dict.fromkeys(each.stream for each in call.records if isinstance(each, NewRecord))
         for name in names:
             if name not in self._names.known:
-                call.unnamed += 1
+                call.unresolved += 1
                 if name not in self._waiting:
                     self._waiting[name] = []
                     self._spawn(self._make(name))
                 self._waiting[name].append(call)
-        if call.unnamed:
-            call.future.add_done_callback(lambda _: self._moved() if call.unnamed else None)
+        if call.unresolved:
+            call.future.add_done_callback(
+                lambda _: self._on_progress() if call.unresolved else None
+            )
 
     async def _make(self, name: str) -> None:
         waiting = self._waiting[name]
@@ -81,7 +83,7 @@ class Naming:
                         self._refuse(call, NotAppendedError(str(error)) if late else copy(error))
             else:
                 for call in waiting:
-                    call.unnamed -= 1
-                self._moved()
+                    call.unresolved -= 1
+                self._on_progress()
                 break
         del self._waiting[name]

@@ -18,7 +18,7 @@ from corfu.ports import UnansweredError
 from corfu.types import Address, Offset
 
 
-async def heard_tail(cluster: Cluster, deadline: float) -> Offset:
+async def estimate_tail(cluster: Cluster, deadline: float) -> Offset:
     """Return an offset that the tail has reached: behind the last entry that replicas heard of.
 
     Raises:
@@ -28,10 +28,10 @@ async def heard_tail(cluster: Cluster, deadline: float) -> Offset:
     while (left := deadline - cluster.endpoint.now()) > 0:
         budget_s = min(left, cluster.settings.replica_budget_s)
         answers = await asyncio.gather(*(_ask(cluster, to, budget_s) for to in cluster.replicas))
-        told = [answer for answer in answers if answer is not None]
-        if told:
-            cluster.tail = max(cluster.tail, *map(_reached, told))
-            cluster.trim_mark = max(cluster.trim_mark, *(answer.trim_mark for answer in told))
+        statuses = [answer for answer in answers if answer is not None]
+        if statuses:
+            cluster.tail = max(cluster.tail, *map(_reached, statuses))
+            cluster.trim_mark = max(cluster.trim_mark, *(answer.trim_mark for answer in statuses))
             return cluster.tail
         await cluster.endpoint.sleep(backoff.next_s())
     raise UnavailableError("tail: no replica answered in time")

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from msgspec import Struct
 
 from corfu.client.cluster import Cluster, Spawn
-from corfu.client.packing import Carriage, GrantedToken, OutgoingEntry
+from corfu.client.packing import GrantedToken, OutgoingEntry, RelayRequest
 from corfu.errors import UnavailableError
 from corfu.layout import Layout
 from corfu.messages import (
@@ -24,7 +24,7 @@ from corfu.types import Offset, RequestId, Token
 _SAMPLES_MAX = 256
 
 
-class Asked(Struct, frozen=True):
+class TokenRequest(Struct, frozen=True):
     """A request for tokens: the layout of its epoch, and how many it is for."""
 
     request: RequestId
@@ -32,7 +32,7 @@ class Asked(Struct, frozen=True):
     count: int
 
 
-_Taker = tuple[OutgoingEntry, "asyncio.Future[GrantedToken | None]"]
+_Waiter = tuple[OutgoingEntry, "asyncio.Future[GrantedToken | None]"]
 
 
 class WriteStatistics:
@@ -44,7 +44,7 @@ class WriteStatistics:
         self._p99_us = 0
         self.usual_s = 0.0
         """The median of the newest writes, as of the last report; 0 before there is one."""
-        self._junked = 0
+        self._lost = 0
         self._used = 0
 
     def add(self, write_s: float, *, junked: bool) -> None:
@@ -52,7 +52,7 @@ class WriteStatistics:
         self._samples.append(write_s)
         self._fresh += 1
         self._used += 1
-        self._junked += junked
+        self._lost += junked
 
     def take(self) -> tuple[int, int, int]:
         """Return (p99 of the newest writes in us, tokens lost, tokens used) since last time."""
@@ -61,8 +61,8 @@ class WriteStatistics:
             self._p99_us = int(times[len(times) * 99 // 100] * 1e6)
             self.usual_s = times[len(times) // 2]
             self._fresh = 0
-        junked, used = self._junked, self._used
-        self._junked = self._used = 0
+        junked, used = self._lost, self._used
+        self._lost = self._used = 0
         return self._p99_us, junked, used
 
 
@@ -84,12 +84,12 @@ class TokenFetcher:
         self._cluster = cluster
         self._spawn = spawn
         self.give_back = fill
-        self.also_asked: Callable[[], int | None] = lambda: None
+        self.oldest_fast_path_request: Callable[[], int | None] = lambda: None
         """Returns the oldest request that the compiled path has under way."""
-        self._waiting: deque[_Taker] = deque()
-        self.asked: set[int] = set()
+        self._waiting: deque[_Waiter] = deque()
+        self.pending: set[int] = set()
         """Requests under way: the leader forgets its answers to those before."""
-        self._asked_before: dict[OutgoingEntry, asyncio.Future[GrantedToken | None]] = {}
+        self._taken_over: dict[OutgoingEntry, asyncio.Future[GrantedToken | None]] = {}
         self._scheduled = False
 
     async def take(self, entry: OutgoingEntry) -> GrantedToken | None:
@@ -98,7 +98,7 @@ class TokenFetcher:
         Cancelled after the token was granted, the token is filled: it is never given to
         another entry, which may have been made after its offset was granted.
         """
-        future = self._asked_before.pop(entry, None)
+        future = self._taken_over.pop(entry, None)
         if future is None:
             future = asyncio.get_running_loop().create_future()
             self._waiting.append((entry, future))
@@ -114,27 +114,29 @@ class TokenFetcher:
                 self.give_back(granted)
             raise
 
-    def take_over(self, entries: list[OutgoingEntry], asked: Asked) -> None:
+    def take_over(self, entries: list[OutgoingEntry], pending: TokenRequest) -> None:
         """Ask again for the tokens of these entries: each `take` gets its own, or `leave` does."""
         loop = asyncio.get_running_loop()
-        takers: list[_Taker] = [(entry, loop.create_future()) for entry in entries]
-        self._asked_before.update(takers)
-        self.asked.add(asked.request.sequence)
-        self._spawn(self._get(takers, asked))
+        waiters: list[_Waiter] = [(entry, loop.create_future()) for entry in entries]
+        self._taken_over.update(waiters)
+        self.pending.add(pending.request.sequence)
+        self._spawn(self._get(waiters, pending))
 
-    def carry(self, entry: OutgoingEntry, by: Carriage) -> RelayAppend:
+    def carry(self, entry: OutgoingEntry, relay: RelayRequest) -> RelayAppend:
         """Return the request to carry `entry`; see `answered`."""
-        self.asked.add(by.request.sequence)
+        self.pending.add(relay.request.sequence)
         reports = (self._oldest(), *self.statistics.take())
-        return RelayAppend(by.request, by.layout.epoch, by.first, *reports, entry.id, entry.body)
+        return RelayAppend(
+            relay.request, relay.layout.epoch, relay.first, *reports, entry.id, entry.body
+        )
 
     def answered(self, request: RequestId) -> None:
         """Note that nobody waits for the answer to a request any more."""
-        self.asked.discard(request.sequence)
+        self.pending.discard(request.sequence)
 
     def leave(self, entry: OutgoingEntry) -> None:
         """Note that nobody will take a token for an entry."""
-        future = self._asked_before.pop(entry, None)
+        future = self._taken_over.pop(entry, None)
         if future is not None:
             future.cancel()
 
@@ -145,42 +147,42 @@ class TokenFetcher:
             count = min(len(self._waiting), count_max)
             self._spawn(self._get([self._waiting.popleft() for _ in range(count)]))
 
-    async def _get(self, takers: list[_Taker], asked: Asked | None = None) -> None:
+    async def _get(self, waiters: list[_Waiter], pending: TokenRequest | None = None) -> None:
         """Ask until every taker has a token, is gone, or has no time left.
 
-        First by the request that was `asked` already, even for nobody: its answer may be on its
+        First by the request that was `pending` already, even for nobody: its answer may be on its
         way, with tokens that are to be filled.
         """
         backoff = self._cluster.backoff()
-        while (takers := self._still_waiting(takers)) or asked is not None:
-            asked = asked or self._new_request(len(takers))
-            layout = asked.layout
-            grant = await self._ask([entry for entry, _ in takers], asked)
-            asked = None
+        while (waiters := self._still_waiting(waiters)) or pending is not None:
+            pending = pending or self._new_request(len(waiters))
+            layout = pending.layout
+            grant = await self._ask([entry for entry, _ in waiters], pending)
+            pending = None
             if grant is None:
                 await self._cluster.endpoint.sleep(backoff.next_s())
                 continue
             self._cluster.learn_write_times(grant.write_p99_us, grant.lost_permille)
-            if not self._cluster.telling:
-                self._cluster.tell_median(lambda: self.statistics.usual_s)
+            if not self._cluster.latency_report_pending:
+                self._cluster.schedule_latency_report(lambda: self.statistics.usual_s)
             for number in range(grant.count):
                 offset = Offset(grant.offset + number)
                 self._cluster.saw(offset)
                 granted = GrantedToken(Token(grant.epoch, offset), layout, grant.window_end)
-                if number < len(takers) and not takers[number][1].done():
-                    takers[number][1].set_result(granted)
+                if number < len(waiters) and not waiters[number][1].done():
+                    waiters[number][1].set_result(granted)
                 else:
                     self.give_back(granted)
 
-    def _still_waiting(self, takers: list[_Taker]) -> list[_Taker]:
+    def _still_waiting(self, waiters: list[_Waiter]) -> list[_Waiter]:
         """Return those that want a token, and turn away those whose time is over.
 
         Nobody else would: a call that its caller gave up has no deadline that anybody looks at,
         and its entry would keep its place among those in flight for ever.
         """
         now = self._cluster.endpoint.now()
-        waiting: list[_Taker] = []
-        for entry, future in takers:
+        waiting: list[_Waiter] = []
+        for entry, future in waiters:
             if future.done():
                 continue
             if now < entry.deadline:
@@ -189,10 +191,10 @@ class TokenFetcher:
                 future.set_result(None)
         return waiting
 
-    async def _ask(self, entries: list[OutgoingEntry], asked: Asked) -> Grant | None:
-        """Ask the leader of this epoch once; None if it came to nothing (see `trouble`)."""
+    async def _ask(self, entries: list[OutgoingEntry], pending: TokenRequest) -> Grant | None:
+        """Ask the leader of this epoch once; None if it came to nothing (see `last_error`)."""
         try:
-            message = self._message(asked)
+            message = self._message(pending)
             # A little longer than anybody waits: a token that is granted late is filled at once
             # and not a hole until the leader sweeps.
             budget = self._cluster.settings.replica_budget_s
@@ -200,37 +202,43 @@ class TokenFetcher:
             deadline = latest + budget
             reply = await self._cluster.ask_leader(message, deadline, "append")
         except UnavailableError as error:
-            trouble = str(error)
+            last_error = str(error)
         else:
             # Fewer than were asked for where a chain takes no appends; each token beyond that would
             # cost a fill.
             if (
                 isinstance(reply, Grant)
-                and reply.epoch == asked.layout.epoch
-                and 1 <= reply.count <= asked.count
+                and reply.epoch == pending.layout.epoch
+                and 1 <= reply.count <= pending.count
             ):
                 return reply
-            trouble = "the leader's answer made no sense"
+            last_error = "the leader's answer made no sense"
             if isinstance(reply, Rejected):
-                trouble = f"the leader refused tokens: {reply.reason.name} {reply.detail}".rstrip()
+                last_error = (
+                    f"the leader refused tokens: {reply.reason.name} {reply.detail}".rstrip()
+                )
                 if reply.reason is not Rejection.TOO_OLD:
                     await self._cluster.refresh()
         finally:
-            self.answered(asked.request)
+            self.answered(pending.request)
         for entry in entries:
-            entry.trouble = trouble
+            entry.last_error = last_error
         return None
 
-    def _new_request(self, count: int) -> Asked:
+    def _new_request(self, count: int) -> TokenRequest:
         request = self._cluster.endpoint.new_request()
-        self.asked.add(request.sequence)
-        return Asked(request, self._cluster.layout, count)
+        self.pending.add(request.sequence)
+        return TokenRequest(request, self._cluster.layout, count)
 
-    def _message(self, asked: Asked) -> GetToken:
+    def _message(self, pending: TokenRequest) -> GetToken:
         reports = (self._oldest(), *self.statistics.take())
-        return GetToken(asked.request, asked.layout.epoch, asked.count, *reports)
+        return GetToken(pending.request, pending.layout.epoch, pending.count, *reports)
 
     def _oldest(self) -> int:
         """Return the oldest request under way: the leader may forget its answers before that."""
-        also_asked = self.also_asked()
-        return min(self.asked) if also_asked is None else min(also_asked, *self.asked)
+        oldest_fast_path_request = self.oldest_fast_path_request()
+        return (
+            min(self.pending)
+            if oldest_fast_path_request is None
+            else min(oldest_fast_path_request, *self.pending)
+        )

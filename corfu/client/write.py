@@ -22,7 +22,7 @@ from typing import TypeVar, assert_never
 from msgspec import Struct
 
 from corfu.client.cluster import Cluster
-from corfu.client.fan_out import Ways, spread
+from corfu.client.fan_out import FeatureCache, fan_out_write
 from corfu.client.packing import GrantedToken, OutgoingEntry
 from corfu.client.tokens import TokenFetcher
 from corfu.config import BURST_BYTES_MAX
@@ -42,22 +42,22 @@ from corfu.messages import (
     WrongEpoch,
 )
 from corfu.ports import UnansweredError
-from corfu.runtime.event_loop import lasting_task
+from corfu.runtime.event_loop import background_task
 from corfu.types import JUNK_ID, Digest, Epoch, Offset, State, Token
 
 T = TypeVar("T")
 
-_SLOW_LOOK = 4.0
-_SLOW_BUDGET = 8.0
+_REFRESH_FACTOR = 4.0
+_BUDGET_FACTOR = 8.0
 """How many usual writes to wait for an answer, before the layout is asked for and in all."""
 
 _USUAL_S_MAX = 0.25
 
-_LOOK_AGAIN_S = 0.1
+_REFRESH_INTERVAL_S = 0.1
 """How long between looks for a newer layout once a Write has been silent for long, at least."""
 
 
-class Fate(enum.Enum):
+class WriteOutcome(enum.Enum):
     """What became of an entry at one offset, for ever."""
 
     APPENDED = 1
@@ -69,46 +69,46 @@ class Fate(enum.Enum):
     """The own id with other bytes: a rule of the protocol was broken."""
 
 
-class Trouble(Struct, frozen=True):
+class Inconclusive(Struct, frozen=True):
     """An answer, or none (`silent`), that settles nothing; the text says why."""
 
     text: str
     silent: bool = False
 
 
-def judge_write(token: Token, entry: OutgoingEntry, reply: Message) -> Fate | None:
+def outcome_of_write(token: Token, entry: OutgoingEntry, reply: Message) -> WriteOutcome | None:
     """Return what the answer to a Write settles, None if it settles nothing."""
     match reply:
         case Written(_, epoch, offset, entry_id):
             matches = (epoch, offset, entry_id) == (token.epoch, token.offset, entry.id)
-            return Fate.APPENDED if matches else None
+            return WriteOutcome.APPENDED if matches else None
         case AlreadyWritten(_, epoch, offset, entry_id, state):
             if (epoch, offset) != (token.epoch, token.offset):
                 return None
             if state in (State.TRIMMED, State.LOST):
-                return Fate.GONE
+                return WriteOutcome.GONE
             # The own id would mean that a unit took a retransmission for another entry: that
             # says nothing about the chain.
             other = state is State.JUNK or (state is State.DATA and entry_id != entry.id)
-            return Fate.OTHER if other else None
+            return WriteOutcome.OTHER if other else None
         case _:
             # WrongEpoch, or Refused for any reason: the answering unit stores nothing now, but a
             # copy of the Write sent before may have been stored, or come late.
             return None
 
 
-def judge_fill(entry: OutgoingEntry, held: HeldOffset) -> Fate:
+def outcome_of_fill(entry: OutgoingEntry, held: HeldOffset) -> WriteOutcome:
     """Return what a fill's answer says of the entry; every one of them settles the offset."""
     match held.state:
         case State.DATA if held.entry_id == entry.id:
-            return Fate.APPENDED if held.digest == entry.digest else Fate.CONFLICT
+            return WriteOutcome.APPENDED if held.digest == entry.digest else WriteOutcome.CONFLICT
         case State.DATA | State.JUNK:
-            return Fate.OTHER
+            return WriteOutcome.OTHER
         case _:
-            return Fate.GONE
+            return WriteOutcome.GONE
 
 
-def held_in(reply: Filled, offset: Offset) -> HeldOffset | None:
+def offset_state_in(reply: Filled, offset: Offset) -> HeldOffset | None:
     """Return what a `Filled` says of one offset, None if it does not reach it."""
     if not reply.offset <= offset < reply.end:
         return None
@@ -123,41 +123,43 @@ def held_in(reply: Filled, offset: Offset) -> HeldOffset | None:
 
 async def ask_fill(
     cluster: Cluster, offset: Offset, budget_s: float, *, only_if_written: bool = False
-) -> HeldOffset | NotWritten | Trouble:
+) -> HeldOffset | NotWritten | Inconclusive:
     """Ask the head, in the newest epoch known, what `offset` holds, or to fill it."""
     layout = cluster.layout
     chain = layout.chain_of(offset)
     if not chain:
-        return without_chain(cluster, layout, offset)
+        return state_without_chain(cluster, layout, offset)
     request = cluster.endpoint.new_request()
     end = Offset(offset + 1)
     message = Fill(request, layout.epoch, offset, end, only_if_written)
     try:
         reply = await cluster.endpoint.ask(chain[0].address, message, budget_s)
     except UnansweredError:
-        return Trouble(f"unit {chain[0].id} did not answer a fill of {offset}", silent=True)
+        return Inconclusive(f"unit {chain[0].id} did not answer a fill of {offset}", silent=True)
     if isinstance(reply, Filled) and reply.epoch == layout.epoch:
-        held = held_in(reply, offset)
+        held = offset_state_in(reply, offset)
         if held is not None:
             return held
     if isinstance(reply, NotWritten) and only_if_written and reply.epoch == layout.epoch:
         return reply
-    return Trouble(describe(reply, chain[0].id, after=len(chain) > 1))
+    return Inconclusive(describe_reply(reply, chain[0].id, after=len(chain) > 1))
 
 
-def without_chain(cluster: Cluster, layout: Layout, offset: Offset) -> HeldOffset | Trouble:
+def state_without_chain(
+    cluster: Cluster, layout: Layout, offset: Offset
+) -> HeldOffset | Inconclusive:
     """Say what an offset holds whose chain the layout leaves empty.
 
     In a closed segment the chain was abandoned: all it held from the trim mark on is lost. In
     the open one nothing was granted yet, so a layout that says this of a granted offset is old.
     """
     if layout.segment_of(offset).end is None:
-        return Trouble(f"the layout of epoch {layout.epoch} has no chain for {offset} yet")
+        return Inconclusive(f"the layout of epoch {layout.epoch} has no chain for {offset} yet")
     state = State.TRIMMED if offset < cluster.trim_mark else State.LOST
     return HeldOffset(offset, state, JUNK_ID, Digest(0))
 
 
-def describe(reply: Message, asked: int, *, after: bool = False) -> str:
+def describe_reply(reply: Message, asked: int, *, after: bool = False) -> str:
     """Say why an answer did not help.
 
     Args:
@@ -186,13 +188,13 @@ class Writer:
         self,
         cluster: Cluster,
         tokens: TokenFetcher,
-        stranded: Callable[[OutgoingEntry], None],
-        ways: Ways,
+        on_stalled: Callable[[OutgoingEntry], None],
+        features: FeatureCache,
     ) -> None:
-        """Make one; `stranded` hears of an entry whose fate waits for units that do not answer."""
-        self._ways = ways
+        """Make one; `on_stalled` hears of an entry whose fate waits for units that do not answer."""
+        self._features = features
         self._cluster = cluster
-        self._stranded = stranded
+        self._on_stalled = on_stalled
         self._tokens = tokens
         self._endpoint = cluster.endpoint
         self._settings = cluster.settings
@@ -210,19 +212,19 @@ class Writer:
             granted = entry.granted or await self._tokens.take(entry)
             entry.granted = None
             if granted is None:
-                raise NotAppendedError(f"not appended in time: {entry.trouble}")
-            fate = await self._attempt(entry, granted)
-            match fate:
-                case Fate.APPENDED:
+                raise NotAppendedError(f"not appended in time: {entry.last_error}")
+            outcome = await self._attempt(entry, granted)
+            match outcome:
+                case WriteOutcome.APPENDED:
                     return granted.token.offset
-                case Fate.OTHER:
-                    pass  # `trouble` says why
-                case Fate.GONE:
+                case WriteOutcome.OTHER:
+                    pass  # `last_error` says why
+                case WriteOutcome.GONE:
                     raise AppendUnknownError(
                         f"offset {granted.token.offset} was trimmed or lost before the append "
                         "was known to be there"
                     )
-                case Fate.CONFLICT:
+                case WriteOutcome.CONFLICT:
                     raise AppendUnknownError(
                         f"offset {granted.token.offset} holds the entry's id with other bytes: "
                         "a rule of the protocol was broken"
@@ -230,49 +232,55 @@ class Writer:
                 case None:
                     raise AppendUnknownError(
                         f"time ran out while offset {granted.token.offset} was unsettled: "
-                        f"{entry.trouble}"
+                        f"{entry.last_error}"
                     )
                 case _:
-                    assert_never(fate)
+                    assert_never(outcome)
             # Settled as not appended, and after the deadline no new token is taken.
             if self._endpoint.now() >= entry.deadline:
-                raise NotAppendedError(f"not appended in time: {entry.trouble}")
+                raise NotAppendedError(f"not appended in time: {entry.last_error}")
             self._cluster.retried()
             if self._cluster.layout.epoch == granted.token.epoch:
                 # A loser backs off before it takes the next token, or writers that are slower than
                 # readers' fills only make more holes. What a failover has ended lost no race.
                 await self._endpoint.sleep(backoff.next_s())
 
-    async def _attempt(self, entry: OutgoingEntry, granted: GrantedToken) -> Fate | None:
+    async def _attempt(self, entry: OutgoingEntry, granted: GrantedToken) -> WriteOutcome | None:
         """Use one token: write, and settle its offset; None if time ran out before."""
         token = granted.token
         began = self._endpoint.now()
-        fate = await self._write(entry, granted)
+        outcome = await self._write(entry, granted)
         if entry.unsettled is None:
             # No Write of it has left, and none will.
             self._tokens.give_back(granted)
-            return Fate.OTHER
-        if fate is None:
-            refused = entry.trouble
-            fate = await self._settle(entry, token)
+            return WriteOutcome.OTHER
+        if outcome is None:
+            refused = entry.last_error
+            outcome = await self._settle(entry, token)
             # That the offset was then filled is only what follows from the refusal.
-            if fate is Fate.OTHER:
-                entry.trouble = refused
-        elif fate is Fate.OTHER:
-            entry.trouble = f"offset {token.offset} was filled before the write"
-        if fate is not None:
-            self._tokens.statistics.add(self._endpoint.now() - began, junked=fate is Fate.OTHER)
+            if outcome is WriteOutcome.OTHER:
+                entry.last_error = refused
+        elif outcome is WriteOutcome.OTHER:
+            entry.last_error = f"offset {token.offset} was filled before the write"
+        if outcome is not None:
+            self._tokens.statistics.add(
+                self._endpoint.now() - began, junked=outcome is WriteOutcome.OTHER
+            )
             entry.unsettled, entry.offered = None, False
-        return fate
+        return outcome
 
-    async def _write(self, entry: OutgoingEntry, granted: GrantedToken) -> Fate | None:
+    async def _write(self, entry: OutgoingEntry, granted: GrantedToken) -> WriteOutcome | None:
         token = granted.token
         chain = granted.layout.chain_of(token.offset)
         if not chain:
             return None
-        if entry.alone and entry.request is None and self._ways.suit(entry, granted, chain):
-            if await self._spread(entry, granted, chain):
-                return Fate.APPENDED
+        if (
+            entry.alone
+            and entry.request is None
+            and self._features.should_fan_out(entry, granted, chain)
+        ):
+            if await self._fan_out(entry, granted, chain):
+                return WriteOutcome.APPENDED
             # Another way can follow at the same offset: whoever has the entry passes it on.
             entry.offered = entry.offered or entry.unsettled is not None
         head = chain[0]
@@ -286,7 +294,7 @@ class Writer:
         )
         entry.request = None
         backoff = self._cluster.backoff()
-        budget = max(self._settings.write_budget_s, _SLOW_BUDGET * self._usual_s())
+        budget = max(self._settings.write_budget_s, _BUDGET_FACTOR * self._usual_s())
         while (left := min(budget, entry.deadline - self._endpoint.now())) > 0:
             # A token is never used in another epoch than its own: nothing leaves any more once a
             # newer layout is known. (What left before, its units refuse once they are sealed.)
@@ -296,21 +304,21 @@ class Writer:
             entry.unsettled = token.offset
             asked_at = self._endpoint.now()
             # After what was offered in vain a unit may be gone.
-            look_s = 0.0 if entry.offered else self._answer_wait_s(entry, left)
-            reply = await self._ask_head(head, message, look_s, left)
+            refresh_after_s = 0.0 if entry.offered else self._answer_wait_s(entry, left)
+            reply = await self._ask_head(head, message, refresh_after_s, left)
             if reply is None:
-                entry.trouble = f"unit {head.id} or the units after it did not answer a write"
+                entry.last_error = f"unit {head.id} or the units after it did not answer a write"
                 return None
-            fate = judge_write(token, entry, reply)
-            if fate is Fate.OTHER and entry.offered:
+            outcome = outcome_of_write(token, entry, reply)
+            if outcome is WriteOutcome.OTHER and entry.offered:
                 # Rule `refusal-is-not-enough`: the head may die with what it has, and the next one
                 # hold what it was offered. A fill settles it on the whole chain.
-                entry.trouble = f"offset {token.offset} was filled before the write"
+                entry.last_error = f"offset {token.offset} was filled before the write"
                 return None
-            if fate is not None:
-                return fate
-            entry.trouble = describe(reply, head.id, after=len(chain) > 1)
-            if not _comes_back(reply, token.epoch):
+            if outcome is not None:
+                return outcome
+            entry.last_error = describe_reply(reply, head.id, after=len(chain) > 1)
+            if not _is_retryable(reply, token.epoch):
                 return None
             # The unit's layout is on its way to it, or it is busy: the same request again.
             await self._endpoint.sleep(backoff.next_s())
@@ -318,48 +326,48 @@ class Writer:
         return None
 
     async def _ask_head(
-        self, head: Unit, message: Write, look_s: float, budget_s: float
+        self, head: Unit, message: Write, refresh_after_s: float, budget_s: float
     ) -> Message | None:
         """Return the answer to a Write; None if there is none, or a newer layout.
 
-        After `look_s` it goes on asking and looks for that layout meanwhile: a unit may be gone,
+        After `refresh_after_s` it goes on asking and looks for that layout meanwhile: a unit may be gone,
         and the same request goes on only in its epoch. What it waits to leave counts for nothing.
         """
-        if look_s > 0:
+        if refresh_after_s > 0:
             with contextlib.suppress(UnansweredError):
-                return await self._endpoint.ask(head.address, message, look_s)
-        if look_s >= budget_s:
+                return await self._endpoint.ask(head.address, message, refresh_after_s)
+        if refresh_after_s >= budget_s:
             # A large entry would only begin to leave again.
             return None
         endpoint = self._endpoint
 
         async def answer() -> Message | None:
             try:
-                return await endpoint.ask(head.address, message, budget_s - look_s)
+                return await endpoint.ask(head.address, message, budget_s - refresh_after_s)
             except UnansweredError:
                 return None
 
-        return await self._unless_newer(answer(), message.epoch, 0.0)
+        return await self._unless_epoch_changes(answer(), message.epoch, 0.0)
 
-    async def _unless_newer(
-        self, work: Coroutine[object, object, T | None], epoch: Epoch, look_s: float
+    async def _unless_epoch_changes(
+        self, work: Coroutine[object, object, T | None], epoch: Epoch, refresh_after_s: float
     ) -> T | None:
         """Return the result of what units are asked; None as soon as there is a newer layout.
 
-        It is looked for after `look_s`, and again and again.
+        It is looked for after `refresh_after_s`, and again and again.
         """
-        task = lasting_task(asyncio.get_running_loop(), work)
+        task = background_task(asyncio.get_running_loop(), work)
         try:
-            while not (await asyncio.wait({task}, timeout=look_s))[0]:
+            while not (await asyncio.wait({task}, timeout=refresh_after_s))[0]:
                 await self._cluster.refresh()
                 if self._cluster.layout.epoch != epoch:
                     return None
-                look_s = max(_LOOK_AGAIN_S, self._usual_s())
+                refresh_after_s = max(_REFRESH_INTERVAL_S, self._usual_s())
             return task.result()
         finally:
             task.cancel()
 
-    async def _spread(
+    async def _fan_out(
         self, entry: OutgoingEntry, granted: GrantedToken, chain: tuple[Unit, ...]
     ) -> bool:
         """Send an entry to all units of its chain at once; tell whether each of them has it."""
@@ -368,14 +376,14 @@ class Writer:
             return False
         entry.unsettled = granted.token.offset
         wait_s = self._answer_wait_s(entry, left)
-        lacking = await spread(self._cluster.endpoint, entry, granted, chain, wait_s)
-        if lacking is None:
+        missing = await fan_out_write(self._cluster.endpoint, entry, granted, chain, wait_s)
+        if missing is None:
             return True
-        if lacking.answer is None:
-            entry.trouble = f"unit {lacking.unit} did not answer a write"
+        if missing.answer is None:
+            entry.last_error = f"unit {missing.unit} did not answer a write"
             await self._cluster.refresh()
         else:
-            entry.trouble = describe(lacking.answer, lacking.unit)
+            entry.last_error = describe_reply(missing.answer, missing.unit)
         return False
 
     def _answer_wait_s(self, entry: OutgoingEntry, left: float) -> float:
@@ -383,7 +391,7 @@ class Writer:
         # A large entry is on its way for longer, and would begin anew each time.
         if len(entry.body) > BURST_BYTES_MAX:
             return left
-        return min(left, max(self._settings.write_look_s, _SLOW_LOOK * self._usual_s()))
+        return min(left, max(self._settings.write_look_s, _REFRESH_FACTOR * self._usual_s()))
 
     def _usual_s(self) -> float:
         """Return what a write usually takes.
@@ -394,7 +402,7 @@ class Writer:
         """
         return min(self._tokens.statistics.usual_s, _USUAL_S_MAX)
 
-    async def _settle(self, entry: OutgoingEntry, token: Token) -> Fate | None:
+    async def _settle(self, entry: OutgoingEntry, token: Token) -> WriteOutcome | None:
         """Learn for certain what the offset holds, by filling it; None if time ran out.
 
         A granted offset lies below the T of every later epoch, so a Fill can always settle it.
@@ -407,20 +415,24 @@ class Writer:
         while (left := entry.deadline - self._endpoint.now()) > 0:
             budget = min(left, self._settings.unit_budget_s)
             fill = ask_fill(self._cluster, token.offset, budget)
-            held = await self._unless_newer(fill, self._cluster.layout.epoch, _LOOK_AGAIN_S)
+            held = await self._unless_epoch_changes(
+                fill, self._cluster.layout.epoch, _REFRESH_INTERVAL_S
+            )
             if held is None:
                 continue
             if isinstance(held, HeldOffset):
-                return judge_fill(entry, held)
-            entry.trouble = held.text if isinstance(held, Trouble) else "a fill filled nothing"
-            if isinstance(held, Trouble) and held.silent:
-                self._stranded(entry)
+                return outcome_of_fill(entry, held)
+            entry.last_error = (
+                held.text if isinstance(held, Inconclusive) else "a fill filled nothing"
+            )
+            if isinstance(held, Inconclusive) and held.silent:
+                self._on_stalled(entry)
             if not await self._cluster.refresh():
                 await self._endpoint.sleep(backoff.next_s())
         return None
 
 
-def _comes_back(reply: Message, epoch: Epoch) -> bool:
+def _is_retryable(reply: Message, epoch: Epoch) -> bool:
     """Tell whether the same Write may succeed a moment later, in the same epoch."""
     match reply:
         case WrongEpoch(_, own, _):

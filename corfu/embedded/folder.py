@@ -49,7 +49,7 @@ _COMMIT_BYTES = 16 << 20
 """So much is written again at once, of what has to be."""
 
 
-class Folder(NamedTuple):
+class IdentityFile(NamedTuple):
     """What an identity file says."""
 
     identity: JournalIdentity
@@ -75,9 +75,9 @@ def open_store(
     """
     names = [name for name in disk.names() if name != LOCK_NAME]
     if IDENTITY_NAME not in names:
-        strange = [name for name in names if not name.endswith(".tmp")]
-        if strange:
-            raise UsageError(f"{path} is no log's folder: it holds {strange[0]!r}")
+        unexpected = [name for name in names if not name.endswith(".tmp")]
+        if unexpected:
+            raise UsageError(f"{path} is no log's folder: it holds {unexpected[0]!r}")
         return _format(disk, path, settings, _new_identity(entropy))
     folder = _read_identity(disk, path)
     if folder.state == _FORMATTING:
@@ -109,7 +109,7 @@ def _format(
     return replayer.local_store(Recovered(journal, (), journal.doubt, (), clean=True))
 
 
-def _recover(disk: Disk, settings: JournalSettings, folder: Folder) -> LocalStore:
+def _recover(disk: Disk, settings: JournalSettings, folder: IdentityFile) -> LocalStore:
     identity = folder.identity
     replayer = LocalReplayer(disk, identity, native())
     is_marked = folder.version == _VERSION
@@ -137,23 +137,25 @@ def _recover(disk: Disk, settings: JournalSettings, folder: Folder) -> LocalStor
     if not store.has_state_room():
         # What was written again took the last spare, and a crash the others.
         allocate_spares(disk, journal)
-    store.note_state()
+    store.append_state()
     if recovered.doubt:
         journal.doubt_settled()
     _commit(disk, store)
-    _write_beyond_again(disk, store, replayer.beyond)
+    _rewrite_unindexable(disk, store, replayer.unindexable)
     store.free()
     return store
 
 
-def _write_beyond_again(disk: Disk, store: LocalStore, beyond: Mapping[Offset, Location]) -> None:
+def _rewrite_unindexable(
+    disk: Disk, store: LocalStore, unindexable: Mapping[Offset, Location]
+) -> None:
     """Write entries again that lie too far behind in a journal file of version 1.
 
     Once for each folder that has such files, and as often as that is cut short.
     """
     journal, waiting = store.journal, 0
-    for offset in sorted(beyond):
-        place = beyond[offset]
+    for offset in sorted(unindexable):
+        place = unindexable[offset]
         if offset < store.trim_mark or store.holds(offset):
             continue
         try:
@@ -165,7 +167,7 @@ def _write_beyond_again(disk: Disk, store: LocalStore, beyond: Mapping[Offset, L
             _commit(disk, store)
             allocate_spares(disk, journal)
             waiting = 0
-        store.put_again(offset, entry)
+        store.rewrite(offset, entry)
         waiting += place.length
     if waiting:
         _commit(disk, store)
@@ -205,7 +207,7 @@ def _encode_identity(identity: JournalIdentity, state: int) -> bytes:
     return fields + struct.pack(">Q", xxhash.xxh3_64_intdigest(fields))
 
 
-def _read_identity(disk: Disk, path: str) -> Folder:
+def _read_identity(disk: Disk, path: str) -> IdentityFile:
     name = f"{path}/{IDENTITY_NAME}"
     data = disk.read(IDENTITY_NAME, 0, _IDENTITY.size + 1)
     if len(data) != _IDENTITY.size:
@@ -217,4 +219,4 @@ def _read_identity(disk: Disk, path: str) -> Folder:
         known = f"this program knows up to {_VERSION}"
         raise CorruptionError(name, f"format version {version}; {known}")
     identity = JournalIdentity(ClusterId(cluster), OWNER_KIND, 0, Incarnation(incarnation))
-    return Folder(identity, state, version)
+    return IdentityFile(identity, state, version)

@@ -9,7 +9,7 @@ from corfu.backend import Backend, Edges
 from corfu.client.chain_reader import Value, data_value
 from corfu.client.packing import AnyRecord, Call, Queue, Submitted, data_of, encode_calls
 from corfu.client.read import ValueCache
-from corfu.client.stream_resolver import Naming
+from corfu.client.stream_resolver import StreamResolver
 from corfu.compression import Compression, EntryCodec
 from corfu.embedded.names import LocalNames
 from corfu.embedded.store import LocalStore
@@ -27,7 +27,7 @@ from corfu.journal.format import JournalFullError
 from corfu.log import Log
 from corfu.ports import DiskWorker
 from corfu.runtime.committer import Committer
-from corfu.runtime.event_loop import lasting_task
+from corfu.runtime.event_loop import background_task
 from corfu.stats import Appends, Tally
 from corfu.types import Offset, Position, State, StreamId
 
@@ -63,7 +63,9 @@ class LocalBackend(Backend):
         self._wall_us = wall_us
         self._on_close = on_close
         self._names = LocalNames(store.streams, worker)
-        self._naming = Naming(self._names, self._spawn, moved=self._moved, refuse=Call.fail)
+        self._resolver = StreamResolver(
+            self._names, self._spawn, on_progress=self._on_progress, refuse=Call.fail
+        )
         self._tasks: set[asyncio.Task[None]] = set()
         self._queue = Queue(self._names.known, ordered=True)
         self._batch: list[tuple[Value, list[Call]]] = []
@@ -71,23 +73,23 @@ class LocalBackend(Backend):
         self._trims_in_commit: list[tuple[Offset, asyncio.Future[None]]] = []
         self.known: Edges = Edges(store.trim_mark, store.next)
         """The edges as far as they are durable."""
-        self._grown: asyncio.Future[None] = loop.create_future()
-        self._turn_handle: asyncio.Handle | None = None
+        self._progress: asyncio.Future[None] = loop.create_future()
+        self._step_handle: asyncio.Handle | None = None
         self._retry: asyncio.TimerHandle | None = None
         self._commits_seen = -1
         """How many commits were done when it was last looked what they have made durable."""
         self._indexing = False
         """An index file is being written, or removed."""
-        self._done = Tally()
+        self._completed = Tally()
         self._closing = False
-        self._over = False
+        self._stopped = False
         """Nothing is written any more."""
         self._committer = Committer(
             store.journal,
             worker,
             loop,
             release=lambda _: None,
-            flush=self._turn,
+            flush=self._step,
             guarded=self._guarded,
         )
         self._schedule()
@@ -97,10 +99,10 @@ class LocalBackend(Backend):
         """Whether any record has no verdict yet."""
         return bool(self._batch) or self._queue.first() is not None
 
-    def broke(self, error: OSError) -> None:
+    def on_disk_error(self, error: OSError) -> None:
         """End all that waits: what the disk holds is unknown."""
-        why = f"the folder cannot be written: {error}"
-        self._stop(why, why)
+        reason = f"the folder cannot be written: {error}"
+        self._stop(reason, reason)
 
     async def close(self, timeout_s: float) -> None:
         """See `Backend`."""
@@ -118,19 +120,19 @@ class LocalBackend(Backend):
         until = self._loop.time() + timeout_s
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=timeout_s)
-        if self._over:
+        if self._stopped:
             return
         self._committer.finish()
-        self._turn()
-        while not (self._committer.finished or self._over):
+        self._step()
+        while not (self._committer.finished or self._stopped):
             left = until - self._loop.time()
             if left <= 0:
                 return
-            await asyncio.wait({self._grown}, timeout=min(left, 0.05))
+            await asyncio.wait({self._progress}, timeout=min(left, 0.05))
 
-    def _stop(self, why: str, trims_why: str) -> None:
+    def _stop(self, reason: str, trim_reason: str) -> None:
         """Begin nothing any more, and tell everybody who waits."""
-        self._over = self._names.closed = True
+        self._stopped = self._names.closed = True
         for task in self._tasks:
             task.cancel()
         self._committer.stop()
@@ -138,11 +140,11 @@ class LocalBackend(Backend):
             self._retry.cancel()
         for *_, calls in self._batch:
             for call in calls:
-                call.fail(AppendUnknownError(why))
-        self._queue.fail_all(lambda: NotAppendedError(why))
+                call.fail(AppendUnknownError(reason))
+        self._queue.fail_all(lambda: NotAppendedError(reason))
         for _, future in [*self._trims, *self._trims_in_commit]:
             if not future.done():
-                future.set_exception(UnavailableError(trims_why, "unknown"))
+                future.set_exception(UnavailableError(trim_reason, "unknown"))
         self._wake()
 
     @property
@@ -150,7 +152,7 @@ class LocalBackend(Backend):
         """See `Backend`."""
         calls = [call for *_, calls in self._batch for call in calls]
         return Appends(
-            done=self._done,
+            done=self._completed,
             entries_under_way=len(self._batch),
             bytes_under_way=self._queue.packed + sum(call.packed for call in calls),
         )
@@ -176,16 +178,16 @@ class LocalBackend(Backend):
     async def drain(self) -> None:
         """See `Backend`."""
         while self._queue.packed >= _QUEUE_BYTES_MAX:
-            await asyncio.shield(self._grown)
+            await asyncio.shield(self._progress)
 
     def _spawn(self, work: Coroutine[object, object, None]) -> None:
-        task = lasting_task(self._loop, work)
+        task = background_task(self._loop, work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    def _moved(self) -> None:
+    def _on_progress(self) -> None:
         """Go on after a wait for a stream; what was refused makes room for who drains."""
-        self._turn()
+        self._step()
         self._wake()
 
     def _enqueue(
@@ -197,7 +199,7 @@ class LocalBackend(Backend):
         call.future.add_done_callback(lambda _: expiry.cancel())
         self._queue.put(call)
         if call.columns:
-            self._naming.want(call)
+            self._resolver.resolve(call)
         self._schedule()
         return call
 
@@ -206,10 +208,10 @@ class LocalBackend(Backend):
             call.fail(AppendUnknownError("the disk did not answer in time"))
         else:
             refused = self._store.journal.spare_refused
-            why = "the disk is slow"
+            reason = "the disk is slow"
             if refused is not None:
-                why = f"no journal file can be made ({refused.strerror or refused})"
-            call.fail(NotAppendedError(f"not written in time: {why}"))
+                reason = f"no journal file can be made ({refused.strerror or refused})"
+            call.fail(NotAppendedError(f"not written in time: {reason}"))
 
     async def trim(self, end: Offset, deadline: float) -> Offset:
         """See `Backend`. Journal files that hold nothing above the mark are freed."""
@@ -229,22 +231,22 @@ class LocalBackend(Backend):
     # the journal is neither committing nor dirty all of the batch is durable.
 
     def _schedule(self) -> None:
-        if self._turn_handle is None:
+        if self._step_handle is None:
             # One turn later: what is appended in this turn goes together.
-            self._turn_handle = self._loop.call_soon(self._turn)
+            self._step_handle = self._loop.call_soon(self._step)
 
-    def _turn(self) -> None:
-        if self._turn_handle is not None:
-            self._turn_handle.cancel()
-            self._turn_handle = None
-        if self._over:
+    def _step(self) -> None:
+        if self._step_handle is not None:
+            self._step_handle.cancel()
+            self._step_handle = None
+        if self._stopped:
             return
         journal = self._store.journal
         if not journal.committing and not journal.dirty:
             if self._commits_seen != journal.commits_done:
                 self._commits_seen = journal.commits_done
                 self._finish_batch()
-                self._look_after_files()
+                self._maintain_files()
             self._next_batch()
         self._committer.work()
         if self._closing and self._committer.finished:
@@ -259,7 +261,7 @@ class LocalBackend(Backend):
             self.cache.put(value, mark)
             tail = Offset(offset + 1)
             length = sum(map(len, records))
-            self._done.add_append(self._loop.time(), calls[0].began, len(records), length)
+            self._completed.add_append(self._loop.time(), calls[0].began, len(records), length)
             index = 0
             for call in calls:
                 if not call.future.done():
@@ -274,7 +276,7 @@ class LocalBackend(Backend):
             self.known = Edges(mark, tail)
             self._wake()
 
-    def _look_after_files(self) -> None:
+    def _maintain_files(self) -> None:
         """Free what was trimmed, and have finished journal files indexed.
 
         When all is durable: a file freed for a mark that is forgotten would turn TRIMMED into LOST.
@@ -294,7 +296,7 @@ class LocalBackend(Backend):
             self._indexing = False
             self._commits_seen = -1
             self._store.index_done(serial, error)
-            self._turn()
+            self._step()
 
         self._worker.background(operations, lambda error: self._guarded(lambda: done(error)))
 
@@ -309,8 +311,8 @@ class LocalBackend(Backend):
             if trims:
                 self._store.trim(mark)
                 self._trims_in_commit = trims
-            elif self._store.reserve_wanted and self._queue:
-                self._store.note_state()
+            elif self._store.needs_reservation and self._queue:
+                self._store.append_state()
         except JournalFullError as error:
             for _, future in trims:
                 if not future.done():
@@ -322,7 +324,7 @@ class LocalBackend(Backend):
     def _complete_entries(self) -> None:
         for _ in range(_ENTRIES_PER_COMMIT):
             first = self._queue.first()
-            if first is None or first.unnamed:
+            if first is None or first.unresolved:
                 return
             needed = first.entry_bytes
             room = self._store.entry_room(max(needed, _ENTRY_BYTES_TARGET))
@@ -343,16 +345,16 @@ class LocalBackend(Backend):
     def _retry_later(self) -> None:
         if self._retry is not None:
             self._retry.cancel()
-        self._retry = self._loop.call_later(_FULL_RETRY_S, self._turn)
+        self._retry = self._loop.call_later(_FULL_RETRY_S, self._step)
 
     def _guarded(self, step: Callable[[], None]) -> None:
-        if not self._over:
+        if not self._stopped:
             step()
 
     def _wake(self) -> None:
-        grown, self._grown = self._grown, self._loop.create_future()
-        if not grown.done():
-            grown.set_result(None)
+        progress, self._progress = self._progress, self._loop.create_future()
+        if not progress.done():
+            progress.set_result(None)
 
     # Reading.
 
@@ -364,7 +366,7 @@ class LocalBackend(Backend):
         while end is None or at < end:
             mark, tail = self.known
             if at >= tail:
-                await asyncio.shield(self._grown)
+                await asyncio.shield(self._progress)
                 yield []
                 continue
             if at < mark:
@@ -448,7 +450,7 @@ class LocalLog(Log):
 
         Args:
             store: What the folder holds; only this log uses it.
-            worker: Carries out its disk operations; a failed one is told to `broke`.
+            worker: Carries out its disk operations; a failed one is told to `on_disk_error`.
             loop: Where everything runs.
             client_id: Names this opened log.
             pid: The id of the process that runs this.
@@ -483,8 +485,8 @@ class LocalLog(Log):
         """Whether any record has no verdict yet."""
         return self._backend.appending
 
-    def broke(self, error: OSError) -> None:
+    def on_disk_error(self, error: OSError) -> None:
         """A write or sync failed: what the disk holds is unknown, so nothing goes on."""
-        why = f"the folder cannot be written: {error}; open the log again"
-        self._broken = UnavailableError(why)
-        self._backend.broke(error)
+        reason = f"the folder cannot be written: {error}; open the log again"
+        self._broken = UnavailableError(reason)
+        self._backend.on_disk_error(error)

@@ -20,11 +20,11 @@ from corfu.journal.format import (
     JournalSettings,
 )
 from corfu.log import close_with_loop
-from corfu.opening import Dictionary, Opening, Trace, Tracing, dictionaries_of, trace_of
+from corfu.opening import Dictionary, LogOpener, Trace, Tracing, dictionaries_of, trace_of
 from corfu.runtime.disk import FileDisk, ThreadDiskWorker
-from corfu.runtime.event_loop import OwnLoop, until_loop_ends
-from corfu.runtime.loggers import say_opened
-from corfu.runtime.program import LeftOpen, process_id
+from corfu.runtime.event_loop import EventLoopCheck, until_loop_ends
+from corfu.runtime.loggers import log_opened
+from corfu.runtime.program import UnclosedLogGuard, process_id
 from corfu.storage_units.index import FILE_BYTES_MAX
 
 _FILE_BYTES_MIN = 4 << 20
@@ -34,7 +34,7 @@ _SPARES = 2
 """One for the entries to go on in, one kept so that a trim can be noted on a full disk."""
 
 
-class OpeningLocal(Opening[LocalLog]):
+class LocalLogOpener(LogOpener[LocalLog]):
     """A log being opened: `async with local(...) as log`, or `log = await local(...)`."""
 
     call = "corfu.local"
@@ -52,11 +52,11 @@ class OpeningLocal(Opening[LocalLog]):
         lock, disk, store = await asyncio.to_thread(_open_folder, self._path, self._settings)
         log: LocalLog | None = None
 
-        def broke(error: OSError) -> None:
+        def on_disk_error(error: OSError) -> None:
             assert log is not None
-            log.broke(error)
+            log.on_disk_error(error)
 
-        worker = ThreadDiskWorker(disk, loop.call_soon_threadsafe, broke)
+        worker = ThreadDiskWorker(disk, loop.call_soon_threadsafe, on_disk_error)
 
         async def ends() -> None:
             if log is not None:
@@ -65,7 +65,7 @@ class OpeningLocal(Opening[LocalLog]):
         lifetime = until_loop_ends(ends)
 
         def release() -> None:
-            left_open.closed()
+            guard.closed()
             worker.close()
             disk.close()
             os.close(lock)
@@ -76,15 +76,15 @@ class OpeningLocal(Opening[LocalLog]):
             loop=loop,
             client_id=new_client_id(os.urandom),
             pid=process_id,
-            here=OwnLoop(),
+            here=EventLoopCheck(),
             wall_us=lambda: time.time_ns() // 1000,
             on_close=release,
             codec=self._codec,
         )
-        left_open = LeftOpen(lambda: log.appending)
+        guard = UnclosedLogGuard(lambda: log.appending)
         log.lifetime = lifetime
         await anext(lifetime)
-        say_opened(log.client_id, f"the log in {self._path}")
+        log_opened(log.client_id, f"the log in {self._path}")
         if self._trace is not None:
             self._trace(log, str(self._path))
         return log
@@ -97,7 +97,7 @@ def local(
     compression: CodecName | Compression | None = None,
     dictionary: Dictionary | Sequence[Dictionary] | None = None,
     tracing: Tracing = False,
-) -> OpeningLocal:
+) -> LocalLogOpener:
     """Open the embedded log in a folder, for this process alone; make it if it is not there.
 
     The same API as a cluster's log, without a cluster: an append returns when it is durable in
@@ -124,7 +124,7 @@ def local(
         raise UsageError(f"file_bytes must be a multiple of 4096, at least {_FILE_BYTES_MIN}")
     chosen = compression_of(Compression(), compression, dictionaries_of(dictionary))
     settings = JournalSettings(min(file_bytes, FILE_BYTES_MAX), _SPARES)
-    return OpeningLocal(Path(path), settings, EntryCodec(chosen, native()), trace_of(tracing))
+    return LocalLogOpener(Path(path), settings, EntryCodec(chosen, native()), trace_of(tracing))
 
 
 def _open_folder(path: Path, settings: JournalSettings) -> tuple[int, FileDisk, LocalStore]:

@@ -69,13 +69,15 @@ class LocalReplayer(Replayer):
     def __init__(self, disk: Disk, identity: JournalIdentity, native: ModuleType | None) -> None:
         """Make one for the folder of `identity`; `native` is the compiled module."""
         unit, sync = UnitId(identity.owner_id), SyncMode.ALWAYS
-        whose = UnitIdentity(identity.cluster, unit, identity.incarnation, (), sync, "", clean=True)
-        super().__init__(disk, whose, native)
+        unit_identity = UnitIdentity(
+            identity.cluster, unit, identity.incarnation, (), sync, "", clean=True
+        )
+        super().__init__(disk, unit_identity, native)
         # In every folder, from its first record on.
         self._standing.window_end = Offset(_RESERVE)
-        self.beyond: dict[Offset, Location] = {}
+        self.unindexable: dict[Offset, Location] = {}
         """Entries of version 1 that lie where no cell can point; see `FILE_BYTES_MAX`."""
-        self._told_at = (0, 0)
+        self._last_progress_at = (0, 0)
         """Where the last record stands that tells how far offsets had been given."""
         self._next = Offset(0)
         self._unknown = False
@@ -84,7 +86,7 @@ class LocalReplayer(Replayer):
         """See `Replayer`."""
         skipped = super().skip(serial)
         if skipped:
-            self._told_at = (serial + 1, 0)
+            self._last_progress_at = (serial + 1, 0)
         return skipped
 
     def record(self, place: Location, header: RecordHeader, body: bytes) -> None:
@@ -97,7 +99,7 @@ class LocalReplayer(Replayer):
             super().record(place, header, body)
             if header.kind == RecordKind.TRIM:
                 return
-        self._told_at = place.serial, place.position
+        self._last_progress_at = place.serial, place.position
 
     def local_store(self, recovered: Recovered) -> LocalStore:
         """Return the store, once all records were taken."""
@@ -113,7 +115,7 @@ class LocalReplayer(Replayer):
 
     def _take_data(self, offset: Offset, place: Location, header: RecordHeader) -> None:
         if place.position >= FILE_BYTES_MAX:
-            self.beyond[offset] = place
+            self.unindexable[offset] = place
             self._next = Offset(offset + 1)
             return
         self._index.set(offset, pack_cell(State.DATA, place))
@@ -134,7 +136,7 @@ class LocalReplayer(Replayer):
             return
         if header is not None:
             self._take_headline(header)
-        if (journal_serial(damage.file) or 0, damage.position) > self._told_at:
+        if (journal_serial(damage.file) or 0, damage.position) > self._last_progress_at:
             # Also a small state: it may have been the only one to tell of offsets that were called
             # lost.
             self._unknown = True
@@ -183,7 +185,7 @@ class LocalStore:
         needed = len(self._store.standing.opening().body) + _GROWTH_BYTES
         return self._store.has_room(needed, reserve=True)
 
-    def note_state(self) -> None:
+    def append_state(self) -> None:
         """Append the small state, with offsets reserved ahead.
 
         Raises:
@@ -196,7 +198,7 @@ class LocalStore:
         self._store.put_other(standing.opening())
 
     @property
-    def reserve_wanted(self) -> bool:
+    def needs_reservation(self) -> bool:
         """The offsets reserved run out: append the state with the next entries."""
         return self._store.standing.window_end - self.next < _RESERVE // 2
 
@@ -209,11 +211,11 @@ class LocalStore:
             return 0
         journal = self._store.journal
         # A restart writes the entry again, perhaps into a file that has more to say of others.
-        beside = record_bytes(2 * SECTOR_BYTES)
-        if journal.fits(wanted + beside, reserve=False):
+        overhead = record_bytes(2 * SECTOR_BYTES)
+        if journal.fits(wanted + overhead, reserve=False):
             # As nearly always.
             return wanted
-        return max(0, min(journal.room(reserve=False), journal.record_bytes_max()) - beside)
+        return max(0, min(journal.room(reserve=False), journal.record_bytes_max()) - overhead)
 
     def append(self, entry: bytes) -> Offset:
         """Give an entry its offset and append it to the journal.
@@ -231,7 +233,7 @@ class LocalStore:
         store.put_data(offset, _EPOCH, JUNK_ID, entry_digest(entry), entry)
         return offset
 
-    def put_again(self, offset: Offset, entry: bytes) -> None:
+    def rewrite(self, offset: Offset, entry: bytes) -> None:
         """Append an entry that has its offset already."""
         self._store.put_data(offset, _EPOCH, JUNK_ID, entry_digest(entry), entry)
 

@@ -15,7 +15,7 @@ from corfu.journal.format import (
     spare_name,
 )
 from corfu.journal.state import (
-    UnsettledEnd,
+    InDoubtTail,
 )
 from corfu.ports import Allocate, DiskOperation, Remove, Rename, Sync, SyncFolder
 
@@ -55,7 +55,7 @@ class JournalStart(Struct, frozen=True):
     live: Mapping[int, LiveFile] = field(default_factory=dict)
     spares: Sequence[str] = ()
     next_spare: int = 2**63
-    doubt: UnsettledEnd = field(default_factory=UnsettledEnd)
+    doubt: InDoubtTail = field(default_factory=InDoubtTail)
     doubt_serials: tuple[int, int] | None = None
 
 

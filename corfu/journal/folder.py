@@ -25,7 +25,7 @@ from corfu.journal.format import (
     spare_name,
     spare_number,
 )
-from corfu.journal.scan import FoundRecord, Piece, scan_file
+from corfu.journal.scan import FoundRecord, ScannedBatch, scan_file
 from corfu.ports import Disk
 from corfu.types import Incarnation
 
@@ -96,7 +96,7 @@ class JournalFolder:
                 self.disk.remove(name)
         return made
 
-    def find_newest(self) -> tuple[StoredFile, list[Piece]] | None:
+    def find_newest(self) -> tuple[StoredFile, list[ScannedBatch]] | None:
         """Return the newest file that counts and its pieces, None if there is none.
 
         A newer file in which nothing verifies was being begun: no sync of it ever ended, so
@@ -111,9 +111,9 @@ class JournalFolder:
             file = self.open(serial)
             if file is None:
                 continue
-            pieces = scan_file(file.data, file.seed, None)
-            if pieces and not abandoned(file, pieces):
-                return file, pieces
+            batches = scan_file(file.data, file.seed, None)
+            if batches and not is_incomplete_recovery(file, batches):
+                return file, batches
         return None
 
     def open(self, serial: int) -> StoredFile | None:
@@ -201,7 +201,7 @@ class JournalFolder:
             return b"".join(chunks), tuple(unreadable)
 
 
-def abandoned(file: StoredFile, pieces: list[Piece]) -> bool:
+def is_incomplete_recovery(file: StoredFile, batches: list[ScannedBatch]) -> bool:
     """Return whether the file is of a recovery that was not completed.
 
     A second batch is only written after the recovery has returned, so with it the file counts
@@ -209,6 +209,6 @@ def abandoned(file: StoredFile, pieces: list[Piece]) -> bool:
     recovery returned: nothing was acknowledged since, and the files that it copied from are
     freed only after a second batch. So they still hold all.
     """
-    if file.origin is not Origin.RECOVERED or len(pieces) > 1:
+    if file.origin is not Origin.RECOVERED or len(batches) > 1:
         return False
-    return not pieces[0].completes_recovery
+    return not batches[0].completes_recovery

@@ -36,8 +36,8 @@ from corfu.journal.format import (
 from corfu.journal.state import (
     KIND_STATE,
     KIND_STATE_COPY,
+    InDoubtTail,
     JournalState,
-    UnsettledEnd,
     encode_doubt,
     encode_state,
     state_bytes_max,
@@ -98,13 +98,13 @@ class Journal:
         self._next_serial = start.next_serial
         self._doubt = start.doubt
         self._doubt_serials = start.doubt_serials
-        self._held: list[int] = []
+        self._pinned_releases: list[int] = []
 
         self._recovering = True
         self._head_bytes = 0
         self._commits_before = 0
         self._unmarked = False
-        self._turned: list[DiskOperation] = []
+        self._rotation_operations: list[DiskOperation] = []
 
         self._closing: list[int] = []
         self._closing_in_commit: list[int] = []
@@ -193,8 +193,8 @@ class Journal:
         So whoever shares `tail` may write it without asking here.
         """
         releases = self._releases
-        turning = self._turned or self._closing or self._closing_in_commit
-        return self._unmarked and not (turning or releases.stale or releases.pending)
+        rotating = self._rotation_operations or self._closing or self._closing_in_commit
+        return self._unmarked and not (rotating or releases.stale or releases.pending)
 
     def cut(self) -> tuple[DiskOperation, ...]:
         """Return the operations that make all that was appended so far durable.
@@ -209,10 +209,10 @@ class Journal:
             self._append_state()
         if not tail.count:
             return ()
-        operations = [*self._turned, *self._take_batch()]
+        operations = [*self._rotation_operations, *self._take_batch()]
         if self._releases.pending:
             operations += self._releases.free(self._settings, self._spares)
-        self._turned = []
+        self._rotation_operations = []
         self._unmarked = True
         self._begin_commit()
         return tuple(operations)
@@ -288,8 +288,8 @@ class Journal:
         if serial not in self._live:
             raise ValueError(f"serial {serial} is not a finished live file")
         if self._pinned(serial):
-            if serial not in self._held:
-                self._held.append(serial)
+            if serial not in self._pinned_releases:
+                self._pinned_releases.append(serial)
             return
         self._releases.add(serial, self._live.pop(serial).file_bytes)
         self._set_limit()
@@ -327,17 +327,17 @@ class Journal:
     # Doubt.
 
     @property
-    def doubt(self) -> UnsettledEnd:
+    def doubt(self) -> InDoubtTail:
         """What recovery found in doubt and nobody has settled since."""
         return self._doubt
 
     def doubt_settled(self) -> None:
         """Forget the doubt; durable with the next cut, until then a restart reports it again."""
-        self._doubt = UnsettledEnd()
+        self._doubt = InDoubtTail()
         self._doubt_serials = None
         self._releases.stale = True
-        held, self._held = self._held, []
-        for serial in held:
+        pinned, self._pinned_releases = self._pinned_releases, []
+        for serial in pinned:
             self.release(serial)
 
     # Reading back.
@@ -479,7 +479,7 @@ class Journal:
     def _close_current(self) -> None:
         tail = self.tail
         if tail.count:
-            self._turned += self._take_batch()
+            self._rotation_operations += self._take_batch()
         commits = tail.commits_begun + 1 - self._commits_before
         self._spares.written = tail.position < commits * LARGE_COMMIT_BYTES
         self._live[tail.serial] = LiveFile(tail.position, tail.seed, self._settings.file_bytes)
@@ -501,7 +501,7 @@ class Journal:
         # The name is durable before the first byte bound to this serial is written. So the
         # highest name in the folder tells which serials may have been used, also after a power
         # cut, and no serial is ever used twice.
-        self._turned += [Rename(spare, journal_name(serial)), SyncFolder()]
+        self._rotation_operations += [Rename(spare, journal_name(serial)), SyncFolder()]
         self._commits_before = self.tail.commits_begun
         seed = file_seed(self._identity.incarnation, serial, origin)
         self.tail.begin(serial, seed, encode_file_header(header))

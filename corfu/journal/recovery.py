@@ -20,7 +20,13 @@ from msgspec import Struct
 
 from corfu.journal.execute import execute_all
 from corfu.journal.files import JournalStart, LiveFile
-from corfu.journal.folder import READ_BYTES, JournalFolder, StoredFile, abandoned, body_in
+from corfu.journal.folder import (
+    READ_BYTES,
+    JournalFolder,
+    StoredFile,
+    body_in,
+    is_incomplete_recovery,
+)
 from corfu.journal.format import (
     KIND_OWN_MIN,
     SECTOR_BYTES,
@@ -35,13 +41,13 @@ from corfu.journal.format import (
     journal_name,
 )
 from corfu.journal.planner import Journal, OpeningRecords
-from corfu.journal.scan import FoundRecord, Piece, scan_file
+from corfu.journal.scan import FoundRecord, ScannedBatch, scan_file
 from corfu.journal.state import (
     KIND_DOUBT,
     KIND_STATE,
     KIND_STATE_COPY,
+    InDoubtTail,
     JournalState,
-    UnsettledEnd,
     decode_doubt,
     decode_state,
 )
@@ -77,7 +83,7 @@ class Recovered(Struct, frozen=True):
 
     journal: Journal
     damage: tuple[Damage, ...]
-    doubt: UnsettledEnd
+    doubt: InDoubtTail
     missing: tuple[int, ...]
     clean: bool
     torn: tuple[Damage, ...] = ()
@@ -205,7 +211,7 @@ class _Recovery:
         self._damage: list[Damage] = []
         self._missing: list[int] = []
         self._torn: list[Damage] = []
-        self._doubted: list[RecordHeader] = []
+        self._in_doubt: list[RecordHeader] = []
         self._doubt_unknown = False
         self._doubt_serials: tuple[int, int] | None = None
 
@@ -213,17 +219,17 @@ class _Recovery:
         newest = self._folder.find_newest()
         if newest is None:
             raise JournalLostError("no journal file counts although the folder was formatted")
-        base, pieces = newest
+        base, batches = newest
         highest = max(self._folder.files)
-        state = self._newest_state(base, pieces)
+        state = self._newest_state(base, batches)
         self._doubt_unknown = state.doubt_unknown
         self._doubt_serials = state.doubt_serials
-        may_skip = pieces[0].whole
+        may_skip = batches[0].whole
         for serial in sorted(state.live):
             self._replay_finished(serial, state.live[serial], may_skip=may_skip)
-        for piece in pieces[:-1]:
-            self._replay_marked(base, piece)
-        self._live[base.serial] = LiveFile(pieces[-1].start, base.seed, len(base.data))
+        for scanned in batches[:-1]:
+            self._replay_marked(base, scanned)
+        self._live[base.serial] = LiveFile(batches[-1].start, base.seed, len(base.data))
 
         # What lies above `base` counts for no recovery, so it may go at once; but the highest
         # name stays until a higher one is durable, or its serial could come again. What lies
@@ -235,14 +241,14 @@ class _Recovery:
         # that is shorter is known to have lost its end.
         for spare in self._folder.spares:
             self._disk.sync(spare)
-        journal = self._write_again(base, pieces[-1], highest)
+        journal = self._rewrite_last_batch(base, batches[-1], highest)
         dead = [serial for serial in self._folder.files if serial not in self._live]
         spares = self._folder.free(dead)
         self._disk.sync_folder()
         for spare in spares:
             journal.add_spare(spare)
-        journal.recovered_from(base.serial, empty=pieces[-1].start == SECTOR_BYTES)
-        clean = pieces[-1].framed and pieces[-1].clean
+        journal.recovered_from(base.serial, empty=batches[-1].start == SECTOR_BYTES)
+        clean = batches[-1].framed and batches[-1].clean
         return Recovered(
             journal,
             tuple(self._damage),
@@ -252,13 +258,13 @@ class _Recovery:
             tuple(self._torn),
         )
 
-    def _newest_state(self, base: StoredFile, pieces: list[Piece]) -> JournalState:
+    def _newest_state(self, base: StoredFile, batches: list[ScannedBatch]) -> JournalState:
         """Return the newest sound state; files between it and `base` count, too.
 
         Usually it stands in `base`. It does not when that file was being begun, by rotation:
         then what is there of it came after the sync of the file before.
         """
-        state = _last_state(base, pieces)
+        state = _last_state(base, batches)
         below: dict[int, int | None] = {}
         for serial in sorted(self._folder.files, reverse=True):
             if state is not None:
@@ -267,7 +273,7 @@ class _Recovery:
                 continue
             file = self._folder.open(serial)
             found = [] if file is None else scan_file(file.data, file.seed, None)
-            if file is None or not found or abandoned(file, found):
+            if file is None or not found or is_incomplete_recovery(file, found):
                 continue
             below[serial] = None
             state = _last_state(file, found)
@@ -303,13 +309,15 @@ class _Recovery:
                 self._damage.append(Damage(name, 0, None))
             return
         self._live[serial] = LiveFile(end, file.seed, len(file.data))
-        for piece in scan_file(file.data, file.seed, end):
-            self._replay_marked(file, piece, doubt_only=skipped)
+        for scanned in scan_file(file.data, file.seed, end):
+            self._replay_marked(file, scanned, doubt_only=skipped)
 
-    def _replay_marked(self, file: StoredFile, piece: Piece, *, doubt_only: bool = False) -> None:
+    def _replay_marked(
+        self, file: StoredFile, scanned: ScannedBatch, *, doubt_only: bool = False
+    ) -> None:
         """Replay what stands before a mark; all that is bad there is damage."""
         name = journal_name(file.serial)
-        for record in piece.records:
+        for record in scanned.records:
             header = record.header
             if header.kind >= KIND_OWN_MIN:
                 self._take_own(file, record)
@@ -321,24 +329,24 @@ class _Recovery:
             else:
                 self._damage.append(Damage(name, record.position, header))
         if not doubt_only:
-            self._damage += [Damage(name, position, None) for position in piece.gaps]
+            self._damage += [Damage(name, position, None) for position in scanned.gaps]
 
     def _take_own(self, file: StoredFile, record: FoundRecord) -> None:
         if record.header.kind != KIND_DOUBT or not self._holds_doubt(file.serial):
             return
         if record.sound:
-            self._doubted.append(decode_doubt(record.header, body_in(file, record)))
+            self._in_doubt.append(decode_doubt(record.header, body_in(file, record)))
         else:
             self._doubt_unknown = True
 
-    def _write_again(self, base: StoredFile, last: Piece, highest: int) -> Journal:
+    def _rewrite_last_batch(self, base: StoredFile, last: ScannedBatch, highest: int) -> Journal:
         """Write what is not known to be durable to a fresh file, and what is in doubt.
 
         Returns when all is synced. The state record at the very end makes it count.
         """
-        kept = len(self._doubted)
+        kept = len(self._in_doubt)
         self._find_doubt(base, last)
-        doubt = UnsettledEnd(tuple(self._doubted), self._doubt_unknown)
+        doubt = InDoubtTail(tuple(self._in_doubt), self._doubt_unknown)
         start = JournalStart(
             max(highest, *self._live) + 1,
             self._live,
@@ -352,14 +360,14 @@ class _Recovery:
             header = record.header
             if record.sound and header.kind < KIND_OWN_MIN and self._counts(base, header):
                 self._keep(journal, base, record)
-        for header in self._doubted[kept:]:
+        for header in self._in_doubt[kept:]:
             self._with_room(journal, partial(journal.keep_doubt, header))
         self._with_room(journal, journal.finish_recovery)
         execute_all(self._disk, journal.cut())
         journal.committed()
         return journal
 
-    def _find_doubt(self, base: StoredFile, last: Piece) -> None:
+    def _find_doubt(self, base: StoredFile, last: ScannedBatch) -> None:
         """Find what is in doubt: all that is bad in a batch that no mark follows."""
         name = journal_name(base.serial)
         for record in last.records:
@@ -367,7 +375,7 @@ class _Recovery:
             if header.kind >= KIND_OWN_MIN:
                 self._take_own(base, record)
             elif not record.sound and not header.opening and self._counts(base, header):
-                self._doubted.append(header)
+                self._in_doubt.append(header)
                 self._torn.append(Damage(name, record.position, header))
         beyond = any(position + READ_BYTES > last.start for position in base.unreadable)
         # With a bad batch header there is no telling how many records there were.
@@ -417,9 +425,9 @@ class _Recovery:
         return header.offset < bound
 
 
-def _last_state(file: StoredFile, pieces: list[Piece]) -> JournalState | None:
-    for piece in reversed(pieces):
-        for record in reversed(piece.records):
+def _last_state(file: StoredFile, batches: list[ScannedBatch]) -> JournalState | None:
+    for scanned in reversed(batches):
+        for record in reversed(scanned.records):
             if record.sound and record.header.kind in (KIND_STATE, KIND_STATE_COPY):
                 return decode_state(body_in(file, record))
     return None

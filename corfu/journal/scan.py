@@ -34,7 +34,7 @@ class FoundRecord(NamedTuple):
     sound: bool
 
 
-class Piece(Struct, frozen=True):
+class ScannedBatch(Struct, frozen=True):
     """What one batch left in the file.
 
     Attributes:
@@ -64,7 +64,7 @@ class Piece(Struct, frozen=True):
         return self.whole and any(record.header.kind == KIND_STATE for record in self.records)
 
 
-def scan_file(data: bytes, seed: int, end: int | None) -> list[Piece]:
+def scan_file(data: bytes, seed: int, end: int | None) -> list[ScannedBatch]:
     """Return the pieces of a journal file, in order and without holes between them.
 
     Args:
@@ -75,31 +75,33 @@ def scan_file(data: bytes, seed: int, end: int | None) -> list[Piece]:
     """
     view = memoryview(data)
     stop = len(data) if end is None else end
-    pieces: list[Piece] = []
+    batches: list[ScannedBatch] = []
     position = SECTOR_BYTES
     while position < stop:
-        piece = _framed_piece(view, position, seed)
-        if piece is None:
+        scanned = _framed_batch(view, position, seed)
+        if scanned is None:
             following = _next_batch(data, view, position + SECTOR_BYTES, stop, seed)
-            piece = _unframed_piece(data, position, following or stop, seed)
-            if not piece.records and following is None and end is None:
+            scanned = _unframed_batch(data, position, following or stop, seed)
+            if not scanned.records and following is None and end is None:
                 # Nothing here was ever bound to this file: its batches end here.
                 break
-        pieces.append(piece)
-        position = piece.end
-    return pieces
+        batches.append(scanned)
+        position = scanned.end
+    return batches
 
 
-def _framed_piece(view: memoryview, position: int, seed: int) -> Piece | None:
+def _framed_batch(view: memoryview, position: int, seed: int) -> ScannedBatch | None:
     batch = decode_batch_header(view, position, seed)
     if batch is None:
         return None
     stop = position + batch.length
     records, gaps = _records(view, position + BATCH_HEADER_BYTES, stop, seed)
-    return Piece(position, align_sector(stop), True, batch.clean, tuple(records), tuple(gaps))
+    return ScannedBatch(
+        position, align_sector(stop), True, batch.clean, tuple(records), tuple(gaps)
+    )
 
 
-def _unframed_piece(data: bytes, position: int, stop: int, seed: int) -> Piece:
+def _unframed_batch(data: bytes, position: int, stop: int, seed: int) -> ScannedBatch:
     """Return what can be named in `[position, stop)`, whose batch header is bad."""
     records, gaps = _records(memoryview(data), position + BATCH_HEADER_BYTES, stop, seed)
     if records and gaps:
@@ -109,7 +111,7 @@ def _unframed_piece(data: bytes, position: int, stop: int, seed: int) -> Piece:
             gaps = []
     if not records:
         gaps = [position]
-    return Piece(position, stop, False, False, tuple(records), tuple(gaps))
+    return ScannedBatch(position, stop, False, False, tuple(records), tuple(gaps))
 
 
 def _records(

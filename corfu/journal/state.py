@@ -29,7 +29,7 @@ _END_UNKNOWN = 2**32 - 1
 _DOUBT = struct.Struct("<BBIQ")
 
 
-class UnsettledEnd(Struct, frozen=True):
+class InDoubtTail(Struct, frozen=True):
     """What followed the last mark of a crash and was not whole, until it is settled.
 
     Attributes:

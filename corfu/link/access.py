@@ -28,25 +28,25 @@ class KeyPolicy(Struct, frozen=True):
 
     Attributes:
         cluster_keys: All that it has, oldest first, revoked ones too; at least one.
-        speaks: Which to try first with other servers; None: the newest.
+        preferred: Which to try first with other servers; None: the newest.
         required: Nothing plain is taken or sent. Else servers speak plainly to each other.
         revoked: Key names, and ids of cluster keys.
     """
 
     cluster_keys: tuple[ClusterKey, ...]
-    speaks: ClusterKeyId | None = None
+    preferred: ClusterKeyId | None = None
     required: bool = False
     revoked: frozenset[bytes] = frozenset()
 
     @property
-    def spoken(self) -> list[KeyName]:
+    def outgoing_keys(self) -> list[KeyName]:
         """The servers' keys that count, in the order in which they are tried."""
         ids = [key.id for key in reversed(self.cluster_keys) if key.id not in self.revoked]
-        ids.sort(key=lambda id_: id_ != self.speaks)
+        ids.sort(key=lambda id_: id_ != self.preferred)
         return [key_name(id_, Role.SERVER, OWN_NUMBER) for id_ in ids]
 
 
-class Why(enum.IntEnum):
+class DenialReason(enum.IntEnum):
     """Why a server takes nothing from somebody."""
 
     NO_KEY = 1
@@ -65,9 +65,9 @@ class Denial(NamedTuple):
     request: RequestId | None = None
 
 
-def denial(server: Address, why: Why, name: KeyName | None = None) -> Denial:
+def denial(server: Address, why: DenialReason, name: KeyName | None = None) -> Denial:
     """Put into one line why the key with this name is refused, and what to do."""
-    if name is None or why is Why.NO_KEY:
+    if name is None or why is DenialReason.NO_KEY:
         text = "requires a key: name its file in CORFU_KEY (`corfu key create` makes one)"
         return Denial(server, f"{server} {text}", True)
     key, source = f"the key {show_key_name(name)}", f"cluster key {cluster_key_of(name).hex()}"
@@ -75,13 +75,13 @@ def denial(server: Address, why: Why, name: KeyName | None = None) -> Denial:
     if role_of(name) is Role.SERVER:
         key, advice = "this server's key", "give all servers the same cluster.key"
     texts = {
-        Why.REVOKED: f"{key} was revoked: {advice}",
-        Why.OLD_CLUSTER_KEY: f"{key} is from {source}, which was revoked: {advice}",
-        Why.UNKNOWN_CLUSTER_KEY: (
+        DenialReason.REVOKED: f"{key} was revoked: {advice}",
+        DenialReason.OLD_CLUSTER_KEY: f"{key} is from {source}, which was revoked: {advice}",
+        DenialReason.UNKNOWN_CLUSTER_KEY: (
             f"{server} does not know {key}, which is from an old cluster key or another "
             f"cluster: {advice}"
         ),
-        Why.SERVER_WITHOUT_KEY: (
+        DenialReason.SERVER_WITHOUT_KEY: (
             f"{server} runs without keys and cannot take {key}: start it with --key cluster.key"
             + ("" if role_of(name) is Role.SERVER else ", or use no key (unset CORFU_KEY)")
         ),
@@ -106,7 +106,7 @@ def role_needed(message: messages.Message) -> Role:
     return ROLES[type(message)]
 
 
-_DOING: dict[type[messages.Message], str] = {
+_ACTIONS: dict[type[messages.Message], str] = {
     messages.GetToken: "appending",
     messages.Write: "appending",
     messages.Fill: "filling",
@@ -126,11 +126,11 @@ _DOING: dict[type[messages.Message], str] = {
     messages.RevokeKey: "revoking a key",
 }
 
-_WHOSE = {role: f"{'an' if role is Role.ADMIN else 'a'} {role}'s" for role in Role}
+_POSSESSIVES = {role: f"{'an' if role is Role.ADMIN else 'a'} {role}'s" for role in Role}
 
 
-def role_text(message: type[messages.Message], takes: Role, has: Role) -> str:
+def role_text(message: type[messages.Message], needed: Role, actual: Role) -> str:
     """Say in one line which key a message takes."""
-    doing = _DOING.get(message, f"the request {message.__name__}")
-    advice = "" if takes is Role.SERVER else f" (`corfu key create {takes} NAME` makes one)"
-    return f"{doing} takes {_WHOSE[takes]} key, not {_WHOSE[has]}{advice}"
+    action = _ACTIONS.get(message, f"the request {message.__name__}")
+    advice = "" if needed is Role.SERVER else f" (`corfu key create {needed} NAME` makes one)"
+    return f"{action} takes {_POSSESSIVES[needed]} key, not {_POSSESSIVES[actual]}{advice}"

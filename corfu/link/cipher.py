@@ -25,16 +25,16 @@ from corfu.link.transfer import FRAGMENT_ACK, GREETING, LINK_KINDS_MIN, PASS, QU
 from corfu.types import Address, ClusterId
 
 MAGIC = b"\xc0\xf5"
-PLAIN_MAGIC = codec.MAGIC.to_bytes(2)
+PLAINTEXT_MAGIC = codec.MAGIC.to_bytes(2)
 
-TO_SERVER, TO_PROGRAM, NOTE = 0x10, 0x11, 0x12
+TO_SERVER, TO_CLIENT, CONTROL = 0x10, 0x11, 0x12
 """The version, 1, and the direction. Notes go from guard to guard: greetings and their answers."""
 
 HEAD = struct.Struct(">2sBH17sI6sI")
 """Magic, direction, length of the whole datagram, key name and session, pass, salt, counter."""
 
-NOTE_BYTES = 29
-PLAIN_BYTES_MAX = 256
+CONTROL_BYTES = 29
+PLAINTEXT_BYTES_MAX = 256
 """Where keys are required, a longer plain datagram is not even refused."""
 
 SESSION_DATAGRAMS = 1 << 23
@@ -48,24 +48,24 @@ CACHED_MAX = 4096
 SECRET_S = 60.0
 """How often the secret of the passes is drawn anew. The one before counts, too."""
 
-PASS_RENEW_S = 20.0
-PASS_USE_S = 55.0
+COOKIE_RENEW_S = 20.0
+COOKIE_USE_S = 55.0
 
 TRIES_MAX, TRIES_S = 1000, 0.1
 """So many tags outside known sessions are tried in this time without a right pass, and with one."""
 
-NEWS_MAX = 16_384
+EVENTS_MAX = 16_384
 
-News = tuple[int, Address, bytes, bytes]
+CipherEvent = tuple[int, Address, bytes, bytes]
 """What happened, the peer, a key name or nothing, and bytes as said below."""
 
-NO_PASS = 0
+NO_COOKIE = 0
 """These frames cannot leave before the peer has given a pass."""
 RENEW = 1
 """The peer's pass is getting old."""
-NOTED = 2
+CONTROL_RECEIVED = 2
 """This note came."""
-WRONG_PASS = 3
+WRONG_COOKIE = 3
 """A datagram of this session had a wrong pass, or a revoked key."""
 SEEN = 4
 """A counter of this session came twice: a copy, or its sender is a clone."""
@@ -83,43 +83,43 @@ _SERVER = int(Role.SERVER)
 K = TypeVar("K")
 
 
-class _Sending(Struct):
-    """An own session. `who` is the key name and the session's 8 bytes."""
+class _SendSession(Struct):
+    """An own session. `session_id` is the key name and the session's 8 bytes."""
 
     direction: int
-    who: bytes
+    session_id: bytes
     cipher: AESGCM
     counter: int = 0
-    pass_: int = 0
+    cookie: int = 0
     renew_at: float = math.inf
     until: float = math.inf
 
 
-class _Hearing(Struct):
+class _ReceiveSession(Struct):
     """A peer's session. Bit n of `missing`: the counter `highest - n` has not come yet."""
 
     cipher: AESGCM
     sender: Address
-    pass_: int
+    cookie: int
     highest: int = -1
     missing: int = 0
-    note_at: float = -math.inf
-    tell_at: float = -math.inf
+    record_at: float = -math.inf
+    report_at: float = -math.inf
 
 
-def make_room(table: dict[K, Any], key: K) -> None:
+def evict_for(table: dict[K, Any], key: K) -> None:
     """Let `key` become the newest row of a table that has at most `CACHED_MAX`."""
     table.pop(key, None)
     if len(table) >= CACHED_MAX:
         del table[next(iter(table))]
 
 
-def _frames(plain: bytes) -> Iterator[tuple[int, bytes, bytes]]:
+def _frames(plaintext: bytes) -> Iterator[tuple[int, bytes, bytes]]:
     """Yield kind, key name and bytes of each frame. The link judges whether they are sound."""
-    at, size = 0, len(plain)
+    at, size = 0, len(plaintext)
     while at + HEADER_BYTES <= size:
-        kind, length, name = _FRAME.unpack_from(plain, at)
-        yield kind, name, plain[at : (at := at + HEADER_BYTES + length)]
+        kind, length, name = _FRAME.unpack_from(plaintext, at)
+        yield kind, name, plaintext[at : (at := at + HEADER_BYTES + length)]
 
 
 class Sealer:
@@ -140,18 +140,18 @@ class Sealer:
         self._revoked: frozenset[bytes] = frozenset()
         self._required = True
         self._closed = False
-        self._news: list[News] = []
+        self._events: list[CipherEvent] = []
         self._drops: dict[str, int] = {}
-        self._heard: dict[tuple[bytes, Address], float] = {}
-        self._ways: dict[Address, _Sending] = {}
-        self._answering: dict[bytes, _Sending] = {}
-        self._noting: dict[bytes, _Sending] = {}
-        self._answered: dict[bytes, AESGCM] = {}
-        self._sessions: dict[bytes, _Hearing] = {}
-        self._sessions_before: dict[bytes, _Hearing] = {}
+        self._last_seen: dict[tuple[bytes, Address], float] = {}
+        self._routes: dict[Address, _SendSession] = {}
+        self._reply_sessions: dict[bytes, _SendSession] = {}
+        self._control_sessions: dict[bytes, _SendSession] = {}
+        self._reply_ciphers: dict[bytes, AESGCM] = {}
+        self._sessions: dict[bytes, _ReceiveSession] = {}
+        self._previous_sessions: dict[bytes, _ReceiveSession] = {}
         self._secrets = [b"", b""]
         self._newest = 0
-        self._turn_at = self._tries_at = -math.inf
+        self._rotate_at = self._tries_at = -math.inf
         self._tries = [0, 0]
 
     # What the guard says and asks.
@@ -167,10 +167,12 @@ class Sealer:
         keys = [ClusterKey.of(ClusterId(cluster), secret) for secret in secrets]
         self._cluster_keys = {key.id: key for key in keys}
         self._revoked, self._required = frozenset(revoked), required
-        self._ways = {to: way for to, way in self._ways.items() if self.counts(way.who[:9])}
+        self._routes = {
+            to: way for to, way in self._routes.items() if self.counts(way.session_id[:9])
+        }
         for session in self._sessions.values():
             # Its key is checked again with its next datagram.
-            session.pass_ = -1
+            session.cookie = -1
 
     def close(self) -> None:
         """Seal nothing from now on: this is a forked child."""
@@ -188,39 +190,43 @@ class Sealer:
 
     def pass_for(self, peer: Address, now: float) -> int:
         """Return the pass that this process gives to an address."""
-        self._keep_time(now)
-        return self._pass(peer, self._newest)
+        self._rotate_if_due(now)
+        return self._cookie(peer, self._newest)
 
-    def set_way(self, to: Address, name: bytes, pass_: int, asked_at: float) -> None:
+    def set_way(self, to: Address, name: bytes, cookie: int, asked_at: float) -> None:
         """Speak to a server under this key, with the pass that it gave when it was asked."""
-        way = self._ways.get(to)
-        if way is None or way.who[:9] != name:
-            way = self._begin(TO_SERVER, name)
-        way.pass_, way.renew_at, way.until = pass_, asked_at + PASS_RENEW_S, asked_at + PASS_USE_S
-        make_room(self._ways, to)
-        self._ways[to] = way
+        way = self._routes.get(to)
+        if way is None or way.session_id[:9] != name:
+            way = self._new_session(TO_SERVER, name)
+        way.cookie, way.renew_at, way.until = (
+            cookie,
+            asked_at + COOKIE_RENEW_S,
+            asked_at + COOKIE_USE_S,
+        )
+        evict_for(self._routes, to)
+        self._routes[to] = way
 
     def way(self, to: Address) -> tuple[bytes, int]:
         """Return the session with a server and its pass; (b"", 0) if there is none."""
-        way = self._ways.get(to)
-        return (b"", 0) if way is None else (way.who[9:], way.pass_)
+        way = self._routes.get(to)
+        return (b"", 0) if way is None else (way.session_id[9:], way.cookie)
 
     def end_session(self, to: Address) -> None:
         """Go on in a new session with a server, with the same pass."""
-        if to in self._ways:
-            self._ways[to].counter = SESSION_DATAGRAMS
+        if to in self._routes:
+            self._routes[to].counter = SESSION_DATAGRAMS
 
     def forget_way(self, to: Address | None) -> None:
         """Forget the session with a server and its pass; None: those of all."""
         if to is None:
-            self._ways.clear()
+            self._routes.clear()
         else:
-            self._ways.pop(to, None)
+            self._routes.pop(to, None)
 
-    def take_news(self) -> list[News]:
+    def take_news(self) -> list[CipherEvent]:
         """Return and forget what was unusual."""
-        news, self._news, self.has_news = self._news, [], False
-        return news
+        events, self._events, self.has_news = self._events, [], False
+        return events
 
     def drops(self) -> dict[str, int]:
         """Return how many datagrams or frames were dropped, by reason."""
@@ -228,7 +234,7 @@ class Sealer:
 
     def heard(self) -> list[tuple[bytes, Address, float]]:
         """Return which key (b"": none) was last heard from where and when, to about a second."""
-        return [(name, sender, at) for (name, sender), at in self._heard.items()]
+        return [(name, sender, at) for (name, sender), at in self._last_seen.items()]
 
     # The way out.
 
@@ -236,42 +242,48 @@ class Sealer:
         self, datagrams: Iterable[tuple[bytes, Address]], now: float
     ) -> list[tuple[bytes, Address]]:
         """Return what may leave of these datagrams of frames, each under the key that is due."""
-        leaving: list[tuple[bytes, Address]] = []
+        outgoing: list[tuple[bytes, Address]] = []
         if self._closed:
-            return leaving
+            return outgoing
         # Drawn after it is settled what leaves: copies of this process seal the same bytes, or
         # under another nonce.
         salt = self._entropy(6)
         for datagram, to in datagrams:
-            for name, plain in ((b"", datagram),) if self._name else self._by_program(datagram):
+            for name, plaintext in (
+                ((b"", datagram),) if self._name else self._split_by_key(datagram)
+            ):
                 if name:
                     if self._revoked and not self.counts(name):
                         self._drop("revoked")
                         continue
-                    way = self._answering.get(name) or self._keep(self._answering, TO_PROGRAM, name)
-                elif (found := self._ways.get(to)) is not None and now < found.until:
+                    way = self._reply_sessions.get(name) or self._cache_session(
+                        self._reply_sessions, TO_CLIENT, name
+                    )
+                elif (found := self._routes.get(to)) is not None and now < found.until:
                     way = found
                     if now >= way.renew_at:
                         way.renew_at = now + 1
-                        self._tell(RENEW, to, b"", b"")
+                        self._emit(RENEW, to, b"", b"")
                 else:
                     if self._required:
-                        self._tell(NO_PASS, to, b"", plain)
+                        self._emit(NO_COOKIE, to, b"", plaintext)
                     else:
-                        leaving.append((plain, to))
+                        outgoing.append((plaintext, to))
                     continue
-                leaving.append((self._sealed(way, salt, plain), to))
-        return leaving
+                outgoing.append((self._encrypt(way, salt, plaintext), to))
+        return outgoing
 
-    def seal_note(self, name: bytes, pass_: int, note: bytes) -> bytes | None:
+    def seal_note(self, name: bytes, cookie: int, control: bytes) -> bytes | None:
         """Return a note under a key, revoked or not; None if that is unknown, or after `close`."""
         if self._closed or not self.knows(name):
             return None
-        way = self._noting.get(name) or self._keep(self._noting, NOTE, name)
-        way.pass_ = pass_
-        return self._sealed(way, self._entropy(6), note)
+        way = self._control_sessions.get(name) or self._cache_session(
+            self._control_sessions, CONTROL, name
+        )
+        way.cookie = cookie
+        return self._encrypt(way, self._entropy(6), control)
 
-    def _by_program(self, datagram: bytes) -> list[tuple[bytes, bytes]]:
+    def _split_by_key(self, datagram: bytes) -> list[tuple[bytes, bytes]]:
         """Cut a datagram into runs of frames, each with the name of the program's key or b""."""
         runs: list[tuple[bytes, bytes]] = []
         at = start = 0
@@ -279,15 +291,15 @@ class Sealer:
         while at < size:
             kind, length, name = _FRAME.unpack_from(datagram, at)
             if kind < LINK_KINDS_MIN:
-                goes_back = self._answers[kind]
-            elif (about := datagram[at + HEADER_BYTES]) in (GREETING, PASS):
-                goes_back = True
+                is_reply = self._answers[kind]
+            elif (inner_kind := datagram[at + HEADER_BYTES]) in (GREETING, PASS):
+                is_reply = True
             elif kind == FRAGMENT_ACK:
                 # A Forward has its client's request id, too, but came from a server.
-                goes_back = self._roles[about] < _SERVER
+                is_reply = self._roles[inner_kind] < _SERVER
             else:
-                goes_back = self._answers[about]
-            if not (goes_back and name[:4] in self._cluster_keys and 0 < name[4] < _SERVER):
+                is_reply = self._answers[inner_kind]
+            if not (is_reply and name[:4] in self._cluster_keys and 0 < name[4] < _SERVER):
                 name = b""
             if at and name != before:
                 runs.append((before, datagram[start:at]))
@@ -297,85 +309,101 @@ class Sealer:
         runs.append((before, datagram[start:]))
         return runs
 
-    def _sealed(self, way: _Sending, salt: bytes, plain: bytes) -> bytes:
+    def _encrypt(self, way: _SendSession, salt: bytes, plaintext: bytes) -> bytes:
         if way.counter >= SESSION_DATAGRAMS:
-            fresh = self._begin(way.direction, way.who[:9])
-            way.who, way.cipher, way.counter = fresh.who, fresh.cipher, 0
-        size = len(plain) + SEAL_BYTES
-        head = HEAD.pack(MAGIC, way.direction, size, way.who, way.pass_, salt, way.counter)
+            fresh = self._new_session(way.direction, way.session_id[:9])
+            way.session_id, way.cipher, way.counter = fresh.session_id, fresh.cipher, 0
+        size = len(plaintext) + SEAL_BYTES
+        head = HEAD.pack(MAGIC, way.direction, size, way.session_id, way.cookie, salt, way.counter)
         way.counter += 1
-        return head + way.cipher.encrypt(head[26:] + b"\0\0", plain, head)
+        return head + way.cipher.encrypt(head[26:] + b"\0\0", plaintext, head)
 
-    def _begin(self, direction: int, name: bytes) -> _Sending:
-        who = name + self._entropy(8)
-        return _Sending(direction, who, self._cipher(direction, who))
+    def _new_session(self, direction: int, name: bytes) -> _SendSession:
+        session_id = name + self._entropy(8)
+        return _SendSession(direction, session_id, self._cipher(direction, session_id))
 
-    def _keep(self, table: dict[bytes, _Sending], direction: int, name: bytes) -> _Sending:
-        make_room(table, name)
-        way = table[name] = self._begin(direction, name)
+    def _cache_session(
+        self, table: dict[bytes, _SendSession], direction: int, name: bytes
+    ) -> _SendSession:
+        evict_for(table, name)
+        way = table[name] = self._new_session(direction, name)
         return way
 
-    def _cipher(self, direction: int, who: bytes) -> AESGCM:
+    def _cipher(self, direction: int, session_id: bytes) -> AESGCM:
         key = self._key
         if not key:
-            key = self._cluster_keys[who[:4]].key(Role(who[4]), int.from_bytes(who[5:9])).secret
-        return AESGCM(derive(key, b"corfu session", bytes([direction]) + who[9:]))
+            key = (
+                self._cluster_keys[session_id[:4]]
+                .key(Role(session_id[4]), int.from_bytes(session_id[5:9]))
+                .secret
+            )
+        return AESGCM(derive(key, b"corfu session", bytes([direction]) + session_id[9:]))
 
     # The way in.
 
     def open(self, data: bytes, sender: Address, now: float) -> list[bytes]:
         """Return the frames that count, for each of the datagrams that the kernel has joined."""
-        if now >= self._turn_at:
-            self._keep_time(now)
-        if data[:2] == PLAIN_MAGIC:
-            return self._take_plain(data, sender, now)
+        if now >= self._rotate_at:
+            self._rotate_if_due(now)
+        if data[:2] == PLAINTEXT_MAGIC:
+            return self._handle_plaintext(data, sender, now)
         opened: list[bytes] = []
         at, size = 0, len(data)
         while size - at > SEAL_BYTES:
-            magic, direction, length, who, pass_, _, counter = HEAD.unpack_from(data, at)
+            magic, direction, length, session_id, cookie, _, counter = HEAD.unpack_from(data, at)
             if magic != MAGIC or not SEAL_BYTES < length <= size - at:
                 break
             datagram = data[at : (at := at + length)]
-            plain = b""
+            plaintext = b""
             # A program can compute both directions of its key: each side opens only one.
             if direction == TO_SERVER and not self._name:
-                plain = self._open_request(datagram, who, pass_, counter, sender, now)
-            elif direction == TO_PROGRAM and self._name:
-                plain = self._open_answer(datagram, who, now)
-            elif direction == NOTE and length == SEAL_BYTES + NOTE_BYTES:
-                self._open_note(datagram, who, pass_, sender, now)
+                plaintext = self._decrypt_request(
+                    datagram, session_id, cookie, counter, sender, now
+                )
+            elif direction == TO_CLIENT and self._name:
+                plaintext = self._decrypt_reply(datagram, session_id, now)
+            elif direction == CONTROL and length == SEAL_BYTES + CONTROL_BYTES:
+                self._decrypt_control(datagram, session_id, cookie, sender, now)
             else:
                 self._drop("junk")
-            if plain and (plain := self._allowed(plain, who[:9], sender)):
-                opened.append(plain)
+            if plaintext and (plaintext := self._filter_frames(plaintext, session_id[:9], sender)):
+                opened.append(plaintext)
         if at < size:
             self._drop("junk")
         return opened
 
-    def _open_request(
-        self, datagram: bytes, who: bytes, pass_: int, counter: int, sender: Address, now: float
+    def _decrypt_request(
+        self,
+        datagram: bytes,
+        session_id: bytes,
+        cookie: int,
+        counter: int,
+        sender: Address,
+        now: float,
     ) -> bytes:
-        name = who[:9]
-        session = self._sessions.get(who)
-        usual = session is not None and session.pass_ == pass_ and session.sender == sender
-        if not (usual or (self.counts(name) and self._is_pass(sender, pass_))):
-            if self._decrypt(self._try(TO_SERVER, who, False, now), datagram):
+        name = session_id[:9]
+        session = self._sessions.get(session_id)
+        unchanged = session is not None and session.cookie == cookie and session.sender == sender
+        if not (unchanged or (self.counts(name) and self._is_valid_cookie(sender, cookie))):
+            if self._decrypt(self._try_key(TO_SERVER, session_id, False, now), datagram):
                 self._drop("pass" if self.counts(name) else "revoked")
-                self._tell(WRONG_PASS, sender, name, who[9:])
+                self._emit(WRONG_COOKIE, sender, name, session_id[9:])
             return b""
-        if session is None and (session := self._sessions_before.get(who)) is None:
-            if (cipher := self._try(TO_SERVER, who, True, now)) is None:
+        if session is None and (session := self._previous_sessions.get(session_id)) is None:
+            if (cipher := self._try_key(TO_SERVER, session_id, True, now)) is None:
                 return b""
-            session = _Hearing(cipher, sender, pass_)
+            session = _ReceiveSession(cipher, sender, cookie)
         ahead = counter - session.highest
         if ahead <= 0 and not session.missing >> -ahead & 1:
             self._drop("copy")
-            if now >= session.tell_at and self._decrypt(session.cipher, datagram):
-                session.tell_at = now + 1
-                self._tell(SEEN, sender, name, who[9:])
+            if now >= session.report_at and self._decrypt(session.cipher, datagram):
+                session.report_at = now + 1
+                self._emit(SEEN, sender, name, session_id[9:])
             return b""
-        plain = self._decrypt(session.cipher, datagram)
-        if not plain or not (usual or self._admit(who, session, sender, pass_, now)):
+        plaintext = self._decrypt(session.cipher, datagram)
+        if not plaintext or not (
+            unchanged or self._admit(session_id, session, sender, cookie, now)
+        ):
             return b""
         if ahead <= 0:
             session.missing ^= 1 << -ahead
@@ -384,58 +412,62 @@ class Sealer:
             if ahead > 1 or session.missing:
                 ahead = min(ahead, WINDOW)
                 session.missing = (session.missing << ahead | (1 << ahead) - 2) & _WINDOW_MASK
-        if now >= session.note_at:
-            session.note_at = now + 1
-            self._hear(name, sender, now)
-        return plain
+        if now >= session.record_at:
+            session.record_at = now + 1
+            self._record_seen(name, sender, now)
+        return plaintext
 
     def _admit(
-        self, who: bytes, session: _Hearing, sender: Address, pass_: int, now: float
+        self, session_id: bytes, session: _ReceiveSession, sender: Address, cookie: int, now: float
     ) -> bool:
         """Keep a session for as long as this pass counts; False if there is no room."""
-        full = len(self._sessions) + len(self._sessions_before) >= SESSIONS_MAX
-        if full and session.highest < 0 and who[4] != _SERVER:
+        full = len(self._sessions) + len(self._previous_sessions) >= SESSIONS_MAX
+        if full and session.highest < 0 and session_id[4] != _SERVER:
             # To forget a session would let its copies in. So the passes end early, and the
             # sessions with them; at most once a second.
             self._drop("sessions")
-            if now >= self._turn_at - SECRET_S + 1:
-                self._turn()
-                self._turn_at = now + SECRET_S
+            if now >= self._rotate_at - SECRET_S + 1:
+                self._rotate_secret()
+                self._rotate_at = now + SECRET_S
             return False
-        self._sessions_before.pop(who, None)
-        self._sessions[who] = session
-        session.sender, session.pass_ = sender, pass_
+        self._previous_sessions.pop(session_id, None)
+        self._sessions[session_id] = session
+        session.sender, session.cookie = sender, cookie
         return True
 
-    def _open_answer(self, datagram: bytes, who: bytes, now: float) -> bytes:
+    def _decrypt_reply(self, datagram: bytes, session_id: bytes, now: float) -> bytes:
         """Answers need neither pass nor window: they count by their request id."""
-        known = self._answered.get(who)
-        cipher = known or self._try(TO_PROGRAM, who, False, now)
-        plain = self._decrypt(cipher, datagram)
-        if plain and cipher is not None and known is None:
-            make_room(self._answered, who)
-            self._answered[who] = cipher
-        return plain
+        known = self._reply_ciphers.get(session_id)
+        cipher = known or self._try_key(TO_CLIENT, session_id, False, now)
+        plaintext = self._decrypt(cipher, datagram)
+        if plaintext and cipher is not None and known is None:
+            evict_for(self._reply_ciphers, session_id)
+            self._reply_ciphers[session_id] = cipher
+        return plaintext
 
-    def _open_note(
-        self, datagram: bytes, who: bytes, pass_: int, sender: Address, now: float
+    def _decrypt_control(
+        self, datagram: bytes, session_id: bytes, cookie: int, sender: Address, now: float
     ) -> None:
-        note = self._decrypt(self._try(NOTE, who, self._is_pass(sender, pass_), now), datagram)
-        if note:
-            self._tell(NOTED, sender, who[:9], note)
+        control = self._decrypt(
+            self._try_key(CONTROL, session_id, self._is_valid_cookie(sender, cookie), now), datagram
+        )
+        if control:
+            self._emit(CONTROL_RECEIVED, sender, session_id[:9], control)
 
-    def _try(self, direction: int, who: bytes, has_pass: bool, now: float) -> AESGCM | None:
+    def _try_key(
+        self, direction: int, session_id: bytes, has_cookie: bool, now: float
+    ) -> AESGCM | None:
         """Derive the key of an unknown session, unless too many were tried lately."""
-        if not self.knows(who[:9]):
+        if not self.knows(session_id[:9]):
             self._drop("key")
             return None
         if now >= self._tries_at:
             self._tries_at, self._tries = now + TRIES_S, [0, 0]
-        if self._tries[has_pass] >= TRIES_MAX:
+        if self._tries[has_cookie] >= TRIES_MAX:
             self._drop("flood")
             return None
-        self._tries[has_pass] += 1
-        return self._cipher(direction, who)
+        self._tries[has_cookie] += 1
+        return self._cipher(direction, session_id)
 
     def _decrypt(self, cipher: AESGCM | None, datagram: bytes) -> bytes:
         if cipher is None:
@@ -446,84 +478,84 @@ class Sealer:
             self._drop("tag")
             return b""
 
-    def _allowed(self, plain: bytes, name: bytes, sender: Address) -> bytes:
+    def _filter_frames(self, plaintext: bytes, name: bytes, sender: Address) -> bytes:
         """Return the frames that may come under this key."""
         kept: list[bytes] = []
-        role, at, last = name[4], 0, len(plain) - HEADER_BYTES
+        role, at, last = name[4], 0, len(plaintext) - HEADER_BYTES
         while at <= last:
-            kind, length, asker = _FRAME.unpack_from(plain, at)
-            frame = plain[at : (at := at + HEADER_BYTES + length)]
-            takes = self._roles[kind]
-            if not takes or (role != _SERVER and asker != name):
-                self._drop("name" if takes else "role")
-            elif (self._answers[kind] or kind >= LINK_KINDS_MIN) if self._name else takes <= role:
+            kind, length, requester = _FRAME.unpack_from(plaintext, at)
+            frame = plaintext[at : (at := at + HEADER_BYTES + length)]
+            needed = self._roles[kind]
+            if not needed or (role != _SERVER and requester != name):
+                self._drop("name" if needed else "role")
+            elif (self._answers[kind] or kind >= LINK_KINDS_MIN) if self._name else needed <= role:
                 kept.append(frame)
             else:
                 self._drop("role")
                 if not self._name:
-                    self._tell(LACKS_ROLE, sender, name, frame[:HEADER_BYTES])
+                    self._emit(LACKS_ROLE, sender, name, frame[:HEADER_BYTES])
         return b"".join(kept)
 
-    def _take_plain(self, data: bytes, sender: Address, now: float) -> list[bytes]:
+    def _handle_plaintext(self, data: bytes, sender: Address, now: float) -> list[bytes]:
         size = len(data)
-        for_guard = size >= HEADER_BYTES and (
+        for_handshaker = size >= HEADER_BYTES and (
             data[3] == REFUSAL
             or (data[3] >= LINK_KINDS_MIN and size > HEADER_BYTES and data[76] == QUESTION)
         )
-        if self._required or for_guard:
+        if self._required or for_handshaker:
             self._drop("plain")
             if now >= self._tries_at:
                 self._tries_at, self._tries = now + TRIES_S, [0, 0]
             # Only from the first tenth of the tries, which leaves the rest to greetings.
-            if HEADER_BYTES <= size <= PLAIN_BYTES_MAX and self._tries[0] < TRIES_MAX // 10:
+            if HEADER_BYTES <= size <= PLAINTEXT_BYTES_MAX and self._tries[0] < TRIES_MAX // 10:
                 self._tries[0] += 1
-                self._tell(PLAIN, sender, b"", data)
+                self._emit(PLAIN, sender, b"", data)
             return []
         kept: list[bytes] = []
-        for kind, asker, frame in _frames(data):
+        for kind, requester, frame in _frames(data):
             if self._roles[kind] < _SERVER:
                 # Cores believe the key name in a program's request.
-                if kind < LINK_KINDS_MIN and self.knows(asker):
+                if kind < LINK_KINDS_MIN and self.knows(requester):
                     self._drop("name")
                     continue
                 if frame[20:28] != NO_CLUSTER:
-                    self._hear(b"", sender, now)
+                    self._record_seen(b"", sender, now)
             kept.append(frame)
         return [b"".join(kept)] if kept else []
 
     # Passes.
 
-    def _keep_time(self, now: float) -> None:
+    def _rotate_if_due(self, now: float) -> None:
         """Draw the secrets that are due: both, if the process stood still for so long."""
-        if now >= self._turn_at + SECRET_S:
-            self._turn()
-            self._turn_at = now
-        if now >= self._turn_at:
-            self._turn()
-            self._turn_at += SECRET_S
+        if now >= self._rotate_at + SECRET_S:
+            self._rotate_secret()
+            self._rotate_at = now
+        if now >= self._rotate_at:
+            self._rotate_secret()
+            self._rotate_at += SECRET_S
 
-    def _turn(self) -> None:
+    def _rotate_secret(self) -> None:
         # A session that was not heard under the newest secret has no pass that counts after this.
-        self._sessions_before, self._sessions = self._sessions, {}
+        self._previous_sessions, self._sessions = self._sessions, {}
         self._newest ^= 1
         self._secrets[self._newest] = self._entropy(32)
 
-    def _pass(self, peer: Address, which: int) -> int:
+    def _cookie(self, peer: Address, which: int) -> int:
         """Its lowest bit tells which of the two secrets it is made with."""
         digest = hmac.digest(self._secrets[which], f"{peer.host} {peer.port}".encode(), "sha256")
         return int.from_bytes(digest[:4]) & ~1 | which
 
-    def _is_pass(self, peer: Address, pass_: int) -> bool:
-        return pass_ == self._pass(peer, pass_ & 1)
+    def _is_valid_cookie(self, peer: Address, cookie: int) -> bool:
+        return cookie == self._cookie(peer, cookie & 1)
 
-    def _hear(self, name: bytes, sender: Address, now: float) -> None:
-        if now >= self._heard.get((name, sender), -math.inf) + 1:
-            make_room(self._heard, (name, sender))
-            self._heard[name, sender] = now
+    def _record_seen(self, name: bytes, sender: Address, now: float) -> None:
+        if now >= self._last_seen.get((name, sender), -math.inf) + 1:
+            evict_for(self._last_seen, (name, sender))
+            self._last_seen[name, sender] = now
 
-    def _tell(self, what: int, peer: Address, name: bytes, data: bytes) -> None:
-        if len(self._news) < NEWS_MAX:
-            self._news.append((what, peer, name, data))
+    def _emit(self, event: int, peer: Address, name: bytes, data: bytes) -> None:
+        if len(self._events) < EVENTS_MAX:
+            self._events.append((event, peer, name, data))
             self.has_news = True
 
     def _drop(self, reason: str) -> None:

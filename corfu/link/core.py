@@ -19,7 +19,7 @@ from corfu.codec import HEADER_BYTES, NO_CLUSTER, Encoded, Frame
 from corfu.config import BURST_BYTES_MAX, LinkSettings
 from corfu.errors import WireError
 from corfu.keys import KeyName
-from corfu.link.access import Denial, Why, denial
+from corfu.link.access import Denial, DenialReason, denial
 from corfu.link.peers import (
     ANSWER_BYTES_MAX,
     FrameOutbox,
@@ -706,7 +706,7 @@ class Link:
     def _take_control(self, frame: Frame, sender: Address, now: float) -> None:
         try:
             if frame.kind == REFUSAL and frame.request.client == self._session:
-                self.denials.append(denial(sender, Why.NO_KEY))
+                self.denials.append(denial(sender, DenialReason.NO_KEY))
             elif frame.fragments > 1 or frame.kind not in (FRAGMENT_ACK, FRAGMENT_PROBE):
                 self.counters.drops["kind"] += 1
             elif frame.kind == FRAGMENT_ACK:

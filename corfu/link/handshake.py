@@ -21,8 +21,8 @@ from corfu.codec import NO_CLUSTER, Frame
 from corfu.errors import AccessError
 from corfu.keys import AccessKey, KeyName, Role, cluster_key_of, role_of
 from corfu.link import cipher
-from corfu.link.access import Denial, KeyPolicy, Why, denial, role_needed, role_text
-from corfu.link.cipher import Sealer, make_room
+from corfu.link.access import Denial, DenialReason, KeyPolicy, denial, role_needed, role_text
+from corfu.link.cipher import Sealer, evict_for
 from corfu.link.transfer import (
     FRAGMENT_ACK,
     FRAGMENT_PROBE,
@@ -38,30 +38,30 @@ from corfu.types import Address, Epoch, Incarnation, Offset, RequestId
 if TYPE_CHECKING:
     from corfu.link.core import Link
 
-_LEAST = {number: ROLES[message] for number, message in KINDS.items()}
-_LEAST |= {FRAGMENT_ACK: Role.READER, FRAGMENT_PROBE: Role.READER}
+_MIN_ROLES = {number: ROLES[message] for number, message in KINDS.items()}
+_MIN_ROLES |= {FRAGMENT_ACK: Role.READER, FRAGMENT_PROBE: Role.READER}
 
-ROLE_BY_KIND = bytes(_LEAST.get(kind, 0) for kind in range(256))
+ROLE_BY_KIND = bytes(_MIN_ROLES.get(kind, 0) for kind in range(256))
 ANSWER_BY_KIND = bytes(KINDS.get(kind) in REPLIES for kind in range(256))
 
-NOTE = struct.Struct(">B24sI")
+CONTROL_BODY = struct.Struct(">B24sI")
 """What it says, what about, and a number."""
 
 _REQUEST = struct.Struct(">16sQ")
 
 
-class Says(enum.IntEnum):
+class ControlType(enum.IntEnum):
     """What a note says."""
 
     GREETING = 1
     """Give me a pass. About 8 random bytes and who is greeted; the number is a pass back."""
-    GREETING_BACK = 2
+    HELLO_BACK = 2
     """The same, from a server that spoke plainly until it was greeted."""
     PASS = 3
     """The number is your pass. About the greeting, from where it came, and if it went astray."""
     REVOKED = 4
-    """Your key is revoked; the number is a `Why`. About the greeting."""
-    GREET_AGAIN = 5
+    """Your key is revoked; the number is a `DenialReason`. About the greeting."""
+    HELLO_AGAIN = 5
     """A datagram was not taken. About its session."""
     SEEN = 6
     """A counter came twice. About its session."""
@@ -69,11 +69,11 @@ class Says(enum.IntEnum):
     """The number is 256 times the role that it takes, plus the kind. About the request."""
 
 
-GREET_GAP_S = 0.02
-GREETING_S = 5.0
+HELLO_GAP_S = 0.02
+HANDSHAKE_S = 5.0
 """So long the answer to a greeting is believed."""
 
-DOUBT_S = 0.2
+DIAGNOSE_AFTER_S = 0.2
 """A greeting is unanswered for so long before the plain question, and before other keys."""
 
 WAIT_S = 1.0
@@ -84,18 +84,18 @@ REFUSALS_MAX, REFUSALS_EACH_MAX = 10, 3
 """Plain refusals in a second: in all, and to one address for one reason."""
 
 
-class _Greeting(Struct):
+class _Handshake(Struct):
     """One that nobody has answered with a pass. Its `nonce` was drawn at `drawn_at`."""
 
     nonce: bytes
     drawn_at: float
-    doubt_at: float
+    diagnose_at: float
     sent_at: float = -math.inf
     asked_at: float = -math.inf
     turn: int = 0
 
 
-class _Passless(Struct):
+class _HeldDatagrams(Struct):
     """Datagrams that wait for a pass, each once, in their order."""
 
     since: float
@@ -103,13 +103,13 @@ class _Passless(Struct):
     datagrams: dict[bytes, None] = field(default_factory=dict)
 
 
-def _mark(address: Address) -> bytes:
+def _address_digest(address: Address) -> bytes:
     """Return 8 bytes that stand for a numeric address, however it is written."""
     host = ipaddress.ip_address(address.host).packed.removeprefix(bytes(10) + b"\xff\xff")
     return hashlib.sha256(host + address.port.to_bytes(2)).digest()[:8]
 
 
-class Guard:
+class Handshaker:
     """Stands between a link and its socket. What arrives goes to `sealer.open` directly."""
 
     def __init__(
@@ -123,19 +123,19 @@ class Guard:
         self.sealer = sealer(ROLE_BY_KIND, ANSWER_BY_KIND, entropy)
         self.policy: KeyPolicy | None = None
         """None in a program."""
-        self.gave_pass: Callable[[Address, float], None] | None = None
+        self.on_cookie_issued: Callable[[Address, float], None] | None = None
         """Is told who gets a pass, and when."""
         self._link = link
-        self._own_mark: bytes | None = None
+        self._own_digest: bytes | None = None
         self._entropy = entropy
         self._names: list[KeyName] = []
         """The keys to greet under; the preferred one first."""
-        self._greetings: dict[Address, _Greeting] = {}
-        self._waiting: dict[Address, _Passless] = {}
+        self._handshakes: dict[Address, _Handshake] = {}
+        self._waiting: dict[Address, _HeldDatagrams] = {}
         self._ended_at: dict[Address, float] = {}
-        self._refused: list[tuple[float, Address, Why]] = []
-        self._leaving: list[tuple[bytes, Address]] = []
-        link.tell_askers(self._asker)
+        self._refused: list[tuple[float, Address, DenialReason]] = []
+        self._outgoing: list[tuple[bytes, Address]] = []
+        link.tell_askers(self._key_of_request)
         if isinstance(key, AccessKey):
             self._names = [key.name]
             self.sealer.hold(key.name, key.secret)
@@ -148,16 +148,16 @@ class Guard:
         keys = policy.cluster_keys
         secrets = [key.secret for key in keys]
         self.sealer.serve(keys[0].cluster, secrets, sorted(policy.revoked), policy.required)
-        self._names = policy.spoken
+        self._names = policy.outgoing_keys
         if before is not None and (
-            before.spoken[:1] != self._names[:1] or before.required > policy.required
+            before.outgoing_keys[:1] != self._names[:1] or before.required > policy.required
         ):
             self.sealer.forget_way(None)
-            self._greetings.clear()
+            self._handshakes.clear()
 
     def set_address(self, own: Address) -> None:
         """Note where other servers find this one. A name or a wildcard tells nothing."""
-        self._own_mark = None if is_name(own) or is_unspecified(own) else _mark(own)
+        self._own_digest = None if is_name(own) or is_unspecified(own) else _address_digest(own)
 
     def heard(self) -> list[tuple[bytes, Address, float]]:
         """Return which key (b"": none) was last heard from where and when; servers, too."""
@@ -169,195 +169,235 @@ class Guard:
         """Return what leaves now: of these datagrams, of those that waited, and its own."""
         sealer = self.sealer
         if sealer.has_news:
-            self._take_news(now)
+            self._handle_events(now)
         if datagrams:
-            self._leaving += sealer.seal(datagrams, now)
+            self._outgoing += sealer.seal(datagrams, now)
         while sealer.has_news:
-            self._take_news(now)
-        leaving, self._leaving = self._leaving, []
-        return leaving
+            self._handle_events(now)
+        outgoing_now, self._outgoing = self._outgoing, []
+        return outgoing_now
 
     def unanswered(self, to: Address, now: float) -> None:
         """Begin anew with a server that let a request expire: it may have lost the key."""
         if self.sealer.way(to)[0] and self._end_session(to, now):
-            self._greet(to, now)
-            self._ask_plainly(to, now)
+            self._send_hello(to, now)
+            self._send_plaintext_probe(to, now)
 
     # Roles.
 
     def check(self, message: Message) -> None:
         """Raise AccessError if no server would take this from this process."""
-        if self.policy is None and (takes := role_needed(message)) > self._names[0][4]:
-            raise AccessError(role_text(type(message), takes, role_of(self._names[0])))
+        if self.policy is None and (needed := role_needed(message)) > self._names[0][4]:
+            raise AccessError(role_text(type(message), needed, role_of(self._names[0])))
 
     def admit(self, message: Message, sender: Address) -> Message | None:
         """Return a message of a kind that depends on its fields, as its asker may have it."""
-        name = self._asker(message.request)
+        name = self._key_of_request(message.request)
         if name is None:
             return message
         if isinstance(message, Fill) and role_of(name) is Role.READER:
             end = Offset(min(message.end, message.offset + 1))
             return structs.replace(message, end=end, only_if_written=True)
-        if (takes := role_needed(message)) <= role_of(name):
+        if (needed := role_needed(message)) <= role_of(name):
             return message
-        about = _REQUEST.pack(*message.request)
-        self._note(sender, name, Says.LACKS_ROLE, about, takes << 8 | KIND_OF[type(message)])
+        subject = _REQUEST.pack(*message.request)
+        self._send_control(
+            sender, name, ControlType.LACKS_ROLE, subject, needed << 8 | KIND_OF[type(message)]
+        )
         return None
 
-    def _asker(self, request: RequestId) -> KeyName | None:
+    def _key_of_request(self, request: RequestId) -> KeyName | None:
         name = KeyName(request.client[:9])
         return name if self.sealer.knows(name) else None
 
     # News.
 
-    def _take_news(self, now: float) -> None:
+    def _handle_events(self, now: float) -> None:
         # A burst brings the same news for each of its datagrams.
-        for what, peer, name, data in dict.fromkeys(self.sealer.take_news()):
-            match what:
-                case cipher.NO_PASS:
-                    self._wait(peer, data, now)
-                    self._greet(peer, now)
+        for event, peer, name, data in dict.fromkeys(self.sealer.take_news()):
+            match event:
+                case cipher.NO_COOKIE:
+                    self._hold(peer, data, now)
+                    self._send_hello(peer, now)
                 case cipher.RENEW:
-                    if not self._speaks_plainly:
-                        self._greet(peer, now)
-                case cipher.NOTED:
-                    self._take_note(peer, KeyName(name), data, now)
-                case cipher.WRONG_PASS:
-                    self._note(peer, name, Says.GREET_AGAIN, data)
+                    if not self._allows_plaintext:
+                        self._send_hello(peer, now)
+                case cipher.CONTROL_RECEIVED:
+                    self._handle_control(peer, KeyName(name), data, now)
+                case cipher.WRONG_COOKIE:
+                    self._send_control(peer, name, ControlType.HELLO_AGAIN, data)
                 case cipher.SEEN:
-                    self._note(peer, name, Says.SEEN, data)
+                    self._send_control(peer, name, ControlType.SEEN, data)
                 case cipher.LACKS_ROLE:
                     kind, request = data[3], data[28:52]
-                    self._note(peer, name, Says.LACKS_ROLE, request, ROLE_BY_KIND[kind] << 8 | kind)
+                    self._send_control(
+                        peer, name, ControlType.LACKS_ROLE, request, ROLE_BY_KIND[kind] << 8 | kind
+                    )
                 case _:
-                    assert what == cipher.PLAIN
+                    assert event == cipher.PLAIN
                     for frame in codec.decode_untrusted(data).frames[:1]:
-                        self._take_plain(peer, frame, now)
+                        self._handle_plaintext(peer, frame, now)
 
     @property
-    def _speaks_plainly(self) -> bool:
+    def _allows_plaintext(self) -> bool:
         return self.policy is not None and not self.policy.required
 
-    def _take_note(self, peer: Address, name: KeyName, note: bytes, now: float) -> None:
-        says, about, number = NOTE.unpack(note)
-        if says in (Says.GREETING, Says.GREETING_BACK):
+    def _handle_control(self, peer: Address, name: KeyName, control: bytes, now: float) -> None:
+        control_type, subject, number = CONTROL_BODY.unpack(control)
+        if control_type in (ControlType.GREETING, ControlType.HELLO_BACK):
             if self.policy is not None:
-                self._welcome(peer, name, about, number, now)
-            if says == Says.GREETING and self._speaks_plainly and name in self._names:
+                self._answer_hello(peer, name, subject, number, now)
+            if (
+                control_type == ControlType.GREETING
+                and self._allows_plaintext
+                and name in self._names
+            ):
                 # That server requires keys, and this one has not heard of it yet.
-                self._greet(peer, now, back=name)
+                self._send_hello(peer, now, back=name)
         elif name not in self._names:
             # No program tells a server anything.
             return
-        elif (greeting := self._greeting(peer, about[:8], now)) is not None:
-            if says == Says.PASS and not self._was_diverted(peer, about, number, now):
-                self._passed(peer, name, number, now)
-            elif says == Says.REVOKED and number in (Why.REVOKED, Why.OLD_CLUSTER_KEY):
-                greeting.doubt_at, greeting.asked_at = now, now
-                self._deny(denial(peer, Why(number), name))
-        elif about[:8] == self.sealer.way(peer)[0]:
-            if says == Says.GREET_AGAIN:
+        elif (handshake := self._pending_handshake(peer, subject[:8], now)) is not None:
+            if control_type == ControlType.PASS and not self._was_diverted(
+                peer, subject, number, now
+            ):
+                self._complete_handshake(peer, name, number, now)
+            elif control_type == ControlType.REVOKED and number in (
+                DenialReason.REVOKED,
+                DenialReason.OLD_CLUSTER_KEY,
+            ):
+                handshake.diagnose_at, handshake.asked_at = now, now
+                self._deny(denial(peer, DenialReason(number), name))
+        elif subject[:8] == self.sealer.way(peer)[0]:
+            if control_type == ControlType.HELLO_AGAIN:
                 self.sealer.forget_way(peer)
-                self._greet(peer, now)
-            elif says == Says.SEEN:
+                self._send_hello(peer, now)
+            elif control_type == ControlType.SEEN:
                 self._end_session(peer, now)
-        elif says == Says.LACKS_ROLE and number & 255 in KINDS and 0 < number >> 8 <= Role.SERVER:
+        elif (
+            control_type == ControlType.LACKS_ROLE
+            and number & 255 in KINDS
+            and 0 < number >> 8 <= Role.SERVER
+        ):
             text = role_text(KINDS[number & 255], Role(number >> 8), role_of(name))
-            self._link.denials.append(Denial(peer, text, True, RequestId(*_REQUEST.unpack(about))))
+            self._link.denials.append(
+                Denial(peer, text, True, RequestId(*_REQUEST.unpack(subject)))
+            )
 
-    def _note(
+    def _send_control(
         self,
         to: Address,
         name: bytes,
-        says: Says,
-        about: bytes,
+        control_type: ControlType,
+        subject: bytes,
         number: int = 0,
-        pass_: int | None = None,
+        cookie: int | None = None,
     ) -> None:
         """Let a note leave. It needs no pass, but with one it gets through a flood."""
-        if pass_ is None:
-            pass_ = self.sealer.way(to)[1]
-        datagram = self.sealer.seal_note(name, pass_, NOTE.pack(says, about, number))
+        if cookie is None:
+            cookie = self.sealer.way(to)[1]
+        datagram = self.sealer.seal_note(
+            name, cookie, CONTROL_BODY.pack(control_type, subject, number)
+        )
         if datagram is not None:
-            self._leaving.append((datagram, to))
+            self._outgoing.append((datagram, to))
 
     # Greetings.
 
-    def _greet(self, to: Address, now: float, back: KeyName | None = None) -> None:
-        greeting = self._greetings.get(to)
-        if greeting is None or now >= greeting.sent_at + GREETING_S:
-            make_room(self._greetings, to)
-            greeting = self._greetings[to] = _Greeting(self._entropy(8), now, now + DOUBT_S)
-        elif now >= greeting.drawn_at + GREETING_S:
-            greeting.nonce, greeting.drawn_at = self._entropy(8), now
-        if not self._names or now < greeting.sent_at + GREET_GAP_S:
+    def _send_hello(self, to: Address, now: float, back: KeyName | None = None) -> None:
+        handshake = self._handshakes.get(to)
+        if handshake is None or now >= handshake.sent_at + HANDSHAKE_S:
+            evict_for(self._handshakes, to)
+            handshake = self._handshakes[to] = _Handshake(
+                self._entropy(8), now, now + DIAGNOSE_AFTER_S
+            )
+        elif now >= handshake.drawn_at + HANDSHAKE_S:
+            handshake.nonce, handshake.drawn_at = self._entropy(8), now
+        if not self._names or now < handshake.sent_at + HELLO_GAP_S:
             return
-        doubts = now >= greeting.doubt_at
+        overdue = now >= handshake.diagnose_at
         # Here a plain refusal may be the cause, and both together are over three times its length.
-        in_turns = self._speaks_plainly
-        if doubts and in_turns and back is None and greeting.asked_at + DOUBT_S < greeting.sent_at:
-            self._ask_plainly(to, now)
+        alternates = self._allows_plaintext
+        if (
+            overdue
+            and alternates
+            and back is None
+            and handshake.asked_at + DIAGNOSE_AFTER_S < handshake.sent_at
+        ):
+            self._send_plaintext_probe(to, now)
             return
-        greeting.sent_at = now
-        greeting.turn += doubts
-        name = back or self._names[greeting.turn % len(self._names)]
-        says = Says.GREETING if back is None else Says.GREETING_BACK
-        self._note(to, name, says, greeting.nonce + _mark(to), self._give_pass(to, now))
-        if doubts and not in_turns:
-            self._ask_plainly(to, now)
+        handshake.sent_at = now
+        handshake.turn += overdue
+        name = back or self._names[handshake.turn % len(self._names)]
+        control_type = ControlType.GREETING if back is None else ControlType.HELLO_BACK
+        self._send_control(
+            to,
+            name,
+            control_type,
+            handshake.nonce + _address_digest(to),
+            self._issue_cookie(to, now),
+        )
+        if overdue and not alternates:
+            self._send_plaintext_probe(to, now)
 
-    def _ask_plainly(self, to: Address, now: float) -> None:
+    def _send_plaintext_probe(self, to: Address, now: float) -> None:
         """Ask why a greeting gets no answer. It tells nothing but the key's name."""
-        greeting = self._greetings[to]
-        if now >= greeting.asked_at + DOUBT_S:
-            greeting.asked_at = now
-            asker = Incarnation(self._names[0] + bytes(7))
-            request = RequestId(asker, int.from_bytes(greeting.nonce))
-            self._plain(to, FRAGMENT_PROBE, request, 0, encode_probe(FragmentProbe(QUESTION, 1)))
+        handshake = self._handshakes[to]
+        if now >= handshake.asked_at + DIAGNOSE_AFTER_S:
+            handshake.asked_at = now
+            requester = Incarnation(self._names[0] + bytes(7))
+            request = RequestId(requester, int.from_bytes(handshake.nonce))
+            self._send_plaintext(
+                to, FRAGMENT_PROBE, request, 0, encode_probe(FragmentProbe(QUESTION, 1))
+            )
 
-    def _give_pass(self, to: Address, now: float) -> int:
-        if self.gave_pass is not None:
-            self.gave_pass(to, now)
+    def _issue_cookie(self, to: Address, now: float) -> int:
+        if self.on_cookie_issued is not None:
+            self.on_cookie_issued(to, now)
         return self.sealer.pass_for(to, now)
 
-    def _greeting(self, peer: Address, nonce: bytes, now: float) -> _Greeting | None:
+    def _pending_handshake(self, peer: Address, nonce: bytes, now: float) -> _Handshake | None:
         """Return the greeting that an answer with this nonce is for, unless it is too late."""
-        greeting = self._greetings.get(peer)
-        if greeting is None or greeting.nonce != nonce or now >= greeting.sent_at + GREETING_S:
+        handshake = self._handshakes.get(peer)
+        if handshake is None or handshake.nonce != nonce or now >= handshake.sent_at + HANDSHAKE_S:
             return None
-        return greeting
+        return handshake
 
-    def _welcome(self, peer: Address, name: KeyName, about: bytes, pass_: int, now: float) -> None:
-        if (why := self._why_not(name)) is None:
-            astray = self._own_mark not in (None, about[8:16])
-            about = about[:8] + _mark(peer) + bytes([astray])
-            self._note(peer, name, Says.PASS, about, self._give_pass(peer, now), pass_)
+    def _answer_hello(
+        self, peer: Address, name: KeyName, subject: bytes, cookie: int, now: float
+    ) -> None:
+        if (denial_code := self._denial_reason(name)) is None:
+            misdirected = self._own_digest not in (None, subject[8:16])
+            subject = subject[:8] + _address_digest(peer) + bytes([misdirected])
+            self._send_control(
+                peer, name, ControlType.PASS, subject, self._issue_cookie(peer, now), cookie
+            )
         else:
-            self._note(peer, name, Says.REVOKED, about, why, pass_)
+            self._send_control(peer, name, ControlType.REVOKED, subject, denial_code, cookie)
 
-    def _was_diverted(self, peer: Address, about: bytes, pass_: int, now: float) -> bool:
+    def _was_diverted(self, peer: Address, subject: bytes, cookie: int, now: float) -> bool:
         """Tell whether a server's greeting was taken to a second one in the name of a third.
 
         With that pass a head's Forwards would count at the tail unit as those of the unit between.
-        If only one end differs, that is address translation: rule `greeting-not-diverted`.
+        If only one end differs, that is address translation: rule `handshake-not-diverted`.
         """
-        seen_as, astray = about[8:16], about[16]
-        if astray and self._own_mark not in (None, seen_as):
+        seen_as, misdirected = subject[8:16], subject[16]
+        if misdirected and self._own_digest not in (None, seen_as):
             return True
         # This much can be told without knowing any own address. A server may greet itself.
-        return seen_as == _mark(peer) and pass_ != self.sealer.pass_for(peer, now)
+        return seen_as == _address_digest(peer) and cookie != self.sealer.pass_for(peer, now)
 
-    def _passed(self, peer: Address, name: KeyName, pass_: int, now: float) -> None:
-        self.sealer.set_way(peer, name, pass_, self._greetings.pop(peer).drawn_at)
+    def _complete_handshake(self, peer: Address, name: KeyName, cookie: int, now: float) -> None:
+        self.sealer.set_way(peer, name, cookie, self._handshakes.pop(peer).drawn_at)
         waiting = self._waiting.pop(peer, None)
         if waiting is not None and now < waiting.since + WAIT_S:
-            self._leaving += self.sealer.seal([(each, peer) for each in waiting.datagrams], now)
+            self._outgoing += self.sealer.seal([(each, peer) for each in waiting.datagrams], now)
 
-    def _wait(self, to: Address, datagram: bytes, now: float) -> None:
+    def _hold(self, to: Address, datagram: bytes, now: float) -> None:
         self._waiting = {at: w for at, w in self._waiting.items() if now < w.since + WAIT_S}
-        waiting = self._waiting.get(to) or _Passless(now)
-        in_all = sum(each.size for each in self._waiting.values())
-        room = min(WAIT_BYTES_MAX - waiting.size, 8 * WAIT_BYTES_MAX - in_all)
+        waiting = self._waiting.get(to) or _HeldDatagrams(now)
+        total = sum(each.size for each in self._waiting.values())
+        room = min(WAIT_BYTES_MAX - waiting.size, 8 * WAIT_BYTES_MAX - total)
         if len(datagram) <= room and datagram not in waiting.datagrams:
             waiting.datagrams[datagram] = None
             waiting.size += len(datagram)
@@ -367,43 +407,57 @@ class Guard:
         """Part from a clone; at most once a second, for the server keeps every session."""
         if now < self._ended_at.get(peer, -math.inf) + 1:
             return False
-        make_room(self._ended_at, peer)
+        evict_for(self._ended_at, peer)
         self._ended_at[peer] = now
         self.sealer.end_session(peer)
         return True
 
     # Refusals.
 
-    def _why_not(self, name: KeyName) -> Why | None:
+    def _denial_reason(self, name: KeyName) -> DenialReason | None:
         assert self.policy is not None
         if cluster_key_of(name) in self.policy.revoked:
-            return Why.OLD_CLUSTER_KEY
+            return DenialReason.OLD_CLUSTER_KEY
         if not self.sealer.knows(name):
-            return Why.UNKNOWN_CLUSTER_KEY
-        return Why.REVOKED if name in self.policy.revoked else None
+            return DenialReason.UNKNOWN_CLUSTER_KEY
+        return DenialReason.REVOKED if name in self.policy.revoked else None
 
-    def _take_plain(self, peer: Address, frame: Frame, now: float) -> None:
-        of_question = frame.payload[:1] == bytes([QUESTION])
-        if frame.kind == REFUSAL or (frame.kind == FRAGMENT_ACK and of_question):
-            if self._names and self._greeting(peer, frame.request.sequence.to_bytes(8), now):
+    def _handle_plaintext(self, peer: Address, frame: Frame, now: float) -> None:
+        is_diagnostic = frame.payload[:1] == bytes([QUESTION])
+        if frame.kind == REFUSAL or (frame.kind == FRAGMENT_ACK and is_diagnostic):
+            if self._names and self._pending_handshake(
+                peer, frame.request.sequence.to_bytes(8), now
+            ):
                 # A server without a key answers the question as it does any probe.
-                why = frame.epoch if frame.kind == REFUSAL else Why.SERVER_WITHOUT_KEY
-                if why in tuple(Why):
-                    self._deny(denial(peer, Why(why), self._names[0])._replace(certain=False))
-            elif self._speaks_plainly:
-                self._greet(peer, now)
+                denial_code = (
+                    frame.epoch if frame.kind == REFUSAL else DenialReason.SERVER_WITHOUT_KEY
+                )
+                if denial_code in tuple(DenialReason):
+                    self._deny(
+                        denial(peer, DenialReason(denial_code), self._names[0])._replace(
+                            certain=False
+                        )
+                    )
+            elif self._allows_plaintext:
+                self._send_hello(peer, now)
         elif self.policy is not None:
-            asks = frame.kind == FRAGMENT_PROBE and of_question
-            reason = self._why_not(KeyName(frame.request.client[:9])) if asks else Why.NO_KEY
+            asks = frame.kind == FRAGMENT_PROBE and is_diagnostic
+            reason = (
+                self._denial_reason(KeyName(frame.request.client[:9]))
+                if asks
+                else DenialReason.NO_KEY
+            )
             if reason is not None:
                 self._refuse(peer, frame.request, reason, now)
 
-    def _refuse(self, to: Address, request: RequestId, why: Why, now: float) -> None:
-        self._refused = lately = [each for each in self._refused if now < each[0] + 1]
-        same = sum(each[1:] == (to, why) for each in lately)
-        if len(lately) < REFUSALS_MAX and same < REFUSALS_EACH_MAX:
-            lately.append((now, to, why))
-            self._plain(to, REFUSAL, request, why, b"")
+    def _refuse(
+        self, to: Address, request: RequestId, denial_code: DenialReason, now: float
+    ) -> None:
+        self._refused = recent = [each for each in self._refused if now < each[0] + 1]
+        same = sum(each[1:] == (to, denial_code) for each in recent)
+        if len(recent) < REFUSALS_MAX and same < REFUSALS_EACH_MAX:
+            recent.append((now, to, denial_code))
+            self._send_plaintext(to, REFUSAL, request, denial_code, b"")
 
     def _deny(self, denied: Denial) -> None:
         if self.policy is None:
@@ -412,10 +466,12 @@ class Guard:
             self._waiting.pop(denied.server, None)
         self._link.denials.append(denied)
 
-    def _plain(self, to: Address, kind: int, request: RequestId, why: int, payload: bytes) -> None:
+    def _send_plaintext(
+        self, to: Address, kind: int, request: RequestId, denial_code: int, payload: bytes
+    ) -> None:
         head = (kind, 0, 0, 1, len(payload), NO_CLUSTER)
-        frame = Frame(*head, request, Epoch(why), Offset(0), payload)
+        frame = Frame(*head, request, Epoch(denial_code), Offset(0), payload)
         # A single question is as long as the greeting before it. The kernel would join the two, and
         # a server that cannot open the greeting would drop both.
         times = 2 if kind == FRAGMENT_PROBE else 1
-        self._leaving.append((codec.encode_frame(frame) * times, to))
+        self._outgoing.append((codec.encode_frame(frame) * times, to))

@@ -61,7 +61,7 @@ from corfu.types import Address, RequestId
 
 if TYPE_CHECKING:
     from corfu.fastpath._native import DiskThread, Endpoint, PlainRole
-    from corfu.link.handshake import Guard
+    from corfu.link.handshake import Handshaker
     from corfu.runtime.socket_filter import SocketFilter
 
 TIMER_SLACK_S = 0.0005
@@ -131,7 +131,7 @@ class Driver:
         look_up: LookUp | None = None,
         log: Callable[[str], None] | None = None,
         told: Callable[[Any], None] | None = None,
-        guard: Guard | None = None,
+        guard: Handshaker | None = None,
         socket_filter: SocketFilter | None = None,
     ) -> None:
         """Make a driver; `start` begins.

@@ -30,13 +30,13 @@ from corfu.types import Address, ClusterId, Incarnation
 
 if TYPE_CHECKING:
     from corfu.fastpath._native import DiskThread, Endpoint
-    from corfu.link.handshake import Guard
+    from corfu.link.handshake import Handshaker
     from corfu.runtime.socket_filter import SocketFilter
 
 _NAME_S = 2.0
 """So long a name is waited for that tells whether to speak IPv4 or IPv6; else it is IPv4."""
 
-_guards: weakref.WeakSet[Guard] = weakref.WeakSet()
+_guards: weakref.WeakSet[Handshaker] = weakref.WeakSet()
 
 
 def _forked() -> None:
@@ -117,18 +117,18 @@ def _guard_of(
     link: Link,
     entropy: Callable[[int], bytes],
     native: ModuleType | None,
-) -> Guard:
+) -> Handshaker:
     # Here: only those who use keys load the cipher.
     from corfu.link.cipher import Sealer
-    from corfu.link.handshake import Guard
+    from corfu.link.handshake import Handshaker
 
-    guard = Guard(key, link, entropy, Sealer if native is None else native.Sealer)
+    guard = Handshaker(key, link, entropy, Sealer if native is None else native.Sealer)
     _guards.add(guard)
     return guard
 
 
 def _filter_of(
-    guard: Guard | None, datagrams: Datagrams, log: Callable[[str], None] | None
+    guard: Handshaker | None, datagrams: Datagrams, log: Callable[[str], None] | None
 ) -> SocketFilter | None:
     """Attach a filter if this is the real socket of a server with keys."""
     if guard is None or guard.policy is None or not isinstance(datagrams, BoundDatagrams):
@@ -136,7 +136,7 @@ def _filter_of(
     from corfu.runtime.socket_filter import SocketFilter
 
     attached = SocketFilter(datagrams.own, guard.policy, guard.sealer.drops, log)
-    guard.gave_pass = attached.gave_pass
+    guard.on_cookie_issued = attached.on_cookie_issued
     return attached
 
 

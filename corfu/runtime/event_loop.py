@@ -10,7 +10,7 @@ from typing import TypeVar
 T = TypeVar("T")
 
 
-class OwnLoop:
+class EventLoopCheck:
     """The event loop that runs when this is made."""
 
     def __init__(self) -> None:
@@ -32,7 +32,7 @@ class OwnLoop:
         return True
 
 
-def wind_up(loop: asyncio.AbstractEventLoop) -> None:
+def shut_down_loop(loop: asyncio.AbstractEventLoop) -> None:
     """End what a loop that has stopped was at, as `asyncio.run` does: tasks, then generators.
 
     With the generators its logs are closed: what was submitted is brought to its end.
@@ -45,25 +45,25 @@ def wind_up(loop: asyncio.AbstractEventLoop) -> None:
     loop.run_until_complete(loop.shutdown_asyncgens())
 
 
-async def until_loop_ends(ends: Callable[[], Awaitable[None]]) -> AsyncGenerator[None, None]:
-    """Await `ends` when the loop shuts its generators down, as `asyncio.run` does at its end.
+async def until_loop_ends(on_end: Callable[[], Awaitable[None]]) -> AsyncGenerator[None, None]:
+    """Await `on_end` when the loop shuts its generators down, as `asyncio.run` does at its end.
 
     Begin it with `anext`, and keep it.
     """
     try:
         yield
     finally:
-        await ends()
+        await on_end()
 
 
-def lasting_task(
+def background_task(
     loop: asyncio.AbstractEventLoop, work: Coroutine[object, object, T]
 ) -> asyncio.Task[T]:
     """Begin what is to go on until its log closes.
 
     `asyncio.run` ends by cancelling every task that is registered, and lets logs close only then:
     they could not bring to its end what the program submitted last. What is lost where a loop is
-    closed under an open log, that log says itself (`LeftOpen`).
+    closed under an open log, that log says itself (`UnclosedLogGuard`).
     """
     task = loop.create_task(work)
     asyncio.tasks._unregister_task(task)

@@ -59,7 +59,7 @@ def check_cluster(keys: tuple[ClusterKey, ...], cluster: ClusterId) -> None:
         )
 
 
-class KeyKeeper:
+class KeyManager:
     """One server's cluster keys, and the newest rules that it knows."""
 
     def __init__(
@@ -87,7 +87,7 @@ class KeyKeeper:
         self._driver: Driver | None = None
         self._began_at = 0.0
         self._saved = _read_rules(disk) if had_rules or RULES_NAME in disk.names() else OPEN
-        self._saving = self._told_failure = self._closed = False
+        self._saving = self._failure_logged = self._closed = False
         self._waiting: tuple[SetKeyRules, Address] | None = None
         if self._saved is None:
             log("the key rules are damaged: keys are required until the leader restores them")
@@ -110,8 +110,8 @@ class KeyKeeper:
         if not self.keys:
             return None
         rules = self.rules
-        speaks = rules.current if rules.current in self.usable(rules) else None
-        return KeyPolicy(self.keys, speaks, rules.required, frozenset(rules.revoked))
+        preferred = rules.current if rules.current in self.usable(rules) else None
+        return KeyPolicy(self.keys, preferred, rules.required, frozenset(rules.revoked))
 
     def usable(self, rules: KeyRules) -> tuple[ClusterKeyId, ...]:
         """Return this server's cluster keys that are not revoked, oldest first."""
@@ -181,10 +181,10 @@ class KeyKeeper:
             if error is None:
                 self._saved = rules
                 self._save()
-            elif not self._told_failure:
+            elif not self._failure_logged:
                 # The leader gets no answer, and so asks again.
                 self._log(f"the key rules could not be written: {error}")
-            self._told_failure = error is not None
+            self._failure_logged = error is not None
 
         if self._saving or self._closed:
             return

@@ -14,7 +14,7 @@ GATEWAY_LOG = logging.getLogger("corfu.gateway")
 GATEWAY_LOG.addHandler(logging.NullHandler())
 
 
-def say_opened(client_id: str, log: str) -> None:
+def log_opened(client_id: str, log: str) -> None:
     """Say which client of which log this process is from now on."""
     if LOG.isEnabledFor(logging.INFO):
         host = socket.gethostname()

@@ -11,32 +11,32 @@ import time
 import weakref
 from collections.abc import Callable
 
-from corfu.runtime.event_loop import wind_up
+from corfu.runtime.event_loop import shut_down_loop
 
-_own = os.getpid()
+_pid = os.getpid()
 """Cached process id."""
 
 
 def process_id() -> int:
     """Return `os.getpid()`. Also right in a child that Python forked."""
-    return _own
+    return _pid
 
 
 def _forked() -> None:
-    global _own
-    _own = os.getpid()
+    global _pid
+    _pid = os.getpid()
 
 
 os.register_at_fork(after_in_child=_forked)
 
 
-_PATIENCE_S = 5.0
+_EXIT_WAIT_S = 5.0
 """So long the end of a program waits for a loop in another thread, as `close` does by itself."""
 
-_LOOK_S = 0.01
+_POLL_S = 0.01
 
 
-class LeftOpen:
+class UnclosedLogGuard:
     """Looks after a log whose event loop just stops. Keep it with the log.
 
     A loop that ends by `asyncio.run` closes its logs. Of another one nothing is called again,
@@ -59,44 +59,44 @@ class LeftOpen:
 
     def end(self) -> None:
         """Let the log append what it has, since the program ends."""
-        if self._is_left() and not self._loop.is_closed():
+        if self._is_unclosed() and not self._loop.is_closed():
             if self._loop.is_running():
                 # In another thread, which goes on until this function returns.
-                until = time.monotonic() + _PATIENCE_S
+                until = time.monotonic() + _EXIT_WAIT_S
                 while self._appending() and time.monotonic() < until:
-                    time.sleep(_LOOK_S)
+                    time.sleep(_POLL_S)
             else:
-                wind_up(self._loop)
-        self._tell()
+                shut_down_loop(self._loop)
+        self._warn()
 
-    def _is_left(self) -> bool:
+    def _is_unclosed(self) -> bool:
         # A fork has no part in what its parent does.
         return self._open and self._process == process_id()
 
-    def _tell(self) -> None:
-        if self._is_left() and self._appending():
-            say(
+    def _warn(self) -> None:
+        if self._is_unclosed() and self._appending():
+            print_error(
                 "corfu: a log was not closed, and records on their way to it may be lost: use"
                 " `async with`, or `await log.close()`"
             )
         self._open = False
 
     def __del__(self) -> None:
-        self._tell()
+        self._warn()
 
 
-_watched: weakref.WeakSet[LeftOpen] = weakref.WeakSet()
+_watched: weakref.WeakSet[UnclosedLogGuard] = weakref.WeakSet()
 
 
-def say(line: str) -> None:
+def print_error(line: str) -> None:
     """Write a line on the standard error, if there is one."""
     with contextlib.suppress(OSError, ValueError, AttributeError):
         sys.stderr.write(line + "\n")
 
 
-def _program_ends() -> None:
+def _at_exit() -> None:
     for each in list(_watched):
         each.end()
 
 
-atexit.register(_program_ends)
+atexit.register(_at_exit)

@@ -17,7 +17,7 @@ from datetime import UTC, datetime
 from types import TracebackType
 from typing import Self
 
-from corfu.runtime.standard_streams import write_patiently, write_whole
+from corfu.runtime.standard_streams import write_blocking, write_fully
 
 LINES_MAX = 1000
 """Most lines that wait for a slow reader; what comes then is lost, and counted."""
@@ -31,7 +31,7 @@ _ERRORS = 2
 Write = Callable[[int, bytes | memoryview], int]
 
 
-class LogLines:
+class ServerLog:
     """Writes lines in their order, in a thread of its own; use it as a context.
 
     No method waits or raises, whatever the streams are. Each line has the time at which it was
@@ -41,13 +41,13 @@ class LogLines:
     def __init__(self, wall: Callable[[], float] = time.time, write: Write | None = None) -> None:
         """Begin; `write` does what `os.write` does, and may wait."""
         self._wall = wall
-        self._write = write_patiently if write is None else write
+        self._write = write_blocking if write is None else write
         self._lines: queue.SimpleQueue[tuple[int, bytes] | None] = queue.SimpleQueue()
-        self._refused = 0
+        self._dropped = 0
         """Lines for which there was no room; counted by those who log."""
         self._failed = 0
         """Lines that could not be written; counted by the thread."""
-        self._cut = False
+        self._partial_line = False
         self._thread = threading.Thread(target=self._work, name="log", daemon=True)
         self._thread.start()
 
@@ -57,7 +57,7 @@ class LogLines:
         for line in text.splitlines():
             self._put(_ERRORS, f"{now} {line}")
 
-    def tell_failure(self, error: BaseException) -> None:
+    def log_exception(self, error: BaseException) -> None:
         """Log where an error came from, as Python would print it."""
         text = "".join(traceback.format_exception(error))
         self.tell(text)
@@ -91,14 +91,14 @@ class LogLines:
         if self._lines.qsize() < LINES_MAX:
             self._lines.put((stream, line.encode(errors="backslashreplace") + b"\n"))
         else:
-            self._refused += 1
+            self._dropped += 1
 
     def _work(self) -> None:
-        told = 0
+        reported = 0
         while (item := self._lines.get()) is not None:
-            lost = self._refused + self._failed
-            if lost > told and self._print(_ERRORS, self._line(_loss(lost - told))):
-                told = lost
+            lost = self._dropped + self._failed
+            if lost > reported and self._print(_ERRORS, self._line(_loss_message(lost - reported))):
+                reported = lost
             if not self._print(*item):
                 self._failed += 1
 
@@ -108,47 +108,47 @@ class LogLines:
     def _print(self, stream: int, line: bytes) -> bool:
         """Write a line; False if not all of it was."""
         # What follows a line that was cut begins a new one.
-        rest = memoryview(b"\n" + line if self._cut else line)
+        rest = memoryview(b"\n" + line if self._partial_line else line)
         try:
             while rest:
                 written = self._write(stream, rest)
-                self._cut = True
+                self._partial_line = True
                 rest = rest[written:]
         except OSError:
             return False
-        self._cut = False
+        self._partial_line = False
         return True
 
 
-def run_logged(work: Callable[[LogLines], int], failed: int) -> int:
+def run_logged(work: Callable[[ServerLog], int], failed: int) -> int:
     """Run a server with a log; return its exit status, or `failed` if it raised."""
-    with LogLines() as log:
+    with ServerLog() as log:
         logging.basicConfig(handlers=[LogHandler(log)], format="%(message)s")
         try:
             return work(log)
         except Exception as error:  # noqa: BLE001 - told where all is told; the process ends
-            log.tell_failure(error)
+            log.log_exception(error)
             return failed
 
 
-def complain(line: str, log: LogLines | None) -> None:
+def complain(line: str, log: ServerLog | None) -> None:
     """Tell an error: in the log, or on the standard error before there is one."""
     if log is not None:
         log.tell(line)
         return
     # Where it cannot be written, the exit status tells what is wrong.
     with contextlib.suppress(OSError):
-        write_whole(_ERRORS, f"{line}\n".encode())
+        write_fully(_ERRORS, f"{line}\n".encode())
 
 
-def _loss(count: int) -> str:
+def _loss_message(count: int) -> str:
     return f"{count} lines of this log could not be written"
 
 
 class LogHandler(logging.Handler):
     """Brings what libraries log, asyncio above all, to the same place."""
 
-    def __init__(self, lines: LogLines) -> None:
+    def __init__(self, lines: ServerLog) -> None:
         super().__init__(logging.WARNING)
         self._lines = lines
 

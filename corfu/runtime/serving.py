@@ -17,13 +17,13 @@ from corfu.errors import CorfuError
 from corfu.keys import ClusterKey
 from corfu.runtime.disk import FileDisk
 from corfu.runtime.key_manager import check_cluster
-from corfu.runtime.standard_streams import write_whole
+from corfu.runtime.standard_streams import write_fully
 from corfu.runtime.udp import BoundDatagrams, overflows
 from corfu.types import Address, ClusterId
 
 LOCK_NAME = "lock"
 
-DROPS_TOLD_S = 10.0
+DROP_REPORT_INTERVAL_S = 10.0
 
 
 @contextlib.contextmanager
@@ -45,12 +45,12 @@ def locked(folder: Path, in_use: Exception) -> Iterator[None]:
         os.close(descriptor)
 
 
-def add_key_argument(add_argument: Callable[..., argparse.Action], means: str) -> None:
+def add_key_argument(add_argument: Callable[..., argparse.Action], purpose: str) -> None:
     """Give a server's command its `--key`."""
     add_argument(
         "--key",
         metavar="FILE",
-        help=f"cluster.key, made by `corfu key init`: {means} (default: the file that CORFU_KEY "
+        help=f"cluster.key, made by `corfu key init`: {purpose} (default: the file that CORFU_KEY "
         "names, then systemd's credential corfu.key)",
     )
 
@@ -71,7 +71,7 @@ def say(text: str) -> None:
         CorfuError: Not all of it could be written.
     """
     try:
-        write_whole(1, f"{text}\n".encode())
+        write_fully(1, f"{text}\n".encode())
     except OSError as error:
         raise CorfuError(f"{error.filename}: {error.strerror}") from error
 
@@ -107,31 +107,31 @@ def new_loop() -> asyncio.AbstractEventLoop:
 
 
 @contextlib.contextmanager
-def drops_told(datagrams: BoundDatagrams, warn: Callable[[str], None]) -> Iterator[None]:
-    """Meanwhile tell, at most every `DROPS_TOLD_S`, what the kernel had no room for."""
-    watching = asyncio.get_running_loop().create_task(_tell_drops(datagrams, overflows(), warn))
+def reporting_drops(datagrams: BoundDatagrams, warn: Callable[[str], None]) -> Iterator[None]:
+    """Meanwhile tell, at most every `DROP_REPORT_INTERVAL_S`, what the kernel had no room for."""
+    watching = asyncio.get_running_loop().create_task(_report_drops(datagrams, overflows(), warn))
     try:
         yield
     finally:
         watching.cancel()
 
 
-async def _tell_drops(
+async def _report_drops(
     datagrams: BoundDatagrams, full: int | None, warn: Callable[[str], None]
 ) -> None:
-    seen = told = 0
+    seen = reported = 0
     while True:
-        await asyncio.sleep(DROPS_TOLD_S)
+        await asyncio.sleep(DROP_REPORT_INTERVAL_S)
         drops, full_before, full = datagrams.drops() - seen, full, overflows()
         seen += drops
         if full is not None and full_before is not None:
             # A socket counts what its filter drops, too.
             drops = min(drops, full - full_before)
         if drops > 0:
-            told += drops
+            reported += drops
             warn(
                 f"the kernel dropped {drops} datagrams: the receive buffer was full "
-                f"({told} since the start); they are sent again, but that takes time"
+                f"({reported} since the start); they are sent again, but that takes time"
             )
 
 

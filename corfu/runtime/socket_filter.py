@@ -15,10 +15,17 @@ from typing import NamedTuple
 
 from corfu.config import SEAL_BYTES
 from corfu.link import KeyPolicy
-from corfu.link.cipher import MAGIC, NOTE_BYTES, PLAIN_BYTES_MAX, PLAIN_MAGIC, SECRET_S, make_room
+from corfu.link.cipher import (
+    CONTROL_BYTES,
+    MAGIC,
+    PLAINTEXT_BYTES_MAX,
+    PLAINTEXT_MAGIC,
+    SECRET_S,
+    evict_for,
+)
 from corfu.types import Address
 
-LOOK_S, SPAN_S = 0.005, 0.1
+POLL_S, SPAN_S = 0.005, 0.1
 """How often junk is counted; and over how long, unless it is clearly too much before."""
 
 FLOOD_PER_S = 5000
@@ -52,13 +59,13 @@ class _Instruction(NamedTuple):
     otherwise: int = 0
 
 
-_TAKE, _DROP = _Instruction(_RETURN, _ALL), _Instruction(_RETURN, 0)
+_ACCEPT, _DROP = _Instruction(_RETURN, _ALL), _Instruction(_RETURN, 0)
 
 
 def _drop_foreign(policy: KeyPolicy) -> list[_Instruction]:
     """Go on only with what is sealed under a known cluster key, or may come plainly."""
     keys = policy.cluster_keys
-    sealed = [
+    encrypted = [
         _Instruction(_IF_EQUAL, int.from_bytes(MAGIC), otherwise=len(keys) + 1),
         _Instruction(_LOAD_4, _UDP_BYTES + 5),
         *(
@@ -66,47 +73,47 @@ def _drop_foreign(policy: KeyPolicy) -> list[_Instruction]:
             for n, key in enumerate(keys)
         ),
     ]
-    longest = _UDP_BYTES + PLAIN_BYTES_MAX if policy.required else _ALL
+    longest = _UDP_BYTES + PLAINTEXT_BYTES_MAX if policy.required else _ALL
     return [
         _Instruction(_LOAD_2, _UDP_BYTES),
-        _Instruction(_IF_EQUAL, int.from_bytes(PLAIN_MAGIC), otherwise=2),
+        _Instruction(_IF_EQUAL, int.from_bytes(PLAINTEXT_MAGIC), otherwise=2),
         _Instruction(_LOAD_LENGTH),
-        _Instruction(_IF_ABOVE, longest, len(sealed), len(sealed) + 1),
-        *sealed,
+        _Instruction(_IF_ABOVE, longest, len(encrypted), len(encrypted) + 1),
+        *encrypted,
         _DROP,
     ]
 
 
-def _take_from(sender: Address) -> list[_Instruction]:
+def _accept_from(sender: Address) -> list[_Instruction]:
     host = ipaddress.ip_address(sender.host).packed
     source = _IP_HEADER + (12 if len(host) == 4 else 8)
     fields = [
         (_LOAD_4, source + at, int.from_bytes(host[at : at + 4])) for at in range(0, len(host), 4)
     ]
-    program = [_TAKE]
+    program = [_ACCEPT]
     for load, at, value in (*fields, (_LOAD_2, 0, sender.port)):
         program[:0] = _Instruction(load, at), _Instruction(_IF_EQUAL, value, otherwise=len(program))
     return program
 
 
-def _take_share(share: float) -> list[_Instruction]:
+def _accept_share(share: float) -> list[_Instruction]:
     return [
         _Instruction(_LOAD_4, _RANDOM),
         _Instruction(_IF_ABOVE, int(share * _ALL), 1),
-        _TAKE,
+        _ACCEPT,
         _DROP,
     ]
 
 
-def _ration(favoured: Iterable[Address], greetings: float) -> list[_Instruction]:
+def _rate_limit(favoured: Iterable[Address], handshake_share: float) -> list[_Instruction]:
     """Take all from these addresses; from others this share of the greetings, and a sample."""
-    greeting = _take_share(greetings)
+    handshake = _accept_share(handshake_share)
     return [
-        *(each for sender in favoured for each in _take_from(sender)),
+        *(each for sender in favoured for each in _accept_from(sender)),
         _Instruction(_LOAD_2, _UDP_BYTES + 3),
-        _Instruction(_IF_EQUAL, SEAL_BYTES + NOTE_BYTES, otherwise=len(greeting)),
-        *greeting,
-        *_take_share(SAMPLE),
+        _Instruction(_IF_EQUAL, SEAL_BYTES + CONTROL_BYTES, otherwise=len(handshake)),
+        *handshake,
+        *_accept_share(SAMPLE),
     ]
 
 
@@ -119,69 +126,71 @@ class SocketFilter:
 
     def __init__(
         self,
-        own: socket.socket,
+        sock: socket.socket,
         policy: KeyPolicy,
         drops: Callable[[], dict[str, int]],
         log: Callable[[str], None] | None,
     ) -> None:
         """Attach a filter. `drops` returns the seal's counters; `log` takes a line."""
-        self._own, self._drops, self._log = own, drops, log
-        self._passes: dict[Address, float] = {}
+        self._socket, self._drops, self._log = sock, drops, log
+        self._cookie_expiry: dict[Address, float] = {}
         """Until when each one counts at most."""
         self._attached = False
         self._junk = 0
-        self._look_at = self._since = 0.0
+        self._poll_at = self._since = 0.0
         self.set_policy(policy)
 
     def set_policy(self, policy: KeyPolicy) -> None:
         """Follow another policy from now on."""
         self._policy = policy
-        self._greetings = 0.0
+        self._handshake_share = 0.0
         """The share of strangers' greetings that passes; 0: nothing is rationed."""
-        self._renew()
+        self._rebuild()
 
-    def gave_pass(self, to: Address, now: float) -> None:
+    def on_cookie_issued(self, to: Address, now: float) -> None:
         """Favour an address, before its pass leaves."""
-        is_new = to not in self._passes
-        make_room(self._passes, to)
-        self._passes[to] = now + 2 * SECRET_S
-        if is_new and self._greetings:
-            self._renew()
+        is_new = to not in self._cookie_expiry
+        evict_for(self._cookie_expiry, to)
+        self._cookie_expiry[to] = now + 2 * SECRET_S
+        if is_new and self._handshake_share:
+            self._rebuild()
 
     def look(self, now: float) -> None:
         """Find out whether a flood has begun or ended. May be called at any rate."""
-        if now < self._look_at:
+        if now < self._poll_at:
             return
-        self._look_at, drops = now + LOOK_S, self._drops()
+        self._poll_at, drops = now + POLL_S, self._drops()
         junk = sum(drops.get(reason, 0) for reason in _JUNK)
         if now < self._since + SPAN_S and junk - self._junk <= FLOOD_PER_S * SPAN_S:
             return
-        load = (junk - self._junk) / max(now - self._since, LOOK_S) / FLOOD_PER_S
+        load = (junk - self._junk) / max(now - self._since, POLL_S) / FLOOD_PER_S
         self._junk, self._since = junk, now
-        if not self._greetings:
+        if not self._handshake_share:
             share = float(load > 1 and self._policy.required)
         elif load < SAMPLE:
             share = 0.0
         elif 0.5 <= load <= 1:
             return
         else:
-            share = min(1.0, max(SAMPLE, 0.75 * self._greetings / load))
-        if share != self._greetings:
-            self._passes = {to: until for to, until in self._passes.items() if now < until}
-            self._greetings = share
-            self._renew()
+            share = min(1.0, max(SAMPLE, 0.75 * self._handshake_share / load))
+        if share != self._handshake_share:
+            self._cookie_expiry = {
+                to: until for to, until in self._cookie_expiry.items() if now < until
+            }
+            self._handshake_share = share
+            self._rebuild()
 
-    def _renew(self) -> None:
-        if self._own.fileno() < 0:
+    def _rebuild(self) -> None:
+        if self._socket.fileno() < 0:
             return
         usual = _drop_foreign(self._policy)
         # All who have a pass are favoured, or nobody is: none of them may be shut out.
-        rations = self._greetings and len(self._passes) <= FAVOURED_MAX
-        if rations and self._attach(usual + _ration(self._passes, self._greetings)):
+        limits = self._handshake_share and len(self._cookie_expiry) <= FAVOURED_MAX
+        if limits and self._attach(usual + _rate_limit(self._cookie_expiry, self._handshake_share)):
             return
-        self._greetings = 0.0
-        if not self._attach([*usual, _TAKE]) and self._attached:
-            self._own.setsockopt(socket.SOL_SOCKET, _SO_DETACH_FILTER, 0)
+        self._handshake_share = 0.0
+        if not self._attach([*usual, _ACCEPT]) and self._attached:
+            self._socket.setsockopt(socket.SOL_SOCKET, _SO_DETACH_FILTER, 0)
             self._attached = False
 
     def _attach(self, program: list[_Instruction]) -> bool:
@@ -190,7 +199,7 @@ class SocketFilter:
         )
         where = struct.pack("HP", len(program), ctypes.addressof(code))
         try:
-            self._own.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, where)
+            self._socket.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, where)
         except OSError as error:
             log, self._log = self._log, None
             if log is not None:

@@ -45,7 +45,7 @@ def open_standard_streams() -> None:
 def _writer(number: int, before: TextIO | None) -> TextIO:
     if before is not None:
         before.flush()
-    raw = _WholeFile(number, "w", closefd=False)
+    raw = _FullWriteFile(number, "w", closefd=False)
     return io.TextIOWrapper(
         io.BufferedWriter(raw),
         encoding=None if before is None else before.encoding,
@@ -54,15 +54,15 @@ def _writer(number: int, before: TextIO | None) -> TextIO:
     )
 
 
-class _WholeFile(io.FileIO):
+class _FullWriteFile(io.FileIO):
     """Takes all of a write, whatever the descriptor takes at once."""
 
     def write(self, data: ReadableBuffer) -> int:
         """Write all; an error names the stream."""
-        return write_whole(self.fileno(), data)
+        return write_fully(self.fileno(), data)
 
 
-def write_whole(descriptor: int, data: ReadableBuffer) -> int:
+def write_fully(descriptor: int, data: ReadableBuffer) -> int:
     """Write all of `data`, waiting as long as that takes; return its length in bytes.
 
     Raises:
@@ -72,14 +72,14 @@ def write_whole(descriptor: int, data: ReadableBuffer) -> int:
     rest = view
     try:
         while rest:
-            rest = rest[write_patiently(descriptor, rest) :]
+            rest = rest[write_blocking(descriptor, rest) :]
     except OSError as error:
         name = _NAMES[descriptor] if descriptor < len(_NAMES) else None
         raise OSError(error.errno, error.strerror, name) from error
     return len(view)
 
 
-def write_patiently(descriptor: int, data: ReadableBuffer) -> int:
+def write_blocking(descriptor: int, data: ReadableBuffer) -> int:
     """Write as `os.write` does, and wait also where a descriptor is set not to."""
     while True:
         try:
@@ -88,7 +88,7 @@ def write_patiently(descriptor: int, data: ReadableBuffer) -> int:
             _wait(descriptor, select.POLLOUT)
 
 
-def read_patiently(descriptor: int, length: int) -> bytes:
+def read_blocking(descriptor: int, length: int) -> bytes:
     """Read as `os.read` does, and wait also where a descriptor is set not to."""
     while True:
         try:

@@ -27,7 +27,7 @@ from asyncio_dgram.aio import DatagramServer
 from msgspec import Struct
 
 from corfu.messages import Entries
-from corfu.runtime.event_loop import lasting_task
+from corfu.runtime.event_loop import background_task
 from corfu.types import Address
 
 if TYPE_CHECKING:
@@ -559,7 +559,7 @@ class UdpDatagrams:
         assert self._reader is None
         self._receive = receive
         self._shortcut()
-        self._reader = lasting_task(self._loop, self._read())
+        self._reader = background_task(self._loop, self._read())
         self._reader.add_done_callback(_report)
 
     def close(self) -> None:

@@ -12,8 +12,8 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from itertools import groupby
 
-from corfu.client.assignment import Saying
-from corfu.client.heartbeat import Words
+from corfu.client.assignment import HeartbeatPayload
+from corfu.client.heartbeat import HeartbeatLoop
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError, UsageError
 from corfu.messages import (
@@ -60,7 +60,7 @@ class Seat:
                 gateway gets them.
         """
         self.now = log.endpoint.now
-        self.wake_words: Callable[[], None] = lambda: None
+        self.wake_heartbeat: Callable[[], None] = lambda: None
         self.fences: dict[int, int] = {}
         self.lease_until = -math.inf
         self._log = log
@@ -83,7 +83,9 @@ class Seat:
         """Stay a member, whoever answers or not, until `leave` has handed all slots over."""
         who = GATEWAYS_GROUP, await self._group_id(), self._member
         try:
-            await Words(self._log._backend.cluster, self, who, self._label).say_all(lambda: None)
+            await HeartbeatLoop(self._log._backend.cluster, self, who, self._label).run_until_left(
+                lambda: None
+            )
         finally:
             for task in self._draining:
                 task.cancel()
@@ -92,18 +94,18 @@ class Seat:
         """Give up all slots, for good."""
         self._leaving = True
         self._hold({})
-        self.wake_words()
+        self.wake_heartbeat()
 
-    def word(self) -> Saying:
-        """See `Speaker`."""
+    def word(self) -> HeartbeatPayload:
+        """See `HeartbeatSource`."""
         for task in [each for each in self._draining if each.done()]:
             del self._draining[task]
             task.result()
         gives = len(self._owned) > len(self.fences)
-        return Saying((), tuple(self._free()) if gives else (), (), self._leaving)
+        return HeartbeatPayload((), tuple(self._free()) if gives else (), (), self._leaving)
 
     def heard(self, answer: GroupHeartbeatReply, sent: float) -> None:
-        """See `Speaker`."""
+        """See `HeartbeatSource`."""
         self.lease_until = sent + answer.lease_ms / 1e3
         last, self._heard = self._heard, answer
         if last is not None and (last.ranges, last.target) == (answer.ranges, answer.target):
@@ -121,7 +123,7 @@ class Seat:
         self._highest |= self._owned
         self._hold(held)
         if any(self._free()):
-            self.wake_words()
+            self.wake_heartbeat()
 
     def _hold(self, fences: dict[int, int]) -> None:
         before, self.fences = self.fences, fences
@@ -131,7 +133,7 @@ class Seat:
             self._changed(gained, lost)
         if lost:
             task = asyncio.create_task(self._drained(lost))
-            task.add_done_callback(lambda _: self.wake_words())
+            task.add_done_callback(lambda _: self.wake_heartbeat())
             self._draining[task] = lost
 
     async def _drained(self, slots: frozenset[int]) -> None:

@@ -55,7 +55,7 @@ from corfu.messages import (
     Transfer,
     Trim,
 )
-from corfu.runtime.key_manager import OPEN, REQUIRED, KeyKeeper
+from corfu.runtime.key_manager import OPEN, REQUIRED, KeyManager
 from corfu.sequencer.paxos.proposer import majority
 from corfu.sequencer.state.credentials import (
     Census,
@@ -115,7 +115,7 @@ class KeyDesk:
     """Takes what a replica is asked about keys, for as long as its process runs."""
 
     def __init__(
-        self, context: TermContext, keeper: KeyKeeper, asker: Callable[[RequestId], KeyName | None]
+        self, context: TermContext, keeper: KeyManager, asker: Callable[[RequestId], KeyName | None]
     ) -> None:
         """Make it; `asker` tells under which key a request has come."""
         self._context = context
@@ -137,7 +137,7 @@ class KeyDesk:
         self._term = None
 
     def applied(self) -> None:
-        """Follow the rules in the directory; raises what `KeyKeeper.follow` raises."""
+        """Follow the rules in the directory; raises what `KeyManager.follow` raises."""
         directory = self._context.core.directory
         if revision_of(directory) > self._keeper.rules.revision and (rules := rules_of(directory)):
             self._keeper.follow(rules)
@@ -299,7 +299,7 @@ class _Told(Struct, frozen=True):
 class KeyTerm:
     """Keys for one leading term."""
 
-    def __init__(self, context: TermContext, keeper: KeyKeeper) -> None:
+    def __init__(self, context: TermContext, keeper: KeyManager) -> None:
         self._context = context
         self._keeper = keeper
         self._tasks: dict[asyncio.Task[None], None] = {}

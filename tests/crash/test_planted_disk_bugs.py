@@ -24,7 +24,7 @@ from corfu.journal.folder import JournalFolder
 from corfu.journal.format import RECORD_HEADER_BYTES, RecordHeader
 from corfu.journal.planner import Journal, replace_file
 from corfu.journal.recovery import Recovered, _Recovery
-from corfu.journal.state import UnsettledEnd
+from corfu.journal.state import InDoubtTail
 from corfu.messages import Message, Sealed
 from corfu.ports import (
     Allocate,
@@ -147,7 +147,7 @@ def recovery_that_syncs_nothing(patch: Patch) -> None:
             if not (isinstance(operation, Sync) and operation.name.startswith("journal-")):
                 execute(disk, operation)
 
-    write_again = _Recovery._write_again
+    write_again = _Recovery._rewrite_last_batch
 
     def writing(self: _Recovery, *args: Any) -> Journal:
         with pytest.MonkeyPatch.context() as meanwhile:
@@ -221,7 +221,7 @@ def acceptor_that_votes_in_doubt(patch: Patch) -> None:
     recover = corfu.sequencer.paxos.storage._recover
 
     def sure(*args: object) -> Recovered:
-        return structs.replace(recover(*args), doubt=UnsettledEnd())  # type: ignore[arg-type]
+        return structs.replace(recover(*args), doubt=InDoubtTail())  # type: ignore[arg-type]
 
     patch.setattr(corfu.sequencer.paxos.storage, "_recover", sure)
 

@@ -16,7 +16,7 @@ from corfu.client.chain_reader import ChainReader, Retry, spans_of
 from corfu.client.cluster import Cluster
 from corfu.client.packing import Call, GrantedToken, OutgoingEntry, encode_calls
 from corfu.client.settings import ClientSettings
-from corfu.client.write import Fate, Trouble, Writer, ask_fill
+from corfu.client.write import Inconclusive, WriteOutcome, Writer, ask_fill
 from corfu.compression import Compression, EntryCodec
 from corfu.errors import AppendError
 from corfu.layout import Layout, Unit
@@ -249,9 +249,11 @@ def writer(
         own = Value(State.DATA, entry.id)
 
         class Watched(Writer):
-            async def _attempt(self, entry: OutgoingEntry, granted: GrantedToken) -> Fate | None:
+            async def _attempt(
+                self, entry: OutgoingEntry, granted: GrantedToken
+            ) -> WriteOutcome | None:
                 fate = await super()._attempt(entry, granted)
-                if fate is Fate.OTHER:
+                if fate is WriteOutcome.OTHER:
                     world.tell(TellNever(granted.token.offset, own))
                 return fate
 
@@ -303,7 +305,9 @@ def filler(offset: Offset) -> Procedure:
     """Return a procedure that fills an offset, until it is settled."""
 
     async def fill(world: World) -> None:
-        while isinstance(await ask_fill(_cluster(world), offset, SETTINGS.unit_budget_s), Trouble):
+        while isinstance(
+            await ask_fill(_cluster(world), offset, SETTINGS.unit_budget_s), Inconclusive
+        ):
             await _again(world)
 
     return fill
@@ -338,7 +342,7 @@ async def _read_once(world: World, offset: Offset) -> bool:
     if isinstance(answer, NotWritten):
         world.tell(TellUnwritten(offset))
         return True
-    if isinstance(answer, Trouble):
+    if isinstance(answer, Inconclusive):
         raise Retry(answer.text)
     return False
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from corfu.client import write as write_module
 from corfu.client.cluster import Cluster
-from corfu.client.write import Fate, Trouble
+from corfu.client.write import Inconclusive, WriteOutcome
 from corfu.messages import (
     FanOutWrite,
     Fill,
@@ -47,7 +47,7 @@ def _fill_begins_at_tail() -> tuple[Patch, ...]:
 
     async def ask_fill(
         cluster: Cluster, offset: Offset, budget_s: float, *, only_if_written: bool = False
-    ) -> HeldOffset | NotWritten | Trouble:
+    ) -> HeldOffset | NotWritten | Inconclusive:
         layout = cluster.layout
         request = cluster.endpoint.new_request()
         message = Fill(request, layout.epoch, offset, Offset(offset + 1), only_if_written)
@@ -55,12 +55,12 @@ def _fill_begins_at_tail() -> tuple[Patch, ...]:
         try:
             reply = await cluster.endpoint.ask(tail.address, message, budget_s)
         except UnansweredError:
-            return Trouble("no answer")
+            return Inconclusive("no answer")
         if isinstance(reply, Filled):
-            held = write_module.held_in(reply, offset)
+            held = write_module.offset_state_in(reply, offset)
             assert held is not None
             return held
-        return reply if isinstance(reply, NotWritten) else Trouble("refused")
+        return reply if isinstance(reply, NotWritten) else Inconclusive("refused")
 
     def seat_of(self: Fills, message: Fill) -> Seat | None:
         return self._context.standing.seat_of_range(message.offset, message.end)
@@ -209,10 +209,10 @@ def _second_value_stored() -> tuple[Patch, ...]:
 
 def _refusal_settles() -> tuple[Patch, ...]:
     """A writer takes WrongEpoch for proof that its entry is not there."""
-    judge = write_module.judge_write
+    judge = write_module.outcome_of_write
 
-    def hasty(token: Any, entry: Any, reply: Message) -> Fate | None:
-        return Fate.OTHER if isinstance(reply, WrongEpoch) else judge(token, entry, reply)
+    def hasty(token: Any, entry: Any, reply: Message) -> WriteOutcome | None:
+        return WriteOutcome.OTHER if isinstance(reply, WrongEpoch) else judge(token, entry, reply)
 
     return (Patch(write_module, "judge_write", hasty),)
 
@@ -220,8 +220,8 @@ def _refusal_settles() -> tuple[Patch, ...]:
 def _silence_settles() -> tuple[Patch, ...]:
     """A writer takes silence for proof that its entry is not there."""
 
-    async def nothing(self: Any, entry: Any, token: Any) -> Fate | None:
-        return Fate.OTHER
+    async def nothing(self: Any, entry: Any, token: Any) -> WriteOutcome | None:
+        return WriteOutcome.OTHER
 
     return (Patch(write_module.Writer, "_settle", nothing),)
 

@@ -12,7 +12,7 @@ from corfu.config import SEAL_BYTES
 from corfu.fastpath import native
 from corfu.keys import ClusterKey, Role, derive
 from corfu.link import KeyPolicy, Link, seal
-from corfu.link.handshake import NOTE, Guard, Says
+from corfu.link.handshake import CONTROL_BODY, ControlType, Handshaker
 from corfu.messages import REPLIES
 from corfu.messages.kinds import ROLES
 from corfu.types import RequestId
@@ -61,7 +61,9 @@ class SealTarget:
     def _side(self, key):
         rng, compiled = self._rng, self.stages.datagrams // _RENEWED_EVERY % 2 and native()
         link = Link(cluster=UNIT_NAMES.cluster, session=bytes(16), settings=LINK, rng=rng)
-        return Guard(key, link, rng.randbytes, compiled.Sealer if compiled else seal.Sealer), link
+        return Handshaker(
+            key, link, rng.randbytes, compiled.Sealer if compiled else seal.Sealer
+        ), link
 
     def take(self, datagram, kind):
         if not self.stages.datagrams % _RENEWED_EVERY:
@@ -104,7 +106,7 @@ class SealTarget:
             greeting = guard._greetings.get(peer)
             about = rng.choice((plain, guard.sealer.way(peer)[0], greeting and greeting.nonce))
             number = rng.choice((rng.choice(EDGES) % 2**32, rng.randrange(1500), rng.randrange(8)))
-            note = NOTE.pack(rng.randrange(max(Says) + 2), about or b"", number)
+            note = CONTROL_BODY.pack(rng.randrange(max(ControlType) + 2), about or b"", number)
             yield "a note", self._sealed(guard, key, cipher.CONTROL, peer, note)
 
     def _sealed(self, guard, key, direction, peer, plain):

@@ -101,7 +101,7 @@ class LogModel(lin.Model):
     def tail(self, state: State, _: object, tail: int) -> Step:
         return tail >= state.tail, replace(state, tail=max(state.tail, tail))
 
-    def cheap_tail(self, state: State, _: object, tail: int) -> Step:
+    def unconfirmed_tail(self, state: State, _: object, tail: int) -> Step:
         """It shows only that the tail has come so far."""
         return True, replace(state, tail=max(state.tail, tail))
 

@@ -18,7 +18,7 @@ import corfu
 from corfu.addresses import parse_addresses
 from corfu.health import leader_of
 from corfu.journal.format import SECTOR_BYTES, decode_file_header, file_seed
-from corfu.journal.scan import Piece, scan_file
+from corfu.journal.scan import ScannedBatch, scan_file
 from corfu.tools.cli.admin_client import ask_replicas
 from corfu.tools.cli.local_cluster import LocalCluster
 from corfu.tools.cli.processes import Process
@@ -297,7 +297,7 @@ def flip_snapshot(data: Path) -> str:
     return path.name
 
 
-def sound_batches(path: Path) -> list[Piece]:
+def sound_batches(path: Path) -> list[ScannedBatch]:
     data = path.read_bytes()
     header = decode_file_header(path.name, data[:SECTOR_BYTES])
     assert header is not None

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from corfu.link.cipher import Sealer
-from corfu.link.handshake import Guard
+from corfu.link.handshake import Handshaker
 from corfu.link.peers import Gate
 from corfu.messages import KIND_OF, Trim
-from corfu.runtime.key_manager import KeyKeeper
+from corfu.runtime.key_manager import KeyManager
 
 from .bug import Bug, run_of
 from .planting import edit
@@ -118,7 +118,7 @@ BUGS = (
         broken="A server that starts remembers that keys are required, but not which are revoked.",
         edits=(
             edit(
-                KeyKeeper,
+                KeyManager,
                 "__init__",
                 ("self._saved or REQUIRED", "planted(REQUIRED)"),
             ),
@@ -130,7 +130,7 @@ BUGS = (
     Bug(
         name="required-until-restart",
         broken="A server that starts has forgotten that keys are required.",
-        edits=(edit(KeyKeeper, "__init__", ("self._saved or REQUIRED", "planted(OPEN)")),),
+        edits=(edit(KeyManager, "__init__", ("self._saved or REQUIRED", "planted(OPEN)")),),
         options=keys_with(
             "copied_after_restart",
             keys="open",
@@ -142,13 +142,13 @@ BUGS = (
     Bug(
         name="diverted-greeting-believed",
         broken="A server takes a pass that a third server gave to the address of the second.",
-        edits=(edit(Guard, "_was_diverted", ("about[8:16], about[16]", "b'', planted(0)")),),
+        edits=(edit(Handshaker, "_was_diverted", ("about[8:16], about[16]", "b'', planted(0)")),),
         options=keys_with("rerouted"),
     ),
     Bug(
         name="greeting-and-question-at-once",
         broken="An open server answers a copied greeting with a pass, a greeting and a question.",
-        edits=(edit(Guard, "_greet", ("= self._speaks_plainly", "= planted(False)")),),
+        edits=(edit(Handshaker, "_greet", ("= self._speaks_plainly", "= planted(False)")),),
         options=keys_with(
             "from_nowhere",
             key_steps=("reopen", "require", "reopen"),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corfu.client.assignment import Share
+from corfu.client.assignment import Assignment
 from corfu.client.filtered import _Search
 from corfu.sequencer.handlers.group_coordinator import Sharing
 from corfu.sequencer.handlers.groups import GroupDesk
@@ -61,7 +61,7 @@ BUGS = (
     Bug(
         name="lease-from-the-answer",
         broken="A member counts its lease from when the answer came, not from when its word left.",
-        edits=(edit(Share, "heard", ("sent + answer", "planted(self.now()) + answer")),),
+        edits=(edit(Assignment, "heard", ("sent + answer", "planted(self.now()) + answer")),),
         options=members_with("member_frozen", "member_sleeps", "member_cut_off"),
     ),
     Bug(
@@ -77,7 +77,7 @@ BUGS = (
         broken="A member takes up slots again under the fence under which it has let go of them.",
         edits=(
             edit(
-                Share,
+                Assignment,
                 "heard",
                 (
                     "if run.fence > self._fences[number]:",
@@ -122,7 +122,7 @@ BUGS = (
         broken="A member states a slot's cursor behind the record that it still has in hand.",
         edits=(
             edit(
-                Share,
+                Assignment,
                 "_cursors",
                 (
                     "min(slot.cursor for slot in run)",

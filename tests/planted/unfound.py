@@ -15,7 +15,7 @@ are named. What is known of each:
 
 from __future__ import annotations
 
-from corfu.client.relay import Carrier
+from corfu.client.relay import RelayWriter
 from corfu.sequencer.leader.reconfiguration import EpochMaker
 from corfu.sequencer.leader.repair import Rebuilder
 from corfu.sequencer.leader.term import ServedEpoch
@@ -35,7 +35,7 @@ UNFOUND = (
         broken="A client whose leader dies takes a new token, and does not look for its entry.",
         edits=(
             edit(
-                Carrier,
+                RelayWriter,
                 "_find_out",
                 ("await self._look_for(entry, message)", "planted(None)"),
             ),

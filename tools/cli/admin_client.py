@@ -10,7 +10,7 @@ from dataclasses import replace
 from statistics import median
 
 from corfu.addresses import parse_addresses, tried_text
-from corfu.client.directory import Versions, replica_names
+from corfu.client.directory import VersionSurvey, replica_names
 from corfu.client.keys import key_status
 from corfu.errors import OldReplicaError, UsageError
 from corfu.health import Health, assess
@@ -159,7 +159,7 @@ class AdminClient:
 
     async def with_outdated_replicas(self, health: Health) -> Health:
         """Add the replicas that do not know the directory."""
-        up, versions = _live_replicas(health), Versions()
+        up, versions = _live_replicas(health), VersionSurvey()
         await versions.survey(
             self._driver, [each for each in health.best.layout.replicas if each.address in up]
         )

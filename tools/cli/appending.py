@@ -17,7 +17,7 @@ import click
 import corfu
 from corfu.compression import Compression
 from corfu.errors import AppendError, CorfuError, UsageError
-from corfu.runtime.standard_streams import read_patiently
+from corfu.runtime.standard_streams import read_blocking
 from corfu.types import Position
 
 from .failure import CommandError, Status, status_of
@@ -189,7 +189,7 @@ def _read_source(
         # Not by the file object: it holds its lock in a read, and Python aborts when it exits
         # while this thread waits there.
         descriptor = source.fileno()
-        chunks = iter(lambda: read_patiently(descriptor, CHUNK_BYTES), b"")
+        chunks = iter(lambda: read_blocking(descriptor, CHUNK_BYTES), b"")
         for lines in splitter(chunks):
             enqueue(lines)
     except CommandError as error:

@@ -11,7 +11,7 @@ import queue
 import threading
 from collections.abc import Iterable
 
-from corfu.runtime.standard_streams import write_whole
+from corfu.runtime.standard_streams import write_fully
 
 _CHUNK_BYTES = 256 << 10
 """Written at once: few calls for many records, and little memory."""
@@ -63,7 +63,7 @@ class Output:
             data, written = self._jobs.get()
             failure: OSError | None = None
             try:
-                write_whole(self._descriptor, data)
+                write_fully(self._descriptor, data)
             except OSError as error:
                 failure = error
             try:

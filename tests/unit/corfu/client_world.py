@@ -18,7 +18,7 @@ import xxhash
 from msgspec.structs import replace
 
 from corfu import codec
-from corfu.client.fast_path import Compiled
+from corfu.client.fast_path import FastPathBinding
 from corfu.client.log_client import LogClient
 from corfu.client.settings import ClientSettings
 from corfu.compression import Compression, EntryCodec
@@ -503,7 +503,7 @@ def run(
     compiled = None
     if (native := NATIVE.get()) is not None:
         cluster.lane = lane_of(native, cluster.layout.cluster, LINK)
-        compiled = Compiled(native, cluster, LINK)
+        compiled = FastPathBinding(native, cluster, LINK)
     rng = random.Random(1)
     loop = VirtualLoop(events_max=2_000_000)
     client = LogClient(

@@ -5,7 +5,7 @@ from contextlib import nullcontext
 
 import pytest
 
-from corfu.client.assignment import QUEUED_BYTES_MAX, Hand, Share
+from corfu.client.assignment import QUEUED_BYTES_MAX, Assignment, WorkerState
 from corfu.messages.groups import GroupHeartbeatReply, RangeCursor, SlotRange
 from corfu.streams import StreamRecord
 from corfu.types import Position
@@ -18,26 +18,26 @@ def at(offset, index=0):
 class Bench:
     """A share over a log that has one record at each offset, of the slots given."""
 
-    def __init__(self, slots, data=b"", *, tells=False):
+    def __init__(self, slots, data=b"", *, reports_changes=False):
         self.now = 0.0
-        self.share = Share(lambda: self.now, nullcontext(), tells=tells)
+        self.share = Assignment(lambda: self.now, nullcontext(), reports_changes=reports_changes)
         self.log = [StreamRecord("s", at(n), data, None, (), 0.0, s) for n, s in enumerate(slots)]
 
     def hear(self, *runs, stretch=(0, 1024), sent=None):
         answer = GroupHeartbeatReply(
             None, 1, tuple(RangeCursor(*r) for r in runs), SlotRange(*stretch), 7000, 1000
         )
-        self.share.heard(answer, self.now if sent is None else sent)
+        self.share.handle_reply(answer, self.now if sent is None else sent)
 
     def read(self, count=1000, feed=None):
-        for each in (feed,) if feed else (self.share.front, self.share.back):
+        for each in (feed,) if feed else (self.share.front, self.share.catch_up):
             if (reading := each.reading) and not each.is_full:
                 end = at(min(each.reached.offset + count, len(self.log)))
                 span = self.log[each.reached.offset : end.offset]
                 self.share.put(each, reading, [r for r in span if r.slot in reading.slots], end)
 
     def take(self):
-        hand = Hand(lambda: None, lambda: None)
+        hand = WorkerState(lambda: None, lambda: None)
         return hand, self.share.take(hand)
 
     def drain(self):
@@ -57,7 +57,7 @@ def test_lease_runs_from_the_word_not_from_its_answer():
     assert record.fence == 1
     bench.now = 7.0
     assert bench.drain() == []
-    assert not bench.share.keeps(hand)
+    assert not bench.share.may_retry(hand)
     bench.hear((0, 2, 1, at(0)))
     assert bench.drain() == [1]
 
@@ -69,12 +69,15 @@ def test_idle_slots_go_at_once_and_a_busy_one_after_its_record():
     hand, _ = bench.take()
     assert bench.drain() == [1, 3]
     bench.hear((0, 3, 1, at(0)), stretch=(0, 0))
-    assert bench.share.word()[:2] == (((1, 2, 1, at(0)),), ((0, 1, 1, at(4)), (2, 3, 1, at(4))))
+    assert bench.share.heartbeat()[:2] == (
+        ((1, 2, 1, at(0)),),
+        ((0, 1, 1, at(4)), (2, 3, 1, at(4))),
+    )
     bench.share.release(hand)
     bench.hear((1, 2, 1, at(0)))
     bench.read()
     assert bench.drain() == []
-    assert bench.share.word().released == ((1, 2, 1, at(2)),)
+    assert bench.share.heartbeat().released == ((1, 2, 1, at(2)),)
 
 
 def test_record_from_before_a_reset_moves_no_cursor_and_is_waited_for():
@@ -86,7 +89,7 @@ def test_record_from_before_a_reset_moves_no_cursor_and_is_waited_for():
     bench.read()
     assert bench.drain() == []
     bench.share.release(hand)
-    assert bench.share.word().cursors == ((0, 1, 2, at(0)),)
+    assert bench.share.heartbeat().cursors == ((0, 1, 2, at(0)),)
     assert bench.drain() == [0, 1, 2]
 
 
@@ -96,11 +99,11 @@ def test_backlog_that_was_taken_over_takes_turns_and_the_runs_become_one():
     front = bench.share.front.reading
     bench.hear((0, 1, 1, at(100)), (1, 2, 2, at(0)))
     assert bench.share.front.reading is front
-    assert len(bench.share.word().cursors) == 2
+    assert len(bench.share.heartbeat().cursors) == 2
     bench.read()
-    assert bench.share.back.reading is None
+    assert bench.share.catch_up.reading is None
     assert sorted(bench.drain()[:4]) == [0, 1, 100, 101]
-    assert bench.share.word().cursors == ((0, 2, 2, at(102)),)
+    assert bench.share.heartbeat().cursors == ((0, 2, 2, at(102)),)
 
 
 def test_stuck_slot_neither_fills_the_memory_nor_stops_the_others():
@@ -118,13 +121,13 @@ def test_stuck_slot_neither_fills_the_memory_nor_stops_the_others():
             yield from bench.drain()
 
     assert list(go_on()) == list(range(1, 200, 2))
-    assert bench.share.word().cursors == ((0, 1, 1, at(0)), (1, 2, 1, at(200)))
+    assert bench.share.heartbeat().cursors == ((0, 1, 1, at(0)), (1, 2, 1, at(200)))
     bench.share.release(hand)
     assert list(go_on()) == list(range(2, 200, 2))
 
 
 def test_program_is_told_before_the_first_record_and_before_a_slot_goes():
-    bench = Bench([0, 1], tells=True)
+    bench = Bench([0, 1], reports_changes=True)
     bench.hear((0, 2, 1, at(0)))
     bench.read()
     hand, change = bench.take()
@@ -133,9 +136,9 @@ def test_program_is_told_before_the_first_record_and_before_a_slot_goes():
     assert bench.drain() == [0, 1]
     bench.hear((0, 2, 1, at(0)), stretch=(0, 1))
     hand, change = bench.take()
-    assert (change.lost, bench.share.word().released) == ({1}, ())
+    assert (change.lost, bench.share.heartbeat().released) == ({1}, ())
     bench.share.release(hand)
-    assert bench.share.word().released == ((1, 2, 1, at(2)),)
+    assert bench.share.heartbeat().released == ((1, 2, 1, at(2)),)
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -152,18 +155,20 @@ def test_slots_that_go_back_and_forth_bring_each_record_once_and_in_order(seed):
         if deed < 0.02:
             border = rng.randrange(9)
         elif deed < 0.2:
-            word = bench.share.word()
-            for run in word.cursors + word.released:
+            heartbeat = bench.share.heartbeat()
+            for run in heartbeat.cursors + heartbeat.released:
                 for slot in range(run.first, run.end):
                     assert all(run.cursor <= first for first in left[slot][:1])
                     owner = (
-                        (int(slot >= border), step) if run in word.released else (who, run.fence)
+                        (int(slot >= border), step)
+                        if run in heartbeat.released
+                        else (who, run.fence)
                     )
                     table[slot] = (*owner, max(table[slot][2], run.cursor))
             runs = [(slot, slot + 1, *row[1:]) for slot, row in enumerate(table) if row[0] == who]
             bench.hear(*runs, stretch=(border, 8) if who else (0, border))
         elif deed < 0.4:
-            bench.read(rng.randrange(40), rng.choice([bench.share.front, bench.share.back]))
+            bench.read(rng.randrange(40), rng.choice([bench.share.front, bench.share.catch_up]))
         elif deed < 0.7:
             hand, record = bench.take()
             if record:
@@ -194,8 +199,8 @@ def test_error_of_a_reader_counts_only_under_a_lease():
 
 
 def test_slot_stays_while_the_program_is_told_that_it_came():
-    bench = Bench([], tells=True)
+    bench = Bench([], reports_changes=True)
     bench.hear((0, 2, 1, at(0)))
     bench.take()
     bench.hear((0, 2, 1, at(0)), stretch=(0, 1))
-    assert bench.share.word().released == ()
+    assert bench.share.heartbeat().released == ()

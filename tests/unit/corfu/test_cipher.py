@@ -16,7 +16,7 @@ from corfu.codec import Frame, encode_frame
 from corfu.fastpath import native
 from corfu.keys import ClusterKey, Role
 from corfu.link import cipher
-from corfu.link.handshake import ANSWER_BY_KIND, NOTE, ROLE_BY_KIND, Says
+from corfu.link.handshake import ANSWER_BY_KIND, CONTROL_BODY, ROLE_BY_KIND, ControlType
 from corfu.messages import KIND_OF, KINDS, REPLIES, Forward, GetTail, TailIs
 from corfu.messages.kinds import ROLES
 from corfu.types import Address, RequestId
@@ -79,7 +79,7 @@ def examples(ends):
     """Return what the golden datagrams hold, and how they are sealed."""
     ends.entropy = lambda count: {6: b"pepper", 8: b"session1", 32: bytes(32)}[count]
     server, client = ends.pair()
-    note = NOTE.pack(Says.GREETING, b"greeting", client.pass_for(SERVER, 0))
+    note = CONTROL_BODY.pack(ControlType.GREETING, b"greeting", client.pass_for(SERVER, 0))
     written = frame(3, payload=b"entry-id-0000001")
     return {
         "greeting": (note, client.seal_note(KEY.name, 0, note)),

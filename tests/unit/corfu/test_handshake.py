@@ -18,7 +18,7 @@ from corfu.fastpath import native
 from corfu.keys import ClusterKey, Role
 from corfu.link import KeyPolicy
 from corfu.link.cipher import MAGIC, TO_SERVER
-from corfu.link.handshake import NOTE, WAIT_BYTES_MAX, Says
+from corfu.link.handshake import CONTROL_BODY, WAIT_BYTES_MAX, ControlType
 from corfu.messages import (
     Entries,
     Entry,
@@ -217,14 +217,18 @@ def test_pass_is_believed_only_from_the_server_greeted_and_for_that_greeting(net
     head.send(TAIL, GetServer(head.new_request()))
     net.wait(0.01)
     nonce = head.guard._greetings[TAIL].nonce
-    server, name = net.open(OTHER, REQUIRED), REQUIRED.spoken[0]
+    server, name = net.open(OTHER, REQUIRED), REQUIRED.outgoing_keys[0]
     for by, key, about, sender, believed in [
         (client, WRITER.name, nonce, TAIL, False),
         (server, name, b"another", TAIL, False),
         (server, name, nonce, OTHER, False),
         (server, name, nonce, TAIL, True),
     ]:
-        net.deliver(by.guard.sealer.seal_note(key, 0, NOTE.pack(Says.PASS, about, 5)), sender, HEAD)
+        net.deliver(
+            by.guard.sealer.seal_note(key, 0, CONTROL_BODY.pack(ControlType.PASS, about, 5)),
+            sender,
+            HEAD,
+        )
         net.wait(0.01)
         assert (head.guard.sealer.way(TAIL)[1] == 5) == believed
 
@@ -282,7 +286,7 @@ def test_what_waits_for_a_pass_is_bounded(net):
 @pytest.mark.parametrize("order", [1, -1])
 @pytest.mark.rule("switch-in-any-order")
 def test_servers_change_their_policy_one_by_one_without_a_pause(net, order):
-    opened = replace(BOTH, required=False, speaks=OLD.id)
+    opened = replace(BOTH, required=False, preferred=OLD.id)
     *servers, client = net.chain(opened, opened, NEW.key(Role.WRITER, 3))
     net.append(client)
     revoked = replace(BOTH, revoked=frozenset({OLD.id}))
@@ -432,7 +436,7 @@ def test_forked_child_seals_nothing(net):
     sealer = client.guard.sealer
 
     def sealed():
-        note = sealer.seal_note(WRITER.name, 0, bytes(NOTE.size))
+        note = sealer.seal_note(WRITER.name, 0, bytes(CONTROL_BODY.size))
         return len(sealer.seal([(bytes(76), HEAD)], net.loop.time())) + (note is not None)
 
     if (child := os.fork()) == 0:

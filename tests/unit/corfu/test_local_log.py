@@ -165,7 +165,7 @@ async def test_local_failed_disk_ends_everything_honestly() -> None:
     queued = asyncio.create_task(log.append(b"queued"))
     follower = asyncio.create_task(anext(log.follow(0)))
     await asyncio.sleep(0)
-    log.broke(OSError(5, "Input/output error"))
+    log.on_disk_error(OSError(5, "Input/output error"))
     with pytest.raises(AppendUnknownError, match="cannot be written"):
         await written
     with pytest.raises(NotAppendedError, match="cannot be written"):

@@ -44,8 +44,8 @@ def spares(disk: FakeDisk, store: LocalStore) -> None:
 
 def put(disk: FakeDisk, store: LocalStore, entry: bytes) -> Offset:
     spares(disk, store)
-    if store.reserve_wanted:
-        store.note_state()
+    if store.needs_reservation:
+        store.append_state()
         commit(disk, store)
     offset = store.append(entry)
     commit(disk, store)

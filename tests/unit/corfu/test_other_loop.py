@@ -12,7 +12,7 @@ import pytest
 import corfu
 from corfu.client.log_client import LogClient
 from corfu.log import Log, close_with_loop
-from corfu.runtime.event_loop import OwnLoop, until_loop_ends
+from corfu.runtime.event_loop import EventLoopCheck, until_loop_ends
 from tests.unit.corfu.client_world import FakeCluster, run
 
 
@@ -88,10 +88,10 @@ def test_client_that_is_not_in_its_loop_refuses_every_call_and_sends_nothing() -
 
 
 def test_own_loop_is_told_from_others_in_its_thread_and_elsewhere() -> None:
-    async def made() -> OwnLoop:
-        return OwnLoop()
+    async def made() -> EventLoopCheck:
+        return EventLoopCheck()
 
-    async def asked(own: OwnLoop) -> bool:
+    async def asked(own: EventLoopCheck) -> bool:
         return own()
 
     def elsewhere(work: Callable[[], Coroutine[object, object, bool]], runner: Runner) -> bool:

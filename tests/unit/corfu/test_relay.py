@@ -8,7 +8,7 @@ from types import ModuleType
 import pytest
 
 from corfu.client.log_client import LogClient
-from corfu.client.relay import Carrier
+from corfu.client.relay import RelayWriter
 from corfu.errors import AppendUnknownError
 from corfu.messages import (
     FanOutWrite,
@@ -264,7 +264,7 @@ def test_compiled_path_has_entries_carried_by_itself(
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         await ready(cluster, log)
         # Nobody here goes on with them.
-        monkeypatch.setattr(Carrier, "carry", None)
+        monkeypatch.setattr(RelayWriter, "carry", None)
         for _ in range(5):
             assert await log.submit(b"a") == Position(Offset(cluster.tail - 1), 0)
         assert asked(cluster) == ["RelayAppend"] * 5

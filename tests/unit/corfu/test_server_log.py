@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import threading
 
-from corfu.runtime.server_log import LINES_MAX, LogLines
+from corfu.runtime.server_log import LINES_MAX, ServerLog
 
 DEADLINE_S = 10.0
 NOW = "2026-01-02T03:04:05.678Z"
@@ -35,8 +35,8 @@ class Stream:
         return count
 
 
-def _log(stream: Stream) -> LogLines:
-    return LogLines(lambda: WALL_S, stream.write)
+def _log(stream: Stream) -> ServerLog:
+    return ServerLog(lambda: WALL_S, stream.write)
 
 
 def test_each_line_of_a_text_has_its_time() -> None:
@@ -50,7 +50,7 @@ def test_each_line_of_a_text_has_its_time() -> None:
 def test_error_is_told_with_where_it_came_from_and_the_time_on_each_line() -> None:
     stream = Stream()
     with _log(stream) as log:
-        log.tell_failure(ValueError("what\nelse"))
+        log.log_exception(ValueError("what\nelse"))
     lines = stream.taken.decode().splitlines()
     assert lines == [f"{NOW} ValueError: what", f"{NOW} else"]
 

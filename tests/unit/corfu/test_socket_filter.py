@@ -87,12 +87,12 @@ def test_open_server_takes_all_plain_datagrams_also_in_a_flood(server):
 
 def test_flood_favours_an_address_from_when_it_gets_a_pass(server):
     host, port = server.sender
-    server.filter.gave_pass(Address(host, port ^ 1), 0.0)
-    server.filter.gave_pass(Address("fd00::1" if ":" in host else "10.0.0.1", port), 0.0)
+    server.filter.on_cookie_issued(Address(host, port ^ 1), 0.0)
+    server.filter.on_cookie_issued(Address("fd00::1" if ":" in host else "10.0.0.1", port), 0.0)
     server.second()
     assert server.passed(REQUEST) < 20
     assert server.passed(GREETING) == 100
-    server.filter.gave_pass(server.sender, server.now)
+    server.filter.on_cookie_issued(server.sender, server.now)
     assert server.passed(REQUEST) == 100
 
 
@@ -116,7 +116,7 @@ def test_flood_that_goes_on_rations_greetings_until_it_ends(server):
 def test_flood_shuts_out_nobody_if_too_many_have_a_pass(server):
     server.second()
     for port in range(1, FAVOURED_MAX + 2):
-        server.filter.gave_pass(Address(server.sender.host, port), 0.0)
+        server.filter.on_cookie_issued(Address(server.sender.host, port), 0.0)
     assert server.passed(REQUEST) == 100
 
 

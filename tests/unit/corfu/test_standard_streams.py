@@ -8,7 +8,7 @@ import threading
 
 import pytest
 
-from corfu.runtime.standard_streams import read_patiently, write_whole
+from corfu.runtime.standard_streams import read_blocking, write_fully
 
 DEADLINE_S = 10.0
 
@@ -21,7 +21,7 @@ def test_short_writes_are_continued(monkeypatch: pytest.MonkeyPatch) -> None:
         return len(taken[-1])
 
     monkeypatch.setattr(os, "write", write)
-    assert write_whole(1, b"0123456789") == 10
+    assert write_fully(1, b"0123456789") == 10
     assert taken == [b"012", b"345", b"678", b"9"]
 
 
@@ -37,7 +37,7 @@ def test_disk_that_gets_full_in_a_write_is_an_error_that_names_the_stream(
 
     monkeypatch.setattr(os, "write", write)
     with pytest.raises(OSError, match="standard output") as raised:
-        write_whole(1, b"0123456789")
+        write_fully(1, b"0123456789")
     assert raised.value.errno == errno.ENOSPC
 
 
@@ -45,7 +45,7 @@ def test_reader_who_has_gone_is_a_broken_pipe() -> None:
     reading, writing = os.pipe()
     os.close(reading)
     with pytest.raises(BrokenPipeError):
-        write_whole(writing, b"x")
+        write_fully(writing, b"x")
     os.close(writing)
 
 
@@ -54,11 +54,11 @@ def test_pipe_that_does_not_wait_gets_all_and_gives_all() -> None:
     os.set_blocking(reading, False)
     os.set_blocking(writing, False)
     data = os.urandom(1 << 20)
-    thread = threading.Thread(target=write_whole, args=(writing, data))
+    thread = threading.Thread(target=write_fully, args=(writing, data))
     thread.start()
     found = b""
     while len(found) < len(data):
-        found += read_patiently(reading, 1 << 16)
+        found += read_blocking(reading, 1 << 16)
     thread.join(DEADLINE_S)
     assert found == data
     os.close(reading)

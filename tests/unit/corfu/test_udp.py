@@ -22,7 +22,7 @@ from corfu.messages import Message, Ping, Pong, Write, Written
 from corfu.ports import Effect, Send
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import open_endpoint
-from corfu.runtime.serving import drops_told
+from corfu.runtime.serving import reporting_drops
 from corfu.runtime.udp import DATAGRAM_BYTES_MAX, BoundDatagrams
 from corfu.runtime.udp import bind_udp as bind
 from corfu.types import Address, ClusterId, EntryId, Epoch, Incarnation, Offset, UnitId
@@ -263,7 +263,7 @@ def test_kernel_drops_are_told_once(
             said.append(text)
             heard.set()
 
-        with drops_told(b, say):
+        with reporting_drops(b, say):
             size = 60_000
             a.send([(bytes(size), b.address)] * (2 * b.recv_buffer_bytes // size))
             await heard.wait()
@@ -281,7 +281,9 @@ def test_drops_are_not_told_while_no_buffer_was_full(run, monkeypatch):
         looks, said = asyncio.Queue(), []
         monkeypatch.setattr("corfu.runtime.serving.DROPS_TOLD_S", 0)
         monkeypatch.setattr("corfu.runtime.serving.overflows", lambda: 7)
-        with drops_told(SimpleNamespace(drops=lambda: looks.put_nowait(1) or 100), said.append):
+        with reporting_drops(
+            SimpleNamespace(drops=lambda: looks.put_nowait(1) or 100), said.append
+        ):
             await looks.get()
         assert said == []
 

@@ -35,10 +35,10 @@ class Pair(NamedTuple):
 
     @classmethod
     def make(cls, lane: ModuleType) -> Pair:
-        class Compiled(Bench):
+        class FastPathBinding(Bench):
             native = lane
 
-        pair = cls(Bench.fresh(1), Compiled.fresh(1))
+        pair = cls(Bench.fresh(1), FastPathBinding.fresh(1))
         for bench in pair:
             bench.epoch(layout(1, [1]))
             # The first commit in a file is always the journal's.

@@ -56,7 +56,9 @@ class Twins:
 
 def frame(kind, name, payload=b"x", cluster=CLUSTER):
     """As much of a frame as the seal looks at."""
-    head = cipher.PLAIN_MAGIC + bytes([2, kind]) + bytes(8) + len(payload).to_bytes(4) + bytes(4)
+    head = (
+        cipher.PLAINTEXT_MAGIC + bytes([2, kind]) + bytes(8) + len(payload).to_bytes(4) + bytes(4)
+    )
     return (head + cluster + name).ljust(codec.HEADER_BYTES, b"\0") + payload
 
 
@@ -94,7 +96,7 @@ def run_calls(lane, seed):
             wire += [(each, a, b) for each in rng.choice([sent, sent, [b"".join(sent)], plain])]
         elif draw < 30:
             pass_ = rng.choice([0, ends[b].pass_for(PLACES[a], now)])
-            note = own.seal_note(rng.choice(KEYS).name, pass_, rng.randbytes(cipher.NOTE_BYTES))
+            note = own.seal_note(rng.choice(KEYS).name, pass_, rng.randbytes(cipher.CONTROL_BYTES))
             wire.append((note or b"", a, b))
         elif draw < 42 and own.knows(name):
             own.set_way(PLACES[b], name, ends[b].pass_for(PLACES[a], now), now)

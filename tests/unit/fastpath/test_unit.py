@@ -142,11 +142,11 @@ class Pair:
     """One chain twice: each unit with the compiled role, and without it."""
 
     def __init__(self, lane: ModuleType, *, parallel: bool, chains: int) -> None:
-        class Compiled(Bench):
+        class FastPathBinding(Bench):
             native = lane
 
         own = replace(SETTINGS, parallel_persist=parallel)
-        kinds: tuple[type[Bench], ...] = (Bench, Compiled)
+        kinds: tuple[type[Bench], ...] = (Bench, FastPathBinding)
         self.units = {
             number: [Process(kind.fresh(number, own)) for kind in kinds] for number in (1, 2, 3)
         }
@@ -344,10 +344,10 @@ def test_reader_never_reaches_the_handlers_but_to_be_waited_for(lane: ModuleType
 
 
 def test_answer_in_parts_is_the_same(lane: ModuleType) -> None:
-    class Compiled(Bench):
+    class FastPathBinding(Bench):
         native = lane
 
-    one, other = Bench.fresh(1, LARGE), Compiled.fresh(1, LARGE)
+    one, other = Bench.fresh(1, LARGE), FastPathBinding.fresh(1, LARGE)
     for bench in (one, other):
         bench.epoch(layout(1, [1]))
     for offset, size in enumerate([30_000, 30_000, 1, 40_000, 0, 60_000, 7]):
@@ -364,11 +364,11 @@ def test_answer_in_parts_is_the_same(lane: ModuleType) -> None:
 
 @pytest.mark.rule("three-times-at-most")
 def test_long_answers_to_who_may_not_hear_are_left_to_the_handlers(lane: ModuleType) -> None:
-    class Compiled(Bench):
+    class FastPathBinding(Bench):
         native = lane
 
     stranger = Address("10.0.9.9", 9)
-    bench = Compiled.fresh(1, LARGE)
+    bench = FastPathBinding.fresh(1, LARGE)
     bench.epoch(layout(1, [1]))
     for offset, size in enumerate([14, 15]):
         bench.give(write(offset, offset + 1, entry=bytes(size)))

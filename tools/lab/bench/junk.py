@@ -14,7 +14,7 @@ from collections.abc import Iterator
 
 from corfu import codec
 from corfu.config import SEAL_BYTES
-from corfu.link.cipher import HEAD, MAGIC, NOTE, NOTE_BYTES, PLAIN_MAGIC, TO_SERVER
+from corfu.link.cipher import CONTROL, CONTROL_BYTES, HEAD, MAGIC, PLAINTEXT_MAGIC, TO_SERVER
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.cli.processes import terminate_with_parent
 
@@ -29,10 +29,10 @@ BURST_MAX = 1000
 def junk_of(kind: str, name: bytes) -> bytes:
     """Return a datagram such as anybody can make who has seen this key name, but has no key."""
     if kind in ("random", "plain"):
-        begin, size = (PLAIN_MAGIC if kind == "plain" else b""), JUNK_BYTES
+        begin, size = (PLAINTEXT_MAGIC if kind == "plain" else b""), JUNK_BYTES
     else:
         direction, size = (
-            (NOTE, SEAL_BYTES + NOTE_BYTES) if kind == "greeting" else (TO_SERVER, JUNK_BYTES)
+            (CONTROL, SEAL_BYTES + CONTROL_BYTES) if kind == "greeting" else (TO_SERVER, JUNK_BYTES)
         )
         pass_ = int.from_bytes(os.urandom(4))
         begin = HEAD.pack(MAGIC, direction, size, name + os.urandom(8), pass_, os.urandom(6), 0)

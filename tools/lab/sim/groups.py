@@ -15,7 +15,7 @@ from contextlib import suppress
 from itertools import pairwise
 
 from corfu.client.cluster import Cluster
-from corfu.client.heartbeat import Talk, Voice
+from corfu.client.heartbeat import HeartbeatRunner, HeartbeatTask
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError
 from corfu.keys import Role
@@ -187,7 +187,7 @@ def _proposes_hand_over(leader: Host) -> bool:
     return vote is not None and _hands_over(vote[1])
 
 
-class MemberHost(Voice):
+class MemberHost(HeartbeatRunner):
     """A machine with one member. As its voice it sees every word, and so knows its lease itself.
 
     The clock of leases is the true one; that of its timers stands still while it sleeps.
@@ -247,8 +247,8 @@ class MemberHost(Voice):
             for address in self.addresses:
                 world.network.resume(address)
 
-    async def run(self, talk: Talk, cluster: Cluster) -> None:
-        """See `Voice`."""
+    async def run(self, talk: HeartbeatTask, cluster: Cluster) -> None:
+        """See `HeartbeatRunner`."""
         driver = self._world.open_driver(None, self._world.client_key(self._role()))
         self.addresses.append(self._world.client_addresses[-1])
         driver.link.cluster = self._world.cluster

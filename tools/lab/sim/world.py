@@ -16,8 +16,8 @@ from types import ModuleType
 from msgspec.structs import replace
 
 from corfu.client.cluster import Cluster
-from corfu.client.fast_path import Compiled
-from corfu.client.heartbeat import Voice
+from corfu.client.fast_path import FastPathBinding
+from corfu.client.heartbeat import HeartbeatRunner
 from corfu.client.log_client import LogClient
 from corfu.client.settings import ClientSettings
 from corfu.config import LinkSettings
@@ -219,7 +219,10 @@ class World:
         )
 
     def open_client(
-        self, ordered: bool, voice: Voice | None = None, role: Role = Role.ADMIN
+        self,
+        ordered: bool,
+        heartbeat_runner: HeartbeatRunner | None = None,
+        role: Role = Role.ADMIN,
     ) -> tuple[LogClient, Driver]:
         """Make a client, not opened yet, in the process that calls."""
         module = self.native()
@@ -250,8 +253,8 @@ class World:
             on_close=stop,
             compiled=None
             if module is None or driver._lane is None
-            else Compiled(module, driver, self.link_settings()),
-            voice=voice,
+            else FastPathBinding(module, driver, self.link_settings()),
+            heartbeat_runner=heartbeat_runner,
             role=Role.ADMIN if key is None else role,
         )
         return log, driver
