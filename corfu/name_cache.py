@@ -48,7 +48,7 @@ class Names:
         self._behind: dict[Address, _Known] = {}
         """By the address that was found."""
 
-    def place(self, to: Address) -> Address | None:
+    def resolve(self, to: Address) -> Address | None:
         """Return where to send what is for `to`: itself if it is numeric. None: not known yet."""
         if to in self.numeric:
             return to
@@ -65,7 +65,7 @@ class Names:
         self.numeric[to] = to
         return to
 
-    def take_due(self, to: Address, now: float) -> bool:
+    def claim_lookup(self, to: Address, now: float) -> bool:
         """Tell whether the caller is to look up a name now: at first, and when it is silent."""
         known = self._known.get(to)
         if known is None or known.asking or now - known.heard_at < SILENT_S:
@@ -75,7 +75,7 @@ class Names:
         known.asking, known.asked_at = True, now
         return True
 
-    def found(self, to: Address, addresses: tuple[Address, ...]) -> None:
+    def record_lookup(self, to: Address, addresses: tuple[Address, ...]) -> None:
         """Note what a look-up found; what was known stays if it found nothing."""
         known = self._known[to]
         known.asking = False
@@ -89,7 +89,7 @@ class Names:
         self._behind[known.at] = known
         self.found_any = True
 
-    def heard(self, sender: Address, now: float) -> None:
+    def record_response(self, sender: Address, now: float) -> None:
         """Note that somebody answers at an address."""
         known = self._behind.get(sender)
         if known is not None:

@@ -107,8 +107,8 @@ class Appends(Struct, frozen=True, kw_only=True):
     """What a log knows of its appends, and of what went wrong with them and with reads."""
 
     done: Tally = field(default_factory=Tally)
-    entries_under_way: int = 0
-    bytes_under_way: int = 0
+    entries_in_flight: int = 0
+    bytes_in_flight: int = 0
     retries: int = 0
     retransmissions: int = 0
     failovers: int = 0
@@ -199,8 +199,8 @@ def stats_of(
         append_p50_s=times.percentile(50) / 1e6,
         append_p99_s=times.percentile(99) / 1e6,
         append_max_s=times.percentile(100) / 1e6,
-        entries_under_way=appends.entries_under_way,
-        bytes_under_way=appends.bytes_under_way,
+        entries_under_way=appends.entries_in_flight,
+        bytes_under_way=appends.bytes_in_flight,
         retries=appends.retries,
         retransmissions=appends.retransmissions,
         failovers=appends.failovers,

@@ -163,8 +163,8 @@ class Appender:
             done = done.plus(*self._fast_path.client.tally())
         return Appends(
             done=done,
-            entries_under_way=len(self._entries) + self._load.entries,
-            bytes_under_way=self._unsettled_bytes,
+            entries_in_flight=len(self._entries) + self._load.entries,
+            bytes_in_flight=self._unsettled_bytes,
             retries=self._cluster.retries,
             failovers=self._cluster.failovers,
         )

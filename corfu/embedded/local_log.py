@@ -153,8 +153,8 @@ class LocalBackend(Backend):
         calls = [call for *_, calls in self._batch for call in calls]
         return Appends(
             done=self._completed,
-            entries_under_way=len(self._batch),
-            bytes_under_way=self._queue.packed + sum(call.packed for call in calls),
+            entries_in_flight=len(self._batch),
+            bytes_in_flight=self._queue.packed + sum(call.packed for call in calls),
         )
 
     # Appending.

@@ -351,9 +351,9 @@ class Driver:
 
         Names are looked up beside the loop, and again when nobody answers where they led.
         """
-        at = self._names.place(to)
-        if at is not to and self._names.take_due(to, self._loop.time()):
-            self._look_up(to, partial(self._names.found, to))
+        at = self._names.resolve(to)
+        if at is not to and self._names.claim_lookup(to, self._loop.time()):
+            self._look_up(to, partial(self._names.record_lookup, to))
         return at
 
     def send(self, to: Address, message: Message) -> None:
@@ -640,7 +640,7 @@ class Driver:
         if self._stopped:
             return
         if self._names.found_any:
-            self._names.heard(sender, now)
+            self._names.record_response(sender, now)
         if type(message) in REPLIES:
             future = self._asks.pop(message.request, None)
             parts = self._parts.get(message.request) if self._parts else None

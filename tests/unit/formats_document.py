@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import corfu.entry
+import corfu.goals
 import corfu.journal.format
 import corfu.journal.state
 import corfu.labels
@@ -45,6 +46,7 @@ BLOCKS: dict[tuple[str, str], str] = {
 MODULES = (
     corfu.codec,
     corfu.entry,
+    corfu.goals,
     corfu.labels,
     corfu.layout,
     corfu.journal.format,

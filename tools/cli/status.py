@@ -161,7 +161,7 @@ def as_json(report: StatusReport) -> dict[str, object]:
                 "address": str(each.unit.address),
                 "epoch": each.epoch,
                 "at": at,
-                "abandoned": each.given_up,
+                "abandoned": each.abandoned,
             }
             for each, at in report.left
         ],

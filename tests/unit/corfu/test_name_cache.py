@@ -21,18 +21,18 @@ ONE, TWO = Address("10.0.0.1", 9710), Address("10.0.0.2", 9710)
 
 def found(names: Names, now: float, *addresses: Address) -> Address | None:
     """Look the name up at `now`, which must be due."""
-    assert names.place(NAME) is None or now > 0
-    assert names.take_due(NAME, now)
-    assert not names.take_due(NAME, now), "one look-up at a time"
-    names.found(NAME, addresses)
-    return names.place(NAME)
+    assert names.resolve(NAME) is None or now > 0
+    assert names.claim_lookup(NAME, now)
+    assert not names.claim_lookup(NAME, now), "one look-up at a time"
+    names.record_lookup(NAME, addresses)
+    return names.resolve(NAME)
 
 
 def test_number_is_its_own_place_and_never_looked_up() -> None:
     names = Names()
     for _ in range(2):
-        assert names.place(ONE) is ONE
-        assert not names.take_due(ONE, 0.0)
+        assert names.resolve(ONE) is ONE
+        assert not names.claim_lookup(ONE, 0.0)
 
 
 def test_name_is_looked_up_again_only_when_nobody_answers_there() -> None:
@@ -41,13 +41,13 @@ def test_name_is_looked_up_again_only_when_nobody_answers_there() -> None:
     at = 0.0
     while at < 3 * AGAIN_S:
         at += SILENT_S / 2
-        names.heard(ONE, at)
-        assert not names.take_due(NAME, at)
-    assert not names.take_due(NAME, at + SILENT_S / 2)
+        names.record_response(ONE, at)
+        assert not names.claim_lookup(NAME, at)
+    assert not names.claim_lookup(NAME, at + SILENT_S / 2)
     assert found(names, at + SILENT_S, TWO) == TWO
     # Nobody there either: not at once again, for the machine may be on its way.
-    assert not names.take_due(NAME, at + 2 * SILENT_S)
-    assert names.take_due(NAME, at + SILENT_S + AGAIN_S)
+    assert not names.claim_lookup(NAME, at + 2 * SILENT_S)
+    assert names.claim_lookup(NAME, at + SILENT_S + AGAIN_S)
 
 
 def test_name_that_is_unknown_is_soon_asked_for_again_and_a_known_place_stays() -> None:
