@@ -1,1 +1,1 @@
-"""Random faults against a real cluster under load, and a check of every promise afterwards."""
+"""Random fault injection into a real cluster under load, followed by a history check."""

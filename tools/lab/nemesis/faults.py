@@ -1,4 +1,4 @@
-"""The faults of a run: drawn from its seed before anything starts, aimed, and made."""
+"""Fault kinds, and the fault plan that is drawn from the seed before a run starts."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from corfu.types import ReplicaId, UnitId
 
 
 class FaultKind(enum.StrEnum):
-    """A kind of fault. Kills are SIGKILL, stops are SIGSTOP and SIGCONT."""
+    """Kind of fault. "Kill" means SIGKILL, and "stop" means SIGSTOP followed by SIGCONT."""
 
     KILL_LEADER = "kill-leader"
     KILL_REPLICA = "kill-replica"
@@ -34,7 +34,7 @@ class FaultKind(enum.StrEnum):
     KILL_SPARE = "kill-spare"
     KILL_CLUSTER = "kill-cluster"
     KILL_TWO = "kill-two"
-    """Two units of one chain at once; the second one is missed only after 5 s."""
+    """Kill two units of one chain at once. The second is declared dead only after 5 s."""
 
     STOP_LEADER = "stop-leader"
     STOP_REPLICA = "stop-replica"
@@ -43,18 +43,18 @@ class FaultKind(enum.StrEnum):
     STOP_TAIL = "stop-tail"
     WIPE = "wipe"
     WIPE_TWICE = "wipe-twice"
-    """Wiped, and wiped again while the next leader is being elected."""
+    """Wipe a unit, and wipe it again while the next leader is being elected."""
 
     LEADER_AND_UNIT = "kill-leader-and-unit"
     LONG_ABSENCE = "long-absence"
-    """A unit comes back long after it has left the layout."""
+    """Kill a unit, and restart it long after it was removed from the layout."""
 
     RESTART_REPLICA = "restart-replica"
     RESTART_UNIT = "restart-unit"
-    """SIGTERM, and a start."""
+    """Stop a unit with SIGTERM, then restart it."""
 
     REPLACE = "replace"
-    """`corfu unit replace`: the operator gives a living unit's place to a spare."""
+    """Replace a live unit with a spare, using `corfu unit replace`."""
 
     KILL_MEMBER = "kill-member"
     STOP_MEMBER = "stop-member"
@@ -78,7 +78,7 @@ UNIT_KINDS = frozenset(
         FaultKind.LONG_ABSENCE,
     }
 )
-"""Faults of one unit that stands in a chain, and nothing beside it."""
+"""Faults that affect exactly one unit of a chain, and no other process."""
 
 _MIDDLE = frozenset({FaultKind.KILL_MIDDLE, FaultKind.STOP_MIDDLE, FaultKind.KILL_TWO})
 _SPARE = frozenset({FaultKind.KILL_SPARE, FaultKind.REPLACE})
@@ -92,25 +92,25 @@ _FOLLOWER = frozenset(
 )
 
 OVERLAP_SHARE = 0.3
-"""Of so many cycles nobody waits for full redundancy before the next fault."""
+"""Fraction of the cycles after which the next fault does not wait for full redundancy."""
 
 STOP_S = (2.0, 10.0)
 ABSENCE_S = (8.0, 15.0)
 DOWN_S = (0.0, 4.0)
 FROZEN_S = (5.0, 16.0)
-"""Of a member: within its lease of 7 s, beyond that, or until its slots have gone after 10 s."""
+"""Pause of a group member: within its 7 s lease, beyond it, or past reassignment at 10 s."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cycle:
-    """One fault to make.
+    """One planned fault.
 
     Attributes:
-        number: From 1.
-        kind: What to do.
-        seconds: How long whatever is hit stays down or stopped.
-        draw: Chooses among the victims that are possible then; in [0, 1).
-        overlap: Go on to the next cycle as soon as appends go on.
+        number: Position in the plan, starting at 1.
+        kind: The kind of fault.
+        seconds: How long the victims stay down or stopped.
+        draw: Random number in [0, 1) that selects among the eligible victims.
+        overlap: Whether the next cycle starts as soon as appends resume.
     """
 
     number: int
@@ -123,7 +123,7 @@ class Cycle:
 def possible(
     kinds: Sequence[FaultKind], *, sequencers: int, replicas: int, spares: int, members: int = 0
 ) -> tuple[FaultKind, ...]:
-    """Return those of `kinds` that a cluster of this shape can be asked to survive."""
+    """Return those of `kinds` that a cluster of this shape is guaranteed to survive."""
     excluded: set[FaultKind] = set()
     if sequencers < 3:
         excluded |= _FOLLOWER
@@ -139,9 +139,9 @@ def possible(
 
 
 def draw_cycles(seed: int, count: int, kinds: Sequence[FaultKind]) -> tuple[Cycle, ...]:
-    """Return the cycles of a seed; every kind comes once before any comes again."""
+    """Return the fault plan of a seed. Every kind occurs once before any kind repeats."""
     assert kinds
-    # Two generators: fewer cycles of a seed are the beginning of more.
+    # With two generators, a shorter plan of a seed is a prefix of a longer one.
     rng = random.Random(f"nemesis-{seed}")  # noqa: S311 - a repeatable run is the point
     kinds_rng = random.Random(f"nemesis-kinds-{seed}")  # noqa: S311
     order: list[FaultKind] = []
@@ -169,14 +169,14 @@ def _range(kind: FaultKind) -> tuple[float, float]:
     return DOWN_S
 
 
-# Which process a fault may hit now, so that the promises still hold. Pure.
+# Selects the processes that a fault can hit without voiding the log's guarantees. No I/O.
 #
-# A fault is made only where the log promises to survive it: a majority of replicas stays, and every
-# chain of every segment keeps another unit that serves and holds all of it. What the cluster said a
-# moment ago about a process that was touched since does not count.
+# A fault is injected only if the log guarantees to survive it: a majority of replicas remains, and
+# every chain of every segment keeps another serving unit that has all of its entries. The cluster's
+# status of a recently hit process is ignored, because it may be stale.
 
 HEARD_MS_MAX = 800
-"""A unit that a probe (every 250 ms) has not found for longer is not counted on."""
+"""A unit that has not answered a probe (sent every 250 ms) for this long is not relied on."""
 
 _PLACES = {
     FaultKind.KILL_HEAD: "head",
@@ -202,24 +202,24 @@ _UNIT_WANTED = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class Victims:
-    """What a fault hits: a replica, units of chains, or spares."""
+    """The processes that a fault hits: a replica, units of a chain, or a spare."""
 
     replica: ReplicaId | None = None
     units: tuple[UnitId, ...] = ()
     place: str = ""
-    """For people: where the first of the units stands."""
+    """Chain position of the first unit, for display."""
 
     spare: UnitId | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Situation:
-    """What is known of the cluster at one moment.
+    """Snapshot of what is known about the cluster.
 
     Attributes:
-        health: One look at the replicas.
-        unsure: Units that were touched so lately that `health` may not show it.
-        whole: Whether redundancy is full (see `lacking`).
+        health: Result of one status poll of the replicas.
+        recently_hit: Units that were hit so recently that `health` may not reflect it.
+        fully_redundant: Whether redundancy is full (see `missing_redundancy`).
     """
 
     health: Health
@@ -228,12 +228,12 @@ class Situation:
 
     @property
     def layout(self) -> Layout:
-        """The layout of the best answer."""
+        """The layout from the most up-to-date replica."""
         return self.health.best.layout
 
 
 def victims(kind: FaultKind, now: Situation) -> tuple[Victims, ...]:
-    """Return all that a fault of this kind may hit now, in a fixed order; () if nothing."""
+    """Return all valid choices of victims for this kind of fault now, in a fixed order."""
     health = now.health
     if health.leader is None or health.best.pending_epoch is not None:
         return ()
@@ -246,12 +246,12 @@ def victims(kind: FaultKind, now: Situation) -> tuple[Victims, ...]:
                 return ()
             ids = [each.id for each in health.replicas if each.id is not None]
             others = [id_ for id_ in ids if id_ != leader]
-            # The leader too is stopped in order now and then.
+            # A graceful restart may also hit the leader.
             chosen = ids if kind is FaultKind.RESTART_REPLICA else others
             return tuple(Victims(id_) for id_ in chosen)
         case FaultKind.KILL_CLUSTER:
-            # Nothing is wiped meanwhile, and all disks stay: but a chain that is short would be
-            # in doubt with nobody left to settle it.
+            # No disk is lost, but the units of a short chain could restart in doubt, with no other
+            # unit left to resolve it.
             return (Victims(leader),) if now.whole else ()
         case FaultKind.KILL_SPARE:
             return tuple(Victims(spare=id_) for id_ in _spares(now))
@@ -268,15 +268,16 @@ def victims(kind: FaultKind, now: Situation) -> tuple[Victims, ...]:
             return tuple(Victims(None, each.units, each.place, spare) for each in _units(kind, now))
         case _:
             assert kind in _UNIT_WANTED | GROUP_KINDS
-            # Any member may go at any time, and no server with it.
+            # Any group member may fail at any time. No server is hit.
             return (Victims(),) if kind in GROUP_KINDS else tuple(_units(kind, now))
 
 
 def may_go(units: frozenset[UnitId], now: Situation) -> bool:
-    """Tell whether all of `units` may fail at once, disks and all, and nothing is lost.
+    """Return True if `units` can all fail at once, with their disks, without data loss.
 
-    Every chain that one of them stands in, also of old entries, must keep a unit that serves. And
-    all the rest of those chains must be sound: a unit in doubt needs the others to settle it.
+    Every chain that contains one of them, including those of closed segments, must keep a serving
+    unit. All remaining units of those chains must be healthy, because a unit in doubt needs the
+    others to resolve it.
     """
     sound = sound_units(now)
     return all(
@@ -288,7 +289,7 @@ def may_go(units: frozenset[UnitId], now: Situation) -> bool:
 
 
 def sound_units(now: Situation) -> frozenset[UnitId]:
-    """Return the units of the layout that serve its epoch and have nothing to settle."""
+    """Return the layout's units that serve its epoch and are not in doubt or frozen."""
     best = now.health.best
     return frozenset(
         unit.unit
@@ -303,10 +304,10 @@ def sound_units(now: Situation) -> frozenset[UnitId]:
 
 
 def lacking(health: Health, *, units: int, chains: int, replicas: int) -> str | None:
-    """Return what a cluster of this shape lacks of full redundancy; None if nothing.
+    """Describe why a cluster of this shape is not fully redundant, or return None if it is.
 
-    Every chain of every segment has its full width, nothing is wrong or under way, and all other
-    units stand ready as spares.
+    Full redundancy means that every chain of every segment has its full length, no problem or
+    change is pending, and all other units are available as spares.
     """
     if health.problems:
         return health.problems[0]
@@ -325,13 +326,13 @@ def lacking(health: Health, *, units: int, chains: int, replicas: int) -> str | 
 
 
 def conflicts(health: Health) -> list[str]:
-    """Return what only a broken rule can bring about."""
+    """Describe the conflicts and lost ranges, which only a protocol violation can cause."""
     found = [f"unit {unit.unit} saw a conflict" for unit in health.best.units if unit.frozen]
     return found + [f"lost: [{lost.start}, {lost.end})" for lost in health.best.lost]
 
 
 def _is_listed(best: StatusIs, unit: UnitStatus) -> bool:
-    """Tell whether it is this incarnation of the unit that the layout lists."""
+    """Return True if the layout lists this incarnation of the unit."""
     return any(
         (each.id, each.incarnation) == (unit.unit, unit.incarnation) for each in best.layout.units
     )
@@ -340,7 +341,7 @@ def _is_listed(best: StatusIs, unit: UnitStatus) -> bool:
 def _replica_may_go(health: Health) -> bool:
     answering = sum(replica.answer is not None for replica in health.replicas)
     majority = len(health.replicas) // 2 + 1
-    # A single replica is started again at once: the service waits for it.
+    # A single replica may be hit too: the service is unavailable until it has restarted.
     return len(health.replicas) == 1 or answering - 1 >= majority
 
 
@@ -380,39 +381,39 @@ def _spares(now: Situation) -> tuple[UnitId, ...]:
     )
 
 
-# Making faults: signals to the processes of a local cluster, and new disks for its units.
+# Injects faults into a local cluster by signalling its processes and wiping their folders.
 #
-# What is killed here is started again here, and what is wiped is formatted; nothing else is done
-# for the cluster.
+# Killed processes are restarted and wiped units are formatted. The cluster must do all other
+# recovery by itself.
 
 UNSURE_S = 1.5
-"""So long after a process goes on, what the cluster says of it may be of before."""
+"""Time after a process resumes during which the cluster's status of it may be stale."""
 
 CLUSTER_DOWN_S_MAX = 1.0
 
 
 class Faults:
-    """Makes the faults of one run, one at a time."""
+    """Injects the server faults of one run, one at a time."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         self._cluster = cluster
         self._down: set[UnitId] = set()
         self._touched: dict[UnitId, float] = {}
         self.at = 0.0
-        """When the first process of the fault was hit."""
+        """Time at which the latest fault hit its first process."""
 
     @property
     def unsure(self) -> frozenset[UnitId]:
-        """Units that are down, or were hit so lately that the cluster may not know it."""
+        """Units that are down, or were hit so recently that the cluster may not have noticed."""
         now = time.monotonic()
         lately = {id_ for id_, at in self._touched.items() if now - at < UNSURE_S}
         return frozenset(self._down | lately)
 
     async def make(self, cycle: Cycle, victims: Victims) -> None:
-        """Make a fault and undo it; on return every process runs.
+        """Inject a fault and undo it. On return, every process is running.
 
         Raises:
-            CommandError: A process did not start again, or did not stop when it was told to.
+            CommandError: A process failed to restart, or to stop on SIGTERM.
         """
         self._down.update(self._hit(victims, cycle.kind))
         self.at = time.monotonic()
@@ -474,7 +475,7 @@ class Faults:
                 process.resume()
 
     async def _wipe(self, process: Process, down_s: float) -> Process:
-        """Kill a unit, give it an empty folder, and start it; returns the new process."""
+        """Kill a unit, format its folder, restart it, and return the new process."""
         await process.kill()
         await self._cluster.reformat(process)
         await asyncio.sleep(down_s)
@@ -483,7 +484,7 @@ class Faults:
     async def _wipe_twice(self, cycle: Cycle, victims: Victims) -> None:
         leader, unit = self._targets(victims)
         again = await self._wipe(unit, 0.0)
-        # The new unit is just about to be met by this leader: the next one meets another.
+        # This leader is about to discover the new incarnation. The next leader finds another.
         await leader.kill()
         await self._wipe(again, 0.0)
         await asyncio.sleep(cycle.seconds)
@@ -503,10 +504,10 @@ class Faults:
 
 
 async def make_group_fault(cycle: Cycle, load: Load, overseer: Overseer) -> None:
-    """Make a fault of `GROUP_KINDS` and undo it.
+    """Inject a fault of `GROUP_KINDS` and undo it.
 
     Raises:
-        CommandError: A member has died by itself, did not stop when it was told to, or not start.
+        CommandError: A member exited unexpectedly, or failed to start or stop.
         UnavailableError: No leader answered the reset.
     """
     load.require_all()
@@ -526,13 +527,13 @@ async def make_group_fault(cycle: Cycle, load: Load, overseer: Overseer) -> None
 
 
 async def replace_unit(cluster: str, old: UnitId, new: UnitId) -> None:
-    """Give `old`'s place to the spare `new`, as an operator does; then `old` is a spare.
+    """Replace unit `old` with the spare `new`, as an operator would. `old` becomes a spare.
 
     Raises:
         CommandError: The command failed.
     """
     await _command(cluster, "unit", "replace", str(old), str(new))
-    # What was taken out of use stays so until the operator says otherwise.
+    # A replaced unit stays drained until the operator undoes the goal.
     await _command(cluster, "unit", "replace", str(old), str(new), "--undo")
 
 
@@ -584,7 +585,7 @@ _TEXTS = {
 
 
 def describe(cycle: Cycle, victims: Victims) -> str:
-    """Say in words what a fault does."""
+    """Return a one-line description of a fault."""
     return _TEXTS[cycle.kind].format(
         replica=victims.replica,
         place=victims.place,

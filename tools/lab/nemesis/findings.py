@@ -1,4 +1,4 @@
-"""What a run found: its verdict, its measures, and how they are shown. Pure."""
+"""Report of a nemesis run: violations, measurements and their formatting. No I/O."""
 
 from __future__ import annotations
 
@@ -15,25 +15,28 @@ from corfu.tools.lab.workload.clients import Sample
 
 from .faults import LEADER_KINDS, UNIT_KINDS, FaultKind
 
-# How long appends waited because of a fault. Pure.
+# Measures how long a fault delayed appends. No I/O.
 #
-# All times are seconds on the clock that every process of one machine shares.
+# All times are in seconds on the monotonic clock that all processes of a machine share.
 
 RESUME_S = 3.0
-"""Appends begun up to so long after a fault count for how long appending took to resume: the
-cluster notices a dead unit after a second. What is begun later meets the return of what was hit."""
+"""Appends started within this time after a fault count towards `resumed_s`.
+
+The cluster detects a dead unit after one second. Later appends would measure the victim's return
+instead.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Waits:
-    """What one fault cost.
+    """Append delays caused by one fault.
 
     Attributes:
-        next_s: From the fault to the first acknowledgement of an append that was begun after it,
-            over all clients; None: there was none.
-        resumed_s: The longest wait, counted from the fault on, of any append that was under way
-            then or begun within `RESUME_S`. An append that failed has waited, too.
-        longest_s: The longest wait of any append up to the next fault.
+        next_s: Time from the fault to the first acknowledgement, at any client, of an append
+            started after it. None if there was none.
+        resumed_s: Longest wait, counted from the fault, of any append that was in flight then or
+            started within `RESUME_S`. Failed appends count too.
+        longest_s: Longest wait of any append until the next fault.
     """
 
     next_s: float | None
@@ -42,12 +45,12 @@ class Waits:
 
 
 def waits(samples: Iterable[Sample], at: float, until: float) -> Waits:
-    """Return what a fault at `at` cost, if the next one is at `until`.
+    """Return the append delays caused by one fault.
 
     Args:
-        samples: At least all appends that ended after `at`.
-        at: When the first process was hit.
-        until: What comes later is not this fault's doing.
+        samples: At least all appends that completed after `at`.
+        at: Time at which the fault hit its first process.
+        until: Time of the next fault. Later delays are not attributed to this one.
     """
     next_s: float | None = None
     resumed_s = longest_s = 0.0
@@ -67,20 +70,20 @@ def waits(samples: Iterable[Sample], at: float, until: float) -> Waits:
 PERCENTILE = 0.99
 
 STRICT = CheckOptions()
-"""Nothing may be lost: no fault takes the last sound copy of anything."""
+"""Checker options that allow no loss, because no fault destroys an entry's last good copy."""
 
 
 @dataclass(frozen=True, slots=True)
 class Made:
-    """One fault as it was made.
+    """An injected fault and its measured effect.
 
     Attributes:
-        number: Of its cycle.
-        kind: What was done.
-        text: The same in words, with who was hit.
-        clock: The time of day.
-        waits: What it cost.
-        whole_s: Until redundancy was full; None if the next fault did not wait for that.
+        number: Number of its cycle.
+        kind: The kind of fault.
+        text: Description that names the victims.
+        clock: Time of day of the injection.
+        delays: Append delays that it caused.
+        redundancy_s: Time until redundancy was full, or None if the next fault did not wait for it.
     """
 
     number: int
@@ -93,7 +96,7 @@ class Made:
 
 @dataclass(frozen=True, slots=True)
 class Totals:
-    """How much was done, and how much of it is in the log in the end."""
+    """Counts of the work done in a run, and of the records in the final log."""
 
     operations: int
     appended: int
@@ -103,20 +106,20 @@ class Totals:
     """Records in the final log."""
 
     read: int
-    """Records that scans and followers gave, each as often as it was given."""
+    """Records returned by scans and followers, including repeats."""
 
     trimmed_below: int
     tail: int
     handled: int = 0
-    """Records that members have done, each as often as it was."""
+    """Records processed by group members, including repeats."""
 
     again: int = 0
-    """How many of those had been done before."""
+    """Number of repeats in `handled`."""
 
 
 @dataclass(frozen=True, slots=True)
 class NemesisReport:
-    """A whole run; `violations` is empty if every rule held."""
+    """Result of a whole run. `violations` is empty if no rule was violated."""
 
     seed: int
     cycles: int
@@ -125,21 +128,21 @@ class NemesisReport:
     totals: Totals | None
     violations: tuple[str, ...]
     kept: str | None
-    """The folder that was left for a look."""
+    """Folder that was kept for inspection, if any."""
 
     @property
     def status(self) -> Status:
-        """The exit status that says it all."""
+        """Exit status of the command."""
         return Status.NO if self.violations else Status.OK
 
 
 def judge(history: Sequence[Operation], final: FinalLog) -> list[str]:
-    """Return every rule that a history breaks; [] if it is sound."""
+    """Check a history and return a message for each violation."""
     return [str(violation) for violation in check(history, final, options=STRICT)]
 
 
 def count(history: Sequence[Operation], final: FinalLog) -> Totals:
-    """Count what was done."""
+    """Return the totals of a history."""
     appends = (each for each in history if isinstance(each, Append))
     scans = (each for each in history if isinstance(each, Scan))
     done = [each.place for each in history if isinstance(each, Handling) and each.done]
@@ -158,7 +161,7 @@ def count(history: Sequence[Operation], final: FinalLog) -> Totals:
 def too_slow(
     faults: Sequence[Made], *, leader_s: float | None, unit_s: float | None
 ) -> Iterator[str]:
-    """Yield each bound on how long appends may take to resume that was exceeded."""
+    """Yield a message for each limit on the resume time of appends that was exceeded."""
     for name, kinds, bound in (("leader", LEADER_KINDS, leader_s), ("unit", UNIT_KINDS, unit_s)):
         resumed = [made.waits.resumed_s for made in faults if made.kind in kinds]
         if bound is None or not resumed:
@@ -172,7 +175,7 @@ def too_slow(
 
 
 def line_of(made: Made, cycles: int) -> str:
-    """Return the line that is printed once a cycle is over."""
+    """Return the line that is printed at the end of a cycle."""
     head = f"cycle {made.number:>{len(str(cycles))}}/{cycles}  {made.clock}  {made.text:<50}"
     parts = [
         "no append since"
@@ -186,7 +189,7 @@ def line_of(made: Made, cycles: int) -> str:
 
 
 def totals_line(totals: Totals) -> str:
-    """Return the sums in words."""
+    """Return the totals as one line of text."""
     handled = f"; {totals.handled:,} done by members, {totals.again:,} of them again"
     return (
         f"{totals.operations:,} operations; {totals.appended:,} records acknowledged, "
@@ -196,10 +199,9 @@ def totals_line(totals: Totals) -> str:
 
 
 def table_of(faults: Sequence[Made]) -> Table:
-    """Return how long appends waited, by kind of fault.
+    """Return a table of append delays by kind of fault.
 
-    "next" is the first acknowledgement of an append begun after the fault; "resumed" the longest
-    wait of any append that was under way or begun soon after; "longest" up to the next fault.
+    The columns "next", "resumed" and "longest" are the fields of `AppendDelays`.
     """
     table = Table(title="seconds from a fault on", title_justify="left", box=None, pad_edge=False)
     table.add_column("fault", no_wrap=True)
@@ -224,7 +226,7 @@ def table_of(faults: Sequence[Made]) -> Table:
 
 
 def _groups(faults: Sequence[Made]) -> Mapping[str, list[Made]]:
-    """Return the faults by kind, and then the two sums that have goals."""
+    """Group the faults by kind, and add the groups of all leader and all unit faults."""
     groups: dict[str, list[Made]] = {}
     for kind in FaultKind:
         groups[kind.value] = [made for made in faults if made.kind is kind]
@@ -234,7 +236,7 @@ def _groups(faults: Sequence[Made]) -> Mapping[str, list[Made]]:
 
 
 def as_json(report: NemesisReport) -> dict[str, object]:
-    """Return what `-o json` prints."""
+    """Return the report as printed by `-o json`."""
     totals = report.totals
     return {
         "seed": report.seed,

@@ -1,4 +1,4 @@
-"""`corfu nemesis`: a real cluster under load, random faults, and a proof that nothing was lost."""
+"""The `corfu nemesis` command: injects faults into a local cluster and checks for data loss."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ Exit status 1: a rule was broken, or the cluster did not heal; folder and histor
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NemesisWish:
-    """What one run was asked for."""
+    """Command-line options of one nemesis run."""
 
     cycles: tuple[Cycle, ...]
     seed: int
@@ -225,9 +225,9 @@ def nemesis(
     kept: Path | None,
     output: str,
 ) -> None:
-    """Torment a local cluster with kills, stops and wipes under load, and check every promise."""
+    """Inject kills, pauses and disk wipes into a loaded local cluster, and check the result."""
     if kept is not None:
-        # What a run of the nemesis promises is strict, whatever the file says that is known of it.
+        # A nemesis history is always checked strictly, whatever options the file records.
         sys.exit(judge_files((kept,), lambda _: STRICT, output, needs_final=True))
     count_ = sequencers + chains * replicas + spares
     shape = Shape(
@@ -240,7 +240,7 @@ def nemesis(
         keys=keys,
     )
     if history is not None:
-        # Not found out only after an hour.
+        # Fail now if the file is not writable, and not after a long run.
         history.open("w").close()
     seed = secrets.randbelow(1_000_000) if seed is None else seed
     wish = NemesisWish(
@@ -278,7 +278,7 @@ def _kinds(names: tuple[str, ...], shape: Shape, members: int) -> tuple[FaultKin
 
 
 def _run_in(folder: Path | None, shape: Shape, wish: NemesisWish) -> NemesisReport:
-    """Run in `folder`, or in a temporary one that stays only if it tells of a violation."""
+    """Run in `folder`, or in a temporary folder that is kept only after a violation."""
     if folder is not None:
         return _run(folder.absolute(), shape, wish)
     temporary = Path(tempfile.mkdtemp(prefix="corfu-nemesis-"))
@@ -296,7 +296,7 @@ def _run_in(folder: Path | None, shape: Shape, wish: NemesisWish) -> NemesisRepo
 def _run(folder: Path, shape: Shape, wish: NemesisWish) -> NemesisReport:
     began = time.monotonic()
     cluster = open_cluster(folder, lambda known: _new(folder, known, shape), wish.settings)
-    # Also without one: a key in the environment is that of another cluster.
+    # Also for a cluster without keys: a key in the environment belongs to another cluster.
     use_key(cluster.key)
     _say(wish, _announcement(cluster, wish))
     tormented = NemesisRun(
@@ -340,7 +340,7 @@ def _announcement(cluster: LocalCluster, wish: NemesisWish) -> str:
 
 
 def _say(wish: NemesisWish, text: str) -> None:
-    # With -o json the report stands alone on stdout.
+    # With -o json, stdout carries only the report.
     click.echo(text, err=wish.output == "json")
 
 
@@ -366,17 +366,17 @@ def _show(report: NemesisReport, wish: NemesisWish) -> None:
         )
 
 
-# One run: a cluster under load, fault after fault, the wait for redundancy, and the verdict.
+# One nemesis run: applies load, injects each fault, waits for recovery and checks the history.
 
 FIRST_APPENDS_S_MAX = 30.0
 APPENDS_S_MAX = 60.0
-"""Appends that have not gone on so long after a fault was undone never will."""
+"""Time limit for appends to resume after a fault was undone."""
 
 WHOLE_S_MAX = 180.0
-"""The same for redundancy: chains are merged 10 s after the last change at the soonest."""
+"""Time limit for full redundancy. Segments merge at least 10 s after the last change."""
 
 END_S_MAX = 60.0
-"""An operation of a client takes at most 30 s."""
+"""Time limit for clients to exit. One client operation takes at most 30 s."""
 
 FINAL_READ_S_MAX = 300.0
 STATUS_S = 0.5
@@ -384,14 +384,14 @@ LOOK_S = 0.25
 
 
 class Violated(Exception):  # noqa: N818 - a finding, not an error of the nemesis
-    """The cluster broke a rule, or did not heal; the run goes no further."""
+    """The cluster violated a rule or did not recover, which ends the run."""
 
 
 @dataclass(slots=True)
 class _Hit:
-    """A fault that was made, not yet measured to its end.
+    """An injected fault whose effect is still being measured.
 
-    What was seen of appends before `first_sample` had ended before the fault.
+    Append samples before index `first_sample` completed before the fault.
     """
 
     cycle: Cycle
@@ -403,7 +403,7 @@ class _Hit:
 
 
 class NemesisRun:
-    """One run on a cluster that is not started yet."""
+    """One nemesis run. It starts and stops the given cluster."""
 
     def __init__(
         self,
@@ -430,7 +430,7 @@ class NemesisRun:
         self._hits: list[_Hit] = []
 
     async def run(self) -> None:
-        """Do all of it; what was found is in `violations`. No process is left."""
+        """Execute the run and collect its `violations`. All processes are stopped on return."""
         opened = AsyncExitStack()
         try:
             await self._cluster.start()
@@ -455,12 +455,12 @@ class NemesisRun:
     def report(
         self, *, seconds: float, leader_s: float | None, unit_s: float | None
     ) -> NemesisReport:
-        """Return the report of the run, once it has ended.
+        """Return the report of the finished run.
 
         Args:
-            seconds: How long it took.
-            leader_s: Bound on how long appends may take to resume when a leader is lost.
-            unit_s: The same for a storage unit.
+            seconds: Duration of the run.
+            leader_s: Limit on the time for appends to resume after the loss of a leader.
+            unit_s: Limit on the time for appends to resume after the loss of a storage unit.
         """
         return NemesisReport(
             seed=self._seed,
@@ -476,10 +476,10 @@ class NemesisRun:
         )
 
     async def _torment(self) -> None:
-        """Make every fault, then wait for full redundancy.
+        """Inject every fault, then wait for full redundancy.
 
         Raises:
-            Violated: Appends or redundancy did not come back, or a process died by itself.
+            ViolationError: Appends or redundancy did not recover, or a process exited unexpectedly.
         """
         await self._appending(0.0, FIRST_APPENDS_S_MAX)
         await self._caught_up()
@@ -519,7 +519,7 @@ class NemesisRun:
             hit.at = self._maker.at
 
     async def _caught_up(self) -> None:
-        """Wait until the group, if there is one, has done all that is in the log now."""
+        """Wait until the consumer group, if any, has processed everything now in the log."""
         if self._overseer is None:
             return
         try:
@@ -536,7 +536,7 @@ class NemesisRun:
         self.violations += await self._load.end_members(END_S_MAX)
 
     async def _victims(self, cycle: Cycle) -> Victims:
-        """Wait until something may be hit, and choose it."""
+        """Wait until the cycle's fault can be injected safely, and choose its victims."""
         give_up = time.monotonic() + WHOLE_S_MAX
         while time.monotonic() < give_up:
             now = await self._situation()
@@ -568,10 +568,10 @@ class NemesisRun:
         raise Violated(f"redundancy was not full after {WHOLE_S_MAX:.0f} s: {await self._lack()}")
 
     async def _situation(self) -> Situation | None:
-        """Look at the cluster; None if no replica answers.
+        """Poll the cluster's status. Return None if no replica answers.
 
         Raises:
-            Violated: What is seen cannot be.
+            ViolationError: A process has exited, or the status shows a conflict or lost entries.
         """
         health = await self._health()
         for process in self._cluster.deaths():
@@ -601,16 +601,16 @@ class NemesisRun:
         return "no replica answers" if health is None else self._lacking(health) or "nothing lacks"
 
     def _made(self, hit: _Hit, until: float) -> Made:
-        """Return a fault with what it has cost up to `until`."""
+        """Return a fault with the append delays that it caused up to `until`."""
         samples = self._load.samples[hit.first_sample :]
         cost = waits(samples, hit.at, until)
         return Made(hit.cycle.number, hit.cycle.kind, hit.text, hit.clock, cost, hit.whole_s)
 
     def _measure(self) -> None:
-        """Measure every fault again: appends that it delayed may have ended only now."""
+        """Measure every fault again, because appends that it delayed may have completed since."""
         nexts = [hit.at for hit in self._hits[1:]]
         ends = [*nexts, time.monotonic()]
-        # With no fault made there is an end too many.
+        # If no fault was injected, `ends` has one element too many.
         self.faults = [self._made(hit, until) for hit, until in zip(self._hits, ends, strict=False)]
 
     async def _conclude(self) -> None:
@@ -630,7 +630,7 @@ class NemesisRun:
     async def _read(self) -> FinalLog:
         async with corfu.connect(self._cluster.cluster) as log:
             final = await read_whole(log)
-        # Units are compared only where redundancy is there to be compared.
+        # Compare the units only if there is no violation, which implies full redundancy.
         if not self.violations:
             self.final = final
             health = await self._health()
@@ -645,7 +645,7 @@ class NemesisRun:
 
 
 def write_history(path: Path, history: Sequence[Operation], final: FinalLog | None) -> None:
-    """Keep a history in the form that `corfu nemesis --check` reads."""
+    """Write a history in the format that `corfu nemesis --check` reads."""
     with path.open("w") as file:
         for line in encode_history(history, final):
             file.write(line + "\n")

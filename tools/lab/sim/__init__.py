@@ -1,1 +1,1 @@
-"""A whole cluster in one thread and virtual time, from one seed."""
+"""Deterministic simulation of a whole cluster in one thread and virtual time, from one seed."""

@@ -1,7 +1,7 @@
-"""A disk in memory with two layers, so that kills and power cuts differ as they do in life.
+"""Simulated in-memory disk that distinguishes process kills from power cuts.
 
-The upper layer is the page cache: it survives a killed process. The lower one is the platter: all
-that survives a power cut for certain is what `sync` and `sync_folder` have put there.
+The disk has two layers. The page cache survives a killed process. Stable storage survives a power
+cut, and is guaranteed to hold only what `sync` and `sync_folder` have flushed to it.
 """
 
 from __future__ import annotations
@@ -19,21 +19,21 @@ from corfu.ports import Allocate, DiskOperation, Remove, Rename, Sync, SyncFolde
 from .loop import VirtualLoop
 
 SECTOR_BYTES = 512
-"""What a disk writes whole or not at all."""
+"""Unit of atomic writes: a sector is written completely or not at all."""
 
 _FREE_BYTES_UNBOUNDED = 1 << 50
 
 
 class Crashed(BaseException):
-    """The simulated process or machine ends at this disk operation.
+    """Raised to crash the simulated process or machine at a disk operation.
 
-    No `Exception`, so that no handler of the program under test survives its own death.
+    It is not an `Exception`, so that handlers in the program under test cannot catch it.
     """
 
 
 @dataclass(slots=True)
 class DiskCounters:
-    """How often each thing was done to a disk, or happened to it."""
+    """Counts of the operations and faults of one disk."""
 
     reads: int = 0
     writes: int = 0
@@ -58,18 +58,18 @@ class DiskCounters:
 
 @dataclass(frozen=True, slots=True)
 class FolderCopy:
-    """The content of a whole folder at one moment, as a backup holds it."""
+    """Snapshot of all files in a folder, as a backup would hold them."""
 
     files: Mapping[str, bytes]
 
 
 @dataclass(slots=True, eq=False)
 class _File:
-    """One file: the cached content, and what the platter holds where it differs.
+    """One file: its content in the page cache, and the sectors where stable storage differs.
 
-    `dirty` and `stuck` map a sector's number to its content on the platter, None for zeros.
-    Dirty sectors are written by the next sync. Stuck ones were dirty at a failed sync: the
-    kernel now calls them clean, so no later sync writes them.
+    `dirty` and `stuck` map a sector number to its content on stable storage (None for zeros). The
+    next sync writes the dirty sectors. Stuck sectors were dirty when a sync failed: the kernel has
+    marked them clean, so no later sync writes them.
     """
 
     content: bytearray = field(default_factory=bytearray)
@@ -78,7 +78,7 @@ class _File:
     stuck: dict[int, bytes | None] = field(default_factory=dict)
 
     def remember(self, position: int, length: int) -> None:
-        """Note the platter's content of the sectors that `[position, position + length)` touch."""
+        """Save the durable content of the sectors overlapping `[position, position + length)`."""
         for sector in range(position // SECTOR_BYTES, -(-(position + length) // SECTOR_BYTES)):
             if sector in self.dirty:
                 continue
@@ -102,8 +102,8 @@ class _File:
         self.platter_length = len(self.content)
 
     def lose_power(self, rng: random.Random) -> int:
-        """Make the content one that the platter may hold; returns how many sectors were lost."""
-        # The extremes lose or keep everything; between them each sector has its own luck.
+        """Revert a random subset of the unsynced sectors, and return how many were lost."""
+        # A share of 0 or 1 loses or keeps everything. Otherwise sectors survive independently.
         kept_share = rng.choice((0.0, 1.0, 0.5, rng.random()))
         lost = 0
         for sector, before in sorted((self.dirty | self.stuck).items()):
@@ -129,7 +129,7 @@ class _File:
             self.content[start:end] = old[: end - start]
 
     def flip(self, position: int, bit: int) -> None:
-        """Flip one bit in both layers."""
+        """Flip one bit, both in the page cache and on stable storage."""
         self.content[position] ^= 1 << bit
         sector, place = divmod(position, SECTOR_BYTES)
         for layer in (self.dirty, self.stuck):
@@ -150,16 +150,16 @@ _NameOperation = _Create | Rename | Remove
 
 
 class SimDisk:
-    """A `corfu.ports.Disk` in memory; every call takes effect at once.
+    """In-memory implementation of `corfu.ports.Disk`. Every call takes effect immediately.
 
     Args:
-        capacity_bytes: What all files together may hold; None: no bound. May be changed.
+        capacity_bytes: Limit on the total size of all files, or None. It can be changed later.
 
     Attributes:
-        before_operation: Called with the operation's name and the file's name before each call
-            that changes something ("write", "allocate", "sync", "sync_folder", "rename",
-            "remove"); it may raise `Crashed`, then the operation has not begun.
-        counters: What was done so far.
+        before_operation: Hook called with the operation name and the file name before each
+            modifying call ("write", "allocate", "sync", "sync_folder", "rename", "remove"). If it
+            raises `Crashed`, the operation has no effect.
+        counters: Operations and faults so far.
     """
 
     def __init__(self, capacity_bytes: int | None = None) -> None:
@@ -172,7 +172,7 @@ class SimDisk:
         self._used_bytes = 0
         self._sync_errors: deque[int] = deque()
 
-    # The port.
+    # The `Disk` interface.
 
     def names(self) -> list[str]:
         """Return the names of all files in the folder, sorted."""
@@ -188,18 +188,18 @@ class SimDisk:
         return bytes(self._file(name).content[position : position + length])
 
     def forget(self, name: str) -> None:
-        """Do nothing: rot (`flip`) goes through both layers, so every read sees it."""
+        """Do nothing: `flip` corrupts both layers, so there is no cached copy to drop."""
         self._file(name)
 
     def write(self, name: str, position: int, data: bytes) -> None:
-        """Write all of `data`; on a full disk the part that fits, then ENOSPC."""
+        """Write `data`. On a full disk, write the part that fits and raise ENOSPC."""
         self._begin("write", name)
         file = self._files.get(name) or self._create(name)
         self.counters.writes += 1
         growth = position + len(data) - len(file.content)
         room = self.free_bytes()
         if growth > room:
-            # As pwrite does: first it writes what fits, then the next call finds no space.
+            # Like pwrite, which writes what fits and fails only on the next call.
             data = data[: max(0, len(data) - (growth - room))]
         if data:
             length = len(file.content)
@@ -218,13 +218,13 @@ class SimDisk:
             raise self._no_space(name)
         file = old or self._create(name)
         self._used_bytes += length - len(file.content)
-        # Sectors never written before need no note: lost or kept, they read as zeros.
+        # Sectors that were never written need no tracking: they read as zeros either way.
         file.remember(0, min(len(file.content), length))
         file.content = bytearray(length)
         file.platter_length = min(file.platter_length, length)
 
     def sync(self, name: str) -> None:
-        """Make the file's content durable, unless this call was told to fail."""
+        """Make the file's content durable, unless `fail_next_sync` has scheduled a failure."""
         self._begin("sync", name)
         file = self._file(name)
         self.counters.syncs += 1
@@ -258,15 +258,15 @@ class SimDisk:
 
     @property
     def used_bytes(self) -> int:
-        """What all files together take."""
+        """Total size of all files."""
         return self._used_bytes
 
     def total_bytes(self) -> int:
-        """Return how many bytes the file system holds, and would still take."""
+        """Return the size of the file system: used bytes plus free bytes."""
         return self._used_bytes + self.free_bytes()
 
     def free_bytes(self) -> int:
-        """Return how many bytes the file system would still take."""
+        """Return the free space of the file system, in bytes."""
         if self.capacity_bytes is None:
             return _FREE_BYTES_UNBOUNDED
         return max(0, self.capacity_bytes - self._used_bytes)
@@ -274,11 +274,11 @@ class SimDisk:
     # Faults.
 
     def kill(self) -> None:
-        """The process was killed: the cache stays, so nothing is lost."""
+        """Record a process kill. The page cache survives, so no data is lost."""
         self.counters.kills += 1
 
     def power_cut(self, rng: random.Random) -> None:
-        """Drop the cache: what was not synced survives by luck, sector by sector, name by name."""
+        """Drop the page cache. Each unsynced sector and name change may or may not survive."""
         self.counters.power_cuts += 1
         names = self._surviving_names(rng)
         for name in sorted(names):
@@ -286,32 +286,32 @@ class SimDisk:
         self._settle(names)
 
     def fail_next_sync(self, error: int = errno.EIO, times: int = 1) -> None:
-        """Let the next `times` calls of `sync` raise OSError(error), as a bad disk does."""
+        """Make the next `times` calls of `sync` raise OSError(error)."""
         self._sync_errors.extend([error] * times)
 
     def mend(self) -> None:
-        """Let syncs succeed again."""
+        """Cancel the failures scheduled by `fail_next_sync`."""
         self._sync_errors.clear()
 
     def flip(self, name: str, position: int, bit: int) -> None:
-        """Flip bit 0..7 of one byte, in the cache and on the platter: the medium rots."""
+        """Simulate bit rot: flip one bit (0 to 7) in the page cache and on stable storage."""
         self._file(name).flip(position, bit)
         self.counters.flips += 1
 
     def copy(self) -> FolderCopy:
-        """Return the folder as a process sees it now."""
+        """Return a snapshot of the folder as a process would read it now."""
         return FolderCopy({name: bytes(self._files[name].content) for name in self.names()})
 
     def restore(self, copy: FolderCopy) -> None:
-        """Replace the folder by `copy`, durably: an old backup was put back."""
+        """Durably replace the folder's content with `copy`, as when restoring a backup."""
         restored = {name: _File(bytearray(data), len(data)) for name, data in copy.files.items()}
         self._settle(restored)
 
     def wipe(self) -> None:
-        """Remove everything, durably: a new disk."""
+        """Durably remove all files, as when the disk is replaced."""
         self._settle({})
 
-    # Names.
+    # Directory entries.
 
     def _begin(self, operation: str, name: str) -> None:
         if self.before_operation is not None:
@@ -335,11 +335,11 @@ class SimDisk:
         self._unsynced_names.append(operation)
 
     def _surviving_names(self, rng: random.Random) -> dict[str, _File]:
-        """Return a list of names that the platter may hold.
+        """Return a random set of directory entries that could survive a power cut.
 
-        Mostly a prefix of the unsynced operations, as a journalling file system commits them.
-        Else each creation and removal has its own luck; renames still survive as a prefix of
-        the renames, because file systems keep those ordered among themselves.
+        Usually a prefix of the unsynced operations survives, as in a journaling file system.
+        Otherwise each creation and removal survives independently. The surviving renames are always
+        a prefix of all renames, because file systems keep renames in order.
         """
         names = dict(self._platter_names)
         operations = self._unsynced_names
@@ -356,7 +356,7 @@ class SimDisk:
         return names
 
     def _settle(self, names: dict[str, _File]) -> None:
-        """Make `names` the folder, in the cache and on the platter."""
+        """Make `names` the folder's content, in the page cache and on stable storage."""
         self._files = names
         self._platter_names = dict(names)
         self._unsynced_names.clear()
@@ -369,9 +369,9 @@ class SimDisk:
 
 
 def _apply_name(names: dict[str, _File], operation: _NameOperation) -> _File | None:
-    """Apply one change of names; returns the file that lost its name, if one did.
+    """Apply a create, rename or remove, and return the file that it unlinked, if any.
 
-    What an operation needs may be missing after a power cut; then it does nothing.
+    After a power cut the source file may be missing. The operation then does nothing.
     """
     match operation:
         case _Create(name, file):
@@ -389,12 +389,12 @@ def _apply_name(names: dict[str, _File], operation: _NameOperation) -> _File | N
             return names.pop(name, None)
 
 
-# Runs disk operations on a simulated disk in virtual time, each at an instant of its own.
+# Simulated disk worker, which executes disk operations one at a time in virtual time.
 
 
 @dataclass(frozen=True, slots=True)
 class DiskLatency:
-    """How long each operation takes, in seconds of virtual time; each pair is [min, max]."""
+    """Duration of disk operations in virtual seconds, drawn between each `_min` and `_max`."""
 
     write_s_min: float = 5e-6
     write_s_max: float = 20e-6
@@ -415,14 +415,14 @@ class _Batch:
 
 
 class SimDiskWorker:
-    """A `corfu.ports.DiskWorker` in virtual time: each operation has an instant of its own.
+    """Implementation of `corfu.ports.DiskWorker` in virtual time.
 
-    An operation takes effect when its time is over, so a `stop` between two operations leaves
-    exactly the first ones done. A failed operation of `run`, or a `Crashed` from the disk's
-    hook, stops the worker and is handed to `on_fatal`, once.
+    Each operation takes effect at its own instant, when its latency has elapsed. A `stop` in the
+    middle of a batch therefore leaves exactly a prefix of the batch done. If an operation of `run`
+    fails, or the disk's hook raises `Crashed`, the worker stops and calls `on_fatal` once.
 
     Attributes:
-        latency: How long operations take that are begun from now on; assign to change it.
+        latency: Latency of the operations that start from now on. Assign to change it.
     """
 
     def __init__(
@@ -445,14 +445,14 @@ class SimDiskWorker:
         self._outside = contextvars.Context()
 
     def run(self, operations: Sequence[DiskOperation], done: Callable[[], None]) -> bool:
-        """Carry out `operations` in order, after those of earlier calls; then call `done`."""
+        """Execute `operations` in order, after those of earlier calls, then call `done`."""
         self._submit(self._lanes[0], _Batch(operations, lambda _error: done()))
         return False
 
     def background(
         self, operations: Sequence[DiskOperation], done: Callable[[OSError | None], None]
     ) -> None:
-        """Like `run`, in a lane of its own; an error ends the batch and is passed to `done`."""
+        """Like `run`, but in a separate queue. An error ends the batch and is passed to `done`."""
         self._submit(self._lanes[1], _Batch(operations, done))
 
     def fetch(
@@ -480,18 +480,18 @@ class SimDiskWorker:
         self._after(seconds + length / latency.bytes_per_s, fetched)
 
     def stop(self) -> None:
-        """End at once: nothing more is executed and nobody is called any more."""
+        """Stop immediately. No further operation runs and no callback is called."""
         self._stopped = True
         for lane in self._lanes:
             lane.clear()
         self._held.clear()
 
     def pause(self) -> None:
-        """Hold everything that falls due from now on (a stopped process's threads)."""
+        """Defer every step that becomes due, like the threads of a process under SIGSTOP."""
         self._paused = True
 
     def resume(self) -> None:
-        """Go on after `pause`; what fell due meanwhile happens now, in its order."""
+        """Resume after `pause`, and run the deferred steps in order."""
         self._paused = False
         held, self._held = self._held, []
         for step in held:
@@ -505,7 +505,7 @@ class SimDiskWorker:
             self._begin(lane)
 
     def _begin(self, lane: deque[_Batch]) -> None:
-        """Set the clock for the lane's next operation, or for the end of an empty batch."""
+        """Schedule the queue's next operation, or the completion of an empty batch."""
         batch = lane[0]
         seconds = 0.0
         if batch.next < len(batch.operations):
@@ -531,7 +531,7 @@ class SimDiskWorker:
             self._begin(lane)
             return
         lane.popleft()
-        # Before `done`, which may submit more: the lane's clock must be set exactly once.
+        # Schedule before calling `done`, which may submit more: a queue must have only one timer.
         if lane:
             self._begin(lane)
         batch.done(error)
@@ -550,7 +550,7 @@ class SimDiskWorker:
             step()
 
         if not self._stopped:
-            # As a part of the process, but not by its clock: a disk has its own time.
+            # Run in the process's context, but on true time: the disk is not subject to its clock.
             process = contextvars.copy_context()
             self._outside.run(self._set_timer, seconds, lambda: process.run(due))
 

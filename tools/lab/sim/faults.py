@@ -1,4 +1,4 @@
-"""What goes wrong in a run: each fault by name, drawn from the seed, undone after a while."""
+"""Fault scheduler of a simulation: draws faults from the seed, injects them and heals them."""
 
 from __future__ import annotations
 
@@ -23,25 +23,25 @@ from .network import NetworkSettings
 from .options import CALM
 from .world import Host, World
 
-# Faults of machines: processes that die or stop, disks that fail, clocks that go wrong.
+# Machine faults: process crashes and pauses, disk failures and clock errors.
 
 Step = Callable[[random.Random], Coroutine[object, object, None]]
-"""One fault from its beginning to its end, as its own generator draws it."""
+"""Coroutine function that injects one fault and undoes it, using the given random generator."""
 
 
 def any_host(world: World, rng: random.Random) -> Host:
-    """Return any machine of the cluster."""
+    """Return a random machine of the cluster."""
     return rng.choice(world.hosts)
 
 
 class MachineFaults:
-    """What goes wrong with one machine, or with all of them."""
+    """Faults of server machines. The method names are the fault names in options and reports."""
 
     def __init__(self, world: World) -> None:
         self._world = world
 
     def kinds(self) -> dict[str, Step]:
-        """Return each fault by its name."""
+        """Return the fault functions by name."""
         steps = (
             self.kill,
             self.leader_blink,
@@ -64,20 +64,20 @@ class MachineFaults:
         return {step.__name__: step for step in steps}
 
     async def kill(self, rng: random.Random) -> None:
-        """Kill a process; it comes back."""
+        """Kill a process, then restart it."""
         host = any_host(self._world, rng)
         host.kill()
         await self._restart(host, rng)
 
     async def leader_blink(self, rng: random.Random) -> None:
-        """Restart a replica faster than any election."""
+        """Kill a replica and restart it at once, before any election can finish."""
         host = rng.choice(self._world.replicas)
         host.kill()
         host.start()
         await self._restart(host, rng)
 
     async def crash_in_disk_operation(self, rng: random.Random) -> None:
-        """Kill at one of the next disk operations, perhaps again in the recovery after it."""
+        """Crash a process at an upcoming disk operation, and possibly again during recovery."""
         host = any_host(self._world, rng)
         for _ in range(rng.randint(1, 3)):
             _arm(host, rng)
@@ -88,19 +88,19 @@ class MachineFaults:
         await self._restart(host, rng)
 
     async def power_cut(self, rng: random.Random) -> None:
-        """A machine loses power."""
+        """Cut the power of one machine, then restart it."""
         host = any_host(self._world, rng)
         self._cut_power(host)
         await self._restart(host, rng)
 
     async def power_cut_all(self, rng: random.Random) -> None:
-        """The power of every machine is cut at once."""
+        """Cut the power of all machines at once, then restart them."""
         for host in self._world.hosts:
             self._cut_power(host)
         await asyncio.gather(*(self._restart(host, rng) for host in self._world.hosts))
 
     async def kill_then_power_cut(self, rng: random.Random) -> None:
-        """A process that was killed comes back, and then its machine loses power."""
+        """Kill and restart a process, then cut the power of its machine."""
         host = any_host(self._world, rng)
         host.kill()
         await self._restart(host, rng)
@@ -109,14 +109,14 @@ class MachineFaults:
         await self._restart(host, rng)
 
     async def pause(self, rng: random.Random) -> None:
-        """Stop a process for a while, as by SIGSTOP."""
+        """Pause a process for a while, as with SIGSTOP."""
         host = any_host(self._world, rng)
         host.pause()
         await asyncio.sleep(rng.choice((0.05, 0.5, 2.0, 5.0)))
         host.resume()
 
     async def disk_full(self, rng: random.Random) -> None:
-        """A disk takes no more bytes for a while."""
+        """Make a disk full for a while."""
         host = any_host(self._world, rng)
         host.excused = True
         host.disk.capacity_bytes = host.disk.used_bytes
@@ -124,7 +124,7 @@ class MachineFaults:
         host.disk.capacity_bytes = None
 
     async def failed_sync(self, rng: random.Random) -> None:
-        """A sync fails: the process has to end, and what it wrote may be gone."""
+        """Fail a sync. The process must exit, and its unsynced writes may be lost."""
         host = any_host(self._world, rng)
         host.excused = True
         host.disk.fail_next_sync()
@@ -133,14 +133,14 @@ class MachineFaults:
         await self._restart(host, rng)
 
     async def long_absence(self, rng: random.Random) -> None:
-        """A unit is away for longer than it takes to be left out of the layout."""
+        """Keep a unit down long enough to be removed from the layout."""
         host = rng.choice(self._world.units)
         host.kill()
         await asyncio.sleep(rng.uniform(1, 6))
         await self._restart(host, rng)
 
     async def chain_away(self, rng: random.Random) -> None:
-        """All units of a chain are away at once, for longer than it takes to miss them."""
+        """Kill or pause all units of a chain, long enough for them to be declared dead."""
         chains = [
             chain for state in self._world.states() for chain in state.active.open_segment.chains
         ]
@@ -159,7 +159,7 @@ class MachineFaults:
         await asyncio.gather(*(self._restart(host, rng) for host in hosts))
 
     async def wipe(self, rng: random.Random) -> None:
-        """An operator replaces a unit's disk, while all that it holds is elsewhere, too."""
+        """Replace a unit's disk with an empty one, if other units have copies of its data."""
         host = rng.choice(self._world.units)
         if not replaceable(self._world, host):
             return
@@ -167,9 +167,10 @@ class MachineFaults:
         await self._restart(host, rng)
 
     async def restore(self, rng: random.Random) -> None:
-        """An old copy of a unit's folder is put back, while all that it held is elsewhere, too.
+        """Restore an old backup of a unit's folder, if other units have copies of its data.
 
-        Always of the same unit: if two of a chain forget, what both forgot is rightly lost.
+        A run always picks the same unit: if two units of a chain were rolled back, entries could
+        legitimately be lost.
         """
         world = self._world
         host = world.units[world.seed % len(world.units)]
@@ -183,7 +184,7 @@ class MachineFaults:
         await self._restart(host, rng)
 
     async def crash_in_send(self, rng: random.Random) -> None:
-        """Kill a process between two of the datagrams that it sends."""
+        """Crash a process between two of the datagrams that it sends."""
         host = any_host(self._world, rng)
         host.crash_after_sends(rng.randint(0, 15))
         await asyncio.sleep(rng.uniform(0.1, 1.5))
@@ -191,7 +192,7 @@ class MachineFaults:
         await self._restart(host, rng)
 
     async def slow_disk(self, rng: random.Random) -> None:
-        """Every sync of one machine takes long: it is neither dead nor well."""
+        """Slow down every sync of one machine for a while (a gray failure)."""
         host = any_host(self._world, rng)
         slowest = rng.choice((0.05, 0.3, 1.5))
         host.slow_down(dataclasses.replace(self._world.options.latency, sync_s_max=slowest))
@@ -199,11 +200,11 @@ class MachineFaults:
         host.slow_down(self._world.options.latency)
 
     async def skewed_clock(self, rng: random.Random) -> None:
-        """The clock of one process goes wrong, for as long as it lives."""
+        """Make a process's clock run fast or slow for the rest of its life."""
         any_host(self._world, rng).set_clock(rng.choice((0.5, 0.8, 0.95, 1.05, 1.3, 2.0)))
 
     async def frozen_clock(self, rng: random.Random) -> None:
-        """The clock of one process stands still, while it goes on with what it is sent."""
+        """Freeze a process's clock for a while. The process still handles incoming messages."""
         host = any_host(self._world, rng)
         host.set_clock(0.0)
         await asyncio.sleep(rng.uniform(0.1, 5))
@@ -212,16 +213,17 @@ class MachineFaults:
     async def _restart(self, host: Host, rng: random.Random) -> None:
         await asyncio.sleep(_downtime(rng))
         host.start()
-        # A crash in its recovery leaves it down once more.
+        # A crash during recovery leaves the process down again.
         while not host.running:
             await asyncio.sleep(rng.uniform(0, 1))
             host.start()
 
     def _cut_power(self, host: Host) -> None:
-        """Cut the power of a machine, or only kill its process where a cut may lose entries.
+        """Cut a machine's power, or only kill its process if a power cut could lose entries.
 
-        In sync mode OS an acknowledged entry is in page caches alone. It is promised only while a
-        unit of its chain keeps that, so one that serves must be left beside the machine.
+        In sync mode OS, an acknowledged entry may exist only in page caches. It is guaranteed to
+        survive only while one unit of its chain keeps its cache, so another serving unit must
+        remain.
         """
         world = self._world
         promised = world.options.sync is SyncMode.ALWAYS or host in world.replicas
@@ -232,7 +234,7 @@ class MachineFaults:
 
 
 def _downtime(rng: random.Random) -> float:
-    """Return how long something stays down: often too short for anybody to notice."""
+    """Draw a downtime in seconds. It is often too short for failure detection to notice."""
     return rng.choice((0.0, 0.01, rng.uniform(0, 0.5), rng.uniform(0, 3)))
 
 
@@ -250,7 +252,7 @@ def _arm(host: Host, rng: random.Random) -> None:
 
 
 def replaceable(world: World, host: Host) -> bool:
-    """Tell whether every chain of a unit has another one that is there, and stays."""
+    """Return True if the layout is stable and each chain of the unit has another serving unit."""
     states = world.states()
     if len(states) < len(world.replicas) or any(state.intent for state in states):
         return False
@@ -275,17 +277,17 @@ def _holds(world: World, layout: Layout, id_: UnitId) -> bool:
     return standing.served and standing.incarnation == layout.unit(id_).incarnation
 
 
-# Faults of the network: ways that are cut, slow, or bring what is old.
+# Network faults: partitions, lossy or slow links, and replays of old datagrams.
 
 
 class NetworkFaults:
-    """What goes wrong between machines."""
+    """Faults of the network. The method names are the fault names in options and reports."""
 
     def __init__(self, world: World) -> None:
         self._world = world
 
     def kinds(self) -> dict[str, Step]:
-        """Return each fault by its name."""
+        """Return the fault functions by name."""
         steps = (
             self.one_way,
             self.partition,
@@ -301,7 +303,7 @@ class NetworkFaults:
         return {step.__name__: step for step in steps}
 
     async def one_way(self, rng: random.Random) -> None:
-        """Nothing arrives from one machine at another, but the other way round."""
+        """Block traffic from one machine to another, in one direction only."""
         network = self._world.network
         one, other = any_host(self._world, rng), any_host(self._world, rng)
         network.block([one.address], [other.address])
@@ -309,7 +311,7 @@ class NetworkFaults:
         network.unblock([one.address], [other.address])
 
     async def partition(self, rng: random.Random) -> None:
-        """The machines fall apart into two sides."""
+        """Partition the machines into two sides."""
         network = self._world.network
         hosts = list(self._world.hosts)
         rng.shuffle(hosts)
@@ -322,14 +324,14 @@ class NetworkFaults:
         network.unblock(rest, side)
 
     async def isolate(self, rng: random.Random) -> None:
-        """One machine reaches nobody, clients included."""
+        """Isolate one machine from all others, including clients."""
         host = any_host(self._world, rng)
         self._world.network.isolate(host.address)
         await asyncio.sleep(rng.uniform(0.1, 3))
         self._world.network.rejoin(host.address)
 
     async def weather(self, rng: random.Random) -> None:
-        """All ways are bad for a while."""
+        """Degrade all links for a while with loss, duplication, delay and corruption."""
         network = self._world.network
         network.settings = dataclasses.replace(
             NetworkSettings(),
@@ -344,7 +346,7 @@ class NetworkFaults:
         network.settings = self._world.options.network
 
     async def cut_between_units(self, rng: random.Random) -> None:
-        """Two units cannot reach each other, though both reach everybody else."""
+        """Block traffic between two units. Both still reach all other machines."""
         if len(self._world.units) < 2:
             return
         network = self._world.network
@@ -355,12 +357,12 @@ class NetworkFaults:
         network.unblock([other.address], [one.address])
 
     async def late(self, rng: random.Random) -> None:
-        """Send an old datagram of each kind again, from epochs ago."""
+        """Replay one old datagram of each kind, possibly from an earlier epoch."""
         age = rng.choice((0.0, 1.0, 4.0))
         self._world.network.late(older_than_s=age)
 
     async def flapping(self, rng: random.Random) -> None:
-        """A way between two machines comes and goes, in one direction or in both."""
+        """Repeatedly block and unblock the link between two machines, in one or both directions."""
         network = self._world.network
         one, other = any_host(self._world, rng).address, any_host(self._world, rng).address
         both = rng.random() < 0.5
@@ -374,7 +376,7 @@ class NetworkFaults:
             await asyncio.sleep(rng.expovariate(1 / 0.3))
 
     async def swizzle(self, rng: random.Random) -> None:
-        """Machines are cut off one after the other, and come back in another order."""
+        """Isolate machines one by one, then reconnect them in a different order."""
         network = self._world.network
         hosts = rng.sample(self._world.hosts, rng.randint(1, len(self._world.hosts)))
         for host in hosts:
@@ -386,7 +388,7 @@ class NetworkFaults:
             await asyncio.sleep(rng.expovariate(1 / 0.2))
 
     async def least_majority(self, rng: random.Random) -> None:
-        """Only the least majority of replicas is reached, and it is another one each time."""
+        """Leave only a bare majority of replicas reachable, drawing a new one each round."""
         network, replicas = self._world.network, list(self._world.replicas)
         for _ in range(rng.randint(1, 4)):
             deaf = rng.sample(replicas, (len(replicas) - 1) // 2)
@@ -397,9 +399,9 @@ class NetworkFaults:
                 network.rejoin(host.address)
 
     async def stale_side(self, rng: random.Random) -> None:
-        """The leader and a client reach the units, but no other replica: they hear nothing new.
+        """Cut the leader and one client off from the other replicas, but not from the units.
 
-        Now and then the leader's clock stands still, so that it does not step down either.
+        Sometimes the leader's clock is also frozen, so that it does not step down.
         """
         world, network = self._world, self._world.network
         leading = world.leaders()
@@ -422,17 +424,17 @@ class NetworkFaults:
 
 CAPTURE_EACH_MAX = 8
 _KIND_AT = 3
-"""Where a frame's kind stands: behind magic and version."""
+"""Byte position of a frame's kind, after the magic number and the version."""
 
 
 def kind_of_datagram(datagram: bytes) -> int | None:
-    """Return the kind of a datagram's first frame; of a sealed one, about how long it is."""
+    """Return the kind of a datagram's first frame, or its rough length if it is encrypted."""
     return datagram[_KIND_AT] if len(datagram) > _KIND_AT else None
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One fault of a run: the how-manieth it is, when it began, and of which kind."""
+    """Record of an injected fault: its sequence number, start time and kind."""
 
     number: int
     at_s: float
@@ -440,10 +442,10 @@ class Fault:
 
 
 class Nemesis:
-    """Injects the faults of a run until it is told to heal.
+    """Injects random faults into a run until `heal` is called.
 
-    Every fault draws from a generator of its own, so that one that is left out
-    (`Options.only_faults`) takes nothing from those that stay.
+    Each fault has its own random generator, so that omitting one (`Options.only_faults`) does not
+    change the random choices of the others.
     """
 
     def __init__(self, world: World, more: dict[str, Step] | None = None) -> None:
@@ -463,15 +465,15 @@ class Nemesis:
         }
 
     def begin(self) -> None:
-        """Start injecting."""
+        """Start injecting faults."""
         self._world.network.settings = self._world.options.network
         self._world.network.capture(kind_of_datagram, CAPTURE_EACH_MAX)
         self._driver = self._spawn(self._drive())
 
     async def heal(self) -> None:
-        """End every fault and start what is down. The disks stay as the faults left them."""
+        """End all faults and restart all stopped processes. Damage to disks remains."""
         for task in self._tasks:
-            # To cancel one that has failed would count as having looked at its failure.
+            # Cancelling a failed task would mark its exception as retrieved.
             if not task.done():
                 task.cancel()
         await _end_of(self._tasks)
@@ -518,10 +520,10 @@ class Nemesis:
             self._spawn(self._kinds[kind](rng))
 
     async def _rot(self, rng: random.Random) -> None:
-        """Bits flip on one unit's disk, in records that the others of their chains hold soundly.
+        """Flip bits on one unit's disk, in records that have intact copies on other units.
 
-        Nothing else goes wrong until that is healed: with the other copies gone as well there
-        would be a real loss, and rightly so.
+        No other fault runs until the damage is repaired: losing the other copies as well would
+        legitimately lose data.
         """
         if not self._free.is_set():
             return
@@ -545,12 +547,12 @@ class Nemesis:
 
 
 async def _end_of(tasks: list[asyncio.Task[None]]) -> None:
-    """Wait for faults. Not by `gather`: what one raised is a mistake here, for the loop to tell."""
+    """Wait for fault tasks. Unlike `gather`, this leaves exceptions for the loop to report."""
     if tasks:
         await asyncio.wait(tasks)
 
 
-# Rot: bits that flip on a unit's disk, and what must have become of them in the end.
+# Bit rot: corrupts records on a unit's disk and tracks whether they have been repaired.
 
 _RECORDS_MAX = 5
 _TRIES = 40
@@ -559,7 +561,7 @@ _ASK_S = 2.0
 
 @dataclass(frozen=True, slots=True)
 class _Flipped:
-    """One record with a flipped bit. `cell` is what the index held of it."""
+    """A record with a flipped bit. `cell` is its index cell at the time of the flip."""
 
     host: Host
     offset: Offset
@@ -567,7 +569,7 @@ class _Flipped:
 
 
 class Rotten:
-    """What was made to rot in a run; at most one copy of an offset at a time."""
+    """Injects and tracks bit rot. At most one copy of an offset is corrupt at a time."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -575,9 +577,9 @@ class Rotten:
         self._driver: Driver | None = None
 
     def flip(self, host: Host, rng: random.Random) -> bool:
-        """Flip a bit in some records of a unit that its chains hold elsewhere, too; False if none.
+        """Flip a bit in a few of a unit's replicated records. Return False if there are none.
 
-        Only in what is synced: the rest a power cut may take anyway.
+        Only synced records are chosen, because a power cut may destroy the others anyway.
         """
         store = _store(host)
         if store is None or not store.standing.serving or not store.index.end:
@@ -586,7 +588,7 @@ class Rotten:
         for _ in range(_TRIES):
             offset = Offset(rng.randrange(store.index.end))
             cell = store.index.get(offset)
-            # Junk has one record for many offsets; a second flip could undo the first.
+            # One junk record covers many offsets, and a second flip could undo the first.
             if cell in chosen.values() or len(chosen) == _RECORDS_MAX:
                 continue
             if self._is_elsewhere(store, offset):
@@ -603,7 +605,7 @@ class Rotten:
         return bool(chosen)
 
     def left(self) -> list[str]:
-        """Return what is bad: records that rot and still count, offsets that a unit suspects."""
+        """Describe the unrepaired damage: corrupt records in use, and offsets marked suspect."""
         self._flipped = [flipped for flipped in self._flipped if not _is_healed(flipped)]
         found = [
             f"{flipped.host.name} at {flipped.offset}"
@@ -618,7 +620,7 @@ class Rotten:
         return found
 
     async def scrub(self) -> None:
-        """Have every unit look through what it holds; returns when those that answer have."""
+        """Run a scrub on every unit, and wait for those that respond to finish it."""
         if self._driver is None:
             _log, self._driver, _group = self._world.client()
             self._driver.link.cluster = self._world.cluster
@@ -627,7 +629,7 @@ class Rotten:
                 await _scrub(self._driver, host)
 
     def _is_elsewhere(self, store: Store, offset: Offset) -> bool:
-        """Tell whether an offset is durably here, and at every other unit of its chain."""
+        """Return True if an offset is durable on this unit and on all others of its chain."""
         seat = store.standing.seat_of(offset)
         if seat is None or len(seat.chain) < 2 or not _has(store, offset):
             return False
@@ -653,16 +655,16 @@ def _has(store: Store, offset: Offset) -> bool:
 
 
 def _matters(flipped: _Flipped) -> bool:
-    """Tell whether the unit stands in the offset's chain, or may: it is down.
+    """Return True if the unit is in the offset's chain, or is down and so might be.
 
-    One that was left out may join again; then the rebuild has to find it.
+    A unit that was removed from the chain may rejoin. The rebuild must then find the damage.
     """
     store = _store(flipped.host)
     return store is None or store.standing.seat_of(flipped.offset) is not None
 
 
 def _is_healed(flipped: _Flipped) -> bool:
-    """Tell whether a record is no longer what counts at its offset, or a flip in its padding."""
+    """Return True if the record was replaced, trimmed or lost, or the flip hit only padding."""
     store = _store(flipped.host)
     if store is None:
         return False

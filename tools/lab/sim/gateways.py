@@ -1,4 +1,4 @@
-"""Whole Kafka gateways in a simulated world, and connections to them: bytes in, bytes out."""
+"""Simulated machines that run real Kafka gateways, and byte-level connections to them."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ from .world import RuleBroken, World
 
 PORT = 9092
 TRIP_S = 0.0001
-"""From a client to its gateway."""
+"""One-way delay from a client to its gateway."""
 
 
 class GatewayHost:
-    """A machine with at most one gateway at a time. Clients know it by its name."""
+    """Simulated machine that runs at most one gateway process. Clients address it by name."""
 
     def __init__(
         self,
@@ -46,19 +46,19 @@ class GatewayHost:
         self.gateway: Gateway | None = None
         self.group: ProcessTasks | None = None
         self.address: Address | None = None
-        """Of its log client, in the world's network."""
+        """Address of the gateway's log client in the simulated network."""
         self.lines: dict[Line, None] = {}
         self.on_books: Callable[[Books], None] = lambda books: None
-        """Is given the books of each process before they run."""
+        """Hook called with the broker of each new process, before the broker runs."""
         self._starts = 0
 
     @property
     def serves(self) -> bool:
-        """Whether it takes connections."""
+        """Whether the gateway accepts connections."""
         return self.gateway is not None and self.gateway.books.ready.is_set()
 
     def start(self) -> None:
-        """Start the process; does nothing if one runs."""
+        """Start the process, unless it is already running."""
         if self.group is None:
             self._starts += 1
             self.world.note(self.name, "starts")
@@ -84,7 +84,7 @@ class GatewayHost:
         await self.gateway.run()
 
     def _ended(self, task: asyncio.Task[None]) -> None:
-        """Fail the run if the gateway failed, unless it found no cluster at its start."""
+        """Fail the run if the gateway failed, unless the cluster was unavailable at startup."""
         error = None if task.cancelled() else task.exception()
         self.world.note(self.name, f"ends: {error!r}")
         if error is not None and (self.serves or not isinstance(error, UnavailableError)):
@@ -92,7 +92,7 @@ class GatewayHost:
         self.world.loop.call_soon(self.kill, context=self.world.network.context)
 
     def stop(self) -> None:
-        """SIGTERM."""
+        """Stop the process gracefully, as with SIGTERM."""
         if self.group is not None and self.gateway is not None and self.serves:
             self.world.note(self.name, "stops")
             self.group.run(self.world.loop.call_soon, self.gateway.books.stop)
@@ -100,7 +100,7 @@ class GatewayHost:
             self.kill()
 
     def kill(self) -> None:
-        """SIGKILL."""
+        """Kill the process, as with SIGKILL."""
         if self.group is not None:
             self.world.note(self.name, "killed")
             self.resume()
@@ -110,21 +110,21 @@ class GatewayHost:
                 line.close()
 
     def pause(self) -> None:
-        """SIGSTOP."""
+        """Pause the process, as with SIGSTOP."""
         if self.group is not None and self.address is not None and not self.group.paused:
             self.world.note(self.name, "paused")
             self.group.pause()
             self.world.network.pause(self.address)
 
     def resume(self) -> None:
-        """SIGCONT."""
+        """Resume the process, as with SIGCONT."""
         if self.group is not None and self.address is not None and self.group.paused:
             self.world.note(self.name, "resumed")
             self.group.resume()
             self.world.network.resume(self.address)
 
     def connect(self, client_id: str = "client", role: Role | None = Role.ADMIN) -> Line:
-        """Open a connection that begins with `role`; raises ConnectionRefusedError."""
+        """Open a connection whose initial role is `role`, or raise ConnectionRefusedError."""
         if self.group is None or self.gateway is None or not self.serves:
             raise ConnectionRefusedError(self.name)
         line = Line(self.group.run(self.gateway.connect, role), self.group, client_id)
@@ -133,7 +133,10 @@ class GatewayHost:
 
 
 class Line(asyncio.Transport):
-    """A TCP connection: a client calls `ask`, `send` and `close`, the gateway all the rest."""
+    """Simulated TCP connection from a Kafka client to a gateway.
+
+    The client calls `ask`, `send` and `close`. The gateway uses the `asyncio.Transport` methods.
+    """
 
     def __init__(self, connection: Connection, process: ProcessTasks, client_id: str) -> None:
         super().__init__({"peername": ("10.0.9.1", 0)})
@@ -149,9 +152,9 @@ class Line(asyncio.Transport):
         process.run(connection.connection_made, self)
 
     def ask(self, request: Request, version: int | None = None) -> asyncio.Future[Any]:
-        """Send a request now, by default in the newest version.
+        """Send a request, by default in its newest version, and return a future.
 
-        The future has its response (None for acks=0), or ConnectionResetError.
+        The future yields the response (None for acks=0) or raises ConnectionResetError.
         """
         version = request.versions[1] if version is None else version
         answer = self._loop.create_future()
@@ -166,13 +169,13 @@ class Line(asyncio.Transport):
         return answer
 
     def send(self, data: bytes) -> None:
-        """Send any bytes."""
+        """Send raw bytes to the gateway."""
         if not self._closed:
             self._sent += data
             self._at_gateway(self._deliver)
 
     def close(self) -> None:
-        """End the connection, from either side."""
+        """Close the connection. Either side may call this."""
         if not self._closed:
             self._closed = True
             self._at_gateway(self._end)
@@ -183,20 +186,20 @@ class Line(asyncio.Transport):
     abort = close
 
     def is_closing(self) -> bool:
-        """See `asyncio.Transport`."""
+        """Return True if the connection is closed."""
         return self._closed
 
     def pause_reading(self) -> None:
-        """See `asyncio.Transport`."""
+        """Stop delivering the client's bytes to the gateway."""
         self._reading = False
 
     def resume_reading(self) -> None:
-        """See `asyncio.Transport`."""
+        """Resume delivering the client's bytes to the gateway."""
         self._reading = True
         self._at_gateway(self._deliver)
 
     def write(self, data: Buffer) -> None:
-        """Take whole answers."""
+        """Deliver one or more complete responses to the client."""
         rest = memoryview(data)
         while rest:
             end = 4 + int.from_bytes(rest[:4])

@@ -1,7 +1,8 @@
-"""Groups in a simulated cluster: members on machines of their own, their faults, and invariants.
+"""Consumer groups in a simulated cluster: member machines and group invariants.
 
-The history checker judges what members were handed. Here is what only a simulation can see: the
-runs at each slot of the Paxos log, and each member's words beside the records that it hands out.
+The history checker verifies the records delivered to members. This module checks what only a
+simulation can observe: the slot ranges after each Paxos slot, and each member's heartbeats against
+the records that it delivers.
 """
 
 from __future__ import annotations
@@ -42,16 +43,23 @@ from .faults import Step
 from .world import Host, RuleBroken, World
 
 LEASE_SHARE = 0.7
-"""Of `member_dead_s`. Stated anew, so that a leader which gives longer leases is found out."""
+"""Lease duration as a fraction of `member_dead_s`.
+
+It is deliberately not imported from the sequencer, so that a leader that grants longer leases is
+caught.
+"""
 
 STAGES = ("heir waits", "owner asked", "let go", "proposed", "chosen", "heir told")
-"""What a change of hands goes through. After a lease that ran out it begins with "proposed"."""
+"""Stages of handing hash slots over to a new owner (the "heir").
+
+A handover after a lease expiry starts at "proposed". The strings appear in traces and reports.
+"""
 
 _PROPOSAL_LOOK_S = 0.0005
 
 
 def wrong_change(old: RunTable, new: RunTable, *, by_reset: bool) -> str | None:
-    """Return the rule that one command broke, if it turned these runs into those."""
+    """Return the rule violated by a command that changed `old` into `new`, or None."""
     edges = [(0, 0), *(run[:2] for run in new.runs), (GROUP_SLOTS, math.inf)]
     if not all(left[1] == right[0] < right[1] for left, right in pairwise(edges)):
         return f"fence: not every slot is in one run: {new.runs}"
@@ -79,13 +87,14 @@ def _hands_over(value: bytes) -> bool:
 
 
 class Groups:
-    """All members of a run, and the runs of their groups as they are chosen.
+    """Runs the consumer group members of a simulation and checks each chosen ownership change.
 
     Attributes:
-        members: One for each seat; who ends is followed by a new one.
-        tables: By group, as of the highest slot that any replica has applied.
-        reset_fences: By group, the fence of its last reset.
-        done_by: By group and place, who did a record last, and under which fence.
+        members: The current members. One that ends is replaced at the same index.
+        tables: Slot ranges of each group, as of the highest Paxos slot that any replica has
+            applied.
+        reset_fences: Fence of each group's last reset.
+        done_by: The member that last processed a record and its fence, by group and position.
     """
 
     def __init__(self, world: World, recorder: Recorder) -> None:
@@ -103,21 +112,21 @@ class Groups:
 
     @property
     def leases_hold(self) -> bool:
-        """Whether no replica's clock was faster so far than leases allow for."""
+        """Whether all replica clocks have so far stayed within the drift that leases tolerate."""
         return self.world.fastest_replica_clock * LEASE_SHARE < 1
 
     def begin(self) -> None:
-        """Start a member in every seat."""
+        """Start all members."""
         self.members = [self._new(seat) for seat in range(self.world.options.members)]
 
     def refill(self) -> None:
-        """Start a member in every seat whose last one was killed or told to stop."""
+        """Replace every member that was killed or stopped."""
         for seat, member in enumerate(self.members):
             if member.ended:
                 self.members[seat] = self._new(seat)
 
     async def finish(self) -> None:
-        """Wait until the healed groups have done every record, and all members have left."""
+        """After healing, wait until the groups have processed every record, then stop members."""
         self.refill()
         for name in self.names:
             await (await self.overseer()).caught_up(name)
@@ -126,7 +135,7 @@ class Groups:
         await asyncio.gather(*(each.task for each in self._all.values() if not each.tasks.killed))
 
     async def overseer(self) -> Overseer:
-        """Return it, once a replica has answered."""
+        """Return the group admin client, connecting first if necessary."""
         while self._overseer is None:
             log = self.world.client()[0]
             try:
@@ -136,11 +145,11 @@ class Groups:
         return self._overseer
 
     def reach(self, stage: str) -> None:
-        """Note that a change of hands has come to one of `STAGES`."""
+        """Signal that a handover has reached one of `STAGES`."""
         self._stages[stage].set()
 
     async def reached(self, stage: str) -> None:
-        """Wait until the next change of hands is at one of `STAGES`."""
+        """Wait until the next handover reaches one of `STAGES`."""
         if stage == "proposed":
             while not any(map(_proposes_hand_over, self.world.leaders())):  # noqa: ASYNC110
                 await asyncio.sleep(_PROPOSAL_LOOK_S)
@@ -149,7 +158,7 @@ class Groups:
         await self._stages[stage].wait()
 
     def recorded(self, operation: Operation) -> None:
-        """Take note of an operation of the history."""
+        """Update `done_by` from an operation that was added to the history."""
         if isinstance(operation, Handling) and operation.done:
             member = self._all[operation.client]
             self.done_by[operation.group, operation.place] = member, operation.fence
@@ -188,9 +197,10 @@ def _proposes_hand_over(leader: Host) -> bool:
 
 
 class MemberHost(HeartbeatRunner):
-    """A machine with one member. As its voice it sees every word, and so knows its lease itself.
+    """Simulated machine that runs one group member and checks each record that it delivers.
 
-    The clock of leases is the true one; that of its timers stands still while it sleeps.
+    The host is also the member's heartbeat runner, so it sees every heartbeat and tracks the lease
+    independently. Leases use true time. The timer clock stops while the machine is suspended.
     """
 
     def __init__(self, groups: Groups, name: str, group: str) -> None:
@@ -199,7 +209,7 @@ class MemberHost(HeartbeatRunner):
         self.ended = False
         self.tasks = world.loop.group(name)
         self.addresses: list[Address] = []
-        """Of its log and then, as in production, of its words."""
+        """Addresses of its log client and then of its heartbeat socket, as in production."""
         self._groups = groups
         self._group = group
         self._id = NO_MEMBER
@@ -214,13 +224,13 @@ class MemberHost(HeartbeatRunner):
         self.task = self.tasks.run(lambda: world.loop.create_task(self._workload.run(), name=name))
 
     def stop(self) -> None:
-        """SIGTERM: it finishes its records in hand, and leaves."""
+        """Stop the member as with SIGTERM: it finishes the records in progress and leaves."""
         self._world.note(self.label, "is told to stop")
         self.ended = True
         self._world.loop.call_soon(self._workload.end, context=self.tasks.context.copy())
 
     def kill(self) -> None:
-        """SIGKILL."""
+        """Kill the member, as with SIGKILL."""
         self._world.note(self.label, "killed")
         self.ended = True
         self.tasks.kill()
@@ -228,7 +238,7 @@ class MemberHost(HeartbeatRunner):
             self._world.network.close(address)
 
     async def freeze(self, seconds: float, *, sleeps: bool) -> None:
-        """Stop it for a while. If its machine `sleeps`, its timers do not count that time."""
+        """Pause the member for `seconds`. With `sleeps`, its timers do not count that time."""
         if self.tasks.paused:
             return
         world = self._world
@@ -248,7 +258,7 @@ class MemberHost(HeartbeatRunner):
                 world.network.resume(address)
 
     async def run(self, talk: HeartbeatTask, cluster: Cluster) -> None:
-        """See `HeartbeatRunner`."""
+        """Run the heartbeat loop over a separate, observed connection to the leader."""
         driver = self._world.open_driver(None, self._world.client_key(self._role()))
         self.addresses.append(self._world.client_addresses[-1])
         driver.link.cluster = self._world.cluster
@@ -261,7 +271,7 @@ class MemberHost(HeartbeatRunner):
             driver.stop()
 
     def _role(self) -> Role:
-        """Return the least that will do: making the streams takes a writer."""
+        """Return the lowest sufficient role. Creating the streams requires a writer."""
         return Role.READER if self._world.options.streams_first else Role.WRITER
 
     async def _open(self) -> LogClient:
@@ -274,14 +284,14 @@ class MemberHost(HeartbeatRunner):
             raise
 
     def says(self, word: GroupHeartbeat) -> None:
-        """Note a word that is about to leave."""
+        """Record a heartbeat that is about to be sent."""
         self._id = word.member
         self._let_go |= dict.fromkeys(word.released)
         if word.released:
             self._groups.reach("let go")
 
     def hears(self, word: GroupHeartbeat, sent: float, heard: GroupHeartbeatReply) -> None:
-        """Note the answer to a word."""
+        """Record the reply to a heartbeat that was sent at time `sent`."""
         before, self._heard = self._heard, heard
         self._has_lapsed |= before is not None and self._world.loop.now >= self._lease_until
         self._has_left = word.leaving and not heard.ranges
@@ -296,7 +306,7 @@ class MemberHost(HeartbeatRunner):
 
     @property
     def has_lapsed(self) -> bool:
-        """Whether a lease of it ever ran out: only then may what it has done come again."""
+        """Whether a lease of this member ever expired. Only then may its records be redelivered."""
         return self._has_lapsed or (
             not self._has_left and self._world.loop.now >= self._lease_until
         )
@@ -329,7 +339,7 @@ def _slot_count(heard: GroupHeartbeatReply) -> int:
 
 
 class _Overheard(Cluster):
-    """A member's way to the leader, which shows words and answers to its host."""
+    """Cluster connection that reports heartbeats and their replies to a `MemberHost`."""
 
     def __init__(self, driver: Driver, like: Cluster, host: MemberHost) -> None:
         super().__init__(driver, like.settings, like.rng, like.replicas)
@@ -354,7 +364,7 @@ class _Overheard(Cluster):
 
 
 class GroupFaults:
-    """What goes wrong with members, and what is done to their groups."""
+    """Faults of group members, and admin actions on groups. Method names are fault names."""
 
     def __init__(self, groups: Groups) -> None:
         self._groups = groups
@@ -362,7 +372,7 @@ class GroupFaults:
         self._dead_s = groups.world.options.member_dead_s
 
     def kinds(self) -> dict[str, Step]:
-        """Return each fault by its name."""
+        """Return the fault functions by name."""
         steps = (
             self.member_stops,
             self.member_killed,
@@ -377,27 +387,27 @@ class GroupFaults:
         return {step.__name__: step for step in steps}
 
     async def member_stops(self, rng: random.Random) -> None:
-        """A member leaves cleanly; another one joins."""
+        """Stop a member gracefully, then start a replacement."""
         rng.choice(self._groups.members).stop()
         await asyncio.sleep(self._absence_s(rng))
         self._groups.refill()
 
     async def member_killed(self, rng: random.Random) -> None:
-        """A member dies without a word; another one joins."""
+        """Kill a member, then start a replacement."""
         rng.choice(self._groups.members).kill()
         await asyncio.sleep(self._absence_s(rng))
         self._groups.refill()
 
     async def member_frozen(self, rng: random.Random) -> None:
-        """SIGSTOP, and SIGCONT."""
+        """Pause and resume a member, as with SIGSTOP and SIGCONT."""
         await rng.choice(self._groups.members).freeze(self._absence_s(rng), sleeps=False)
 
     async def member_sleeps(self, rng: random.Random) -> None:
-        """A member's machine is suspended."""
+        """Suspend a member's machine, including its timer clock."""
         await rng.choice(self._groups.members).freeze(self._absence_s(rng), sleeps=True)
 
     async def member_cut_off(self, rng: random.Random) -> None:
-        """A member reads on, while its words or their answers are lost."""
+        """Drop a member's heartbeats or their replies while it continues to read."""
         ends = [rng.choice(self._groups.members).addresses[-1:], list(self._world.sequencers)]
         rng.shuffle(ends)
         self._world.network.block(*ends)
@@ -405,7 +415,7 @@ class GroupFaults:
         self._world.network.unblock(*ends)
 
     async def member_with_stale_leader(self, rng: random.Random) -> None:
-        """A member's words reach only a leader that is cut off, and whose clock stands still."""
+        """Let a member's heartbeats reach only an isolated leader whose clock is frozen."""
         world, network = self._world, self._world.network
         if not (leaders := world.leaders()):
             return
@@ -421,7 +431,7 @@ class GroupFaults:
         network.unblock(rest, side)
 
     async def failover_in_hand_over(self, rng: random.Random) -> None:
-        """A member is replaced, and the leader fails at one of the `STAGES` of what follows."""
+        """Replace a member, and fail the leader at one of the `STAGES` of the handover."""
         world, groups, stage = self._world, self._groups, rng.choice(STAGES)
         member = rng.choice(groups.members)
         rng.choice((member.stop, member.stop, member.kill))()
@@ -439,7 +449,7 @@ class GroupFaults:
         leader, how = rng.choice(leaders), rng.choice(("kill", "pause", "isolate"))
         world.count(f"failover when {stage}")
         world.note(leader.name, f"fails when {stage}: {how}")
-        # What it has just sent arrives, or does not.
+        # Datagrams that the leader has just sent may or may not arrive.
         if how == "isolate" or rng.random() < 0.5:
             world.network.isolate(leader.address)
         if how == "kill":
@@ -452,16 +462,16 @@ class GroupFaults:
         leader.start()
 
     async def reset(self, rng: random.Random) -> None:
-        """An operator resets a group, or skips a record."""
+        """Reset a group or skip a record, as an operator would."""
         with suppress(UnavailableError):
             await (await self._groups.overseer()).reset(rng.choice(self._groups.names), rng)
 
     async def other_streams(self, rng: random.Random) -> None:
-        """Somebody tries to join with other streams than the group has."""
+        """Try to join a group with a different set of streams."""
         with suppress(UnavailableError):
             overseer = await self._groups.overseer()
             await overseer.join_with_other_streams(rng.choice(self._groups.names), rng)
 
     def _absence_s(self, rng: random.Random) -> float:
-        """Draw a time: within a lease, about its end, or until the slots are others'."""
+        """Draw an absence: well within a lease, near its end, or until slots are reassigned."""
         return self._dead_s * rng.uniform(*rng.choice(((0, 0.2), (0.5, 1.1), (1, 2))))

@@ -1,7 +1,8 @@
-"""Kafka gateways in a run of `corfu simulate`: their clients, their faults, and what must hold.
+"""Kafka gateways in `corfu simulate`: their supervision, faults and invariants.
 
-Clients check each answer (`kafka_clients.py`). Here is what only a simulation can see, the ledgers
-of all gateways after every entry, and the last reading of the topic, by Fetch and natively.
+The clients in `kafka_clients.py` check each response. This module checks what only a simulation can
+observe: the state of all gateways after every log entry, and a final read of the topic through both
+Fetch and the native API.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ _RESTART_S = 0.5
 
 
 class Gateways:
-    """All gateways of a run, and their clients."""
+    """Runs the gateways and Kafka clients of a simulation, and provides the gateway faults."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -78,7 +79,7 @@ class Gateways:
         self._counting = Counting(self.hosts) if world.options.transactions else None
         self._digests: dict[tuple[int, int], int] = {}
         self._fences: dict[int, list[int]] = {}
-        """By era, as of the highest offset that any gateway has applied."""
+        """Slot fences of each era, as of the highest offset that any gateway has applied."""
         self._clients: list[Client] = []
         self._tasks: list[asyncio.Task[None]] = []
         self._down = Counter[str]()
@@ -87,7 +88,7 @@ class Gateways:
         self._scanned: list[bytes] = []
 
     async def begin(self) -> None:
-        """Start the gateways, make the topic, and start the clients."""
+        """Start the gateways, create the topic, and start the clients."""
         self._supervising = asyncio.create_task(self._supervise(), name="supervisor")
         create = partial(self._client("admin").create, TOPIC, Code.TOPIC_ALREADY_EXISTS)
         try:
@@ -105,7 +106,7 @@ class Gateways:
             await self._counting.begin(self._client("admin"), self.launch)
 
     def launch(self, name: str, program: Callable[[Client], Awaitable[None]]) -> None:
-        """Run a client's program; `finish` sets its `ends`, and waits for it."""
+        """Run `program` with a new client. `finish` asks it to stop and waits for it."""
 
         async def run(client: Client) -> None:
             try:
@@ -116,7 +117,7 @@ class Gateways:
         self._tasks.append(asyncio.create_task(run(self._client(name)), name=name))
 
     async def finish(self) -> None:
-        """Let the clients of the healed cluster end, read the topic whole, stop the gateways."""
+        """After healing, stop the clients, read the whole topic, and stop the gateways."""
         for client in self._clients:
             client.ends = True
         await asyncio.gather(*self._tasks)
@@ -137,12 +138,12 @@ class Gateways:
             await asyncio.sleep(0.1)
 
     def check(self, final: FinalLog) -> None:
-        """Compare the last readings with what clients were told; raises RuleBroken."""
+        """Compare the final reads with the responses that clients got, or raise RuleBroken."""
         world, told = self._world, self.told
         fetched, scanned = Counter(self._fetched), Counter(self._scanned)
         if told.has_jumped:
             world.count("offsets jump")
-        # Only the lease keeps a fenced batch from native readers, and that needs sound clocks.
+        # Only the lease hides a fenced batch from native readers, and it needs accurate clocks.
         leases_held = (
             "gateway_sleeps" not in world.faults and world.fastest_replica_clock * LEASE_SHARE < 1
         )
@@ -162,14 +163,14 @@ class Gateways:
         return self._clients[-1]
 
     async def _supervise(self) -> None:
-        """Start every gateway that no fault keeps down, as a service manager does."""
+        """Keep restarting every gateway that no fault holds down, like a service manager."""
         while True:
             for host in self.hosts:
                 if not self._down[host.name]:
                     host.start()
             await asyncio.sleep(_RESTART_S)
 
-    # The ledgers.
+    # Checks of the gateway state.
 
     def _watch(self, books: Books) -> None:
         def audit(applied: Applied) -> None:
@@ -206,7 +207,7 @@ class Gateways:
     # Faults.
 
     def kinds(self) -> dict[str, Step]:
-        """Return each fault by its name."""
+        """Return the fault functions by name."""
         steps = (
             self.gateway_stops,
             self.gateway_killed,
@@ -220,29 +221,29 @@ class Gateways:
         return {step.__name__: step for step in steps}
 
     async def gateway_stops(self, rng: random.Random) -> None:
-        """SIGTERM, and a new start."""
+        """Stop a gateway with SIGTERM and let it restart later."""
         host = await self._busy_host(rng)
         host.stop()
         await self._keep_down(host, rng)
 
     async def gateway_killed(self, rng: random.Random) -> None:
-        """SIGKILL, and a new start."""
+        """Kill a gateway with SIGKILL and let it restart later."""
         host = await self._busy_host(rng)
         host.kill()
         await self._keep_down(host, rng)
 
     async def all_gateways_killed(self, rng: random.Random) -> None:
-        """Nothing is left but what the log has."""
+        """Kill all gateways, so that only the state in the log survives."""
         await self._busy_host(rng)
         for host in self.hosts:
             host.kill()
 
     async def gateway_frozen(self, rng: random.Random) -> None:
-        """SIGSTOP, and SIGCONT."""
+        """Pause and resume a gateway, as with SIGSTOP and SIGCONT."""
         await self._freeze(rng, 1.0)
 
     async def gateway_sleeps(self, rng: random.Random) -> None:
-        """Its machine is suspended, and its clock misses that time: it wakes within its lease."""
+        """Suspend a gateway's machine and clock, so that it wakes believing its lease is valid."""
         await self._freeze(rng, 0.0)
 
     async def _freeze(self, rng: random.Random, clock_rate: float) -> None:
@@ -258,15 +259,15 @@ class Gateways:
             host.resume()
 
     async def gateway_cut_off(self, rng: random.Random) -> None:
-        """Its clients reach it, but its messages to the cluster are lost, or the answers."""
+        """Drop a gateway's requests to the cluster, or the replies. Clients still reach it."""
         await self._block(rng, self._world.hosts)
 
     async def gateway_without_units(self, rng: random.Random) -> None:
-        """It keeps its slots, and the fate of its appends is unknown."""
+        """Cut a gateway off from the units. It keeps its slots, but append outcomes are unknown."""
         await self._block(rng, self._world.units)
 
     async def connections_reset(self, rng: random.Random) -> None:
-        """Clients lose their answers, and ask again while the first request is still under way."""
+        """Reset a gateway's connections, so that clients retry requests still in progress."""
         for line in list((await self._busy_host(rng)).lines):
             line.close()
 
@@ -279,7 +280,7 @@ class Gateways:
             self._world.network.unblock(*ends)
 
     async def _busy_host(self, rng: random.Random) -> GatewayHost:
-        """Draw a gateway, and wait a little for a moment at which it is appending."""
+        """Pick a random gateway, and wait up to 0.2 s for it to have an append in flight."""
         host = rng.choice(self.hosts)
         for _ in range(200):
             if host.gateway is None or host.gateway.books._sent:
@@ -296,12 +297,12 @@ class Gateways:
 
 
 def _absence_s(rng: random.Random) -> float:
-    """Draw a time: within a lease, about its end, or until the slots are others'."""
+    """Draw an absence: well within a lease, near its end, or until slots are reassigned."""
     return rng.uniform(*rng.choice(((0, 0.5), (1.5, 3.2), (3.2, 5))))
 
 
 def _counted_under(ledger: Ledger, applied: Applied) -> list[tuple[int, int]]:
-    """Return the slot and the fence of each batch or note of an entry that has counted."""
+    """Return the hash slot and fence of each batch or command of an entry that took effect."""
     if applied.notes:
         notes = zip(map(decode_note, applied.value.records), applied.verdicts, strict=True)
         return [(e.slot, e.fence) for e, said in notes if e.slot is not None and said is not FENCED]
@@ -313,7 +314,10 @@ def _counted_under(ledger: Ledger, applied: Applied) -> list[tuple[int, int]]:
 
 
 async def _appending(log: LogClient, client: Client) -> None:
-    """Be a native writer of the topic. Each record is its own producer's: its fate may be open."""
+    """Append to the topic through the native API.
+
+    Each record has its own producer name, because the outcome of an append may stay unknown.
+    """
     async with log:
         for number in itertools.count():
             if client.ends:
@@ -325,7 +329,7 @@ async def _appending(log: LogClient, client: Client) -> None:
 
 
 async def _read_whole(client: Client, partition: int) -> list[bytes]:
-    """Return a partition's records, having read until the lag is 0."""
+    """Read a partition to its end, check the order of each producer, and return the records."""
     await client.committed(partition)
     offset, end = await client.offset(partition, EARLIEST), await client.offset(partition, LATEST)
     names: list[bytes] = []

@@ -1,4 +1,4 @@
-"""Kafka's clients in a simulated cluster. They retry as real ones do, and check every answer."""
+"""Simulated Kafka clients. They retry like real clients and check every response."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ T = TypeVar("T")
 TOPIC, GROUP = "orders", "readers"
 
 KEYS = (b"f", b"a", b"b")
-"""A key for each partition, by murmur2."""
+"""One record key for each partition, under murmur2 partitioning."""
 
 PARTITIONS = range(len(KEYS))
 EARLIEST, LATEST = -2, -1
@@ -45,11 +45,11 @@ _RETRIED = (
 _REJOIN = (Code.UNKNOWN_MEMBER_ID, Code.ILLEGAL_GENERATION, Code.REBALANCE_IN_PROGRESS)
 
 Target = tuple[str, int] | str | None
-"""Whom a request is for: a partition's leader, a group's coordinator, or any gateway."""
+"""Destination of a request: a partition's leader, a group's coordinator, or any gateway."""
 
 
 class Again(Exception):  # noqa: N818 - a turn of a client's loop
-    """No answer came, or one after which a client looks for the right gateway again."""
+    """A request got no response or a retriable error. The client must look up the gateway again."""
 
 
 class _Commit(NamedTuple):
@@ -59,15 +59,17 @@ class _Commit(NamedTuple):
 
 @dataclass(slots=True)
 class Told:
-    """All that clients were told about `TOPIC` and `GROUP`. A record's data is its name.
+    """Everything that clients have observed about `TOPIC` and `GROUP`.
+
+    The data of each record is a unique name.
 
     Attributes:
-        has_jumped: A recount has made offsets jump. Since then records may have a second offset,
-            and commits may be gone.
-        ends: By partition, the highest end that any answer has implied.
-        commits: By their metadata.
-        committed_at: By partition, when the newest acknowledged commit began.
-        generation: The newest in which a member was given partitions.
+        has_jumped: Whether a state rebuild has made offsets jump. After that, a record may have a
+            second offset, and commits may be lost.
+        ends: Highest end offset implied by any response, by partition.
+        commits: Offset commits, by their unique metadata string.
+        committed_at: Start time of the newest acknowledged commit, by partition.
+        generation: Newest group generation in which a member received an assignment.
     """
 
     world: World
@@ -80,7 +82,7 @@ class Told:
     generation: int = 0
 
     def record(self, partition: int, offset: int, name: bytes) -> None:
-        """Take down where Produce or Fetch has put a record."""
+        """Record and check the offset that Produce or Fetch reported for a record."""
         place = partition, offset
         if (other := self.names.setdefault(place, name)) != name:
             raise RuleBroken(f"one-offset: {place} is {other!r} and {name!r}")
@@ -89,20 +91,20 @@ class Told:
         self.ends[partition] = max(self.ends[partition], offset + 1)
 
     def expect(self, holds: bool, broken: str) -> None:
-        """Raise RuleBroken unless it holds, or a jump explains it."""
+        """Raise RuleBroken with `message` unless `condition` is true or offsets have jumped."""
         if not (holds or self.has_jumped):
             raise RuleBroken(broken)
 
 
 class Client:
-    """One program's connections, and whom it takes for leader and coordinator."""
+    """Simulated Kafka client, with a cached connection to each leader and coordinator."""
 
     def __init__(self, name: str, hosts: Sequence[GatewayHost], told: Told) -> None:
         self.name = name
         self.told = told
         self.rng = random.Random(f"{name}-{told.world.seed}")  # noqa: S311
         self.ends = False
-        """Once set, it finishes what it has begun."""
+        """Set to make the client finish its work in progress and stop."""
         self._hosts = {host.name: host for host in hosts}
         self._lines: dict[Target, Line] = {}
         self._numbers = itertools.count()
@@ -117,9 +119,9 @@ class Client:
         wait_s: float = _ANSWER_S,
         version: int | None = None,
     ) -> list[Any]:
-        """Send requests without waiting in between; return a `part` of each answer, or raise Again.
+        """Pipeline the requests and return a `part` of each response, or raise RetriableError.
 
-        An error that is neither `allowed` nor retried by real clients breaks a rule.
+        An error code that is neither `allowed` nor retried by real clients is a rule violation.
         """
         answers: list[asyncio.Future[Any]] = []
         try:
@@ -161,12 +163,12 @@ class Client:
     # Requests.
 
     async def create(self, topic: str, *allowed: Code) -> None:
-        """Make a topic."""
+        """Create a topic."""
         request = m.CreateTopicsRequest([m.CreateTopicsRequest.Topic(topic, len(PARTITIONS), -1)])
         await self.ask(None, [request], lambda r: r.topics[0], allowed=allowed, wait_s=10)
 
     async def produce(self, topic: str, partition: int, batches: Sequence[bytes]) -> list[int]:
-        """Send batches, all in flight at once; return their offsets."""
+        """Send all batches without waiting in between, and return their base offsets."""
         kind = m.ProduceRequest
         parts = [kind.Partition(partition, memoryview(batch)) for batch in batches]
         requests = [kind(None, -1, 30_000, [kind.Topic(topic, [each])]) for each in parts]
@@ -189,7 +191,7 @@ class Client:
         return int(found.offset)
 
     async def fetch(self, partition: int, offset: int) -> tuple[list[bytes], int]:
-        """Return the next records from an offset on, and where to go on after them."""
+        """Return the records from `offset` on, and the offset to fetch next."""
         kind, size = m.FetchRequest, self.rng.choice((1, 500, 1 << 20))
         asked = kind.Partition(partition, fetch_offset=offset, partition_max_bytes=size)
         (found,) = await self.ask(
@@ -220,7 +222,7 @@ class Client:
     async def commit(
         self, group: str, topic: str, partition: int, offset: int, member: tuple[int, str]
     ) -> Code:
-        """Commit as a member of a generation; return NONE, or why it has to join again."""
+        """Commit as `member` (generation, id). Return NONE, or the reason why it must rejoin."""
         kind, told, mark = m.OffsetCommitRequest, self.told, self._new_name().decode()
         asked = kind.Partition(partition, offset, committed_metadata=mark)
         began, newest = told.world.loop.now, told.generation
@@ -240,7 +242,7 @@ class Client:
         return Code(found.error_code)
 
     async def committed(self, partition: int, group: str = GROUP, topic: str = TOPIC) -> int:
-        """Return a group's offset; -1 if it has none."""
+        """Return a group's committed offset, or -1 if it has none."""
         kind, newest = m.OffsetFetchRequest, self.told.committed_at.get(partition, 0)
         request = kind([kind.Group(group, topics=[kind.Topic(topic, [partition])])])
         (answer,) = await self.ask(group, [request], lambda r: r.groups[0], wait_s=5)
@@ -250,10 +252,10 @@ class Client:
         self.told.expect(is_newest, f"commit: {found} was refused, or replaced by a later one")
         return int(found.committed_offset)
 
-    # Programs.
+    # Workloads.
 
     async def producing(self) -> None:
-        """Be an idempotent producer, with up to five batches in flight for each partition."""
+        """Run an idempotent producer with up to five batches in flight per partition."""
         while not self.ends:
             with suppress(Again):
                 (own,) = await self.ask(None, [m.InitProducerIdRequest()])
@@ -275,12 +277,12 @@ class Client:
                         self.told.record(partition, offset, name)
                 await asyncio.sleep(self.rng.expovariate(1 / gap_s))
             if self.told.has_jumped and flying:
-                # As a real producer does whose batches were forgotten.
+                # Like a real producer whose sequence state the broker has lost.
                 epoch, sequence = epoch + 1, 0
                 flying.clear()
 
     async def consuming(self) -> None:
-        """Be a member of `GROUP`: read from its commits on, and commit."""
+        """Run a member of `GROUP` that resumes from the committed offsets and commits."""
         member = ""
         while not self.ends:
             with suppress(Again):
@@ -318,7 +320,7 @@ class Client:
                     code = await self.commit(GROUP, TOPIC, n, positions[n], member) or code
 
     async def watching(self) -> None:
-        """Ask for lag as tools do, and read from anywhere, also from the middle of a batch."""
+        """Query lag like a monitoring tool, and fetch from random offsets, also mid-batch."""
         while not self.ends:
             await asyncio.sleep(self.rng.uniform(0, 3 * _PAUSE_S))
             with suppress(Again):
@@ -328,9 +330,9 @@ class Client:
                 await self.fetch(partition, self.rng.randint(0, end))
 
     async def remaking(self) -> None:
-        """Delete topics while a commit for them is on its way, and make them again."""
+        """Repeatedly delete a topic while an offset commit is in flight, then recreate it."""
         while not self.ends:
-            # A new name each time: a request that got no answer may still be carried out.
+            # Use a new name each time: a request that got no response may still take effect.
             topic, nobody = self._new_name().decode(), (-1, "")
             with suppress(Again):
                 await self.create(topic)
@@ -354,14 +356,14 @@ class Client:
 
 
 async def at_last(work: Callable[[], Awaitable[T]]) -> T:
-    """Try until it does not raise Again."""
+    """Call `work` until it does not raise RetriableError, and return its result."""
     while True:
         with suppress(Again):
             return await work()
 
 
 def batches_of(data: bytes) -> Iterator[tuple[int, int, bytes]]:
-    """Yield the first offset, the end and the bytes of each batch of an answer."""
+    """Yield the base offset, end offset and bytes of each batch in a Fetch response."""
     while data:
         first, size = int.from_bytes(data[:8]), 12 + int.from_bytes(data[8:12])
         yield first, first + int.from_bytes(data[23:27]) + 1, data[:size]

@@ -1,8 +1,9 @@
-"""Transactions in a simulated cluster: programs that count, exactly once, and what must hold.
+"""Simulated Kafka transactions: an exactly-once counter workload and its invariants.
 
-A count is a group's offset. A transaction writes it to every partition, and commits the next one.
-Two programs take each transactional id from each other. So whatever is aborted, fenced or repeated,
-each partition must have 0, 1, 2 ... for each id, and from the same transactions.
+The counter is stored as a group offset. Each transaction writes the current count to every
+partition and commits the next count. Two producers compete for each transactional id and fence each
+other. Whatever is aborted, fenced or retried, each partition must contain 0, 1, 2, ... for each id,
+written by the same transactions.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from .world import RuleBroken
 
 TOPIC = "counts"
 NAMES = {1: "first", 2: "second"}
-"""A transactional id, and a group, for each version of transactions."""
+"""Transactional id, also used as group id, for each version of the transaction protocol."""
 
 _FIRST_VERSIONS = {m.ProduceRequest: 9, m.TxnOffsetCommitRequest: 3, m.EndTxnRequest: 3}
 _OVER = (Code.PRODUCER_FENCED, Code.INVALID_PRODUCER_EPOCH, Code.INVALID_TXN_STATE)
@@ -37,11 +38,11 @@ _READ_S = 20.0
 
 
 class Fenced(Exception):  # noqa: N818
-    """Another producer has the id, or the transaction's time is over."""
+    """Another producer has taken over the transactional id, or the transaction timed out."""
 
 
 class Producer:
-    """A transactional producer. It repeats each request until it has a verdict."""
+    """Transactional producer that retries each request until it gets a definite result."""
 
     def __init__(self, client: Client, name: str, version: int) -> None:
         self.client, self.name, self.version = client, name, version
@@ -49,12 +50,12 @@ class Producer:
         self._sequences = Counter[tuple[int, int, int]]()
 
     async def start(self, timeout_ms: int = 60_000) -> None:
-        """Take the id."""
+        """Take over the transactional id with InitProducerId."""
         told = await self._ask(self.name, m.InitProducerIdRequest(self.name, timeout_ms))
         self.by = told.producer_id, told.producer_epoch
 
     async def write(self, partition: int, data: bytes) -> int:
-        """Write a record; return its offset."""
+        """Write a record and return its offset."""
         if self.version == 1:
             add = m.AddPartitionsToTxnRequest
             request = add(self.name, *self.by, [add.Topic(TOPIC, [partition])])
@@ -78,7 +79,7 @@ class Producer:
         return int(told.base_offset)
 
     async def hold(self, offset: int) -> None:
-        """Give the transaction an offset of the group that is named as the id."""
+        """Add an offset commit to the transaction, for the group named after the id."""
         if self.version == 1:
             await self._ask(self.name, m.AddOffsetsToTxnRequest(self.name, *self.by, self.name))
         kind = m.TxnOffsetCommitRequest
@@ -87,7 +88,7 @@ class Producer:
         await self._ask(self.name, request, lambda r: r.topics[0].partitions[0])
 
     async def end(self, *, commits: bool) -> None:
-        """Commit or abort."""
+        """Commit or abort the transaction."""
         told = await self._ask(self.name, m.EndTxnRequest(self.name, *self.by, commits))
         if self.version == 2:
             self.by = told.producer_id, told.producer_epoch
@@ -114,7 +115,7 @@ def _announced(response: m.AddPartitionsToTxnResponse) -> _Verdict:
 
 
 async def stable_offset(client: Client, group: str) -> int | None:
-    """Return a group's offset, at first 0; None while a transaction holds a newer one."""
+    """Return a group's offset (0 at first), or None while a transaction has one pending."""
     kind = m.OffsetFetchRequest
     request = kind([kind.Group(group, topics=[kind.Topic(TOPIC, [0])])], require_stable=True)
     (told,) = await at_last(lambda: client.ask(group, [request], lambda r: r.groups[0], wait_s=5))
@@ -123,7 +124,7 @@ async def stable_offset(client: Client, group: str) -> int | None:
 
 
 async def read_committed(client: Client, partition: int, offset: int = 0) -> dict[int, bytes]:
-    """Return records by offset, as a consumer gets them, up to the last stable offset."""
+    """Return the committed records from `offset` to the last stable offset, by offset."""
     kind, found = m.FetchRequest, dict[int, bytes]()
     ask = partial(client.ask, (TOPIC, partition), allowed=[Code.OFFSET_OUT_OF_RANGE], wait_s=5)
     while True:
@@ -151,13 +152,16 @@ def _is_copying(host: GatewayHost) -> bool:
 
 
 class Counting:
-    """The programs of one run, and what they were told. A record is `id count program-attempt`."""
+    """Runs the counter workload and checks its results.
+
+    The data of each record is `<id> <count> <client>-<attempt>`.
+    """
 
     def __init__(self, hosts: Sequence[GatewayHost]) -> None:
         self._hosts = hosts
         self._asked: set[bytes] = set()
         self._committed: set[bytes] = set()
-        """Acknowledged, or handed to a consumer."""
+        """Records whose commit was acknowledged, or that a consumer received."""
         self._counts: dict[str, int | None] = {}
         self._fetched: list[list[bytes]] = []
         self._scanned = Counter[bytes]()
@@ -165,14 +169,14 @@ class Counting:
     async def begin(
         self, admin: Client, launch: Callable[[str, Callable[[Client], Awaitable[None]]], None]
     ) -> None:
-        """Make the topic, and `launch` each program."""
+        """Create the topic and `launch` the producers and a reader."""
         await at_last(partial(admin.create, TOPIC, Code.TOPIC_ALREADY_EXISTS))
         for number, version in enumerate([*NAMES] * 2):
             launch(f"counting{number}", partial(self._counting, version))
         launch("reading", self._reading)
 
     async def _counting(self, version: int, client: Client) -> None:
-        """Count until fenced, rest, and take the id back."""
+        """Increment the counter until fenced, wait, and take the transactional id back."""
         producer = Producer(client, NAMES[version], version)
         rng, attempts = client.rng, itertools.count()
         while not client.ends:
@@ -199,7 +203,7 @@ class Counting:
         return commits
 
     async def _reading(self, client: Client) -> None:
-        """Read the newest records, also from the middle of a transaction."""
+        """Repeatedly read the newest records, sometimes starting inside a transaction."""
         while not client.ends:
             await asyncio.sleep(client.rng.uniform(0, 1))
             await self._read(client, client.rng.choice(PARTITIONS), client.rng.randint(1, 12))
@@ -213,7 +217,7 @@ class Counting:
                 async with asyncio.timeout(_READ_S):
                     found = await read_committed(client, partition, start)
             except TimeoutError:
-                # Where it is lost what was aborted, a gateway rightly refuses for good.
+                # A gateway that has lost the list of aborted transactions must refuse forever.
                 found = {} if "lost chain" in client.told.world.faults else None
         if unasked := sorted({*found.values()} - self._asked):
             raise RuleBroken(f"aborted: a consumer gets {unasked[:3]}")
@@ -221,7 +225,7 @@ class Counting:
         return list(found.values())
 
     async def finish(self, client: Client, log: LogClient) -> None:
-        """Once the programs have ended, read all that they have committed."""
+        """After the producers have stopped, read everything that they committed."""
         for version, name in NAMES.items():
             await Producer(client, name, version).start()
             self._counts[name] = await stable_offset(client, name)
@@ -232,7 +236,7 @@ class Counting:
         self._scanned = Counter([record.data or b"" async for record in records])
 
     def check(self, final: FinalLog, *, leases_held: bool) -> None:
-        """Compare the last readings with what the programs were told; raises RuleBroken."""
+        """Compare the final reads with the responses that producers got, or raise RuleBroken."""
         if unasked := sorted(self._scanned.keys() - self._asked):
             raise RuleBroken(f"aborted: native readers get {unasked[:3]}")
         if final.lost or final.trimmed_below:

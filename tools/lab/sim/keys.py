@@ -1,4 +1,4 @@
-"""Keys in a run: an operator who hands them out and revokes them, and the faults of the seal."""
+"""Simulated operator who distributes, requires and revokes keys during a run."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ T = TypeVar("T")
 
 _COMMAND_S = 4.0
 _COPIES_MAX = 60
-"""Of one fault."""
+"""Maximum number of datagrams that one fault copies."""
 
 
 class KeyOperator:
-    """Takes the steps of `Options.key_steps`, through the code of `corfu key`, amid faults."""
+    """Performs `Options.key_steps` during the faults, using the code of `corfu key`."""
 
     def __init__(self, world: World, tap: Wiretap) -> None:
         self._world = world
@@ -46,16 +46,16 @@ class KeyOperator:
                 tap.expect_refusal(host, PLAIN)
 
     def begin(self) -> None:
-        """Start with the steps that lock out no client of the run."""
+        """Start the steps that do not lock out any client of the run."""
         self._task = asyncio.create_task(self._run(), name="key operator")
 
     async def finish(self) -> None:
-        """Wait for the end of those steps."""
+        """Wait for the steps started by `begin` to finish."""
         assert self._task is not None
         await self._task
 
     async def lock_out(self) -> None:
-        """Take the other steps, now that the clients have ended. Later ones get new keys."""
+        """Perform the remaining steps once the clients have ended. Later clients get new keys."""
         world = self._world
         if world.options.keys == "half-way" and "require" in world.options.key_steps:
             await self._require()
@@ -95,7 +95,7 @@ class KeyOperator:
 
     async def _revoke(self) -> None:
         async def create(admin: KeyAdmin, deadline: float) -> tuple[str, AccessKey]:
-            # A new name each time: a command that timed out may have taken the last one.
+            # Use a new name each time: a command that timed out may have used the last one.
             label = f"guest{self._rng.getrandbits(32)}"
             return label, parse_key((await admin.create(Role.READER, label, deadline)).key)
 
@@ -111,7 +111,7 @@ class KeyOperator:
         await self._hand_out()
 
     async def _hand_out(self) -> None:
-        """Give all cluster keys to one server after another, and restart it."""
+        """Install all cluster keys on the servers, with a rolling restart."""
         world = self._world
         while lacking := [host for host in world.hosts if host.keys != world.cluster_keys]:
             host = self._rng.choice(lacking)
@@ -124,10 +124,10 @@ class KeyOperator:
     async def _shut_out(
         self, name: bytes, order: Callable[[KeyAdmin, float], Awaitable[KeysChanged]]
     ) -> None:
-        """Give an order, and hold each server to it that the leader says has confirmed it."""
+        """Run a command that bans a key, and expect each server that confirmed it to refuse it."""
         disks = {host.address: host.disk for host in self._world.hosts}
         if "restore" in self._world.options.kinds:
-            # An old copy of a unit's folder rightly knows only the rules of its day.
+            # A unit restored from a backup legitimately knows only the older access rules.
             disks = {host.address: host.disk for host in self._world.replicas}
         before = await self._answering()
         pending = (await self._command(order)).pending
@@ -135,7 +135,7 @@ class KeyOperator:
             host = self._world.host_at[address]
             if server in before and server not in pending and disks.get(address) is host.disk:
                 self._tap.expect_refusal(host, name)
-        # The guests try again.
+        # Give the probing clients time to try again.
         await asyncio.sleep(0.2)
 
     async def _answering(self) -> dict[str, Address]:
@@ -143,7 +143,7 @@ class KeyOperator:
         return {each.server: each.address for each in servers if each.presence is Presence.ANSWERS}
 
     async def _command(self, call: Callable[[KeyAdmin, float], Awaitable[T]]) -> T:
-        """Repeat a command until it succeeds: some are refused while a server is away."""
+        """Retry a command until it succeeds. Some are refused while a server is down."""
         world = self._world
         while True:
             try:
@@ -157,7 +157,7 @@ class KeyOperator:
                 await asyncio.sleep(0.25)
 
     def _invite(self, key: AccessKey | None) -> None:
-        """Start a program that keeps asking all servers, whatever it is told."""
+        """Start a client that keeps sending requests to all servers and ignores the replies."""
         world = self._world
         driver = world.open_driver(None, key)
         driver.link.cluster = world.cluster
@@ -176,14 +176,17 @@ async def _revoke(label: str, admin: KeyAdmin, deadline: float) -> KeysChanged:
 
 
 class KeyFaults:
-    """What somebody on the way, a copied machine, or a program beyond its role does."""
+    """Faults that test link encryption: on-path attacks, cloned machines and role violations.
+
+    The method names are the fault names in options and reports.
+    """
 
     def __init__(self, world: World, tap: Wiretap) -> None:
         self._world = world
         self._tap = tap
 
     def kinds(self) -> dict[str, Step]:
-        """Return each fault by its name."""
+        """Return the fault functions by name."""
         steps = (
             self.redirected,
             self.rerouted,
@@ -208,9 +211,10 @@ class KeyFaults:
         await self._listen(rng, _is_sealed, redirect)
 
     async def rerouted(self, rng: random.Random) -> None:
-        """What a new process sends to a second server goes to a third, as if the second sent it.
+        """Redirect traffic from server A to B so that it reaches C and appears to come from B.
 
-        The answers are brought back, greetings included: so a chain would skip its middle unit.
+        A is restarted first. Replies are relayed back, including handshakes. If this worked, a
+        chain would skip its middle unit.
         """
         world, network = self._world, self._world.network
         if len(world.hosts) < 3:
@@ -229,7 +233,7 @@ class KeyFaults:
         network.unblock([first], [second])
 
     async def from_nowhere(self, rng: random.Random) -> None:
-        """Datagrams also come from addresses that answer nothing; of programs, plain ones too."""
+        """Replay encrypted datagrams, and clients' plaintext ones, from unresponsive addresses."""
         await self._listen(
             rng,
             lambda each: _is_sealed(each) or each.source not in self._world.host_at,
@@ -237,7 +241,7 @@ class KeyFaults:
         )
 
     async def tampered(self, rng: random.Random) -> None:
-        """Copies with one bit changed, mostly in what is not encrypted, race the originals."""
+        """Race datagrams with copies that have one bit flipped, mostly in the cleartext header."""
 
         def tamper(each: Captured) -> None:
             data = bytearray(each.data)
@@ -247,7 +251,7 @@ class KeyFaults:
         await self._listen(rng, _is_sealed, tamper)
 
     async def copied_after_restart(self, rng: random.Random) -> None:
-        """What a server was sent is sent to its next process."""
+        """Record the datagrams sent to a server, restart it, and replay them."""
         host = any_host(self._world, rng)
         recorded = await self._record(rng, host.address)
         _restart(host)
@@ -266,7 +270,7 @@ class KeyFaults:
             await self._play(rng, recorded)
 
     async def client_set_back(self, rng: random.Random) -> None:
-        """A client's sessions and counters are as they were a moment ago."""
+        """Roll a client's sessions and counters back to an earlier moment, like a VM snapshot."""
         if (found := self._any_client(rng)) is not None:
             _, sealer = found
             earlier = _clone(sealer)
@@ -274,7 +278,7 @@ class KeyFaults:
             vars(sealer).update(vars(earlier))
 
     async def client_cloned(self, rng: random.Random) -> None:
-        """A copy of a client uses up its counters, from the same address, for other requests."""
+        """Let a clone of a client reuse its counters and address for different requests."""
         if (found := self._any_client(rng)) is not None:
             driver, clone = found[0], _clone(found[1])
             kind = KIND_OF[GetServer]
@@ -284,7 +288,7 @@ class KeyFaults:
                 await asyncio.sleep(0.01)
 
     async def beyond_role(self, rng: random.Random) -> None:
-        """A program sends every kind of message that its role does not allow, answers too."""
+        """Let a client send every message kind that its role forbids, including replies."""
         world, role = self._world, rng.choice((Role.READER, Role.WRITER, Role.ADMIN))
         driver = world.open_driver(None, world.cluster_keys[0].key(role))
         assert driver.guard is not None
@@ -299,7 +303,7 @@ class KeyFaults:
         return encode_frame(Frame(*head, driver.new_request(), Epoch(0), Offset(0), b""))
 
     def _any_client(self, rng: random.Random) -> tuple[Driver, Sealer] | None:
-        """Draw one whose seal is in Python: the compiled one cannot be copied."""
+        """Pick a client whose cipher is the Python fallback. The Rust one cannot be copied."""
         found = [
             (driver, driver.guard.sealer)
             for driver in self._world.log_drivers
@@ -314,7 +318,7 @@ class KeyFaults:
         take: Callable[[Captured], None],
         share: float = 0.5,
     ) -> None:
-        """Hand some of what is sent to `take`, for a while."""
+        """For a short time, pass a random share of the matching datagrams to `handle`."""
         left = _COPIES_MAX
 
         def listener(each: Captured) -> None:
@@ -354,7 +358,7 @@ def _is_sealed(each: Captured) -> bool:
 
 
 def _clone(sealer: Sealer) -> Sealer:
-    """Return a seal with the same sessions and counters. The kernel's randomness goes on."""
+    """Return a cipher with the same sessions and counters. The entropy source is not cloned."""
     clone = copy.copy(sealer)
     clone._news, clone.has_news = [], False
     clone._ways = {to: copy.copy(way) for to, way in sealer._ways.items()}

@@ -1,8 +1,8 @@
-"""An asyncio event loop in virtual time: one thread, no I/O, the same order in every run.
+"""Deterministic asyncio event loop in virtual time, with one thread and no I/O.
 
-What runs here is real asyncio code (tasks, futures, timeouts, queues); only the clock and the
-selector are gone. When nothing is ready, time jumps to the next timer. Everything that would need
-a thread, a socket or a subprocess is refused.
+It runs ordinary asyncio code (tasks, futures, timeouts, queues) and replaces only the clock and the
+selector. When no callback is ready, time jumps to the next timer. Calls that need a thread, a
+socket or a subprocess raise `SimulationError`.
 """
 
 from __future__ import annotations
@@ -22,25 +22,23 @@ import xxhash
 
 from corfu.errors import PortableError
 
-# One simulated process as the event loop sees it: what belongs to it, and its clock.
-
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 
 ROUNDING_S = 1e-9
-"""Times turned from one clock to another and back differ by less."""
+"""Upper bound on the rounding error of converting a time between two clocks and back."""
 
 
 class Timer(asyncio.TimerHandle):
-    """A timer that knows whether it waits in the heap: only then its cancelling is counted."""
+    """Timer that tracks whether it is in the heap. Only then is its cancellation counted."""
 
     __slots__ = ("queued",)
     queued: bool
 
 
 class Clock:
-    """A monotonic clock that shows `local` at the virtual time `real`, and goes `rate` times on."""
+    """Monotonic clock that reads `local` at virtual time `real` and runs at speed `rate`."""
 
     __slots__ = ("_local", "_real", "rate")
 
@@ -50,24 +48,24 @@ class Clock:
         self.rate = rate
 
     def local(self, real: float) -> float:
-        """Return what this clock shows at a virtual time."""
+        """Return this clock's reading at the virtual time `real`."""
         return self._local + (real - self._real) * self.rate
 
     def real(self, local: float) -> float:
-        """Return a virtual time at which this clock, which is not frozen, shows `local` or more.
+        """Return a virtual time at which this clock reads at least `local`. It must not be frozen.
 
-        Never a moment too early, not by rounding either: who sleeps until a time of its own clock
-        would be woken before it, and sleep again, for ever, at one and the same virtual time.
+        The result is never early, even after rounding. Otherwise a task that sleeps until a local
+        time would wake too soon and sleep again, forever, at the same virtual time.
         """
         return self._real + (local - self._local) / self.rate + ROUNDING_S
 
 
 class ProcessTasks:
-    """All callbacks and tasks of one simulated process, which can be stopped and killed at once.
+    """The callbacks and tasks of one simulated process, which are paused and killed together.
 
-    What is scheduled from within a group belongs to it (it travels in the context, as context
-    variables do). Paused, nothing of it runs: what falls due is held, as for a process under
-    SIGSTOP. Killed, nothing of it ever runs again, not even a `finally`, as for SIGKILL.
+    Anything scheduled from within the group belongs to it, through a context variable. While the
+    group is paused, its due callbacks are deferred, as under SIGSTOP. Once it is killed, none of
+    its code runs again, not even a `finally` block, as after SIGKILL.
     """
 
     __slots__ = ("_loop", "clock", "context", "frozen", "held", "killed", "name", "paused")
@@ -84,23 +82,23 @@ class ProcessTasks:
         self.context.run(GROUP.set, self)
 
     def run(self, function: Callable[[Unpack[Ts]], T], *args: *Ts) -> T:
-        """Call `function` as a part of this process. Not from within the process itself."""
+        """Call `function` in this process's context. Call it only from outside the process."""
         return self.context.copy().run(function, *args)
 
     def pause(self) -> None:
-        """Hold everything that falls due from now on."""
+        """Defer every callback that becomes due from now on."""
         self.paused = True
 
     def resume(self) -> None:
-        """Go on after `pause`: what fell due meanwhile is ready now, in its order."""
+        """Resume after `pause`, and run the deferred callbacks in order."""
         self.paused = False
         held, self.held = self.held, []
         self._loop.requeue(held)
 
     def set_clock(self, rate: float) -> None:
-        """Let the process's monotonic clock go `rate` times as fast from now on; 0 freezes it.
+        """Make the process's monotonic clock run at speed `rate` from now on. 0 freezes it.
 
-        Its timers follow its clock: while that is frozen none of them falls due.
+        The process's timers follow its clock, so none of them fires while the clock is frozen.
         """
         now = self._loop.now
         local = now if self.clock is None else self.clock.local(now)
@@ -123,27 +121,27 @@ GROUP: contextvars.ContextVar[ProcessTasks | None] = contextvars.ContextVar("gro
 
 
 Part = bytes | str | int | float | None
-"""What `VirtualLoop.note` takes: values whose text is the same in every run."""
+"""Argument of `VirtualLoop.note`: a value whose `repr` is the same in every run."""
 
 Trace = Callable[[float, str, str], None]
-"""Called with the virtual time in seconds, a short kind and a text."""
+"""Trace hook, called with the virtual time in seconds, an event kind and a description."""
 
 FAILURE_GRACE_S = 30.0
-"""How long, in virtual seconds, a failed task may wait for somebody to take its exception."""
+"""Virtual seconds for which a failed task's exception may stay unretrieved."""
 
 _COMPACT_MIN = 256
 _pack_time = struct.Struct("<d").pack
 
 
 class SimulationError(PortableError, RuntimeError):
-    """The simulated program did what cannot be simulated, or never ends."""
+    """The simulated program did something that cannot be simulated, or does not terminate."""
 
 
 class SimulationStalled(SimulationError):  # noqa: N818 - a state of the program, named as such
-    """Nothing is scheduled any more and the main task is not done.
+    """Deadlock: nothing is scheduled, but the main task has not finished.
 
     Attributes:
-        pending: Names of the tasks that wait, in the order in which they were made.
+        pending: Names of the waiting tasks, in order of creation.
     """
 
     def __init__(self, now: float, pending: list[str]) -> None:
@@ -152,18 +150,18 @@ class SimulationStalled(SimulationError):  # noqa: N818 - a state of the program
 
 
 class VirtualLoop(asyncio.BaseEventLoop):
-    """A deterministic event loop whose `time()` is virtual and starts at 0.
+    """Deterministic event loop whose `time()` is virtual and starts at 0.
 
-    Timers fire in order of (time, call), so ties keep the order in which they were made. An
-    exception that escapes from a callback ends `run` and is raised there; so is that of a task
-    which nobody awaited for `FAILURE_GRACE_S`, or until the run ended or stalled.
+    Timers with equal deadlines fire in order of creation. An exception that escapes a callback ends
+    `run`, which raises it. The same happens to a task's exception that is not retrieved within
+    `FAILURE_GRACE_S`, or before the run ends or stalls.
 
     Attributes:
-        events: How many callbacks have run.
-        events_max: When so many have run, `run` raises SimulationError; None: no bound.
-        now: The virtual time; `time()` is the same, but on the clock of the process that asks.
-        skewed: Whether some process has a clock of its own.
-        trace: Hook for a readable trace; None: no trace.
+        events: Number of callbacks run so far.
+        events_max: Number of callbacks after which `run` raises SimulationError, or None.
+        now: True virtual time. `time()` returns it as read on the calling process's clock.
+        skewed: Whether any process has its own clock.
+        trace: Hook for a human-readable trace, or None.
     """
 
     def __init__(self, *, events_max: int | None = None) -> None:
@@ -179,7 +177,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._calls = 0
         self._cancelled_timers = 0
         self._task_count = 0
-        # A dict for its order: asyncio's own WeakSet of tasks has none.
+        # A dict keeps insertion order, which asyncio's own WeakSet of tasks does not.
         self._live: dict[asyncio.Task[object], ProcessTasks | None] = {}
         self._abandoned: list[asyncio.Task[object]] = []
         self._failed: dict[asyncio.Task[object], ProcessTasks | None] = {}
@@ -189,11 +187,11 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self.set_exception_handler(_keep_failure)
 
     def run(self, main: Coroutine[object, object, T]) -> T:
-        """Run `main` to its end and return its result; other tasks stay as they are then.
+        """Run `main` to completion and return its result. Other tasks are left as they are.
 
         Raises:
-            SimulationStalled: `main` can never end.
-            BaseException: What `main`, a callback or an un-awaited task raised.
+            SimulationStalled: `main` can never finish.
+            BaseException: Any exception of `main`, a callback or an un-awaited task.
         """
         result = self.run_until_complete(self.create_task(main, name="main"))
         self._raise_failures()
@@ -203,7 +201,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         """Cancel every task, oldest first, run until all have ended, and close the loop.
 
         Raises:
-            BaseException: What an un-awaited task raised; the loop is closed then, too.
+            BaseException: Any exception of an un-awaited task. The loop is still closed.
         """
         try:
             if self._live:
@@ -212,7 +210,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
             self.close()
 
     def note(self, *parts: Part) -> None:
-        """Feed the trace hash with the time and `parts`; two equal runs note the same."""
+        """Add the current time and `parts` to the trace hash, which identifies the run."""
         digest = self._digest
         digest.update(_pack_time(self.now))
         for part in parts:
@@ -222,7 +220,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
                 digest.update(repr(part).encode())
 
     def trace_hash(self) -> int:
-        """Return the 64-bit hash of all that was noted so far."""
+        """Return the 64-bit hash of everything passed to `note` so far."""
         return self._digest.intdigest()
 
     def pending(self) -> list[str]:
@@ -233,10 +231,10 @@ class VirtualLoop(asyncio.BaseEventLoop):
         """Return a new process group."""
         return ProcessTasks(self, name)
 
-    # What asyncio calls.
+    # The asyncio event loop interface.
 
     def time(self) -> float:
-        """Return the virtual time in seconds, as the clock of the running process shows it."""
+        """Return the virtual time in seconds, as read on the running process's clock."""
         return self._time_of(None)
 
     def call_soon(
@@ -245,7 +243,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         *args: *Ts,
         context: contextvars.Context | None = None,
     ) -> asyncio.Handle:
-        """Run `callback` in the next turn, after what is ready already."""
+        """Run `callback` in the next iteration, after the callbacks that are already ready."""
         self._require_open()
         handle = asyncio.Handle(callback, args, self, context)
         self._queue.append(handle)
@@ -257,7 +255,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         *args: *Ts,
         context: contextvars.Context | None = None,
     ) -> asyncio.Handle:
-        """Like `call_soon`; another thread is refused."""
+        """Like `call_soon`, but raise SimulationError if called from another thread."""
         if self._own_thread != threading.get_ident():
             raise SimulationError("another thread calls into a simulation")
         return self.call_soon(callback, *args, context=context)
@@ -281,7 +279,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
     ) -> asyncio.TimerHandle:
         """Run `callback` at `when`, by the clock of the process it belongs to.
 
-        A time in the past means the next turn.
+        If that time has passed, it runs in the next iteration.
         """
         self._require_open()
         handle = Timer(when, callback, args, self, context)
@@ -292,17 +290,17 @@ class VirtualLoop(asyncio.BaseEventLoop):
         return handle
 
     def push(self, timer: Timer, when: float) -> None:
-        """Let a timer fall due at the virtual time `when`."""
+        """Schedule a timer for the virtual time `when`."""
         timer.queued = True
         self._calls += 1
         heapq.heappush(self._timers, (when, self._calls, timer))
 
     def requeue(self, handles: list[asyncio.Handle]) -> None:
-        """Run held callbacks in the next turn."""
+        """Run deferred callbacks in the next iteration."""
         self._queue.extend(handles)
 
     def _push_local(self, timer: Timer) -> None:
-        """Let a timer fall due when its process's clock shows its time."""
+        """Schedule a timer for the moment when its process's clock reaches its deadline."""
         group = timer._context.get(GROUP)  # type: ignore[attr-defined]
         clock = None if group is None else group.clock
         if clock is None:
@@ -314,7 +312,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
             group.frozen.append(timer)
 
     def _time_of(self, context: contextvars.Context | None) -> float:
-        """Return the time as a process's clock shows it; None: of the process that runs."""
+        """Return the time on the clock of the process of `context`, or of the running one."""
         if not self.skewed:
             return self.now
         group = GROUP.get() if context is None else context.get(GROUP)
@@ -327,7 +325,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         name: object = None,
         context: contextvars.Context | None = None,
     ) -> asyncio.Task[T]:
-        """Start a task; unnamed ones are numbered per loop, so names do not differ by run."""
+        """Start a task. Unnamed tasks are numbered per loop, so names are deterministic."""
         self._require_open()
         self._task_count += 1
         label = f"task-{self._task_count}" if name is None else str(name)
@@ -337,7 +335,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         return task
 
     def close(self) -> None:
-        """Drop all that is scheduled; tasks that have not ended are never resumed."""
+        """Drop everything that is scheduled. Unfinished tasks are never resumed."""
         left = [*self._live, *self._abandoned]
         self._live.clear()
         self._abandoned.clear()
@@ -345,7 +343,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._timers.clear()
         super().close()
         outer = asyncio._get_running_loop()
-        # Or asyncio makes a loop of its own, with sockets, for a `finally` that asks for one.
+        # Otherwise asyncio would create a real loop, with sockets, if a `finally` asks for one.
         asyncio._set_running_loop(self)
         try:
             for task in left:
@@ -353,17 +351,17 @@ class VirtualLoop(asyncio.BaseEventLoop):
         finally:
             asyncio._set_running_loop(outer)
 
-    # The turns.
+    # Loop iterations.
 
     def _run_once(self) -> None:
-        """Run turn after turn until `stop()`; replaces asyncio's one turn per call."""
+        """Run iterations until `stop()`. The asyncio original runs only one per call."""
         queue = self._queue
         while True:
             self._collect_due()
             events_max = self.events_max
             if events_max is not None and self.events >= events_max:
                 raise SimulationError(f"{self.events} events have run, at {self.now:.6f} s")
-            # As in asyncio: what this turn's callbacks schedule belongs to the next turn.
+            # As in asyncio, callbacks scheduled during an iteration run in the next one.
             for _ in range(len(queue)):
                 handle = queue.popleft()
                 if handle._cancelled:
@@ -374,7 +372,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
                         group.held.append(handle)
                     continue
                 self.events += 1
-                # Not handle._run(): that one logs an exception and goes on.
+                # Avoid handle._run(), which would log an exception and continue.
                 handle._context.run(handle._callback, *handle._args)  # type: ignore[attr-defined]
             if self._failure is not None:
                 self._raise_failures()
@@ -382,7 +380,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
                 return
 
     def _collect_due(self) -> None:
-        """Move due timers to the queue; jump to the next timer if nothing else is ready."""
+        """Move due timers to the ready queue. If nothing is ready, jump to the next timer."""
         timers = self._timers
         while timers and timers[0][2].cancelled():
             self._cancelled_timers -= 1
@@ -414,14 +412,17 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._cancelled_timers += 1
         timers = self._timers
         if self._cancelled_timers > _COMPACT_MIN and self._cancelled_timers * 2 > len(timers):
-            # In place: the turn holds this list. Keys are unique, so heapify keeps the order.
+            # Modify in place: `_collect_due` holds this list. Keys are unique, so the order stays.
             timers[:] = [timer for timer in timers if not timer[2].cancelled()]
             heapq.heapify(timers)
-            # The one being cancelled says so only after this call, so it is still in there.
+            # The handle is marked as cancelled only after this call, so it is still in the heap.
             self._cancelled_timers = 1
 
     def abandon(self, group: ProcessTasks) -> None:
-        """Forget the tasks of a killed process, but keep them: a collected one would run on."""
+        """Stop tracking a killed process's tasks, but keep references to them.
+
+        Garbage collection would run their `finally` blocks.
+        """
         gone = [task for task, owner in self._live.items() if owner is group]
         for task in gone:
             del self._live[task]
@@ -430,13 +431,14 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def _task_ended(self, task: asyncio.Task[object]) -> None:
         group = self._live.pop(task, None)
         if not task.cancelled() and task._log_traceback:
-            # Held here: when the collector would find it depends on what ran before. The grace is
-            # long: who gathers several tasks looks at the first failure when the last has ended.
+            # Keep a reference, because the timing of garbage collection is not deterministic. The
+            # grace period is long: code that gathers several tasks may retrieve the first failure
+            # only after the last task has ended.
             self._failed[task] = group
             self.call_later(FAILURE_GRACE_S, self._judge, task)
 
     def _judge(self, task: asyncio.Task[object]) -> None:
-        """Raise what a failed task raised, unless somebody has taken it by now."""
+        """Raise a failed task's exception, unless it has been retrieved by now."""
         group = self._failed.pop(task, None)
         if group is not None and group.killed:
             return
@@ -465,7 +467,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
 
 def _keep_failure(loop: asyncio.AbstractEventLoop, context: dict[str, object]) -> None:
-    """Exception handler: remember the first report; the turn it happened in ends with it."""
+    """Exception handler: store the first error, which is raised at the end of the iteration."""
     if isinstance(loop, VirtualLoop) and loop._failure is None:
         failure = context.get("exception")
         if not isinstance(failure, BaseException):
@@ -518,24 +520,24 @@ for _name in (
 
 
 class _Abandoned(BaseException):
-    """Unwinds a task of a closed loop."""
+    """Thrown into the tasks of a closed loop to unwind them."""
 
 
 def _close(task: asyncio.Task[Any]) -> None:
-    """End a task that is never resumed.
+    """Unwind a task that will never be resumed.
 
-    Here and now, not when the collector comes: what a `finally` of an abandoned task wants of a
-    closed loop is nobody's failure.
+    This is done now and not at garbage collection, so that errors can be ignored when a `finally`
+    block of the task uses the closed loop.
     """
     task._log_destroy_pending = False  # type: ignore[attr-defined]
     coroutine = task.get_coro()
     if asyncio.iscoroutine(coroutine):
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", RuntimeWarning)
-            # `close` alone does not reach into an async generator that the task waits for.
-            # StopIteration: the task has caught the closed loop's error, and returned.
+            # `close` alone does not unwind an async generator that the task is awaiting.
+            # StopIteration means that the task caught the closed loop's error and returned.
             with contextlib.suppress(RuntimeError, StopIteration, _Abandoned):
                 coroutine.throw(_Abandoned())
-            # The error keeps what was made on the way: gone before warnings count again.
+            # The traceback keeps new coroutines alive. Drop it while warnings are still ignored.
             with contextlib.suppress(RuntimeError):
                 coroutine.close()

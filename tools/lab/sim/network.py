@@ -1,8 +1,8 @@
-"""A datagram network in virtual time that loses, delays, repeats, reorders and damages.
+"""Simulated datagram network that drops, delays, duplicates, reorders and corrupts.
 
-Every fault is data: the settings in force, the pairs of addresses that are cut, the endpoints
-that are paused. All of it may change while the cluster runs. What is random comes from one
-generator, so a seed repeats the whole run.
+Faults are plain data: the current settings, the blocked address pairs and the paused endpoints. All
+of them can change while the cluster runs. All randomness comes from one generator, so a seed
+reproduces the whole run.
 """
 
 from __future__ import annotations
@@ -24,21 +24,22 @@ Receive = Callable[[bytes, Address], None]
 
 @dataclass(frozen=True, slots=True)
 class NetworkSettings:
-    """How the network behaves towards every datagram.
+    """Fault probabilities, delays and limits that apply to every datagram.
 
-    Probabilities are of [0, 1] and independent of each other. Delays are one-way and random
-    within [min, max], which also reorders.
+    Probabilities are in [0, 1] and independent of each other. Delays are one-way and uniformly
+    random within [min, max], which also reorders datagrams.
 
     Attributes:
         loss: Probability that a datagram is dropped.
-        duplicate: Probability that a second copy arrives, with a delay of its own.
-        long_delay: Probability that the delay is taken from the long range instead, so that a
-            datagram may arrive epochs after it was sent.
-        corrupt: Probability that a copy with one flipped bit arrives besides.
-        truncate: Probability that a copy cut short arrives besides.
-        datagram_bytes_max: Longer ones are dropped, as with EMSGSIZE.
-        buffer_datagrams_max: What an endpoint's receive buffer holds; more are dropped.
-        receive_s: Time an endpoint needs for one datagram; it empties the receive buffer.
+        duplicate: Probability that a second copy arrives, with its own delay.
+        long_delay: Probability that the delay is drawn from the long range instead, so that a
+            datagram may arrive several epochs after it was sent.
+        corrupt: Probability that an extra copy arrives with one bit flipped.
+        truncate: Probability that an extra, truncated copy arrives.
+        datagram_bytes_max: Larger datagrams are dropped, as with EMSGSIZE.
+        buffer_datagrams_max: Capacity of an endpoint's receive buffer. Excess datagrams are
+            dropped.
+        receive_s: Time that an endpoint needs to take one datagram from its receive buffer.
     """
 
     loss: float = 0.0
@@ -57,7 +58,7 @@ class NetworkSettings:
 
 @dataclass(slots=True)
 class NetworkCounters:
-    """How many datagrams met which fate."""
+    """Counts of datagrams by outcome."""
 
     sent: int = 0
     bytes_sent: int = 0
@@ -80,7 +81,7 @@ class NetworkCounters:
 
 @dataclass(frozen=True, slots=True)
 class Captured:
-    """A datagram that was sent once and is kept to come again."""
+    """A sent datagram that is kept for later replay."""
 
     sent_at: float
     source: Address
@@ -89,19 +90,19 @@ class Captured:
 
 
 class Tap(Protocol):
-    """Watches a network."""
+    """Observer of all traffic on a simulated network."""
 
     def sent(self, source: Address, target: Address, data: bytes) -> None:
-        """Look at what a process sends, before any fault."""
+        """Observe a datagram as a process sends it, before any fault applies."""
         ...
 
     def arrives(self, source: Address, target: Address, data: bytes, receive: Receive) -> None:
-        """Hand a datagram to its receiver."""
+        """Observe an arriving datagram, and deliver it by calling `receive`."""
         ...
 
 
 class SimDatagrams:
-    """A `corfu.ports.Datagrams` on the simulated network; made by `SimNetwork.endpoint`."""
+    """Simulated socket that implements `corfu.ports.Datagrams`. See `SimNetwork.endpoint`."""
 
     __slots__ = (
         "_address",
@@ -134,7 +135,7 @@ class SimDatagrams:
 
     @property
     def address(self) -> Address:
-        """The own address, as peers reach it."""
+        """Address at which peers reach this endpoint."""
         return self._address
 
     def send(self, datagrams: Sequence[tuple[bytes, Address]]) -> None:
@@ -147,7 +148,7 @@ class SimDatagrams:
             self._network._send(self._address, target, data)
 
     def spend(self, count: int | None, spent: Callable[[], None] | None = None) -> None:
-        """Send so many datagrams more, and none after them, but call `spent`; None: no bound."""
+        """Send only `count` more datagrams, then call `on_limit`. None removes the limit."""
         self._sends_left, self._spent = count, spent
 
     def _spend_on(
@@ -160,12 +161,12 @@ class SimDatagrams:
         return datagrams[:left]
 
     def listen(self, receive: Receive) -> None:
-        """Hand every received datagram to `receive`; first those that wait in the buffer."""
+        """Pass every received datagram to `receive`, starting with those already buffered."""
         tap, own = self._network.tap, self._address
         self._receive = receive
         if tap is not None:
             self._receive = lambda data, source: tap.arrives(source, own, data, receive)
-        # Deliveries run as a part of the listening process, not of the sending one.
+        # Deliveries run in the context of the listening process, not the sending one.
         self._context = contextvars.copy_context()
         self._empty_buffer()
 
@@ -181,19 +182,19 @@ class SimDatagrams:
         self._empty_buffer()
 
     def _empty_buffer(self) -> None:
-        """Begin to deliver what piled up, each in a turn of its own, in the order of arrival."""
+        """Start delivering the buffered datagrams in order of arrival, one per loop iteration."""
         if self._buffer and not self._emptying:
             self._emptying = True
             self._network.loop.call_soon(self._deliver_oldest, context=self._network.context)
 
     def _deliver_oldest(self) -> None:
         self._emptying = False
-        # Paused or closed again meanwhile: the rest stays, or is gone.
+        # The endpoint may have been paused or closed again in the meantime.
         if not self._buffer or self.paused or self._receive is None:
             return
         data, source = self._buffer.popleft()
         self._network.counters.delivered += 1
-        # Before the receiver runs: what it raises must not leave the rest lying here.
+        # Schedule the next delivery first, so that an exception cannot strand the rest.
         self._empty_buffer()
         self._context.run(self._receive, data, source)
 
@@ -207,7 +208,7 @@ class SimDatagrams:
             else:
                 self._buffer.append((data, source))
             return
-        # A leaky bucket stands for the receive buffer: each datagram takes receive_s to drain.
+        # A leaky bucket models the receive buffer: each datagram takes receive_s to drain.
         now = network.loop.now
         drained = (now - self._backlog_at) / settings.receive_s if settings.receive_s else 0.0
         backlog = max(0.0, self._backlog - drained) if settings.receive_s else 0.0
@@ -225,9 +226,9 @@ class SimNetwork:
     """The network of one simulated cluster.
 
     Attributes:
-        settings: In force for what is sent from now on; assign to change them.
+        settings: Settings for datagrams sent from now on. Assign to change them.
         counters: Faults and deliveries so far.
-        tap: To be set before anybody listens.
+        tap: Optional traffic observer. Set it before any endpoint listens.
     """
 
     def __init__(self, loop: VirtualLoop, rng: random.Random, settings: NetworkSettings) -> None:
@@ -238,7 +239,7 @@ class SimNetwork:
         self.context = contextvars.Context()
         self._rng = rng
         self._endpoints: dict[Address, SimDatagrams] = {}
-        # Sets are only asked for members here, never walked through: they have no fixed order.
+        # Use these sets only for membership tests: their iteration order is not deterministic.
         self._blocked: set[tuple[Address, Address]] = set()
         self._isolated: set[Address] = set()
         self._classify: Callable[[bytes], Hashable] | None = None
@@ -247,10 +248,10 @@ class SimNetwork:
         self._seen: dict[Hashable, int] = {}
 
     def endpoint(self, address: Address) -> SimDatagrams:
-        """Open a socket at `address`; datagrams sent to an earlier one there reach it too.
+        """Open a socket at `address`. It also gets datagrams in flight to an earlier one there.
 
         Raises:
-            OSError: EADDRINUSE, the address has an open endpoint.
+            OSError: EADDRINUSE if the address already has an open endpoint.
         """
         if address in self._endpoints:
             raise OSError(errno.EADDRINUSE, f"{address} is in use")
@@ -261,32 +262,32 @@ class SimNetwork:
     # Faults.
 
     def block(self, sources: Iterable[Address], targets: Iterable[Address]) -> None:
-        """Cut every way from one of `sources` to one of `targets`; the ways back stay open.
+        """Block traffic from `sources` to `targets`. The reverse direction stays open.
 
-        From now on nothing arrives that way, datagrams under way included.
+        Datagrams that are already in flight are dropped too.
         """
         targets = list(targets)
         self._blocked.update((source, target) for source in sources for target in targets)
 
     def unblock(self, sources: Iterable[Address], targets: Iterable[Address]) -> None:
-        """Open every way from one of `sources` to one of `targets`."""
+        """Unblock traffic from `sources` to `targets`."""
         targets = list(targets)
         self._blocked.difference_update(
             (source, target) for source in sources for target in targets
         )
 
     def partition(self, side: Iterable[Address], other: Iterable[Address]) -> None:
-        """Cut all ways between two sides, both directions."""
+        """Block all traffic between two sides, in both directions."""
         side, other = list(side), list(other)
         self.block(side, other)
         self.block(other, side)
 
     def isolate(self, address: Address) -> None:
-        """Cut `address` off from everybody, known or to come, both directions."""
+        """Block all traffic to and from `address`, including that of future endpoints."""
         self._isolated.add(address)
 
     def rejoin(self, address: Address) -> None:
-        """End an `isolate`."""
+        """Undo `isolate`."""
         self._isolated.discard(address)
 
     def heal(self) -> None:
@@ -300,23 +301,23 @@ class SimNetwork:
             endpoint.close()
 
     def pause(self, address: Address) -> None:
-        """Stop deliveries to a stopped process: they pile up until its buffer is full."""
+        """Stop deliveries to a paused process. Datagrams queue up until its buffer is full."""
         endpoint = self._endpoints.get(address)
         if endpoint is not None:
             endpoint.paused = True
 
     def resume(self, address: Address) -> None:
-        """Go on after `pause`: what piled up is delivered now."""
+        """Resume after `pause`, and deliver the buffered datagrams."""
         endpoint = self._endpoints.get(address)
         if endpoint is not None and endpoint.paused:
             endpoint._resume()
 
     def capture(self, classify: Callable[[bytes], Hashable], each_max: int) -> None:
-        """From now on keep a random sample of sent datagrams, up to `each_max` of every kind.
+        """Start keeping a random sample of the sent datagrams of each kind.
 
         Args:
-            classify: Tells a datagram's kind; None as a kind means: do not keep it.
-            each_max: Bound of the sample of one kind, at least 1.
+            classify: Returns a datagram's kind, or None to skip the datagram.
+            each_max: Maximum sample size per kind, at least 1.
         """
         self._classify = classify
         self._capture_max = each_max
@@ -324,11 +325,11 @@ class SimNetwork:
     def late(
         self, *, older_than_s: float = 0.0, to: Callable[[Captured], bool] | None = None
     ) -> list[Captured]:
-        """Send one captured datagram of each kind again; returns them, kinds in first-seen order.
+        """Replay one captured datagram of each kind, and return them in first-seen order of kind.
 
         Args:
-            older_than_s: Only those sent at least so long ago.
-            to: Only those for which this is true; None: all.
+            older_than_s: Minimum age of the datagrams to replay.
+            to: Optional predicate that selects the datagrams to replay.
         """
         before = self.loop.now - older_than_s
         again: list[Captured] = []
@@ -341,7 +342,7 @@ class SimNetwork:
             self.inject(each.source, each.target, each.data)
         return again
 
-    # The way of a datagram.
+    # Sending and delivery.
 
     def _send(self, source: Address, target: Address, data: bytes) -> None:
         settings = self.settings
@@ -371,14 +372,14 @@ class SimNetwork:
             self.inject(source, target, data[: self._rng.randrange(len(data))])
 
     def inject(self, source: Address, target: Address, data: bytes) -> None:
-        """Let a datagram arrive after the usual delay, whether `source` sent it or not."""
+        """Deliver a datagram after the usual delay, whether or not `source` really sent it."""
         settings = self.settings
         low, high = settings.delay_s_min, settings.delay_s_max
         if settings.long_delay and self._rng.random() < settings.long_delay:
             self.counters.long_delayed += 1
             low, high = settings.long_delay_s_min, settings.long_delay_s_max
         delay = low + (high - low) * self._rng.random()
-        # In a context of the network's own: the sender's death does not recall a datagram.
+        # Use the network's own context, so that the datagram survives the death of its sender.
         due = self.loop.now + delay
         self.loop.call_at(due, self._deliver, source, target, data, context=self.context)
 

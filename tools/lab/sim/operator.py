@@ -1,7 +1,7 @@
-"""An operator of the simulated cluster: states goals through the code of the commands, amid faults.
+"""Simulated operator who sets goals during the faults, using the code of the admin commands.
 
-Now and then a command is interrupted, given again, or undone. What an operator must know before a
-chain is abandoned (that its disks are gone, and nobody else's) is made true here first.
+Some commands are interrupted, repeated or undone. Before a chain is abandoned, the operator
+establishes that command's precondition: the disks of that chain, and no others, are gone.
 """
 
 from __future__ import annotations
@@ -34,20 +34,20 @@ _JOINING_MAX = 2
 
 
 def newest_core(world: World) -> ReplicaCore | None:
-    """Return the replica that has applied most; None if none runs."""
+    """Return the running replica that has applied the most commands, or None."""
     processes = [host.process for host in world.replicas]
     cores = [process.core for process in processes if isinstance(process, ReplicaProcess)]
     return max(cores, key=lambda core: core.group.applied, default=None)
 
 
 def newest_state(world: World) -> ReplicaState | None:
-    """Return the applied state of that replica."""
+    """Return the state of the running replica that has applied the most commands, or None."""
     best = newest_core(world)
     return None if best is None else best.state
 
 
 class Operator:
-    """Gives commands until it is told to finish; then all that it asked for must come true."""
+    """Issues random admin commands until `finish`. All of its goals must then be reached."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -68,11 +68,11 @@ class Operator:
         self._seen: ReplicaState | None = None
 
     def begin(self) -> None:
-        """Start giving commands."""
+        """Start issuing commands."""
         self._task = self._group.run(self._start, self._run())
 
     async def finish(self) -> None:
-        """Give no more commands, and wait until what was asked for is there, or lifted."""
+        """Stop issuing commands, and wait until every goal is reached or cancelled."""
         assert self._task is not None
         self._ending = True
         await self._task
@@ -83,7 +83,7 @@ class Operator:
             self._world.check()
 
     async def _end_joining(self) -> None:
-        """Switch off who was formatted to join and is not wanted by any goal."""
+        """Shut down the replicas that were formatted to join but that no goal refers to."""
         for host in list(self._world.joining):
             await asyncio.sleep(1.0)
             wanted = {
@@ -96,7 +96,7 @@ class Operator:
                 self._world.joining.remove(host)
 
     def lost_chains(self) -> tuple[LostChain, ...]:
-        """Return what may be lost, by the layout; all of it was given up in this run."""
+        """Return the ranges that the layout marks as lost, checking that each was abandoned."""
         return tuple(
             lost
             for segment in self._state().active.segments
@@ -106,7 +106,7 @@ class Operator:
         )
 
     def _given_up(self, start: Offset, end: Offset, chains: int, index: int) -> list[LostChain]:
-        """Return what was given up of a chain that is empty now, in the pieces of those days."""
+        """Return the abandoned ranges of an empty chain, split as the layouts were at the time."""
         found: list[LostChain] = []
         while start < end:
             given_up = [
@@ -124,7 +124,7 @@ class Operator:
             start = until
         return found
 
-    # The commands.
+    # Commands.
 
     def _start(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
         return asyncio.get_running_loop().create_task(work, name="operator")
@@ -138,7 +138,7 @@ class Operator:
         while not self._ending:
             await asyncio.sleep(self._rng.expovariate(1 / world.options.goal_gap_s))
             self._seen = newest_state(world) or self._seen
-            # While no replica has run yet there is nothing to ask for.
+            # No goal can be chosen until some replica has run.
             if not self._ending and self._seen is not None:
                 await self._kinds[self._rng.choice(world.options.goals)]()
 
@@ -159,7 +159,7 @@ class Operator:
     async def _add_chain(self) -> None:
         state, width = self._state(), self._world.options.units_per_chain
         spares = [unit.id for unit in state.registered if unit.id not in state.drained]
-        # As an operator who has counted: enough units for all chains, also when all is over.
+        # Like a careful operator, require enough units for all chains once all drains finish.
         units = len(self._world.units) - len(state.drained)
         if len(spares) >= width and units >= (state.wanted_chains + 1) * width:
             chosen = self._rng.sample(spares, width)
@@ -180,7 +180,7 @@ class Operator:
         world.count("lost chain")
         for id_ in units:
             host = world.units[id_ - 1]
-            # The disks are replaced: what comes back is formatted, and another incarnation.
+            # The disks are replaced, so each unit returns freshly formatted, as a new incarnation.
             world.wipe(host)
             if self._rng.random() < 0.5:
                 host.start()
@@ -193,7 +193,7 @@ class Operator:
                 if record is GoalStatus.DONE:
                     return
             elif reply is not None and "stands in no chain" in reply.reason:
-                # The answer to a command before was lost, and it is done.
+                # An earlier attempt succeeded, but its reply was lost.
                 return
             await asyncio.sleep(0.5)
 
@@ -217,7 +217,7 @@ class Operator:
                 self._world.count("transfer")
 
     async def _lift_goals_of(self, units: frozenset[UnitId]) -> None:
-        """Lift what a unit is to do that is gone."""
+        """Cancel the active goals that involve any of the given lost units."""
         for record in self._state().goals:
             goal = record.goal
             if record.status is not GoalStatus.ACTIVE or goal.kind is GoalKind.ABANDON_CHAIN:
@@ -226,7 +226,7 @@ class Operator:
                 await self._answer(goal, undo=True)
 
     async def _ask(self, goal: Goal) -> None:
-        """Give one command, as people do: perhaps only a dry run, interrupted, again, undone."""
+        """Submit a goal as a person might: as a dry run, interrupted, repeated or undone."""
         rng, world = self._rng, self._world
         if rng.random() < 0.2:
             await self._answer(goal, dry_run=True)
@@ -239,7 +239,7 @@ class Operator:
                 if reply is not None and reply.record is not None and rng.random() < 0.5:
                     await self._end_of(reply.record.goal.id)
         if rng.random() < 0.3:
-            # The same command once more is another goal id; the leader finds the first one.
+            # A repeated command has a new goal id. The leader must match it to the first one.
             again = replace(goal, id=GoalId(world.entropy(16)))
             await self._answer(again)
         if rng.random() < 0.25:
@@ -268,7 +268,7 @@ class Operator:
         return record.status
 
     async def _make_possible(self) -> None:
-        """Lift drains until there are units enough for all chains, now that all have come back."""
+        """Cancel drains until there are enough units for all chains. All units are up by now."""
         world = self._world
         while True:
             state = self._state()
@@ -282,7 +282,7 @@ class Operator:
     def _goal(self, kind: GoalKind, *units: UnitId) -> Goal:
         return Goal(GoalId(self._world.entropy(16)), kind, units)
 
-    # What it sees.
+    # Observing the cluster.
 
     def _state(self) -> ReplicaState:
         self._world.promote()
@@ -291,7 +291,7 @@ class Operator:
         return self._seen
 
     def _agreed_layout(self) -> Layout | None:
-        """Return the active layout if every replica has it, and none is about to follow."""
+        """Return the active layout if every replica has it and no new one is pending."""
         states = self._world.states()
         if len(states) < len(self._world.replicas) or any(state.intent for state in states):
             return None
@@ -300,7 +300,7 @@ class Operator:
         return states[0].active
 
     def _only_whole_chains_go(self, layout: Layout, gone: frozenset[UnitId]) -> bool:
-        """Tell whether every chain loses all of its units, or keeps one that serves."""
+        """Return True if every chain either loses all of its units or keeps a serving one."""
         return all(
             {*chain} <= gone or any(self._serves(layout, id_) for id_ in chain if id_ not in gone)
             for segment in layout.segments

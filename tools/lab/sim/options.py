@@ -1,4 +1,4 @@
-"""What one seed stands for: the cluster, its knobs, and how much goes wrong."""
+"""Options of a simulated run: cluster shape, settings, workload and faults."""
 
 from __future__ import annotations
 
@@ -50,14 +50,17 @@ LATER_KINDS = (
     "least_majority",
     "stale_side",
 )
-"""Kinds of fault that were added later: they are drawn apart."""
+"""Fault kinds that are drawn with a separate generator from `BASE_KINDS`."""
 
 RESTORE_KINDS = ("restore", "late", "weather")
-"""A unit that forgets goes with nothing that takes another one of its chain away: what the first
-forgot and the second takes along is rightly lost."""
+"""Fault kinds for runs that restore backups.
+
+None of them takes down a second unit of the chain: entries that the restored unit has lost would
+then legitimately be lost.
+"""
 
 OUTAGE_KINDS = ("chain_away", "kill", "weather")
-"""What goes with a chain that is away: a new leader now and then, which can make no epoch."""
+"""Fault kinds for runs with chain outages. Kills add new leaders that cannot start an epoch."""
 
 GROUP_KINDS = (
     "member_stops",
@@ -99,40 +102,43 @@ KEYS = ("off", "half-way", "open", "on")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Options:
-    """One simulated run. Times are virtual seconds; `*_gap_s` are means of exponential gaps."""
+    """Options of one simulated run. The field names are the names that `--set` accepts.
+
+    Times are in virtual seconds. The `*_gap_s` fields of the workload and the faults are means of
+    exponentially distributed intervals.
+    """
 
     replicas: int = 3
     chains: int = 2
     units_per_chain: int = 3
     spares: int = 1
     shared_hosts: bool = False
-    """Whether each replica has a unit beside it, at the same host."""
+    """Whether each replica shares its IP address with a unit."""
 
     clients: int = 3
     appenders: int = 2
-    """Concurrent appending tasks of each client."""
+    """Number of concurrent appending tasks per client."""
 
     alone_s: float = 2.0
-    """The servers are alone for up to so long, before any client comes."""
+    """Maximum time for which the servers run before the clients start."""
 
     native_share: float = 0.5
-    """Share of the processes that have the compiled path, where it was built."""
+    """Fraction of the processes that use the fast path, if it was built."""
 
     spread_share: float = 0.0
-    """Share of the clients that send small entries to all units of a chain at once."""
+    """Fraction of the clients that use fan-out writes for small entries."""
 
     older_share: float = 0.0
-    """Share of the unit processes that do not know of that."""
+    """Fraction of the server processes without support for fan-out writes or relayed appends."""
 
     soon: bool = False
-    """Whether clients come as soon as there is a layout, if that is sooner."""
+    """Whether clients start as soon as there is a layout, without waiting for `alone_s`."""
 
     seconds: float = 6.0
-    """How long the workload runs with faults, before everything is healed."""
+    """Duration of the workload with faults, before all faults are healed."""
 
     settle_s: float = 120.0
-    """How long the healed cluster may take to finish every operation, to have its full redundancy
-    back, and to be read whole."""
+    """Time limit after healing to finish all operations, restore redundancy and read the log."""
 
     change_gap_s: float = 10.0
     boot_grace_s: float = 30.0
@@ -145,77 +151,82 @@ class Options:
     large_bytes_max: int = 150_000
     ordered_share: float = 0.4
     trim_clients: float = 0.4
-    """Share of clients that trim at all."""
+    """Fraction of the clients that trim."""
 
     trim_share: float = 0.2
-    """How often such a client, when it is its turn to trim, does."""
+    """Probability that such a client trims at each opportunity."""
 
     cancel_share: float = 0.0
     visits: bool = False
     client: ClientSettings = field(default_factory=ClientSettings)
     unit: UnitSettings = field(default_factory=UnitSettings)
     sequencer: SequencerSettings = field(default_factory=SequencerSettings)
-    """What `unit_journal_bytes` and the like below set is set over these."""
+    """Base settings. Fields below, such as `unit_journal_bytes`, override them."""
 
     parallel_persist: bool = UnitSettings().parallel_persist
     """Whether units forward before their own fsync."""
 
     minority_stops: bool = False
-    """Whether a minority stops once all is healed, and clients have to go on (liveness)."""
+    """Whether to check liveness: after healing, stop a minority and require client progress."""
 
     fault_gap_s: float = 0.7
     kinds: tuple[str, ...] = (*FIRST_KINDS, "rot", *LATER_KINDS)
     only_faults: frozenset[int] | None = None
-    """Numbers of the faults that are let happen; None: all."""
+    """Sequence numbers of the faults to inject, or None for all."""
 
     may_lose: bool = True
-    """Whether an offset whose value nobody was shown may be lost: where disks rot, or a chain can
-    come down to one unit, nothing tells that it had none."""
+    """Whether an offset may be lost if no client has seen its value.
+
+    With bit rot, or when a chain can shrink to one unit, nothing proves that the offset was empty.
+    """
 
     goals: tuple[str, ...] = ()
-    """What an operator asks for meanwhile: drain, replace, add_chain, abandon."""
+    """Goals that an operator sets during the run: drain, replace, add_chain, abandon."""
 
     goal_gap_s: float = 1.5
     goal_load_s: float = 4.0
-    """How long clients go on while the last goals come true."""
+    """Time for which clients keep working while the last goals complete."""
 
     streams: bool = False
     """Whether clients append to streams, and read with and without a filter."""
 
     streams_first: bool = True
-    """Whether the streams are made before the first fault: the first one needs every replica."""
+    """Whether streams are created before the first fault. The first one needs every replica."""
 
     members: int = 0
-    """How many members there are at a time, in one or two `groups`."""
+    """Number of concurrent consumer group members, divided among one or two `groups`."""
 
     groups: int = 1
     member: MemberOptions = field(default_factory=MemberOptions)
     member_dead_s: float = 1.0
     group_kinds: tuple[str, ...] = GROUP_KINDS
     group_fault_share: float = 0.7
-    """Share of the faults that are of `group_kinds`, where there are members."""
+    """Fraction of the faults drawn from `group_kinds`, if there are members."""
 
     gateways: int = 0
-    """How many Kafka gateways there are, with clients of their own."""
+    """Number of Kafka gateways. If nonzero, Kafka clients run too."""
 
     transactions: bool = False
-    """Whether some of those clients use transactions."""
+    """Whether some of the Kafka clients use transactions."""
 
     produce_gap_s: float = 0.8
     gateway_kinds: tuple[str, ...] = GATEWAY_KINDS
     gateway_fault_share: float = 0.7
-    """Share of the faults that are of `gateway_kinds`, where there are gateways."""
+    """Fraction of the faults drawn from `gateway_kinds`, if there are gateways."""
 
     keys: str = "off"
-    """How a run begins. half-way: some servers have a key, no client has. open: all have one, but
-    none is required. on: required."""
+    """Initial key setup, one of `KEYS`.
+
+    With "half-way", some servers have a key and no client has. With "open", all have keys but keys
+    are not required. With "on", keys are required.
+    """
 
     key_steps: tuple[str, ...] = ()
-    """What an operator does about keys meanwhile, in this order; of `KEY_STEPS`."""
+    """Key management steps that an operator performs during the run, from `KEY_STEPS`."""
 
     key_kinds: tuple[str, ...] = KEY_KINDS
     key_fault_share: float = 0.4
-    """Share of the faults that are of `key_kinds`, where there are keys."""
+    """Fraction of the faults drawn from `key_kinds`, if there are keys."""
 
     network: NetworkSettings = field(default_factory=NetworkSettings)
     latency: DiskLatency = field(default_factory=DiskLatency)
@@ -237,7 +248,7 @@ class Options:
 
     @property
     def workload(self) -> WorkloadOptions:
-        """What each client does."""
+        """Workload options of each client."""
         return WorkloadOptions(
             appenders=self.appenders,
             append_gap_s=self.append_gap_s,
@@ -258,58 +269,57 @@ class Options:
 CALM = NetworkSettings()
 
 ROT_SHARE = 0.35
-"""Share of the seeds in which disks rot."""
+"""Fraction of the seeds with bit rot."""
 GOALS = ("drain", "replace", "add_chain", "abandon")
-"""What an operator asks for of units and chains."""
+"""Operator goals that concern units and chains."""
 
 MEMBER_GOALS = ("replace_replica", "transfer")
-"""What an operator asks for of the replicas."""
+"""Operator goals that concern sequencer replicas."""
 
 GOAL_SHARE = 0.12
-"""Share of the seeds in which an operator asks for something."""
+"""Fraction of the seeds with operator goals."""
 
 MEMBER_SHARE = 0.08
-"""Share of the seeds in which replicas are replaced."""
+"""Fraction of the seeds in which replicas are replaced."""
 
 LONG_SHARE = 0.005
-"""Share of the seeds that go on for long."""
+"""Fraction of the seeds with a long run."""
 
 RESTORE_SHARE = 0.06
-"""Share of the seeds in which old copies of a unit's folder are put back, if nothing forbids it."""
+"""Fraction of the eligible seeds in which a unit is restored from backups."""
 
 OUTAGE_SHARE = 0.04
-"""Share of the seeds in which whole chains are away, if nothing forbids it."""
+"""Fraction of the eligible seeds with outages of whole chains."""
 
 LIVENESS_SHARE = 0.05
-"""Share of the seeds in which clients have to go on with a minority stopped."""
+"""Fraction of the seeds in which clients must make progress with a minority stopped."""
 
 
 SPREAD_SHARE = 0.5
-"""Share of the seeds in which clients spread entries."""
+"""Fraction of the seeds in which clients use fan-out writes."""
 
 SHARED_SHARE = 0.5
-"""Share of the seeds in which replicas and units share hosts."""
+"""Fraction of the seeds in which replicas and units share hosts."""
 
 PARALLEL_SHARE = 0.7
-"""Share of the seeds in which units forward before their own fsync."""
+"""Fraction of the seeds in which units forward before their own fsync."""
 
 STREAM_SHARE, GROUP_SHARE = 0.5, 0.25
-"""Share of the seeds with streams, and with groups as well."""
+"""Fractions of the seeds with streams, and with both streams and consumer groups."""
 
 KEYS_SHARES = (0.55, 0.1, 0.1, 0.25)
-"""Share of the seeds for each of `KEYS`."""
+"""Fraction of the seeds for each value of `KEYS`."""
 
 
 def draw(seed: int) -> Options:
-    """Return the options of a seed: its knobs are as random as its faults."""
-    # Drawn apart: a seed without keys stays what it was before there were any.
+    """Return the random options of a seed, including its cluster shape and settings."""
     keys = random.Random(f"keys-{seed}").choices(KEYS, KEYS_SHARES)[0]  # noqa: S311
     options = draw_without_keys(seed)
     return options if keys == "off" else with_keys(options, seed, keys)
 
 
 def draw_with_gateways(seed: int) -> Options:
-    """Return the options of a seed with Kafka gateways, and long enough for them to fail over."""
+    """Return a seed's options with Kafka gateways, and a run long enough for their failover."""
     rng, options = random.Random(f"kafka-{seed}"), draw(seed)  # noqa: S311
     some = tuple(rng.sample(GATEWAY_KINDS, rng.randint(1, 3)))
     return replace(
@@ -319,7 +329,7 @@ def draw_with_gateways(seed: int) -> Options:
         gateway_fault_share=rng.choice((0.3, 0.7, 1.0)),
         seconds=rng.uniform(3, 8),
         fault_gap_s=rng.choice((0.5, 1.0, 2.0)),
-        # Trims make offsets jump, and after a jump few promises are left to check.
+        # Trims make offsets jump, and few guarantees can be checked after a jump.
         trim_clients=rng.choice((0.0, 0.0, 1.0)),
         transactions=rng.random() < 0.5,
         clients=1,
@@ -330,9 +340,9 @@ def draw_with_gateways(seed: int) -> Options:
 
 
 def with_keys(options: Options, seed: int, keys: str) -> Options:
-    """Return the options with keys, their faults, and an operator who changes them."""
+    """Return the options with keys, key faults and key management steps added."""
     if options.kinds == RESTORE_KINDS:
-        # Nothing may take another unit away; and an old folder rightly knows only old rules.
+        # No fault may take down another unit, and a restored folder has outdated access rules.
         return replace(options, keys=keys, key_kinds=("redirected", "from_nowhere", "tampered"))
     rng = random.Random(f"key-steps-{seed}")  # noqa: S311
     shares = {"reopen": 0.15, "require": 0.3 if keys == "on" else 0.8, "revoke": 0.4, "renew": 0.25}
@@ -356,7 +366,7 @@ def draw_without_keys(seed: int) -> Options:
 
 
 def with_groups(options: Options, seed: int) -> Options:
-    """Return the options with members, and long enough for their leases to run out."""
+    """Return the options with group members, and a run long enough for leases to expire."""
     rng = random.Random(f"groups-{seed}")  # noqa: S311
     dead_s = rng.choice((0.5, 1.0, 1.0, 2.0))
     some = tuple(rng.sample(GROUP_KINDS, rng.randint(1, 3)))
@@ -377,10 +387,9 @@ def with_groups(options: Options, seed: int) -> Options:
 
 
 def draw_without_streams(seed: int) -> Options:
-    """Return the options of a seed whose clients know no streams."""
+    """Return the options of a seed without streams, groups or keys."""
     options = _with_restores(seed, _with_knobs(seed, _with_length(seed, draw_first(seed))))
     options = _with_outages(seed, options)
-    # Drawn apart: all else of a seed is as it was when chains could only persist in a row.
     rng = random.Random(f"parallel-{seed}")  # noqa: S311
     options = replace(options, parallel_persist=rng.random() < PARALLEL_SHARE)
     shared = random.Random(f"hosts-{seed}").random() < SHARED_SHARE  # noqa: S311
@@ -388,7 +397,7 @@ def draw_without_streams(seed: int) -> Options:
 
 
 def draw_first(seed: int) -> Options:
-    """Return the options of a seed as they were before lengths and more knobs were drawn."""
+    """Return a seed's base options, before run length and process settings are drawn."""
     rng = random.Random(f"options-{seed}")  # noqa: S311 - a repeatable run is the point
     stormy = rng.random() < 0.8
     network = NetworkSettings(
@@ -400,7 +409,6 @@ def draw_first(seed: int) -> Options:
         corrupt=rng.choice((0.0, 0.005)),
         truncate=rng.choice((0.0, 0.005)),
     )
-    # Drawn apart, so that the other knobs of a seed stay what they were.
     trims_much = random.Random(f"trims-{seed}").random() < 0.2  # noqa: S311 - repeatable, too
     every = FIRST_KINDS
     kinds = every if rng.random() < 0.5 else tuple(rng.sample(every, rng.randint(1, 4)))
@@ -425,7 +433,7 @@ def draw_first(seed: int) -> Options:
         change_gap_s=rng.choice((0.5, 3.0, 10.0)),
         boot_grace_s=rng.choice((3.0, 30.0)),
         sync=rng.choice((SyncMode.ALWAYS,) * 5 + (SyncMode.OS,)),
-        # Trims in nearly every rebuild and failover of the seed.
+        # With frequent trims, nearly every rebuild and failover overlaps with one.
         trim_clients=1.0 if trims_much else 0.4,
         trim_share=0.9 if trims_much else 0.2,
     )
@@ -433,7 +441,7 @@ def draw_first(seed: int) -> Options:
 
 
 def _with_spreads(seed: int, options: Options) -> Options:
-    """Let clients of some seeds send entries to all units at once; drawn apart, too."""
+    """Enable fan-out writes for some seeds."""
     rng = random.Random(f"spreads-{seed}")  # noqa: S311
     if rng.random() >= SPREAD_SHARE:
         return options
@@ -443,11 +451,11 @@ def _with_spreads(seed: int, options: Options) -> Options:
 
 
 def _with_length(seed: int, options: Options) -> Options:
-    """Make most runs short: more clusters are seen in the same time, each with as many faults."""
+    """Shorten most runs and raise their fault rate, to cover more clusters in the same time."""
     rng = random.Random(f"length-{seed}")  # noqa: S311
     if rng.random() < LONG_SHARE:
         return options
-    # An entry with two of them still has to fit one journal file.
+    # An entry with two large records must still fit in one journal file.
     large_bytes_max = min(options.large_bytes_max, options.unit_journal_bytes // 8)
     return replace(
         options,
@@ -459,9 +467,9 @@ def _with_length(seed: int, options: Options) -> Options:
         append_gap_s=max(0.03, options.append_gap_s),
         large_bytes_max=rng.choice((10_000, 10_000, 10_000, large_bytes_max)),
         goal_load_s=0.4,
-        # Files that roll and are recycled more often, and are read faster after each restart.
+        # Smaller files roll over and are recycled more often, and make restarts faster.
         unit_journal_bytes=options.unit_journal_bytes // 2,
-        # What takes long are not the faults but the calm after them, until all is redundant.
+        # Most of the run time goes into restoring redundancy after the faults, so shorten that.
         replicas=min(3, options.replicas),
         chains=min(2, options.chains),
         change_gap_s=rng.choice((0.2, 0.5, 1.0)),
@@ -470,7 +478,7 @@ def _with_length(seed: int, options: Options) -> Options:
 
 
 def _with_knobs(seed: int, options: Options) -> Options:
-    """Draw what was drawn last: later kinds of fault, and the knobs of every role."""
+    """Draw the extra fault kinds and the settings of clients, units and replicas."""
     rng = random.Random(f"knobs-{seed}")  # noqa: S311
     later: tuple[str, ...] = LATER_KINDS if set(FIRST_KINDS) <= set(options.kinds) else ()
     if not later and rng.random() < 0.5:
@@ -488,18 +496,18 @@ def _with_knobs(seed: int, options: Options) -> Options:
 
 
 def _with_restores(seed: int, options: Options) -> Options:
-    """Let a unit of some seeds get old copies of its folder back; drawn apart, too."""
+    """Let some seeds restore a unit's folder from backups."""
     rng = random.Random(f"restores-{seed}")  # noqa: S311
     forbidden = options.goals or options.minority_stops or options.units_per_chain == 1
     if forbidden or rng.random() >= RESTORE_SHARE:
         return options
-    # Nor is one that answers taken for dead: a lost probe or two must not leave out the other copy.
+    # Avoid false failure detection: a few lost probes must not remove the only other copy.
     sequencer = structs.replace(options.sequencer, unit_dead_s=3.0)
     return replace(options, kinds=RESTORE_KINDS, sequencer=sequencer)
 
 
 def _with_outages(seed: int, options: Options) -> Options:
-    """Let whole chains of some seeds be away, while clients go on over others; drawn apart, too."""
+    """Let some seeds take whole chains down while clients continue on the others."""
     rng = random.Random(f"outages-{seed}")  # noqa: S311
     if options.goals or options.kinds == RESTORE_KINDS or rng.random() >= OUTAGE_SHARE:
         return options
@@ -564,13 +572,13 @@ def _sequencer_knobs(rng: random.Random) -> SequencerSettings:
 
 
 def _with_rot(seed: int, options: Options) -> Options:
-    """Let the disks of some seeds rot; drawn apart, so that the others stay what they were."""
+    """Enable bit rot for some seeds."""
     rng = random.Random(f"rot-{seed}")  # noqa: S311
     if rng.random() >= ROT_SHARE:
         return options
     return replace(
         options,
-        # Of equal weight with several others: it waits for a quiet moment, and often finds none.
+        # Give it extra weight: it waits for all other faults to end, and often never gets to run.
         kinds=(*options.kinds, *["rot"] * max(1, len(options.kinds) // 4)),
         unit_cache_bytes=rng.choice((0, 64 << 10, 64 << 20)),
         scrub_rest_s=rng.choice((1.0, 3600.0)),
@@ -578,7 +586,6 @@ def _with_rot(seed: int, options: Options) -> Options:
 
 
 def _with_goals(seed: int, options: Options) -> Options:
-    # Drawn apart: a seed without goals stays what it was before there were any.
     rng = random.Random(f"goals-{seed}")  # noqa: S311
     if rng.random() < 1 - GOAL_SHARE:
         return options
@@ -586,20 +593,20 @@ def _with_goals(seed: int, options: Options) -> Options:
 
 
 def _with_members(seed: int, options: Options) -> Options:
-    """Let replicas be replaced in some seeds; drawn apart, too."""
+    """Enable replica replacement for some seeds."""
     rng = random.Random(f"members-{seed}")  # noqa: S311
     return options if rng.random() >= MEMBER_SHARE else with_members(options)
 
 
 def with_members(options: Options) -> Options:
-    """Return the options with an operator who replaces replicas, and has them hand over, too."""
+    """Return the options with an operator who replaces replicas and transfers leadership."""
     if options.replicas == 1:
         return options
     return replace(options, goals=(*options.goals, *MEMBER_GOALS), settle_s=2 * options.settle_s)
 
 
 def with_goals(options: Options, seed: int, goals: tuple[str, ...]) -> Options:
-    """Return the options with an operator who asks for such goals, and spares to reach them."""
+    """Return the options with an operator who sets `goals`, and enough spares for them."""
     rng = random.Random(f"spares-{seed}")  # noqa: S311
     spares = options.spares + rng.randint(1, options.units_per_chain + 1)
     return replace(
@@ -611,18 +618,18 @@ def with_goals(options: Options, seed: int, goals: tuple[str, ...]) -> Options:
     )
 
 
-# Options of a seed that are set otherwise than drawn, as text: `--set chains=1`.
+# Parses and formats overrides of a seed's options, such as `--set chains=1`.
 
 DEFAULT = "default"
-"""The text of a value that is as in `Options()`."""
+"""Override value that selects the default from `Options()`."""
 
 
 class OverrideError(ValueError):
-    """The text names no option, or no value of it; it says which."""
+    """An override names an unknown option or has an invalid value."""
 
 
 def parse_overrides(texts: Iterable[str]) -> dict[str, object]:
-    """Return the options that texts like `name=value` set; values are JSON, or `default`."""
+    """Parse `name=value` overrides. Each value is JSON or the word `default`."""
     found: dict[str, object] = {}
     for text in texts:
         name, sign, value = text.partition("=")
@@ -633,7 +640,7 @@ def parse_overrides(texts: Iterable[str]) -> dict[str, object]:
 
 
 def override_texts(options: Options, drawn: Options) -> list[str]:
-    """Return what turns `drawn` into `options`, for `parse`."""
+    """Return the overrides that turn `drawn` into `options`, for `parse_overrides`."""
     found = []
     for name, default in _DEFAULTS.items():
         value = getattr(options, name)
@@ -650,7 +657,7 @@ def override_texts(options: Options, drawn: Options) -> list[str]:
 
 
 def apply_overrides(options: Options, overrides: Mapping[str, object]) -> Options:
-    """Return the options with some of them set otherwise."""
+    """Return a copy of `options` with the overrides applied."""
     return dataclasses.replace(options, **overrides)  # type: ignore[arg-type]
 
 

@@ -1,8 +1,4 @@
-"""One seed: its run, its verdict and its report, and the smallest run that fails in the same way.
-
-Shrinking is delta debugging (Zeller and Hildebrandt, Simplifying and Isolating Failure-Inducing
-Input, 2002, ddmin) over the faults, then over one knob after the other, until nothing can go.
-"""
+"""Runs one seed: workload and faults, then healing, the final checks and a report."""
 
 from __future__ import annotations
 
@@ -48,24 +44,25 @@ if TYPE_CHECKING:
     from .kafka import Gateways
 
 GO_ON_S = 10.0
-"""So long clients may take to go on, in virtual seconds, once a minority has stopped.
+"""Virtual seconds within which clients must make progress after a minority has stopped.
 
-It holds for a cluster that was sound before. It could not be kept right after a power cut of
-everything, when a silent unit stays in the layout for `boot_grace_s` (30 s)."""
+The bound assumes that the cluster was healthy before. It would not hold right after a power cut of
+all machines, when a silent unit stays in the layout for `boot_grace_s` (30 s).
+"""
 
 WORK_S = 0.25
-"""So long a run goes on once a client has done something, however short it was to be."""
+"""Minimum duration of the workload after the first client operation has completed."""
 
 LATE_S = 0.75
-"""So much longer a run waits for the first operation at most: some faults let nobody begin."""
+"""Maximum extra time to wait for the first operation. Some faults block all clients."""
 
 EVENTS_MAX = 5_000_000
-"""A run that takes more callbacks than this goes round in circles."""
+"""Number of callbacks after which a run is considered to be in a livelock."""
 
 
 @dataclass(frozen=True, slots=True)
 class SeedReport:
-    """How the run of one seed ended; `problem` is None if every rule held."""
+    """Result of running one seed. `problem` is None if no rule was violated."""
 
     seed: int
     problem: str | None
@@ -78,7 +75,7 @@ class SeedReport:
     injected: tuple[Fault, ...] = ()
     event_list: tuple[str, ...] = ()
     handled: int = 0
-    """Records that members of groups were handed, or that Kafka's clients fetched."""
+    """Number of records delivered to group members or seen by Kafka clients."""
 
 
 def simulate(seed: int, options: Options | None = None) -> SeedReport:
@@ -104,7 +101,7 @@ def simulate(seed: int, options: Options | None = None) -> SeedReport:
         keys = KeyOperator(world, tap)
     gateways = None
     if options.gateways:
-        # Only these runs need the extra `kafka`.
+        # Imported here, because only these runs need the `kafka` extra.
         from .kafka import Gateways
 
         gateways = Gateways(world)
@@ -180,7 +177,7 @@ async def _run(
                 await _go_on_without_minority(world, recorder, history)
             final = await _final_log(world)
     except TimeoutError:
-        # What a process died of says more than who waits for it in vain.
+        # Prefer reporting a process failure, which is the likely cause of the timeout.
         world.check()
         lacking = _lacking(world) or "all redundant"
         pending = ", ".join([*world.loop.pending(), lacking, *nemesis.rotten.left()])
@@ -198,7 +195,7 @@ async def _end_work(
 ) -> None:
     finishing = None if operator is None else asyncio.create_task(operator.finish())
     if finishing is not None:
-        # Epochs of goals under load, too; but not all of them, or a run takes too long.
+        # Keep up the load during some of the remaining epoch changes. All would take too long.
         await asyncio.wait({finishing}, timeout=options.goal_load_s)
     for workload, _task in workloads:
         workload.end()
@@ -235,7 +232,7 @@ def _begin_client(
 
 
 async def _alone(world: World, seconds: float) -> None:
-    """Let the servers find each other, before any client comes."""
+    """Let the servers run for a while before any client starts."""
     if not world.options.soon:
         await asyncio.sleep(seconds)
         return
@@ -253,7 +250,7 @@ async def _create_streams(world: World) -> None:
 
 
 async def _work(world: World, history: list[Operation]) -> None:
-    """Let clients work amid faults for `seconds`; longer where the cluster was late to begin."""
+    """Let clients work under faults for `seconds`, or longer if the cluster started late."""
     loop = asyncio.get_running_loop()
     ends = loop.time() + world.options.seconds
     latest, begun = ends + LATE_S, None
@@ -268,11 +265,12 @@ async def _work(world: World, history: list[Operation]) -> None:
 async def _go_on_without_minority(
     world: World, recorder: Recorder, history: list[Operation]
 ) -> None:
-    """Stop a minority of a sound cluster permanently: whatever clients ask for must still end.
+    """Check liveness: stop a minority of a healthy cluster and require client progress.
 
-    One unit, if its chain has others, and as many replicas as a majority can do without: stopped,
-    dead or out of reach. What clients were doing then ends within `GO_ON_S`, and so does a new
-    append of each of them. Then they come back, and all is redundant once more.
+    The minority is one unit (if its chain can spare it) and the largest minority of replicas. They
+    are paused, killed or isolated. Operations in progress, and one new append per client, must
+    finish within `PROGRESS_TIMEOUT_S`. The minority then returns, and full redundancy must be
+    restored.
     """
     loop = asyncio.get_running_loop()
     options = replace(world.options.workload, trim_clients=0.0, visits=False)
@@ -321,13 +319,13 @@ async def _go_on_without_minority(
 
 
 def _minority(world: World) -> list[Host]:
-    """Draw what a cluster can do without."""
+    """Draw a set of servers whose failure the cluster must tolerate."""
     replicas = list(world.replicas)
     stopped = world.rng.sample(replicas, (len(replicas) - 1) // 2)
     if world.options.units_per_chain > 1:
         layout = _newest(world).active
         chain = world.rng.choice(layout.open_segment.chains)
-        # As many as it takes units to be in a chain have to stay, or another one, with the spares.
+        # The chain must keep at least `min_replicas` units.
         if len(chain) > layout.min_replicas:
             stopped.append(world.units[world.rng.choice(chain) - 1])
     return stopped
@@ -377,7 +375,7 @@ async def _redundancy(world: World) -> None:
 
 
 async def _healed(rotten: Rotten) -> None:
-    """Scrub, until no unit holds anything damaged."""
+    """Scrub repeatedly until no unit has damaged records."""
     await rotten.scrub()
     while rotten.left():
         await asyncio.sleep(0.5)
@@ -399,32 +397,32 @@ def _lacking(world: World) -> str | None:
         return f"replicas {silent} do not vote"
     if (waits := _waiting(world)) is not None:
         return waits
-    # One whose disk was wiped is another one; the leader takes a while to see that it is gone.
+    # A wiped unit is a new incarnation. The leader takes a while to miss the old one.
     if gone := sorted({(u.id, u.incarnation) for u in layout.units} - _serving(world)):
         return f"units {[id_ for id_, _ in gone]} are not there"
     for segment in layout.segments:
         for chain in segment.chains:
-            # What was abandoned is nobody's any more: the checker is told of it.
+            # An abandoned chain stays empty. The history checker is given the lost ranges.
             if len(chain) < width and (chain or not world.options.goals):
                 return f"chain {chain} of the segment at {segment.start}"
     return None
 
 
 def _waiting(world: World) -> str | None:
-    """Return which unit waits for a word of the cluster."""
+    """Describe a unit that is still waiting for a message from the cluster, or return None."""
     for host in world.units:
         if not isinstance(host.process, UnitProcess):
             continue
         if not host.process.serves:
             return f"{host.name} waits to be dropped"
-        # It was started again just now, and has yet to hear of them, or they were never finished.
+        # The unit has just restarted and awaits their notices, or the writes never completed.
         if host.process.core.store.tentative.offsets():
             return f"{host.name} has entries that may not be on all units above"
     return None
 
 
 def _serving(world: World) -> set[tuple[UnitId, Incarnation]]:
-    """Return the units whose processes serve."""
+    """Return the id and incarnation of each serving unit."""
     identities = [
         host.process.identity
         for host in world.units
@@ -434,7 +432,7 @@ def _serving(world: World) -> set[tuple[UnitId, Incarnation]]:
 
 
 def _not_voting(world: World, state: ReplicaState) -> list[int]:
-    """Return the members that are not there, do not vote, or have not heard of the epoch."""
+    """Return the replicas that are down, do not vote, or have not learned the current epoch."""
     there = {
         (host.process.core.identity.replica, host.process.core.identity.incarnation)
         for host in world.replicas
@@ -446,7 +444,7 @@ def _not_voting(world: World, state: ReplicaState) -> list[int]:
 
 
 async def _final_log(world: World) -> FinalLog:
-    """Read the log whole with a fresh client, and compare it with what every unit holds."""
+    """Read the whole log with a new client, and compare it with the content of every unit."""
     log, driver, _group = world.client()
     await log.open()
     final = await read_whole(log)
@@ -457,7 +455,7 @@ async def _final_log(world: World) -> FinalLog:
 
 
 def _compare_replicas(world: World) -> None:
-    """Replicas that applied equally many commands are in equal states."""
+    """Check that replicas that have applied the same number of commands have equal states."""
     seen: dict[int, tuple[int, str]] = {}
     for host in world.replicas:
         process = host.process
@@ -489,14 +487,14 @@ def shrink(
     run: Run = simulate,
     progress: Callable[[int, int], None] = lambda runs, faults: None,
 ) -> Shrunk | None:
-    """Return the smallest run like a failing one; None if it does not fail.
+    """Return the smallest run that fails in the same way, or None if the seed does not fail.
 
     Args:
-        seed: The seed.
-        options: Its options.
-        runs_max: After so many runs the smallest so far is returned.
-        run: Runs a seed with options.
-        progress: Told after each run how many there were, and how many faults are left.
+        seed: The failing seed.
+        options: The options with which it fails.
+        runs_max: Number of runs after which the smallest result so far is returned.
+        run: Function that runs a seed with given options.
+        progress: Called after each run with the number of runs and of remaining faults.
     """
     shrinker = _Shrinker(seed, options, runs_max, run, progress)
     return shrinker.shrunk()
@@ -537,7 +535,7 @@ class _Shrinker:
         return Shrunk(self._best, self._report, self._runs)
 
     def _leave_out_faults(self) -> None:
-        """Leave out as many faults as can be: halves, quarters, and so on down to single ones."""
+        """Remove as many faults as possible: by halves, then quarters, down to single faults."""
         faults = self._faults()
         parts = 2
         while faults and not self._is_over():
@@ -560,7 +558,7 @@ class _Shrinker:
         return [fault.number for fault in self._report.injected]
 
     def _try(self, options: Options) -> bool:
-        """Run; keep the options if they fail as the first ones did."""
+        """Run with `options`, and keep them if the run fails in the same way as the original."""
         self._runs += 1
         report = self._run(self._seed, options)
         same = report.problem is not None and (
@@ -576,14 +574,14 @@ class _Shrinker:
 
 
 def _kind(report: SeedReport) -> str:
-    """Return what a failure says, without the numbers and names that differ between runs."""
+    """Return a failure's signature: the first words of its message, with numbers masked."""
     assert report.problem is not None
     words = re.sub(r"[0-9.]+", "#", report.problem).split()
     return " ".join(words[:6])
 
 
 def _simpler(options: Options) -> Iterator[Callable[[Options], Options]]:
-    """Yield ways to make options simpler, those that save most first."""
+    """Yield functions that simplify options, the most effective first."""
     plain: dict[str, tuple[object, ...]] = {
         "goals": ((),),
         "keys": ("off",),

@@ -1,4 +1,4 @@
-"""`corfu simulate`: many seeds on all processors, a report, and how to replay what failed."""
+"""The `corfu simulate` command: runs seeds in parallel, then reports and shrinks failures."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class Totals:
     failures: list[SeedReport] = field(default_factory=list)
 
     def add(self, report: SeedReport) -> None:
-        """Count one run."""
+        """Add one run to the totals."""
         self.seeds += 1
         self.events += report.events
         self.virtual_s += report.virtual_s
@@ -63,7 +63,7 @@ class Totals:
             self.failures.append(report)
 
     def as_dict(self, seconds: float) -> dict[str, object]:
-        """Return the report as plain values."""
+        """Return the totals as a JSON-compatible dictionary."""
         return {
             "seeds": self.seeds,
             "failed": [report.seed for report in self.failures],
@@ -80,25 +80,25 @@ class Totals:
 
 @dataclass(frozen=True, slots=True)
 class Wishes:
-    """How the options of each seed are to be: as drawn, but for the mode and what is set."""
+    """Command-line choices (`--mode`, `--set`, `--kafka`) that adjust each seed's options."""
 
     mode: str
     sets: tuple[str, ...]
     kafka: bool = False
 
     def drawn(self, seed: int) -> Options:
-        """Return the options of a seed before anything is set."""
+        """Return a seed's options before the mode and the overrides are applied."""
         return draw_with_gateways(seed) if self.kafka else draw(seed)
 
     def options(self, seed: int) -> Options:
-        """Return the options of a seed."""
+        """Return a seed's final options."""
         options = self.drawn(seed)
         if self.mode != "both":
             options = replace(options, minority_stops=self.mode == "liveness")
         return apply_overrides(options, parse_overrides(self.sets))
 
     def arguments(self) -> str:
-        """Return what a command needs for the same."""
+        """Return the command-line arguments that reproduce these choices."""
         words = [] if self.mode == "both" else ["--mode", self.mode]
         words += ["--kafka"] * self.kafka
         return "".join(f" {shlex.quote(word)}" for word in [*words, *_set_words(self.sets)])
@@ -167,7 +167,7 @@ def simulate(
     output: str,
     kafka: bool = False,
 ) -> None:
-    """Run whole clusters in virtual time, with faults, and check every promise of the log."""
+    """Simulate whole clusters with faults in virtual time, and check the log's guarantees."""
     if seeds is not None and hours is not None:
         raise click.UsageError("--seeds and --hours exclude each other")
     if kafka:
@@ -230,7 +230,7 @@ def _run_all(
 
 
 def _shrink(seed: int, wishes: Wishes) -> None:
-    """Print the least of a failing seed; raises if it does not fail."""
+    """Shrink a failing seed and print the result. Raise CommandError if it does not fail."""
     console = Console(stderr=True)
     with console.status(f"shrinking seed {seed}") as status:
 
@@ -266,7 +266,7 @@ def _run_seed(wishes: Wishes, seed: int) -> SeedReport:
 
 
 def _reports(seeds: Iterable[int], jobs: int, wishes: Wishes) -> Generator[SeedReport, None, None]:
-    """Yield reports as they come; never more than a few seeds are under way."""
+    """Yield reports as runs complete, with at most two seeds per worker in flight."""
     run = partial(_run_seed, wishes)
     if jobs == 1:
         yield from map(run, seeds)
@@ -279,7 +279,7 @@ def _reports(seeds: Iterable[int], jobs: int, wishes: Wishes) -> Generator[SeedR
     )
 
     def begin(count: int) -> set[Future[SeedReport]]:
-        # To submit may start a process, also later: each ends after some seeds.
+        # Any submit may start a process, because workers are replaced after 200 seeds.
         with interrupts_deferred():
             return {pool.submit(run, seed) for seed in itertools.islice(left, count)}
 
@@ -291,7 +291,7 @@ def _reports(seeds: Iterable[int], jobs: int, wishes: Wishes) -> Generator[SeedR
                 yield future.result()
             running |= begin(len(done))
     finally:
-        # Interrupted, it does not wait for what has not begun.
+        # After an interrupt, do not wait for seeds that have not started.
         pool.shutdown(cancel_futures=True)
 
 

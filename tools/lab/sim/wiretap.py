@@ -1,7 +1,8 @@
-"""What must hold of every datagram in a run with keys.
+"""Checks the security invariants of every datagram in a run with keys.
 
-It is judged from outside the seal, so alike for both twins: by the bytes on the network, and by
-whether the receiver's count of frames rises.
+The checks treat the cipher as a black box, so they apply equally to the fast path and the Python
+fallback. They use only the bytes on the network, and whether the receiver's frame count rises,
+which means that it accepted the datagram.
 """
 
 from __future__ import annotations
@@ -18,27 +19,27 @@ from .network import Captured, Receive
 from .world import Host, RuleBroken, World
 
 RULES = ("nonce", "plain", "three-times", "tag", "role", "pass", "copy", "revoked")
-"""What the text of a finding begins with."""
+"""Rule names. Each violation message starts with one."""
 
 PLAIN = b""
-"""Stands for the key name of a datagram that is not sealed."""
+"""Key name used for a datagram that is not encrypted."""
 
 COUNTS_S = 120.0
-"""So long after it was sealed a datagram may count, by its receiver's clock."""
+"""Maximum age at which an encrypted datagram may be accepted, by the receiver's clock."""
 
 _SEALED = b"\xc0\xf5"
 _TO_SERVER, _TO_PROGRAM, _NOTE = 0x10, 0x11, 0x12
 _QUESTION_AND_REFUSAL = ((241, b"\xfe"), (242, b""))
-"""The two frames that stay plain: their kind, and how their payload begins."""
+"""The two frames that are never encrypted, as (kind, first byte of the payload)."""
 
 
 def key_name_of(datagram: bytes) -> bytes:
-    """Return under which key a datagram says it is sealed, or `PLAIN`."""
+    """Return the key name in an encrypted datagram's header, or `PLAINTEXT`."""
     return datagram[5:14] if datagram.startswith(_SEALED) else PLAIN
 
 
 def _key_and_nonce(datagram: bytes) -> bytes:
-    """Return direction, key name and session; then salt and counter."""
+    """Return the direction, key name, session, salt and counter of an encrypted datagram."""
     return datagram[2:3] + datagram[5:22] + datagram[26:36]
 
 
@@ -51,7 +52,10 @@ def _may_be_plain(datagram: bytes) -> bool:
 
 @dataclass(slots=True)
 class _Original:
-    """A sealed datagram as it left; `start` and `clock` are those of the server it was for."""
+    """An encrypted datagram as it was sent.
+
+    `start` and `clock` are the process start count and the clock of the target server at that time.
+    """
 
     data: bytes
     source: Address
@@ -62,11 +66,11 @@ class _Original:
 
 
 class Wiretap:
-    """Sees all that is sent and all that arrives.
+    """Network tap that checks every sent and received datagram against `RULES`.
 
     Attributes:
-        listeners: Each is handed what is sent, before the network takes it.
-        overreaching: Programs that send only what their role does not allow.
+        listeners: Callbacks that get each sent datagram before the network does.
+        role_violators: Addresses of clients that send only messages that their role forbids.
     """
 
     def __init__(self, world: World) -> None:
@@ -77,18 +81,18 @@ class Wiretap:
         self._refusing: dict[tuple[Address, bytes], SimDisk] = {}
         self._allowance: dict[Address, int] = {}
         self._translated: set[tuple[Address, Address]] = set()
-        """Who may have got whose pass over a changed way, as address translation brings it."""
+        """Address pairs whose cookie may have been delivered over a rewritten path, as with NAT."""
 
     def expect_refusal(self, host: Host, name: bytes) -> None:
-        """From now on, while it has this disk, a server refuses a key, cluster key or `PLAIN`."""
+        """Expect a server to refuse a key, cluster key or `PLAINTEXT` while it has this disk."""
         self._refusing[host.address, name] = host.disk
 
     def allow(self, name: bytes) -> None:
-        """End `expect_refusal` for all servers."""
+        """Undo `expect_refusal` of `name` for all servers."""
         self._refusing = {key: disk for key, disk in self._refusing.items() if key[1] != name}
 
     def send_from_nowhere(self, datagram: Captured, times: int) -> None:
-        """Send copies, four a second, from a new address that answers nothing."""
+        """Send copies of a datagram, four per second, from a new address that never responds."""
         net, port = divmod(len(self._allowance), 60_000)
         silent = Address(f"10.9.0.{net + 1}", port + 1)
         self._allowance[silent] = 0
@@ -102,7 +106,7 @@ class Wiretap:
             network.loop.call_at(network.loop.now + turn / 4, send, context=network.context)
 
     def sent(self, source: Address, target: Address, data: bytes) -> None:
-        """See `Tap`."""
+        """Check a sent datagram for nonce reuse, plaintext leaks and traffic amplification."""
         world = self._world
         if key_name_of(data) != PLAIN:
             host = world.host_at.get(target)
@@ -121,7 +125,7 @@ class Wiretap:
                 listener(Captured(world.loop.now, source, target, data))
 
     def arrives(self, source: Address, target: Address, data: bytes, receive: Receive) -> None:
-        """See `Tap`."""
+        """Deliver a datagram, and check that the receiver accepted it only if it was valid."""
         driver = getattr(receive, "__self__", None)
         assert isinstance(driver, Driver)
         name = key_name_of(data)
@@ -147,11 +151,11 @@ class Wiretap:
             self._fail(f"plain: an unsealed datagram from {source} counted at {target}")
 
     def _wrong_with(self, original: _Original, source: Address, target: Address) -> str | None:
-        """Return the rule by which a sealed datagram should not have counted."""
+        """Return the rule that forbids accepting an encrypted datagram, or None."""
         name, direction = key_name_of(original.data), original.data[2]
         host = self._world.host_at.get(target)
         if host is None:
-            # Answers to programs count by their request id, so also twice.
+            # Clients match replies by request id, so they may accept duplicates.
             is_own = direction == _TO_PROGRAM and self._world.key_at.get(target) == name
             return None if is_own else "role: what was no answer under the program's key"
         elsewhere, as_another = target != original.target, source != original.source
@@ -183,13 +187,13 @@ class Wiretap:
 
 
 def _frames_in(driver: Driver) -> int:
-    """Return `driver.counters().frames_in`, which would take too long for every datagram."""
+    """Return `driver.counters().frames_in`, without the cost of collecting all counters."""
     compiled = 0 if driver._lane is None else driver._lane.counts()[2]
     return driver.link.counters.frames_in + compiled
 
 
 def _rows(driver: Driver) -> int:
-    """Return how much a seal remembers, counters aside. The compiled one shows one table only."""
+    """Return the size of a cipher's tables, without counters. The Rust one exposes only one."""
     if driver.guard is None:
         return 0
     sealer = driver.guard.sealer

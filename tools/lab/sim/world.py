@@ -1,7 +1,7 @@
-"""A whole cluster in one thread: the processes that production runs, on simulated machines.
+"""A simulated cluster: the production server and client code on simulated machines.
 
-The one construction site of every process in simulations. What is random comes from generators
-that follow from the seed; nothing here reads a clock or the system's randomness.
+Every process of a simulation is constructed here. All randomness comes from generators derived from
+the seed. Nothing here reads the system's clock or entropy.
 """
 
 from __future__ import annotations
@@ -55,18 +55,18 @@ from .options import CALM, Options
 
 
 class World:
-    """Replicas, units and clients on one network, all from one seed."""
+    """The replicas, units, clients and network of one simulation, all derived from one seed."""
 
     def __init__(self, seed: int, options: Options) -> None:
         self.seed = seed
         self.options = options
         self.loop = VirtualLoop()
         self.rng = random.Random(f"world-{seed}")  # noqa: S311
-        # Not a method: a compiled seal holds it where the collector does not look.
+        # Not a method of this class: the Rust cipher holds it where the garbage collector cannot
+        # see the reference cycle.
         self.entropy: Callable[[int], bytes] = random.Random(f"entropy-{seed}").randbytes  # noqa: S311
-        """Returns "random" bytes that follow from the seed; never the same twice in a run."""
-        # Apart from all else that is drawn: with and without the compiled path, a seed has the same
-        # faults.
+        """Returns pseudo-random bytes derived from the seed. They never repeat within a run."""
+        # Separate generators, so that a seed has the same faults with and without the fast path.
         self._lanes = random.Random(f"lanes-{seed}")  # noqa: S311
         self._ways = random.Random(f"ways-{seed}")  # noqa: S311
         self.network = SimNetwork(self.loop, random.Random(f"network-{seed}"), CALM)  # noqa: S311
@@ -77,11 +77,11 @@ class World:
         first = None if options.keys == "off" else ClusterKey.new(self.cluster, self.entropy)
         self.cluster_keys: tuple[ClusterKey, ...] = () if first is None else (first,)
         self.clients_key = first if options.keys in ("open", "on") else None
-        """What the keys of new clients are derived from; None: they get none."""
+        """Cluster key from which new clients' keys are derived, or None if they get no keys."""
         self.formats_required = options.keys == "on"
-        """Whether new folders begin with keys required."""
+        """Whether newly formatted folders require keys."""
         self.key_at: dict[Address, bytes] = {}
-        """The key name of each program that has one."""
+        """Key name of each client that has a key, by address."""
         self.log_drivers: list[Driver] = []
         self.host_at: dict[Address, Host] = {}
         self.joining: list[Host] = []
@@ -90,11 +90,11 @@ class World:
         count = options.chains * options.units_per_chain + options.spares
         self.units = [self._unit_host(n) for n in range(1, count + 1)]
         self.checks_timers = True
-        """Whether a timer that was not moved ends the run; off where work is counted."""
+        """Whether a timer that a core failed to update ends the run. Off when counting work."""
         self.client_addresses: list[Address] = []
         self.fastest_replica_clock = 1.0
         self.on_chosen: Callable[[Slot, bytes, Directory], None] | None = None
-        """Is told of each slot of the Paxos log, when the first replica has applied it."""
+        """Hook called for each Paxos slot when the first replica has applied it."""
         self._directories: dict[Slot, tuple[str, tuple[int, int]]] = {}
         self._format()
 
@@ -109,16 +109,16 @@ class World:
         return tuple(host.address for host in self.replicas)
 
     def native(self) -> ModuleType | None:
-        """Return the compiled module for some processes: mixed clusters are the rule."""
+        """Return the Rust module or None at random, so that clusters mix both implementations."""
         return native() if self._lanes.random() < self.options.native_share else None
 
     def disks_stay(self) -> bool:
-        """Tell whether no disk lost anything so far, and what is acknowledged is on disk."""
+        """Return True if acknowledged entries are synced and no disk was wiped or restored."""
         wiped = not self.faults.keys().isdisjoint(("wipe", "restore", "lost chain"))
         return self.options.sync is SyncMode.ALWAYS and not wiped
 
     def note(self, *parts: str) -> None:
-        """Write a line of the run's event list, and feed the trace hash."""
+        """Add a line to the run's event list and to the trace hash."""
         self.loop.note(*parts)
         self.events.append(f"{self.loop.now:12.6f}  {'  '.join(parts)}")
 
@@ -127,21 +127,22 @@ class World:
         self.faults[kind] = self.faults.get(kind, 0) + 1
 
     def fail(self, error: BaseException) -> None:
-        """Keep the first thing that went wrong; `check` raises it."""
+        """Record the first failure of the run. `check` raises it."""
         if self.failure is None:
             self.failure = error
 
     def check(self) -> None:
-        """Raise what went wrong, if anything."""
+        """Raise the recorded failure as RuleBroken, if there is one."""
         if isinstance(self.failure, RuleBroken):
             raise self.failure
         if self.failure is not None:
             raise RuleBroken(f"{self.failure!r}") from self.failure
 
     def trimmed(self, mark: Offset) -> None:
-        """A trim has returned: no unit that serves the newest epoch is without its mark.
+        """Check, after a trim has returned, that all units of the newest epoch have its mark.
 
-        Only looked at while every process runs: the newest epoch may else be known to nobody here.
+        The check is skipped unless every process is running, because otherwise the newest epoch may
+        be unknown.
         """
         if not all(host.running for host in self.hosts):
             return
@@ -173,7 +174,7 @@ class World:
         return LinkSettings(datagram_bytes_max=self.options.datagram_bytes_max)
 
     def client_key(self, role: Role) -> AccessKey | None:
-        """Return the key for a new client, if clients get any. Some share theirs."""
+        """Return the access key for a new client, or None. Some clients share a key."""
         if self.clients_key is None:
             return None
         return self.clients_key.key(role, 2 + len(self.client_addresses) % 3)
@@ -181,13 +182,13 @@ class World:
     def client(
         self, *, ordered: bool = False, role: Role = Role.ADMIN
     ) -> tuple[LogClient, Driver, ProcessTasks]:
-        """Make a client, not opened yet, on a machine of its own, and its process group."""
+        """Create an unopened client on a new machine. Also return its driver and process group."""
         group = self.loop.group(f"client{len(self.client_addresses) + 1}")
         log, driver = group.run(self.open_client, ordered, None, role)
         return log, driver, group
 
     def admin(self) -> tuple[Cluster, ProcessTasks]:
-        """Make what an admin command works with, on a machine of its own, and its process group."""
+        """Create an admin's cluster connection on a new machine. Also return its process group."""
         group = self.loop.group(f"admin{len(self.client_addresses) + 1}")
         return group.run(self._open_admin), group
 
@@ -201,7 +202,7 @@ class World:
         return Cluster(driver, ClientSettings(), self.rng, self.sequencers, learn)
 
     def open_driver(self, module: ModuleType | None, key: AccessKey | None = None) -> Driver:
-        """Open a socket for the process that calls, at a new last of `client_addresses`."""
+        """Open a socket in the calling process, and append its address to `client_addresses`."""
         net, number = divmod(len(self.client_addresses), 250)
         self.client_addresses.append(Address(f"10.0.{3 + net}.{number + 1}", 7000))
         if key is not None:
@@ -224,7 +225,7 @@ class World:
         heartbeat_runner: HeartbeatRunner | None = None,
         role: Role = Role.ADMIN,
     ) -> tuple[LogClient, Driver]:
-        """Make a client, not opened yet, in the process that calls."""
+        """Create an unopened client in the calling process."""
         module = self.native()
         key = self.client_key(role)
         driver = self.open_driver(module, key)
@@ -233,7 +234,7 @@ class World:
             self.options.client,
             ordered=ordered,
             entry_bytes_target=max(1024, self.options.entry_bytes_target),
-            # Each unit is far away, or none.
+            # Treat either all units or none as distant enough for fan-out writes.
             spread_path_s=0.0 if self._ways.random() < self.options.spread_share else math.inf,
         )
 
@@ -310,7 +311,7 @@ class World:
         )
 
     def wipe(self, host: Host) -> None:
-        """Empty a unit's disk and format it anew, as an operator does with a new disk."""
+        """Replace a unit's disk with an empty one and format it, as an operator would."""
         host.kill()
         self.note(host.name, "is wiped and formatted")
         host.disk = SimDisk()
@@ -325,7 +326,7 @@ class World:
         )
 
     def join_replica(self, source: ReplicaCore) -> Replica:
-        """Format and start a replica that is to join, with the state of a running one."""
+        """Format and start a joining replica, initialized with the state of `source`."""
         self._replica_ids += 1
         host = self._replica_host(self._replica_ids)
         group = source.group
@@ -345,7 +346,7 @@ class World:
         return Replica(identity.replica, incarnation, host.address)
 
     def promote(self) -> None:
-        """Count the replicas that were admitted among the others."""
+        """Move the admitted replicas from `joining` to `replicas`."""
         for host in list(self.joining):
             process = host.process
             if isinstance(process, ReplicaProcess) and process.core.group.admitted:
@@ -353,12 +354,12 @@ class World:
                 self.replicas.append(host)
 
     def retire(self, host: Host) -> None:
-        """A replica was replaced: its machine is nobody's any more."""
+        """Remove a replaced replica's machine from the cluster."""
         if host in self.replicas:
             self.replicas.remove(host)
 
     def states(self) -> list[ReplicaState]:
-        """Return the applied states of the replicas that run."""
+        """Return the applied states of the running replicas."""
         return [
             host.process.core.state
             for host in self.replicas
@@ -366,7 +367,7 @@ class World:
         ]
 
     def leaders(self) -> list[Host]:
-        """Return the replicas that believe that they lead."""
+        """Return the replicas that believe that they are the leader."""
         return [
             host
             for host in self.replicas
@@ -380,7 +381,7 @@ class World:
             journal=JournalSettings(file_bytes=options.replica_journal_bytes),
             link=self.link_settings(),
             window_offsets_min=options.window_offsets_min,
-            # Short windows: what is rare elsewhere is to happen often.
+            # Use short windows, so that normally rare reservations happen often.
             window_offsets_steady=options.window_offsets_min,
             change_gap_s=options.change_gap_s,
             boot_grace_s=options.boot_grace_s,
@@ -447,7 +448,7 @@ class World:
             )
 
 
-# What must hold in every run at every moment, beside what histories can show.
+# Invariants that are checked during a run, in addition to the history check at its end.
 
 NEVER_SAID = (
     "ALARM: CONFLICT",
@@ -455,18 +456,18 @@ NEVER_SAID = (
     "another value is proposed than was chosen",
     "has another state at slot",
 )
-"""What processes say only if they have seen a rule of the protocol broken, whatever the faults."""
+"""Log messages that a process emits only on a protocol violation, whatever the faults."""
 
 LOST_STATE = "it has lost state"
-"""What is said of a unit that lacks what it once held: only another disk explains that."""
+"""Log message about a unit that has lost data. Only a replaced disk can explain it."""
 
 
 def tells_of_broken_rule(text: str, *, disks_stay: bool) -> bool:
-    """Tell whether a line of a process's log says that a rule was broken.
+    """Return True if a line of a process's log reports a protocol violation.
 
     Args:
-        text: The line.
-        disks_stay: No disk was wiped so far, and what is acknowledged is on disk.
+        text: The log line.
+        disks_intact: Whether acknowledged entries are synced and no disk was wiped so far.
     """
     never = (*NEVER_SAID, LOST_STATE) if disks_stay else NEVER_SAID
     return any(words in text for words in never)
@@ -475,14 +476,14 @@ def tells_of_broken_rule(text: str, *, disks_stay: bool) -> bool:
 def unit_without_mark(
     mark: Offset, epochs: Iterable[Epoch], standings: Sequence[tuple[str, Standing]]
 ) -> str | None:
-    """Return which unit serves the newest epoch and lacks a mark that a trim has returned.
+    """Describe a unit of the newest epoch that lacks an acknowledged trim mark, or return None.
 
-    Histories cannot tell, for clients keep what they have read.
+    The history cannot reveal this, because clients cache what they have read.
 
     Args:
-        mark: What the trim returned.
-        epochs: The active epochs that replicas know.
-        standings: Those of all units, by name.
+        mark: The trim mark that the trim returned.
+        epochs: The active epochs known to the replicas.
+        unit_states: Name and state of each unit.
     """
     newest = max([*epochs, *(standing.sealed for _, standing in standings)])
     for name, standing in standings:
@@ -492,18 +493,16 @@ def unit_without_mark(
     return None
 
 
-# One machine: a disk that stays, and at most one process at a time.
-
 Process = UnitProcess | ReplicaProcess
 
 
 class RuleBroken(Exception):  # noqa: N818 - a finding, not an error of the simulator
-    """Something happened that must never happen; the text says what."""
+    """An invariant of the system under test was violated. The message names it."""
 
 
 @dataclass(slots=True)
 class Host:
-    """One machine: a disk that stays, and at most one process at a time."""
+    """Simulated server machine, with a persistent disk and at most one process at a time."""
 
     world: World
     name: str
@@ -516,12 +515,12 @@ class Host:
     worker: SimDiskWorker | None = None
     datagrams: SimDatagrams | None = None
     excused: bool = False
-    """A fault was injected that may end the process by itself."""
+    """Whether an injected fault may legitimately make the process exit."""
 
     starts: int = 0
     log: list[str] = field(default_factory=list)
     keys: tuple[ClusterKey, ...] = ()
-    """What its next process finds in cluster.key."""
+    """Content of cluster.key for the next process that starts."""
 
     def __post_init__(self) -> None:
         world = self.world
@@ -531,7 +530,7 @@ class Host:
 
     @property
     def clock(self) -> float:
-        """The time, as its process reads it."""
+        """Current time on the process's clock."""
         now = self.world.loop.now
         return (
             now if self.group is None or self.group.clock is None else self.group.clock.local(now)
@@ -544,7 +543,7 @@ class Host:
 
     @property
     def paused(self) -> bool:
-        """Whether the process is stopped, as by SIGSTOP."""
+        """Whether the process is paused, as by SIGSTOP."""
         return self.group is not None and self.group.paused
 
     def _check_timers(self) -> None:
@@ -555,7 +554,7 @@ class Host:
             process.core.timers.checked = self.world.checks_timers
 
     def start(self) -> None:
-        """Start the process; does nothing if one runs. A crash in its recovery is a kill."""
+        """Start the process unless one is running. A crash during recovery counts as a kill."""
         if self.process is not None:
             return
         world = self.world
@@ -582,7 +581,7 @@ class Host:
             self.kill()
 
     def kill(self) -> None:
-        """SIGKILL: nothing of the process runs any more; the page cache stays."""
+        """Kill the process, as with SIGKILL. The page cache survives."""
         if self.group is None:
             return
         self.world.note(self.name, "killed")
@@ -596,14 +595,14 @@ class Host:
         self.disk.kill()
 
     def cut_power(self) -> None:
-        """The machine loses power: what was not synced is gone, in part or wholly."""
+        """Cut the machine's power. Some or all unsynced writes are lost."""
         self.kill()
         self.world.note(self.name, "loses power")
         self.boot += 1
         self.disk.power_cut(self.world.rng)
 
     def pause(self) -> None:
-        """SIGSTOP."""
+        """Pause the process, as with SIGSTOP."""
         if self.group is not None and self.worker is not None and not self.paused:
             self.world.note(self.name, "paused")
             self.group.pause()
@@ -611,7 +610,7 @@ class Host:
             self.world.network.pause(self.address)
 
     def resume(self) -> None:
-        """SIGCONT."""
+        """Resume the process, as with SIGCONT."""
         if self.group is not None and self.worker is not None and self.paused:
             self.world.note(self.name, "resumed")
             self.group.resume()
@@ -619,7 +618,7 @@ class Host:
             self.world.network.resume(self.address)
 
     def heal(self) -> None:
-        """End what is wrong with the machine and its process; what the disk lost is lost."""
+        """End all faults of the machine and its process. Data lost from the disk stays lost."""
         self.resume()
         self.disk.before_operation = None
         self.disk.capacity_bytes = None
@@ -631,12 +630,12 @@ class Host:
         self.crash_after_sends(None)
 
     def slow_down(self, latency: DiskLatency) -> None:
-        """Let operations of the disk take so long from now on, until the process ends."""
+        """Set the disk's latency until the process ends."""
         if self.worker is not None:
             self.worker.latency = latency
 
     def set_clock(self, rate: float) -> None:
-        """Let the process's clock go `rate` times as fast from now on; 0 freezes it."""
+        """Make the process's clock run at speed `rate` from now on. 0 freezes it."""
         if self.group is not None:
             self.world.note(self.name, f"clock at rate {rate}")
             self.group.set_clock(rate)
@@ -644,9 +643,9 @@ class Host:
                 self.world.fastest_replica_clock = max(self.world.fastest_replica_clock, rate)
 
     def crash_after_sends(self, count: int | None) -> None:
-        """Kill the process when it has sent so many datagrams more, before it can do anything.
+        """Crash the process when it tries to send more than `count` further datagrams.
 
-        None: do not, any more.
+        None cancels the crash.
         """
         if self.datagrams is not None:
             self.datagrams.spend(count, self._spent)
@@ -658,7 +657,7 @@ class Host:
         self.world.loop.call_soon(self.kill, context=self.world.network.context)
 
     def fatal(self, error: BaseException) -> None:
-        """The process ends itself: allowed only where a fault explains it."""
+        """Handle a fatal error of the process. It fails the run unless a fault explains it."""
         self._died(error)
 
     def _died(self, error: BaseException) -> None:
@@ -667,11 +666,11 @@ class Host:
             self.world.retire(self)
         elif not isinstance(error, Crashed | OSError) or not self.excused:
             self.world.fail(error)
-        # Not from within its own callback: the process has to be out of its context.
+        # Kill it later, from outside the process's own context.
         self.world.loop.call_soon(self.kill, context=self.world.network.context)
 
     def reborn(self) -> None:
-        """The unit has a new incarnation: its process ends, and another one starts."""
+        """Restart the process after the unit has taken a new incarnation."""
         self.world.note(self.name, "is reborn")
         self.world.loop.call_soon(self._start_again, context=self.world.network.context)
 
@@ -680,7 +679,7 @@ class Host:
         self.start()
 
     def say(self, text: str) -> None:
-        """Take a line of the process's log."""
+        """Record a line of the process's log, and check it for protocol violations."""
         self.log.append(f"{self.world.loop.now:.6f} {text}")
         self.world.note(self.name, "log", text)
         if tells_of_broken_rule(text, disks_stay=self.world.disks_stay()):
