@@ -453,10 +453,10 @@ class Appender:
             return
         if not self._features.fan_out_pays:
             self._fast_path.client.stop_carrying()
-        elif self._features.carries:
+        elif self._features.can_relay:
             layout = self._cluster.layout
             chains = layout.open_segment.chains
-            self._fast_path.client.carry(layout.epoch, chains, self._features.longest_s)
+            self._fast_path.client.carry(layout.epoch, chains, self._features.max_rtt_s)
 
     def _on_fast_path_completed(self, offset: Offset, queued: bool) -> None:
         """Entries of the compiled path have their verdict, the last one at `offset`.
@@ -464,7 +464,7 @@ class Appender:
         As after `_complete`.
         """
         if self.is_idle:
-            self._features.learn(offset)
+            self._features.probe_chain(offset)
         if queued or self._queue.packed:
             self._flush()
         if self._room is not None:
@@ -512,7 +512,7 @@ class Appender:
         try:
             offset = None
             if entry.relay_request is not None or self._relay.should_relay(entry):
-                offset = await self._relay.carry(entry)
+                offset = await self._relay.append(entry)
             if offset is None:
                 if entry in self._awaiting_token:
                     await self._take_first_token(entry)
@@ -530,7 +530,7 @@ class Appender:
             entry.appended(offset)
             self._record_stats(entry, began)
             if entry.alone:
-                self._features.learn(offset)
+                self._features.probe_chain(offset)
         finally:
             self._complete(entry)
             took_s = self._endpoint.now() - began

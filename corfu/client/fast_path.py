@@ -255,7 +255,7 @@ class FastPathAppender:
     def pump(self) -> None:
         """Make entries of all that may leave now, and ask for a token for each."""
         client, now = self.client, self._endpoint.now()
-        oldest = min(self._tokens.asked, default=None)
+        oldest = min(self._tokens.pending, default=None)
         while (asked := client.pump(now, self._wall_us(), oldest)) is None:
             first = self._endpoint.new_request(2 * _IDS)
             client.refill(self._new_ids(_IDS), first.sequence)

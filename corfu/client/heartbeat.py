@@ -97,10 +97,10 @@ class HeartbeatSource(Protocol):
     def now(self) -> float:
         """Return the time by the clock of its lease."""
 
-    def word(self) -> HeartbeatPayload:
+    def heartbeat(self) -> HeartbeatPayload:
         """Return all that there is to say now."""
 
-    def heard(self, answer: GroupHeartbeatReply, sent: float) -> None:
+    def handle_reply(self, answer: GroupHeartbeatReply, sent: float) -> None:
         """Take the answer to the newest word, which first left at `sent`."""
 
 
@@ -132,7 +132,7 @@ class HeartbeatLoop:
         try:
             for number in itertools.count(1):
                 self._due.clear()
-                payload = source.word()._asdict()
+                payload = source.heartbeat()._asdict()
                 word = GroupHeartbeat(
                     endpoint.new_request(), *self._identity, number, self._label, **payload
                 )
@@ -141,7 +141,7 @@ class HeartbeatLoop:
                 if isinstance(answer, GroupRefused):
                     raise error_of(answer)
                 if isinstance(answer, GroupHeartbeatReply) and answer.number == number:
-                    source.heard(answer, sent)
+                    source.handle_reply(answer, sent)
                     admitted()
                     if word.leaving and not answer.ranges:
                         return

@@ -111,7 +111,7 @@ class Call(EntrySize):
     known yet: it waits for them, and so does all that is queued behind it.
     """
 
-    __slots__ = ("began", "collecting", "deadline", "entry", "future", "records", "unnamed")
+    __slots__ = ("began", "collecting", "deadline", "entry", "future", "records", "unresolved")
 
     def __init__(
         self,
@@ -260,8 +260,8 @@ class OutgoingEntry:
     """
 
     __slots__ = (
-        *("alone", "body", "calls", "carriage", "digest", "failed", "granted", "id", "offered"),
-        *("ordered", "request", "started", "task", "trouble", "unsettled"),
+        *("alone", "body", "calls", "digest", "failed", "granted", "id", "last_error", "offered"),
+        *("ordered", "relay_request", "request", "started", "task", "unsettled"),
     )
 
     def __init__(

@@ -126,7 +126,7 @@ class RelayWriter:
 
     def should_relay(self, entry: OutgoingEntry) -> bool:
         """Tell whether an entry is to be carried."""
-        if not (entry.alone and entry.granted is None and self._features.carry(entry)):
+        if not (entry.alone and entry.granted is None and self._features.should_relay(entry)):
             return False
         if self._endpoint.now() >= entry.deadline:
             # Nothing of it is to leave: it certainly was not appended.
@@ -140,11 +140,11 @@ class RelayWriter:
         if epoch != self._epoch:
             self._epoch, self._silent_relays = epoch, 0
             self._lag_s, self._lag_variation_s = (
-                self._features.longest_s,
-                self._features.longest_s / 4,
+                self._features.max_rtt_s,
+                self._features.max_rtt_s / 4,
             )
 
-    async def carry(self, entry: OutgoingEntry) -> Offset | None:
+    async def append(self, entry: OutgoingEntry) -> Offset | None:
         """Have an entry carried; return where it stands.
 
         None: the entry has to be appended like others, with the token that it may have by now.
@@ -158,7 +158,7 @@ class RelayWriter:
             endpoint.new_request(), cluster.layout, cluster.tail
         )
         entry.relay_request = None
-        message = self._tokens.carry(entry, relay)
+        message = self._tokens.relay_message(entry, relay)
         replies = _RelayReplies(entry, relay.layout, endpoint.now)
         # From here on it may come to stand there, or a little later.
         entry.unsettled, entry.offered = relay.first, True
@@ -192,7 +192,7 @@ class RelayWriter:
             return granted.token.offset
         self.record_timeout(any_unit_replied=bool(replies.stored))
         # Lost, or late: no more patience than a whole append takes, or each loss would add to it.
-        max_s = max(self._features.longest_s, self._tokens.statistics.usual_s) / 4
+        max_s = max(self._features.max_rtt_s, self._tokens.statistics.usual_s) / 4
         self._lag_variation_s = min(2 * self._lag_variation_s, max_s)
         entry.granted = granted
         return None

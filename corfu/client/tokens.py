@@ -122,7 +122,7 @@ class TokenFetcher:
         self.pending.add(pending.request.sequence)
         self._spawn(self._get(waiters, pending))
 
-    def carry(self, entry: OutgoingEntry, relay: RelayRequest) -> RelayAppend:
+    def relay_message(self, entry: OutgoingEntry, relay: RelayRequest) -> RelayAppend:
         """Return the request to carry `entry`; see `answered`."""
         self.pending.add(relay.request.sequence)
         reports = (self._oldest(), *self.statistics.take())

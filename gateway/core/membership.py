@@ -96,7 +96,7 @@ class Seat:
         self._hold({})
         self.wake_heartbeat()
 
-    def word(self) -> HeartbeatPayload:
+    def heartbeat(self) -> HeartbeatPayload:
         """See `HeartbeatSource`."""
         for task in [each for each in self._draining if each.done()]:
             del self._draining[task]
@@ -104,7 +104,7 @@ class Seat:
         gives = len(self._owned) > len(self.fences)
         return HeartbeatPayload((), tuple(self._free()) if gives else (), (), self._leaving)
 
-    def heard(self, answer: GroupHeartbeatReply, sent: float) -> None:
+    def handle_reply(self, answer: GroupHeartbeatReply, sent: float) -> None:
         """See `HeartbeatSource`."""
         self.lease_until = sent + answer.lease_ms / 1e3
         last, self._heard = self._heard, answer

@@ -154,7 +154,7 @@ def recovery_that_syncs_nothing(patch: Patch) -> None:
             meanwhile.setattr(corfu.journal.recovery, "execute_all", lazy)
             return write_again(self, *args)
 
-    patch.setattr(_Recovery, "_write_again", writing)
+    patch.setattr(_Recovery, "_rewrite_last_batch", writing)
 
 
 def cut_file_believed(patch: Patch) -> None:

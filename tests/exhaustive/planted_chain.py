@@ -214,7 +214,7 @@ def _refusal_settles() -> tuple[Patch, ...]:
     def hasty(token: Any, entry: Any, reply: Message) -> WriteOutcome | None:
         return WriteOutcome.OTHER if isinstance(reply, WrongEpoch) else judge(token, entry, reply)
 
-    return (Patch(write_module, "judge_write", hasty),)
+    return (Patch(write_module, "outcome_of_write", hasty),)
 
 
 def _silence_settles() -> tuple[Patch, ...]:

@@ -11,7 +11,7 @@ from corfu.codec import HEADER_BYTES, decode_untrusted, encode_frame
 from corfu.config import SEAL_BYTES
 from corfu.fastpath import native
 from corfu.keys import ClusterKey, Role, derive
-from corfu.link import KeyPolicy, Link, seal
+from corfu.link import KeyPolicy, Link, cipher
 from corfu.link.handshake import CONTROL_BODY, ControlType, Handshaker
 from corfu.messages import REPLIES
 from corfu.messages.kinds import ROLES
@@ -77,7 +77,7 @@ class SealTarget:
         (guard, link), key, peer = self._sides[to_program], KEYS[role], rng.choice(PEERS)
         if role is not Role.SERVER and rng.random() < 0.8:
             datagram = _in_the_name_of(key, datagram)
-        direction = seal.TO_PROGRAM if to_program else seal.TO_SERVER
+        direction = cipher.TO_CLIENT if to_program else cipher.TO_SERVER
         sealed = self._sealed(guard, key, direction, peer, datagram)
         for what, data in self._worthless(guard, key, peer, datagram, sealed):
             if guard.sealer.open(data, peer, self._now):
@@ -110,10 +110,10 @@ class SealTarget:
             yield "a note", self._sealed(guard, key, cipher.CONTROL, peer, note)
 
     def _sealed(self, guard, key, direction, peer, plain):
-        self._counter += self._rng.choice((1, 1, 1, 2, seal.WINDOW))
+        self._counter += self._rng.choice((1, 1, 1, 2, cipher.WINDOW))
         pass_, size = guard.sealer.pass_for(peer, self._now), len(plain) + SEAL_BYTES
         who = key.name + _SESSION
-        head = seal.HEAD.pack(seal.MAGIC, direction, size, who, pass_, bytes(6), self._counter)
+        head = cipher.HEAD.pack(cipher.MAGIC, direction, size, who, pass_, bytes(6), self._counter)
         return head + _cipher(key, direction).encrypt(head[26:] + bytes(2), plain, head)
 
     def close(self):

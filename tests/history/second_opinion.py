@@ -236,7 +236,7 @@ class _Recording:
             case Scan():
                 self._take_scan(each, call, ret)
             case Tail(offset=tail, confirmed=confirmed):
-                self._add("tail" if confirmed else "cheap_tail", None, tail, call, ret)
+                self._add("tail" if confirmed else "unconfirmed_tail", None, tail, call, ret)
             case Trim(mark=mark, reached=None):
                 # Without an answer it may have been asked for all the same.
                 self._add("trim_begins", mark, None, call, None)

@@ -10,7 +10,7 @@ import pytest
 
 from corfu.config import SEAL_BYTES
 from corfu.keys import CLUSTER_KEYS_MAX, ClusterKey, Role
-from corfu.link import KeyPolicy, seal
+from corfu.link import KeyPolicy, cipher
 from corfu.runtime.socket_filter import FAVOURED_MAX, FLOOD_PER_S, SocketFilter
 from corfu.runtime.udp import drops
 from corfu.types import Address
@@ -20,12 +20,14 @@ REQUIRED = KeyPolicy(tuple(KEYS), required=True)
 
 
 def sealed(key, size=200):
-    head = seal.HEAD.pack(seal.MAGIC, seal.TO_SERVER, size, key.key(Role.READER).name, 0, b"", 0)
+    head = cipher.HEAD.pack(
+        cipher.MAGIC, cipher.TO_SERVER, size, key.key(Role.READER).name, 0, b"", 0
+    )
     return head.ljust(size)
 
 
-REQUEST, GREETING = sealed(KEYS[0]), sealed(KEYS[0], SEAL_BYTES + seal.NOTE_BYTES)
-LONG_PLAIN = seal.PLAIN_MAGIC.ljust(seal.PLAIN_BYTES_MAX + 1)
+REQUEST, GREETING = sealed(KEYS[0]), sealed(KEYS[0], SEAL_BYTES + cipher.CONTROL_BYTES)
+LONG_PLAIN = cipher.PLAINTEXT_MAGIC.ljust(cipher.PLAINTEXT_BYTES_MAX + 1)
 
 
 class Refusing(socket.socket):
@@ -74,7 +76,7 @@ def server(request):
 def test_only_known_cluster_keys_and_short_plain_datagrams_pass(server):
     for good in (*map(sealed, KEYS), sealed(KEYS[0], 60_000), LONG_PLAIN[:-1]):
         assert server.passed(good, 1) == 1
-    for junk in (b"", seal.MAGIC, b"xx" + REQUEST[2:], sealed(FOREIGN), LONG_PLAIN):
+    for junk in (b"", cipher.MAGIC, b"xx" + REQUEST[2:], sealed(FOREIGN), LONG_PLAIN):
         assert server.passed(junk, 1) == 0
 
 
