@@ -85,10 +85,10 @@ def parse_reachable(text: str) -> Address:
     return address
 
 
-def tried_text(tried: Iterable[Address], place: Callable[[Address], Address | None]) -> str:
-    """Return where nobody has answered, for an error; `place` looks up where names lead."""
+def format_tried(tried: Iterable[Address], resolve: Callable[[Address], Address | None]) -> str:
+    """Return where nobody has answered, for an error; `resolve` looks up where names lead."""
     return ", ".join(
-        str(address) if place(address) else f"{address} (no address is known for this name)"
+        str(address) if resolve(address) else f"{address} (no address is known for this name)"
         for address in tried
     )
 

@@ -15,7 +15,7 @@ from corfu.errors import (
     UnwrittenError,
 )
 from corfu.filters import Filter
-from corfu.stats import Appends
+from corfu.stats import AppendStats
 from corfu.types import Offset, Position, State, StreamId
 
 
@@ -52,7 +52,7 @@ class Backend(abc.ABC):
 
     @property
     @abc.abstractmethod
-    def appends(self) -> Appends:
+    def appends(self) -> AppendStats:
         """What was appended since the log was opened, and how that went."""
 
     @abc.abstractmethod

@@ -40,19 +40,19 @@ from corfu.labels import (
 )
 
 T = TypeVar("T")
-Given = TypeVarTuple("Given")
+Args = TypeVarTuple("Given")
 
-_UNSIGNED = struct.Struct(">qiibI")
-_SIGNED = struct.Struct(">Hiqqqhii")
-_HEAD = struct.Struct(_UNSIGNED.format + _SIGNED.format[1:])
-_PLACE = struct.Struct(">qii")
+_THROUGH_CRC = struct.Struct(">qiibI")
+_AFTER_CRC = struct.Struct(">Hiqqqhii")
+_HEAD = struct.Struct(_THROUGH_CRC.format + _AFTER_CRC.format[1:])
+_OFFSET_FIELDS = struct.Struct(">qii")
 
 BATCH_HEAD_BYTES = _HEAD.size
 
 BATCH_BYTES_MAX = 1_048_000
 """Largest batch: with its label it fits an entry."""
 
-OPENED_BYTES_MAX = 64 << 20
+EXPANDED_BYTES_MAX = 64 << 20
 """Most that the records of one batch take when they are expanded."""
 
 _HEADERS_MAX = 1 << 22
@@ -65,7 +65,7 @@ _UNCOUNTED_BYTES = 12
 _CODEC, _APPEND_TIME, _TRANSACTIONAL, _CONTROL = 7, 8, 16, 32
 
 _XERIAL, _XERIAL_HEAD_BYTES = b"\x82SNAPPY\0", 16
-_PIECE_BYTES = 256 << 10
+_CHUNK_BYTES = 256 << 10
 
 _ZSTD_FEED_BYTES = 1024
 """zstandard cannot be told to stop; but so many bytes make no more than 32 MiB."""
@@ -84,7 +84,7 @@ class Codec(enum.IntEnum):
 _CODECS = tuple(Codec)
 
 
-class Flaw(enum.IntEnum):
+class BatchErrorCode(enum.IntEnum):
     """What is wrong with a batch, as the code that Kafka answers."""
 
     CORRUPT_MESSAGE = 2
@@ -96,9 +96,11 @@ class Flaw(enum.IntEnum):
 class BadBatchError(WireError):
     """Bytes that are no batch, or none that a producer may send."""
 
-    def __init__(self, text: str, flaw: Flaw = Flaw.INVALID_RECORD) -> None:
+    def __init__(
+        self, text: str, error_code: BatchErrorCode = BatchErrorCode.INVALID_RECORD
+    ) -> None:
         super().__init__(text)
-        self.flaw = flaw
+        self.error_code = error_code
 
 
 class BatchRecord(NamedTuple):
@@ -117,7 +119,7 @@ Fields = tuple[list[bytes | None], list[bytes | None], list[Headers], list[int]]
 """Records as lists of their keys, their data, their headers and their times."""
 
 
-class Checked(Struct, frozen=True, gc=False):
+class BatchInfo(Struct, frozen=True, gc=False):
     """What a sound batch holds. The times are those of its records, whatever its head says.
 
     `keyless` counts the records without a key. `producer` is negative unless it is idempotent.
@@ -134,7 +136,7 @@ class Checked(Struct, frozen=True, gc=False):
     is_transactional: bool
 
 
-class Expanded(NamedTuple):
+class ExpandedBatch(NamedTuple):
     """The `records` of a batch: they stand in `data` from `at` on, timed from `first_ms`.
 
     `stamp_ms`, if the batch was `stamped`, is the time of all of them instead.
@@ -163,7 +165,7 @@ class _Head(Struct, frozen=True, gc=False):
     count: int
 
 
-def check_batch(batch: bytes | memoryview) -> Checked:
+def check_batch(batch: bytes | memoryview) -> BatchInfo:
     """Look at all that a producer sent for one partition; what passes, every reader can open.
 
     Raises:
@@ -173,20 +175,20 @@ def check_batch(batch: bytes | memoryview) -> Checked:
     head = _head_of(batch)
     if len(batch) > BATCH_BYTES_MAX:
         text = f"a batch of {len(batch):,} bytes; the most is {BATCH_BYTES_MAX:,}"
-        raise BadBatchError(text, Flaw.MESSAGE_TOO_LARGE)
-    if _library("crc32c").crc32c(memoryview(batch)[_UNSIGNED.size :]) != head.checksum:
-        raise BadBatchError("a batch whose checksum is wrong", Flaw.CORRUPT_MESSAGE)
+        raise BadBatchError(text, BatchErrorCode.MESSAGE_TOO_LARGE)
+    if _library("crc32c").crc32c(memoryview(batch)[_THROUGH_CRC.size :]) != head.checksum:
+        raise BadBatchError("a batch whose checksum is wrong", BatchErrorCode.CORRUPT_MESSAGE)
     if head.offset:
         raise BadBatchError(f"a batch that begins at offset {head.offset}, not at 0")
     if head.attributes & _CONTROL:
         raise BadBatchError("a control batch, which no producer may write")
     if head.attributes & _APPEND_TIME:
-        raise BadBatchError("a batch that asks for LogAppendTime", Flaw.INVALID_TIMESTAMP)
+        raise BadBatchError("a batch that asks for LogAppendTime", BatchErrorCode.INVALID_TIMESTAMP)
     if head.producer >= 0 > head.sequence:
         raise BadBatchError(f"a batch of producer {head.producer} with sequence {head.sequence}")
-    return Checked(
+    return BatchInfo(
         head.count,
-        *_by_twin(survey_records, *_expanded(batch, head)[:4]),
+        *_call_native(survey_records, *_expanded(batch, head)[:4]),
         head.producer,
         head.epoch,
         head.sequence,
@@ -195,7 +197,7 @@ def check_batch(batch: bytes | memoryview) -> Checked:
     )
 
 
-def expand_batch(batch: bytes) -> Expanded:
+def expand_batch(batch: bytes) -> ExpandedBatch:
     """Return the bytes of a batch's records. Its checksum is not looked at: entries have digests.
 
     Raises:
@@ -210,9 +212,9 @@ def open_batch(batch: bytes) -> list[BatchRecord]:
     return list(map(BatchRecord, *fields_of(expand_batch(batch))))
 
 
-def fields_of(expanded: Expanded) -> Fields:
+def fields_of(expanded: ExpandedBatch) -> Fields:
     """Return the records of an expanded batch; raises BadBatchError if they are malformed."""
-    fields = _by_twin(record_fields, *expanded[:4])
+    fields = _call_native(record_fields, *expanded[:4])
     if expanded.stamp_ms is None:
         return fields
     return *fields[:3], [expanded.stamp_ms] * expanded.records
@@ -230,12 +232,12 @@ def make_batch(
     is_control: bool = False,
 ) -> bytes:
     """Return the batch that holds `records`, at least one, the first of them at `offset`."""
-    plain, newest_ms = _by_twin(encode_records, records)
-    data, count = _compress(codec, plain), len(records)
+    raw, newest_ms = _call_native(encode_records, records)
+    data, count = _compress(codec, raw), len(records)
     attributes = codec | _TRANSACTIONAL * is_transactional | _CONTROL * is_control
     times = records[0][3], newest_ms
-    signed = _SIGNED.pack(attributes, count - 1, *times, producer, epoch, sequence, count)
-    return _signed(offset, signed, data)
+    after_crc = _AFTER_CRC.pack(attributes, count - 1, *times, producer, epoch, sequence, count)
+    return _with_crc(offset, after_crc, data)
 
 
 def make_marker(offset: int, producer: int, epoch: int, time_ms: int, *, commits: bool) -> bytes:
@@ -249,31 +251,33 @@ def make_marker(offset: int, producer: int, epoch: int, time_ms: int, *, commits
 
 def make_empty() -> bytes:
     """Return a batch of one offset and no record, as compaction leaves them in Kafka."""
-    return _signed(0, _SIGNED.pack(0, 0, -1, -1, -1, -1, -1, 0), b"")
+    return _with_crc(0, _AFTER_CRC.pack(0, 0, -1, -1, -1, -1, -1, 0), b"")
 
 
 def stamped(batch: bytes, time_ms: int) -> bytes:
     """Return a sound batch with one time for all its records: Kafka's LogAppendTime."""
-    attributes, last, first_ms, _, *rest = _SIGNED.unpack_from(batch, _UNSIGNED.size)
-    signed = _SIGNED.pack(attributes | _APPEND_TIME, last, first_ms, time_ms, *rest)
-    return _signed(0, signed, batch[BATCH_HEAD_BYTES:])
+    attributes, last, first_ms, _, *rest = _AFTER_CRC.unpack_from(batch, _THROUGH_CRC.size)
+    after_crc = _AFTER_CRC.pack(attributes | _APPEND_TIME, last, first_ms, time_ms, *rest)
+    return _with_crc(0, after_crc, batch[BATCH_HEAD_BYTES:])
 
 
-def _signed(offset: int, signed: bytes, data: bytes) -> bytes:
+def _with_crc(offset: int, after_crc: bytes, data: bytes) -> bytes:
     crc32c = _library("crc32c").crc32c
     length = BATCH_HEAD_BYTES - _UNCOUNTED_BYTES + len(data)
-    unsigned = _UNSIGNED.pack(offset, length, -1, _FORMAT, crc32c(data, crc32c(signed)))
-    return b"".join((unsigned, signed, data))
+    through_crc = _THROUGH_CRC.pack(offset, length, -1, _FORMAT, crc32c(data, crc32c(after_crc)))
+    return b"".join((through_crc, after_crc, data))
 
 
 def at_offset(batch: bytes, offset: int) -> tuple[bytes, memoryview]:
     """Return a sound batch as consumers get it, uncopied: at its offset, of no leader's epoch."""
-    return _PLACE.pack(offset, len(batch) - _UNCOUNTED_BYTES, -1), memoryview(batch)[_PLACE.size :]
+    return _OFFSET_FIELDS.pack(offset, len(batch) - _UNCOUNTED_BYTES, -1), memoryview(batch)[
+        _OFFSET_FIELDS.size :
+    ]
 
 
 def is_transactional(batch: bytes) -> bool:
     """Tell whether a sound batch belongs to a transaction."""
-    return bool(batch[_UNSIGNED.size + 1] & _TRANSACTIONAL)
+    return bool(batch[_THROUGH_CRC.size + 1] & _TRANSACTIONAL)
 
 
 def fit_entry(count: int, size: int) -> bool:
@@ -293,18 +297,28 @@ def encode_batches(
 
 def _head_of(batch: bytes) -> _Head:
     if len(batch) > _FORMAT_AT and batch[_FORMAT_AT] != _FORMAT:
-        flaw = Flaw.INVALID_RECORD if batch[_FORMAT_AT] < _FORMAT else Flaw.CORRUPT_MESSAGE
-        raise BadBatchError(f"a batch of format {batch[_FORMAT_AT]}, not {_FORMAT}", flaw)
+        error_code = (
+            BatchErrorCode.INVALID_RECORD
+            if batch[_FORMAT_AT] < _FORMAT
+            else BatchErrorCode.CORRUPT_MESSAGE
+        )
+        raise BadBatchError(f"a batch of format {batch[_FORMAT_AT]}, not {_FORMAT}", error_code)
     if len(batch) < BATCH_HEAD_BYTES:
         raise BadBatchError(f"a batch of {len(batch)} bytes")
     head = _Head(*_HEAD.unpack_from(batch))
-    if (told := head.length + _UNCOUNTED_BYTES) != len(batch):
-        flaw = Flaw.CORRUPT_MESSAGE if told < BATCH_HEAD_BYTES else Flaw.INVALID_RECORD
-        raise BadBatchError(f"{len(batch)} bytes that are not exactly one batch, of {told}", flaw)
+    if (declared := head.length + _UNCOUNTED_BYTES) != len(batch):
+        error_code = (
+            BatchErrorCode.CORRUPT_MESSAGE
+            if declared < BATCH_HEAD_BYTES
+            else BatchErrorCode.INVALID_RECORD
+        )
+        raise BadBatchError(
+            f"{len(batch)} bytes that are not exactly one batch, of {declared}", error_code
+        )
     return head
 
 
-def _expanded(batch: bytes, head: _Head) -> Expanded:
+def _expanded(batch: bytes, head: _Head) -> ExpandedBatch:
     if not 0 < head.count == head.last + 1:
         raise BadBatchError(f"a batch of {head.count} records and {head.last + 1} offsets")
     if head.count > BATCH_RECORDS_MAX:
@@ -312,28 +326,30 @@ def _expanded(batch: bytes, head: _Head) -> Expanded:
     codec = head.attributes & _CODEC
     stamp_ms = head.newest_ms if head.attributes & _APPEND_TIME else None
     if codec == Codec.NONE:
-        return Expanded(batch, BATCH_HEAD_BYTES, head.count, head.first_ms, stamp_ms)
-    if codec not in _PIECES:
+        return ExpandedBatch(batch, BATCH_HEAD_BYTES, head.count, head.first_ms, stamp_ms)
+    if codec not in _DECOMPRESSORS:
         raise BadBatchError(f"a batch of the unknown codec {codec}")
-    pieces, size = [], 0
-    for piece in _PIECES[codec](batch[BATCH_HEAD_BYTES:]):
-        size += len(piece)
-        if size > OPENED_BYTES_MAX:
-            raise _too_large(OPENED_BYTES_MAX, "bytes")
-        pieces.append(piece)
-    return Expanded(b"".join(pieces), 0, head.count, head.first_ms, stamp_ms)
+    chunks, size = [], 0
+    for chunk in _DECOMPRESSORS[codec](batch[BATCH_HEAD_BYTES:]):
+        size += len(chunk)
+        if size > EXPANDED_BYTES_MAX:
+            raise _too_large(EXPANDED_BYTES_MAX, "bytes")
+        chunks.append(chunk)
+    return ExpandedBatch(b"".join(chunks), 0, head.count, head.first_ms, stamp_ms)
 
 
-def _too_large(most: int, what: str) -> BadBatchError:
-    return BadBatchError(f"a batch that expands to over {most:,} {what}", Flaw.MESSAGE_TOO_LARGE)
+def _too_large(limit: int, what: str) -> BadBatchError:
+    return BadBatchError(
+        f"a batch that expands to over {limit:,} {what}", BatchErrorCode.MESSAGE_TOO_LARGE
+    )
 
 
 # The records. `corfu/fastpath/src/batches.rs` is the twin of this part.
 
 
-def _by_twin(function: Callable[[*Given], T], *given: *Given) -> T:
+def _call_native(function: Callable[[*Args], T], *args: *Args) -> T:
     """Call the compiled twin of a function, or without the compiled module the function itself."""
-    found: T | None = getattr(native(), function.__name__, function)(*given)
+    found: T | None = getattr(native(), function.__name__, function)(*args)
     if found is None:
         # Python would say more, but might take seconds to come to the place.
         raise BadBatchError("a batch whose records are malformed, or not as many as it says")
@@ -356,22 +372,22 @@ def decode_records(data: bytes, at: int, count: int, first_ms: int) -> Iterator[
     """Yield records; raises BadBatchError unless every byte and every record is accounted for."""
     headers_left = _HEADERS_MAX
     for number in range(count):
-        length, at = _take_number(data, at)
+        length, at = _read_varint(data, at)
         end = at + length
-        since_ms, at = _take_number(data, at + 1, 64)
-        told, at = _take_number(data, at)
-        key, at = _take_bytes(data, at)
-        value, at = _take_bytes(data, at)
-        headers, at = _take_headers(data, at, headers_left)
+        since_ms, at = _read_varint(data, at + 1, 64)
+        declared, at = _read_varint(data, at)
+        key, at = _read_bytes(data, at)
+        value, at = _read_bytes(data, at)
+        headers, at = _read_headers(data, at, headers_left)
         headers_left -= len(headers)
-        if at != end or told != number or not -(2**63) <= first_ms + since_ms < 2**63:
+        if at != end or declared != number or not -(2**63) <= first_ms + since_ms < 2**63:
             raise BadBatchError(f"record {number} of a batch has a wrong length, offset or time")
         yield BatchRecord(key, value, headers, first_ms + since_ms)
     if at != len(data):
         raise BadBatchError(f"a batch with bytes behind its {count} records")
 
 
-def _take_number(data: bytes, at: int, bits: int = 32) -> tuple[int, int]:
+def _read_varint(data: bytes, at: int, bits: int = 32) -> tuple[int, int]:
     """Return a number and where it ends."""
     found = shift = 0
     while shift < bits and at < len(data):
@@ -385,8 +401,8 @@ def _take_number(data: bytes, at: int, bits: int = 32) -> tuple[int, int]:
     raise BadBatchError("a batch whose records are cut short, or have a number that is too long")
 
 
-def _take_bytes(data: bytes, at: int) -> tuple[bytes | None, int]:
-    length, at = _take_number(data, at)
+def _read_bytes(data: bytes, at: int) -> tuple[bytes | None, int]:
+    length, at = _read_varint(data, at)
     if length == -1:
         return None, at
     if not 0 <= length <= len(data) - at:
@@ -394,14 +410,14 @@ def _take_bytes(data: bytes, at: int) -> tuple[bytes | None, int]:
     return data[at : at + length], at + length
 
 
-def _take_headers(data: bytes, at: int, most: int) -> tuple[Headers, int]:
-    count, at = _take_number(data, at)
-    if not 0 <= count <= most:
+def _read_headers(data: bytes, at: int, limit: int) -> tuple[Headers, int]:
+    count, at = _read_varint(data, at)
+    if not 0 <= count <= limit:
         raise BadBatchError(f"a record of {count} headers; a batch may have {_HEADERS_MAX:,}")
     headers = []
     for _ in range(count):
-        name, at = _take_bytes(data, at)
-        value, at = _take_bytes(data, at)
+        name, at = _read_bytes(data, at)
+        value, at = _read_bytes(data, at)
         if name is None:
             raise BadBatchError("a batch with a header whose name is null")
         # Kafka takes any bytes for a name, and Java reads them so.
@@ -414,25 +430,25 @@ def encode_records(records: Sequence[Row]) -> tuple[bytes, int]:
     first_ms = records[0][3]
     parts: list[bytes] = []
     for number, (key, data, headers, time_ms) in enumerate(records):
-        fields = [b"\0", _number(time_ms - first_ms), _number(number), _sized(key), _sized(data)]
-        fields.append(_number(len(headers)))
+        fields = [b"\0", _varint(time_ms - first_ms), _varint(number), _sized(key), _sized(data)]
+        fields.append(_varint(len(headers)))
         for name, value in headers:
             fields += (_sized(name.encode()), _sized(value))
         parts.append(_sized(b"".join(fields)))
     return b"".join(parts), max([record[3] for record in records])
 
 
-def _number(value: int) -> bytes:
-    left, made = (value << 1) ^ (value >> 63), bytearray()
+def _varint(value: int) -> bytes:
+    left, encoded = (value << 1) ^ (value >> 63), bytearray()
     while left > 127:
-        made.append(left & 127 | 128)
+        encoded.append(left & 127 | 128)
         left >>= 7
-    made.append(left)
-    return bytes(made)
+    encoded.append(left)
+    return bytes(encoded)
 
 
 def _sized(value: bytes | None) -> bytes:
-    return _number(-1) if value is None else _number(len(value)) + value
+    return _varint(-1) if value is None else _varint(len(value)) + value
 
 
 # The codecs. Each expands piece by piece, so that its caller can stop a bomb.
@@ -443,46 +459,46 @@ def _library(name: str) -> Any:
     return importlib.import_module(name)
 
 
-def _compress(codec: Codec, plain: bytes) -> bytes:
+def _compress(codec: Codec, raw: bytes) -> bytes:
     match codec:
         case Codec.NONE:
-            return plain
+            return raw
         case Codec.GZIP:
-            return zlib.compress(plain, wbits=31)
+            return zlib.compress(raw, wbits=31)
         case Codec.SNAPPY:
-            return bytes(_library("cramjam").snappy.compress_raw(plain))
+            return bytes(_library("cramjam").snappy.compress_raw(raw))
         case Codec.LZ4:
             # Java reads no linked blocks.
-            return bytes(_library("lz4.frame").compress(plain, block_linked=False))
+            return bytes(_library("lz4.frame").compress(raw, block_linked=False))
         case Codec.ZSTD:
-            return bytes(_library("zstandard").compress(plain))
+            return bytes(_library("zstandard").compress(raw))
 
 
-def _unexpandable(codec: str, why: object) -> BadBatchError:
+def _decompression_error(codec: str, why: object) -> BadBatchError:
     return BadBatchError(f"a batch that {codec} cannot expand: {why}")
 
 
-def _gzip_pieces(data: bytes) -> Iterator[bytes]:
+def _gzip_chunks(data: bytes) -> Iterator[bytes]:
     frame = zlib.decompressobj(wbits=31)
     try:
-        yield frame.decompress(data, OPENED_BYTES_MAX + 1)
+        yield frame.decompress(data, EXPANDED_BYTES_MAX + 1)
     except zlib.error as error:
-        raise _unexpandable("gzip", error) from error
+        raise _decompression_error("gzip", error) from error
     # librdkafka would miss the records of a second member.
     if not frame.eof or frame.unused_data:
-        raise _unexpandable("gzip", "it is not exactly one member")
+        raise _decompression_error("gzip", "it is not exactly one member")
 
 
-def _snappy_pieces(data: bytes) -> Iterator[bytes]:
+def _snappy_chunks(data: bytes) -> Iterator[bytes]:
     cramjam = _library("cramjam")
     try:
         # Java frames its blocks as the library xerial does; librdkafka sends one bare block.
         for block in _xerial_blocks(data) if data.startswith(_XERIAL) else (data,):
-            if cramjam.snappy.decompress_raw_len(block) > OPENED_BYTES_MAX:
-                raise _too_large(OPENED_BYTES_MAX, "bytes")
+            if cramjam.snappy.decompress_raw_len(block) > EXPANDED_BYTES_MAX:
+                raise _too_large(EXPANDED_BYTES_MAX, "bytes")
             yield cramjam.snappy.decompress_raw(block)
     except cramjam.DecompressionError as error:
-        raise _unexpandable("snappy", error) from error
+        raise _decompression_error("snappy", error) from error
 
 
 def _xerial_blocks(data: bytes) -> Iterator[bytes]:
@@ -491,29 +507,29 @@ def _xerial_blocks(data: bytes) -> Iterator[bytes]:
         start = end + 4
         end = start + int.from_bytes(data[end:start])
         if end > len(data):
-            raise _unexpandable("snappy", "a block is cut short")
+            raise _decompression_error("snappy", "a block is cut short")
         yield data[start:end]
 
 
-def _lz4_pieces(data: bytes) -> Iterator[bytes]:
+def _lz4_chunks(data: bytes) -> Iterator[bytes]:
     lz4 = _library("lz4.frame")
     context, left, ended = lz4.create_decompression_context(), memoryview(data), False
     try:
         if lz4.get_frame_info(data)["block_linked"]:
-            raise _unexpandable("Kafka's lz4", "its blocks are linked")
+            raise _decompression_error("Kafka's lz4", "its blocks are linked")
         while not ended:
-            piece, used, ended = lz4.decompress_chunk(context, left, max_length=_PIECE_BYTES)
-            if not (piece or used):
+            chunk, used, ended = lz4.decompress_chunk(context, left, max_length=_CHUNK_BYTES)
+            if not (chunk or used):
                 break
             left = left[used:]
-            yield piece
+            yield chunk
     except RuntimeError as error:
-        raise _unexpandable("lz4", error) from error
+        raise _decompression_error("lz4", error) from error
     if left or not ended:
-        raise _unexpandable("lz4", "it is not exactly one frame")
+        raise _decompression_error("lz4", "it is not exactly one frame")
 
 
-def _zstd_pieces(data: bytes) -> Iterator[bytes]:
+def _zstd_chunks(data: bytes) -> Iterator[bytes]:
     zstandard = _library("zstandard")
     decompressor, at = zstandard.ZstdDecompressor(), 0
     try:
@@ -521,16 +537,16 @@ def _zstd_pieces(data: bytes) -> Iterator[bytes]:
             frame = decompressor.decompressobj()
             while not frame.eof:
                 if not (fed := data[at : at + _ZSTD_FEED_BYTES]):
-                    raise _unexpandable("zstd", "a frame is cut short")
+                    raise _decompression_error("zstd", "a frame is cut short")
                 yield frame.decompress(fed)
                 at += len(fed) - len(frame.unused_data)
     except zstandard.ZstdError as error:
-        raise _unexpandable("zstd", error) from error
+        raise _decompression_error("zstd", error) from error
 
 
-_PIECES: dict[int, Callable[[bytes], Iterator[bytes]]] = {
-    Codec.GZIP: _gzip_pieces,
-    Codec.SNAPPY: _snappy_pieces,
-    Codec.LZ4: _lz4_pieces,
-    Codec.ZSTD: _zstd_pieces,
+_DECOMPRESSORS: dict[int, Callable[[bytes], Iterator[bytes]]] = {
+    Codec.GZIP: _gzip_chunks,
+    Codec.SNAPPY: _snappy_chunks,
+    Codec.LZ4: _lz4_chunks,
+    Codec.ZSTD: _zstd_chunks,
 }

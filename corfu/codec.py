@@ -178,7 +178,7 @@ class _Source:
         }
         self._checks = ["assert len(message.request.client) == 16"]
         self._head: list[str] = []
-        self._behind: list[str] = []
+        self._trailing: list[str] = []
         self._reads: list[str] = []
         self._at = "0"
         """Where the body goes on."""
@@ -198,15 +198,15 @@ class _Source:
         bounds = [f"if offset > {'OFFSET_MAX' if 'offset' in fields else 0}: wrong(offset)"]
         if "epoch" not in fields:
             bounds.append("if epoch: wrong(epoch)")
-        made = ", ".join(self._values.get(name, name) for name in fields)
+        constructor = ", ".join(self._values.get(name, name) for name in fields)
         lines = [
             "def encode(message):",
             *(f"    {line}" for line in self._checks),
-            f"    parts = ({', '.join([' + '.join(self._head) or repr(b''), *self._behind])},)",
+            f"    parts = ({', '.join([' + '.join(self._head) or repr(b''), *self._trailing])},)",
             f"    return Encoded({kind}, {', '.join(head)}, parts, sum(map(len, parts)))",
             "def decode(request, epoch, offset, body):",
             *(f"    {line}" for line in (*bounds, *self._reads)),
-            f"    return Made({made})",
+            f"    return Made({constructor})",
         ]
         return "\n".join(lines)
 
@@ -225,7 +225,7 @@ class _Source:
             _NeedsCborError: That cannot be.
         """
         row = _Row(self)
-        behind: list[tuple[str, Any, str | None]] = []
+        trailing: list[tuple[str, Any, str | None]] = []
         for place, (name, kind) in enumerate(fields.items(), 1):
             if kind is Address:
                 self._end_row(row)
@@ -234,15 +234,15 @@ class _Source:
             elif kind is bytes or (_element(kind) and get_origin(kind) is not Annotated):
                 if place < len(fields):
                     raise _NeedsCborError
-                behind.append((name, kind, None))
+                trailing.append((name, kind, None))
             else:
                 self._values[name] = row.add(f"message.{name}", kind)
                 if _element(kind):
-                    behind.append((name, kind, self._values[name]))
+                    trailing.append((name, kind, self._values[name]))
         self._end_row(row)
-        for name, kind, count in behind:
+        for name, kind, count in trailing:
             if kind is bytes:
-                self._behind.append(f"message.{name}")
+                self._trailing.append(f"message.{name}")
                 self._values[name] = f"bytes(body[{self._at}:])"
                 return
             self._add_list(name, _element(kind), count)
@@ -263,17 +263,17 @@ class _Source:
 
     def _add_list(self, name: str, kind: Any, count: str | None) -> None:
         row, path = _Row(self), f"message.{name}"
-        made = row.add("each", kind)
+        constructor = row.add("each", kind)
         if count is None:
             count = f"(len(body) - ({self._at})) // {row.size}"
         self._head.append(f"b''.join([{row.packed} for each in {path}])")
-        self._behind += [f"*[{data} for each in {path} if {data}]" for data in row.behind]
+        self._trailing += [f"*[{data} for each in {path} if {data}]" for data in row.trailing]
         self._values[name] = self.name()
         self._reads += [
             f"end = {self._at} + {count} * {row.size}",
             f"rows, at = body[{self._at}:end], end",
             f"{self._values[name]} = tuple("
-            f"[{made} for {row.found} in {row.layout}.iter_unpack(rows)])",
+            f"[{constructor} for {row.found} in {row.layout}.iter_unpack(rows)])",
         ]
         self._at = "at"
 
@@ -288,7 +288,7 @@ class _Row:
         self._found: list[str] = []
         self.checks: list[str] = []
         """Statements about what is packed."""
-        self.behind: list[str] = []
+        self.trailing: list[str] = []
         """Bytes that follow the rows, of which the count stands here."""
 
     @property
@@ -325,20 +325,20 @@ class _Row:
         if get_origin(kind) is tuple:
             inner = [self.add(f"{path}[{place}]", of) for place, of in enumerate(get_args(kind))]
             return f"({', '.join(inner)},)"
-        code, packed, made = self._form(path, kind)
+        code, packed, constructor = self._form(path, kind)
         self._codes += code
         self._packed.append(packed)
         self._found.append(self._source.name())
-        return made.format(self._found[-1])
+        return constructor.format(self._found[-1])
 
     def _form(self, path: str, kind: Any) -> tuple[str, str, str]:
         """Return the code of a field, what is packed, and what makes the field of what is found."""
         if get_origin(kind) is Annotated:
-            plain, mark = get_args(kind)
-            if plain is bytes:
-                self.behind.append(path)
+            base, mark = get_args(kind)
+            if base is bytes:
+                self.trailing.append(path)
                 return mark, f"len({path})", "bytes(body[at : (at := at + {})])"
-            return mark, path if without_alias(plain) is int else f"len({path})", "{}"
+            return mark, path if without_alias(base) is int else f"len({path})", "{}"
         if kind in BYTE_LENGTHS:
             # Else `pack` would cut it, or fill it up.
             self.checks.append(f"assert len({path}) == {BYTE_LENGTHS[kind]}")
@@ -363,8 +363,8 @@ class _Row:
 
 def _element(kind: Any) -> Any:
     """Return what a list holds, marked or not; None if this is no list."""
-    plain = get_args(kind)[0] if get_origin(kind) is Annotated else kind
-    return get_args(plain)[0] if get_args(plain)[1:] == (Ellipsis,) else None
+    base = get_args(kind)[0] if get_origin(kind) is Annotated else kind
+    return get_args(base)[0] if get_args(base)[1:] == (Ellipsis,) else None
 
 
 def _wrong(value: int) -> NoReturn:

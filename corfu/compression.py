@@ -103,7 +103,7 @@ class Compression:
                 )
 
 
-class Missing(Struct, frozen=True):
+class MissingCodec(Struct, frozen=True):
     """What this process lacks to read an entry, which is sound."""
 
     library: str = ""
@@ -142,22 +142,22 @@ class EntryCodec:
         self._expand: dict[tuple[int, int], Expand] = {}
         """What expands the entries of a codec and a dictionary; made when it is needed."""
         for dictionary in compression.dictionaries:
-            zstandard = _required(CODEC_ZSTD)
-            expand = _zstd_expand(zstandard, _loaded(zstandard, dictionary, ZSTD_LEVEL))
+            zstandard = _require_library(CODEC_ZSTD)
+            expand = _zstd_expand(zstandard, _load_dictionary(zstandard, dictionary, ZSTD_LEVEL))
             self._expand[CODEC_ZSTD_DICTIONARY, dictionary_id(dictionary)] = expand
-        self._packer = None if compression.codec is None else _Packer(compression)
-        self.encode = encode_entry if self._packer is None else self._packer.encode
+        self._compressor = None if compression.codec is None else _Compressor(compression)
+        self.encode = encode_entry if self._compressor is None else self._compressor.encode
 
     def encode_labelled(
         self, records: Sequence[bytes], timestamp_us: int, labels: Sequence[Label]
     ) -> bytes:
         """Return the entry that holds `records`, with what is said of each of them."""
-        if self._packer is None:
+        if self._compressor is None:
             return encode_entry(records, timestamp_us, encode_headers(labels))
-        headers = encode_headers(labels, self._packer.pack)
-        return self._packer.encode(records, timestamp_us, headers)
+        headers = encode_headers(labels, self._compressor.pack)
+        return self._compressor.encode(records, timestamp_us, headers)
 
-    def decode(self, data: bytes) -> EntryBody | Missing:
+    def decode(self, data: bytes) -> EntryBody | MissingCodec:
         """Return what an entry holds, or what lacks to tell.
 
         Whatever `data` is, no entry of more than ENTRY_BYTES_MAX is made of it.
@@ -169,9 +169,13 @@ class EntryCodec:
             return self._decode(data)
         packed = decode_compressed(data)
         body = self._expanded(packed)
-        return body if isinstance(body, Missing) else self._decode(packed.plain_head + body)
+        return (
+            body
+            if isinstance(body, MissingCodec)
+            else self._decode(packed.uncompressed_head + body)
+        )
 
-    def decode_labels(self, data: bytes) -> tuple[Label, ...] | Missing:
+    def decode_labels(self, data: bytes) -> tuple[Label, ...] | MissingCodec:
         """Return what the headers of a sound entry say of its records, or what lacks to tell.
 
         Raises:
@@ -181,20 +185,20 @@ class EntryCodec:
         if not headers:
             return (Label(),) * count
         summary, columns = summary_of(headers), self.columns(headers)
-        if isinstance(columns, Missing):
+        if isinstance(columns, MissingCodec):
             return columns
         return decode_labels(summary, columns, count)
 
-    def columns(self, headers: bytes) -> bytes | Missing:
+    def columns(self, headers: bytes) -> bytes | MissingCodec:
         """Return the columns of headers whose beginning is sound, expanded; raises WireError."""
         packed = columns_of(headers)
         return bytes(packed.data) if packed.codec == CODEC_NONE else self._expanded(packed)
 
-    def _expanded(self, packed: Compressed) -> bytes | Missing:
+    def _expanded(self, packed: Compressed) -> bytes | MissingCodec:
         expand = self._expand.get((packed.codec, packed.dictionary))
         if expand is None:
             made = self._make_expand(packed)
-            if isinstance(made, Missing):
+            if isinstance(made, MissingCodec):
                 return made
             expand = made
         body = expand(packed)
@@ -202,21 +206,21 @@ class EntryCodec:
             raise WireError(f"an entry of {len(body)} bytes that says {packed.expanded_bytes}")
         return body
 
-    def _make_expand(self, packed: Compressed) -> Expand | Missing:
+    def _make_expand(self, packed: Compressed) -> Expand | MissingCodec:
         library = _LIBRARIES[packed.codec]
         try:
             module = importlib.import_module(library)
         except ImportError:
-            return Missing(library.partition(".")[0])
+            return MissingCodec(library.partition(".")[0])
         if packed.codec == CODEC_ZSTD_DICTIONARY:
             # Those given were made ready when the client was opened.
-            return Missing(dictionary=packed.dictionary)
+            return MissingCodec(dictionary=packed.dictionary)
         expand = _zstd_expand(module) if packed.codec == CODEC_ZSTD else _lz4_expand(module)
         self._expand[packed.codec, 0] = expand
         return expand
 
 
-class _Packer:
+class _Compressor:
     """Compresses entries by one codec."""
 
     def __init__(self, compression: Compression) -> None:
@@ -227,16 +231,16 @@ class _Packer:
             self._bytes_min = compression.bytes_min
         if compression.codec == "lz4":
             self._codec = CODEC_LZ4
-            self._compress = _lz4_compress(_required(CODEC_LZ4), compression.level)
+            self._compress = _lz4_compress(_require_library(CODEC_LZ4), compression.level)
             return
-        zstandard = _required(CODEC_ZSTD)
+        zstandard = _require_library(CODEC_ZSTD)
         self._codec = CODEC_ZSTD
         loaded = None
         level = compression.level or ZSTD_LEVEL
         if with_dictionary:
             self._codec = CODEC_ZSTD_DICTIONARY
             self._dictionary = dictionary_id(compression.dictionaries[0])
-            loaded = _loaded(zstandard, compression.dictionaries[0], level)
+            loaded = _load_dictionary(zstandard, compression.dictionaries[0], level)
         self._compress = zstandard.ZstdCompressor(
             level=level,
             dict_data=loaded,
@@ -248,12 +252,12 @@ class _Packer:
 
     def encode(self, records: Sequence[bytes], timestamp_us: int, headers: bytes = b"") -> bytes:
         """Return the entry that holds `records`: plain if it does not get smaller otherwise."""
-        plain = encode_entry(records, timestamp_us, headers)
-        if len(plain) - len(headers) < self._bytes_min:
-            return plain
-        data = self._compress(memoryview(plain)[records_at(plain) :])
-        packed = encode_compressed(plain, self._codec, self._dictionary, data)
-        return packed if len(packed) < len(plain) else plain
+        uncompressed = encode_entry(records, timestamp_us, headers)
+        if len(uncompressed) - len(headers) < self._bytes_min:
+            return uncompressed
+        data = self._compress(memoryview(uncompressed)[records_at(uncompressed) :])
+        packed = encode_compressed(uncompressed, self._codec, self._dictionary, data)
+        return packed if len(packed) < len(uncompressed) else uncompressed
 
     def pack(self, columns: bytes) -> tuple[int, int, bytes]:
         """Return columns compressed, with codec and dictionary; as they are if that is smaller."""
@@ -264,7 +268,7 @@ class _Packer:
         return CODEC_NONE, 0, columns
 
 
-def _required(codec: int) -> Any:
+def _require_library(codec: int) -> Any:
     library = _LIBRARIES[codec]
     try:
         return importlib.import_module(library)
@@ -275,7 +279,7 @@ def _required(codec: int) -> Any:
         ) from error
 
 
-def _loaded(zstandard: Any, dictionary: bytes, level: int) -> Any:
+def _load_dictionary(zstandard: Any, dictionary: bytes, level: int) -> Any:
     """Return a dictionary as zstd wants it; raises UsageError if it was not trained as one."""
     try:
         loaded = zstandard.ZstdCompressionDict(dictionary, dict_type=zstandard.DICT_TYPE_FULLDICT)
@@ -295,10 +299,10 @@ def _zstd_expand(zstandard: Any, dictionary: Any = None) -> Expand:
         try:
             # What the frame says is what the library makes room for, so it is looked at first.
             frame = zstandard.get_frame_parameters(packed.data)
-            told = frame.content_size
-            if told != packed.expanded_bytes or frame.window_size > ENTRY_BYTES_MAX:
+            declared = frame.content_size
+            if declared != packed.expanded_bytes or frame.window_size > ENTRY_BYTES_MAX:
                 raise WireError(
-                    f"an entry of {packed.expanded_bytes} bytes whose zstd frame has {told}, "
+                    f"an entry of {packed.expanded_bytes} bytes whose zstd frame has {declared}, "
                     f"with a window of {frame.window_size}"
                 )
             result: bytes = decompressor.decompress(packed.data, allow_extra_data=False)

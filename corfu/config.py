@@ -21,7 +21,7 @@ PART_BYTES_MAX = BURST_BYTES_MAX - 256
 asks for more is answered in parts: a request for each part would cost a client as much as its bytes
 do, and a larger message is a transfer, with an acknowledgement for each 16 KB."""
 
-SEAL_BYTES = 52
+CIPHER_OVERHEAD_BYTES = 52
 """What the seal adds to a datagram: its head, and the tag."""
 
 HELD_MAX = 1024

@@ -6,18 +6,18 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
-from corfu.display import moment_text
+from corfu.display import timestamp_text
 from corfu.layout import Layout, Unit
 from corfu.types import Epoch, UnitId
 
 
 @dataclass(frozen=True, slots=True)
 class Departure:
-    """A unit that the layouts before `epoch` had; `given_up`: an operator abandoned its chain."""
+    """A unit that the layouts before `epoch` had; `abandoned`: an operator abandoned its chain."""
 
     unit: Unit
     epoch: Epoch
-    given_up: bool
+    abandoned: bool
 
 
 def departures(past: Sequence[Layout], gone: Collection[UnitId]) -> tuple[Departure, ...]:
@@ -33,12 +33,12 @@ def departures(past: Sequence[Layout], gone: Collection[UnitId]) -> tuple[Depart
         for unit in before.units:
             if unit.id in gone and unit.id not in stayed:
                 # A later one takes its place: it may have come back and left again.
-                given_up = _given_up(before, after, unit.id)
-                found[unit.id] = Departure(unit, after.epoch, given_up)
+                abandoned = _was_abandoned(before, after, unit.id)
+                found[unit.id] = Departure(unit, after.epoch, abandoned)
     return tuple(found[id_] for id_ in sorted(found))
 
 
-def _given_up(before: Layout, after: Layout, id_: UnitId) -> bool:
+def _was_abandoned(before: Layout, after: Layout, id_: UnitId) -> bool:
     return any(
         id_ in chain and not after.segment_of(segment.start).chains[number]
         for segment in before.segments
@@ -50,8 +50,8 @@ def _given_up(before: Layout, after: Layout, id_: UnitId) -> bool:
 def departure_text(departure: Departure, at: float | None) -> str:
     """Say when a unit left, and what to do now; `at`: seconds since 1970, None if nobody knows."""
     unit = departure.unit
-    when = "" if at is None else f" at {moment_text(at)}"
+    when = "" if at is None else f" at {timestamp_text(at)}"
     left = f"unit {unit.id}, at {unit.address}, left the layout{when} (epoch {departure.epoch})"
-    if departure.given_up:
+    if departure.abandoned:
         return f"{left}: it was abandoned, and comes back only if it is formatted anew"
     return f"{left}: start it again, and it comes back by itself; if its disk is lost, add a spare"

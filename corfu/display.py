@@ -22,7 +22,7 @@ def retention_text(time_s: int, size_bytes: int) -> str:
     return f"the newest {size_text(size_bytes)}" if size_bytes else "everything"
 
 
-def moment_text(seconds: float) -> str:
+def timestamp_text(seconds: float) -> str:
     """Return a moment, in seconds since 1970, in this machine's time zone."""
     return f"{datetime.fromtimestamp(seconds, UTC).astimezone():%Y-%m-%d %H:%M:%S}"
 

@@ -36,7 +36,7 @@ CODEC_ZSTD = 1
 CODEC_LZ4 = 2
 CODEC_ZSTD_DICTIONARY = 3
 
-_LEFT_OUT = b"\xff"
+_CODEC_HEAD_ONLY = b"\xff"
 """Stands for the codec in what `head_of` makes. No stored entry has it."""
 
 _HEAD = struct.Struct(">BBHHHIQ")
@@ -70,13 +70,13 @@ class EntryBody(Struct, frozen=True):
 class Compressed(NamedTuple):
     """A compressed entry taken apart, as far as that needs no codec.
 
-    `plain_head` is the head, and headers, of the same entry without a codec. `expanded_bytes` is
+    `uncompressed_head` is the head, and headers, of the same entry without a codec. `expanded_bytes` is
     how long lengths and records are together, as the entry says: enough for its record count, and
     no more than a plain entry could hold. `dictionary` is 0 for none.
     """
 
     codec: int
-    plain_head: bytes
+    uncompressed_head: bytes
     expanded_bytes: int
     dictionary: int
     data: memoryview
@@ -98,18 +98,18 @@ def encode_entry(records: Sequence[bytes], timestamp_us: int, headers: bytes = b
     return data
 
 
-def encode_compressed(plain: bytes, codec: int, dictionary: int, data: bytes) -> bytes:
-    """Return the entry `plain`, made by `encode_entry`, with `data` for its lengths and records.
+def encode_compressed(uncompressed: bytes, codec: int, dictionary: int, data: bytes) -> bytes:
+    """Return the entry `uncompressed`, made by `encode_entry`, with `data` for its lengths and records.
 
     Args:
-        plain: The entry as it would stand without a codec.
+        uncompressed: The entry as it would stand without a codec.
         codec: What made `data`.
         dictionary: The id of the dictionary that it needed; only CODEC_ZSTD_DICTIONARY has one.
-        data: What the codec made of everything behind the head and the headers of `plain`.
+        data: What the codec made of everything behind the head and the headers of `uncompressed`.
     """
-    at = records_at(plain)
-    sizes = encode_sizes(codec, len(plain) - at, dictionary)
-    return b"".join((plain[:1], bytes((codec,)), plain[2:at], sizes, data))
+    at = records_at(uncompressed)
+    sizes = encode_sizes(codec, len(uncompressed) - at, dictionary)
+    return b"".join((uncompressed[:1], bytes((codec,)), uncompressed[2:at], sizes, data))
 
 
 def encode_sizes(codec: int, expanded: int, dictionary: int) -> bytes:
@@ -142,7 +142,7 @@ def decode_entry(data: bytes) -> EntryBody:
     if end != len(data):
         raise WireError(f"an entry of {len(data)} bytes that should have {end}")
     if count <= _EQUAL_MAX and lengths.count(lengths[0]) == count:
-        return EntryBody(timestamp, _equal(lengths[0], count).unpack_from(data, at))
+        return EntryBody(timestamp, _equal_lengths_format(lengths[0], count).unpack_from(data, at))
     records = []
     for length in lengths:
         records.append(data[at : at + length])
@@ -151,7 +151,7 @@ def decode_entry(data: bytes) -> EntryBody:
 
 
 @lru_cache(maxsize=64)
-def _equal(length: int, count: int) -> struct.Struct:
+def _equal_lengths_format(length: int, count: int) -> struct.Struct:
     """Return what cuts records of one length apart.
 
     Many logs hold records of one size. Measured, 590 records of 100 bytes: 27 us, against 142 by
@@ -163,7 +163,7 @@ def _equal(length: int, count: int) -> struct.Struct:
 def decode_compressed(data: bytes) -> Compressed:
     """Return the parts of a compressed entry.
 
-    Who has expanded them puts what came out behind `plain_head` and has it decoded: that is a
+    Who has expanded them puts what came out behind `uncompressed_head` and has it decoded: that is a
     plain entry, and all that is not looked at here is looked at then.
 
     Raises:
@@ -179,7 +179,7 @@ def decode_compressed(data: bytes) -> Compressed:
     # Checked before anything of that size is made: this bounds what a forged entry can cost.
     if not 0 < RECORD_LENGTH_BYTES * count <= packed.expanded_bytes <= ENTRY_BYTES_MAX - at:
         raise WireError(f"an entry of {count} records in {packed.expanded_bytes} bytes")
-    return packed._replace(plain_head=b"".join((data[:1], bytes((CODEC_NONE,)), data[2:at])))
+    return packed._replace(uncompressed_head=b"".join((data[:1], bytes((CODEC_NONE,)), data[2:at])))
 
 
 def decode_sizes(codec: int, data: bytes, at: int) -> Compressed:
@@ -212,16 +212,21 @@ def headers_of(data: bytes) -> bytes:
 def head_of(data: bytes) -> bytes:
     """Return an entry without its records: like a compressed one that ends behind their length."""
     at = records_at(data)
-    return b"".join((data[:1], _LEFT_OUT, data[2:at], _EXPANDED.pack(plain_bytes(data) - at)))
+    return b"".join(
+        (data[:1], _CODEC_HEAD_ONLY, data[2:at], _EXPANDED.pack(uncompressed_bytes(data) - at))
+    )
 
 
-def has_sound_head(data: bytes) -> bool:
+def has_valid_head(data: bytes) -> bool:
     """Tell whether what the head says could be true. The same for an entry and its `head_of`."""
     at = records_at(data)
     if len(data) < at + _EXPANDED.size:
         return False
     return (
-        0 < RECORD_LENGTH_BYTES * record_count_of(data) <= plain_bytes(data) - at < ENTRY_BYTES_MAX
+        0
+        < RECORD_LENGTH_BYTES * record_count_of(data)
+        <= uncompressed_bytes(data) - at
+        < ENTRY_BYTES_MAX
     )
 
 
@@ -238,10 +243,10 @@ def record_count_of(data: bytes) -> int:
 def contents_of(data: bytes) -> tuple[int, int]:
     """Return how many records a sound entry holds, and how many bytes these have in all."""
     count = record_count_of(data)
-    return count, plain_bytes(data) - records_at(data) - RECORD_LENGTH_BYTES * count
+    return count, uncompressed_bytes(data) - records_at(data) - RECORD_LENGTH_BYTES * count
 
 
-def plain_bytes(data: bytes) -> int:
+def uncompressed_bytes(data: bytes) -> int:
     """Return how long a sound entry is as a plain one: what its records take in memory, about."""
     if data[1] == CODEC_NONE:
         return len(data)

@@ -30,7 +30,7 @@ class Filter(NamedTuple):
     slots: int = ALL_SLOTS
     whole: frozenset[StreamId] | None = None
 
-    def meets(self, other: Filter) -> bool:
+    def overlaps(self, other: Filter) -> bool:
         """Tell whether a record may belong to both."""
         if not self.slots & other.slots:
             return False
@@ -38,9 +38,9 @@ class Filter(NamedTuple):
 
     def wants(self, headers: bytes) -> bool:
         """Tell whether an entry with these headers may have a wanted record."""
-        return self.meets(_told_by(headers))
+        return self.overlaps(_filter_from_headers(headers))
 
-    def needed_of(self, entry: bytes) -> bytes:
+    def strip_if_unneeded(self, entry: bytes) -> bytes:
         """Return an entry itself, or its head if that will do. Takes any bytes."""
         if self.whole is None or len(entry) <= records_at(entry) + _KEPT_BYTES_MAX:
             return entry
@@ -61,10 +61,10 @@ def streams_in(entry: bytes) -> Filter:
     """Return the streams and slots that an entry may have records of. Takes any bytes."""
     if len(entry) <= ENTRY_HEAD_BYTES or entry[0] != FORMAT_VERSION:
         return _ANYTHING
-    return _told_by(headers_of(entry))
+    return _filter_from_headers(headers_of(entry))
 
 
-def _told_by(headers: bytes) -> Filter:
+def _filter_from_headers(headers: bytes) -> Filter:
     if not headers:
         return _NOTHING
     try:

@@ -70,26 +70,26 @@ def assess(asked: Sequence[Address], answers: Sequence[StatusIs]) -> Health:
     best = leader or max(answers, key=lambda answer: answer.applied)
     replicas = _replicas(answers, best)
     problems = [
-        *([] if leader else [_why_none_grants(answers)]),
+        *([] if leader else [_no_grants_problem(answers)]),
         *(
             f"replica {replica.id} at {replica.address} does not answer: start it again; if its "
             f"disk is lost: corfu sequencer replace {replica.id} NEW-ADDRESS"
             for replica in replicas
             if replica.answer is None
         ),
-        *_gone_chains(best, granting=leader is not None),
+        *_unreachable_chains(best, granting=leader is not None),
         *(problem for unit in best.units for problem in _unit_problems(best, unit)),
         *([] if best.pending_epoch is None else [f"epoch {best.pending_epoch} is being made"]),
         *([] if any(best.layout.open_segment.chains) else ["no chain takes appends"]),
         *_short_chains(best),
         *rebuild_problems(best),
     ]
-    lost = (*(f"lost: {_range(each)}" for each in best.lost), *_abandoned(best))
-    remarks = (*_strangers(asked, best), *_crowded(best))
+    lost = (*(f"lost: {_range_text(each)}" for each in best.lost), *_abandoned(best))
+    remarks = (*_stale_addresses(asked, best), *_colocated_copies(best))
     return Health(best, leader, replicas, (*problems, *lost), remarks, lost)
 
 
-def _rebuild(rebuild: RebuildStatus) -> str:
+def _rebuild_text(rebuild: RebuildStatus) -> str:
     span = f"offsets {rebuild.start} to {rebuild.end - 1}"
     if rebuild.reached >= rebuild.end:
         return f"unit {rebuild.unit} has copied {span}, and joins their chain in some seconds"
@@ -99,10 +99,10 @@ def _rebuild(rebuild: RebuildStatus) -> str:
 
 def rebuild_problems(best: StatusIs) -> list[str]:
     """Return which units lack old entries, and how far each has come."""
-    return [_rebuild(each) for each in best.rebuilds]
+    return [_rebuild_text(each) for each in best.rebuilds]
 
 
-def _why_none_grants(answers: Sequence[StatusIs]) -> str:
+def _no_grants_problem(answers: Sequence[StatusIs]) -> str:
     for answer in answers:
         if answer.role is ReplicaRole.LEADS:
             return (
@@ -118,7 +118,7 @@ def with_refused(health: Health, refused: Mapping[Address, str]) -> Health:
     units = [
         (f"storage unit {each.unit}", each.address, "takes no entries")
         for each in health.best.units
-        if not may_be_off(health.best, each)
+        if not is_retired(health.best, each)
     ]
     found = [
         f"{name} at {address} cannot make a new journal file ({refused[address]}), and {stops} "
@@ -142,10 +142,10 @@ def with_slow(
     """
     waited_for = {id_ for chain in health.best.layout.open_segment.chains for id_ in chain}
     found = [
-        f"storage unit {unit.unit} at {unit.address} {does} in {took_s * 1000:.0f} ms, others in "
+        f"storage unit {unit.unit} at {unit.address} {operation} in {took_s * 1000:.0f} ms, others in "
         f"{usual_s * 1000:.0f} ms, and appends to its chain wait for it: see what its {busy} busy "
         f"with, or do without it: corfu unit drain {unit.unit}"
-        for times, does, busy in (
+        for times, operation, busy in (
             (answer_s, "answers", "machine and network are"),
             (commit_s, "writes to its disk", "disk is"),
         )
@@ -167,35 +167,37 @@ def _slow(
             yield unit, took_s, usual_s
 
 
-FILLING_PERCENT = 60
+DISK_WARNING_PERCENT = 60
 """From here on a disk is mentioned: there is still time to set a retention, or to add disks."""
 
 
-def with_filling(health: Health, counts: Mapping[Address, Mapping[str, int]]) -> Health:
+def with_disk_usage(health: Health, counts: Mapping[Address, Mapping[str, int]]) -> Health:
     """Add the disks that fill, and what holds them; `counts` are what each server has counted."""
     # Units on one machine whose disks have one size and are equally full most likely share it.
     disks: dict[tuple[str, int, int], dict[UnitId, int]] = {}
     for unit in health.best.units:
-        told = counts.get(unit.address, {})
-        total = told.get("disk_bytes", 0)
-        full = percent(total - told.get("disk_free_bytes", total), total)
-        if total and full >= FILLING_PERCENT and not may_be_off(health.best, unit):
+        counters = counts.get(unit.address, {})
+        total = counters.get("disk_bytes", 0)
+        full = percent(total - counters.get("disk_free_bytes", total), total)
+        if total and full >= DISK_WARNING_PERCENT and not is_retired(health.best, unit):
             disk = disks.setdefault((unit.address.host, total, full), {})
-            disk[unit.unit] = told.get("journal_bytes", 0)
+            disk[unit.unit] = counters.get("journal_bytes", 0)
     best = next((each.address for each in health.replicas if each.answer is health.best), None)
-    kept = {} if best is None else counts.get(best, {})
-    keeps = retention_text(kept.get("retention_s", 0), kept.get("retention_bytes", 0))
+    leader_counters = {} if best is None else counts.get(best, {})
+    retention = retention_text(
+        leader_counters.get("retention_s", 0), leader_counters.get("retention_bytes", 0)
+    )
     found = []
     for (host, total, full), units in disks.items():
         used = total * full // 100
         own = min(sum(units.values()), used)
-        mend = "keep less (corfu retention set), or enlarge it"
+        remedy = "keep less (corfu retention set), or enlarge it"
         if 2 * own < used:
-            mend = "most of it is other files, so make space there"
+            remedy = "most of it is other files, so make space there"
         found.append(
             f"the disk of unit{'s' if len(units) > 1 else ''} {', '.join(map(str, units))} "
             f"at {host} is {full} % full; the log takes {size_text(own)} of its "
-            f"{size_text(total)}, and keeps {keeps}: {mend}"
+            f"{size_text(total)}, and keeps {retention}: {remedy}"
         )
     return replace(health, remarks=(*health.remarks, *found))
 
@@ -213,7 +215,7 @@ def _replicas(answers: Sequence[StatusIs], best: StatusIs) -> tuple[ReplicaHealt
     )
 
 
-def _strangers(asked: Sequence[Address], best: StatusIs) -> tuple[str, ...]:
+def _stale_addresses(asked: Sequence[Address], best: StatusIs) -> tuple[str, ...]:
     """Return that the caller's list is old: the cluster itself lacks nothing for that."""
     members = [replica.address for replica in best.layout.replicas]
     old = [str(address) for address in asked if address not in members]
@@ -233,7 +235,7 @@ def _spares(best: StatusIs) -> list[UnitStatus]:
     ]
 
 
-def _crowded(best: StatusIs) -> list[str]:
+def _colocated_copies(best: StatusIs) -> list[str]:
     """Return which chains have copies on one machine while a spare is on another one.
 
     Where no other spare was there, one took the place of a unit that died beside another copy.
@@ -254,13 +256,13 @@ def _crowded(best: StatusIs) -> list[str]:
     return found
 
 
-def may_be_off(best: StatusIs, unit: UnitStatus) -> bool:
+def is_retired(best: StatusIs, unit: UnitStatus) -> bool:
     """Tell whether nothing is lacking without a unit: it was drained, and no chain has it."""
     return unit.unit in best.drained and all(each.id != unit.unit for each in best.layout.units)
 
 
 def _unit_problems(best: StatusIs, unit: UnitStatus) -> list[str]:
-    if may_be_off(best, unit):
+    if is_retired(best, unit):
         return []
     name = f"storage unit {unit.unit} at {unit.address}"
     if unit.heard_ms is None:
@@ -273,7 +275,7 @@ def _unit_problems(best: StatusIs, unit: UnitStatus) -> list[str]:
         return [f"{name} has been silent for {duration_text(unit.heard_ms / 1000)}: start it again"]
     # A spare is in no epoch before it gets a place, and none is made for it.
     listed = any(each.id == unit.unit for each in best.layout.units)
-    said = {
+    conditions = {
         "has restarted and waits for a new epoch": unit.restarted and listed,
         "holds records in doubt": unit.doubt,
         "takes no writes: it saw a conflict": unit.frozen,
@@ -281,10 +283,10 @@ def _unit_problems(best: StatusIs, unit: UnitStatus) -> list[str]:
         f"has only {unit.free_bytes >> 20} MiB of free disk: make space there, or delete "
         "old entries (corfu trim OFFSET)": (unit.free_bytes < FREE_BYTES_MIN),
     }
-    return [f"{name} {what}" for what, holds in said.items() if holds]
+    return [f"{name} {what}" for what, holds in conditions.items() if holds]
 
 
-def _gone_chains(best: StatusIs, *, granting: bool) -> list[str]:
+def _unreachable_chains(best: StatusIs, *, granting: bool) -> list[str]:
     """Return what it means, and what to do, that no unit of a chain answers.
 
     What is closed needs nobody's seal: without the units that hold only that, the rest goes on.
@@ -301,18 +303,23 @@ def _gone_chains(best: StatusIs, *, granting: bool) -> list[str]:
     found: list[str] = []
     for chain, is_needed in silent.items():
         if len(chain) == 1:
-            gone, means = f"unit {chain[0]}, a whole chain, does not answer", "what it holds"
-            mend = "Start it again; if its disk is permanently lost"
+            gone, consequence = f"unit {chain[0]}, a whole chain, does not answer", "what it holds"
+            remedy = "Start it again; if its disk is permanently lost"
         else:
             names = ", ".join(map(str, chain))
-            gone, means = f"none of the units {names}, a whole chain, answers", "what they hold"
-            mend = "Start them again; if their disks are permanently lost"
-        means += " cannot be read"
+            gone, consequence = (
+                f"none of the units {names}, a whole chain, answers",
+                "what they hold",
+            )
+            remedy = "Start them again; if their disks are permanently lost"
+        consequence += " cannot be read"
         if is_needed:
-            goes_on = "go to the other chains only" if granting and others else "are not taken"
-            means += f", no new epoch can be made, and appends {goes_on}"
+            append_outcome = (
+                "go to the other chains only" if granting and others else "are not taken"
+            )
+            consequence += f", no new epoch can be made, and appends {append_outcome}"
         abandon = f"corfu chain abandon {' '.join(map(str, chain))}"
-        found.append(f"{gone}: {means}. {mend}: {abandon}")
+        found.append(f"{gone}: {consequence}. {remedy}: {abandon}")
     return found
 
 
@@ -320,18 +327,18 @@ def _short_chains(best: StatusIs) -> list[str]:
     """Return what the open segment lacks of full redundancy."""
     chains, wanted = best.layout.open_segment.chains, best.wanted_replicas
     lacking_units = best.wanted_chains * wanted - sum(map(len, chains))
-    mend = "start the units that left again, or add spares"
+    remedy = "start the units that left again, or add spares"
     if len(_spares(best)) >= lacking_units:
-        mend = "spares join in some seconds"
+        remedy = "spares join in some seconds"
     found = [
-        f"chain {number} has {len(chain)} units instead of {wanted}: {mend}"
+        f"chain {number} has {len(chain)} units instead of {wanted}: {remedy}"
         for number, chain in enumerate(chains)
         if len(chain) < wanted
     ]
     if 0 < len(chains) < best.wanted_chains:
         lacking = best.wanted_chains - len(chains)
         what = "1 chain takes" if lacking == 1 else f"{lacking} chains take"
-        found.append(f"{what} no appends, for lack of units: {mend}")
+        found.append(f"{what} no appends, for lack of units: {remedy}")
     return found
 
 
@@ -343,7 +350,7 @@ def percent(done: int, all_: int) -> int:
 def _abandoned(best: StatusIs) -> list[str]:
     """Return what was lost with chains that were abandoned, as far as it is not trimmed."""
     return [
-        f"lost: {_range(Range(max(segment.start, best.trim_mark), segment.end))}, those of chain "
+        f"lost: {_range_text(Range(max(segment.start, best.trim_mark), segment.end))}, those of chain "
         f"{number} of {len(segment.chains)}, which was abandoned"
         for segment in best.layout.segments
         if segment.end is not None and segment.end > best.trim_mark
@@ -352,6 +359,6 @@ def _abandoned(best: StatusIs) -> list[str]:
     ]
 
 
-def _range(offsets: Range) -> str:
+def _range_text(offsets: Range) -> str:
     start, last = offsets.start, offsets.end - 1
     return f"offset {start}" if start == last else f"offsets {start} to {last}"

@@ -58,7 +58,7 @@ class Histogram(Struct):
         value = max(value, 0)
         bucket = bucket_of(value)
         self.counts[bucket] = self.counts.get(bucket, 0) + times
-        self._note(value, value, times, value * times)
+        self._add_summary(value, value, times, value * times)
 
     def record_all(self, values: Iterable[int]) -> None:
         """Count many values; cheaper than one by one."""
@@ -74,7 +74,7 @@ class Histogram(Struct):
                 shift = value.bit_length() - (sub_bits + 1)
                 bucket = (shift << sub_bits) + (value >> shift)
             counts[bucket] = counts.get(bucket, 0) + 1
-        self._note(min(known), max(known), len(known), sum(known))
+        self._add_summary(min(known), max(known), len(known), sum(known))
 
     def merge(self, other: Histogram) -> None:
         """Count all that `other` has counted."""
@@ -82,7 +82,7 @@ class Histogram(Struct):
             return
         for bucket, times in other.counts.items():
             self.counts[bucket] = self.counts.get(bucket, 0) + times
-        self._note(other.lowest, other.highest, other.count, other.total)
+        self._add_summary(other.lowest, other.highest, other.count, other.total)
 
     def percentile(self, percent: float) -> int:
         """Return a value that `percent` % of all do not exceed, at most one bucket too high.
@@ -131,7 +131,7 @@ class Histogram(Struct):
         known = {int(bucket): int(times) for bucket, times in counts}
         return cls(known, sum(known.values()), total, lowest, highest)
 
-    def _note(self, lowest: int, highest: int, count: int, total: int) -> None:
+    def _add_summary(self, lowest: int, highest: int, count: int, total: int) -> None:
         self.lowest = min(self.lowest, lowest) if self.count else lowest
         self.highest = max(self.highest, highest)
         self.count += count

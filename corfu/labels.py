@@ -302,7 +302,7 @@ def _encode(
     # One for all, where all are the same.
     slots = slots[:1] if len({*slots}) == 1 else slots
     length = _PLAIN.size + _RUN.size * len(listed)
-    plain = _PLAIN.pack(_FORM, len(listed), length, _slot_groups(slots))
+    summary = _PLAIN.pack(_FORM, len(listed), length, _slot_groups(slots))
     every = [
         (_Column.RUNS, b"" if listed else b"".join(runs)),
         (_Column.SLOTS, b"" if slots == [0] else struct.pack(f">{len(slots)}H", *slots)),
@@ -311,7 +311,7 @@ def _encode(
     columns = b"".join([_COLUMN.pack(number, len(data)) + data for number, data in every if data])
     codec, dictionary, data = (CODEC_NONE, 0, columns) if pack is None else pack(columns)
     sizes = encode_sizes(codec, len(columns), dictionary)
-    return b"".join((plain, *listed, bytes((codec,)), sizes, data))
+    return b"".join((summary, *listed, bytes((codec,)), sizes, data))
 
 
 def _columns(labels: Sequence[Label]) -> list[tuple[_Column, bytes]]:
@@ -331,9 +331,9 @@ def _columns(labels: Sequence[Label]) -> list[tuple[_Column, bytes]]:
 
 def _header(header: tuple[str, bytes | None]) -> bytes:
     name, value = header
-    said = name.encode()
+    encoded_name = name.encode()
     length = _NULL if value is None else len(value)
-    return b"".join((len(said).to_bytes(2), said, length.to_bytes(4), value or b""))
+    return b"".join((len(encoded_name).to_bytes(2), encoded_name, length.to_bytes(4), value or b""))
 
 
 def _pack_values(values: Sequence[bytes | None]) -> bytes:

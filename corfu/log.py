@@ -37,7 +37,7 @@ from corfu.errors import (
 )
 from corfu.filters import ALL_SLOTS, Filter, slot_bits
 from corfu.labels import NewRecord
-from corfu.member import Member, OnSlots, Terms
+from corfu.member import GroupOptions, Member, OnSlots
 from corfu.places import (
     EARLIEST,
     LATEST,
@@ -56,10 +56,10 @@ from corfu.places import (
     time_us,
     trim_end,
 )
-from corfu.read_batch import Batch, Part
+from corfu.read_batch import Batch, EntrySlice
 from corfu.seek import ReadRange, seek_time
-from corfu.stats import Appends, LogStats, Tally, stats_of
-from corfu.stream_records import Picker, StreamBatch, record_in_batch
+from corfu.stats import AppendStats, LogStats, ThroughputCounter, stats_of
+from corfu.stream_records import RecordSelector, StreamBatch, record_in_batch
 from corfu.streams import Stream, StreamRecord, checked_streams
 from corfu.types import Offset, Position, Record, State, StreamId
 
@@ -71,7 +71,7 @@ OTHER_LOOP = (
 )
 """Its socket and its timers are the other loop's: a call would wait for ever."""
 
-_KNOWN_S = 1.0
+_TRIM_MARK_WAIT_S = 1.0
 """How long the newest trim mark is waited for, where nothing else of the sequencer's is wanted."""
 
 
@@ -112,16 +112,16 @@ class Log:
         self._now = now
         self._opened = 0.0
         """When it was, by that clock: set by who opens it."""
-        self._read = Tally()
+        self._read = ThroughputCounter()
         self._timeout_s = timeout_s
         self._close_s = close_s
         self._pid = pid
         self._own_pid = pid()
-        self._here = here
+        self._in_own_loop = here
         self._streams: dict[str, Stream] = {}
         self._members: list[Member] = []
         self._closed = False
-        self._broken: CorfuError | None = None
+        self._fatal_error: CorfuError | None = None
         """What every call raises from now on, if something else than `close` has ended the log."""
 
     def stream(self, name: str) -> Stream:
@@ -235,7 +235,7 @@ class Log:
         value = await self._read_value(offset, self._deadline(timeout))
         self._require_data(value)
         if not isinstance(place, Position):
-            batch = Batch([_from(0, value)])
+            batch = Batch([_slice_from(0, value)])
             self._count_read(batch)
             return tuple(batch)
         if place.index < len(value.records):
@@ -346,7 +346,7 @@ class Log:
         if end is not None:
             check_start(end)
         check_on_lost(on_lost)
-        timeout_s = self._patience(timeout)
+        timeout_s = self._timeout_seconds(timeout)
         if streams is None:
             return self._scan(start, end, on_lost, timeout_s)
         names = checked_streams(streams)
@@ -451,9 +451,9 @@ class Log:
         if name is not None and not (isinstance(name, str) and name.isprintable()):
             raise UsageError(f"a member's name is a line of text, not {name!r}")
         names = checked_name(group, "group"), checked_streams(streams)
-        return self._member(Terms(*names, start, on_slots, on_lost, on_trimmed, name))
+        return self._member(GroupOptions(*names, start, on_slots, on_lost, on_trimmed, name))
 
-    def _member(self, terms: Terms) -> Member:
+    def _member(self, options: GroupOptions) -> Member:
         raise UsageError(
             "an embedded log has no groups: use follow(start, streams=[...]) and keep the position"
             " yourself, or connect to a cluster (`corfu dev` starts one)"
@@ -476,22 +476,24 @@ class Log:
         deadline = self._deadline(timeout)
         wanted_us = time_us(time)
 
-        async def one(offset: Offset) -> Value:
+        async def read_one(offset: Offset) -> Value:
             return await self._read_value(offset, deadline)
 
-        several = self._several(deadline)
+        read_range = self._range_reader(deadline)
         try:
-            edges = await self._backend.edges(min(deadline, self._now() + _KNOWN_S))
+            edges = await self._backend.edges(min(deadline, self._now() + _TRIM_MARK_WAIT_S))
         except UnavailableError:
             left = max(deadline - self._now(), 0.001)
-            held = await self.tail(linearizable=False, timeout=left)
+            known_tail = await self.tail(linearizable=False, timeout=left)
             start = self._backend.known.trim_mark
-            found = await seek_time(start, held, wanted_us, one=one, several=several)
-            if found < held:
+            found = await seek_time(
+                start, known_tail, wanted_us, read_one=read_one, read_range=read_range
+            )
+            if found < known_tail:
                 # An entry that is there is the answer, wherever the log ends.
                 return found
             edges = await self._backend.edges(deadline)
-        return await seek_time(*edges, wanted_us, one=one, several=several)
+        return await seek_time(*edges, wanted_us, read_one=read_one, read_range=read_range)
 
     @property
     def client_id(self) -> str:
@@ -507,7 +509,7 @@ class Log:
         cache = self._backend.cache
         known = (cache.hits, cache.misses, cache.bytes)
         # A copy made by fork appends nothing.
-        appends = self._backend.appends if self._pid() == self._own_pid else Appends()
+        appends = self._backend.appends if self._pid() == self._own_pid else AppendStats()
         return stats_of(appends, self._read, known, self._now(), self._opened)
 
     async def tail(self, *, linearizable: bool = True, timeout: float | None = None) -> Offset:
@@ -561,7 +563,7 @@ class Log:
             # The parent's socket or folder, and its appends: not ours to end.
             self._closed = True
             return
-        if not self._here():
+        if not self._in_own_loop():
             raise UsageError(OTHER_LOOP)
         seconds = checked_timeout(timeout, at_once=True)
         self._closed = True
@@ -591,26 +593,26 @@ class Log:
         """Raise UsageError if the log is closed or belongs to another process."""
         if self._pid() != self._own_pid:
             raise UsageError("this log was opened before a fork: open one in each process")
-        if self._closed and not isinstance(self._broken, UsageError):
+        if self._closed and not isinstance(self._fatal_error, UsageError):
             raise UsageError("the log is closed")
-        if self._broken is not None:
+        if self._fatal_error is not None:
             # Another one each time: a traceback belongs to one call.
-            raise copy(self._broken)
+            raise copy(self._fatal_error)
 
     def _enter(self) -> None:
         """Begin what needs the event loop; raises UsageError if that cannot be."""
         self._check()
-        if not self._here():
+        if not self._in_own_loop():
             raise UsageError(OTHER_LOOP)
 
-    def _patience(self, timeout: float | None) -> float:
+    def _timeout_seconds(self, timeout: float | None) -> float:
         """Return the seconds that `timeout` means; raises UsageError if it cannot be one."""
         seconds = checked_timeout(timeout)
         return self._timeout_s if seconds is None else seconds
 
     def _deadline(self, timeout: float | None) -> float:
         self._enter()
-        return self._now() + self._patience(timeout)
+        return self._now() + self._timeout_seconds(timeout)
 
     # From values to records.
 
@@ -633,10 +635,10 @@ class Log:
         self._enter()
         return await anext(values, None)
 
-    def _several(self, deadline: float) -> ReadRange:
+    def _range_reader(self, deadline: float) -> ReadRange:
         """Return what reads all values of a range before `deadline`."""
 
-        async def several(start: Offset, end: Offset) -> list[Value]:
+        async def read_range(start: Offset, end: Offset) -> list[Value]:
             found: list[Value] = []
             left = max(deadline - self._now(), 0.001)
             async with aclosing(self._backend.scan(start, end, left)) as values:
@@ -644,7 +646,7 @@ class Log:
                     found += some
             return found
 
-        return several
+        return read_range
 
     async def _scan(
         self, start: Place | Edge, end: Place | Edge | None, on_lost: OnLost, timeout_s: float
@@ -682,7 +684,7 @@ class Log:
         if end is None:
             return await backend.edges(deadline)
         try:
-            return await backend.edges(min(deadline, self._now() + _KNOWN_S))
+            return await backend.edges(min(deadline, self._now() + _TRIM_MARK_WAIT_S))
         except UnavailableError:
             if end > backend.known.tail:
                 with suppress(UnavailableError):
@@ -722,7 +724,7 @@ class Log:
     ) -> AsyncGenerator[StreamBatch, None]:
         """Scan or follow streams, or some slots of them; also tell how far nothing was found."""
         self._enter()
-        timeout_s = self._patience(timeout)
+        timeout_s = self._timeout_seconds(timeout)
         begin, stop = (
             (await self._follow_begin(start), None)
             if follow
@@ -733,7 +735,7 @@ class Log:
             return
         only = Filter(frozenset(wanted), ALL_SLOTS if slots is None else slot_bits(slots))
         values = self._backend.scan(begin, stop, timeout_s, only)
-        pick = Picker(wanted, slots, start, end, self._backend.codec)
+        selector = RecordSelector(wanted, slots, start, end, self._backend.codec)
         may_skip_trimmed = start is EARLIEST
         async with aclosing(values):
             while (found := await self._next(values)) is not None:
@@ -741,17 +743,17 @@ class Log:
                     try:
                         if value.state is State.DATA:
                             may_skip_trimmed = False
-                        elif not _stepped_over(value.state, on_lost, may_skip_trimmed):
+                        elif not _is_skipped(value.state, on_lost, may_skip_trimmed):
                             self._require_data(value)
-                        while not pick.take(value):
-                            yield pick.batch(self._read, self._now())
+                        while not selector.take(value):
+                            yield selector.batch(self._read, self._now())
                     except CorfuError:
                         # What comes before the bad offset is good, and comes first.
-                        if value is not found[0] or pick.has_found:
-                            yield pick.batch(self._read, self._now())
+                        if value is not found[0] or selector.has_found:
+                            yield selector.batch(self._read, self._now())
                         raise
                 if found:
-                    yield pick.batch(self._read, self._now())
+                    yield selector.batch(self._read, self._now())
 
     async def _ids_of(
         self, names: Sequence[str], timeout_s: float, *, waits: bool
@@ -763,7 +765,7 @@ class Log:
                     names, self._deadline(timeout_s), create=False
                 )
             except UnavailableError as error:
-                if not waits or isinstance(error, OldReplicaError) or self._broken:
+                if not waits or isinstance(error, OldReplicaError) or self._fatal_error:
                     raise
 
     def _count_read(self, batch: Batch) -> None:
@@ -790,14 +792,14 @@ class Log:
         may_skip_trimmed = start is EARLIEST
         async with aclosing(values):
             while (found := await self._next(values)) is not None:
-                parts: list[Part] = []
+                parts: list[EntrySlice] = []
                 try:
                     for value in found:
                         if value.state is State.DATA and value.missing is None:
                             may_skip_trimmed = False
                             index = first.index if first and first.offset == value.offset else 0
-                            parts.append(_from(index, value))
-                        elif not _stepped_over(value.state, on_lost, may_skip_trimmed):
+                            parts.append(_slice_from(index, value))
+                        elif not _is_skipped(value.state, on_lost, may_skip_trimmed):
                             self._require_data(value)
                 except (TrimmedError, LostError, MissingCodecError):
                     # What comes before the bad offset is good, and comes first.
@@ -829,16 +831,16 @@ async def close_with_loop(log: Log) -> None:
     """Close a log whose event loop ends, if nobody has; calls from another one then say so."""
     if not log._closed:
         await log.close()
-        log._broken = log._broken or UsageError(OTHER_LOOP)
+        log._fatal_error = log._fatal_error or UsageError(OTHER_LOOP)
 
 
-def _from(first: int, value: Value) -> Part:
+def _slice_from(first: int, value: Value) -> EntrySlice:
     packed = value.size - ENTRY_HEAD_BYTES - len(value.headers)
-    part = Part(value.offset, 0, value.records, value.timestamp_us, packed)
+    part = EntrySlice(value.offset, 0, value.records, value.timestamp_us, packed)
     return part.only(first) if first else part
 
 
-def _stepped_over(state: State, on_lost: OnLost, may_skip_trimmed: bool) -> bool:
+def _is_skipped(state: State, on_lost: OnLost, may_skip_trimmed: bool) -> bool:
     match state:
         case State.JUNK:
             return True

@@ -41,23 +41,23 @@ from corfu.types import Position
 if TYPE_CHECKING:
     from corfu.client.log_client import LogClient
 
-Handle = Callable[[StreamRecord], object]
+RecordHandler = Callable[[StreamRecord], object]
 """Does what is to be done with a record; it may be `async`."""
 
 OnSlots = Callable[[frozenset[int], frozenset[int]], object]
 """Is told the slots that were gained, and those that were lost; it may be `async`."""
 
-_TURN_S = 0.002
+_YIELD_INTERVAL_S = 0.002
 """Handlers that never wait keep the event loop, and so the readers, waiting no longer than this."""
 
 _RETRY_S_MIN, _RETRY_S_MAX = 0.1, 5.0
-_LOOK_S = 0.025
+_POLL_S = 0.025
 """Between two tries it is looked this often whether the slot is wanted elsewhere."""
 
 _ERROR_BYTES_MAX = 1000
 
 
-class Terms(NamedTuple):
+class GroupOptions(NamedTuple):
     """The arguments of `Log.group`, checked."""
 
     group: str
@@ -77,34 +77,36 @@ class Member:
     done last may come again.
     """
 
-    def __init__(self, log: LogClient, terms: Terms, voice: HeartbeatRunner, id_: MemberId) -> None:
+    def __init__(
+        self, log: LogClient, options: GroupOptions, runner: HeartbeatRunner, id_: MemberId
+    ) -> None:
         self._log = log
-        self._terms = terms
+        self._options = options
         self._cluster = log._backend.cluster
-        self._voice = voice
+        self._runner = runner
         self._id = id_
-        self._share = Assignment(
-            voice.now, voice.lock(), reports_changes=terms.on_slots is not None
+        self._assignment = Assignment(
+            runner.now, runner.lock(), reports_changes=options.on_slots is not None
         )
         self._entered = False
         self._stopped = False
         self._failure: BaseException | None = None
-        self._talking: asyncio.Task[None] | None = None
-        self._reading: asyncio.Task[None] | None = None
-        self._looping: Worker | None = None
+        self._heartbeat_task: asyncio.Task[None] | None = None
+        self._reader_task: asyncio.Task[None] | None = None
+        self._loop_worker: Worker | None = None
         self._running = False
 
     @property
     def slots(self) -> frozenset[int]:
         """The slots that it has now; `on_slots` of `Log.group` tells of each change."""
-        return self._share.slots
+        return self._assignment.slots
 
     def cursor(self, slot: int) -> Position:
         """Return where one of its slots goes on: all records of it below are done.
 
         In `on_slots`, a worker can rebuild its state of a gained slot by a scan up to here.
         """
-        cursor = self._share.cursor(slot)
+        cursor = self._assignment.cursor(slot)
         if cursor is None:
             raise UsageError(f"this member does not have slot {slot!r}")
         return cursor
@@ -121,9 +123,9 @@ class Member:
 
     def done(self) -> None:
         """Count the record that the loop has in hand as done, before a `break`."""
-        if self._looping is None:
+        if self._loop_worker is None:
             raise UsageError("done() is for the record of a loop over the member: there is none")
-        self._share.release(self._looping.hand)
+        self._assignment.release(self._loop_worker.hand)
 
     def stop(self) -> None:
         """Let the loop, or `run`, end after the records in hand; the other slots go at once.
@@ -131,12 +133,12 @@ class Member:
         It may be called from a handler, another thread or a signal handler.
         """
         self._stopped = True
-        if self._talking is not None:
+        if self._heartbeat_task is not None:
             # Not here: a signal may have come while this thread has the share's lock.
-            call_soon_if_open(self._talking.get_loop(), self._share.leave)
+            call_soon_if_open(self._heartbeat_task.get_loop(), self._assignment.leave)
 
     async def run(
-        self, handle: Handle, *, parallel: int = 1, tries: int = 1, dead: str | None = None
+        self, handle: RecordHandler, *, parallel: int = 1, tries: int = 1, dead: str | None = None
     ) -> None:
         """Call `handle` for each record until `stop`; a record is done when the call returns.
 
@@ -155,9 +157,11 @@ class Member:
         """
         self._log._enter()
         self._begin_run(handle, parallel, tries, dead)
-        workers = [Worker(self, ThreadSafeEvent(), _TURN_S / parallel) for _ in range(parallel)]
+        workers = [
+            Worker(self, ThreadSafeEvent(), _YIELD_INTERVAL_S / parallel) for _ in range(parallel)
+        ]
         tasks: list[asyncio.Task[None]] = []
-        job = Job(handle, tries, dead, workers, [])
+        job = HandlerJob(handle, tries, dead, workers, [])
         try:
             if dead is not None:
                 await self._log.stream(dead).create()
@@ -173,7 +177,7 @@ class Member:
             raise job.failures[0]
 
     async def __aenter__(self) -> Self:
-        log, terms = self._log, self._terms
+        log, options = self._log, self._options
         deadline = log._deadline(None)
         if self._entered:
             raise UsageError("a member joins once: call log.group(...) again")
@@ -181,17 +185,19 @@ class Member:
         group = await log._backend._run(self._open_group(deadline))
         log._enter()
         loop, admitted = asyncio.get_running_loop(), ThreadSafeEvent()
-        who, label = (terms.group, group, self._id), terms.label or self._voice.label
+        identity, label = (options.group, group, self._id), options.label or self._runner.label
 
-        async def talk(cluster: Cluster) -> None:
+        async def send_heartbeats(cluster: Cluster) -> None:
             await HeartbeatLoop(
-                cluster, self._share, who, label[-MEMBER_LABEL_MAX:]
+                cluster, self._assignment, identity, label[-MEMBER_LABEL_MAX:]
             ).run_until_left(admitted.notify)
 
-        self._reading = background_task(loop, self._keep_reading())
-        self._talking = background_task(loop, self._voice.run(talk, self._cluster))
-        self._talking.add_done_callback(self._talk_ended)
-        self._talking.add_done_callback(lambda _: admitted.set())
+        self._reader_task = background_task(loop, self._supervise_readers())
+        self._heartbeat_task = background_task(
+            loop, self._runner.run(send_heartbeats, self._cluster)
+        )
+        self._heartbeat_task.add_done_callback(self._on_heartbeats_ended)
+        self._heartbeat_task.add_done_callback(lambda _: admitted.set())
         log._members.append(self)
         try:
             async with asyncio.timeout(deadline - log._now()):
@@ -199,7 +205,7 @@ class Member:
             self._check()
         except TimeoutError:
             await self._leave(0)
-            raise UnavailableError(f"group {terms.group}: no leader answered in time") from None
+            raise UnavailableError(f"group {options.group}: no leader answered in time") from None
         except BaseException:
             await self._leave(log._close_s)
             raise
@@ -212,14 +218,14 @@ class Member:
         traceback: TracebackType | None,
     ) -> None:
         try:
-            await self._wind_up(Worker(self, ThreadSafeEvent()))
+            await self._release_slots(Worker(self, ThreadSafeEvent()))
         finally:
             await self._exit(failed=error is not None)
 
     # Inside, and for its twin in `corfu.sync`.
 
     async def _open_group(self, deadline: float) -> GroupId:
-        directory, name, streams = self._log._backend.directory, *self._terms[:2]
+        directory, name, streams = self._log._backend.directory, *self._options[:2]
         # For its error, which names the nearest stream; the readers need the ids, too.
         await directory.stream_ids(streams, deadline, create=False)
         start = await self._start()
@@ -232,7 +238,7 @@ class Member:
         return answer.group
 
     async def _start(self) -> Position | None:
-        start = self._terms.start
+        start = self._options.start
         if isinstance(start, datetime):
             return Position(await self._log.seek(start), 0)
         if isinstance(start, Edge):
@@ -247,86 +253,88 @@ class Member:
             raise self._failure
 
     def _loop_with(self, worker: Worker) -> Worker:
-        self._make_way()
-        self._looping = worker
+        self._prepare_consumer()
+        self._loop_worker = worker
         return worker
 
-    def _make_way(self) -> None:
-        if self._talking is None:
+    def _prepare_consumer(self) -> None:
+        if self._heartbeat_task is None:
             raise UsageError("the member is not in its group: use it inside its `with` block")
         if self._running:
             raise UsageError("the member is in run() already: use parallel= for more at a time")
         self._end_loop()
 
     def _end_loop(self) -> None:
-        looping, self._looping = self._looping, None
-        if looping is not None:
-            looping.halted = True
-            self._share.give_back(looping.hand)
+        loop_worker, self._loop_worker = self._loop_worker, None
+        if loop_worker is not None:
+            loop_worker.halted = True
+            self._assignment.give_back(loop_worker.hand)
 
-    def _begin_run(self, handle: Handle, parallel: int, tries: int, dead: str | None) -> None:
+    def _begin_run(
+        self, handle: RecordHandler, parallel: int, tries: int, dead: str | None
+    ) -> None:
         if not callable(handle):
             raise UsageError(f"run() takes a function, not {type(handle).__name__}")
         if type(parallel) is not int or not 1 <= parallel <= GROUP_SLOTS:
             raise UsageError(f"parallel is an integer from 1 to {GROUP_SLOTS}, not {parallel!r}")
         if type(tries) is not int or tries < 1:
             raise UsageError(f"tries is an integer of 1 or more, not {tries!r}")
-        if dead in self._terms.streams:
+        if dead in self._options.streams:
             raise UsageError(f"the group reads {dead!r}: what fails would go round for ever")
-        self._make_way()
+        self._prepare_consumer()
         self._running = True
 
-    async def _wind_up(self, worker: Worker) -> None:
+    async def _release_slots(self, worker: Worker) -> None:
         """Hand out nothing more, and tell the program that all its slots go."""
         self._stopped = True
         self._end_loop()
-        await worker.let_go()
+        await worker.release_idle_slots()
 
     async def _exit(self, *, failed: bool) -> None:
-        trouble = await self._leave(self._log._close_s if failed else self._log._timeout_s)
-        if trouble and not failed:
-            raise UnavailableError(trouble, "unknown")
+        problem = await self._leave(self._log._close_s if failed else self._log._timeout_s)
+        if problem and not failed:
+            raise UnavailableError(problem, "unknown")
 
     async def _leave(self, timeout_s: float) -> str:
         """Give up all slots and end all tasks; return what there is to say if time ran out."""
-        talking, reading = self._talking, self._reading
-        if talking is None or reading is None:
+        heartbeat_task, reading = self._heartbeat_task, self._reader_task
+        if heartbeat_task is None or reading is None:
             return ""
         self._stopped = True
         # The workers of a `run` in another task still tell of the slots that they have in hand.
-        self._share.leave(reports_changes=self._running)
+        self._assignment.leave(reports_changes=self._running)
         try:
-            await asyncio.wait((talking,), timeout=timeout_s)
+            await asyncio.wait((heartbeat_task,), timeout=timeout_s)
         finally:
-            talking.cancel()
+            heartbeat_task.cancel()
             reading.cancel()
-            await asyncio.wait((talking, reading))
-            if self._talking is not None:
-                self._talking = None
+            await asyncio.wait((heartbeat_task, reading))
+            if self._heartbeat_task is not None:
+                self._heartbeat_task = None
                 self._log._members.remove(self)
-        if not talking.cancelled():
+        if not heartbeat_task.cancelled():
             return ""
         why = "a record stayed in hand" if self.slots else "no leader answered"
-        trouble = (
-            f"group {self._terms.group}: the member could not leave in time: {why}; "
+        problem = (
+            f"group {self._options.group}: the member could not leave in time: {why}; "
             "its last records may come again"
         )
-        LOG.warning("%s", trouble)
-        return trouble
+        LOG.warning("%s", problem)
+        return problem
 
-    def _talk_ended(self, talking: asyncio.Task[None]) -> None:
-        if not talking.cancelled():
-            self._failure = talking.exception()
-        self._share.leave()
+    def _on_heartbeats_ended(self, heartbeat_task: asyncio.Task[None]) -> None:
+        if not heartbeat_task.cancelled():
+            self._failure = heartbeat_task.exception()
+        self._assignment.leave()
 
-    async def _keep_reading(self) -> None:
+    async def _supervise_readers(self) -> None:
         """Keep a task at each reading that the share wants."""
-        share, changed = self._share, ThreadSafeEvent()
-        share.wake_readers = changed.notify
+        assignment, changed = self._assignment, ThreadSafeEvent()
+        assignment.wake_readers = changed.notify
         readers: dict[ReaderState, tuple[ReadPlan, asyncio.Task[None]]] = {}
         try:
             while True:
-                for feed in (share.front, share.catch_up):
+                for feed in (assignment.front, assignment.catch_up):
                     if feed in readers and readers[feed][0] is not feed.reading:
                         readers[feed][1].cancel()
                         await asyncio.wait((readers[feed][1],))
@@ -340,50 +348,50 @@ class Member:
             await asyncio.gather(*(task for _, task in readers.values()), return_exceptions=True)
 
     async def _feed(self, feed: ReaderState, reading: ReadPlan) -> None:
-        start, group = reading.start, self._terms.group
+        start, group = reading.start, self._options.group
         while True:
             try:
                 await self._follow(feed, reading, start)
             except TrimmedError as error:
-                if self._terms.on_trimmed == "skip":
+                if self._options.on_trimmed == "skip":
                     LOG.warning("group %s goes on without what it had not read: %s", group, error)
                     start = Position(error.trim_mark, 0)
-                    self._share.put(feed, reading, (), start)
+                    self._assignment.put(feed, reading, (), start)
                     continue
                 advice = f'`corfu group reset {group} --to beginning` or on_trimmed="skip" goes on'
                 error.args = (f"group {group} has fallen behind: {error}; {advice} from there",)
-                self._share.fail(feed, reading, error)
+                self._assignment.fail(feed, reading, error)
             except Exception as error:  # noqa: BLE001 - raised where records are asked for
-                self._share.fail(feed, reading, error)
+                self._assignment.fail(feed, reading, error)
             return
 
     async def _follow(self, feed: ReaderState, reading: ReadPlan, start: Position) -> None:
-        terms, room = self._terms, ThreadSafeEvent()
-        feed.wake = room.notify
+        options, has_space = self._options, ThreadSafeEvent()
+        feed.wake = has_space.notify
         batches = self._log._read_streams(
-            terms.streams, start, follow=True, slots=reading.slots, on_lost=terms.on_lost
+            options.streams, start, follow=True, slots=reading.slots, on_lost=options.on_lost
         )
         async with aclosing(batches):
             while feed.reading is reading:
                 while feed.is_full:
-                    await room.wait_and_clear()
-                self._share.put(feed, reading, *await anext(batches))
+                    await has_space.wait_and_clear()
+                self._assignment.put(feed, reading, *await anext(batches))
 
-    async def _bury(self, record: StreamRecord, error: Exception, dead: str) -> None:
+    async def _dead_letter(self, record: StreamRecord, error: Exception, dead: str) -> None:
         """Append a record that failed to the stream `dead`."""
         stream = self._log.stream(dead)
         text = f"{type(error).__name__}: {error}".encode(errors="replace")[:_ERROR_BYTES_MAX]
-        about = (
-            ("corfu.group", self._terms.group.encode()),
+        origin = (
+            ("corfu.group", self._options.group.encode()),
             ("corfu.stream", record.stream.encode()),
             ("corfu.position", str(record.position).encode()),
             ("corfu.error", text.decode(errors="ignore").encode()),
         )
         try:
-            letter = stream.record(record.data, key=record.key, headers=(*record.headers, *about))
+            letter = stream.record(record.data, key=record.key, headers=(*record.headers, *origin))
         except UsageError:
             # With these headers it fits no entry. Its position says where to find it.
-            letter = stream.record(None, headers=about)
+            letter = stream.record(None, headers=origin)
         await stream.append_many([letter])
 
 
@@ -401,10 +409,10 @@ class Waker(Protocol):
         """Wait until it was rung since the last time."""
 
 
-class Job(NamedTuple):
+class HandlerJob(NamedTuple):
     """One call of `run`."""
 
-    handle: Handle
+    handle: RecordHandler
     tries: int
     dead: str | None
     workers: list[Worker]
@@ -420,15 +428,17 @@ class Job(NamedTuple):
 class Worker:
     """Takes a member's records one at a time. `corfu.sync` has one that blocks where this waits."""
 
-    def __init__(self, member: Member, bell: Waker, turn_s: float = _TURN_S) -> None:
-        self.hand = WorkerState(bell.notify, self._skipped)
+    def __init__(
+        self, member: Member, event: Waker, yield_interval_s: float = _YIELD_INTERVAL_S
+    ) -> None:
+        self.hand = WorkerState(event.notify, self._skipped)
         self.halted = False
         self._member = member
-        self._share = member._share
-        self._bell = bell
-        self._turn_s = turn_s
-        self._turn_until = 0.0
-        self._asking = False
+        self._assignment = member._assignment
+        self._event = event
+        self._yield_interval_s = yield_interval_s
+        self._yield_at = 0.0
+        self._in_next = False
         self._handling: asyncio.Task[object] | None = None
         """The task of `work`, while it waits for a handler."""
         self._interrupted = False
@@ -437,76 +447,76 @@ class Worker:
         return self
 
     async def __anext__(self) -> StreamRecord:
-        if self._asking or (self.halted and not self._member._stopped):
+        if self._in_next or (self.halted and not self._member._stopped):
             raise UsageError("a member has one loop at a time: use run(parallel=) for more")
-        self._asking = True
+        self._in_next = True
         try:
-            self._share.release(self.hand)
+            self._assignment.release(self.hand)
             record = await self._next()
         finally:
-            self._asking = False
+            self._in_next = False
         if record is None:
             raise StopAsyncIteration
         return record
 
-    async def work(self, job: Job) -> None:
+    async def work(self, job: HandlerJob) -> None:
         """Handle records until the member stops, or this or another worker of the job fails."""
         try:
             while (record := await self._next()) is not None:
                 if await self._handle(record, job):
-                    self._share.release(self.hand)
+                    self._assignment.release(self.hand)
                 else:
-                    self._share.give_back(self.hand)
+                    self._assignment.give_back(self.hand)
         except Exception as error:  # noqa: BLE001 - `run` raises it
             job.failures.append(error)
         finally:
             # First, or another worker would be handed the record that has just failed.
             if not self.halted and (job.failures or not self._member._stopped):
                 job.halt()
-            self._share.give_back(self.hand)
+            self._assignment.give_back(self.hand)
 
-    async def let_go(self) -> None:
+    async def release_idle_slots(self) -> None:
         """Let go of all slots that have no record in hand, and tell the program so."""
-        self._share.leave()
-        while isinstance(change := self._share.take(self.hand), AssignmentChange):
-            await self._tell(change)
+        self._assignment.leave()
+        while isinstance(change := self._assignment.take(self.hand), AssignmentChange):
+            await self._notify_slots(change)
 
-    async def _tell(self, change: AssignmentChange) -> None:
+    async def _notify_slots(self, change: AssignmentChange) -> None:
         """Tell the program of the change in hand."""
-        on_slots = self._member._terms.on_slots
+        on_slots = self._member._options.on_slots
         assert on_slots is not None
         try:
-            await self._finish(on_slots(frozenset(change.gained), change.lost))
-            self._share.release(self.hand)
+            await self._await_result(on_slots(frozenset(change.gained), change.lost))
+            self._assignment.release(self.hand)
         finally:
-            self._share.give_back(self.hand)
+            self._assignment.give_back(self.hand)
 
     async def _next(self) -> StreamRecord | None:
-        member, share = self._member, self._share
-        if share.now() > self._turn_until:
+        member, assignment = self._member, self._assignment
+        if assignment.now() > self._yield_at:
             await self._sleep(0)
-            self._turn_until = share.now() + self._turn_s
+            self._yield_at = assignment.now() + self._yield_interval_s
         while True:
             member._check()
             if self.halted:
                 return None
             if member._stopped:
-                await self.let_go()
+                await self.release_idle_slots()
                 return None
             # Nothing may wait between this look at the lease and the handler.
-            taken = share.take(self.hand)
+            taken = assignment.take(self.hand)
             if isinstance(taken, StreamRecord):
                 return taken
-            await (self._bell.wait_and_clear() if taken is None else self._tell(taken))
+            await (self._event.wait_and_clear() if taken is None else self._notify_slots(taken))
 
-    async def _handle(self, record: StreamRecord, job: Job) -> bool:
+    async def _handle(self, record: StreamRecord, job: HandlerJob) -> bool:
         """Try a record as often as the job says; tell whether it is done."""
         pause_s, tried = _RETRY_S_MIN, 0
         while True:
             try:
                 result = job.handle(record)
                 if result is not None:
-                    await self._finish(result)
+                    await self._await_result(result)
             except Exception as error:
                 tried += 1
                 what = f"record {record.position} of {record.stream}, try {tried} of {job.tries}"
@@ -516,17 +526,17 @@ class Worker:
                 if isinstance(error, NotAwaitedError):
                     raise
                 if tried == job.tries and job.dead is None:
-                    error.add_note(f"group {self._member._terms.group}: {what}")
+                    error.add_note(f"group {self._member._options.group}: {what}")
                     raise
                 LOG.warning("%s failed: %r", what, error)
                 if tried == job.tries and job.dead is not None:
-                    await self._in_loop(self._member._bury(record, error, job.dead))
+                    await self._in_loop(self._member._dead_letter(record, error, job.dead))
                     return True
             else:
                 return True
-            for _ in range(round(pause_s / _LOOK_S)):
-                await self._sleep(_LOOK_S)
-                if self.halted or not self._share.may_retry(self.hand):
+            for _ in range(round(pause_s / _POLL_S)):
+                await self._sleep(_POLL_S)
+                if self.halted or not self._assignment.may_retry(self.hand):
                     return False
             pause_s = min(2 * pause_s, _RETRY_S_MAX)
 
@@ -541,7 +551,7 @@ class Worker:
 
     # How it waits.
 
-    async def _finish(self, result: object) -> None:
+    async def _await_result(self, result: object) -> None:
         """Wait for what a function of the program has returned, if that is not its end."""
         if not inspect.isawaitable(result):
             return

@@ -7,10 +7,10 @@ from itertools import chain, repeat
 from typing import NamedTuple, overload
 
 from corfu.entry import RECORD_LENGTH_BYTES, packed_bytes
-from corfu.types import Offset, Position, Record, share
+from corfu.types import Offset, Position, Record, set_record_dict
 
 
-class Part(NamedTuple):
+class EntrySlice(NamedTuple):
     """Records of one entry, at `offset`; the first of them has the index `first` in it.
 
     `packed` is how many bytes they take there.
@@ -22,7 +22,7 @@ class Part(NamedTuple):
     timestamp_us: int = 0
     packed: int = 0
 
-    def only(self, start: int, end: int | None = None) -> Part:
+    def only(self, start: int, end: int | None = None) -> EntrySlice:
         """Return some of them, by their places among these."""
         data = self.data[start:end]
         return self._replace(
@@ -40,7 +40,7 @@ class Batch(Sequence[Record]):
 
     __slots__ = ("_length", "_parts")
 
-    def __init__(self, parts: Sequence[Part]) -> None:
+    def __init__(self, parts: Sequence[EntrySlice]) -> None:
         """Hold the records of `parts`, which are in order."""
         self._parts = parts
         self._length = sum([len(part.data) for part in parts])
@@ -101,7 +101,7 @@ class Batch(Sequence[Record]):
 
     def before(self, end: Position) -> Batch:
         """Return the part of it that stands before a position."""
-        kept: list[Part] = []
+        kept: list[EntrySlice] = []
         for part in self._parts:
             if part.offset > end.offset:
                 break
@@ -112,14 +112,14 @@ class Batch(Sequence[Record]):
         return Batch(kept)
 
 
-_Place = Callable[[Offset, int, dict[str, float]], Iterator[Record]]
+_MakeRecords = Callable[[Offset, int, dict[str, float]], Iterator[Record]]
 
 
-def _records(part: Part) -> Iterator[Record]:
+def _records(part: EntrySlice) -> Iterator[Record]:
     offset, first, data, timestamp_us, _ = part
     # One for all of them.
     details = {"time": timestamp_us / 1e6}
-    placed: _Place | None = getattr(data, "placed", None)
+    placed: _MakeRecords | None = getattr(data, "placed", None)
     if placed is not None:
         # Records of the compiled module, which makes this cheapest.
         return placed(offset, first, details)
@@ -127,10 +127,10 @@ def _records(part: Part) -> Iterator[Record]:
     places = zip(repeat(offset), range(first, first + len(data)), strict=False)
     positions = map(tuple.__new__, repeat(Position), places)
     records = map(tuple.__new__, repeat(Record), zip(positions, data, strict=False))
-    return _timed(records, details)
+    return _with_time(records, details)
 
 
-def _timed(records: Iterator[Record], details: dict[str, float]) -> Iterator[Record]:
+def _with_time(records: Iterator[Record], details: dict[str, float]) -> Iterator[Record]:
     for record in records:
-        share(record, details)
+        set_record_dict(record, details)
         yield record

@@ -84,7 +84,7 @@ def unpacker(kind: Any) -> Callable[[bytes], Any]:
 
     def unpack_one(data: bytes) -> Any:
         try:
-            plain = cbor2.loads(
+            raw = cbor2.loads(
                 data,
                 max_depth=DEPTH_MAX,
                 allow_indefinite=False,
@@ -93,9 +93,9 @@ def unpacker(kind: Any) -> Callable[[bytes], Any]:
                 semantic_decoders=_REFUSED_TAGS,
             )
             # Also catches trailing bytes, which the decoder ignores.
-            if cbor2.dumps(plain) != data:
+            if cbor2.dumps(raw) != data:
                 raise WireError("not in canonical form")
-            return decode(plain)
+            return decode(raw)
         except (cbor2.CBORError, ValueError, TypeError, OverflowError, RecursionError) as error:
             raise WireError(f"not a {kind.__name__}: {error}") from error
 
@@ -135,20 +135,20 @@ def members(kind: Any) -> list[Any]:
     return [hints[name] for name in field_names(kind)]
 
 
-def _same(value: Any) -> Any:
+def _identity(value: Any) -> Any:
     """Encode what is plain already."""
     return value
 
 
 def _fields_encoder(pick: _Convert, encoders: list[_Convert]) -> _Convert:
     """Return what makes a list of the fields that `pick` returns; plain ones cost no call."""
-    special = [(at, encode) for at, encode in enumerate(encoders) if encode is not _same]
+    special = [(at, encode) for at, encode in enumerate(encoders) if encode is not _identity]
 
     def encode_fields(value: Any) -> list[Any]:
-        plain = list(pick(value))
+        raw = list(pick(value))
         for at, encode in special:
-            plain[at] = encode(plain[at])
-        return plain
+            raw[at] = encode(raw[at])
+        return raw
 
     return encode_fields
 
@@ -164,19 +164,19 @@ def picker(names: Sequence[str]) -> _Convert:
 def _encoder(kind: Any) -> _Convert:
     kind = without_alias(kind)
     if kind in (int, str, bytes, float, bool, types.NoneType):
-        return _same
+        return _identity
     if isinstance(kind, type) and issubclass(kind, enum.Enum):
         return attrgetter("value")
     if is_struct(kind):
         return _fields_encoder(picker(field_names(kind)), [_encoder(k) for k in members(kind)])
     if _is_named_tuple(kind):
-        return _fields_encoder(_same, [_encoder(k) for k in members(kind)])
+        return _fields_encoder(_identity, [_encoder(k) for k in members(kind)])
     origin, arguments = get_origin(kind), get_args(kind)
     if origin is tuple and len(arguments) == 2 and arguments[1] is Ellipsis:
         element = _encoder(arguments[0])
-        return list if element is _same else lambda value: [element(v) for v in value]
+        return list if element is _identity else lambda value: [element(v) for v in value]
     if origin is tuple:
-        return _fields_encoder(_same, [_encoder(k) for k in arguments])
+        return _fields_encoder(_identity, [_encoder(k) for k in arguments])
     if origin in (typing.Union, types.UnionType) and types.NoneType in arguments:
         (some,) = (a for a in arguments if a is not types.NoneType)
         inner = _encoder(some)
@@ -197,21 +197,21 @@ def _decoder(kind: Any) -> _Convert:
         return _exactly(kind)
     if isinstance(kind, type) and issubclass(kind, enum.Enum):
         number = _exactly(str if issubclass(kind, str) else int)
-        return lambda plain: kind(number(plain))
+        return lambda raw: kind(number(raw))
     if is_composite(kind):
         each = _fields_decoder([_decoder(k) for k in members(kind)])
-        return lambda plain: kind(*each(plain))
+        return lambda raw: kind(*each(raw))
     origin, arguments = get_origin(kind), get_args(kind)
     if origin is tuple and len(arguments) == 2 and arguments[1] is Ellipsis:
         element, array = _decoder(arguments[0]), _exactly(list)
-        return lambda plain: tuple([element(v) for v in array(plain)])
+        return lambda raw: tuple([element(v) for v in array(raw)])
     if origin is tuple:
         each = _fields_decoder([_decoder(k) for k in arguments])
-        return lambda plain: tuple(each(plain))
+        return lambda raw: tuple(each(raw))
     if origin in (typing.Union, types.UnionType) and types.NoneType in arguments:
         (some,) = (a for a in arguments if a is not types.NoneType)
         inner = _decoder(some)
-        return lambda plain: None if plain is None else inner(plain)
+        return lambda raw: None if raw is None else inner(raw)
     raise AssertionError(f"no schema for {kind}")
 
 
@@ -221,11 +221,11 @@ def _decoder(kind: Any) -> _Convert:
 def _exactly(kind: type) -> _Convert:
     """Return what lets values of one type through."""
 
-    def check(plain: Any) -> Any:
+    def check(raw: Any) -> Any:
         # `type is`, not isinstance: True is no integer here.
-        if type(plain) is not kind:
-            raise WireError(f"{type(plain).__name__} where {kind.__name__} is wanted")
-        return plain
+        if type(raw) is not kind:
+            raise WireError(f"{type(raw).__name__} where {kind.__name__} is wanted")
+        return raw
 
     return check
 
@@ -233,33 +233,33 @@ def _exactly(kind: type) -> _Convert:
 def _bytes_of(length: int) -> _Convert:
     """Return what lets byte strings of one length through."""
 
-    def check(plain: Any) -> Any:
-        if type(plain) is not bytes or len(plain) != length:
-            raise WireError(f"{type(plain).__name__} where {length} bytes are wanted")
-        return plain
+    def check(raw: Any) -> Any:
+        if type(raw) is not bytes or len(raw) != length:
+            raise WireError(f"{type(raw).__name__} where {length} bytes are wanted")
+        return raw
 
     return check
 
 
-def _decode_offset(plain: Any) -> int:
-    if type(plain) is not int or not 0 <= plain <= OFFSET_MAX:
-        raise WireError(f"{type(plain).__name__} where an offset is wanted, or out of range")
-    return plain
+def _decode_offset(raw: Any) -> int:
+    if type(raw) is not int or not 0 <= raw <= OFFSET_MAX:
+        raise WireError(f"{type(raw).__name__} where an offset is wanted, or out of range")
+    return raw
 
 
-def _decode_int(plain: Any) -> int:
-    if type(plain) is not int or not 0 <= plain <= INTEGER_MAX:
-        raise WireError(f"{type(plain).__name__} where a u64 is wanted, or out of range")
-    return plain
+def _decode_int(raw: Any) -> int:
+    if type(raw) is not int or not 0 <= raw <= INTEGER_MAX:
+        raise WireError(f"{type(raw).__name__} where a u64 is wanted, or out of range")
+    return raw
 
 
 def _fields_decoder(decoders: list[_Convert]) -> Callable[[Any], list[Any]]:
     """Return what decodes the fields of one value, in their order."""
     count = len(decoders)
 
-    def decode_fields(plain: Any) -> list[Any]:
-        if type(plain) is not list or len(plain) != count:
-            raise WireError(f"{type(plain).__name__} where {count} fields are wanted")
-        return [decode(value) for decode, value in zip(decoders, plain, strict=True)]
+    def decode_fields(raw: Any) -> list[Any]:
+        if type(raw) is not list or len(raw) != count:
+            raise WireError(f"{type(raw).__name__} where {count} fields are wanted")
+        return [decode(value) for decode, value in zip(decoders, raw, strict=True)]
 
     return decode_fields

@@ -10,7 +10,7 @@ from corfu.types import Offset, State
 _RANGE_OFFSETS = 8
 """So few offsets are read at once; each step of the search would cost as much as all of them."""
 
-_REACHES = (4, 32, 256, 2048)
+_PROBE_RADII = (4, 32, 256, 2048)
 """How far on both sides of the middle is read, step by step, until there is an entry: where a
 reach has none, there are few in the next one, however large they are."""
 
@@ -19,7 +19,7 @@ ReadRange = Callable[[Offset, Offset], Awaitable[list[Value]]]
 
 
 async def seek_time(
-    start: Offset, end: Offset, wanted_us: int, *, one: ReadOne, several: ReadRange
+    start: Offset, end: Offset, wanted_us: int, *, read_one: ReadOne, read_range: ReadRange
 ) -> Offset:
     """Return an offset of `[start, end]` where timestamps cross `wanted_us`.
 
@@ -31,53 +31,53 @@ async def seek_time(
     is wanted lies before it.
     """
     while end - start > _RANGE_OFFSETS:
-        found, all_seen = await _near_middle(start, end, one, several)
-        cross = _first_from(found, wanted_us, end)
+        found, all_seen = await _near_middle(start, end, read_one, read_range)
+        boundary = _first_from(found, wanted_us, end)
         if all_seen:
-            return cross
+            return boundary
         if not found:
             return start
-        older = [value.offset for value in found if value.offset < cross]
-        start, end = Offset(older[-1] + 1) if older else start, cross
+        older = [value.offset for value in found if value.offset < boundary]
+        start, end = Offset(older[-1] + 1) if older else start, boundary
     if start == end:
         return end
-    return _first_from(_entries(await several(start, end)), wanted_us, end)
+    return _first_from(_entries(await read_range(start, end)), wanted_us, end)
 
 
-async def span_times(start: Offset, end: Offset, several: ReadRange) -> tuple[int, int] | None:
+async def span_times(start: Offset, end: Offset, read_range: ReadRange) -> tuple[int, int] | None:
     """Return the timestamps of the first and the last entry of `[start, end)`.
 
     None if the offsets near one of the ends hold no entries.
     """
     first: list[Value] = []
     last: list[Value] = []
-    for reach in _REACHES:
+    for radius in _PROBE_RADII:
         if not first:
-            first = _entries(await several(start, Offset(min(end, start + reach))))
+            first = _entries(await read_range(start, Offset(min(end, start + radius))))
         if not last:
-            last = _entries(await several(Offset(max(start, end - reach)), end))
+            last = _entries(await read_range(Offset(max(start, end - radius)), end))
     return (first[0].timestamp_us, last[-1].timestamp_us) if first and last else None
 
 
 async def _near_middle(
-    start: Offset, end: Offset, one: ReadOne, several: ReadRange
+    start: Offset, end: Offset, read_one: ReadOne, read_range: ReadRange
 ) -> tuple[list[Value], bool]:
     """Return entries of `[start, end)` near its middle, and whether they are all it has."""
     middle = Offset((start + end) // 2)
-    value = await one(middle)
+    value = await read_one(middle)
     if value.state is State.DATA:
         return [value], False
-    for reach in _REACHES:
-        first, last = Offset(max(start, middle - reach)), Offset(min(end, middle + reach))
-        found = _entries(await several(first, last))
+    for radius in _PROBE_RADII:
+        first, last = Offset(max(start, middle - radius)), Offset(min(end, middle + radius))
+        found = _entries(await read_range(first, last))
         if found or (first, last) == (start, end):
             return found, (first, last) == (start, end)
-    distance = 2 * _REACHES[-1]
+    distance = 2 * _PROBE_RADII[-1]
     while middle + distance < end or middle - distance >= start:
         for offset in (middle + distance, middle - distance):
             if not start <= offset < end:
                 continue
-            known = await one(Offset(offset))
+            known = await read_one(Offset(offset))
             if known.state is State.DATA:
                 return [known], False
         distance *= 2

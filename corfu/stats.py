@@ -14,19 +14,19 @@ from msgspec import Struct, field
 
 from corfu.histogram import Histogram
 
-SPAN_S = 5.0
+INTERVAL_S = 5.0
 """A rate is that of the last one to two such spans."""
 
-_SPANS = 12
+_INTERVALS = 12
 """So many are looked back for latencies: the last minute."""
 
-_DIGITS = 6
+_PRECISION_BITS = 6
 """So many binary digits of a time are kept: a minute has some thousand different ones then, all of
 which are looked at when somebody asks."""
 
 
-class Span(Struct):
-    """What was done in one span of `SPAN_S` seconds, of which it is the `number`-th."""
+class Interval(Struct):
+    """What was done in one span of `INTERVAL_S` seconds, of which it is the `number`-th."""
 
     number: int
     records: int = 0
@@ -35,31 +35,31 @@ class Span(Struct):
     """How long entries took, in microseconds, and how often each time came."""
 
 
-SpanFields = tuple[int, int, int, list[tuple[int, int]]]
+IntervalFields = tuple[int, int, int, list[tuple[int, int]]]
 """The same of the compiled path."""
 
 
-class Tally:
+class ThroughputCounter:
     """Entries of one kind: appended, or read."""
 
     def __init__(self) -> None:
         self.entries = 0
         self.records = 0
         self.bytes = 0
-        self._spans: deque[Span] = deque(maxlen=_SPANS)
+        self._intervals: deque[Interval] = deque(maxlen=_INTERVALS)
 
-    def add(self, now: float, entries: int, records: int, size: int) -> Span:
+    def add(self, now: float, entries: int, records: int, size: int) -> Interval:
         """Count entries that are done, and how many bytes their records have."""
         self.entries += entries
         self.records += records
         self.bytes += size
-        number = int(now // SPAN_S)
-        if not self._spans or self._spans[-1].number != number:
-            self._spans.append(Span(number))
-        span = self._spans[-1]
-        span.records += records
-        span.bytes += size
-        return span
+        number = int(now // INTERVAL_S)
+        if not self._intervals or self._intervals[-1].number != number:
+            self._intervals.append(Interval(number))
+        interval = self._intervals[-1]
+        interval.records += records
+        interval.bytes += size
+        return interval
 
     def add_append(self, now: float, began: float, records: int, size: int) -> None:
         """Count an entry that was appended; the first of its calls began at `began`."""
@@ -68,45 +68,50 @@ class Tally:
 
     def rates(self, now: float, opened: float) -> tuple[float, float]:
         """Return records and bytes a second, lately; the log was opened at `opened`."""
-        first = int(now // SPAN_S) - 1
-        spans = [span for span in list(self._spans) if span.number >= first]
-        seconds = now - max(first * SPAN_S, opened)
+        first = int(now // INTERVAL_S) - 1
+        intervals = [interval for interval in list(self._intervals) if interval.number >= first]
+        seconds = now - max(first * INTERVAL_S, opened)
         if seconds <= 0:
             return 0.0, 0.0
-        records, size = sum(span.records for span in spans), sum(span.bytes for span in spans)
+        records, size = (
+            sum(interval.records for interval in intervals),
+            sum(interval.bytes for interval in intervals),
+        )
         return records / seconds, size / seconds
 
     def times(self, now: float) -> Histogram:
         """Return how long the appends of the last minute took, in microseconds."""
-        first, times = int(now // SPAN_S) - _SPANS + 1, dict[int, int]()
-        for span in list(self._spans):
-            if span.number >= first:
-                for took_us, count in list(span.times.items()):
+        first, times = int(now // INTERVAL_S) - _INTERVALS + 1, dict[int, int]()
+        for interval in list(self._intervals):
+            if interval.number >= first:
+                for took_us, count in list(interval.times.items()):
                     times[took_us] = times.get(took_us, 0) + count
         found = Histogram()
         for took_us, count in times.items():
             found.record(took_us, count)
         return found
 
-    def plus(self, entries: int, records: int, size: int, spans: Iterable[SpanFields]) -> Tally:
+    def plus(
+        self, entries: int, records: int, size: int, intervals: Iterable[IntervalFields]
+    ) -> ThroughputCounter:
         """Return this together with what the compiled path has counted."""
-        both = Tally()
+        both = ThroughputCounter()
         both.entries, both.records = self.entries + entries, self.records + records
         both.bytes = self.bytes + size
-        others = [Span(each[0], each[1], each[2], dict(each[3])) for each in spans]
-        both._spans = deque([*self._spans, *others])
+        others = [Interval(each[0], each[1], each[2], dict(each[3])) for each in intervals]
+        both._intervals = deque([*self._intervals, *others])
         return both
 
 
 def _rounded(time_us: int) -> int:
     """Return a time to within 3 %, never a shorter one."""
-    return time_us | ((1 << max(0, time_us.bit_length() - _DIGITS)) - 1)
+    return time_us | ((1 << max(0, time_us.bit_length() - _PRECISION_BITS)) - 1)
 
 
-class Appends(Struct, frozen=True, kw_only=True):
+class AppendStats(Struct, frozen=True, kw_only=True):
     """What a log knows of its appends, and of what went wrong with them and with reads."""
 
-    done: Tally = field(default_factory=Tally)
+    done: ThroughputCounter = field(default_factory=ThroughputCounter)
     entries_in_flight: int = 0
     bytes_in_flight: int = 0
     retries: int = 0
@@ -172,12 +177,16 @@ class LogStats(Struct, frozen=True, kw_only=True):
     @property
     def cache_hit_ratio(self) -> float:
         """The share of offsets that were read out of memory; 0 before anything was read."""
-        looked = self.cache_hits + self.cache_misses
-        return self.cache_hits / looked if looked else 0.0
+        lookups = self.cache_hits + self.cache_misses
+        return self.cache_hits / lookups if lookups else 0.0
 
 
 def stats_of(
-    appends: Appends, read: Tally, cache: tuple[int, int, int], now: float, opened: float
+    appends: AppendStats,
+    read: ThroughputCounter,
+    cache: tuple[int, int, int],
+    now: float,
+    opened: float,
 ) -> LogStats:
     """Return what a log tells that was opened at `opened`; `cache` is what it says of its cache."""
     done, times = appends.done, appends.done.times(now)

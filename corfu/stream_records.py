@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from corfu.batches import expand_batch, fields_of
 from corfu.client.chain_reader import Value
-from corfu.compression import EntryCodec, Missing
+from corfu.compression import EntryCodec, MissingCodec
 from corfu.errors import ConflictError, MissingCodecError, WireError
 from corfu.labels import (
     SLOTS,
@@ -27,7 +27,7 @@ from corfu.places import (
     Edge,
     Place,
 )
-from corfu.stats import Tally
+from corfu.stats import ThroughputCounter
 from corfu.types import OFFSET_MAX, Offset, Position, StreamId
 
 TIME_RANGE_US = range(-62_135_596_800 * 10**6, 253_402_300_799 * 10**6)
@@ -35,7 +35,7 @@ TIME_RANGE_US = range(-62_135_596_800 * 10**6, 253_402_300_799 * 10**6)
 
 _ALL_SLOTS = b"\1" * SLOTS
 
-_OPENED_BYTES = 4 << 20
+_EXPANDED_BYTES_PER_BATCH = 4 << 20
 """Once batches were opened to so much, a reader gets their records before another is opened."""
 
 
@@ -70,7 +70,7 @@ class StreamBatch(NamedTuple):
     reached: Position
 
 
-class Picker:
+class RecordSelector:
     """Picks out of values, in their order, the records that one reader wants."""
 
     def __init__(
@@ -89,7 +89,7 @@ class Picker:
         self._codec = codec
         self._found: list[StreamRecord] = []
         self._entries = 0
-        self._opened_bytes = 0
+        self._expanded_bytes = 0
         self._next = self._next_index = 0
 
     @property
@@ -108,7 +108,7 @@ class Picker:
         if value.headers:
             before = len(self._found)
             try:
-                if not self._pick(value):
+                if not self._select(value):
                     return False
             except WireError as error:
                 raise ConflictError(f"offset {offset} holds unreadable labels: {error}") from error
@@ -116,41 +116,43 @@ class Picker:
         self._next, self._next_index = offset + 1, 0
         return True
 
-    def batch(self, read: Tally, now: float) -> StreamBatch:
+    def batch(self, read: ThroughputCounter, now: float) -> StreamBatch:
         """Return what was found since the last time, and count it in `read`."""
         found, self._found = self._found, []
         if found:
             size = sum(map(len, filter(None, map(attrgetter("data"), found))))
             read.add(now, self._entries, len(found), size)
-        self._entries = self._opened_bytes = 0
+        self._entries = self._expanded_bytes = 0
         return StreamBatch(found, min(Position(Offset(self._next), self._next_index), self._end))
 
-    def _pick(self, value: Value) -> bool:
+    def _select(self, value: Value) -> bool:
         summary, names = summary_of(value.headers), self._names
         if summary.runs is not None and not any(stream in names for stream, _ in summary.runs):
             return True
         columns = value.missing or self._codec.columns(value.headers)
-        if isinstance(columns, Missing):
+        if isinstance(columns, MissingCodec):
             raise MissingCodecError(value.offset, columns.library, columns.dictionary)
         if labels := batch_labels(value.headers):
-            return self._pick_batches(value, labels)
-        given, native = (value, summary, columns, names, self._slots), self._codec.native
-        found = None if native is None else native.stream_records(*given)
+            return self._select_from_batches(value, labels)
+        args, native = (value, summary, columns, names, self._slots), self._codec.native
+        found = None if native is None else native.stream_records(*args)
         # Python also says what is wrong, where the compiled module has found something.
-        self._keep(value.offset, stream_records(*given) if found is None else found)
+        self._keep(value.offset, stream_records(*args) if found is None else found)
         return True
 
-    def _pick_batches(self, value: Value, labels: list[BatchLabel]) -> bool:
+    def _select_from_batches(self, value: Value, labels: list[BatchLabel]) -> bool:
         offset = value.offset
         start = max(self._start, (self._next, self._next_index))
         for batch, label, indexes in _batches_in(value, labels):
             is_inside = start < (offset, indexes.stop) and (offset, indexes.start) < self._end
             if is_inside and label.stream in self._names and self._slots[label.slot]:
                 self._next, self._next_index = offset, indexes.start
-                if self._opened_bytes >= _OPENED_BYTES:
+                if self._expanded_bytes >= _EXPANDED_BYTES_PER_BATCH:
                     return False
-                found, size = _opened(value, batch, indexes, self._names[label.stream], label.slot)
-                self._opened_bytes += size
+                found, size = _expand_records(
+                    value, batch, indexes, self._names[label.stream], label.slot
+                )
+                self._expanded_bytes += size
                 self._keep(offset, found)
         return True
 
@@ -198,13 +200,15 @@ def _positions(offset: Offset, indexes: range) -> Iterator[Position]:
 def record_in_batch(value: Value, index: int) -> StreamRecord | None:
     """Return the record of an index, without its stream's name, if a batch of this entry has it.
 
-    Raises what `Picker.take` does.
+    Raises what `RecordSelector.take` does.
     """
     try:
         labels = batch_labels(value.headers)
         for batch, label, indexes in _batches_in(value, labels) if labels else ():
             if index in indexes:
-                return _opened(value, batch, indexes, "", label.slot)[0][index - indexes.start]
+                return _expand_records(value, batch, indexes, "", label.slot)[0][
+                    index - indexes.start
+                ]
     except WireError as error:
         raise ConflictError(f"offset {value.offset} holds unreadable labels: {error}") from error
     return None
@@ -219,7 +223,7 @@ def _batches_in(
     return zip(value.records, labels, batch_indexes(labels), strict=True)
 
 
-def _opened(
+def _expand_records(
     value: Value, batch: bytes, indexes: range, stream: str, slot: int
 ) -> tuple[list[StreamRecord], int]:
     """Return the records of a batch, and how many bytes they were expanded to."""

@@ -46,7 +46,7 @@ from corfu.errors import UsageError
 from corfu.keys import AccessKey
 from corfu.labels import NewRecord
 from corfu.log import EARLIEST, LATEST, Edge, Log, LogStats, OnLost, Place
-from corfu.member import Handle, Job, Member, NotAwaitedError, OnSlots, Worker
+from corfu.member import HandlerJob, Member, NotAwaitedError, OnSlots, RecordHandler, Worker
 from corfu.opening import Dictionary, Tracing
 from corfu.read_batch import Batch
 from corfu.runtime.event_loop import shut_down_loop
@@ -61,10 +61,10 @@ from corfu.types import Offset, Position, Record, State
 class SubmittedFuture(concurrent.futures.Future[Position]):
     """The position of a record that is being appended; tells of a failure that nobody asked for."""
 
-    def __init__(self, overlooked: Callable[[BaseException], None]) -> None:
-        """Make one; `overlooked` is told of a failure when nobody can ask for it any more."""
+    def __init__(self, on_unobserved: Callable[[BaseException], None]) -> None:
+        """Make one; `on_unobserved` is told of a failure when nobody can ask for it any more."""
         super().__init__()
-        self._overlooked = overlooked
+        self._on_unobserved = on_unobserved
         self._failure: BaseException | None = None
 
     def begin(
@@ -72,7 +72,7 @@ class SubmittedFuture(concurrent.futures.Future[Position]):
     ) -> None:
         """Append, in the loop's thread."""
         task = loop.create_task(appending)
-        task.add_done_callback(self._settle)
+        task.add_done_callback(self._complete)
 
         def ended(future: concurrent.futures.Future[Position]) -> None:
             if future.cancelled():
@@ -80,7 +80,7 @@ class SubmittedFuture(concurrent.futures.Future[Position]):
 
         self.add_done_callback(ended)
 
-    def _settle(self, appended: asyncio.Task[Position]) -> None:
+    def _complete(self, appended: asyncio.Task[Position]) -> None:
         if appended.cancelled():
             self.cancel()
         if not self.set_running_or_notify_cancel():
@@ -107,7 +107,7 @@ class SubmittedFuture(concurrent.futures.Future[Position]):
 
     def __del__(self) -> None:
         if self._failure is not None:
-            self._overlooked(self._failure)
+            self._on_unobserved(self._failure)
 
 
 T = TypeVar("T")
@@ -126,12 +126,12 @@ class SyncLog:
         """Open a log on a thread of its own; made by `connect` and `local`."""
         self._pid = os.getpid()
         self._closed = False
-        self._ender: threading.Thread | None = None
+        self._exiting_thread: threading.Thread | None = None
         """The thread in which the program ends, once it does."""
         self._close_lock = threading.Lock()
         self._submitted: set[concurrent.futures.Future[Position]] = set()
         """Those that have not ended."""
-        self._has_overlooked = False
+        self._reported_unobserved = False
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._serve, name="corfu", daemon=True)
         self._thread.start()
@@ -169,7 +169,7 @@ class SyncLog:
         return self._begin(self._log.append(data, timeout=timeout))
 
     def _begin(self, appending: Coroutine[object, object, Position]) -> SubmittedFuture:
-        future = SubmittedFuture(self._overlook)
+        future = SubmittedFuture(self._report_unobserved)
         self._submitted.add(future)
         future.add_done_callback(self._submitted.discard)
         self._loop.call_soon_threadsafe(future.begin, self._loop, appending)
@@ -376,7 +376,7 @@ class SyncLog:
         finally:
             self._stop(stop_s)
 
-    def _end(self) -> None:
+    def _close_at_exit(self) -> None:
         """Close at the end of the program; say what was submitted and is not in the log.
 
         After it no thread runs any more: who waits for the log's then would wait for ever.
@@ -384,7 +384,7 @@ class SyncLog:
         if os.getpid() != self._pid:
             # What the parent submitted is the parent's.
             return
-        self._ender = threading.current_thread()
+        self._exiting_thread = threading.current_thread()
         submitted = list(self._submitted)
         failure: BaseException | None = None
         try:
@@ -395,18 +395,18 @@ class SyncLog:
         for future in submitted:
             if not future.done() or future.cancelled():
                 lost += 1
-            elif (verdict := future.exception()) is not None:
-                failure, lost = verdict, lost + 1
+            elif (append_error := future.exception()) is not None:
+                failure, lost = append_error, lost + 1
         if lost:
             why = f": {failure}" if str(failure or "") else ""
             print_error(
                 f"corfu: the program ended before {lost} submitted records were appended{why}"
             )
 
-    def _overlook(self, failure: BaseException) -> None:
+    def _report_unobserved(self, failure: BaseException) -> None:
         """Say what nobody has asked for: once, since others may fail for the same reason."""
-        if not self._has_overlooked:
-            self._has_overlooked = True
+        if not self._reported_unobserved:
+            self._reported_unobserved = True
             print_error(
                 f"corfu: a submitted record failed, and nobody looked at its future: {failure}"
             )
@@ -426,15 +426,15 @@ class SyncLog:
         if os.getpid() != self._pid:
             raise UsageError("this log was opened before a fork: open one in each process")
         if self._closed:
-            self._stay()
+            self._block_if_exiting()
             raise UsageError("the log is closed")
 
-    def _stay(self) -> None:
+    def _block_if_exiting(self) -> None:
         """Never return, if the program ends and this is a thread that it leaves behind.
 
         Python stops such a thread wherever it is. An error would only be a traceback.
         """
-        if self._ender not in (None, threading.current_thread()):
+        if self._exiting_thread not in (None, threading.current_thread()):
             threading.Event().wait()
 
     def _call(self, work: Coroutine[object, object, T]) -> T:
@@ -452,7 +452,7 @@ class SyncLog:
         except BaseException:
             # Ctrl-C, mostly; harmless if the call itself failed.
             future.cancel()
-            self._stay()
+            self._block_if_exiting()
             raise
 
     def _iterate(self, batches: AsyncGenerator[T, None]) -> Generator[T, None, None]:
@@ -618,7 +618,7 @@ class SyncMember:
         self._member.stop()
 
     def run(
-        self, handle: Handle, *, parallel: int = 1, tries: int = 1, dead: str | None = None
+        self, handle: RecordHandler, *, parallel: int = 1, tries: int = 1, dead: str | None = None
     ) -> None:
         """See `Member.run`. It calls `handle` in this thread and in `parallel - 1` more.
 
@@ -626,7 +626,7 @@ class SyncMember:
         waits for the other threads' handlers.
         """
         self._member._begin_run(handle, parallel, tries, dead)
-        job = Job(handle, tries, dead, [self._worker() for _ in range(parallel)], [])
+        job = HandlerJob(handle, tries, dead, [self._worker() for _ in range(parallel)], [])
         threads: list[threading.Thread] = []
 
         def work(worker: Worker) -> None:
@@ -649,7 +649,7 @@ class SyncMember:
             for thread in threads:
                 thread.join()
         if job.failures:
-            self._log._stay()
+            self._log._block_if_exiting()
             raise job.failures[0]
 
     def __enter__(self) -> Self:
@@ -665,7 +665,7 @@ class SyncMember:
         if os.getpid() != self._log._pid:
             return
         try:
-            _blocking(self._member._wind_up(self._worker()))
+            _blocking(self._member._release_slots(self._worker()))
         finally:
             if not self._log._closed:
                 self._log._call(self._member._exit(failed=error is not None))
@@ -674,22 +674,22 @@ class SyncMember:
         return _BlockingWorker(self._log, self._member)
 
 
-class _BlockingBell:
+class _BlockingEvent:
     def __init__(self) -> None:
-        self._rings: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._signals: queue.SimpleQueue[None] = queue.SimpleQueue()
 
     def notify(self) -> None:
-        self._rings.put(None)
+        self._signals.put(None)
 
     async def wait_and_clear(self) -> None:
-        self._rings.get()
+        self._signals.get()
 
 
 class _BlockingWorker(Worker):
     """Blocks its thread where a `Worker` waits, so that its coroutines need no event loop."""
 
     def __init__(self, log: SyncLog, member: Member) -> None:
-        super().__init__(member, _BlockingBell(), math.inf)
+        super().__init__(member, _BlockingEvent(), math.inf)
         self._log = log
 
     def __iter__(self) -> Self:
@@ -701,10 +701,10 @@ class _BlockingWorker(Worker):
         except StopAsyncIteration:
             raise StopIteration from None
         except UsageError:
-            self._log._stay()
+            self._log._block_if_exiting()
             raise
 
-    async def _finish(self, result: object) -> None:
+    async def _await_result(self, result: object) -> None:
         if inspect.iscoroutine(result):
             result.close()
             raise NotAwaitedError("corfu.sync calls plain functions, not `async` ones")
@@ -797,13 +797,13 @@ async def _awaited(open_log: Callable[[], Awaitable[Log]]) -> Log:
     return await open_log()
 
 
-def _end_open_logs() -> None:
+def _close_open_logs() -> None:
     for log in list(_open_logs):
-        log._end()
+        log._close_at_exit()
 
 
 # Before Python ends its threads; after what the program registers itself, if it does so later.
-atexit.register(_end_open_logs)
+atexit.register(_close_open_logs)
 
 
 def _one_by_one(batches: Generator[Iterable[T], None, None]) -> Generator[T, None, None]:

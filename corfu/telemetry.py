@@ -36,7 +36,7 @@ _SIZE = "messaging.message.body.size"
 _TYPES = {"append": "send", "append_many": "send", "submit": "send", "read": "receive"}
 """What a call is for the conventions; the others are none of the kinds that they know."""
 
-_AT_A_PLACE = ("read", "fill", "trim")
+_CALLS_WITH_OFFSET = ("read", "fill", "trim")
 """These say first where: what they fail at is told as well."""
 
 
@@ -75,32 +75,32 @@ def trace_calls(log: Log, name: str, provider: TracerProvider | None) -> None:
     )
 
 
-Found = Mapping[str, AttributeValue]
+Attributes = Mapping[str, AttributeValue]
 
 
-def _asked(place: object) -> Found:
+def _place_attributes(place: object) -> Attributes:
     if isinstance(place, Position):
         place = place.offset
     return {_OFFSET: place} if isinstance(place, int) else {}
 
 
-def _appended(position: Position) -> Found:
+def _appended(position: Position) -> Attributes:
     return {_OFFSET: position.offset}
 
 
-def _all_appended(positions: list[Position]) -> Found:
+def _all_appended(positions: list[Position]) -> Attributes:
     return {_COUNT: len(positions), **(_appended(positions[0]) if positions else {})}
 
 
-def _was_read(found: Record | tuple[Record, ...]) -> Found:
+def _was_read(found: Record | tuple[Record, ...]) -> Attributes:
     return {_SIZE: len(found.data)} if isinstance(found, Record) else {_COUNT: len(found)}
 
 
-def _offset(offset: int) -> Found:
+def _offset(offset: int) -> Attributes:
     return {_OFFSET: offset}
 
 
-def _filled(state: State) -> Found:
+def _filled(state: State) -> Attributes:
     return {"messaging.corfu.state": state.name}
 
 
@@ -118,16 +118,16 @@ class _Spans:
         """The tasks of the whole log's batches without a verdict."""
 
     def around(
-        self, call: Callable[P, Awaitable[T]], found: Callable[[T], Found]
+        self, call: Callable[P, Awaitable[T]], found: Callable[[T], Attributes]
     ) -> Callable[P, Awaitable[T]]:
         """Return a call that does the same within a span; `found` says what its result tells."""
 
         @wraps(call)
         async def traced(*args: P.args, **kwargs: P.kwargs) -> T:
             span = self.begin(call.__name__)
-            if call.__name__ in _AT_A_PLACE:
+            if call.__name__ in _CALLS_WITH_OFFSET:
                 place = args[0] if args else kwargs.get("place", kwargs.get("offset"))
-                span.set_attributes(_asked(place))
+                span.set_attributes(_place_attributes(place))
             # What the call does is done in its context, but an error is noted here, in one way.
             current = trace.use_span(span, record_exception=False, set_status_on_exception=False)
             with current, self.ending(span):

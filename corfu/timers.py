@@ -8,17 +8,19 @@ from collections.abc import Callable
 
 from corfu.ports import Effect
 
-Run = Callable[[float], list[Effect] | None]
+TimerCallback = Callable[[float], list[Effect] | None]
 """Does what is due at the given time, and returns its effects unless it has put them elsewhere."""
 
-When = Callable[[], float | None]
+DueTime = Callable[[], float | None]
 """Works out from a part's state when it is due; None or infinity: never."""
 
 
 class Timer:
     """One thing that waits for its time, `at`. Made by `Timers.add`."""
 
-    def __init__(self, heap: list[Timer], run: Run, when: When | None, *, early: bool) -> None:
+    def __init__(
+        self, heap: list[Timer], run: TimerCallback, when: DueTime | None, *, early: bool
+    ) -> None:
         self._heap = heap
         self.run = run
         self.when = when
@@ -52,7 +54,7 @@ class Timers:
         self.checked = False
         """Whether each look at `deadline` runs `check`, as in the simulator."""
 
-    def add(self, run: Run, when: When | None = None, *, early: bool = False) -> Timer:
+    def add(self, run: TimerCallback, when: DueTime | None = None, *, early: bool = False) -> Timer:
         """Register a timer, once.
 
         Args:

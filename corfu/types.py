@@ -105,12 +105,12 @@ class Range(NamedTuple):
     end: Offset
 
 
-class _PlacedData(NamedTuple):
+class _RecordTuple(NamedTuple):
     position: Position
     data: bytes
 
 
-class Record(_PlacedData):
+class Record(_RecordTuple):
     """One value a user appended, and its place: `position, data = record`.
 
     `time` is when it was appended, in seconds since 1970, by the clock of the client that did. It
@@ -124,15 +124,15 @@ class Record(_PlacedData):
 
     def __new__(cls, position: Position, data: bytes, *, time: float = math.nan) -> Self:
         """Make one by hand, as tests of programs do."""
-        made = super().__new__(cls, position, data)
-        made.__dict__["time"] = time
-        return made
+        record = super().__new__(cls, position, data)
+        record.__dict__["time"] = time
+        return record
 
     def _replace(self, **changes: Any) -> Self:
         """Return the same record with other items, and its time."""
-        made = super()._replace(**changes)
-        share(made, self.__dict__)
-        return made
+        record = super()._replace(**changes)
+        set_record_dict(record, self.__dict__)
+        return record
 
     def __setattr__(self, name: str, value: object) -> None:
         raise AttributeError(f"a record cannot be changed: {name!r} was to be set")
@@ -141,7 +141,7 @@ class Record(_PlacedData):
         raise AttributeError(f"a record cannot be changed: {name!r} was to be deleted")
 
 
-share: Callable[[Record, dict[str, float]], None] = vars(Record)["__dict__"].__set__
+set_record_dict: Callable[[Record, dict[str, float]], None] = vars(Record)["__dict__"].__set__
 """Gives a record its `__dict__`: `{"time": ...}`, which others have as well."""
 
 

@@ -63,12 +63,12 @@ class _Found(Struct, frozen=True):
 
 def _passes(entry: Entry, only: Filter) -> bool:
     if entry.state is State.DATA:
-        return only.meets(streams_in(entry.entry))
+        return only.overlaps(streams_in(entry.entry))
     return entry.state is not State.JUNK
 
 
 def _as_needed(entry: Entry, only: Filter) -> Entry:
-    needed = only.needed_of(entry.entry)
+    needed = only.strip_if_unneeded(entry.entry)
     if needed is entry.entry:
         return entry
     return entry._replace(digest=Digest(xxhash.xxh3_64_intdigest(needed)), entry=needed)
@@ -145,7 +145,7 @@ class Answering:
             size = _ENTRY_OVERHEAD_BYTES
             held = store.memory.held(offset) if state is State.DATA else None
             if held is not None and only is not None:
-                size += len(only.needed_of(held.entry))
+                size += len(only.strip_if_unneeded(held.entry))
             elif state is State.DATA:
                 size += store.length_bound(offset)
             if listed and (total + size > bytes_max or len(listed) == _LISTED_MAX):

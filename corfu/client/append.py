@@ -42,7 +42,7 @@ from corfu.entry_ids import EntryIds
 from corfu.errors import AppendError, AppendUnknownError, CorfuError, NotAppendedError
 from corfu.runtime.event_loop import background_task
 from corfu.runtime.loggers import LOG
-from corfu.stats import Appends, Tally
+from corfu.stats import AppendStats, ThroughputCounter
 from corfu.types import EntryId, Offset, Position
 
 _FILL_TRIES = 3
@@ -126,7 +126,7 @@ class Appender:
         self._idle: asyncio.Future[None] | None = None
         self._room: asyncio.Future[None] | None = None
         self._closing = False
-        self._completed = Tally()
+        self._completed = ThroughputCounter()
         self._fast_path: FastPathAppender | None = None
         if compiled is not None and supports_fast_path(self._settings):
             self._fast_path = FastPathAppender(
@@ -156,12 +156,12 @@ class Appender:
         return not self._queue and not self._entries and not any(self._load)
 
     @property
-    def appends(self) -> Appends:
+    def appends(self) -> AppendStats:
         """What was appended so far, and what is under way."""
         done = self._completed
         if self._fast_path is not None:
             done = done.plus(*self._fast_path.client.tally())
-        return Appends(
+        return AppendStats(
             done=done,
             entries_in_flight=len(self._entries) + self._load.entries,
             bytes_in_flight=self._unsettled_bytes,

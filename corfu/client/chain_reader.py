@@ -18,15 +18,15 @@ from msgspec import Struct, field
 
 from corfu.client.cluster import Cluster, Spawn
 from corfu.client.write import Inconclusive, ask_fill, describe_reply, state_without_chain
-from corfu.compression import EntryCodec, Missing
+from corfu.compression import EntryCodec, MissingCodec
 from corfu.config import PART_BYTES_MAX
 from corfu.entry import (
     FORMAT_VERSION,
-    has_sound_head,
+    has_valid_head,
     headers_of,
-    plain_bytes,
     record_count_of,
     timestamp_us_of,
+    uncompressed_bytes,
 )
 from corfu.errors import ConflictError, WireError
 from corfu.filters import ALL_SLOTS, Filter
@@ -121,7 +121,7 @@ class Value(NamedTuple):
     records: Sequence[bytes] = ()
     size: int = 0
     timestamp_us: int = 0
-    missing: Missing | None = None
+    missing: MissingCodec | None = None
     headers: bytes = b""
     left_out: tuple[int, int] | None = None
 
@@ -144,10 +144,10 @@ def data_value(offset: Offset, entry: bytes, codec: EntryCodec) -> Value:
     """
     body = codec.decode(entry)
     headers = headers_of(entry)
-    if isinstance(body, Missing):
+    if isinstance(body, MissingCodec):
         return _without_records(offset, entry, body)
     # Not the length of `entry`: what is kept in memory is what it expands to.
-    size = plain_bytes(entry)
+    size = uncompressed_bytes(entry)
     return Value(offset, State.DATA, body.records, size, body.timestamp_us, None, headers)
 
 
@@ -159,7 +159,7 @@ def head_value(offset: Offset, entry: bytes, codec: EntryCodec) -> Value:
     Raises:
         WireError: The entry is of a later format.
     """
-    if entry[:1] <= bytes((FORMAT_VERSION,)) and not has_sound_head(entry):
+    if entry[:1] <= bytes((FORMAT_VERSION,)) and not has_valid_head(entry):
         return Value(offset, State.DATA)
     try:
         return data_value(offset, entry, codec)
@@ -169,8 +169,8 @@ def head_value(offset: Offset, entry: bytes, codec: EntryCodec) -> Value:
         return _without_records(offset, entry)
 
 
-def _without_records(offset: Offset, entry: bytes, missing: Missing | None = None) -> Value:
-    left_out = record_count_of(entry), plain_bytes(entry)
+def _without_records(offset: Offset, entry: bytes, missing: MissingCodec | None = None) -> Value:
+    left_out = record_count_of(entry), uncompressed_bytes(entry)
     time_us = timestamp_us_of(entry)
     return Value(offset, State.DATA, (), len(entry), time_us, missing, headers_of(entry), left_out)
 

@@ -14,7 +14,7 @@ from typing import Generic, Protocol, TypeVar
 
 from msgspec import Struct
 
-from corfu.addresses import tried_text
+from corfu.addresses import format_tried
 from corfu.client.settings import ClientSettings
 from corfu.compression import EntryCodec
 from corfu.errors import AccessError, UnavailableError, UsageError
@@ -230,7 +230,7 @@ class Cluster:
                 if self._denials and (late or 2 * len(self._denials) > len(self._seeds)):
                     raise AccessError(str(next(iter(self._denials.values()))))
                 if late:
-                    tried = tried_text(self._seeds, self.endpoint.place)
+                    tried = format_tried(self._seeds, self.endpoint.place)
                     raise UnavailableError(
                         f"no sequencer replica told an active layout within {timeout_s:g} s; "
                         f"tried {tried}"

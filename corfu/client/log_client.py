@@ -33,11 +33,11 @@ from corfu.filters import Filter
 from corfu.keys import Role
 from corfu.link.access import role_text
 from corfu.log import Log
-from corfu.member import Member, Terms
+from corfu.member import GroupOptions, Member
 from corfu.messages import Fill, HeldOffset, MemberId, Message, Rejected, Trim, TrimReached, Write
 from corfu.places import checked_offset, trim_end
 from corfu.seek import span_times
-from corfu.stats import Appends
+from corfu.stats import AppendStats
 from corfu.streams import GivenHeaders, Stream
 from corfu.types import Address, ClusterId, Offset, Position, State, StreamId
 
@@ -113,7 +113,7 @@ class ClusterBackend(Backend):
             task.cancel()
 
     @property
-    def appends(self) -> Appends:
+    def appends(self) -> AppendStats:
         """See `Backend`."""
         return replace(self.appender.appends, retransmissions=self._retransmissions())
 
@@ -385,7 +385,7 @@ class LogClient(Log):
             UnavailableError: No replica told one in time; the text names those asked.
         """
         self._check()
-        await self._backend.open(self._patience(timeout))
+        await self._backend.open(self._timeout_seconds(timeout))
         self._opened = self._now()
         return self
 
@@ -395,20 +395,20 @@ class LogClient(Log):
         What is being appended ends as AppendUnknownError, all else as UsageError. Never the
         program: the error is handed to the event loop's exception handler.
         """
-        if self._broken is None:
+        if self._fatal_error is None:
             self._end(UsageError(f"the log has broken: {error}"))
             asyncio.get_running_loop().call_exception_handler(
                 {"message": "a log has broken", "exception": error}
             )
 
-    def _member(self, terms: Terms) -> Member:
+    def _member(self, terms: GroupOptions) -> Member:
         id_ = MemberId(int.from_bytes(self._entropy(8)) or 1)
         return Member(self, terms, self._heartbeat_runner, id_)
 
     def _end(self, why: UsageError) -> None:
         """End all calls with this error, and let no other begin."""
-        if self._broken is None:
-            self._broken = why
+        if self._fatal_error is None:
+            self._fatal_error = why
             self._client = None
             self.__dict__.pop("submit", None)
             self._backend.fail(why)
@@ -422,7 +422,7 @@ class LogClient(Log):
     async def append(self, data: bytes, *, timeout: float | None = None) -> Position:
         """See `Log`."""
         client = self._client
-        if client is not None and not self._backend.appender.uses_fan_out and self._here():
+        if client is not None and not self._backend.appender.uses_fan_out and self._in_own_loop():
             future = client.begin(data, timeout)
             if future is not None:
                 try:
@@ -464,7 +464,7 @@ class LogClient(Log):
         """
         self._enter()
         only = Filter(frozenset(), whole=frozenset(whole))
-        return self._backend.scan(start, end, self._patience(timeout), only)
+        return self._backend.scan(start, end, self._timeout_seconds(timeout), only)
 
     async def trim_counting(self, offset: int, *, timeout: float | None = None) -> TrimReached:
         """Trim as `trim` does, wait for units to free files, and return what the leader counted."""
@@ -481,7 +481,7 @@ class LogClient(Log):
         wanted = checked_offset(offset)
         trim_mark, tail = await self._backend.edges(deadline)
         end = max(trim_mark, trim_end(wanted, trim_mark, tail))
-        several = self._several(min(deadline, self._now() + _TRIM_BUDGET_S))
+        several = self._range_reader(min(deadline, self._now() + _TRIM_BUDGET_S))
         try:
             times = await span_times(trim_mark, end, several)
         except UnavailableError:
@@ -512,7 +512,7 @@ class _FastPathStream(Stream):
     ) -> Position:
         """See `Stream`."""
         log, client = self._log, self._log._client
-        if client is not None and not log._backend.appender.uses_fan_out and log._here():
+        if client is not None and not log._backend.appender.uses_fan_out and log._in_own_loop():
             future = self._writer.begin(data, key, headers, time, timeout)
             if future is not None:
                 try:

@@ -13,7 +13,7 @@ from corfu.client.stream_resolver import StreamResolver
 from corfu.compression import Compression, EntryCodec
 from corfu.embedded.names import LocalNames
 from corfu.embedded.store import LocalStore
-from corfu.entry import headers_of, plain_bytes
+from corfu.entry import headers_of, uncompressed_bytes
 from corfu.entry_ids import ClientId
 from corfu.errors import (
     AppendUnknownError,
@@ -28,7 +28,7 @@ from corfu.log import Log
 from corfu.ports import DiskWorker
 from corfu.runtime.committer import Committer
 from corfu.runtime.event_loop import background_task
-from corfu.stats import Appends, Tally
+from corfu.stats import AppendStats, ThroughputCounter
 from corfu.types import Offset, Position, State, StreamId
 
 _TIMEOUT_S = 30.0
@@ -80,7 +80,7 @@ class LocalBackend(Backend):
         """How many commits were done when it was last looked what they have made durable."""
         self._indexing = False
         """An index file is being written, or removed."""
-        self._completed = Tally()
+        self._completed = ThroughputCounter()
         self._closing = False
         self._stopped = False
         """Nothing is written any more."""
@@ -148,10 +148,10 @@ class LocalBackend(Backend):
         self._wake()
 
     @property
-    def appends(self) -> Appends:
+    def appends(self) -> AppendStats:
         """See `Backend`."""
         calls = [call for *_, calls in self._batch for call in calls]
-        return Appends(
+        return AppendStats(
             done=self._completed,
             entries_in_flight=len(self._batch),
             bytes_in_flight=self._queue.packed + sum(call.packed for call in calls),
@@ -335,7 +335,7 @@ class LocalBackend(Backend):
             id_ = self._store.next.to_bytes(8)
             entry = encode_calls(self.codec, self._names.known, calls, id_, timestamp_us)
             offset, records = self._store.append(entry), tuple(data_of(calls))
-            size, headers = plain_bytes(entry), headers_of(entry)
+            size, headers = uncompressed_bytes(entry), headers_of(entry)
             value = Value(offset, State.DATA, records, size, timestamp_us, headers=headers)
             self._batch.append((value, calls))
         if self._queue and not self._batch:
@@ -488,5 +488,5 @@ class LocalLog(Log):
     def on_disk_error(self, error: OSError) -> None:
         """A write or sync failed: what the disk holds is unknown, so nothing goes on."""
         reason = f"the folder cannot be written: {error}; open the log again"
-        self._broken = UnavailableError(reason)
+        self._fatal_error = UnavailableError(reason)
         self._backend.on_disk_error(error)

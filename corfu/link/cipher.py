@@ -19,7 +19,7 @@ from msgspec import Struct
 
 from corfu import codec
 from corfu.codec import HEADER_BYTES, NO_CLUSTER
-from corfu.config import SEAL_BYTES
+from corfu.config import CIPHER_OVERHEAD_BYTES
 from corfu.keys import ClusterKey, Role, derive
 from corfu.link.transfer import FRAGMENT_ACK, GREETING, LINK_KINDS_MIN, PASS, QUESTION, REFUSAL
 from corfu.types import Address, ClusterId
@@ -313,7 +313,7 @@ class Sealer:
         if way.counter >= SESSION_DATAGRAMS:
             fresh = self._new_session(way.direction, way.session_id[:9])
             way.session_id, way.cipher, way.counter = fresh.session_id, fresh.cipher, 0
-        size = len(plaintext) + SEAL_BYTES
+        size = len(plaintext) + CIPHER_OVERHEAD_BYTES
         head = HEAD.pack(MAGIC, way.direction, size, way.session_id, way.cookie, salt, way.counter)
         way.counter += 1
         return head + way.cipher.encrypt(head[26:] + b"\0\0", plaintext, head)
@@ -349,9 +349,9 @@ class Sealer:
             return self._handle_plaintext(data, sender, now)
         opened: list[bytes] = []
         at, size = 0, len(data)
-        while size - at > SEAL_BYTES:
+        while size - at > CIPHER_OVERHEAD_BYTES:
             magic, direction, length, session_id, cookie, _, counter = HEAD.unpack_from(data, at)
-            if magic != MAGIC or not SEAL_BYTES < length <= size - at:
+            if magic != MAGIC or not CIPHER_OVERHEAD_BYTES < length <= size - at:
                 break
             datagram = data[at : (at := at + length)]
             plaintext = b""
@@ -362,7 +362,7 @@ class Sealer:
                 )
             elif direction == TO_CLIENT and self._name:
                 plaintext = self._decrypt_reply(datagram, session_id, now)
-            elif direction == CONTROL and length == SEAL_BYTES + CONTROL_BYTES:
+            elif direction == CONTROL and length == CIPHER_OVERHEAD_BYTES + CONTROL_BYTES:
                 self._decrypt_control(datagram, session_id, cookie, sender, now)
             else:
                 self._drop("junk")

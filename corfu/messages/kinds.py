@@ -49,11 +49,11 @@ def numbered(
     assert number not in NUMBERED
     assert reply == (role is None)
 
-    def note(message: type[AnyMessage]) -> type[AnyMessage]:
+    def register(message: type[AnyMessage]) -> type[AnyMessage]:
         NUMBERED[number] = message
         ROLES[message] = role or Role.SERVER
         if reply:
             REPLIES.add(message)
         return message
 
-    return note
+    return register

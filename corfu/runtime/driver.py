@@ -32,7 +32,7 @@ from corfu.messages import (
     ServerIs,
     SpaceIs,
 )
-from corfu.name_cache import Names
+from corfu.name_cache import NameCache
 from corfu.ports import (
     Datagrams,
     DeniedError,
@@ -203,7 +203,7 @@ class Driver:
         self._worker = worker
         self._loop = loop
         self._on_fatal = on_fatal
-        self._names = Names()
+        self._names = NameCache()
         self._look_up = look_up or system_look_up(loop, family_of(datagrams.address))
         self._log = log
         self._told = told

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from msgspec import structs
 
 from corfu.addresses import is_loopback, is_name
-from corfu.config import SEAL_BYTES, LinkSettings
+from corfu.config import CIPHER_OVERHEAD_BYTES, LinkSettings
 from corfu.fastpath import native as compiled
 from corfu.keys import AccessKey
 from corfu.link import KeyPolicy, Link
@@ -89,7 +89,7 @@ def open_endpoint(
     session = Incarnation(name + entropy(16 - len(name)))
     if key is not None:
         # Datagrams stay as long as they are, also the shortest that settings allow.
-        settings, room = copy.copy(settings), settings.datagram_bytes_max - SEAL_BYTES
+        settings, room = copy.copy(settings), settings.datagram_bytes_max - CIPHER_OVERHEAD_BYTES
         structs.force_setattr(settings, "datagram_bytes_max", room)
     link = Link(cluster=cluster, session=session, settings=settings, rng=rng)
     guard = None if key is None else _guard_of(key, link, entropy, native)

@@ -13,7 +13,7 @@ import struct
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
-from corfu.config import SEAL_BYTES
+from corfu.config import CIPHER_OVERHEAD_BYTES
 from corfu.link import KeyPolicy
 from corfu.link.cipher import (
     CONTROL_BYTES,
@@ -111,7 +111,7 @@ def _rate_limit(favoured: Iterable[Address], handshake_share: float) -> list[_In
     return [
         *(each for sender in favoured for each in _accept_from(sender)),
         _Instruction(_LOAD_2, _UDP_BYTES + 3),
-        _Instruction(_IF_EQUAL, SEAL_BYTES + CONTROL_BYTES, otherwise=len(handshake)),
+        _Instruction(_IF_EQUAL, CIPHER_OVERHEAD_BYTES + CONTROL_BYTES, otherwise=len(handshake)),
         *handshake,
         *_accept_share(SAMPLE),
     ]

@@ -20,7 +20,7 @@ from msgspec import Struct, field
 from corfu.batches import BATCH_HEAD_BYTES, make_batch, make_marker
 from corfu.client.chain_reader import Value
 from corfu.client.read import cost_of
-from corfu.compression import EntryCodec, Missing
+from corfu.compression import EntryCodec, MissingCodec
 from corfu.errors import CorfuError, MissingCodecError
 from corfu.filters import Filter
 from corfu.gateway.state.commands import Applied, IndexNote, decode_note
@@ -315,7 +315,7 @@ class Shelf:
     def _columns(self, value: Value) -> Columns:
         summary = summary_of(value.headers)
         packed = self._codec.columns(value.headers)
-        if isinstance(packed, Missing):
+        if isinstance(packed, MissingCodec):
             raise MissingCodecError(value.offset, packed.library, packed.dictionary)
         return decode_columns(summary, packed, value.record_count)
 

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from msgspec import Struct, field, msgpack
 
 from corfu.client.chain_reader import Value
-from corfu.compression import EntryCodec, Missing
+from corfu.compression import EntryCodec, MissingCodec
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.errors import MissingCodecError, WireError
 from corfu.labels import (
@@ -221,7 +221,7 @@ class Ledger(Struct, kw_only=True):
                 problem = f"no gateway was started with the zstd dictionary {needed:016x}"
                 return Opened(value, problem=problem)
             columns = codec.columns(headers)
-            if isinstance(columns, Missing):
+            if isinstance(columns, MissingCodec):
                 raise MissingCodecError(value.offset, columns.library, columns.dictionary)
             return Opened(value, count, columns=decode_columns(summary, columns, count))
         except WireError as error:

@@ -11,9 +11,15 @@ from xxhash import xxh3_64_intdigest
 
 from corfu import codec, schema
 from corfu.batches import BadBatchError, Codec, check_batch, make_batch, open_batch
-from corfu.compression import Compression, EntryCodec, Missing
+from corfu.compression import Compression, EntryCodec, MissingCodec
 from corfu.config import ENTRY_BYTES_MAX
-from corfu.entry import CODEC_ZSTD_DICTIONARY, decode_entry, encode_entry, headers_of, plain_bytes
+from corfu.entry import (
+    CODEC_ZSTD_DICTIONARY,
+    decode_entry,
+    encode_entry,
+    headers_of,
+    uncompressed_bytes,
+)
 from corfu.errors import CorruptionError, WireError
 from corfu.journal.format import (
     RECORD_HEADER_BYTES,
@@ -139,8 +145,8 @@ def check_compressed_entry(data: bytes) -> None:
         body = _CODEC.decode(data)
     except WireError:
         return
-    assert plain_bytes(data) <= ENTRY_BYTES_MAX
-    if not isinstance(body, Missing):
+    assert uncompressed_bytes(data) <= ENTRY_BYTES_MAX
+    if not isinstance(body, MissingCodec):
         assert 20 + sum(4 + len(record) for record in body.records) <= ENTRY_BYTES_MAX
         assert _CODEC.decode(_CODEC.encode(body.records, body.timestamp_us)) == body
 
@@ -173,7 +179,7 @@ def check_labels(data: bytes) -> None:
         labels = _CODEC.decode_labels(entry)
     except WireError:
         return
-    if not isinstance(labels, Missing):
+    if not isinstance(labels, MissingCodec):
         made = _CODEC.encode_labelled(records, 5, labels)
         assert _CODEC.decode_labels(made) == labels
 

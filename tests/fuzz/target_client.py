@@ -166,7 +166,7 @@ class ClientTarget:
     def take(self, datagram: bytes, kind: int) -> None:
         """Hand a datagram to the client's driver, as an answer to something that it waits for."""
         # One that was told of another cluster asks for nothing any more.
-        if not self._left or self.client._broken is not None:
+        if not self._left or self.client._fatal_error is not None:
             self.finish()
             self._renew()
         self._left -= 1

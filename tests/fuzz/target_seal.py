@@ -8,7 +8,7 @@ import random
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from corfu.codec import HEADER_BYTES, decode_untrusted, encode_frame
-from corfu.config import SEAL_BYTES
+from corfu.config import CIPHER_OVERHEAD_BYTES
 from corfu.fastpath import native
 from corfu.keys import ClusterKey, Role, derive
 from corfu.link import KeyPolicy, Link, cipher
@@ -111,7 +111,7 @@ class SealTarget:
 
     def _sealed(self, guard, key, direction, peer, plain):
         self._counter += self._rng.choice((1, 1, 1, 2, cipher.WINDOW))
-        pass_, size = guard.sealer.pass_for(peer, self._now), len(plain) + SEAL_BYTES
+        pass_, size = guard.sealer.pass_for(peer, self._now), len(plain) + CIPHER_OVERHEAD_BYTES
         who = key.name + _SESSION
         head = cipher.HEAD.pack(cipher.MAGIC, direction, size, who, pass_, bytes(6), self._counter)
         return head + _cipher(key, direction).encrypt(head[26:] + bytes(2), plain, head)

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import replace
 from statistics import median
 
-from corfu.addresses import parse_addresses, tried_text
+from corfu.addresses import format_tried, parse_addresses
 from corfu.client.directory import VersionSurvey, replica_names
 from corfu.client.keys import key_status
 from corfu.errors import OldReplicaError, UsageError
@@ -233,7 +233,7 @@ class AdminClient:
         answers = await self.statuses(asked, budget_s)
         if not answers:
             raise CommandError(
-                f"no replica answers at {tried_text(asked, self._driver.place)}",
+                f"no replica answers at {format_tried(asked, self._driver.place)}",
                 Status.UNAVAILABLE,
             )
         # One that took another's place is asked, too, though the cluster string does not name it.

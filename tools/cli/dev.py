@@ -16,7 +16,7 @@ from pathlib import Path
 
 import click
 
-from corfu.display import moment_text
+from corfu.display import timestamp_text
 from corfu.types import SyncMode
 
 from .failure import CommandError, Status
@@ -273,7 +273,9 @@ async def _watch(cluster: LocalCluster) -> None:
             assert status is not None
             reason = f": {last_line(process.output())}" if status > 0 else ""
             name = f"{process.program.name} (pid {process.pid})"
-            click.echo(f"{moment_text(time.time())} {name} {exit_text(status)}{reason}", err=True)
+            click.echo(
+                f"{timestamp_text(time.time())} {name} {exit_text(status)}{reason}", err=True
+            )
         await ended.wait()
 
 

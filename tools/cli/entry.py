@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 import click
 
 from corfu.addresses import parse_addresses
-from corfu.compression import Compression, EntryCodec, Missing
-from corfu.display import moment_text
+from corfu.compression import Compression, EntryCodec, MissingCodec
+from corfu.display import timestamp_text
 from corfu.entry import (
     CODEC_LZ4,
     CODEC_NONE,
@@ -170,7 +170,7 @@ def _streams_of(entry: bytes) -> tuple[tuple[StreamId, int], ...] | None:
             runs = tuple((batch.stream, batch.count) for batch in batches)
         elif runs is None:
             labels = EntryCodec(Compression()).decode_labels(entry)
-            if isinstance(labels, Missing):
+            if isinstance(labels, MissingCodec):
                 return None
             counts.update(label.stream for label in labels)
     except WireError:
@@ -413,7 +413,7 @@ def _print(report: OffsetReport) -> None:
         packed = "" if content.codec == "none" else f", {content.codec}"
         console.print(
             f"{counted(content.records, 'record')} in {content.bytes:,} bytes{packed}, appended "
-            f"{moment_text(content.timestamp_us / 1e6)}",
+            f"{timestamp_text(content.timestamp_us / 1e6)}",
             soft_wrap=True,
         )
         if streams := streams_text(content, report.names):

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import click
 
 from corfu.addresses import parse_addresses
-from corfu.display import moment_text
+from corfu.display import timestamp_text
 from corfu.health import Health
 from corfu.layout import Layout
 from corfu.messages import StatusIs
@@ -96,7 +96,7 @@ def history(count: int | None, cluster: str, timeout: float, output: str) -> Non
     for each, what in rows:
         at, why = known.of(each.epoch)
         table.add_row(
-            str(each.epoch), "" if at is None else moment_text(at), f"{each.first_offset:,}",
+            str(each.epoch), "" if at is None else timestamp_text(at), f"{each.first_offset:,}",
             _leader(each), why or "", "; ".join(what),
         )  # fmt: skip
     console = table_console()

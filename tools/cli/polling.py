@@ -14,7 +14,7 @@ import corfu
 from corfu.addresses import parse_addresses
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError
-from corfu.health import Health, is_up, with_filling, with_refused
+from corfu.health import Health, is_up, with_disk_usage, with_refused
 from corfu.keys import AccessKey
 from corfu.messages import CountsAre, GetCounts, GetHoles, GetTail, HolesAre, TailIs
 from corfu.types import Address, ClusterId, Offset, Range
@@ -237,7 +237,7 @@ async def _take_snapshot(
     holes = await _holes(client, health, report)
     left = await _departed_units(client, health, before, budget_s)
     health = with_refused(health, refused)
-    health = with_filling(health, {each.address: each.counts or {} for each in found})
+    health = with_disk_usage(health, {each.address: each.counts or {} for each in found})
     return ClusterSnapshot(time.monotonic(), health, report, tuple(found), holes, left)
 
 

@@ -14,7 +14,7 @@ import click
 from corfu.addresses import parse_addresses
 from corfu.departures import Departure, departure_text, departures
 from corfu.goals import GoalStatus
-from corfu.health import Health, is_up, with_filling, with_refused, with_slow
+from corfu.health import Health, is_up, with_disk_usage, with_refused, with_slow
 from corfu.messages import KeysAre
 from corfu.types import Address, UnitId
 
@@ -96,7 +96,7 @@ async def _collect(client: AdminClient, cluster: str, budget_s: float) -> Status
         client.with_outdated_replicas(health),
     )
     commit_s = {to: us / 1e6 for to in units if (us := counts.get(to, {}).get(COMMIT_US))}
-    health = with_filling(health, counts)
+    health = with_disk_usage(health, counts)
     health = with_slow(with_refused(health, refused), answer_s, commit_s)
     if client.key is None and own_key() is not None:
         health = replace(health, remarks=(*health.remarks, _UNAUTHENTICATED_NOTE))

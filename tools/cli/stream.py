@@ -11,7 +11,7 @@ import click
 import corfu
 from corfu.client.directory import checked_name
 from corfu.client.log_client import LogClient
-from corfu.display import duration_text, moment_text, retention_text, size_text
+from corfu.display import duration_text, retention_text, size_text, timestamp_text
 from corfu.errors import TrimmedError
 from corfu.messages import Shape
 
@@ -179,7 +179,7 @@ async def _last(log: LogClient, name: str, trim_mark: int) -> dict[str, Any]:
 
 def _time_text(seconds: float) -> str:
     try:
-        return moment_text(seconds)
+        return timestamp_text(seconds)
     except (ValueError, OverflowError):
         # A writer may give a record any time.
         return f"{seconds:g} s since 1970"

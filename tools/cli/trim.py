@@ -8,7 +8,7 @@ import click
 
 import corfu
 from corfu.client.log_client import LogClient, Prefix
-from corfu.display import moment_text
+from corfu.display import timestamp_text
 from corfu.messages import StatusIs, TrimReached
 from corfu.places import trim_end
 from corfu.types import Offset
@@ -122,7 +122,7 @@ def prefix_sentence(prefix: Prefix) -> str:
         entries = f"the entry at {last}"
     times = ""
     if prefix.times is not None:
-        first, newest = (moment_text(time // 10**6) for time in prefix.times)
+        first, newest = (timestamp_text(time // 10**6) for time in prefix.times)
         times = f"appended {first} to {newest}, "
     return f"This deletes for ever: {entries}, {times}on {counted(prefix.units, 'unit')}."
 

@@ -17,7 +17,7 @@ from typing import Annotated, Any, assert_never
 from msgspec import Meta, Struct
 
 from corfu.addresses import parse_addresses
-from corfu.display import moment_text
+from corfu.display import timestamp_text
 from corfu.errors import CorfuError
 from corfu.goals import Goal, GoalKind, GoalStatus
 from corfu.messages import (
@@ -193,7 +193,7 @@ class ActionRunner:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def _log(self, text: str) -> None:
-        self._write_log(f"{moment_text(time.time())} {text}")
+        self._write_log(f"{timestamp_text(time.time())} {text}")
 
     async def _run(self, request: ActionRequest, action: Action) -> None:
         try:

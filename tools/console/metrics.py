@@ -12,7 +12,7 @@ from itertools import islice
 from math import isinf
 from typing import TYPE_CHECKING
 
-from corfu.health import is_up, may_be_off
+from corfu.health import is_retired, is_up
 from corfu.messages import GroupSummary, KeysAre, RebuildStatus
 from corfu.tools.cli.chain import chain_units
 from corfu.tools.cli.polling import DROPPED, ClusterSnapshot
@@ -171,7 +171,7 @@ def _gauges(snapshot: ClusterSnapshot) -> list[tuple[str, str, list[Sample]]]:
         (
             "corfu_unit_up",
             "Whether a unit answers that may not be off.",
-            [(name, is_up(each)) for name, each in units if not may_be_off(best, each)],
+            [(name, is_up(each)) for name, each in units if not is_retired(best, each)],
         ),
         (
             "corfu_unit_free_bytes",

@@ -15,7 +15,15 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from corfu.batches import BadBatchError, Checked, Codec, check_batch, fit_entry, open_batch, stamped
+from corfu.batches import (
+    BadBatchError,
+    BatchInfo,
+    Codec,
+    check_batch,
+    fit_entry,
+    open_batch,
+    stamped,
+)
 from corfu.errors import UnavailableError
 from corfu.gateway.core.broker import Books
 from corfu.gateway.core.read_cache import Led, Shelf, find_led
@@ -339,7 +347,7 @@ def _rules_in(own: dict[str, str]) -> _Rules:
 _USUAL_RULES = _rules_in({})
 
 
-def _checked(batch: bytes, rules: _Rules, version: int, now_ms: int) -> Checked:
+def _checked(batch: bytes, rules: _Rules, version: int, now_ms: int) -> BatchInfo:
     """Return what a batch holds; raises RefusedError if its topic does not take it."""
     if len(batch) > rules.bytes_max:
         text = f"a batch of {len(batch):,} bytes; max.message.bytes is {rules.bytes_max:,}"
@@ -347,7 +355,7 @@ def _checked(batch: bytes, rules: _Rules, version: int, now_ms: int) -> Checked:
     try:
         checked = check_batch(batch)
     except BadBatchError as error:
-        raise RefusedError(Code(error.flaw), str(error)) from error
+        raise RefusedError(Code(error.error_code), str(error)) from error
     if checked.codec is Codec.ZSTD and version < _ZSTD_SINCE:
         raise RefusedError(Code.UNSUPPORTED_COMPRESSION_TYPE, "zstd needs a newer client")
     if checked.is_transactional and checked.producer < 0:
@@ -365,7 +373,7 @@ def _checked(batch: bytes, rules: _Rules, version: int, now_ms: int) -> Checked:
     return checked
 
 
-def _label_of(led: Led, checked: Checked, size: int, version: int) -> BatchLabel:
+def _label_of(led: Led, checked: BatchInfo, size: int, version: int) -> BatchLabel:
     (generation, number), stream = led.key, led.topic.stream
     flags = BATCH_TRANSACTIONAL | BATCH_JOINS * (version >= _JOINS_SINCE)
     return BatchLabel(

@@ -4,12 +4,12 @@ import pytest
 
 import corfu
 from corfu.addresses import (
+    format_tried,
     is_unspecified,
     parse_address,
     parse_addresses,
     parse_reachable,
     parse_server_address,
-    tried_text,
 )
 from corfu.errors import UsageError
 from corfu.types import Address
@@ -68,7 +68,7 @@ def test_address_wrong_names_its_bad_part(text: str, bad: str) -> None:
 def test_name_that_leads_nowhere_is_said_where_nobody_answers() -> None:
     known, unknown = Address("db-1", 9700), Address("db-one", 9700)
     places = {known: Address("10.0.0.1", 9700)}
-    assert tried_text([known, unknown], places.get) == (
+    assert format_tried([known, unknown], places.get) == (
         "db-1:9700, db-one:9700 (no address is known for this name)"
     )
 

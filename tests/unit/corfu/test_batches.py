@@ -14,9 +14,9 @@ from corfu.batches import (
     BATCH_BYTES_MAX,
     BATCH_HEAD_BYTES,
     BadBatchError,
-    Checked,
+    BatchErrorCode,
+    BatchInfo,
     Codec,
-    Flaw,
     at_offset,
     check_batch,
     encode_batches,
@@ -56,7 +56,7 @@ def counted(count):
 def flaw_of(batch):
     with pytest.raises(BadBatchError) as caught:
         check_batch(batch)
-    return caught.value.flaw
+    return caught.value.error_code
 
 
 @pytest.mark.parametrize("codec", Codec)
@@ -66,7 +66,9 @@ def test_batch_of_a_client_library_is_checked_and_opened(twin, codec):
     for number, (key, data, headers, time_ms) in enumerate(records):
         builder.append(number, time_ms, key, data, list(headers))
     batch = bytes(builder.build())
-    assert check_batch(batch) == Checked(4, RECORDS[2][3], RECORDS[1][3], 1, 77, 3, 40, codec, True)
+    assert check_batch(batch) == BatchInfo(
+        4, RECORDS[2][3], RECORDS[1][3], 1, 77, 3, 40, codec, True
+    )
     assert open_batch(batch) == records
 
 
@@ -85,34 +87,37 @@ def test_marker_is_a_control_batch_that_no_producer_may_send(commits):
     batch = DefaultRecordBatch(marker)
     assert (batch.is_control_batch, batch.is_transactional, batch.producer_id) == (True, True, 77)
     assert [record.key for record in batch] == [int(commits).to_bytes(4)]
-    assert flaw_of(marker) is Flaw.INVALID_RECORD
+    assert flaw_of(marker) is BatchErrorCode.INVALID_RECORD
 
 
 FORGED = {
-    "empty": (b"", Flaw.INVALID_RECORD),
-    "cut": (SOUND[:-1], Flaw.INVALID_RECORD),
-    "two": (SOUND * 2, Flaw.INVALID_RECORD),
-    "flipped": (SOUND[:-1] + b"\1", Flaw.CORRUPT_MESSAGE),
-    "old format": (changed(16, "b", 1), Flaw.INVALID_RECORD),
-    "placed": (b"".join(at_offset(SOUND, 1)), Flaw.INVALID_RECORD),
-    "codec 5": (changed(21, "H", 5), Flaw.INVALID_RECORD),
-    "append time": (changed(21, "H", 8), Flaw.INVALID_TIMESTAMP),
-    "no sequence": (changed(43, "q", 7), Flaw.INVALID_RECORD),
-    "offsets skipped": (changed(23, "i", 9), Flaw.INVALID_RECORD),
-    "time overflows": (changed(27, "q", 2**63 - 1), Flaw.INVALID_RECORD),
-    "misnumbered": (changed(BATCH_HEAD_BYTES + 4, "b", 2), Flaw.INVALID_RECORD),
-    "counts none": (counted(0), Flaw.INVALID_RECORD),
-    "counts fewer": (counted(2), Flaw.INVALID_RECORD),
-    "counts more": (counted(4), Flaw.INVALID_RECORD),
-    "counts billions": (counted(2**31 - 1), Flaw.MESSAGE_TOO_LARGE),
-    "large": (make_batch([(None, bytes(BATCH_BYTES_MAX), (), 0)]), Flaw.MESSAGE_TOO_LARGE),
+    "empty": (b"", BatchErrorCode.INVALID_RECORD),
+    "cut": (SOUND[:-1], BatchErrorCode.INVALID_RECORD),
+    "two": (SOUND * 2, BatchErrorCode.INVALID_RECORD),
+    "flipped": (SOUND[:-1] + b"\1", BatchErrorCode.CORRUPT_MESSAGE),
+    "old format": (changed(16, "b", 1), BatchErrorCode.INVALID_RECORD),
+    "placed": (b"".join(at_offset(SOUND, 1)), BatchErrorCode.INVALID_RECORD),
+    "codec 5": (changed(21, "H", 5), BatchErrorCode.INVALID_RECORD),
+    "append time": (changed(21, "H", 8), BatchErrorCode.INVALID_TIMESTAMP),
+    "no sequence": (changed(43, "q", 7), BatchErrorCode.INVALID_RECORD),
+    "offsets skipped": (changed(23, "i", 9), BatchErrorCode.INVALID_RECORD),
+    "time overflows": (changed(27, "q", 2**63 - 1), BatchErrorCode.INVALID_RECORD),
+    "misnumbered": (changed(BATCH_HEAD_BYTES + 4, "b", 2), BatchErrorCode.INVALID_RECORD),
+    "counts none": (counted(0), BatchErrorCode.INVALID_RECORD),
+    "counts fewer": (counted(2), BatchErrorCode.INVALID_RECORD),
+    "counts more": (counted(4), BatchErrorCode.INVALID_RECORD),
+    "counts billions": (counted(2**31 - 1), BatchErrorCode.MESSAGE_TOO_LARGE),
+    "large": (
+        make_batch([(None, bytes(BATCH_BYTES_MAX), (), 0)]),
+        BatchErrorCode.MESSAGE_TOO_LARGE,
+    ),
 }
 
 
 @pytest.mark.parametrize("name", FORGED)
 def test_forged_batch_is_refused(twin, name):
-    batch, flaw = FORGED[name]
-    assert flaw_of(batch) is flaw
+    batch, error_code = FORGED[name]
+    assert flaw_of(batch) is error_code
 
 
 def test_newest_time_is_that_of_the_records_whatever_the_head_says():
@@ -123,8 +128,8 @@ def test_compressed_bytes_cut_anywhere_or_followed_by_more_are_refused():
     for batch in (xerial(RECORDS), *(make_batch(RECORDS, codec=codec) for codec in Codec)):
         assert open_batch(batch) == RECORDS
         for end in range(BATCH_HEAD_BYTES, len(batch)):
-            assert flaw_of(signed(batch[:end])) is Flaw.INVALID_RECORD
-        assert flaw_of(signed(batch + b"\0")) is Flaw.INVALID_RECORD
+            assert flaw_of(signed(batch[:end])) is BatchErrorCode.INVALID_RECORD
+        assert flaw_of(signed(batch + b"\0")) is BatchErrorCode.INVALID_RECORD
 
 
 def test_zstd_may_come_in_several_frames():
@@ -135,7 +140,7 @@ def test_zstd_may_come_in_several_frames():
 def test_lz4_that_would_stop_java_consumers_is_refused():
     records = [(None, bytes(200_000), (), 0)]
     body = lz4.frame.compress(make_batch(records)[BATCH_HEAD_BYTES:], block_linked=True)
-    assert flaw_of(with_body(Codec.LZ4, body, records)) is Flaw.INVALID_RECORD
+    assert flaw_of(with_body(Codec.LZ4, body, records)) is BatchErrorCode.INVALID_RECORD
 
 
 @pytest.mark.parametrize("kind", ["GZIP", "SNAPPY", "xerial", "LZ4", "ZSTD"])
@@ -148,7 +153,7 @@ def test_bomb_is_refused_before_it_is_expanded(kind, monkeypatch):
         bomb = make_batch([(None, bytes(8 << 20), (), 0)], codec=Codec[kind])
     tracemalloc.start()
     try:
-        assert flaw_of(bomb) is Flaw.MESSAGE_TOO_LARGE
+        assert flaw_of(bomb) is BatchErrorCode.MESSAGE_TOO_LARGE
         assert tracemalloc.get_traced_memory()[1] < 2 << 20
     finally:
         tracemalloc.stop()

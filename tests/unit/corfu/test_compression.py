@@ -16,7 +16,7 @@ from corfu.compression import (
     DICTIONARY_BYTES_MAX,
     Compression,
     EntryCodec,
-    Missing,
+    MissingCodec,
     compression_of,
     dictionary_id,
 )
@@ -32,7 +32,7 @@ from corfu.entry import (
     decode_entry,
     encode_compressed,
     encode_entry,
-    plain_bytes,
+    uncompressed_bytes,
 )
 from corfu.errors import UsageError, WireError
 from tests.unit.corfu.compressing import (
@@ -74,7 +74,7 @@ def test_compressed_round_trip_keeps_records_and_time(
     data = CODECS[way].encode(records, time_us)
     plain = encode_entry(records, time_us)
     assert len(data) <= len(plain)
-    assert plain_bytes(data) == len(plain)
+    assert uncompressed_bytes(data) == len(plain)
     assert _decoded(data) == EntryBody(time_us, tuple(records))
 
 
@@ -264,7 +264,7 @@ def test_size_that_differs_from_the_expanded_bytes_is_refused(codec: int, off: i
 
 def test_entry_of_a_dictionary_that_was_not_given_names_it() -> None:
     data = CODECS["dictionary"].encode(clicks(3), 0)
-    expected = Missing(dictionary=dictionary_id(dictionary()))
+    expected = MissingCodec(dictionary=dictionary_id(dictionary()))
     assert EntryCodec(Compression()).decode(data) == expected
     other = Compression(dictionaries=(dictionary(seed=2),))
     assert EntryCodec(other).decode(data) == expected
@@ -360,7 +360,7 @@ def test_entry_whose_library_is_missing_is_no_bad_entry(
     library = "lz4" if way.startswith("lz4") else "zstandard"
     without_libraries(monkeypatch, library)
     codec = EntryCodec(Compression())
-    assert codec.decode(data) == Missing(library)
+    assert codec.decode(data) == MissingCodec(library)
     assert codec.decode(encode_entry([b"plain"], 0)) == EntryBody(0, (b"plain",))
 
 

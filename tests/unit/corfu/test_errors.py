@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import get_type_hints
 
 import corfu
-from corfu.batches import Flaw
+from corfu.batches import BatchErrorCode
 from corfu.errors import Outcome, PortableError, UnavailableError
 from corfu.gateway.state.errors import Code
 from corfu.journal.format import RecordHeader
@@ -33,7 +33,7 @@ SAMPLES: dict[object, object] = {
     Outcome: "unknown",
     RecordHeader | None: RecordHeader(1, 0, 7, 2, bytes(16), 5, 9),
     Status: Status.LOCAL,
-    Flaw: Flaw.INVALID_RECORD,
+    BatchErrorCode: BatchErrorCode.INVALID_RECORD,
     Code: Code.INVALID_RECORD,
     list[int]: [1, 2],
 }

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from corfu.compression import Compression, EntryCodec, Missing
+from corfu.compression import Compression, EntryCodec, MissingCodec
 from corfu.entry import contents_of, decode_entry, encode_entry, headers_of, record_count_of
 from corfu.errors import WireError
 from corfu.labels import (
@@ -86,7 +86,7 @@ def test_labels_of_many_records_are_compressed_with_them():
 def test_labels_for_which_a_library_is_missing_say_which(monkeypatch):
     data = entry(CODECS["lz4"], [Label(StreamId(1), 3, b"key" * 100)])
     without_libraries(monkeypatch, "lz4")
-    assert EntryCodec(Compression()).decode_labels(data) == Missing("lz4")
+    assert EntryCodec(Compression()).decode_labels(data) == MissingCodec("lz4")
 
 
 def test_what_a_later_version_adds_is_skipped():

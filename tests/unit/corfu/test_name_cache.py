@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from corfu.messages import Message, Ping, Pong
-from corfu.name_cache import AGAIN_S, SILENT_S, UNKNOWN_AGAIN_S, Names
+from corfu.name_cache import NEGATIVE_TTL_S, SILENT_S, TTL_S, NameCache
 from corfu.ports import UnansweredError
 from corfu.runtime.driver import Driver
 from corfu.tools.lab.sim.loop import VirtualLoop
@@ -19,7 +19,7 @@ NAME = Address("unit-1.example", 9710)
 ONE, TWO = Address("10.0.0.1", 9710), Address("10.0.0.2", 9710)
 
 
-def found(names: Names, now: float, *addresses: Address) -> Address | None:
+def found(names: NameCache, now: float, *addresses: Address) -> Address | None:
     """Look the name up at `now`, which must be due."""
     assert names.resolve(NAME) is None or now > 0
     assert names.claim_lookup(NAME, now)
@@ -29,17 +29,17 @@ def found(names: Names, now: float, *addresses: Address) -> Address | None:
 
 
 def test_number_is_its_own_place_and_never_looked_up() -> None:
-    names = Names()
+    names = NameCache()
     for _ in range(2):
         assert names.resolve(ONE) is ONE
         assert not names.claim_lookup(ONE, 0.0)
 
 
 def test_name_is_looked_up_again_only_when_nobody_answers_there() -> None:
-    names = Names()
+    names = NameCache()
     assert found(names, 0.0, ONE) == ONE
     at = 0.0
-    while at < 3 * AGAIN_S:
+    while at < 3 * TTL_S:
         at += SILENT_S / 2
         names.record_response(ONE, at)
         assert not names.claim_lookup(NAME, at)
@@ -47,21 +47,21 @@ def test_name_is_looked_up_again_only_when_nobody_answers_there() -> None:
     assert found(names, at + SILENT_S, TWO) == TWO
     # Nobody there either: not at once again, for the machine may be on its way.
     assert not names.claim_lookup(NAME, at + 2 * SILENT_S)
-    assert names.claim_lookup(NAME, at + SILENT_S + AGAIN_S)
+    assert names.claim_lookup(NAME, at + SILENT_S + TTL_S)
 
 
 def test_name_that_is_unknown_is_soon_asked_for_again_and_a_known_place_stays() -> None:
-    names = Names()
+    names = NameCache()
     assert found(names, 0.0) is None
-    assert found(names, UNKNOWN_AGAIN_S, ONE) == ONE
-    assert found(names, UNKNOWN_AGAIN_S + AGAIN_S) == ONE
+    assert found(names, NEGATIVE_TTL_S, ONE) == ONE
+    assert found(names, NEGATIVE_TTL_S + TTL_S) == ONE
 
 
 def test_name_of_several_machines_leads_to_the_next_one_when_one_is_silent() -> None:
-    names = Names()
+    names = NameCache()
     assert found(names, 0.0, ONE, TWO) == ONE
-    assert found(names, AGAIN_S, ONE, TWO) == TWO
-    assert found(names, 2 * AGAIN_S, ONE, TWO) == ONE
+    assert found(names, TTL_S, ONE, TWO) == TWO
+    assert found(names, 2 * TTL_S, ONE, TWO) == ONE
 
 
 class Named:

@@ -12,7 +12,7 @@ import pytest
 
 from corfu.client.log_client import LogClient
 from corfu.entry import decode_entry, encode_entry
-from corfu.read_batch import Batch, Part
+from corfu.read_batch import Batch, EntrySlice
 from corfu.types import Offset, Position, Record
 from tests.unit.corfu.client_world import FakeCluster, data, run
 
@@ -23,7 +23,7 @@ TIME = TIME_US / 1e6
 def batch(either: ModuleType | None, *records: bytes) -> Batch:
     decode = decode_entry if either is None else either.decode_entry
     body = decode(encode_entry(records, TIME_US))
-    return Batch([Part(Offset(7), 2, body.records, body.timestamp_us)])
+    return Batch([EntrySlice(Offset(7), 2, body.records, body.timestamp_us)])
 
 
 def test_record_is_a_pair_for_whoever_takes_it_for_one(either: ModuleType | None) -> None:
@@ -83,7 +83,7 @@ def test_record_refuses_to_be_changed(either: ModuleType | None) -> None:
 def test_each_record_of_a_batch_has_the_time_of_its_entry(either: ModuleType | None) -> None:
     decode = decode_entry if either is None else either.decode_entry
     entries = [decode(encode_entry([b"r"] * count, count * 10**6)) for count in (1, 3, 2)]
-    parts = [Part(Offset(n), 0, e.records, e.timestamp_us) for n, e in enumerate(entries)]
+    parts = [EntrySlice(Offset(n), 0, e.records, e.timestamp_us) for n, e in enumerate(entries)]
     found = Batch(parts)
     times = [1.0, 3.0, 3.0, 3.0, 2.0, 2.0]
     assert [record.time for record in found] == list(found.times()) == times

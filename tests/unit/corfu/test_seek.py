@@ -38,12 +38,12 @@ class Numbered:
             return Value(Offset(offset), NOT_DATA[offset % 3])
         return Value(Offset(offset), State.DATA, (b"",), 1, time)
 
-    async def one(self, offset: Offset) -> Value:
+    async def read_one(self, offset: Offset) -> Value:
         assert self.start <= offset < len(self.times)
         self.asked += 1
         return self.value(offset)
 
-    async def several(self, start: Offset, end: Offset) -> list[Value]:
+    async def read_range(self, start: Offset, end: Offset) -> list[Value]:
         assert self.start <= start < end <= len(self.times)
         self.asked += 1
         self.listed += end - start
@@ -51,7 +51,11 @@ class Numbered:
 
     def seek(self, wanted: int) -> int:
         work = seek_time(
-            Offset(self.start), Offset(len(self.times)), wanted, one=self.one, several=self.several
+            Offset(self.start),
+            Offset(len(self.times)),
+            wanted,
+            read_one=self.read_one,
+            read_range=self.read_range,
         )
         try:
             work.send(None)

@@ -8,7 +8,7 @@ import socket
 
 import pytest
 
-from corfu.config import SEAL_BYTES
+from corfu.config import CIPHER_OVERHEAD_BYTES
 from corfu.keys import CLUSTER_KEYS_MAX, ClusterKey, Role
 from corfu.link import KeyPolicy, cipher
 from corfu.runtime.socket_filter import FAVOURED_MAX, FLOOD_PER_S, SocketFilter
@@ -26,7 +26,7 @@ def sealed(key, size=200):
     return head.ljust(size)
 
 
-REQUEST, GREETING = sealed(KEYS[0]), sealed(KEYS[0], SEAL_BYTES + cipher.CONTROL_BYTES)
+REQUEST, GREETING = sealed(KEYS[0]), sealed(KEYS[0], CIPHER_OVERHEAD_BYTES + cipher.CONTROL_BYTES)
 LONG_PLAIN = cipher.PLAINTEXT_MAGIC.ljust(cipher.PLAINTEXT_BYTES_MAX + 1)
 
 

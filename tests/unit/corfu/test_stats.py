@@ -12,7 +12,7 @@ import pytest
 import corfu
 from corfu.client.log_client import LogClient
 from corfu.messages import Message, Read, Write
-from corfu.stats import SPAN_S, Tally
+from corfu.stats import INTERVAL_S, ThroughputCounter
 from corfu.types import Address, Offset, Position
 from tests.unit.corfu.client_world import DROP, Drop, FakeCluster, junk_at, make_layout, run
 
@@ -81,7 +81,7 @@ def test_rates_are_those_of_the_last_seconds() -> None:
         stats = log.stats
         assert stats.records_appended_per_s == pytest.approx(10, rel=0.1)
         assert stats.bytes_read_per_s == pytest.approx(50, rel=0.1)
-        await asyncio.sleep(2 * SPAN_S)
+        await asyncio.sleep(2 * INTERVAL_S)
         assert (log.stats.bytes_appended_per_s, log.stats.records_read_per_s) == (0, 0)
 
     run(test)
@@ -140,15 +140,15 @@ def test_stats_may_be_read_on_any_thread_and_after_a_fork(tmp_path: Path) -> Non
 
 def test_tallies_put_together_are_one_of_all() -> None:
     rng = random.Random(4)
-    one, other, whole = Tally(), Tally(), Tally()
+    one, other, whole = ThroughputCounter(), ThroughputCounter(), ThroughputCounter()
     now = 3.0
     for _ in range(500):
         now += rng.expovariate(5)
         began, records, size = now - rng.random(), rng.randrange(1, 9), rng.randrange(100)
         rng.choice((one, other)).add_append(now, began, records, size)
         whole.add_append(now, began, records, size)
-    spans = [(s.number, s.records, s.bytes, list(s.times.items())) for s in other._spans]
-    both = one.plus(other.entries, other.records, other.bytes, spans)
+    intervals = [(s.number, s.records, s.bytes, list(s.times.items())) for s in other._intervals]
+    both = one.plus(other.entries, other.records, other.bytes, intervals)
     assert (both.entries, both.records, both.bytes) == (500, whole.records, whole.bytes)
     assert both.rates(now, 0) == whole.rates(now, 0)
     assert both.times(now) == whole.times(now)

@@ -41,11 +41,11 @@ def test_twins_agree_with_a_look_at_each_entry(lane, seed):
         watches.pop(gone, None)
         span = range(max(0, offset - rng.choice((0, 0, 9, 99))), offset + 1)
         known = [at for at in span if at >= twins[0].start and at in entries]
-        passing = [at for at in known if wanted.meets(entries[at])]
+        passing = [at for at in known if wanted.overlaps(entries[at])]
         woken = [
             each
             for each, (its, awaited) in sorted(watches.items())
-            if awaited in span or any(its.meets(entries[at]) for at in known)
+            if awaited in span or any(its.overlaps(entries[at]) for at in known)
         ]
         for twin in twins:
             twin.wake(span.start, span.stop)

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from corfu.entry import EntryBody, decode_entry, encode_entry
 from corfu.errors import WireError
-from corfu.read_batch import Batch, Part
+from corfu.read_batch import Batch, EntrySlice
 from corfu.types import Offset, Position, Record
 
 RECORDS = st.lists(st.binary(max_size=9), min_size=1, max_size=6)
@@ -65,7 +65,7 @@ def test_record_that_is_kept_stays_as_it_was(
     offset = Offset(2**40)
     expected = [Record(Position(offset, first + n), data) for n, data in enumerate(records)]
     own: list[tuple[int, Record | Position]] = []
-    for number, record in enumerate(Batch([Part(offset, first, body.records)])):
+    for number, record in enumerate(Batch([EntrySlice(offset, first, body.records)])):
         assert record == expected[number]
         assert type(record) is Record
         # Some keep it, or its place alone.
@@ -73,4 +73,4 @@ def test_record_that_is_kept_stays_as_it_was(
             own.append((number, record if kept[number] == 1 else record.position))
     for number, found in own:
         assert found in (expected[number], expected[number].position)
-    assert list(Batch([Part(offset, first, body.records)])) == expected
+    assert list(Batch([EntrySlice(offset, first, body.records)])) == expected

@@ -13,7 +13,7 @@ import pytest
 import corfu
 from corfu.client.log_client import LogClient
 from corfu.errors import JunkError, LostError
-from corfu.read_batch import Part
+from corfu.read_batch import EntrySlice
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.lab.bench.figures import Meter
 from corfu.tools.lab.bench.jobs import Assignment, Following, JobKind, PointReading, Scanning
@@ -51,7 +51,7 @@ class FakeLog(LogClient):
         for entry in self.entries:
             if entry:
                 yield corfu.Batch(
-                    [Part(entry[0].position.offset, 0, [record.data for record in entry])]
+                    [EntrySlice(entry[0].position.offset, 0, [record.data for record in entry])]
                 )
 
     def scan_batches(self, *_: object, **__: object) -> AsyncGenerator[corfu.Batch, None]:

@@ -25,7 +25,7 @@ LEFT_AGAIN = replace(ONE_LEFT, epoch=Epoch(4))
 
 def test_unit_is_named_with_the_epoch_in_which_it_left_last() -> None:
     (found,) = departures((BOTH, ONE_LEFT, BACK, LEFT_AGAIN), {UnitId(4)})
-    assert (found.unit, found.epoch, found.given_up) == (BOTH.unit(UnitId(4)), 4, False)
+    assert (found.unit, found.epoch, found.abandoned) == (BOTH.unit(UnitId(4)), 4, False)
     assert departures((BOTH, ONE_LEFT), {UnitId(1)}) == ()
     text = departure_text(found, 1_000_000.0)
     assert " at 1970-01-1" in text
@@ -37,7 +37,7 @@ def test_unit_of_an_abandoned_chain_comes_back_only_formatted() -> None:
     closed = Segment(Offset(0), Offset(9), (PAIRS[0], ()))
     after = layout(2, closed, Segment(Offset(9), None, PAIRS[:1]))
     found = departures((BOTH, after), {UnitId(3), UnitId(4)})
-    assert [(each.unit.id, each.given_up) for each in found] == [(3, True), (4, True)]
+    assert [(each.unit.id, each.abandoned) for each in found] == [(3, True), (4, True)]
     assert "formatted anew" in departure_text(found[0], None)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from corfu.health import assess, leader_of, with_filling, with_refused, with_slow
+from corfu.health import assess, leader_of, with_disk_usage, with_refused, with_slow
 from corfu.layout import Layout, Leader, Replica, Segment, Unit
 from corfu.messages import RebuildStatus, ReplicaRole, StatusIs, UnitStatus
 from corfu.types import (
@@ -274,7 +274,9 @@ def test_disk_is_noted_from_60_percent_on_with_what_holds_it():
     def notes(free_gb, log_gb):
         sizes = {"disk_bytes": 100, "disk_free_bytes": free_gb, "journal_bytes": log_gb}
         counts = {unit.address: {name: gb * 10**9 for name, gb in sizes.items()} for unit in UNITS}
-        health = with_filling(assess(ASKED, HEALTHY), {**counts, ASKED[0]: {"retention_s": 7200}})
+        health = with_disk_usage(
+            assess(ASKED, HEALTHY), {**counts, ASKED[0]: {"retention_s": 7200}}
+        )
         assert health.problems == ()
         return health.remarks
 
@@ -286,4 +288,4 @@ def test_disk_is_noted_from_60_percent_on_with_what_holds_it():
     )
     assert "most of it is other files" in notes(10, 1)[0]
     # Servers of the first release count nothing.
-    assert with_filling(assess(ASKED, HEALTHY), {}).remarks == ()
+    assert with_disk_usage(assess(ASKED, HEALTHY), {}).remarks == ()

@@ -13,13 +13,13 @@ import time
 from collections.abc import Iterator
 
 from corfu import codec
-from corfu.config import SEAL_BYTES
+from corfu.config import CIPHER_OVERHEAD_BYTES
 from corfu.link.cipher import CONTROL, CONTROL_BYTES, HEAD, MAGIC, PLAINTEXT_MAGIC, TO_SERVER
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.cli.processes import terminate_with_parent
 
 HOST = "127.0.0.1"
-JUNK_BYTES = SEAL_BYTES + codec.HEADER_BYTES
+JUNK_BYTES = CIPHER_OVERHEAD_BYTES + codec.HEADER_BYTES
 GAP_S = 0.0005
 """What is due leaves together so often, each datagram by a system call of its own."""
 
@@ -32,7 +32,9 @@ def junk_of(kind: str, name: bytes) -> bytes:
         begin, size = (PLAINTEXT_MAGIC if kind == "plain" else b""), JUNK_BYTES
     else:
         direction, size = (
-            (CONTROL, SEAL_BYTES + CONTROL_BYTES) if kind == "greeting" else (TO_SERVER, JUNK_BYTES)
+            (CONTROL, CIPHER_OVERHEAD_BYTES + CONTROL_BYTES)
+            if kind == "greeting"
+            else (TO_SERVER, JUNK_BYTES)
         )
         pass_ = int.from_bytes(os.urandom(4))
         begin = HEAD.pack(MAGIC, direction, size, name + os.urandom(8), pass_, os.urandom(6), 0)
