@@ -40,7 +40,7 @@ from corfu.labels import (
 )
 
 T = TypeVar("T")
-Args = TypeVarTuple("Given")
+Args = TypeVarTuple("Args")
 
 _THROUGH_CRC = struct.Struct(">qiibI")
 _AFTER_CRC = struct.Struct(">Hiqqqhii")

@@ -145,7 +145,7 @@ def test_lz4_that_would_stop_java_consumers_is_refused():
 
 @pytest.mark.parametrize("kind", ["GZIP", "SNAPPY", "xerial", "LZ4", "ZSTD"])
 def test_bomb_is_refused_before_it_is_expanded(kind, monkeypatch):
-    monkeypatch.setattr(batches, "OPENED_BYTES_MAX", 100_000)
+    monkeypatch.setattr(batches, "EXPANDED_BYTES_MAX", 100_000)
     monkeypatch.setattr(batches, "_ZSTD_FEED_BYTES", 16)
     if kind == "xerial":
         bomb = with_body(Codec.SNAPPY, xerial_frame([bytes(1 << 15)] * 256))
