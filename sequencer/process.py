@@ -277,7 +277,7 @@ class ReplicaProcess:
         )
         self._spawn(self._save_snapshots(), "snapshots")
         if self._wall is not None:
-            core.epoch_times.recall(read_past(self._disk), self._loop.time() - self._wall())
+            core.epoch_times.restore(read_past(self._disk), self._loop.time() - self._wall())
             self._spawn(self._save_past(self._wall), "past epochs")
         self._spawn(self._moving.announce(), "announce")
 
@@ -328,15 +328,15 @@ class ReplicaProcess:
                 self._term = self._term_task = None
             case StateChanged() | UnitsChanged() | TrimAsked() | GoalAsked() | RetentionAsked():
                 if isinstance(what, StateChanged):
-                    self._key_desk.applied()
+                    self._key_desk.on_applied()
                     self._note_applied()
                 if self._term is not None:
-                    self._term.told(what)
+                    self._term.handle_event(what)
             case MemberElsewhere(member):
                 assert self._moving is not None
-                self._spawn(self._moving.look(member), f"look for replica {member.id}")
+                self._spawn(self._moving.verify_move(member), f"look for replica {member.id}")
             case KeysAsked(request, sender):
-                self._key_desk.take(request, sender)
+                self._key_desk.handle(request, sender)
             case OrderCame(order, sender):
                 self._key_desk.note_order(order, sender)
             case NoMember():
@@ -389,7 +389,7 @@ class ReplicaProcess:
         core, driver = self._core, self._driver
         while True:
             self._applied.clear()
-            wanted = core.group.snapshot_wanted()
+            wanted = core.paxos.snapshot_wanted()
             if wanted is None:
                 # Nothing else makes one wanted.
                 await self._applied.wait()
@@ -415,7 +415,7 @@ class ReplicaProcess:
             await driver.sleep(_SNAPSHOT_GATHER_S)
             self._past_epoch = core.state.active.epoch
             self._epoch_begins.clear()
-            past = core.epoch_times.noted(driver.now() - wall())
+            past = core.epoch_times.export(driver.now() - wall())
             # What cannot be written now is with the next epoch's.
             await self._written(past_operations(past))
 
@@ -494,7 +494,7 @@ class Moving:
         if self._own is None:
             # It listens everywhere, and all that it knows is where it is listed.
             await shell.sleep(_LOST_S)
-            if core.group.leader is None:
+            if core.paxos.leader is None:
                 self._own = self._source()
         again_s = _AGAIN_S_MIN
         ballot: Ballot | None = None
@@ -505,7 +505,7 @@ class Moving:
                 ballot, again_s = core.ballot, _AGAIN_S_MIN
             if own is not None and core.leads:
                 if len(core.state.replicas) == 1 or is_name(own.address):
-                    await self.look(own)
+                    await self.verify_move(own)
                 elif is_new:
                     # Whether it is still found where it was is seen from outside alone. First it
                     # finds the others: who leads next would else have to hand over, too.
@@ -522,7 +522,7 @@ class Moving:
         """Return where other replicas may be."""
         core = self._core
         others = [each for each in core.state.replicas if each.id != core.identity.replica]
-        return tuple(dict.fromkeys((*map(core.group.place_of, others), *self._sequencers)))
+        return tuple(dict.fromkeys((*map(core.paxos.place_of, others), *self._sequencers)))
 
     def _source(self) -> Address | None:
         """Return the address from which the others hear this replica."""
@@ -546,14 +546,14 @@ class Moving:
         by_name = is_name(listed.address) and self._advertise is None
         return listed.address != own.address and not by_name
 
-    async def look(self, moved: Replica) -> None:
+    async def verify_move(self, moved: Replica) -> None:
         """Find out whether a member is where it says that it is, and no more where it was."""
         if moved.id in self._looking:
             return
         self._looking.add(moved.id)
         try:
             if await self._has_moved(moved):
-                self._core.group.found(moved)
+                self._core.paxos.record_address(moved)
                 if self._core.leads:
                     self._log(f"replica {moved.id} has moved to {moved.address}")
                     command = MoveReplica(moved.id, moved.incarnation, moved.address)

@@ -134,9 +134,9 @@ class ReplicaCore:
         """Make a replica; `native` is the compiled path, None to do without."""
         self.journal: Journal = restored.votes.journal
         self.identity = identity
-        self.views = UnitViews(
+        self.tracker = UnitViews(
             dead_s=settings.unit_dead_s,
-            gone_s=settings.host_dead_s,
+            host_dead_s=settings.host_dead_s,
             dead_s_max=settings.second_dead_s,
             grace_s=settings.boot_grace_s,
         )
@@ -156,24 +156,24 @@ class ReplicaCore:
         self._tails = WaitingTails(settings.waiting_max)
         self._seekers = Seekers(settings.waiting_max)
         self._learner = restored.learner
-        self._group = PaxosGroup(
+        self._paxos = PaxosGroup(
             identity=identity,
             session=session,
             settings=settings,
             restored=restored,
             rng=rng,
             outbox=self._out,
-            core=self,
+            host=self,
             now=now,
         )
         self.epoch_times = EpochTimes(self.state.active.epoch, now)
         # Before the first heartbeat is answered: to tell of no unit would mean something else.
-        self.views.keep(known_units(self.state), now)
+        self.tracker.retain(known_units(self.state), now)
         self.whereabouts = Whereabouts()
         self._probing = Probing(
-            settings, self.views, self.whereabouts, self._out, self._group.new_request, now
+            settings, self.tracker, self.whereabouts, self._out, self._paxos.new_request, now
         )
-        self._newcomers = Newcomers(self._out, self._group.new_request)
+        self._newcomers = Newcomers(self._out, self._paxos.new_request)
         self.directory_desk = DirectoryDesk(self, self._out, settings.waiting_max)
         self.ages = Ages(self.directory, now)
         self._add_timers()
@@ -197,7 +197,7 @@ class ReplicaCore:
             Probed: self._on_probed,
             **dict.fromkeys(members_of(PaxosMessage), self._on_paxos),
             Heartbeat: self._on_heartbeat,
-            GetImage: self._group.learning.on_get_image,
+            GetImage: self._paxos.learning.on_get_image,
             ImagePart: self._on_image_part,
             **self.directory_desk.handlers,
             **self._group_desk.handlers,
@@ -207,11 +207,11 @@ class ReplicaCore:
         """From now on tell the process of each such message, before it is handled."""
         handle = self._handlers[order]
 
-        def told(message: Message, sender: Address, now: float) -> None:
+        def report_and_handle(message: Message, sender: Address, now: float) -> None:
             self._out.notify(OrderCame(message, sender))
             handle(message, sender, now)
 
-        self._handlers[order] = told
+        self._handlers[order] = report_and_handle
 
     # The driver's side.
 
@@ -262,9 +262,9 @@ class ReplicaCore:
     # The procedures' side.
 
     @property
-    def group(self) -> PaxosGroup:
+    def paxos(self) -> PaxosGroup:
         """The Paxos group, to look at."""
-        return self._group
+        return self._paxos
 
     @property
     def state(self) -> ReplicaState:
@@ -279,12 +279,12 @@ class ReplicaCore:
     @property
     def ballot(self) -> Ballot:
         """The ballot it leads with, else the promised one."""
-        return self._group.ballot
+        return self._paxos.ballot
 
     @property
     def leads(self) -> bool:
         """Tell if a term is going on."""
-        return self._group.leads
+        return self._paxos.leads
 
     @property
     def tail(self) -> Offset | None:
@@ -303,7 +303,7 @@ class ReplicaCore:
 
     def propose(self, command: Command, done: Done, now: float) -> list[Effect]:
         """Propose a command; `done` hears its applied outcome, None if that stays unknown."""
-        self._group.propose(command, done, now)
+        self._paxos.propose(command, done, now)
         self.group_changed()
         return self._out.drain()
 
@@ -312,9 +312,9 @@ class ReplicaCore:
         active = self.state.active
         # Only the process that won this ballot, had its own intent activated under it and has
         # not restarted since: it alone knows that none of the window's offsets was granted.
-        if not (self._group.leads and active.epoch):
+        if not (self._paxos.leads and active.epoch):
             raise RuntimeError("no epoch of this term to grant in")
-        if active.leader.ballot != self._group.ballot:
+        if active.leader.ballot != self._paxos.ballot:
             raise RuntimeError(f"epoch {active.epoch} is another ballot's")
         assert self._desk is None or self._desk.epoch < active.epoch
         old = self._desk
@@ -332,47 +332,47 @@ class ReplicaCore:
         if old is not None:
             self._issued_before += old.issued
             for request, sender in old.waiting():
-                self._answer(self._desk.ask(request, sender, now, paused=False))
+                self._answer(self._desk.handle(request, sender, now, paused=False))
         for seeker in self._seekers.take():
             self._handlers[type(seeker.message)](seeker.message, seeker.sender, now)
         self._seekers_timer.move()
         # The followers hear of the new layout now, not at the next heartbeat.
-        self._group.send_heartbeat(now)
+        self._paxos.send_heartbeat(now)
         self.group_changed()
         return self._out.drain()
 
     def made_epoch(self, epoch: Epoch, reason: str) -> None:
         """Note, for people, why this term has made an epoch."""
-        self.epoch_times.made(epoch, reason)
+        self.epoch_times.record_reason(epoch, reason)
 
     def hand_over(self, now: float) -> list[Effect]:
         """Ask the follower that is best off to lead; this term goes on until it does."""
-        self._group.hand_over(None, now)
+        self._paxos.hand_over(None, now)
         return self._out.drain()
 
     def step_down(self, now: float, rest_s: float) -> list[Effect]:
         """Stop leading, and let others try first for `rest_s` seconds."""
-        self._group.step_down(now, rest_s=rest_s)
+        self._paxos.step_down(now, rest_s=rest_s)
         self.group_changed()
         return self._out.drain()
 
     def directory_operations(self) -> tuple[DiskOperation, ...]:
         """Return what must be done before a snapshot as of now is written."""
-        return directory_operations(self.identity, self._learner, self._group.snapshot)
+        return directory_operations(self.identity, self._learner, self._paxos.snapshot)
 
     def snapshot_saved(self, slot: Slot, now: float) -> list[Effect]:
         """Note that the snapshot as of `slot` is durable."""
-        self._group.snapshot_saved(slot, now)
+        self._paxos.snapshot_saved(slot, now)
         self.group_changed()
         return self._out.drain()
 
     # What the group tells.
 
-    def deposed(self) -> None:
+    def on_deposed(self) -> None:
         """Grant no more, and send who waits elsewhere."""
         self._out.notify(TermEnded())
-        self.directory_desk.deposed()
-        self._group_desk.deposed()
+        self.directory_desk.on_deposed()
+        self._group_desk.on_deposed()
         if self._desk is not None:
             for request, sender in self._desk.waiting():
                 self.not_leader(request.request, sender)
@@ -384,10 +384,10 @@ class ReplicaCore:
         for waiting in self._tails.clear():
             self.not_leader(waiting.request, waiting.sender)
 
-    def applied(self, now: float) -> None:
+    def on_applied(self, now: float) -> None:
         """Hold the desk to the state."""
         desk, active = self._desk, self.state.active
-        self.epoch_times.look(
+        self.epoch_times.observe(
             active.epoch, now, own=self.leads and active.leader.ballot == self.ballot
         )
         self.ages_at(now)
@@ -401,30 +401,32 @@ class ReplicaCore:
             self._look_for_outage(now)
         self._out.notify(StateChanged())
 
-    def confirmed(self, now: float) -> None:
+    def on_confirmed(self, now: float) -> None:
         """Answer who waits for the tail, as far as a majority has confirmed the leader."""
-        self._group_desk.awake(now)
-        self.directory_desk.confirmed(now)
+        self._group_desk.mark_leading(now)
+        self.directory_desk.on_confirmed(now)
         if self._desk is None:
             return
-        for waiting in self._tails.confirmed(self._group.confirmed_round):
+        for waiting in self._tails.confirmed(self._paxos.confirmed_round):
             self._send_tail(waiting.request, waiting.sender, now)
-        if self._tails and self._group.heartbeat_round == self._group.confirmed_round:
-            self._group.send_heartbeat(now)
+        if self._tails and self._paxos.heartbeat_round == self._paxos.confirmed_round:
+            self._paxos.send_heartbeat(now)
 
-    def told(self, replica: ReplicaId, views: tuple[UnitView, ...], now: float) -> None:
+    def record_unit_views(
+        self, replica: ReplicaId, views: tuple[UnitView, ...], now: float
+    ) -> None:
         """Note how another replica sees the units."""
-        self._look_at_units(lambda: self.views.told(replica, views, now), now)
+        self._look_at_units(lambda: self.tracker.record_remote_views(replica, views, now), now)
 
     def unit_views(self, now: float) -> tuple[UnitView, ...]:
         """Return this replica's view of the storage units, to report to the leader."""
-        return self.views.own(now)
+        return self.tracker.local_views(now)
 
     def is_dead(self, unit: Unit, now: float) -> bool:
         """Tell if a majority of replicas miss a unit, as this leader has heard."""
-        group = self._group
-        gone = group.is_silent(unit.address.host, now, self._settings.host_dead_s)
-        return self.views.dead(unit, now, self.state.replicas, group.id, gone=gone)
+        group = self._paxos
+        host_down = group.is_silent(unit.address.host, now, self._settings.host_dead_s)
+        return self.tracker.is_dead(unit, now, self.state.replicas, group.id, host_down=host_down)
 
     @property
     def waits_since(self) -> float | None:
@@ -433,13 +435,13 @@ class ReplicaCore:
 
     @property
     def _probes_every(self) -> int:
-        return _QUIET_EVERY if self._group.follows_quiet_leader else 1
+        return _QUIET_EVERY if self._paxos.follows_quiet_leader else 1
 
     # Timers.
 
     def _add_timers(self) -> None:
         timers = self.timers = Timers()
-        self._group_timer = timers.add(self._group.tick, lambda: self._group.deadline)
+        self._paxos_timer = timers.add(self._paxos.tick, lambda: self._paxos.deadline)
         # Early: probes leave with a heartbeat, so that an idle cluster wakes once for both.
         self._probes_timer = timers.add(
             self._probe, lambda: self._probing.deadline(every=self._probes_every), early=True
@@ -450,18 +452,18 @@ class ReplicaCore:
 
     def group_changed(self) -> None:
         """Move the group's timer, and those that depend on who leads and on what is chosen."""
-        self._group_timer.move()
+        self._paxos_timer.move()
         self._probes_timer.move()
         self._desk_timer.move()
 
     def _probes_changed(self) -> None:
         self._probes_timer.move()
         # A leader that waits for a unit sends its heartbeat sooner.
-        self._group_timer.move()
+        self._paxos_timer.move()
 
     def ages_at(self, now: float) -> Ages:
         """Return `ages`, having counted the time up to now."""
-        self.ages.look(self.directory, self.tail or self.state.closed_until, now)
+        self.ages.advance(self.directory, self.tail or self.state.closed_until, now)
         return self.ages
 
     def _probe(self, now: float) -> None:
@@ -487,34 +489,34 @@ class ReplicaCore:
     # What other replicas and probed units say.
 
     def _on_paxos(self, message: PaxosMessage, sender: Address, now: float) -> None:
-        self._group.handle(message, sender, now)
+        self._paxos.handle(message, sender, now)
         self.group_changed()
 
     def _on_heartbeat(self, message: Heartbeat, sender: Address, now: float) -> None:
         self._on_paxos(message, sender, now)
-        if not self._group.lacks_leader(now):
+        if not self._paxos.lacks_leader(now):
             self._dismiss_seekers(math.inf)
             self._seekers_timer.move()
         # The leader probes now, too: units are woken once for both.
         self._probe(now)
 
     def _on_image_part(self, message: ImagePart, _sender: Address, now: float) -> None:
-        self._group.learning.on_image_part(message, now)
+        self._paxos.learning.on_image_part(message, now)
         self.group_changed()
 
     def _on_probed(self, message: Probed, sender: Address, now: float) -> None:
-        newcomer = self._newcomers.answered(message, sender)
+        newcomer = self._newcomers.handle_reply(message, sender)
         if newcomer is None:
-            self._look_at_units(lambda: self._probing.answered(message, now), now)
+            self._look_at_units(lambda: self._probing.handle_reply(message, now), now)
             self._probes_changed()
-        elif self._group.leads:
-            self._group.propose(RegisterUnit(newcomer), lambda outcome: None, now)
+        elif self._paxos.leads:
+            self._paxos.propose(RegisterUnit(newcomer), lambda outcome: None, now)
             self.group_changed()
 
-    def _look_at_units(self, look: Callable[[], None], now: float) -> None:
-        news = self.views.news
-        look()
-        if self.views.news != news:
+    def _look_at_units(self, update: Callable[[], None], now: float) -> None:
+        news = self.tracker.news
+        update()
+        if self.tracker.news != news:
             self._look_for_outage(now)
             self._out.notify(UnitsChanged())
 
@@ -547,9 +549,9 @@ class ReplicaCore:
             return
         paused = self._paused
         if isinstance(message, GetToken):
-            self._answer(desk.ask(message, sender, now, paused=paused))
+            self._answer(desk.handle(message, sender, now, paused=paused))
         elif self._carrying is not None:
-            self._answer(self._carrying.ask(message, sender, now, paused=paused))
+            self._answer(self._carrying.handle(message, sender, now, paused=paused))
         if not paused:
             self._desk_timer.set(desk.deadline)
             self._reserve(now)
@@ -569,14 +571,14 @@ class ReplicaCore:
         until = desk.reserve(now)
         if until is None:
             return
-        epoch, ballot = desk.epoch, self._group.ballot
+        epoch, ballot = desk.epoch, self._paxos.ballot
 
         def done(outcome: Applied | None) -> None:
             if self._desk is desk:
                 accepted = outcome is not None and outcome.accepted
                 self._answer(desk.reserved(until if accepted else None, now))
 
-        self._group.propose(ReserveOffsets(epoch, ballot, until), done, now)
+        self._paxos.propose(ReserveOffsets(epoch, ballot, until), done, now)
         self.group_changed()
 
     def _on_get_tail(self, message: GetTail, sender: Address, now: float) -> None:
@@ -584,10 +586,10 @@ class ReplicaCore:
             self._seek_leader(message, sender, now)
         elif not message.linearizable:
             self._send_tail(message.request, sender, now)
-        elif not self._tails.add(message.request, sender, self._group.heartbeat_round):
+        elif not self._tails.add(message.request, sender, self._paxos.heartbeat_round):
             self.reject(message.request, sender, Rejection.BUSY, "too many wait")
-        elif self._group.heartbeat_round == self._group.confirmed_round:
-            self._group.send_heartbeat(now)
+        elif self._paxos.heartbeat_round == self._paxos.confirmed_round:
+            self._paxos.send_heartbeat(now)
             self.group_changed()
 
     def _send_tail(self, request: RequestId, to: Address, now: float) -> None:
@@ -615,7 +617,7 @@ class ReplicaCore:
         elsewhere = (
             listed is not None
             and not is_unspecified(unit.address)
-            and self.whereabouts.says(unit, listed, sender, now)
+            and self.whereabouts.record_claim(unit, listed, sender, now)
         )
         reply = registered(message, state, elsewhere=elsewhere)
         known = reply.member or reply.left or unit in state.registered
@@ -627,7 +629,7 @@ class ReplicaCore:
             self.reject(message.request, sender, Rejection.MALFORMED, text)
             return
         self._out.send(sender, reply, ordered=False)
-        if self._group.leads and not known:
+        if self._paxos.leads and not known:
             self._newcomers.probe(unit, self.state, now)
 
     def _on_moved(self, message: Moved, _sender: Address, _now: float) -> None:
@@ -654,15 +656,15 @@ class ReplicaCore:
                 leader = self._leader_address()
                 return layout_is(request, self.state, leader, newer_than=newer_than)
             case GetStatus():
-                return status_of(message.request, self._group, self.views, self.tail, now)
+                return status_of(message.request, self._paxos, self.tracker, self.tail, now)
             case GetHistory():
                 return history_of(message.request, self.state)
             case GetTimes():
-                return TimesAre(message.request, self.epoch_times.told(now))
+                return TimesAre(message.request, self.epoch_times.to_messages(now))
             case GetReasons():
                 return ReasonsAre(message.request, self.epoch_times.reasons)
             case GetState():
-                slot, state = self._group.learning.offer(Slot(0), now)
+                slot, state = self._paxos.learning.offer(Slot(0), now)
                 return StateIs(message.request, self.state.cluster, slot, state)
 
     def _on_transfer(self, message: Transfer, sender: Address, now: float) -> None:
@@ -673,37 +675,37 @@ class ReplicaCore:
             text = f"replica {message.to} is no member"
             self.reject(message.request, sender, Rejection.MALFORMED, text)
             return
-        self._group.hand_over(message.to, now)
+        self._paxos.hand_over(message.to, now)
         epoch = self.state.active.epoch
         reply = Transferring(message.request, epoch, message.to)
         self._out.send(sender, reply, ordered=False)
 
     def _on_set_goal(self, message: SetGoal, sender: Address, _now: float) -> None:
         # Also while it cannot grant: a goal may be what is needed for that.
-        if self._group.leads:
+        if self._paxos.leads:
             self._out.notify(GoalAsked(message, sender))
         else:
             self.not_leader(message.request, sender)
 
     def _leader_address(self) -> Address | None:
         for member in self.state.replicas:
-            if member.id == self._group.leader:
-                return self._group.place_of(member)
+            if member.id == self._paxos.leader:
+                return self._paxos.place_of(member)
         return None
 
     def _seek_leader(
         self, message: GetToken | RelayAppend | GetTail, sender: Address, now: float
     ) -> None:
         """Tell who leads, or a little later if nobody does just now."""
-        if not self._group.lacks_leader(now) or not self._seekers.add(message, sender, now):
+        if not self._paxos.lacks_leader(now) or not self._seekers.add(message, sender, now):
             self.not_leader(message.request, sender)
         self._seekers_timer.move()
 
     def not_leader(self, request: RequestId, to: Address) -> None:
         """Answer a request with whom to ask instead."""
-        leader = self._group.leader
+        leader = self._paxos.leader
         # A leader that does not grant yet is none that clients could use.
-        address = self._leader_address() if leader != self._group.id else None
+        address = self._leader_address() if leader != self._paxos.id else None
         self._out.send(to, NotLeader(request, self.state.active.epoch, address), ordered=False)
 
     def reject(self, request: RequestId, to: Address, reason: Rejection, text: str) -> None:

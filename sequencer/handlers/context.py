@@ -22,7 +22,7 @@ class HandlerContext(Protocol):
     identity: ReplicaIdentity
 
     @property
-    def group(self) -> PaxosGroup:
+    def paxos(self) -> PaxosGroup:
         """This replica's Paxos node."""
         ...
 

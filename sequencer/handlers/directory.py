@@ -115,7 +115,7 @@ class DirectoryDesk:
     def propose(self, command: DirectoryCommand, done: Done, now: float) -> None:
         """Propose a command; `done` hears its outcome, None if that stays unknown."""
         may = self._core.directory.is_open or isinstance(command, OpenDirectory)
-        if not may or self._proposed >= PROPOSALS_MAX or self._core.group.is_nearly_full:
+        if not may or self._proposed >= PROPOSALS_MAX or self._core.paxos.is_nearly_full:
             done(None)
             return
 
@@ -124,17 +124,17 @@ class DirectoryDesk:
             done(outcome)
 
         self._proposed += 1
-        self._core.group.propose(command, finished, now)
+        self._core.paxos.propose(command, finished, now)
         self._core.group_changed()
 
     def confirm(self, done: Callable[[bool], None], now: float) -> None:
         """Tell `done` whether a majority follows this leader, in a round begun from now on."""
-        group = self._core.group
+        group = self._core.paxos
         if not group.leads or len(self._confirming) >= self._waiting_max:
             done(False)
             return
         self._confirming.append((group.heartbeat_round + 1, done))
-        self.confirmed(now)
+        self.on_confirmed(now)
         self._core.group_changed()
 
     def send(self, to: Address, message: Message) -> None:
@@ -158,15 +158,15 @@ class DirectoryDesk:
 
     # What the core tells.
 
-    def confirmed(self, now: float) -> None:
+    def on_confirmed(self, now: float) -> None:
         """Go on with what a majority has confirmed; begin a round for the rest."""
-        group = self._core.group
+        group = self._core.paxos
         while self._confirming and self._confirming[0][0] <= group.confirmed_round:
             self._confirming.popleft()[1](True)
         if self._confirming and group.heartbeat_round == group.confirmed_round:
             group.send_heartbeat(now)
 
-    def deposed(self) -> None:
+    def on_deposed(self) -> None:
         """Confirm nothing any more."""
         self._polls.clear()
         while self._confirming:
@@ -175,7 +175,7 @@ class DirectoryDesk:
     # Opening. An old replica drops a command that it does not know, and applies nothing behind it.
 
     def _ask_replicas(self, opening: OpenDirectory) -> None:
-        group = self._core.group
+        group = self._core.paxos
         if opening not in self._polls:
             self._polls[opening] = _Poll(group.new_request(), {})
         for member in group.state.replicas:

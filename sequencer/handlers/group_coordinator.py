@@ -34,7 +34,7 @@ from corfu.messages import (
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.groups import (
     STATED,
-    TOO_MANY_RUNS,
+    TOO_MANY_RANGES,
     ChangeRuns,
     OwnedRun,
     RunTable,
@@ -174,7 +174,7 @@ class LiveGroup:
             self._row, self.table = row, RunTable.unpack(row)
             self.owned: dict[MemberId, list[RangeCursor]] = {}
             for run in self.table.runs:
-                self.owned.setdefault(run.member, []).append(run.told())
+                self.owned.setdefault(run.member, []).append(run.to_message())
 
 
 class LiveMember:
@@ -316,7 +316,7 @@ class Sharing:
         if now >= self._call_at:
             calls, self._calls = self._calls, {}
             for member, times in calls.items():
-                self.call(member, times)
+                self.request_heartbeat(member, times)
         self._arm()
 
     def _arm(self) -> None:
@@ -330,7 +330,9 @@ class Sharing:
 
     # Words.
 
-    def hear(self, word: GroupHeartbeat, sender: Address) -> tuple[GroupRefusal, str] | None:
+    def handle_heartbeat(
+        self, word: GroupHeartbeat, sender: Address
+    ) -> tuple[GroupRefusal, str] | None:
         """Take a word, and answer it in time; or return why it is refused."""
         group = self.group(word.group)
         # The role that a word takes goes by its name.
@@ -367,14 +369,14 @@ class Sharing:
             text = f"group {word.name!r} has a member for each of its {GROUP_SLOTS:,} slots already"
             return GroupRefusal.TOO_MANY_MEMBERS, text
         if group.stretches and room_for_runs(self._core.directory) < 1:
-            return GroupRefusal.TOO_MANY_RUNS, TOO_MANY_RUNS
+            return GroupRefusal.TOO_MANY_RUNS, TOO_MANY_RANGES
         return None
 
     def _admit(self, group: LiveGroup, word: GroupHeartbeat) -> LiveMember:
         member = group.members[word.member] = LiveMember(group, word.member)
         self._by_silence[member] = None
         if not word.leaving:
-            self.call(group.members.get(group.stretches.join(member.id)))
+            self.request_heartbeat(group.members.get(group.stretches.join(member.id)))
             self._unsettled[group.id] = None
         return member
 
@@ -432,7 +434,7 @@ class Sharing:
         """Tell if the commands of all earlier leaders are void by now; see `ChangeRuns`."""
         return leasing_ballot(self._core.directory) == self._ballot
 
-    def call(self, member: LiveMember | None, times: int = _CALLS) -> None:
+    def request_heartbeat(self, member: LiveMember | None, times: int = _CALLS) -> None:
         """Ask a member for its next word now: there is news for it."""
         if member is None or member.last is None or not member.was_answered:
             return
@@ -509,7 +511,7 @@ class Sharing:
             if (group := self.group(id_)) is not None:
                 # A reset may have come between, or the heir be gone by now.
                 self._unsettled[id_] = None
-                self.call(group.members.get(member_id))
+                self.request_heartbeat(group.members.get(member_id))
         for member in confirmed:
             self._answer(member)
         self._arm()

@@ -37,7 +37,7 @@ from corfu.sequencer.state.groups import (
     NO_GROUP,
     OLD_FENCE,
     TOO_MANY_GROUPS,
-    TOO_MANY_RUNS,
+    TOO_MANY_RANGES,
     CreateGroup,
     DeleteGroup,
     ResetRuns,
@@ -56,7 +56,7 @@ _REFUSALS = {
     NO_GROUP: GroupRefusal.NO_GROUP,
     OLD_FENCE: GroupRefusal.OLD_FENCE,
     HAS_MEMBERS: GroupRefusal.HAS_MEMBERS,
-    TOO_MANY_RUNS: GroupRefusal.TOO_MANY_RUNS,
+    TOO_MANY_RANGES: GroupRefusal.TOO_MANY_RUNS,
     TOO_MANY_GROUPS: GroupRefusal.TOO_MANY_GROUPS,
 }
 
@@ -84,13 +84,13 @@ class GroupDesk:
 
     # What the core tells.
 
-    def awake(self, now: float) -> None:
+    def mark_leading(self, now: float) -> None:
         """Note that this replica leads at this time."""
         if self._term is None:
             self._term = Sharing(self._core, self._settings, self._timer, now)
         self._term.pass_time(now)
 
-    def deposed(self) -> None:
+    def on_deposed(self) -> None:
         """Forget all members."""
         if self._term is not None:
             self._term.end()
@@ -110,14 +110,14 @@ class GroupDesk:
         # A group needs a stream, so the directory is open before there is anything to change.
         if not self._desk.admits(message, sender, changes=False):
             return
-        self.awake(now)
+        self.mark_leading(now)
         refusal = None
         name = getattr(message, "name", "any")
         of_gateways = name == GATEWAYS_GROUP and isinstance(message, GroupHeartbeat | GetGroup)
         if not of_gateways and (problem := name_problem(name, "group")):
             refusal = GroupRefusal.MALFORMED, problem
         elif isinstance(message, GroupHeartbeat) and not (
-            refusal := self._sharing.hear(message, sender)
+            refusal := self._sharing.handle_heartbeat(message, sender)
         ):
             return
 
@@ -182,7 +182,7 @@ class GroupDesk:
             if (group := self._sharing.group(message.group)) is not None:
                 reset = (run.member for run in group.table.runs if run.fence > message.to.fence)
                 for owner in dict.fromkeys(reset):
-                    self._sharing.call(group.members.get(owner))
+                    self._sharing.request_heartbeat(group.members.get(owner))
 
         if self._sharing.group(message.group) is None:
             self._refuse(message, sender, GroupRefusal.NO_GROUP, NO_GROUP)
@@ -230,7 +230,10 @@ class GroupDesk:
             message.request,
             summary,
             group.table.fence,
-            tuple(RangeStatus(r.told(), r.member, *self._lag(r.cursor)) for r in group.table.runs),
+            tuple(
+                RangeStatus(r.to_message(), r.member, *self._lag(r.cursor))
+                for r in group.table.runs
+            ),
             tuple(sorted(self._members(group), key=lambda each: each.target)),
             self._core.state.trim_mark,
             self._tail,

@@ -166,23 +166,23 @@ class EpochTimes:
         self._times: dict[Epoch, float] = {}
         self.reasons: tuple[EpochReason, ...] = ()
 
-    def recall(self, past: Past, began: float) -> None:
+    def restore(self, past: Past, began: float) -> None:
         """Take over what was noted before this process; `began`: when 1970 did, by its clock."""
         self._times = {epoch: began + at for epoch, at in past.times.items()}
         self.reasons = tuple(EpochReason(epoch, text) for epoch, text in past.reasons.items())
 
-    def noted(self, began: float) -> Past:
+    def export(self, began: float) -> Past:
         """Return what another process is to recall."""
         return Past(
             {epoch: at - began for epoch, at in self._times.items()},
             {each.epoch: each.text for each in self.reasons},
         )
 
-    def made(self, epoch: Epoch, reason: str) -> None:
+    def record_reason(self, epoch: Epoch, reason: str) -> None:
         """Note why this process has made an epoch."""
         self.reasons = (*self.reasons, EpochReason(epoch, reason))[-HISTORY_MAX:]
 
-    def look(self, active: Epoch, now: float, *, own: bool) -> None:
+    def observe(self, active: Epoch, now: float, *, own: bool) -> None:
         """Note it if another epoch is active now; `own`: this process has made it just now."""
         if active == self._active:
             return
@@ -192,7 +192,7 @@ class EpochTimes:
             if len(self._times) > HISTORY_MAX:
                 del self._times[next(iter(self._times))]
 
-    def told(self, now: float) -> tuple[EpochTime, ...]:
+    def to_messages(self, now: float) -> tuple[EpochTime, ...]:
         """Return how long ago each was activated, ascending."""
         return tuple(
             EpochTime(epoch, max(0, round((now - at) * 1000))) for epoch, at in self._times.items()

@@ -354,7 +354,9 @@ class TokenDesk:
         """Return what answers plain requests by itself; None: all have to be asked here."""
         return None if self._waiting or self.outage.chains else self._role
 
-    def ask(self, request: GetToken, sender: Address, now: float, *, paused: bool) -> list[Answer]:
+    def handle(
+        self, request: GetToken, sender: Address, now: float, *, paused: bool
+    ) -> list[Answer]:
         """Take a request; returns the answers that are due, perhaps none yet.
 
         Args:
@@ -662,7 +664,7 @@ class CarryDesk:
         ]
         desk.grants.carry(carries, chains)
 
-    def ask(
+    def handle(
         self, message: RelayAppend, sender: Address, now: float, *, paused: bool
     ) -> list[Answer]:
         """Take a request; return what is to be sent, perhaps nothing yet.
@@ -671,7 +673,7 @@ class CarryDesk:
             message: What is asked.
             sender: Who asks.
             now: The time.
-            paused: As for `TokenDesk.ask`.
+            paused: As for `TokenDesk.handle`.
         """
         carries, request = self._carries, message.request
         last = carries.last(request.client)
@@ -687,7 +689,7 @@ class CarryDesk:
             carries.note(request, None)
         reports = (message.oldest, message.write_p99_us, message.tokens_lost, message.tokens_used)
         asked = GetToken(request, message.epoch, 1, *reports)
-        answers = self._desk.ask(asked, sender, now, paused=paused)
+        answers = self._desk.handle(asked, sender, now, paused=paused)
         grant = answers[0].message if answers else None
         if not (may_carry and isinstance(grant, Grant)):
             return answers

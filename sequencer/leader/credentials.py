@@ -104,7 +104,7 @@ def _servers(context: TermContext) -> tuple[Server, ...]:
 def _address(context: TermContext, server: Server) -> Address:
     if isinstance(server, Unit):
         return context.located(server).address
-    return context.core.group.place_of(server)
+    return context.core.paxos.place_of(server)
 
 
 def _addresses(layout: Layout) -> list[Address]:
@@ -136,13 +136,13 @@ class KeyDesk:
             self._term.close()
         self._term = None
 
-    def applied(self) -> None:
+    def on_applied(self) -> None:
         """Follow the rules in the directory; raises what `KeyManager.follow` raises."""
         directory = self._context.core.directory
         if revision_of(directory) > self._keeper.rules.revision and (rules := rules_of(directory)):
             self._keeper.follow(rules)
 
-    def take(self, message: Message, sender: Address) -> None:
+    def handle(self, message: Message, sender: Address) -> None:
         """Answer a request, in the background if that takes time."""
         term = self._term
         if isinstance(message, SetKeyRules | GetKeyUses):
@@ -154,7 +154,7 @@ class KeyDesk:
         elif isinstance(message, KeyOrder) and term is not None:
             asker = self._asker(message.request)
             if task := self._answer(message, sender, partial(term.carry_out, message, asker)):
-                term.own(task)
+                term.track_task(task)
 
     def note_order(self, order: Message, sender: Address) -> None:
         """Log who gives an order, once however often it comes."""
@@ -311,9 +311,9 @@ class KeyTerm:
         """Rules that a server has and the directory has not: the replicas came from a backup."""
         self._said: set[str] = set()
         if keeper.keys:
-            self.own(context.spawn(self._run(), "keys"))
+            self.track_task(context.spawn(self._run(), "keys"))
 
-    def own(self, task: asyncio.Task[None]) -> None:
+    def track_task(self, task: asyncio.Task[None]) -> None:
         """Have a task end with the term."""
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)
@@ -354,7 +354,7 @@ class KeyTerm:
 
     # Spreading the rules.
 
-    def look(self) -> None:
+    def distribute_rules(self) -> None:
         """Tell the rules to each server that may not have them."""
         if not self._keeper.keys:
             return
@@ -363,10 +363,10 @@ class KeyTerm:
             under_way = server.incarnation, rules.revision
             if under_way not in self._telling and self._is_due(server):
                 self._telling.add(under_way)
-                self.own(context.spawn(self._keep_telling(server, rules), "tell key rules"))
+                self.track_task(context.spawn(self._keep_telling(server, rules), "tell key rules"))
 
     def _session(self, server: Server) -> Incarnation | None:
-        seen = self._context.core.views.seen(server) if isinstance(server, Unit) else None
+        seen = self._context.core.tracker.last_reply(server) if isinstance(server, Unit) else None
         return None if seen is None else seen.probed.session
 
     def _is_due(self, server: Server) -> bool:
@@ -380,7 +380,7 @@ class KeyTerm:
     async def _keep_telling(self, server: Server, rules: KeyRules) -> None:
         await self._tell(server)
         self._telling.discard((server.incarnation, rules.revision))
-        self.look()
+        self.distribute_rules()
 
     async def _tell(self, server: Server) -> KeyRulesStored | None:
         context, rules = self._context, self._rules
@@ -415,7 +415,7 @@ class KeyTerm:
         while True:
             known = {server.incarnation for server in _servers(self._context)}
             self._told = {who: told for who, told in self._told.items() if who in known}
-            self.look()
+            self.distribute_rules()
             rules = self._rules
             has_newer = rules != OPEN and self._keeper.usable(rules)[-1:] != (rules.current,)
             if has_newer or self._forgotten is not None:

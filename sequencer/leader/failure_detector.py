@@ -126,7 +126,7 @@ class Detector:
         found = self._context.state.active.unit(unit)
         self._lost.add((found.id, found.incarnation))
 
-    def activated(self, survey: Survey) -> None:
+    def record_activation(self, survey: Survey) -> None:
         """Note by whose word units were left out of the layout that is active now."""
         listed = {unit.id for unit in self._context.state.active.units}
         for gone, word in self._links().items():
@@ -160,7 +160,7 @@ class Detector:
 
     def _answers(self, unit: Unit) -> bool:
         context = self._context
-        seen = context.core.views.seen(unit)
+        seen = context.core.tracker.last_reply(unit)
         return seen is not None and context.now() - seen.heard_at <= context.settings.unit_silent_s
 
     def _links(self) -> dict[UnitId, UnitId]:
@@ -170,10 +170,10 @@ class Detector:
 
     def _condition(self, unit: Unit) -> Condition:
         context = self._context
-        now, views, settings = context.now(), context.core.views, context.settings
+        now, views, settings = context.now(), context.core.tracker, context.settings
         lost = (unit.id, unit.incarnation) in self._lost
         silent_s = views.silent_s(unit, now)
-        seen = views.seen(unit)
+        seen = views.last_reply(unit)
         dead = lost or context.core.is_dead(unit, now)
         if seen is None:
             return Condition(dead, silent_s, doubt=False, frozen=False)
@@ -183,10 +183,10 @@ class Detector:
     def _spares(self) -> tuple[Unit, ...]:
         """Return the registered units that answer this leader and may hold the cluster's data."""
         context = self._context
-        now, views, state = context.now(), context.core.views, context.state
+        now, views, state = context.now(), context.core.tracker, context.state
         usable: list[Unit] = []
         for unit in state.registered:
-            seen = views.seen(unit)
+            seen = views.last_reply(unit)
             if seen is None or views.silent_s(unit, now) > context.settings.unit_silent_s:
                 continue
             weaker = (
@@ -198,5 +198,5 @@ class Detector:
         return tuple(sorted(usable, key=lambda unit: (-self._tail(unit), unit.id)))
 
     def _tail(self, unit: Unit) -> int:
-        seen = self._context.core.views.seen(unit)
+        seen = self._context.core.tracker.last_reply(unit)
         return 0 if seen is None else int(seen.probed.local_tail)

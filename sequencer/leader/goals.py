@@ -59,7 +59,7 @@ class GoalDesk:
         for task in self._asked.values():
             task.cancel()
 
-    def ask(self, request: SetGoal, sender: Address) -> None:
+    def handle(self, request: SetGoal, sender: Address) -> None:
         """Answer in the background; a request that comes again while it is looked at is one."""
         context = self._context
         if request.request in self._asked:
@@ -97,7 +97,7 @@ class GoalDesk:
     async def _answer(self, request: SetGoal, sender: Address) -> None:
         try:
             await self._wait_for_views()
-            reply = await (self._cancel(request) if request.undo else self._state(request))
+            reply = await (self._cancel(request) if request.undo else self._submit(request))
             self._context.shell.send(sender, reply)
         finally:
             del self._asked[request.request]
@@ -108,7 +108,9 @@ class GoalDesk:
         until = self._begun_at + context.settings.unit_silent_s
         while context.now() < until:
             state = context.state
-            if all(context.core.views.seen(u) for u in (*state.active.units, *state.registered)):
+            if all(
+                context.core.tracker.last_reply(u) for u in (*state.active.units, *state.registered)
+            ):
                 return
             await context.shell.sleep(_GOAL_LOOK_S)
 
@@ -116,7 +118,7 @@ class GoalDesk:
         core = self._context.core
         return Leader(core.identity.replica, core.ballot)
 
-    async def _state(self, request: SetGoal) -> GoalIs:
+    async def _submit(self, request: SetGoal) -> GoalIs:
         """State a goal, or find the one that was stated before."""
         context, goal = self._context, request.goal
         known = self._known(goal)
@@ -251,7 +253,7 @@ class MemberChange:
         """Tell whether a member votes: it leads, or has lately followed this leader."""
         core, now = self._context.core, self._context.now()
         own = new.id == core.identity.replica
-        return own or core.group.is_followed_by(new.id, now, _HEARD_S)
+        return own or core.paxos.is_followed_by(new.id, now, _HEARD_S)
 
     def _majority_refusal(self, goal: Goal) -> str | None:
         """Return why the group could be without a majority after the change."""
@@ -267,7 +269,7 @@ class MemberChange:
 
     def _hears(self, member: Replica) -> bool:
         context = self._context
-        heard = context.core.group.heard_at.get(member.id)
+        heard = context.core.paxos.heard_at.get(member.id)
         return heard is not None and context.now() - heard < _HEARD_S
 
     async def _newcomer_refusal(self, goal: Goal) -> str | None:

@@ -60,7 +60,7 @@ class EpochMaker:
         """Tell whether a unit is to be left out now."""
         return bool(self.survey().drop)
 
-    async def make(self, reason: str) -> dict[UnitId, Sealed]:
+    async def create_epoch(self, reason: str) -> dict[UnitId, Sealed]:
         """Make a new epoch active; returns what its units answered to the seal.
 
         Goes on until it succeeds: a unit that cannot be sealed is left out as soon as the rules
@@ -89,7 +89,7 @@ class EpochMaker:
             sealed = await self._seal_chains(intent.layout)
             if sealed is not None and await self._activate(intent.layout, sealed):
                 self._said.clear()
-                self._detector.activated(survey)
+                self._detector.record_activation(survey)
                 context.core.made_epoch(intent.layout.epoch, reason)
                 self._tell(intent.layout, survey)
                 return sealed
@@ -167,13 +167,13 @@ class EpochMaker:
         within_s = settings.unit_silent_s
         now = context.now()
         unseen = [u for u in missing if not self._heard(u, now - within_s)]
-        if any(context.core.views.reached_by_others(u, now, within_s) for u in unseen):
+        if any(context.core.tracker.reached_by_others(u, now, within_s) for u in unseen):
             context.log("other replicas reach units that this one does not: it hands over")
             rest_s = 4 * settings.election_s_max
             context.shell.run(context.core.step_down(now, rest_s))
 
     def _heard(self, unit: Unit, since: float) -> bool:
-        seen = self._context.core.views.seen(unit)
+        seen = self._context.core.tracker.last_reply(unit)
         return seen is not None and seen.heard_at >= since
 
     async def seal(self, unit: Unit, epoch: Epoch) -> Sealed | Refused | None:
@@ -182,7 +182,7 @@ class EpochMaker:
         One that refuses because it has lost what it held counts as dead from then on.
         """
         context = self._context
-        seen = context.core.views.seen(unit)
+        seen = context.core.tracker.last_reply(unit)
         reply = (
             None if seen is None else await _seal_process(context, unit, seen.probed.session, epoch)
         )
@@ -288,7 +288,7 @@ async def probe(context: TermContext, unit: Unit, budget_s: float) -> Probed | R
         return reply if isinstance(reply, Refused) else None
     if (reply.unit, reply.incarnation) != (unit.id, unit.incarnation):
         return None
-    context.core.views.heard(reply, asked_at, context.now())
+    context.core.tracker.record_reply(reply, asked_at, context.now())
     return reply
 
 

@@ -52,7 +52,7 @@ class Retainer:
         """For which retention and closed_until no more is to go by size."""
         self._tasks: dict[RequestId | None, asyncio.Task[None]] = {}
 
-    def look(self) -> None:
+    def start_if_ready(self) -> None:
         """Begin, once the directory is open."""
         if None not in self._tasks and self._context.core.directory.is_open:
             self._tasks[None] = self._context.spawn(self._run(), "retention")
@@ -62,7 +62,7 @@ class Retainer:
         for task in self._tasks.values():
             task.cancel()
 
-    def ask(self, request: GetRetention | SetRetention, sender: Address) -> None:
+    def handle(self, request: GetRetention | SetRetention, sender: Address) -> None:
         """Answer in the background; who is not taken now asks again."""
 
         async def answer() -> None:
@@ -93,7 +93,7 @@ class Retainer:
         grown = state.closed_until > max(ages.stated_tail, state.trim_mark)
         ageing = time_s and state.closed_until > state.trim_mark
         if grown or (ageing and ages.unstated_s * _IDLE_STATEMENTS >= time_s):
-            await context.decide(ages.statement(state.closed_until, state.trim_mark))
+            await context.decide(ages.sample_command(state.closed_until, state.trim_mark))
 
     async def _trim(self) -> None:
         context, retention = self._context, self._retention

@@ -142,7 +142,7 @@ class ServedEpoch:
         doubtful = answer is not None and (
             answer.doubt or any(block.named for block in answer.blocks)
         )
-        seen = self._context.core.views.seen(unit)
+        seen = self._context.core.tracker.last_reply(unit)
         if doubtful or (seen is not None and seen.probed.doubt):
             resolver = DoubtResolver(self._context, self.layout, unit, self._sealed)
             if not await resolver.run():
@@ -165,7 +165,7 @@ class ServedEpoch:
             reason = self._needs_other_chains()
             if reason is not None:
                 return reason
-            busy = context.core.views.needs_watching or active_goals(context.state, *GoalKind)
+            busy = context.core.tracker.needs_watching or active_goals(context.state, *GoalKind)
             pause_s = context.settings.probe_s / _WATCHES_PER_PROBE if busy else _LOOK_S
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):
@@ -192,7 +192,7 @@ class ServedEpoch:
         return None
 
     def _needs_epoch(self, unit: Unit) -> str | None:
-        seen = self._context.core.views.seen(unit)
+        seen = self._context.core.tracker.last_reply(unit)
         if seen is None:
             return None
         if self._context.located(unit) != unit:
@@ -245,7 +245,7 @@ class LeaderTerm:
         reason = "a new leader"
         try:
             while True:
-                sealed = await maker.make(reason)
+                sealed = await maker.create_epoch(reason)
                 self._served = ServedEpoch(
                     context, context.state.active, sealed, maker, self._goals, self._noticed
                 )
@@ -270,16 +270,16 @@ class LeaderTerm:
         """Stop at once what must not run in the next term, also if `run` never began."""
         self._retainer.close()
 
-    def told(self, what: ToldOfTerm) -> None:
+    def handle_event(self, what: ToldOfTerm) -> None:
         """Take what the core tells of the term."""
         match what:
             case UnitsChanged():
-                self._keys.look()
+                self._keys.distribute_rules()
                 self._tell_of_outage()
                 self._noticed.set()
             case StateChanged():
-                self._keys.look()
-                self._retainer.look()
+                self._keys.distribute_rules()
+                self._retainer.start_if_ready()
                 wishes = self._current_wishes()
                 if wishes != self._wishes:
                     # Layouts are made for these.
@@ -288,9 +288,9 @@ class LeaderTerm:
             case TrimAsked(request, sender):
                 self._begin_trim(request, sender)
             case GoalAsked(request, sender):
-                self._goals.ask(request, sender)
+                self._goals.handle(request, sender)
             case RetentionAsked(request, sender):
-                self._retainer.ask(request, sender)
+                self._retainer.handle(request, sender)
 
     def _tell_of_outage(self) -> None:
         outage = self._context.core.outage

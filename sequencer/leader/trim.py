@@ -36,7 +36,7 @@ class Closer:
         self._wanted = layout.first_offset
         self._wake = asyncio.Event()
 
-    def want(self, until: Offset) -> None:
+    def close_now(self, until: Offset) -> None:
         """Close up to `until` now, and not only when it is old. At most up to the tail."""
         self._wanted = max(self._wanted, until)
         self._wake.set()
@@ -182,7 +182,7 @@ class Trimming:
         while context.state.closed_until < target:
             closer = self._closer()
             if closer is not None:
-                closer.want(target)
+                closer.close_now(target)
             await context.shell.sleep(_CLOSE_POLL_S)
         await context.decide(RaiseTrimMark(target))
 

@@ -65,19 +65,21 @@ class PaxosHost(Protocol):
         """Return this replica's view of the storage units, to report to the leader."""
         ...
 
-    def told(self, replica: ReplicaId, views: tuple[UnitView, ...], now: float) -> None:
+    def record_unit_views(
+        self, replica: ReplicaId, views: tuple[UnitView, ...], now: float
+    ) -> None:
         """Record a follower's view of the storage units."""
         ...
 
-    def applied(self, now: float) -> None:
+    def on_applied(self, now: float) -> None:
         """Handle a change of the applied state."""
         ...
 
-    def confirmed(self, now: float) -> None:
+    def on_confirmed(self, now: float) -> None:
         """Handle a heartbeat round that a majority has acknowledged."""
         ...
 
-    def deposed(self) -> None:
+    def on_deposed(self) -> None:
         """Handle the loss of leadership."""
         ...
 
@@ -98,7 +100,7 @@ class NodeEvents(Protocol):
         """Handle a message from the current leader."""
         ...
 
-    def won(self, attempt: Attempt, now: float) -> None:
+    def on_elected(self, attempt: Attempt, now: float) -> None:
         """Begin a term, since a majority has promised the ballot."""
         ...
 
@@ -254,7 +256,7 @@ class PaxosMember:
         """Return where a member is: at the address in the members list, unless it has moved."""
         return self._found.get(member.incarnation, member.address)
 
-    def found(self, member: Replica) -> None:
+    def record_address(self, member: Replica) -> None:
         """Note that a member was found at another address than the members list names."""
         self._found[member.incarnation] = member.address
 

@@ -220,12 +220,12 @@ class Election:
             attempt.promises[message.replica] = message
             if attempt.votes() >= member.quorum:
                 self.attempt = None
-                self._group.won(attempt, now)
+                self._group.on_elected(attempt, now)
 
-    def correct(self, source: ReplicaId, chosen_until: Slot) -> None:
+    def correct_progress(self, source: ReplicaId, chosen_until: Slot) -> None:
         """Take note how much a member knows now of what is chosen."""
         if self.attempt is not None:
-            self.attempt.correct(source, chosen_until)
+            self.attempt.correct_progress(source, chosen_until)
 
     def try_end_doubt(self, now: float) -> None:
         """End the acceptor's doubt if the answers allow it."""

@@ -275,13 +275,13 @@ class PaxosGroup:
         """Return a request id never used before."""
         return self._member.request()
 
-    def place_of(self, member: Replica) -> Address:
+    def place_of(self, replica: Replica) -> Address:
         """Return where a member is: at the address in the members list, unless it has moved."""
-        return self._member.place_of(member)
+        return self._member.place_of(replica)
 
-    def found(self, member: Replica) -> None:
+    def record_address(self, replica: Replica) -> None:
         """Note that a member was found at another address than the members list names."""
-        self._member.found(member)
+        self._member.record_address(replica)
 
     def propose(self, command: Command, done: Done, now: float) -> None:
         """Propose a command; `done` hears its applied outcome, or None if the term ends first.
@@ -308,7 +308,7 @@ class PaxosGroup:
 
     def hand_over(self, to: ReplicaId | None, now: float) -> bool:
         """Ask a follower (None: the one that is best off) to lead; False if there is none."""
-        heir = self._term.heir(now) if to is None else to
+        heir = self._term.best_successor(now) if to is None else to
         if not self.leads or heir is None or heir == self.id:
             return False
         self._term.hand_over(heir)
@@ -350,7 +350,7 @@ class PaxosGroup:
         self._election.attempt = None
         dropped = self._term.end()
         if led:
-            self.core.deposed()
+            self.core.on_deposed()
         for done in dropped:
             done(None)
 
@@ -539,7 +539,7 @@ class PaxosGroup:
         if member.phase is Phase.FOLLOWING:
             member.timeout_at = now + member.random_timeout()
 
-    def won(self, attempt: Attempt, now: float) -> None:
+    def on_elected(self, attempt: Attempt, now: float) -> None:
         """A majority has promised: the term begins."""
         self._term.begin(attempt, now)
 
@@ -562,11 +562,11 @@ class PaxosGroup:
             self._term.recover_slots(now)
         if self._term.opened():
             self._out.notify(TermBegins(self._term.ballot))
-        self.core.applied(now)
+        self.core.on_applied(now)
 
     def caught_up(self, source: ReplicaId, chosen_until: Slot, now: float) -> None:
         """Go on with what waited for chosen values."""
-        self._election.correct(source, chosen_until)
-        self._term.correct(source, chosen_until)
+        self._election.correct_progress(source, chosen_until)
+        self._term.correct_progress(source, chosen_until)
         self._election.try_end_doubt(now)
         self._term.recover_slots(now)

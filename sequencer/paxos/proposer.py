@@ -51,7 +51,7 @@ class Attempt(Struct):
         )
         return max(best.chosen_until, best.snapshot), best.replica
 
-    def correct(self, replica: ReplicaId, chosen_until: Slot) -> None:
+    def correct_progress(self, replica: ReplicaId, chosen_until: Slot) -> None:
         """Take note that a member knows less of what is chosen than it promised with.
 
         It has restarted since, and which of its votes were chosen is not on its disk. To ask it on

@@ -125,10 +125,10 @@ class PaxosTerm:
         self._recovering = None
         return self._proposals.abandon()
 
-    def correct(self, source: ReplicaId, chosen_until: Slot) -> None:
+    def correct_progress(self, source: ReplicaId, chosen_until: Slot) -> None:
         """Take note how much a member knows now of what is chosen."""
         if self._recovering is not None:
-            self._recovering.correct(source, chosen_until)
+            self._recovering.correct_progress(source, chosen_until)
 
     def recover_slots(self, now: float) -> None:
         """Propose again what may have been chosen, once all that is known chosen is here."""
@@ -188,7 +188,7 @@ class PaxosTerm:
         """Tell if a replica has lately answered a heartbeat, which only one that votes does."""
         return now - self._acked_at.get(replica, _LONG_AGO) < within_s
 
-    def heir(self, now: float) -> ReplicaId | None:
+    def best_successor(self, now: float) -> ReplicaId | None:
         """Return the follower that was heard lately and has applied most; None if none was."""
         settings = self._member.settings
         heard = [
@@ -314,7 +314,7 @@ class PaxosTerm:
         last = self._acked_round.get(message.replica, 0)
         self._acked_round[message.replica] = max(last, min(message.round, self.heartbeat_round))
         if message.units:
-            self._group.core.told(message.replica, message.units, now)
+            self._group.core.record_unit_views(message.replica, message.units, now)
         elif message.round == self.heartbeat_round and member.state.active.units:
             self._waiting_longer.add(message.replica)
         learner = member.learner
@@ -333,7 +333,7 @@ class PaxosTerm:
         if confirmed > self.confirmed_round:
             self.confirmed_round = confirmed
             if member.phase is Phase.LEADING:
-                self._group.core.confirmed(now)
+                self._group.core.on_confirmed(now)
         for round_ in [each for each in self._unanswered if each <= rounds[-1]]:
             del self._unanswered[round_]
         # All have applied all that there is: the next heartbeat has nothing to tell.

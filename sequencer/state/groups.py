@@ -43,7 +43,7 @@ _RUN_COUNT, _FENCE_FLOOR, _ROUND, _REPLICA = b"runs", b"fence", b"round", b"repl
 NO_GROUP = "the group has been removed"
 OLD_FENCE = "the group's slots have changed hands meanwhile: try again"
 HAS_MEMBERS = "the group has members: stop them first"
-TOO_MANY_RUNS = str(LimitError("runs", SLOT_RANGES_MAX))
+TOO_MANY_RANGES = str(LimitError("runs", SLOT_RANGES_MAX))
 TOO_MANY_GROUPS = str(LimitError("groups", GROUPS_MAX))
 MALFORMED = "no group has such slots, streams or cursors"
 
@@ -57,7 +57,7 @@ class OwnedRun(NamedTuple):
     fence: int
     cursor: Position
 
-    def told(self) -> RangeCursor:
+    def to_message(self) -> RangeCursor:
         """Return it as messages have it."""
         return RangeCursor(self.first, self.end, self.fence, self.cursor)
 
@@ -199,7 +199,7 @@ class Statement(Struct, frozen=True):
         packed = [STATED.pack(first, end, fence, *cursor) for first, end, fence, cursor in runs]
         return cls(group, member, heir, b"".join(packed))
 
-    def stated(self) -> list[RangeCursor]:
+    def unpack_ranges(self) -> list[RangeCursor]:
         """Return its runs; none if they are not sound."""
         if len(self.runs) % STATED.size:
             return []
@@ -209,7 +209,7 @@ class Statement(Struct, frozen=True):
         ]
         return runs if are_sound(runs) else []
 
-    def holds(self, stated: RangeCursor, run: OwnedRun) -> bool:
+    def applies_to(self, stated: RangeCursor, run: OwnedRun) -> bool:
         """Tell if what is stated of a run counts (rule `fence-decides`).
 
         A group's fences come from one counter, and an answer tells a member all its runs. So who
@@ -223,7 +223,7 @@ class Statement(Struct, frozen=True):
         highest = table.fence
 
         def changed(stated: RangeCursor, run: OwnedRun) -> OwnedRun:
-            if not self.holds(stated, run):
+            if not self.applies_to(stated, run):
                 return run
             cursor = max(run.cursor, stated.cursor)
             if self.heir is None:
@@ -231,7 +231,7 @@ class Statement(Struct, frozen=True):
             table.fence = highest + 1
             return OwnedRun(run.first, run.end, self.heir, table.fence, cursor)
 
-        for stated in self.stated():
+        for stated in self.unpack_ranges():
             if stated.fence <= highest:
                 table.change(stated.first, stated.end, partial(changed, stated))
 
@@ -287,7 +287,7 @@ class CreateGroup(DirectoryCommand, frozen=True):
         if refusal := name_problem(self.name, "group") or directory.full(Kind.GROUP):
             return refusal
         if room_for_runs(directory) < 1:
-            return TOO_MANY_RUNS
+            return TOO_MANY_RANGES
         add_group(directory, self.name, self.streams, self.start)
         return None
 
@@ -333,7 +333,7 @@ class ResetRuns(DirectoryCommand, frozen=True):
         table.fence, table.nonce = table.fence + 1, self.nonce
         table.change(to.first, to.end, changed)
         if len(table.runs) - before > max(0, room_for_runs(directory)):
-            return TOO_MANY_RUNS
+            return TOO_MANY_RANGES
         table.store(directory, self.group)
         return None
 

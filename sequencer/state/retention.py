@@ -134,7 +134,7 @@ class Ages:
         self._samples = samples_of(directory)
         self._recent: deque[tuple[float, Offset]] = deque(maxlen=_RECENT_MAX)
 
-    def look(self, directory: Directory, tail: Offset, now: float) -> None:
+    def advance(self, directory: Directory, tail: Offset, now: float) -> None:
         """Count the time since the last look, and note an offset that the tail has reached."""
         self._awake_s += min(max(now - self._looked_at, 0.0), STEP_S_MAX)
         self._looked_at = now
@@ -159,7 +159,7 @@ class Ages:
     def _now_ms(self) -> int:
         return self._stated_ms + int(self.unstated_s * 1000)
 
-    def statement(self, tail: Offset, trim_mark: Offset) -> StateTail:
+    def sample_command(self, tail: Offset, trim_mark: Offset) -> StateTail:
         """Return the command that says that all below `tail` is written by now."""
         return StateTail(self._stated_ms, self._now_ms, tail, trim_mark)
 

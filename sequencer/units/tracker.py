@@ -99,7 +99,7 @@ class UnitViews:
         self._restarted_at: dict[UnitId, float] = {}
         self._told: dict[ReplicaId, tuple[float, tuple[UnitView, ...]]] = {}
 
-    def heard(self, probed: Probed, asked_at: float, now: float) -> None:
+    def record_reply(self, probed: Probed, asked_at: float, now: float) -> None:
         """Note a unit's answer to this replica's own probe."""
         key = (probed.unit, probed.incarnation)
         last = self._seen.get(key)
@@ -115,11 +115,11 @@ class UnitViews:
         if self._missed.pop(key, None) is not None:
             self.news += 1
 
-    def took(self, unit: UnitId, seconds: float) -> None:
+    def record_latency(self, unit: UnitId, seconds: float) -> None:
         """Note how long a unit's answer took."""
         self._took_s[unit] = max(seconds, _SLOW_FADES * self._took_s.get(unit, 0.0))
 
-    def usual_s(self, unit: UnitId) -> float:
+    def latency_s(self, unit: UnitId) -> float:
         """Return how long a unit's slower answers take; 0 if it has never answered."""
         return self._took_s.get(unit, 0.0)
 
@@ -131,26 +131,26 @@ class UnitViews:
         if took_s >= max(longest_s, self._dead_s / _LATE_TIMES):
             self._late[probed.unit] = took_s, now
         if (probed.unit, probed.incarnation) in self._known:
-            self.heard(probed, asked_at, asked_at)
+            self.record_reply(probed, asked_at, asked_at)
 
     def _is_kept(self, unit: UnitId, now: float) -> bool:
         return unit in self._late and now - self._late[unit][1] < _LATE_KEPT_S
 
-    def dead_s(self, now: float) -> float:
+    def dead_timeout_s(self, now: float) -> float:
         """Return for how long a unit must be silent to count as dead for this replica."""
         return max(self._dead_s, min(_LATE_TIMES * self._late_s(now), self._dead_s_max))
 
-    def gone_s(self, now: float, unit: UnitId) -> float:
+    def host_down_timeout_s(self, now: float, unit: UnitId) -> float:
         """Return the same for a unit whose whole host is silent."""
         if self._late_s(now):
-            return self.dead_s(now)
-        slow_s = max(_second(self._took_s.values()), self.usual_s(unit))
+            return self.dead_timeout_s(now)
+        slow_s = max(_second(self._took_s.values()), self.latency_s(unit))
         return min(max(self._gone_s, _SLOW_TIMES * slow_s), self._dead_s)
 
     def _late_s(self, now: float) -> float:
         return _second(took_s for id_, (took_s, _) in self._late.items() if self._is_kept(id_, now))
 
-    def missed(self, unit: Unit, since: float = -math.inf) -> None:
+    def record_miss(self, unit: Unit, since: float = -math.inf) -> None:
         """Note that a probe of this replica was not answered, as none was from `since` on."""
         key = (unit.id, unit.incarnation)
         self._silent_since[key] = since
@@ -163,20 +163,22 @@ class UnitViews:
         """Tell if time alone may give a reason to do something about a unit."""
         return bool(self._missed or self._troubled)
 
-    def told(self, replica: ReplicaId, views: tuple[UnitView, ...], now: float) -> None:
+    def record_remote_views(
+        self, replica: ReplicaId, views: tuple[UnitView, ...], now: float
+    ) -> None:
         """Note how another replica sees the units."""
         _, before = self._told.get(replica, (now, ()))
         if [view.unit for view in views if view.dead] != [v.unit for v in before if v.dead]:
             self.news += 1
         self._told[replica] = (now, views)
 
-    def seen(self, unit: Unit) -> Seen | None:
+    def last_reply(self, unit: Unit) -> Seen | None:
         """Return a unit's last answer to this replica."""
         return self._seen.get((unit.id, unit.incarnation))
 
     def unreachable(self, seen: Seen, now: float) -> tuple[UnitId, ...]:
         """Return the next units that a unit has long missed; time before a restart is left out."""
-        least_s = self.dead_s(now)
+        least_s = self.dead_timeout_s(now)
         return tuple(
             each.unit
             for each in seen.probed.silent
@@ -200,21 +202,21 @@ class UnitViews:
         seen = self._seen.get(key)
         return now - (self._known.get(key, now) if seen is None else seen.heard_at)
 
-    def dead(
+    def is_dead(
         self,
         unit: Unit,
         now: float,
         replicas: tuple[Replica, ...],
         own: ReplicaId,
         *,
-        gone: bool = False,
+        host_down: bool = False,
     ) -> bool:
         """Tell whether a majority of replicas, by what they lately told, hold a unit for dead.
 
-        `gone`: nothing else on its host answers.
+        `host_down`: nothing else on its host answers.
         """
         key = (unit.id, unit.incarnation)
-        least_s = self.gone_s(now, unit.id) if gone else self.dead_s(now)
+        least_s = self.host_down_timeout_s(now, unit.id) if host_down else self.dead_timeout_s(now)
         if not self._dead(key, now, least_s):
             return False
         votes = 1
@@ -241,19 +243,19 @@ class UnitViews:
         asked_s = now - self._silent_since[key]
         return now - seen.heard_at >= least_s and asked_s >= _MISSED_MIN * _BUDGET_SHARE * least_s
 
-    def own(self, now: float) -> tuple[UnitView, ...]:
+    def local_views(self, now: float) -> tuple[UnitView, ...]:
         """Return how this replica sees the units, to tell the leader."""
         return tuple(self._own(key, now) for key in self._known)
 
     def _own(self, key: Key, now: float) -> UnitView:
-        dead = self._dead(key, now, self.gone_s(now, key[0]))
+        dead = self._dead(key, now, self.host_down_timeout_s(now, key[0]))
         seen = self._seen.get(key)
         if seen is None:
             return UnitView(*key, None, restarted=False, doubt=False, dead=dead)
         heard_ms, probed = _ms(now - seen.heard_at), seen.probed
         return UnitView(*key, heard_ms, probed.restarted, probed.doubt, dead)
 
-    def keep(self, units: tuple[Unit, ...], now: float) -> None:
+    def retain(self, units: tuple[Unit, ...], now: float) -> None:
         """Know these units, and forget all others."""
         keys = [(unit.id, unit.incarnation) for unit in units]
         self._known = {key: self._known.get(key, now) for key in keys}
@@ -266,7 +268,7 @@ class UnitViews:
 
     def status(self, unit: Unit, now: float) -> UnitStatus:
         """Return a unit's line of the status."""
-        seen = self.seen(unit)
+        seen = self.last_reply(unit)
         if seen is None:
             return UnitStatus(
                 unit.id, unit.incarnation, unit.address, None, Epoch(0),
@@ -330,7 +332,7 @@ class Whereabouts:
             return claim.address
         return self.located(unit).address
 
-    def says(self, unit: Unit, listed: Unit, sender: Address, now: float) -> bool:
+    def record_claim(self, unit: Unit, listed: Unit, sender: Address, now: float) -> bool:
         """Note where a unit says that it is; tell whether it answers elsewhere all the same."""
         key, at = _key(unit), self.located(listed).address
         # What a name leads to tells the address that its word came from.
@@ -342,7 +344,7 @@ class Whereabouts:
             claim = self._claims[key] = _Claim(unit.address, now)
         return claim.contested
 
-    def missed(self, unit: Unit) -> None:
+    def record_miss(self, unit: Unit) -> None:
         """Note that the last probe was not answered: the next one goes to the other place."""
         key = _key(unit)
         claim = self._claims.get(key)
@@ -354,7 +356,7 @@ class Whereabouts:
         else:
             claim.tried, claim.answered = not claim.tried, False
 
-    def heard(self, unit: Unit, asked_at: float) -> None:
+    def record_reply(self, unit: Unit, asked_at: float) -> None:
         """Note that a unit has answered its last probe."""
         claim = self._claims.get(_key(unit))
         if claim is None:
@@ -365,7 +367,7 @@ class Whereabouts:
             claim.answered = False
             claim.contested = claim.contested or asked_at > claim.at
 
-    def keep(self, units: Iterable[Unit]) -> None:
+    def retain(self, units: Iterable[Unit]) -> None:
         """Forget all units but these."""
         known = set(map(_key, units))
         self._claims = {key: claim for key, claim in self._claims.items() if key in known}
@@ -408,14 +410,14 @@ class Probing:
     def __init__(
         self,
         settings: SequencerSettings,
-        views: UnitViews,
+        tracker: UnitViews,
         whereabouts: Whereabouts,
         outbox: PendingEffects,
         new_request: Callable[[], RequestId],
         now: float,
     ) -> None:
         self._settings = settings
-        self._views = views
+        self._views = tracker
         self._whereabouts = whereabouts
         self._out = outbox
         self._new_request = new_request
@@ -435,7 +437,7 @@ class Probing:
     def waits_since(self) -> float | None:
         """Since when the first unit lets this replica wait longer than usual; None: none does."""
         late = (
-            each.silent_since + self._views.usual_s(each.unit.id) for each in self._asked.values()
+            each.silent_since + self._views.latency_s(each.unit.id) for each in self._asked.values()
         )
         return min(late, default=None)
 
@@ -455,8 +457,8 @@ class Probing:
             late_s = 0 if every > 1 else min(max(0, now - self._due_at), settings.heartbeat_s)
             self._due_at = now + settings.probe_s
             units = known_units(state)
-            self._views.keep(units, now)
-            self._whereabouts.keep(units)
+            self._views.retain(units, now)
+            self._whereabouts.retain(units)
             known = {(unit.id, unit.incarnation): unit for unit in units}
             self._overdue = {
                 request: at for request, at in self._overdue.items() if now - at < _LATE_S_MAX
@@ -473,8 +475,8 @@ class Probing:
                     asked.unit = unit
         for asked in list(self._asked.values()):
             if now >= asked.until:
-                self._views.missed(asked.unit, asked.silent_since)
-                self._whereabouts.missed(asked.unit)
+                self._views.record_miss(asked.unit, asked.silent_since)
+                self._whereabouts.record_miss(asked.unit)
                 self._overdue.update(asked.sent)
                 self._ask(asked.unit, state, now, silent_since=asked.silent_since)
             elif now >= asked.again_at:
@@ -482,20 +484,20 @@ class Probing:
                 asked.again_at = now + max(now - asked.at, self._settings.heartbeat_s)
                 self._send(asked, state, now)
 
-    def answered(self, probed: Probed, now: float) -> None:
+    def handle_reply(self, probed: Probed, now: float) -> None:
         """Take an answer."""
         key = (probed.unit, probed.incarnation)
         asked = self._asked.get(key)
         sent_at = None if asked is None else asked.sent.get(probed.request)
         if asked is not None and sent_at is not None:
             del self._asked[key]
-            self._whereabouts.heard(asked.unit, sent_at)
-            self._views.took(probed.unit, now - sent_at)
-            self._views.heard(probed, sent_at, now)
+            self._whereabouts.record_reply(asked.unit, sent_at)
+            self._views.record_latency(probed.unit, now - sent_at)
+            self._views.record_reply(probed, sent_at, now)
             return
         asked_at = self._overdue.pop(probed.request, None)
         if asked_at is not None:
-            self._views.took(probed.unit, now - asked_at)
+            self._views.record_latency(probed.unit, now - asked_at)
             self._views.heard_late(probed, asked_at, now)
 
     def _round_at(self, every: int) -> float:
@@ -510,8 +512,8 @@ class Probing:
         silent_since: float | None = None,
     ) -> None:
         settings, at = self._settings, now - late_s
-        budget_s = _BUDGET_SHARE * self._views.gone_s(now, unit.id)
-        usual_s = min(self._views.usual_s(unit.id), budget_s / 2)
+        budget_s = _BUDGET_SHARE * self._views.host_down_timeout_s(now, unit.id)
+        usual_s = min(self._views.latency_s(unit.id), budget_s / 2)
         asked = _Asked(
             unit=unit,
             silent_since=at if silent_since is None else silent_since,
@@ -577,7 +579,7 @@ class Newcomers:
         self._asked[unit] = _Newcomer(request, now + ANSWER_S)
         self._out.send(unit.address, probe_of(unit, state, request), ordered=False)
 
-    def answered(self, probed: Probed, sender: Address) -> Unit | None:
+    def handle_reply(self, probed: Probed, sender: Address) -> Unit | None:
         """Return the unit whose answer this is; None if nobody has waited for it."""
         for unit, asked in self._asked.items():
             # A name, or 0.0.0.0, does not tell from where the answer comes. That one came is

@@ -145,7 +145,7 @@ class ReplicaNode:
             restored=restored,
             rng=random.Random(0),
             outbox=self._outbox,
-            core=self,
+            host=self,
             now=self._clock,
         )
 
@@ -312,19 +312,21 @@ class ReplicaNode:
 
     waits_since = None
 
-    def deposed(self) -> None:
+    def on_deposed(self) -> None:
         pass
 
-    def applied(self, now: float) -> None:
+    def on_applied(self, now: float) -> None:
         pass
 
-    def confirmed(self, now: float) -> None:
+    def on_confirmed(self, now: float) -> None:
         pass
 
     def unit_views(self, now: float) -> tuple[UnitView, ...]:
         return ()
 
-    def told(self, replica: ReplicaId, views: tuple[UnitView, ...], now: float) -> None:
+    def record_unit_views(
+        self, replica: ReplicaId, views: tuple[UnitView, ...], now: float
+    ) -> None:
         pass
 
 

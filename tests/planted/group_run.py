@@ -134,9 +134,9 @@ class _Run:
         states: dict[int, int] = {}
         for number, core in pump.cores():
             digest = core.state.digest()
-            if states.setdefault(core.group.applied, digest) != digest:
+            if states.setdefault(core.paxos.applied, digest) != digest:
                 raise RuleBroken(
-                    f"replica {number} and another differ at slot {core.group.applied}"
+                    f"replica {number} and another differ at slot {core.paxos.applied}"
                 )
 
     def _fault(self, kind: str) -> None:

@@ -194,7 +194,7 @@ def test_replica_that_has_missed_megabytes_of_commands_can_be_elected():
         await client.stream_ids([f"{n:0249}" for n in range(6000)], world.within(), create=True)
         world.leader.kill()
         away.start()
-        away.process.core.group._election.take_over(world.loop.time())
+        away.process.core.paxos._election.take_over(world.loop.time())
         away.process.core.group_changed()
         assert await client.stream_ids(["b"], world.within(), create=True) == (6002,)
         assert world.leader is away

@@ -144,9 +144,9 @@ def test_idle_cluster_chooses_nothing_and_sends_no_more_than_without_a_directory
     async def idle(world):
         await asyncio.sleep(10)
         core, counters = world.leader.process.core, world.network.counters
-        slot, sent = core.group.applied, counters.sent
+        slot, sent = core.paxos.applied, counters.sent
         await asyncio.sleep(24)
-        assert core.group.applied == slot
+        assert core.paxos.applied == slot
         return counters.sent - sent
 
     async def story(world):

@@ -62,7 +62,7 @@ class Leader:
     def ask(self, message, now):
         """Return what leaves for a message, and what is to be reserved then."""
         desk = self.carries if isinstance(message, RelayAppend) else self.tokens
-        answers = desk.ask(message, SENDER, now, paused=False)
+        answers = desk.handle(message, SENDER, now, paused=False)
         return [(as_bytes(each.message), each.to) for each in answers], self.tokens.reserve(now)
 
 

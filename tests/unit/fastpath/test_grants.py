@@ -96,13 +96,13 @@ def test_answers_and_state_are_the_same_in_both(
             until = None
             assert one.desk.reserved(applied, now) == other.desk.reserved(applied, now)
             continue
-        answers = one.desk.ask(step, SENDER, now, paused=False)
+        answers = one.desk.handle(step, SENDER, now, paused=False)
         wanted = one.desk.reserve(now)
         data = front.answer(other.desk.plain(), step, SENDER, now)
         if data:
             assert ([data], None) == ([as_bytes(each.message) for each in answers], wanted)
         else:
-            assert other.desk.ask(step, SENDER, now, paused=False) == answers
+            assert other.desk.handle(step, SENDER, now, paused=False) == answers
             assert other.desk.reserve(now) == wanted
         until = wanted or until
     requests = [step.request for step, _ in steps if isinstance(step, GetToken)]

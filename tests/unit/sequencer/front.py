@@ -92,4 +92,4 @@ class Front:
         grant = self.grant(desk.plain(), request, sender, now)
         if grant is not None:
             return [Answer(sender, grant)]
-        return desk.ask(request, sender, now, paused=False)
+        return desk.handle(request, sender, now, paused=False)

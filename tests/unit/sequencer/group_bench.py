@@ -150,7 +150,7 @@ class Pump:
         core = self.core(source)
         identity = ReplicaIdentity(CLUSTER, ReplicaId(number), incarnation(number))
         format_joining(
-            node.disk, identity, core.group.applied, core.state, core.directory, self.settings
+            node.disk, identity, core.paxos.applied, core.state, core.directory, self.settings
         )
         self.start(number)
         return Replica(identity.replica, identity.incarnation, replica_address(number))
@@ -330,7 +330,7 @@ class Pump:
         def poll() -> None:
             core = node.core
             assert core is not None
-            wanted = core.group.snapshot_wanted()
+            wanted = core.paxos.snapshot_wanted()
             if wanted is not None:
                 slot, state = wanted
                 execute_all(

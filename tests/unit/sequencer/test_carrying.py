@@ -67,26 +67,26 @@ def test_leader_sends_an_entry_to_all_units_of_its_chain_in_its_clients_name() -
 @pytest.mark.rule("carried-once")
 def test_entry_leaves_with_the_first_answer_or_never() -> None:
     desk = Desk()
-    *_, first = desk.ask(7)
-    assert desk.ask(7) == [first]
-    assert kinds(desk.ask(8)) == [Deliver, Deliver, Relayed]
+    *_, first = desk.handle(7)
+    assert desk.handle(7) == [first]
+    assert kinds(desk.handle(8)) == [Deliver, Deliver, Relayed]
     # It comes late: its client waits for it no more.
-    assert desk.ask(7) == []
-    assert kinds(desk.ask(9, first=1000)) == [Grant]
-    assert kinds(desk.ask(9)) == [Grant]
-    assert kinds(desk.ask(10, epoch=2)) == [Rejected]
-    assert kinds(desk.ask(10)) == [Grant]
+    assert desk.handle(7) == []
+    assert kinds(desk.handle(9, first=1000)) == [Grant]
+    assert kinds(desk.handle(9)) == [Grant]
+    assert kinds(desk.handle(10, epoch=2)) == [Rejected]
+    assert kinds(desk.handle(10)) == [Grant]
     assert desk.tokens.next == 14
 
 
 @pytest.mark.rule("carried-once")
 def test_entry_that_had_to_wait_for_its_offset_is_sent_by_its_client() -> None:
     desk = Desk(window_end=10)
-    assert desk.ask(7) == []
+    assert desk.handle(7) == []
     assert [answer.message for answer in desk.tokens.reserved(Offset(50), 0.1)] == [
         Grant(RequestId(incarnation(1), 7), Epoch(3), Offset(10), 1, Offset(50), 0, 0)
     ]
-    assert kinds(desk.ask(7)) == [Grant]
+    assert kinds(desk.handle(7)) == [Grant]
 
 
 @pytest.mark.rule("carried-once")
@@ -95,13 +95,13 @@ def test_what_was_answered_is_kept_for_as_many_clients_as_anything_is_sent_for(
 ) -> None:
     monkeypatch.setattr("corfu.sequencer.handlers.tokens._CLIENTS_MAX", 2)
     desk = Desk()
-    assert [kinds(desk.ask(7, client=client))[-1] for client in (1, 2, 3)] == [
+    assert [kinds(desk.handle(7, client=client))[-1] for client in (1, 2, 3)] == [
         Relayed,
         Relayed,
         Grant,
     ]
-    assert kinds(desk.ask(7, client=3)) == [Grant]
-    assert kinds(desk.ask(8, client=1))[-1] is Relayed
+    assert kinds(desk.handle(7, client=3)) == [Grant]
+    assert kinds(desk.handle(8, client=1))[-1] is Relayed
 
 
 def test_entry_that_its_client_could_not_find_again_is_not_sent() -> None:
@@ -110,18 +110,18 @@ def test_entry_that_its_client_could_not_find_again_is_not_sent() -> None:
         GetToken(RequestId(incarnation(5), 1), Epoch(3), RELAY_OFFSETS_MAX, 0, 0, 0, 0), CLIENT, 0.0,
         paused=False,
     )  # fmt: skip
-    assert kinds(desk.ask(7, first=10)) == [Grant]
-    assert kinds(desk.ask(8, first=12))[-1] is Relayed
+    assert kinds(desk.handle(7, first=10)) == [Grant]
+    assert kinds(desk.handle(8, first=12))[-1] is Relayed
     # What a client calls the tail, and is none yet.
-    assert kinds(desk.ask(9, first=90_000)) == [Grant]
+    assert kinds(desk.handle(9, first=90_000)) == [Grant]
 
 
 def test_busy_leader_only_grants() -> None:
     desk = Desk()
     size = 8000
-    sent = [kinds(desk.ask(number, size=size))[-1] for number in range(1, 100)]
+    sent = [kinds(desk.handle(number, size=size))[-1] for number in range(1, 100)]
     assert sent.count(Relayed) == _BURST_BYTES // (2 * size)
-    assert kinds(desk.ask(200, size=size, now=0.1))[-1] is Relayed
+    assert kinds(desk.handle(200, size=size, now=0.1))[-1] is Relayed
 
 
 @pytest.mark.rule("three-times-at-most")

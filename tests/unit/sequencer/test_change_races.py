@@ -38,7 +38,7 @@ def test_value_chosen_behind_a_slot_that_becomes_a_change_is_not_applied() -> No
     new = pump.join(4, first)
     # The first leader votes for a change three slots on, and nobody else hears of it.
     pump.cut_off = {first}
-    change_at = pump.core(first).group.applied + 3
+    change_at = pump.core(first).paxos.applied + 3
     for number in (11, 12):
         propose(pump, first, RegisterUnit(unit(number)))
     propose(pump, first, replacement(third, new))
@@ -51,11 +51,11 @@ def test_value_chosen_behind_a_slot_that_becomes_a_change_is_not_applied() -> No
     for number in (13, 14, 15):
         propose(pump, second, RegisterUnit(unit(number)))
     pump.run(0.1)
-    assert pump.core(second).group.applied == change_at - 1
+    assert pump.core(second).paxos.applied == change_at - 1
     # The two others find the vote for the change, and it is chosen.
     pump.cut_off = {second}
     pump.dropped = lambda source, to, message: False
-    pump.run_until(lambda: 4 in members(pump.core(first)) and pump.core(4).group.votes)
+    pump.run_until(lambda: 4 in members(pump.core(first)) and pump.core(4).paxos.votes)
     pump.run_until(lambda: any(pump.core(n).leads for n in (first, 4)))
     pump.run(0.3)
     pump.cut_off = set()
@@ -72,7 +72,7 @@ def ask_for_promises(pump: Pump, candidate: int, others: list[int]) -> None:
     for number in others:
         prepare = Prepare(
             pump.request(), ReplicaId(candidate), core.identity.incarnation,
-            core.state.formatted, ballot, Slot(core.group.applied + 1),
+            core.state.formatted, ballot, Slot(core.paxos.applied + 1),
         )  # fmt: skip
         pump.deliver(number, prepare, replica_address(candidate))
 
@@ -99,7 +99,7 @@ def test_torn_acceptors_that_hold_a_vote_for_a_change_vote_again() -> None:
     for number in others:
         spoil_last_record(pump, number)
     pump.start(*others)
-    assert {pump.core(n).group.doubt for n in others} == {VoteMemory.TORN}
+    assert {pump.core(n).paxos.doubt for n in others} == {VoteMemory.TORN}
     pump.cut_off = set()
     pump.dropped = lambda source, to, message: False
     pump.run_until(lambda: is_changed_everywhere(pump, leader, others[1], 4))
@@ -108,7 +108,7 @@ def test_torn_acceptors_that_hold_a_vote_for_a_change_vote_again() -> None:
 
 def is_changed_everywhere(pump: Pump, *numbers: int) -> bool:
     cores = [pump.core(n) for n in numbers]
-    return all(core.group.votes and members(core) == {*numbers} for core in cores)
+    return all(core.paxos.votes and members(core) == {*numbers} for core in cores)
 
 
 @pytest.mark.rule("unknown-leader-is-asked")
@@ -135,7 +135,7 @@ def test_member_that_missed_a_change_learns_it_from_a_candidate_that_it_does_not
 
 def is_member_that_votes(pump: Pump, number: int) -> bool:
     core = pump.core(number)
-    return core.group.votes and number in members(core)
+    return core.paxos.votes and number in members(core)
 
 
 @pytest.mark.rule("replaced-is-told")
@@ -179,7 +179,7 @@ def test_late_accept_of_the_old_members_leader_counts_not_among_the_new_ones() -
     ballot = pump.core(first).ballot
     # One proposes three values. They leave, but its own votes are lost with its power.
     pump.dropped = lambda source, to, message: isinstance(message, Accept)
-    base = pump.core(first).group.applied
+    base = pump.core(first).paxos.applied
     for number in (11, 12, 13):
         propose(pump, first, RegisterUnit(unit(number)))
     under_way = next(
@@ -199,7 +199,7 @@ def test_late_accept_of_the_old_members_leader_counts_not_among_the_new_ones() -
     pump.run_until(lambda: pump.core(first).leads)
     propose(pump, first, replacement(old, new))
     pump.run_until(lambda: is_member_that_votes(pump, 4))
-    assert pump.core(4).group.applied == base + 2
+    assert pump.core(4).paxos.applied == base + 2
     # The third and the new one choose a value behind it; the third does not know that it is chosen.
     pump.cut_off = {first, old}
     pump.dropped = lambda source, to, message: (

@@ -15,7 +15,7 @@ REPLICAS = LAYOUT.replicas
 ALIVE = Condition(dead=False, silent_s=0.1, doubt=False, frozen=False)
 
 
-def dead(silent_s: float = 1.1) -> Condition:
+def is_dead(silent_s: float = 1.1) -> Condition:
     return Condition(dead=True, silent_s=silent_s, doubt=False, frozen=False)
 
 
@@ -90,16 +90,16 @@ def probed(of: Unit) -> Probed:
 
 def views(*, heard: bool, misses: int = 3) -> UnitViews:
     found = UnitViews(dead_s=1.0, grace_s=30.0)
-    found.keep((unit(1),), 0.0)
+    found.retain((unit(1),), 0.0)
     if heard:
-        found.heard(probed(unit(1)), 0.0, 0.0)
+        found.record_reply(probed(unit(1)), 0.0, 0.0)
     for _ in range(misses):
-        found.missed(unit(1))
+        found.record_miss(unit(1))
     return found
 
 
 def verdict(found: UnitViews, now: float) -> bool:
-    (view,) = found.own(now)
+    (view,) = found.local_views(now)
     return view.dead
 
 
@@ -119,23 +119,23 @@ def test_time_without_missed_probes_is_no_silence() -> None:
 
 def test_answer_ends_the_silence() -> None:
     found = views(heard=True)
-    found.heard(probed(unit(1)), 2.0, 2.1)
+    found.record_reply(probed(unit(1)), 2.0, 2.1)
     assert not verdict(found, 60.0)
 
 
 def test_majority_decides_and_old_reports_do_not_count() -> None:
     found = views(heard=True)
     own = ReplicaId(1)
-    assert not found.dead(unit(1), 2.0, REPLICAS, own)
+    assert not found.is_dead(unit(1), 2.0, REPLICAS, own)
     says = UnitView(UnitId(1), unit(1).incarnation, 1500, restarted=False, doubt=False, dead=True)
-    found.told(ReplicaId(2), (says,), 1.9)
-    assert found.dead(unit(1), 2.0, REPLICAS, own)
-    assert not found.dead(unit(1), 4.0, REPLICAS, own)
+    found.record_remote_views(ReplicaId(2), (says,), 1.9)
+    assert found.is_dead(unit(1), 2.0, REPLICAS, own)
+    assert not found.is_dead(unit(1), 4.0, REPLICAS, own)
 
 
 def test_leader_that_hears_a_unit_never_holds_it_for_dead() -> None:
     found = views(heard=True, misses=0)
     says = UnitView(UnitId(1), unit(1).incarnation, 1500, restarted=False, doubt=False, dead=True)
-    found.told(ReplicaId(2), (says,), 1.9)
-    found.told(ReplicaId(3), (says,), 1.9)
-    assert not found.dead(unit(1), 2.0, REPLICAS, ReplicaId(1))
+    found.record_remote_views(ReplicaId(2), (says,), 1.9)
+    found.record_remote_views(ReplicaId(3), (says,), 1.9)
+    assert not found.is_dead(unit(1), 2.0, REPLICAS, ReplicaId(1))

@@ -113,7 +113,7 @@ def test_replica_whose_snapshots_are_late_takes_no_more_votes_than_it_can_tell()
     pump = Pump(1, 1, settings=replace(SETTINGS, journal=JournalSettings(file_bytes=2 << 20)))
     pump.start()
     pump.run_until(lambda: pump.granting() is not None)
-    group, outcomes = pump.core(1).group, []
+    group, outcomes = pump.core(1).paxos, []
     group.snapshot_wanted = lambda: None
     for _ in range(30):
         large = CreateStreams(("a" * 249,) * 200)
@@ -176,7 +176,7 @@ def test_clock_that_jumps_or_is_stated_twice_ages_nothing():
     assert StateTail(0, 1000, 10, 0).apply(directory) is None
     assert StateTail(0, 9_000_000, 20, 0).apply(directory) is not None
     ages = Ages(directory, 5.0)
-    ages.look(directory, 10, 1e9)
+    ages.advance(directory, 10, 1e9)
     assert (ages.age_s(9), ages.age_s(10)) == (STEP_S_MAX, 0)
     assert (ages.older_than(2), ages.older_than(3)) == (10, 0)
 

@@ -78,7 +78,7 @@ def test_who_asks_for_a_token_while_nobody_leads_is_told_as_soon_as_somebody_doe
     dead = pump.granting()
     assert dead is not None
     pump.kill(dead)
-    pump.run_until(lambda: all(core.group.lacks_leader(pump.now) for _, core in pump.cores()))
+    pump.run_until(lambda: all(core.paxos.lacks_leader(pump.now) for _, core in pump.cores()))
     pump.to_client.clear()
     for number, _ in pump.cores():
         pump.ask_token(number)
@@ -166,9 +166,9 @@ def test_tail_is_answered_only_after_a_round_begun_after_the_request() -> None:
     pump.run(0.1)
     # A round is under way: its answers do not count for a request that comes now.
     pump.dropped = lambda source, to, message: isinstance(message, HeartbeatAck)
-    pump.core(leader).group.send_heartbeat(pump.now)
+    pump.core(leader).paxos.send_heartbeat(pump.now)
     pump.act(leader, lambda core: core.tick(pump.now))
-    begun = pump.core(leader).group.heartbeat_round
+    begun = pump.core(leader).paxos.heartbeat_round
     pump.to_client.clear()
     pump.deliver(leader, GetTail(pump.request(), linearizable=True))
     pump.run(0.01)
@@ -177,7 +177,7 @@ def test_tail_is_answered_only_after_a_round_begun_after_the_request() -> None:
     pump.run_until(lambda: bool(pump.to_client))
     answer = pump.to_client[0][2]
     assert isinstance(answer, TailIs)
-    assert pump.core(leader).group.confirmed_round > begun
+    assert pump.core(leader).paxos.confirmed_round > begun
 
 
 def test_tail_not_linearizable_is_answered_at_once() -> None:
@@ -257,14 +257,14 @@ def test_token_requests_are_plain_only_while_a_leader_grants(lane: ModuleType) -
 def test_message_of_a_stranger_is_counted_and_dropped() -> None:
     pump = started()
     core = pump.core(1)
-    promised = core.group.ballot
+    promised = core.paxos.ballot
     stranger = Prepare(
-        pump.request(), core.group.id, incarnation(77), core.state.formatted,
+        pump.request(), core.paxos.id, incarnation(77), core.state.formatted,
         promised._replace(round=promised.round + 5), Slot(1),
     )  # fmt: skip
     before = len(pump.sent)
     pump.deliver(1, stranger)
-    assert core.group.foreign == 1
+    assert core.paxos.foreign == 1
     assert not [m for _, n, m in pump.sent[before:] if n == 1 and isinstance(m, Promise)]
 
 
@@ -274,7 +274,7 @@ def test_message_of_another_bootstrap_gets_no_vote_and_alarms() -> None:
     member = core.state.replicas[1]
     other = Prepare(
         pump.request(), member.id, member.incarnation, core.state.formatted + 1,
-        core.group.ballot._replace(round=10**6), Slot(1),
+        core.paxos.ballot._replace(round=10**6), Slot(1),
     )  # fmt: skip
     before = len(pump.sent)
     pump.deliver(1, other)
@@ -291,11 +291,11 @@ def test_replica_away_for_long_catches_up_by_snapshot() -> None:
     for _ in range(10 * SETTINGS.snapshot_slots):
         pump.ask_token(leader, 4)
         pump.run(0.01)
-    applied = pump.core(leader).group.applied
+    applied = pump.core(leader).paxos.applied
     assert applied > 2 * SETTINGS.snapshot_slots
     pump.start(other)
     pump.run(1.0)
-    assert pump.core(other).group.applied >= applied
+    assert pump.core(other).paxos.applied >= applied
     assert pump.core(other).state == pump.core(leader).state
 
 
@@ -310,8 +310,8 @@ def test_replica_behind_after_snapshot_install_and_restart_agrees() -> None:
         pump.ask_token(leader, 4)
         pump.run(0.01)
     pump.start(other)
-    applied = pump.core(leader).group.applied
-    pump.run_until(lambda: pump.core(other).group.applied >= applied)
+    applied = pump.core(leader).paxos.applied
+    pump.run_until(lambda: pump.core(other).paxos.applied >= applied)
     pump.kill(other)
     pump.start(other)
     pump.run(1.0)
@@ -327,7 +327,7 @@ def test_notice_at_another_ballot_than_the_vote_is_fetched_not_applied() -> None
     assert leader is not None
     pump.run(0.5)
     other = next(n for n in pump.nodes if n != leader)
-    core, group = pump.core(other), pump.core(other).group
+    core, group = pump.core(other), pump.core(other).paxos
     slot = Slot(group.applied + 1)
     member = group._member
     ballot = member.acceptor.promised
@@ -367,12 +367,12 @@ def test_vote_forgotten_with_a_torn_journal_is_fetched_before_it_counts_again(se
     pump.kill(victim)
     spoil_last_record(pump, victim)
     pump.start(victim)
-    assert pump.core(victim).group.doubt is VoteMemory.TORN
+    assert pump.core(victim).paxos.doubt is VoteMemory.TORN
     pump.run(1.0)
     # Silence is no answer: while one of two others is cut off it does not vote.
-    assert pump.core(victim).group.doubt is VoteMemory.TORN
+    assert pump.core(victim).paxos.doubt is VoteMemory.TORN
     pump.cut_off = set()
-    pump.run_until(lambda: pump.core(victim).group.doubt is VoteMemory.NONE)
+    pump.run_until(lambda: pump.core(victim).paxos.doubt is VoteMemory.NONE)
     pump.kill(leader)
     pump.run_until(lambda: pump.granting() is not None)
     successor = pump.granting()
@@ -411,7 +411,7 @@ def check_agreement(pump: Pump) -> None:
     assert not pump.log
     by_slot: dict[Slot, set[int]] = {}
     for _, core in pump.cores():
-        by_slot.setdefault(core.group.applied, set()).add(core.state.digest())
+        by_slot.setdefault(core.paxos.applied, set()).add(core.state.digest())
     assert all(len(digests) == 1 for digests in by_slot.values())
     owners: dict[int, tuple[Incarnation, int]] = {}
     for grant in pump.grants():
@@ -474,7 +474,7 @@ def test_group_formatted_anew_under_its_old_identity_votes_only_after_fetching()
     fresh = Pump(1).nodes[victim]
     pump.nodes[victim].disk = fresh.disk
     pump.start(victim)
-    assert pump.core(victim).group.doubt is VoteMemory.BLANK
-    applied = pump.core(leader).group.applied
-    pump.run_until(lambda: pump.core(victim).group.doubt is VoteMemory.NONE)
-    assert pump.core(victim).group.applied >= applied
+    assert pump.core(victim).paxos.doubt is VoteMemory.BLANK
+    applied = pump.core(leader).paxos.applied
+    pump.run_until(lambda: pump.core(victim).paxos.doubt is VoteMemory.NONE)
+    assert pump.core(victim).paxos.applied >= applied

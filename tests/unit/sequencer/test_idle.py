@@ -91,7 +91,7 @@ def test_leader_pauses_no_longer_than_a_follower_of_an_older_version_knows(
     pump, number = settled()
     follower = min(pump.nodes.keys() - {number})
     # It never waits longer, and tells with each answer how it sees the units.
-    monkeypatch.setattr(pump.core(follower).group, "_leader_pauses", lambda *_: False)
+    monkeypatch.setattr(pump.core(follower).paxos, "_leader_pauses", lambda *_: False)
     pump.run(1.0)
     found = pauses(pump, 10.0)
     assert SETTINGS.heartbeat_s < max(found) < SETTINGS.pause_s + 0.001
@@ -106,9 +106,9 @@ def test_rounds_begun_for_the_tail_between_heartbeats_start_no_election() -> Non
         pump.run(rng.uniform(0, 0.5))
         pump.deliver(number, GetTail(pump.request(), linearizable=True))
         # A follower that has heard heartbeats close together waits no longer than usual.
-        heard = [pump.core(each).group._member for each in pump.nodes.keys() - {number}]
+        heard = [pump.core(each).paxos._member for each in pump.nodes.keys() - {number}]
         pump.run(0.01)
-        longest_s = pump.core(number).group.deadline - pump.now
+        longest_s = pump.core(number).paxos.deadline - pump.now
         assert all(member.timeout_at - pump.now > longest_s for member in heard)
     assert elections(pump) == 0
 
@@ -130,9 +130,9 @@ def test_followers_hear_as_soon_as_ever_what_was_chosen() -> None:
     pump, number = settled()
     pump.ask_token(number, 6)
     pump.run_until(lambda: pump.core(number).state.reserved_until > 8)
-    applied = pump.core(number).group.applied
+    applied = pump.core(number).paxos.applied
     pump.run(1.5 * SETTINGS.heartbeat_s)
-    assert all(pump.core(each).group.applied == applied for each in pump.nodes)
+    assert all(pump.core(each).paxos.applied == applied for each in pump.nodes)
 
 
 def test_idle_cluster_sends_little() -> None:
@@ -169,7 +169,7 @@ def test_snapshot_is_written_once_enough_is_applied() -> None:
             await call(log.append(b"%d" % number))
         await asyncio.sleep(0.2)
         for host in world.replicas:
-            group = core(host).group
+            group = core(host).paxos
             assert group.applied - group.snapshot < 8 < group.applied
 
     try:

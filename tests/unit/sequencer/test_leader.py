@@ -480,7 +480,7 @@ def test_power_cut_everywhere_leaves_no_doubt_and_loses_nothing(units_per_chain:
         for host in world.replicas:
             assert core(host).state.lost == ()
             for unit in core(host).state.active.units:
-                seen = core(host).views.seen(unit)
+                seen = core(host).tracker.seen(unit)
                 assert seen is not None
                 assert not seen.probed.doubt
 
@@ -497,6 +497,6 @@ def test_process_drained_and_started_again_is_in_no_doubt() -> None:
         await host.group.run(asyncio.ensure_future, process.drain())
         host.kill()
         host.start()
-        assert core(host).group.doubt.name == "NONE"
+        assert core(host).paxos.doubt.name == "NONE"
 
     in_world(steps)

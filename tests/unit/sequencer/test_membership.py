@@ -58,14 +58,14 @@ def members(core: Core) -> set[int]:
 def is_changed(pump: Pump, new: int) -> bool:
     """The group has a leader that grants, and the new member votes."""
     leader = pump.granting()
-    return leader is not None and new in members(pump.core(leader)) and pump.core(new).group.votes
+    return leader is not None and new in members(pump.core(leader)) and pump.core(new).paxos.votes
 
 
 def check_agreement(pump: Pump) -> None:
     """Replicas that applied equally much are in equal states."""
     states: dict[int, int] = {}
     for _, core in pump.cores():
-        digest = states.setdefault(core.group.applied, core.state.digest())
+        digest = states.setdefault(core.paxos.applied, core.state.digest())
         assert digest == core.state.digest()
 
 
@@ -73,7 +73,7 @@ def test_new_members_votes_make_a_majority() -> None:
     pump = started()
     old = follower(pump)
     new = pump.join(4, granting(pump))
-    assert pump.core(4).group.doubt is VoteMemory.JOINING
+    assert pump.core(4).paxos.doubt is VoteMemory.JOINING
     pump.kill(old)
     change(pump, old, new)
     pump.run_until(lambda: is_changed(pump, 4))
@@ -94,8 +94,8 @@ def test_joining_replica_neither_votes_nor_asks_before_it_is_a_member() -> None:
     pump = started()
     pump.join(4, granting(pump))
     pump.run(3.0)
-    assert pump.core(4).group.doubt is VoteMemory.JOINING
-    assert not pump.core(4).group.votes
+    assert pump.core(4).paxos.doubt is VoteMemory.JOINING
+    assert not pump.core(4).paxos.votes
     votes = (Promise, Accepted, Prepare, PreVote)
     assert not any(number == 4 and isinstance(message, votes) for _, number, message in pump.sent)
 
@@ -107,13 +107,13 @@ def test_joining_replica_restarted_still_waits_and_votes_once_admitted() -> None
     new = pump.join(4, granting(pump))
     pump.cut_power(4)
     pump.start(4)
-    assert not pump.core(4).group.votes
+    assert not pump.core(4).paxos.votes
     change(pump, old, new)
     pump.run_until(lambda: is_changed(pump, 4))
     pump.run(0.1)
     pump.kill(4)
     pump.start(4)
-    assert pump.core(4).group.doubt is VoteMemory.NONE
+    assert pump.core(4).paxos.doubt is VoteMemory.NONE
 
 
 @pytest.mark.rule("nothing-behind-a-change")
@@ -195,7 +195,7 @@ def test_member_that_missed_a_change_learns_it_from_a_leader_that_it_does_not_kn
     pump.kill(old)
     pump.cut_off = set()
     pump.run_until(lambda: members(pump.core(late)) == {*members(pump.core(4))}, seconds=2.0)
-    pump.run_until(lambda: pump.core(late).group.leader == 4, seconds=2.0)
+    pump.run_until(lambda: pump.core(late).paxos.leader == 4, seconds=2.0)
     assert granting(pump) == 4
     check_agreement(pump)
 
@@ -237,7 +237,7 @@ def test_acceptor_in_doubt_votes_again_in_the_new_group() -> None:
     survivor = next(n for n in (1, 2, 3) if n not in (old, granting(pump)))
     pump.cut_power(survivor)
     pump.start(survivor)
-    pump.run_until(lambda: 4 in members(pump.core(survivor)) and pump.core(survivor).group.votes)
+    pump.run_until(lambda: 4 in members(pump.core(survivor)) and pump.core(survivor).paxos.votes)
     check_agreement(pump)
 
 

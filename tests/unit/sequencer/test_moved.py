@@ -134,36 +134,36 @@ def test_replicas_that_listen_everywhere_are_found_where_they_have_moved(
 
 def test_unit_is_looked_for_where_it_says_it_is_once_it_is_silent() -> None:
     places = Whereabouts()
-    assert not places.says(MOVED, UNIT, NEW, 1.0)
+    assert not places.record_claim(MOVED, UNIT, NEW, 1.0)
     assert places.next_try(UNIT) == OLD
-    places.missed(UNIT)
+    places.record_miss(UNIT)
     assert places.next_try(UNIT) == NEW
-    places.heard(UNIT, 2.0)
+    places.record_reply(UNIT, 2.0)
     # Only a silence at the old place as well tells that it has moved.
     assert (places.located(UNIT), places.next_try(UNIT)) == (UNIT, OLD)
-    places.missed(UNIT)
+    places.record_miss(UNIT)
     assert (places.located(UNIT), places.next_try(UNIT)) == (MOVED, NEW)
 
 
 def test_unit_that_answers_where_it_was_stays_there() -> None:
     places = Whereabouts()
-    places.says(MOVED, UNIT, NEW, 1.0)
-    places.heard(UNIT, 0.5)
-    assert not places.says(MOVED, UNIT, NEW, 2.0), "it was asked before it said so"
-    places.heard(UNIT, 1.5)
-    assert places.says(MOVED, UNIT, NEW, 2.0)
+    places.record_claim(MOVED, UNIT, NEW, 1.0)
+    places.record_reply(UNIT, 0.5)
+    assert not places.record_claim(MOVED, UNIT, NEW, 2.0), "it was asked before it said so"
+    places.record_reply(UNIT, 1.5)
+    assert places.record_claim(MOVED, UNIT, NEW, 2.0)
     # It restarts, and answers at both: its own side of a translated address is none for others.
-    places.missed(UNIT)
-    places.heard(UNIT, 3.0)
-    places.heard(UNIT, 3.5)
+    places.record_miss(UNIT)
+    places.record_reply(UNIT, 3.0)
+    places.record_reply(UNIT, 3.5)
     assert places.located(UNIT) == UNIT
 
 
 def test_name_that_leads_to_where_a_unit_is_tells_nothing_new() -> None:
     named = replace(UNIT, address=Address("unit-1.example", 9710))
     places = Whereabouts()
-    assert not places.says(named, UNIT, OLD, 1.0)
-    places.missed(UNIT)
+    assert not places.record_claim(named, UNIT, OLD, 1.0)
+    places.record_miss(UNIT)
     assert places.next_try(UNIT) == OLD
 
 

@@ -42,9 +42,9 @@ class Bench:
 def test_unit_that_answers_where_it_says_it_is_counts_once() -> None:
     bench = Bench()
     (probe,) = bench.register(8, 0.0)
-    assert bench.newcomers.answered(probed(probe), ELSEWHERE) is None
-    assert bench.newcomers.answered(probed(probe), unit(8).address) == unit(8)
-    assert bench.newcomers.answered(probed(probe), unit(8).address) is None
+    assert bench.newcomers.handle_reply(probed(probe), ELSEWHERE) is None
+    assert bench.newcomers.handle_reply(probed(probe), unit(8).address) == unit(8)
+    assert bench.newcomers.handle_reply(probed(probe), unit(8).address) is None
 
 
 def test_unit_that_is_known_by_a_name_counts_once_it_answers() -> None:
@@ -54,14 +54,14 @@ def test_unit_that_is_known_by_a_name_counts_once_it_answers() -> None:
     (send,) = bench.outbox.drain()
     assert isinstance(send, Send)
     assert isinstance(send.message, Probe)
-    assert bench.newcomers.answered(probed(send.message), ELSEWHERE) == named
+    assert bench.newcomers.handle_reply(probed(send.message), ELSEWHERE) == named
 
 
 def test_another_unit_at_that_address_does_not_count() -> None:
     bench = Bench()
     (probe,) = bench.register(8, 0.0)
     other = replace(probe, unit=UnitId(7), incarnation=incarnation(7))
-    assert bench.newcomers.answered(probed(other), unit(8).address) is None
+    assert bench.newcomers.handle_reply(probed(other), unit(8).address) is None
 
 
 @pytest.mark.rule("address-probed-first")

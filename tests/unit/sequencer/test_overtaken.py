@@ -36,7 +36,7 @@ def test_reserve_overtaken_by_a_successors_value_grants_nothing() -> None:
     pump.run(0.2)
     pump.grant = False
     pump.cut_off = {first}
-    slot = Slot(core.group.applied + 1)
+    slot = Slot(core.paxos.applied + 1)
     late = Catchup(RequestId(incarnation(77), 1), ReplicaId(first), incarnation(first), slot)
     reserved, tail = core.state.reserved_until, core.tail
     assert tail is not None
@@ -68,7 +68,7 @@ def test_leader_that_learns_of_a_successors_epoch_stops_leading() -> None:
     core = pump.core(first)
     pump.run(0.2)
     pump.cut_off = {first}
-    slot = Slot(core.group.applied + 1)
+    slot = Slot(core.paxos.applied + 1)
     late = Catchup(RequestId(incarnation(77), 1), ReplicaId(first), incarnation(first), slot)
     pump.run_until(lambda: len([n for n, c in pump.cores() if c.tail is not None]) > 1)
     second = next(n for n, c in pump.cores() if c.tail is not None and n != first)

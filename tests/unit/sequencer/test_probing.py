@@ -51,7 +51,7 @@ class Bench:
 
     def answer(self, probes: list[Probe], now: float) -> None:
         for probe in probes:
-            self.probing.answered(probed(probe), now)
+            self.probing.handle_reply(probed(probe), now)
 
     def asked(self, until: float) -> list[tuple[float, Probe]]:
         """Let time pass from deadline to deadline; returns what was sent when."""
@@ -138,25 +138,25 @@ def test_units_that_answer_late_are_waited_for_longer() -> None:
     bench.asked(1.5)
     bench.answer(late[:1], 1.5)
     # One alone may be in trouble itself.
-    assert bench.views.dead_s(1.5) == 1.0
+    assert bench.views.dead_timeout_s(1.5) == 1.0
     bench.answer(late[1:], 1.6)
-    assert bench.views.dead_s(1.6) == pytest.approx(2 * 1.5)
-    assert bench.views.dead_s(1.6 + 60) == 1.0
+    assert bench.views.dead_timeout_s(1.6) == pytest.approx(2 * 1.5)
+    assert bench.views.dead_timeout_s(1.6 + 60) == 1.0
 
 
 def test_units_of_silent_hosts_are_waited_for_longer_where_units_answer_slowly() -> None:
     views = UnitViews(dead_s=1.0, gone_s=0.5, dead_s_max=5.0, grace_s=30.0)
-    views.took(ONE.id, 0.12)
+    views.record_latency(ONE.id, 0.12)
     # One alone may be in trouble itself, and is waited for itself.
-    assert views.gone_s(0.0, TWO.id) == 0.5
-    assert views.gone_s(0.0, ONE.id) == pytest.approx(6 * 0.12)
-    views.took(TWO.id, 0.4)
-    assert views.gone_s(0.0, ONE.id) == pytest.approx(6 * 0.12)
-    assert views.gone_s(0.0, TWO.id) == 1.0
+    assert views.host_down_timeout_s(0.0, TWO.id) == 0.5
+    assert views.host_down_timeout_s(0.0, ONE.id) == pytest.approx(6 * 0.12)
+    views.record_latency(TWO.id, 0.4)
+    assert views.host_down_timeout_s(0.0, ONE.id) == pytest.approx(6 * 0.12)
+    assert views.host_down_timeout_s(0.0, TWO.id) == 1.0
     for _ in range(30):
-        views.took(ONE.id, 0.001)
-        views.took(TWO.id, 0.001)
-    assert views.gone_s(0.0, TWO.id) == 0.5
+        views.record_latency(ONE.id, 0.001)
+        views.record_latency(TWO.id, 0.001)
+    assert views.host_down_timeout_s(0.0, TWO.id) == 0.5
 
 
 def test_probe_of_a_unit_that_answers_quickly_is_missed_sooner() -> None:
@@ -177,20 +177,20 @@ def test_unit_is_left_out_sooner_if_its_whole_host_is_silent() -> None:
     other = UnitViews(dead_s=1.0, gone_s=0.5, grace_s=30.0)
     answer = probed(Probe(RequestId(incarnation(9), 1), ONE.id, ONE.incarnation, 0, 0, 0))
     for each in (views, other):
-        each.keep((ONE,), 0.0)
-        each.heard(answer, 0.0, 0.0)
-        each.missed(ONE, 0.1)
-        each.missed(ONE, 0.1)
+        each.retain((ONE,), 0.0)
+        each.record_reply(answer, 0.0, 0.0)
+        each.record_miss(ONE, 0.1)
+        each.record_miss(ONE, 0.1)
 
-    def dead(now: float, *, gone: bool) -> bool:
-        views.told(ReplicaId(2), other.own(now), now)
-        return views.dead(ONE, now, STATE.replicas, ReplicaId(1), gone=gone)
+    def is_dead(now: float, *, host_down: bool) -> bool:
+        views.record_remote_views(ReplicaId(2), other.local_views(now), now)
+        return views.is_dead(ONE, now, STATE.replicas, ReplicaId(1), host_down=gone)
 
-    assert not dead(0.49, gone=True)
-    assert dead(0.51, gone=True)
+    assert not dead(0.49, host_down=True)
+    assert dead(0.51, host_down=True)
     # A process may be restarted there.
-    assert not dead(0.99, gone=False)
-    assert dead(1.01, gone=False)
+    assert not dead(0.99, host_down=False)
+    assert dead(1.01, host_down=False)
 
 
 def test_unit_that_was_left_out_and_answers_was_merely_late() -> None:
@@ -200,14 +200,14 @@ def test_unit_that_was_left_out_and_answers_was_merely_late() -> None:
     bench.state = replace(STATE, active=replace(STATE.active, units=()))
     bench.asked(2.0)
     bench.answer(late, 9.0)
-    assert bench.views.dead_s(9.0) == 5.0
-    assert bench.views.seen(ONE) is None
+    assert bench.views.dead_timeout_s(9.0) == 5.0
+    assert bench.views.last_reply(ONE) is None
 
 
 def test_answer_of_another_incarnation_is_none() -> None:
     bench = Bench()
     (one, _) = bench.tick(0.0)
-    bench.probing.answered(replace(probed(one), incarnation=incarnation(77)), 0.001)
+    bench.probing.handle_reply(replace(probed(one), incarnation=incarnation(77)), 0.001)
     assert bench.probing.waits_since == 0.0
 
 
@@ -218,4 +218,4 @@ def test_unit_that_is_known_no_more_is_asked_no_more() -> None:
     bench.probing.tick(replace(STATE, active=left), SETTINGS.probe_s, every=1)
     bench.outbox.drain()
     assert {probe.unit for _, probe in bench.asked(0.3)} <= {ONE.id}
-    assert UnitId(2) not in {view.unit for view in bench.views.own(0.3)}
+    assert UnitId(2) not in {view.unit for view in bench.views.local_views(0.3)}

@@ -100,9 +100,9 @@ def test_limit_of_groups_has_its_own_error():
 
 
 def test_limit_of_runs_stops_splits_and_no_hand_over(directory, monkeypatch):
-    monkeypatch.setattr(runs, "SLOT_RANGES_MAX", 1)
-    assert CreateGroup("h", (7,), Position(0, 0)).apply(directory) == groups.TOO_MANY_RUNS
-    assert ResetRuns(1, run(5, 6, 1, 7), True, 1).apply(directory) == groups.TOO_MANY_RUNS
+    monkeypatch.setattr(groups, "SLOT_RANGES_MAX", 1)
+    assert CreateGroup("h", (7,), Position(0, 0)).apply(directory) == groups.TOO_MANY_RANGES
+    assert ResetRuns(1, run(5, 6, 1, 7), True, 1).apply(directory) == groups.TOO_MANY_RANGES
     state(directory, A, None, run(0, 10, 1, 9))
     state(directory, A, B, run(512, 1024, 1, 5))
     state(directory, A, None, run(0, 512, 1, 7))

@@ -255,7 +255,7 @@ def test_refusals_say_why(bench, monkeypatch):
     assert bench.say(1, cursors=[run(0, 2000, 1, 0)]).reason is GroupRefusal.MALFORMED
     bench.say(1)
     assert bench.ask(RemoveGroup, "g", bench.group).reason is GroupRefusal.HAS_MEMBERS
-    monkeypatch.setattr(runs, "SLOT_RANGES_MAX", 1)
+    monkeypatch.setattr(groups, "SLOT_RANGES_MAX", 1)
     assert bench.say(2).reason is GroupRefusal.TOO_MANY_RUNS
     bench.run(11)
     assert isinstance(bench.ask(RemoveGroup, "g", bench.group), GroupDone)

@@ -95,7 +95,7 @@ class Solo:
             rng=random.Random(1),
             now=self.now,
         )
-        self.group = self.core.group
+        self.group = self.core.paxos
         self.member = self.group._member
 
     def settle(self) -> None:

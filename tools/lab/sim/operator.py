@@ -37,7 +37,7 @@ def newest_core(world: World) -> ReplicaCore | None:
     """Return the running replica that has applied the most commands, or None."""
     processes = [host.process for host in world.replicas]
     cores = [process.core for process in processes if isinstance(process, ReplicaProcess)]
-    return max(cores, key=lambda core: core.group.applied, default=None)
+    return max(cores, key=lambda core: core.paxos.applied, default=None)
 
 
 def newest_state(world: World) -> ReplicaState | None:

@@ -437,7 +437,7 @@ def _not_voting(world: World, state: ReplicaState) -> list[int]:
         (host.process.core.identity.replica, host.process.core.identity.incarnation)
         for host in world.replicas
         if isinstance(host.process, ReplicaProcess)
-        and host.process.core.group.votes
+        and host.process.core.paxos.votes
         and host.process.core.state.active.epoch == state.active.epoch
     }
     return [each.id for each in state.replicas if (each.id, each.incarnation) not in there]
@@ -460,7 +460,7 @@ def _compare_replicas(world: World) -> None:
     for host in world.replicas:
         process = host.process
         assert isinstance(process, ReplicaProcess)
-        applied, digest = process.core.group.applied, process.core.state.digest()
+        applied, digest = process.core.paxos.applied, process.core.state.digest()
         digest ^= process.core.directory.digest
         if applied in seen and seen[applied][0] != digest:
             raise RuleBroken(f"{host.name} and {seen[applied][1]} differ at slot {applied}")

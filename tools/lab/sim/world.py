@@ -329,7 +329,7 @@ class World:
         """Format and start a joining replica, initialized with the state of `source`."""
         self._replica_ids += 1
         host = self._replica_host(self._replica_ids)
-        group = source.group
+        group = source.paxos
         incarnation = Incarnation(self.entropy(16))
         identity = ReplicaIdentity(self.cluster, ReplicaId(self._replica_ids), incarnation)
         format_joining(
@@ -349,7 +349,7 @@ class World:
         """Move the admitted replicas from `joining` to `replicas`."""
         for host in list(self.joining):
             process = host.process
-            if isinstance(process, ReplicaProcess) and process.core.group.admitted:
+            if isinstance(process, ReplicaProcess) and process.core.paxos.admitted:
                 self.joining.remove(host)
                 self.replicas.append(host)
 
