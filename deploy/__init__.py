@@ -1,1 +1,1 @@
-"""Files for machines that run servers: services, kernel settings, containers."""
+"""Deployment files for servers: systemd units, kernel settings and container manifests."""

@@ -1,4 +1,4 @@
-"""`python -m corfu.tools.compression_bench`; see `tools/lab/compression_bench.py`."""
+"""Entry point of `python -m corfu.tools.compression_bench`; see `lab/compression_bench.py`."""
 
 from corfu.tools.lab.compression_bench import main
 

@@ -1,8 +1,9 @@
-"""Builds the package with setuptools, and shows an editable install to type checkers, too.
+"""Build backend that wraps setuptools and makes editable installs visible to type checkers.
 
-With `pip install -e` setuptools tells Python by an import hook which folders of the checkout are
-`corfu`. Checkers run no hooks: they look into folders that a `.pth` file names. The checkout has
-none with only `corfu` in it, so one is made, with a link: new source files are seen as they come.
+For `pip install -e`, setuptools uses an import hook to map the checkout's folders to the package
+`corfu`. Type checkers do not run hooks; they search the folders listed in `.pth` files. No folder
+of the checkout contains only `corfu`, so this backend creates one. It holds a symbolic link, so
+that new source files are visible immediately.
 """
 
 from __future__ import annotations
@@ -32,13 +33,13 @@ def build_editable(
     config_settings: dict[str, str | list[str] | None] | None = None,
     metadata_directory: str | None = None,
 ) -> str:
-    """See PEP 660; runs in the folder of pyproject.toml."""
+    """Build an editable wheel (PEP 660). Runs in the folder that holds pyproject.toml."""
     name: str = build_meta.build_editable(wheel_directory, config_settings, metadata_directory)
     link = _FOLDER / "corfu"
     if not link.is_symlink():
         _FOLDER.mkdir(parents=True, exist_ok=True)
         link.symlink_to("../../corfu")
-    # Python itself steps over the folder: it is to find the sources by the hook, where they are.
+    # Make Python itself skip the folder, so that it still imports the sources through the hook.
     folder = str(_FOLDER.absolute())
     lines = f"{folder}\nimport sys; sys.path_importer_cache[{folder!r}] = None\n"
     _add(Path(wheel_directory, name), "__editable__.corfu_log.types.pth", os.fsencode(lines))
@@ -46,7 +47,7 @@ def build_editable(
 
 
 def _add(wheel: Path, name: str, data: bytes) -> None:
-    """Add a file to a wheel, and to the list of files in it."""
+    """Add a file to a wheel and to the wheel's RECORD."""
     with zipfile.ZipFile(wheel) as archive:
         files = {each: archive.read(each) for each in archive.namelist()}
     (record,) = (each for each in files if each.endswith(".dist-info/RECORD"))

@@ -10,7 +10,7 @@ POPULARITY = {"lamp": 8, "kettle": 5, "chair": 3, "rug": 1}
 
 
 def delivered(error: KafkaError | None, _message: Message) -> None:
-    """Stop at the first click that did not arrive."""
+    """Raise an exception for the first click that could not be delivered."""
     if error is not None:
         raise KafkaException(error)
 
@@ -21,14 +21,14 @@ producer = Producer(
         "bootstrap.servers": brokers,
         "enable.idempotence": True,
         "compression.type": "lz4",
-        # Puts keys where Java's producers and native writers do.
+        # Assigns keys to the same partitions as Java producers and native corfu writers.
         "partitioner": "murmur2_random",
     }
 )
 for number, item in enumerate(random.choices([*POPULARITY], [*POPULARITY.values()], k=count)):
     click = json.dumps({"item": item})
     producer.produce("clicks", click, key=f"user-{number % 100}", on_delivery=delivered)
-    # It waits only while many are under way.
+    # Block only while many messages are in flight.
     producer.poll(1 if len(producer) > 50_000 else 0)
 if left := producer.flush(60):
     sys.exit(f"{left:,} clicks were not delivered within a minute")

@@ -1,1 +1,1 @@
-"""A shop whose recommendations follow every click. docs/recommender.md is the tour."""
+"""Example shop whose recommendations update on every click. See docs/recommender.md."""

@@ -1,4 +1,4 @@
-"""The one command: it starts the producers and the workers, and serves the page."""
+"""Entry point: starts the producer and worker processes, and serves the web page."""
 
 import asyncio
 import signal
@@ -25,9 +25,9 @@ from .worker import work
 @click.option("--rate", type=click.IntRange(0), default=60, help="Events a second after those.")
 @click.option("--role", type=click.Choice(NAMES), hidden=True)
 def main(port: int, seed: int, history: int, rate: int, role: str | None) -> None:
-    """Run a shop with live recommendations on the cluster of CORFU_CLUSTER, until Ctrl-C.
+    """Run a shop with live recommendations on the cluster in CORFU_CLUSTER, until Ctrl-C.
 
-    With a cluster of its own: corfu dev -- python -m examples.recommender
+    To use a development cluster: corfu dev -- python -m examples.recommender
     """
     shop = Shop(seed)
     try:
@@ -38,7 +38,7 @@ def main(port: int, seed: int, history: int, rate: int, role: str | None) -> Non
 
 
 async def serve(shop: Shop, port: int) -> None:
-    """Run the crew and the web server until a signal comes."""
+    """Run the child processes and the web server until SIGINT or SIGTERM."""
     try:
         listener = socket.create_server(("127.0.0.1", port))
     except OSError as error:
@@ -47,7 +47,7 @@ async def serve(shop: Shop, port: int) -> None:
     with listener, closing(Crew()) as crew:
         async with corfu.connect() as log:
             for name in (*ACTIONS, "model"):
-                await log.stream(name).create()  # so that it can be read before its first record
+                await log.stream(name).create()  # so that it is readable while still empty
             site = Site(log, shop, crew)
             server = uvicorn.Server(uvicorn.Config(site.app, log_level="warning", lifespan="off"))
 
@@ -63,11 +63,11 @@ async def serve(shop: Shop, port: int) -> None:
             click.echo(f"Open http://127.0.0.1:{listener.getsockname()[1]} (Ctrl-C stops the shop)")
             await server.serve([listener])
             following.cancel()
-            await following  # raises its error, if that is what stopped the server
+            await following  # re-raises its error, if that is what stopped the server
 
 
 async def play(role: str, shop: Shop, history: int, rate: int) -> None:
-    """Be one producer or worker until stdin closes."""
+    """Run as one producer or worker process until stdin closes."""
     loop, task = asyncio.get_running_loop(), asyncio.current_task()
     assert task
 

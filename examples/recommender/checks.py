@@ -1,4 +1,4 @@
-"""Whether the workers' model is right, and whether it is any good."""
+"""Checks of the live model: correctness by replaying the log, and recommendation quality."""
 
 from collections import Counter
 
@@ -10,10 +10,10 @@ from .shop import ACTIONS, Shop, is_held_out
 
 
 async def replay(log: corfu.Log, live: Model) -> dict[str, int | str]:
-    """Build the model again from the first event on, without workers; return both digests.
+    """Rebuild the model from the first event, without the workers, and return both digests.
 
-    The shop does not stop for this, so each shopper is replayed as far as `live` has come.
-    Later events are counted as `waiting`.
+    The shop keeps running, so each shopper's events are replayed only as far as `live` has applied
+    them. Later events are counted as `waiting`.
     """
     digest, reached = live.digest(), dict(live.last)
     model, waiting = Model(), 0
@@ -27,7 +27,7 @@ async def replay(log: corfu.Log, live: Model) -> dict[str, int | str]:
 
 
 def quality(shop: Shop, model: Model) -> dict[str, int]:
-    """Guess each next item of the newest 300 held-out sessions in three ways; count the hits."""
+    """Predict each next item of the newest 300 held-out sessions in three ways; count hits."""
     hits = Counter(guesses=0, model=0, popular=0, department=0)
     ranking = model.popular()
     for session in filter(is_held_out, range(model.newest_session + 2)[-3000:]):

@@ -1,4 +1,4 @@
-"""The processes of the producers and the workers."""
+"""Starts and stops the producer and worker processes."""
 
 import subprocess
 import sys
@@ -13,32 +13,35 @@ NAMES = (
 
 
 class Crew:
-    """Runs this program again for each role. Each ends when its stdin closes: none outlives us."""
+    """Runs this program as a child process for each role.
+
+    A child exits when its stdin closes, so none outlives the parent.
+    """
 
     def __init__(self) -> None:
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
 
     def pid(self, name: str) -> int | None:
-        """Return its process id while it runs."""
+        """Return the child's process id, or None if it is not running."""
         process = self._processes.get(name)
         return process.pid if process and process.poll() is None else None
 
     def start(self, name: str) -> None:
-        """Start it, unless it runs."""
+        """Start the child, unless it is already running."""
         if self.pid(name) is None:
             self._processes[name] = subprocess.Popen(  # noqa: S603 - our own command line
                 [sys.executable, *sys.orig_argv[1:], "--role", name],
                 stdin=subprocess.PIPE,
-                start_new_session=True,  # Ctrl-C is for us alone
+                start_new_session=True,  # so that Ctrl-C reaches only the parent
             )
 
     def kill(self, name: str) -> None:
-        """End it as a crash would."""
+        """Kill the child with SIGKILL, to simulate a crash."""
         self._processes[name].kill()
         self._processes[name].wait()
 
     def close(self) -> None:
-        """Ask all to end, and wait for them."""
+        """Close every child's stdin and wait for the children to exit."""
         for process in self._processes.values():
             assert process.stdin
             process.stdin.close()

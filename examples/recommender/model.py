@@ -1,4 +1,4 @@
-"""The item-to-item model: how often two items met in one session. No I/O."""
+"""The item-to-item model, which counts how often two items occur in one session. No I/O."""
 
 import hashlib
 from collections import Counter, defaultdict
@@ -10,17 +10,17 @@ from corfu import Position
 from .shop import Event
 
 WEIGHTS = {"views": 1, "clicks": 2, "purchases": 3}
-"""Integers, so that their sum is the same in any order."""
+"""Weight of each action. They are integers, so that sums do not depend on the order."""
 
 TRAIL = 4
-"""How many items of a session are remembered."""
+"""Number of a session's most recent items that are remembered."""
 
 SHOWN = 6
-"""How many items are recommended."""
+"""Number of items that are recommended."""
 
 
 class Update(Struct, frozen=True):
-    """What the event at `position` adds to the model: its item goes with the `others`."""
+    """Model update from the event at `position`: its item co-occurred with the `others`."""
 
     position: Position
     event: Event
@@ -33,7 +33,7 @@ class Update(Struct, frozen=True):
 
 
 def learn(last: Update | None, event: Event, position: Position) -> Update:
-    """Return a shopper's next update. Whoever computes it, however often, gets the same."""
+    """Return a shopper's next update. It is deterministic, so any worker can recompute it."""
     trail = last.trail if last and last.event.session == event.session else ()
     return Update(position, event, tuple(item for item in trail if item != event.item))
 
@@ -48,7 +48,7 @@ class Model:
         self.events = self.repeats = self.newest_session = 0
 
     def add(self, update: Update) -> None:
-        """Count an update, unless it has come before."""
+        """Apply an update, unless it is a duplicate."""
         event, last = update.event, self.last.get(update.event.shopper)
         if last and update.position <= last.position:
             self.repeats += 1
@@ -67,7 +67,10 @@ class Model:
         return sorted(self.popularity, key=lambda item: (-self.popularity[item], item))
 
     def recommend(self, trail: tuple[int, ...]) -> list[int]:
-        """Return what goes best with these items; newer ones count more. Popularity breaks ties."""
+        """Return the items that co-occur most with `trail`, weighting newer items more.
+
+        Popularity breaks ties.
+        """
         scores: defaultdict[int, float] = defaultdict(float)
         for age, item in enumerate(trail):
             row = self.together.get(item, Counter())

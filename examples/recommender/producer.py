@@ -1,4 +1,4 @@
-"""A producer appends what its share of the shoppers do."""
+"""Producer process: appends the events of its subset of the simulated shoppers."""
 
 import asyncio
 from itertools import count
@@ -13,7 +13,7 @@ PRODUCERS = 3
 
 
 async def append(log: corfu.Log, events: list[Event]) -> list[corfu.Position]:
-    """Append events to their streams, all or none. The key keeps each shopper's in order."""
+    """Append events to their streams atomically. The key keeps each shopper's in order."""
     records = [
         log.stream(event.action).record(json.encode(event), key=b"%d" % event.shopper)
         for event in events
@@ -22,12 +22,12 @@ async def append(log: corfu.Log, events: list[Event]) -> list[corfu.Position]:
 
 
 def event_of(record: corfu.StreamRecord) -> Event:
-    """Return the event that `append` put into this record."""
+    """Decode the event in a record written by `append`."""
     return json.decode(record.data or b"", type=Event)
 
 
 async def produce(log: corfu.Log, number: int, shop: Shop, history: int, rate: float) -> None:
-    """Append its share of `history` sessions at once, and then of `rate` events a second."""
+    """Append this producer's part of `history` sessions, then of `rate` events per second."""
     earlier = {event_of(record).session async for record in log.stream("views").scan()}
 
     def is_due(session: int) -> bool:
@@ -35,7 +35,7 @@ async def produce(log: corfu.Log, number: int, shop: Shop, history: int, rate: f
         return mine and session not in earlier and not is_held_out(session)
 
     past = list(filter(is_due, range(history)))
-    for first in range(0, len(past), 100):  # appends that are under way together share entries
+    for first in range(0, len(past), 100):  # concurrent appends are batched into entries
         await asyncio.gather(*(append(log, shop.session(n)) for n in past[first : first + 100]))
     if rate:
         for session in filter(is_due, count(history)):

@@ -8,7 +8,7 @@ from msgspec import Struct
 
 Action = Literal["views", "clicks", "purchases"]
 ACTIONS: tuple[Action, ...] = ("views", "clicks", "purchases")
-"""What shoppers do. Each has a stream of that name."""
+"""The shoppers' actions. Each has a stream of the same name."""
 
 SHOPPERS = 3000
 COLOURS = ("red", "orange", "gold", "green", "teal", "blue", "violet", "grey")
@@ -22,7 +22,7 @@ DEPARTMENTS = {
 
 
 class Item(Struct, frozen=True):
-    """Something for sale, from session number `since` on."""
+    """An item that is on sale from session number `since` onwards."""
 
     id: int
     department: str
@@ -33,7 +33,7 @@ class Item(Struct, frozen=True):
 
 
 class Event(Struct, frozen=True):
-    """One thing that a shopper did."""
+    """One action of a shopper on an item."""
 
     shopper: int
     session: int
@@ -42,7 +42,7 @@ class Event(Struct, frozen=True):
 
 
 class Shop:
-    """The same seed gives the same shop in every process."""
+    """Generates items and sessions. The same seed gives the same shop in every process."""
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
@@ -55,11 +55,11 @@ class Shop:
                 self.items.append(Item(len(self.items), department, kind, colour, appeal, since))
 
     def on_sale(self, session: int) -> list[Item]:
-        """Return the items that have arrived by this session."""
+        """Return the items that are on sale during this session."""
         return [item for item in self.items if item.since <= session]
 
     def session(self, number: int) -> list[Event]:
-        """Return one visit: mostly to one department, with an eye for one colour."""
+        """Return the events of one session, which favours one department and one colour."""
         shopper = 1 + number % SHOPPERS
         taste = Random(f"{self.seed} shopper {shopper}")
         colour, departments = taste.choice(COLOURS), taste.sample(list(DEPARTMENTS), 2)
@@ -85,10 +85,10 @@ class Shop:
 
 
 def is_new(item: Item, session: int) -> bool:
-    """Tell whether the item arrived shortly before this session."""
+    """Return True if the item went on sale shortly before this session."""
     return item.since > 0 and session - item.since < 600
 
 
 def is_held_out(session: int) -> bool:
-    """Tell whether this session is kept out of the log, to judge the model by."""
+    """Return True if this session is kept out of the log, for evaluating the model."""
     return session % 10 == 9

@@ -1,4 +1,4 @@
-"""The web server: it appends the page's clicks, and follows the stream `model`."""
+"""Web server that appends the page's clicks to the log and follows the stream `model`."""
 
 import asyncio
 from collections import Counter
@@ -22,7 +22,7 @@ from .shop import Event, Shop, is_new
 
 
 class Site:
-    """What the page talks to. All it knows of the model comes from the log."""
+    """HTTP endpoints of the page. The model is built only from the updates in the log."""
 
     def __init__(self, log: corfu.Log, shop: Shop, crew: Crew) -> None:
         self.log, self.shop, self.crew = log, shop, crew
@@ -43,7 +43,7 @@ class Site:
         self.app.add_exception_handler(corfu.CorfuError, lambda _, why: Response(str(why), 503))
 
     async def follow(self) -> None:
-        """Keep the model up to date, and wake the pages that wait."""
+        """Apply updates from the log to the model, and wake the long-poll requests."""
         async for records in self.log.stream("model").follow_batches(corfu.EARLIEST):
             for record in records:
                 update = json.decode(record.data or b"", type=Update)
@@ -56,14 +56,14 @@ class Site:
 
     async def _event(self, request: Request) -> Response:
         event = json.decode(await request.body(), type=Event)
-        # What is appended stays, so nothing gets in that the readers cannot use.
+        # Appends are permanent, so reject any event that the readers could not handle.
         if event.item not in range(len(self.shop.items)) or event.session != -1:
             return Response("an event of the page has an item of this shop, and session -1", 400)
         [position] = await append(self.log, [event])
         return _answer(position)
 
     async def _shopper(self, request: Request) -> Response:
-        """Answer as soon as the page of this shopper is out of date, or after half a second."""
+        """Long poll: respond when the shopper's page is out of date, or after half a second."""
         shopper, model = request.path_params["number"], self.model
 
         def position() -> corfu.Position | None:

@@ -1,4 +1,4 @@
-"""A worker turns the events of its share of the shoppers into updates of the model."""
+"""Worker process: turns the events of its assigned shoppers into model updates."""
 
 from msgspec import json
 
@@ -12,7 +12,7 @@ WORKERS = 4
 
 
 async def work(log: corfu.Log, name: str) -> None:
-    """Be a member of the group `recommender` until cancelled."""
+    """Consume events as a member of the group `recommender` until cancelled."""
     model = log.stream("model")
     last: dict[int, dict[bytes | None, Update]] = {}  # by slot and shopper
 
@@ -22,7 +22,7 @@ async def work(log: corfu.Log, name: str) -> None:
     async def handle(record: corfu.StreamRecord) -> None:
         update = update_of(record)
         await model.append(json.encode(update), key=record.key, headers={"worker": name.encode()})
-        last[record.slot][record.key] = update  # only now: a failed append is tried again
+        last[record.slot][record.key] = update  # after the append, which may fail and be retried
 
     async def take_over(gained: frozenset[int], lost: frozenset[int]) -> None:
         for slot in lost:

@@ -1,11 +1,11 @@
-"""What compressing costs and gains, measured on records like those of a web site's click stream.
+"""Measures the CPU cost and the size savings of compression on synthetic click events.
 
     python -m corfu.tools.lab.compression_bench [--rounds N]
     corfu dev -- python -m corfu.tools.lab.compression_bench --append
 
-Packing and unpacking alone, as a client does them, in CPU time of this process; with `--append`
-how many records a cluster takes from one client. All ways are measured in turn, several rounds,
-and medians count, so that other work on the machine falls on all alike.
+By default it measures the CPU time of encoding and decoding entries as a client does. With
+`--append` it measures one client's append throughput on a cluster. The codecs alternate over
+several rounds and medians are reported, so that other load on the machine affects all equally.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def small_event(rng: random.Random, number: int) -> bytes:
 
 
 def large_event(rng: random.Random, number: int) -> bytes:
-    """Return a click event of about 1,000 bytes: what a small one has, and where it came from."""
+    """Return a click event of about 1,000 bytes: a small event plus browser and cart details."""
     event = {
         **json.loads(small_event(rng, number)),
         "id": f"{rng.randrange(2**128):032x}",
@@ -82,7 +82,7 @@ def large_event(rng: random.Random, number: int) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class Cost:
-    """What one way costs per record: bytes in the log, and microseconds to pack and to unpack."""
+    """Cost of a codec per record: bytes in the log, and microseconds to encode and decode."""
 
     bytes: float
     pack_us: float
@@ -90,7 +90,7 @@ class Cost:
 
 
 def ways(dictionary: bytes) -> dict[str, EntryCodec]:
-    """Return what is compared; every entry that gets smaller is compressed."""
+    """Return the codecs to compare, by name, with no minimum entry size for compression."""
     made = {
         "none": Compression(),
         "lz4": Compression("lz4", bytes_min=0),
@@ -104,7 +104,7 @@ def ways(dictionary: bytes) -> dict[str, EntryCodec]:
 def measure(
     codecs: dict[str, EntryCodec], entries: Sequence[Sequence[bytes]], rounds: int
 ) -> dict[str, Cost]:
-    """Pack and unpack all entries in each way, `rounds` times in turn; return the medians."""
+    """Encode and decode all entries with each codec for `rounds` rounds. Return the medians."""
     count = sum(map(len, entries))
     packed = {name: [codec.encode(e, 0) for e in entries] for name, codec in codecs.items()}
     packing: dict[str, list[float]] = {name: [] for name in codecs}
@@ -166,7 +166,7 @@ async def _append(cluster: str, records: int, rounds: int) -> None:
 @click.option("--records", type=click.IntRange(50), default=2000, show_default=True, metavar="N")
 @click.option("--rounds", type=click.IntRange(1), default=15, show_default=True, metavar="N")
 def main(append: bool, cluster: str | None, records: int, rounds: int) -> None:
-    """Print what each way to compress costs and gains, per record."""
+    """Measure the size and CPU cost per record of each compression codec."""
     if append:
         if cluster is None:
             raise click.UsageError("--append needs --cluster or CORFU_CLUSTER")
@@ -178,7 +178,7 @@ def main(append: bool, cluster: str | None, records: int, rounds: int) -> None:
     for make in (small_event, large_event):
         rng = random.Random(_SEED)  # noqa: S311 - the same events each time
         events = [make(rng, number) for number in range(_TRAINED_ON + records)]
-        # Its own last fifth is tried by training; what is measured here it has not seen at all.
+        # Training holds out its last fifth for validation. It never sees the measured events.
         dictionary = train(events[:_TRAINED_ON], _DICTIONARY_BYTES, ZSTD_LEVEL).dictionary
         measured = events[_TRAINED_ON:]
         size = sum(map(len, measured)) / len(measured)

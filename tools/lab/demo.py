@@ -47,16 +47,16 @@ from corfu.tools.cli.splitting import Lines, groups
 
 PRODUCERS = 2
 SECONDS_MAX = 240.0
-"""The demo fails rather than run longer; on two cores it takes well under 90 s."""
+"""Timeout of the whole demo. On two cores it takes well under 90 s."""
 
 REFRESH_S = 0.2
 PLAIN_REFRESH_S = 3.0
-"""How often progress is printed where no terminal is looking."""
+"""Interval between progress lines when the output is not a terminal."""
 
 
 @dataclass(slots=True)
 class DemoClient:
-    """One client process and what it last reported."""
+    """A producer or follower process, and its latest report."""
 
     name: str
     process: asyncio.subprocess.Process
@@ -68,10 +68,10 @@ class DemoClient:
         return int(self.report.get("records", 0))
 
     async def listen(self) -> None:
-        """Take its reports until it ends.
+        """Read the process's reports until it exits.
 
         Raises:
-            CommandError: it failed.
+            CommandError: The process failed.
         """
         assert self.process.stdout is not None
         assert self.process.stderr is not None
@@ -85,7 +85,7 @@ class DemoClient:
 
 
 class Demo:
-    """One run."""
+    """One run of the demo: starts the clients, kills the leader and compares their reports."""
 
     def __init__(self, console: Console, cluster: LocalCluster, lines: int) -> None:
         self.console = console
@@ -97,19 +97,19 @@ class Demo:
 
     @property
     def producers(self) -> list[DemoClient]:
-        """The two that append."""
+        """The producer processes."""
         return self.workers[:PRODUCERS]
 
     @property
     def follower(self) -> DemoClient:
-        """The one that reads."""
+        """The follower process."""
         return self.workers[PRODUCERS]
 
     async def run(self) -> None:
-        """Append, kill, read, and compare.
+        """Run the clients to completion, and kill the leader half-way through.
 
         Raises:
-            CommandError: a client failed, or what was read differs.
+            CommandError: A client failed, or there was no leader to kill.
         """
         try:
             await self._spawn_all()
@@ -121,7 +121,7 @@ class Demo:
                 await killing
                 showing.cancel()
         except ExceptionGroup as failures:
-            # Clients fail together when the cluster does; the first one says why.
+            # All clients fail when the cluster does, and the first error gives the reason.
             raise failures.exceptions[0] from failures
         finally:
             for worker in self.workers:
@@ -148,7 +148,7 @@ class Demo:
 
     async def _kill_leader_half_way(self) -> None:
         while sum(worker.records for worker in self.producers) < self.lines / 2:  # noqa: ASYNC110
-            await asyncio.sleep(0.02)  # reports of other processes set no event
+            await asyncio.sleep(0.02)  # there is no event for the clients' reports
         leader = leader_of(await ask_replicas(parse_addresses(self.cluster.cluster), 5))
         if leader is None:
             raise CommandError("no leader half-way", Status.NO)
@@ -186,7 +186,7 @@ class Demo:
         return Group(table, Text(state, style="dim"))
 
     def verdict(self) -> list[str]:
-        """Return every difference between what was appended and what was read; [] if none."""
+        """Return every difference between the records appended and those read back."""
         found: list[str] = []
         for producer, read in zip(self.producers, self.follower.report["streams"], strict=True):
             found.extend(
@@ -201,7 +201,7 @@ class Demo:
         return found
 
     def summary(self) -> Table:
-        """Return the table that ends the demo."""
+        """Return the table of record counts and digests that is printed at the end."""
         table = Table(title="appended and read back", title_justify="left")
         for heading in ("client", "records", "MB", "longest wait", "SHA-256"):
             table.add_column(heading, justify="left" if heading == "client" else "right")
@@ -267,8 +267,8 @@ async def _print_chains(console: Console, cluster: LocalCluster) -> None:
 
 
 def show() -> None:
-    """Run the demo in a temporary folder, which is removed; exit with its verdict."""
-    # SIGTERM ends like Ctrl-C: through the clean-up below.
+    """Run the demo in a temporary folder, remove the folder and exit with the demo's status."""
+    # Treat SIGTERM like Ctrl-C, so that the clean-up below runs.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     console = Console(highlight=False)
     folder = Path(tempfile.mkdtemp(prefix="corfu-demo-"))
@@ -305,12 +305,12 @@ def _with_cluster(folder: Path, body: Callable[[LocalCluster], Status]) -> Statu
 
 
 class MismatchError(Exception):
-    """What was read is not what was appended."""
+    """The records read differ from the records appended."""
 
 
 @dataclass(slots=True)
 class Stream:
-    """What was seen of one producer: how many lines, and the digest over them in order."""
+    """Count, total size and running digest of one producer's records, in order."""
 
     records: int = 0
     size: int = 0
@@ -325,12 +325,12 @@ class Stream:
 
     @property
     def digest(self) -> str:
-        """SHA-256 over all records so far, each followed by a line end."""
+        """SHA-256 of all records so far, each followed by a newline."""
         return self._digest.hexdigest()
 
 
 def tagged(producer: int, lines: Iterable[bytes], stream: Stream) -> Iterator[bytes]:
-    """Yield the record of each line, counting them in `stream`, then the end record."""
+    """Yield a record for each line, adding it to `summary`, and then the end record."""
     for line in lines:
         record = b"%d %d L %b" % (producer, stream.records, line)
         stream.add(record)
@@ -339,26 +339,26 @@ def tagged(producer: int, lines: Iterable[bytes], stream: Stream) -> Iterator[by
 
 
 class Tally:
-    """Checks a log's records, in log order, against what producers must have appended."""
+    """Checks that each producer's records appear in the log exactly once and in order."""
 
     def __init__(self, producers: int) -> None:
         self.streams = [Stream() for _ in range(producers)]
 
     @property
     def complete(self) -> bool:
-        """Whether every producer's end record was seen."""
+        """True once every producer's end record has been seen."""
         return all(stream.ended for stream in self.streams)
 
     @property
     def records(self) -> int:
-        """Lines seen so far, of all producers."""
+        """Number of lines seen so far, over all producers."""
         return sum(stream.records for stream in self.streams)
 
     def add(self, record: bytes) -> None:
-        """Take the next record of the log.
+        """Check and count the next record of the log.
 
         Raises:
-            MismatchError: it is not the one that must come next of its producer.
+            MismatchError: The record is not the next one expected from its producer.
         """
         producer, sequence, rest = record.split(b" ", 2)
         stream = self.streams[int(producer)]
@@ -384,13 +384,13 @@ def sources() -> list[Path]:
 
 
 def lines_of(paths: list[Path]) -> Iterator[bytes]:
-    """Yield every line of the files, without line ends."""
+    """Yield every line of the files, without newlines."""
     for path in paths:
         yield from path.read_bytes().splitlines()
 
 
 class _Gaps:
-    """The longest time between two reports of progress: what a failing leader costs."""
+    """Tracks the longest time without progress, which shows the cost of the leader's failure."""
 
     def __init__(self) -> None:
         self.longest_s = 0.0
@@ -405,7 +405,7 @@ class _Gaps:
 
 
 async def produce(cluster: str, number: int, producers: int) -> None:
-    """Append every line of this producer's share of the sources, in order."""
+    """Append every line of this producer's subset of the source files, in order."""
     stream, totals, gaps = Stream(), Totals(), _Gaps()
 
     async def batches() -> AsyncIterator[Lines]:
@@ -437,7 +437,7 @@ async def produce(cluster: str, number: int, producers: int) -> None:
 
 
 async def follow(cluster: str, producers: int) -> None:
-    """Follow the log from its beginning until every producer has ended; checks the order."""
+    """Follow the log from the start, checking the order, until every producer has finished."""
     tally = Tally(producers)
     reported = 0.0
     async with (

@@ -13,7 +13,7 @@ async function ask(path, options) {
   return response.json();
 }
 
-// Leaves alone what has not changed, so that buttons keep their focus.
+// Updates an element only if its HTML changed, so that buttons keep their focus.
 function show(id, parts) {
   const html = parts.join("");
   if ($(id).shown !== html) $(id).innerHTML = $(id).shown = html;
@@ -48,7 +48,7 @@ function draw() {
   timeClick();
 }
 
-// Stops the clock once the click has come back through the log, and the page is painted.
+// Stops the timer once the click has passed through the log and the page has been painted.
 function timeClick() {
   if (!click || !page.position) return;
   const { began, position } = click;

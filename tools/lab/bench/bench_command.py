@@ -1,4 +1,4 @@
-"""`corfu bench`: the group, and what its commands share: their options, and how they end."""
+"""The `corfu bench` command group, and the options and helpers that its commands share."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ COMMANDS: dict[str, str] = {
     "kafka": "corfu.tools.lab.bench.gateway:kafka",
     "network": "corfu.tools.lab.bench.network:network",
 }
-"""Name of each command: its module, and its object there."""
+"""Maps each command name to `module:attribute`, which is imported on first use."""
 
 
 EPILOG = f"""\
@@ -59,16 +59,16 @@ Examples:
 
 @click.group(cls=LazyGroup, locations=COMMANDS, epilog=EPILOG)
 def bench() -> None:
-    """Measure how fast a cluster is, and what that costs."""
+    """Measure a cluster's throughput, latency and CPU usage."""
 
 
 Command = TypeVar("Command", bound=Callable[..., object])
 
 Work = Callable[[Target, Say], Coroutine[Any, Any, BenchResult]]
-"""What is done with the cluster."""
+"""Function that runs one benchmark against a cluster and returns its result."""
 
 SIZE_MAX = 1_000_000
-"""Bytes of one record: an entry has 1 MiB, and its head."""
+"""Maximum record size in bytes. An entry is limited to 1 MiB, including its header."""
 
 
 def _all(*options: Callable[[Command], Command]) -> Callable[[Command], Command]:
@@ -81,7 +81,7 @@ def _all(*options: Callable[[Command], Command]) -> Callable[[Command], Command]
 
 
 def target_options(command: Command) -> Command:
-    """Add the options that say which cluster is measured."""
+    """Add the options that select an existing cluster or describe a temporary one."""
     return _all(
         click.option(
             "--cluster",
@@ -113,7 +113,7 @@ def target_options(command: Command) -> Command:
 
 
 def compared_sync_option(command: Command) -> Command:
-    """Add `--sync` where others take part: page caches by default, as theirs is."""
+    """Add `--sync` for comparisons. It defaults to `os`, as the other systems do."""
     return click.option(
         "--sync",
         type=click.Choice([mode.value for mode in SyncMode]),
@@ -124,7 +124,7 @@ def compared_sync_option(command: Command) -> Command:
 
 
 def span_options(command: Command) -> Command:
-    """Add the options that say how long it is measured, and where the result goes."""
+    """Add `--seconds`, `--warmup` and the options of `result_options`."""
     return _all(
         click.option(
             "--seconds",
@@ -147,7 +147,7 @@ def span_options(command: Command) -> Command:
 
 
 def result_options(command: Command) -> Command:
-    """Add the options that say where the result goes."""
+    """Add `--output` and `--plot`."""
     return _all(
         click.option(
             "-o",
@@ -167,7 +167,7 @@ def result_options(command: Command) -> Command:
 
 
 def size_option(default: int = 1024, least: int = 1) -> Callable[[Command], Command]:
-    """Return what adds `--size`."""
+    """Return a decorator that adds `--size`."""
     return click.option(
         "--size",
         type=click.IntRange(least, SIZE_MAX),
@@ -179,13 +179,13 @@ def size_option(default: int = 1024, least: int = 1) -> Callable[[Command], Comm
 
 
 def number_option(name: str, most: int, default: int, text: str) -> Callable[[Command], Command]:
-    """Return what adds an option that takes a number from 1 on."""
+    """Return a decorator that adds an integer option with a minimum of 1."""
     kind = click.IntRange(1, most)
     return click.option(name, type=kind, default=default, show_default=True, metavar="N", help=text)
 
 
 def clients_option(text: str, default: int = 1) -> Callable[[Command], Command]:
-    """Return what adds `--clients`."""
+    """Return a decorator that adds `--clients`."""
     return click.option(
         "--clients",
         type=click.IntRange(1, 256),
@@ -197,7 +197,7 @@ def clients_option(text: str, default: int = 1) -> Callable[[Command], Command]:
 
 
 def inflight_option(text: str, default: int) -> Callable[[Command], Command]:
-    """Return what adds `--inflight`."""
+    """Return a decorator that adds `--inflight`."""
     return click.option(
         "--inflight",
         type=click.IntRange(1, 1_000_000),
@@ -222,7 +222,7 @@ def rate_option(command: Command) -> Command:
 
 
 def set_option(command: Command) -> Command:
-    """Add `--set`, as `chosen`."""
+    """Add `--set`, which the command receives as the argument `overrides`."""
     return click.option(
         "--set",
         "chosen",
@@ -233,10 +233,10 @@ def set_option(command: Command) -> Command:
 
 
 def wanted_of(given: dict[str, Any]) -> Wanted:
-    """Take the options of `target_options` out of `given`.
+    """Remove the values of `target_options` from `options` and return them as a spec.
 
     Raises:
-        CommandError: A cluster was named and another one described.
+        CommandError: `--cluster` was combined with an option for a temporary cluster.
     """
     names = ("sequencers", "chains", "replicas", "sync", "data")
     described = {name: value for name in names if (value := given.pop(name)) is not None}
@@ -253,9 +253,9 @@ def wanted_of(given: dict[str, Any]) -> Wanted:
 
 
 def finish(wanted: Wanted, work: Work, output: str, plot: Path | None) -> None:
-    """Provide the cluster, run a benchmark on it, print what it came to, and exit.
+    """Start or connect to the cluster, run a benchmark on it, print the result and exit.
 
-    Exit status 1 if anything failed meanwhile, 130 if Ctrl-C ended it early.
+    The exit status is 1 if any operation failed, and 130 if Ctrl-C ended the run early.
     """
 
     async def measuring(say: Say) -> BenchResult:
@@ -268,9 +268,9 @@ def finish(wanted: Wanted, work: Work, output: str, plot: Path | None) -> None:
 def conclude(
     measuring: Callable[[Say], Coroutine[Any, Any, BenchResult]], output: str, plot: Path | None
 ) -> None:
-    """Run a benchmark, print what it came to, and exit; see `finish`."""
+    """Run a benchmark, print the result and exit with the statuses of `run_on_cluster`."""
     if plot is not None:
-        # Not found out only after an hour.
+        # # Fail on an unwritable path now, not after a long run.
         plot.open("w").close()
     with Console(stderr=True).status("", refresh_per_second=4) as status:
         outcome = run(measuring(status.update))
@@ -286,7 +286,7 @@ def conclude(
 
 
 def listed(option: str, text: str, known: tuple[str, ...]) -> list[str]:
-    """Return the names in a list with commas, each once, in the order given."""
+    """Parse a comma-separated list of known names, keeping order and dropping duplicates."""
     names = list(dict.fromkeys(part.strip() for part in text.split(",")))
     for name in names:
         if name not in known:
@@ -295,7 +295,7 @@ def listed(option: str, text: str, known: tuple[str, ...]) -> list[str]:
 
 
 def record_sizes(text: str) -> tuple[int, ...]:
-    """Return the sizes of records in a list with commas, each once, in the order given."""
+    """Parse a comma-separated list of record sizes, keeping order and dropping duplicates."""
     try:
         sizes = tuple(dict.fromkeys(int(part) for part in text.split(",")))
     except ValueError:
@@ -305,14 +305,11 @@ def record_sizes(text: str) -> tuple[int, ...]:
     return sizes
 
 
-# Settings of the clients as text: `--set entry_bytes_target=30000`.
-
-
 def parse_client_settings(texts: Iterable[str]) -> dict[str, Scalar]:
-    """Return the settings that texts like `name=value` set; see `parse_settings`.
+    """Parse `--set` values such as `entry_bytes_target=30000`; see `parse_settings`.
 
     Raises:
-        CommandError: A text names no setting, or the client refuses the value.
+        CommandError: A name is not a client setting, or its value is invalid.
     """
     try:
         return parse_settings(ClientSettings(), texts)

@@ -1,4 +1,4 @@
-"""One benchmark from its cluster to its outcome: client processes at work, and what they tell."""
+"""Runs worker processes against a cluster and combines their reports into one result."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from .jobs import Assignment, WorkTime
 from .target import RoleUse, Target, Use, Watched, by_role, look_at, uses
 
 Clients = Sequence[tuple[str, Assignment]]
-"""The role of each client process, and what it does."""
+"""The role name and the job of each worker process."""
 
 Say = Callable[[str], None]
 
@@ -31,13 +31,13 @@ PREPARE_S_MAX = 600.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BenchmarkPlan:
-    """What to measure.
+    """Name, options and duration of one benchmark.
 
     Attributes:
-        command: Its name.
-        settings: What was asked for, by the options' names.
-        warmup_s: Work that is not counted, before.
-        seconds: The span.
+        command: Name of the `corfu bench` command.
+        settings: The command's option values by name, which are echoed in the result.
+        warmup_s: Duration of the warm-up, which is not measured.
+        seconds: Duration of the measurement window.
     """
 
     command: str
@@ -47,7 +47,7 @@ class BenchmarkPlan:
 
 
 def plan_of(command: str, settings: Mapping[str, object]) -> BenchmarkPlan:
-    """Return the plan of a command with `--warmup` and `--seconds` among its settings."""
+    """Return the plan of a command whose settings include `--warmup` and `--seconds`."""
     warmup_s, seconds = settings["warmup"], settings["seconds"]
     assert isinstance(warmup_s, float)
     assert isinstance(seconds, float)
@@ -55,14 +55,14 @@ def plan_of(command: str, settings: Mapping[str, object]) -> BenchmarkPlan:
 
 
 class Interrupts:
-    """The first Ctrl-C ends the measuring early, the second one everything."""
+    """Ctrl-C handler. The first Ctrl-C sets `stop`; a second one aborts the program."""
 
     def __init__(self) -> None:
         self.stop = asyncio.Event()
 
     @contextlib.contextmanager
     def heard(self) -> Iterator[asyncio.Event]:
-        """Hear Ctrl-C in here."""
+        """Install the handler for the duration of the context, and yield the `stop` event."""
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGINT, self._interrupt)
         try:
@@ -76,10 +76,10 @@ class Interrupts:
 
 
 async def measure(plan: BenchmarkPlan, target: Target, clients: Clients, say: Say) -> BenchResult:
-    """Let clients work on a cluster for a while; one row for each kind of work.
+    """Run the clients against a cluster, and return a result with one row per workload.
 
     Raises:
-        CommandError: A client failed, or no record was done without an error.
+        CommandError: A worker process failed or timed out.
     """
     before = machine()
     say("starting clients")
@@ -103,10 +103,10 @@ async def measure(plan: BenchmarkPlan, target: Target, clients: Clients, say: Sa
 
 
 async def prepare(target: Target, clients: Clients, say: Say) -> None:
-    """Let clients do work that has an end and is not measured.
+    """Run jobs that have a record limit, such as filling the log, without measuring them.
 
     Raises:
-        CommandError: A client failed, or the work took longer than `PREPARE_S_MAX`.
+        CommandError: A worker process failed, or the jobs took longer than `PREPARE_S_MAX`.
     """
     say("starting clients")
     stop = asyncio.Event()
@@ -127,7 +127,7 @@ async def prepare(target: Target, clients: Clients, say: Say) -> None:
 
 
 def rows_of(reports: Sequence[WorkerReport]) -> tuple[Figures, ...]:
-    """Return one row for each kind of work, in the order in which they come first."""
+    """Merge the reports into one row per workload, in order of first appearance."""
     kinds = dict.fromkeys(report.figures.what for report in reports)
     return tuple(
         together(kind, (each.figures for each in reports if each.figures.what == kind))
@@ -136,7 +136,7 @@ def rows_of(reports: Sequence[WorkerReport]) -> tuple[Figures, ...]:
 
 
 def client_uses(reports: Sequence[WorkerReport]) -> tuple[RoleUse, ...]:
-    """Return what the client processes used, role by role."""
+    """Return the resource usage of the worker processes, summed by role."""
     rows: dict[str, RoleUse] = {}
     for report in reports:
         row = rows.get(report.role, RoleUse(report.role))
@@ -145,7 +145,7 @@ def client_uses(reports: Sequence[WorkerReport]) -> tuple[RoleUse, ...]:
 
 
 def progress_of(plan: BenchmarkPlan, say: Say) -> Callable[[float, int], None]:
-    """Return what tells a person how far it is."""
+    """Return a callback that shows the elapsed time and the throughput so far."""
 
     def progress(passed: float, records: int) -> None:
         if not passed:
@@ -158,7 +158,7 @@ def progress_of(plan: BenchmarkPlan, say: Say) -> Callable[[float, int], None]:
 
 
 def counters_of(measured: Measured) -> dict[str, int]:
-    """Return the sums of what the processes counted in the span."""
+    """Return the counters of all workers for the measurement window, summed by name."""
     total: dict[str, int] = {}
     for report in measured.reports:
         for name, value in report.counters.items():
@@ -169,24 +169,24 @@ def counters_of(measured: Measured) -> dict[str, int]:
 # The client processes of a benchmark, seen from the parent.
 
 READY_S_MAX = 60.0
-"""Longest wait for a client to connect and to make its records."""
+"""Timeout for a worker to connect and generate its records."""
 
 END_S_MAX = 45.0
-"""Longest wait for what is under way at the end: longer than any call takes."""
+"""Timeout for in-flight calls to finish at the end. It exceeds the timeout of any call."""
 
 LATE_S_MAX = 30.0
-"""Nobody's work begins later than that after its time."""
+"""Allowance for a worker that starts after its scheduled time, and so also ends late."""
 
 HEAD_START_S = 0.1
-"""From the order to begin to the beginning: all processes begin in the same moment."""
+"""Delay between sending the schedule and the start, so that all workers start together."""
 
 LINE_BYTES_MAX = 4 << 20
-"""A report has a histogram of some thousand buckets."""
+"""Maximum length of a worker's output line. A report has thousands of histogram buckets."""
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerReport:
-    """What one client process told in the end."""
+    """Final report of one worker process."""
 
     role: str
     assignment: Assignment
@@ -197,7 +197,7 @@ class WorkerReport:
 
 @dataclass(frozen=True, slots=True)
 class Measured:
-    """What all client processes told, and what the servers had used before and after."""
+    """Reports of all workers, and the servers' resource usage before and after the window."""
 
     reports: tuple[WorkerReport, ...]
     before: dict[Watched, Use]
@@ -205,7 +205,7 @@ class Measured:
 
 
 class Worker:
-    """One client process."""
+    """The parent's handle on one worker process; `worker.py` describes the protocol."""
 
     def __init__(
         self,
@@ -220,7 +220,7 @@ class Worker:
         self.assignment = assignment
         self.process = process
         self.records = 0
-        """How many it has counted so far."""
+        """Number of records that the worker has reported so far."""
 
         self.report: WorkerReport | None = None
         self.ready = asyncio.Event()
@@ -228,13 +228,13 @@ class Worker:
         self.listening = asyncio.create_task(self._listen())
 
     def tell(self, line: str) -> None:
-        """Send a line; one that has ended does not hear it."""
+        """Write a line to the worker's stdin. Does nothing if the worker has exited."""
         assert self.process.stdin is not None
         with contextlib.suppress(ConnectionError):
             self.process.stdin.write(line.encode() + b"\n")
 
     async def end(self) -> None:
-        """End the process if it still runs."""
+        """Kill the process if it is still running, and release its resources."""
         if self.process.returncode is None:
             self.process.kill()
         await self.process.wait()
@@ -243,10 +243,10 @@ class Worker:
         self._errors.close()
 
     async def _listen(self) -> None:
-        """Take what it says until it has ended.
+        """Read the worker's messages until it exits.
 
         Raises:
-            CommandError: It failed, or ended without a report.
+            CommandError: The worker failed, or exited without a report.
         """
         assert self.process.stdout is not None
         async for line in self.process.stdout:
@@ -276,13 +276,16 @@ class Worker:
 
 
 class Crew:
-    """All client processes; use it with `async with`, which leaves none behind."""
+    """The worker processes of one benchmark.
+
+    Entering the `async with` block starts them, and leaving it kills any that remain.
+    """
 
     def __init__(self, assignments: Sequence[tuple[str, Assignment]]) -> None:
-        """Make a crew; nothing is started.
+        """Create the pool without starting any process.
 
         Args:
-            assignments: The role of each process, and what it does.
+            specs: The role name and the job of each worker.
         """
         self._assignments = assignments
         self._workers: list[Worker] = []
@@ -302,7 +305,7 @@ class Crew:
 
     @property
     def records(self) -> int:
-        """How many records were counted so far, by all together."""
+        """Total number of records that the workers have reported so far."""
         return sum(worker.records for worker in self._workers)
 
     async def measure(
@@ -313,17 +316,17 @@ class Crew:
         stop: asyncio.Event,
         progress: Callable[[float, int], None],
     ) -> Measured:
-        """Let all work for one span.
+        """Run all workers for one measurement window and collect their reports.
 
         Args:
-            warmup_s: Work that is not counted, before.
-            seconds: The span; a client whose work is done ends sooner.
-            servers: Of whom to tell what they used.
-            stop: Ends the span early; what was measured so far is returned.
-            progress: Told the seconds since counting began, and the records so far.
+            warmup_s: Duration of the warm-up, which is not measured.
+            seconds: Duration of the window. A worker that finishes its job exits sooner.
+            servers: Server processes whose resource usage is sampled.
+            stop: Ends the window early. The measurements so far are still returned.
+            progress: Called with the seconds since the window began and the records so far.
 
         Raises:
-            CommandError: A client failed.
+            CommandError: A worker failed.
         """
         span = WorkTime(time.monotonic_ns() + int(HEAD_START_S * 1e9), warmup_s, seconds)
         for worker in self._workers:
@@ -335,7 +338,7 @@ class Crew:
             begin_s + seconds, stop, lambda: progress(time.monotonic() - begun, self.records)
         )
         after = uses(servers)
-        # On a busy machine a client may begin late, and then ends late.
+        # On a busy machine a worker may start late, and then it also ends late.
         await self._pass(begin_s + seconds + LATE_S_MAX, stop, lambda: None)
         for worker in self._workers:
             worker.tell("stop")
@@ -345,7 +348,7 @@ class Crew:
         return Measured(reports, before, after)
 
     async def _pass(self, until: float, stop: asyncio.Event, look: Callable[[], None]) -> None:
-        """Wait for a moment, `stop`, or the end of all work."""
+        """Wait until the monotonic time `until`, `stop` is set or all workers exit."""
         stopping = asyncio.create_task(stop.wait())
         listening = {worker.listening for worker in self._workers}
         try:
@@ -402,7 +405,7 @@ async def _start(name: str, role: str, assignment: Assignment) -> Worker:
         stdout=asyncio.subprocess.PIPE,
         stderr=errors,
         limit=LINE_BYTES_MAX,
-        # Ctrl-C at the terminal reaches us alone.
+        # Use a new session, so that Ctrl-C in the terminal reaches only the parent.
         start_new_session=True,
         preexec_fn=terminate_with_parent(),
     )
@@ -410,7 +413,7 @@ async def _start(name: str, role: str, assignment: Assignment) -> Worker:
 
 
 def _figures(done: dict[str, object]) -> Figures:
-    """Return the figures of a report."""
+    """Decode the statistics in a worker's `done` message."""
     told, histogram = done["figures"], done["histogram"]
     assert isinstance(told, dict)
     assert isinstance(histogram, dict)

@@ -1,4 +1,4 @@
-"""`corfu bench calls`: how many Python functions one append passes without the compiled path."""
+"""`corfu bench calls`: Python function calls per append, with the fast path disabled."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ _WARMUP = 200
 _RECORD_BYTES = 1024
 
 Calls = Counter[tuple[str, CodeType]]
-"""How often each function was called, by the process in which it was."""
+"""Number of calls per (simulated process, function)."""
 
 
 def count_calls(appends: int, sync: SyncMode) -> Calls:
-    """Count what so many appends call, one after the other, in a cluster that has settled."""
+    """Count the function calls of serial appends in a simulated cluster, after a warm-up."""
     options = Options(
         replicas=1, chains=1, units_per_chain=3, spares=0, native_share=0.0, sync=sync,
         unit_journal_bytes=64 << 20, datagram_bytes_max=32 << 10, window_offsets_min=4096,
@@ -95,7 +95,7 @@ def count_calls(appends: int, sync: SyncMode) -> Calls:
 )  # fmt: skip
 @output_option
 def calls(appends: int, sync: str, functions: int, output: str) -> None:
-    """Count the Python functions that one append passes where nothing is compiled."""
+    """Count the Python function calls per append, without the fast path."""
     counted = count_calls(appends, SyncMode(sync))
     processes: Counter[str] = Counter()
     codes: Counter[str] = Counter()

@@ -47,7 +47,7 @@ from .target import cpu_s
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ComparisonPlan:
-    """What is to be compared, and how."""
+    """Systems, workloads and settings of one comparison."""
 
     contenders: tuple[str, ...]
     works: tuple[Work, ...]
@@ -61,12 +61,12 @@ class ComparisonPlan:
     kafka: str | None
     kafka_topic: str | None
     folder: Path | None
-    """Where the servers' folders go; None: the system's place for temporary files."""
+    """Parent of the servers' data folders, or None for the system's temporary folder."""
 
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """One measurement."""
+    """One measurement of one contender, workload and record size in one round."""
 
     round: int
     contender: str
@@ -74,24 +74,24 @@ class Trial:
     size: int
     measured: Measured
     servers_cpu_s: float | None
-    """Processor time of the servers meanwhile; None: they are not ours."""
+    """CPU time of the servers during the trial, or None if this command did not start them."""
 
 
 @dataclass(slots=True)
 class Findings:
-    """What has been found so far: whole at every moment, for who ends the run early."""
+    """Results of a comparison so far. They are always consistent, so a run can end early."""
 
     trials: list[Trial] = field(default_factory=list)
     durability: dict[str, str] = field(default_factory=dict)
     left_out: dict[str, str] = field(default_factory=dict)
-    """Peers that cannot run here, and why."""
+    """Peers that cannot run on this machine, with the reason."""
 
     failed: dict[str, str] = field(default_factory=dict)
-    """Contenders that failed on the way, and how: they take no further part."""
+    """Contenders that failed, with the error. They are skipped in later rounds."""
 
 
 async def compare(plan: ComparisonPlan, findings: Findings, say: Callable[[str], None]) -> None:
-    """Run all rounds into `findings`; `say` is told what is done now."""
+    """Run all rounds, adding to `results` and reporting progress to `show_status`."""
     for number in range(1, plan.rounds + 1):
         for size, name in itertools.product(plan.sizes, plan.contenders):
             if name not in findings.failed:
@@ -104,7 +104,7 @@ async def compare(plan: ComparisonPlan, findings: Findings, say: Callable[[str],
 async def _turn(
     plan: ComparisonPlan, number: int, size: int, contender: Contender, findings: Findings
 ) -> None:
-    """Start a contender's servers, measure, and stop them; its failure is a finding."""
+    """Start a contender's servers, measure and stop them. Record a failure in `results`."""
     folder = Path(tempfile.mkdtemp(prefix=f"corfu-bench-{contender.name}-", dir=plan.folder))
     setup = Setup(
         folder=folder,
@@ -128,7 +128,7 @@ async def _turn(
 
 
 def works_of(plan: ComparisonPlan, contender: Contender) -> list[Work]:
-    """Return what a contender does: reading first, while nothing else is in its stream."""
+    """Return the contender's workloads, with `read` first, while its stream is still empty."""
     works = [work for work in plan.works if work in contender.works]
     return sorted(works, key=lambda work: work != "read")
 
@@ -160,10 +160,10 @@ async def _measure(
 
 
 def total_cpu_s(pids: Sequence[int]) -> float:
-    """Return the processor time that servers have taken so far.
+    """Return the total CPU time that the server processes have used so far.
 
     Raises:
-        PeerError: One of them is gone.
+        PeerError: One of the processes has exited.
     """
     used = [cpu_s(pid) for pid in pids]
     if None in used:
@@ -172,7 +172,7 @@ def total_cpu_s(pids: Sequence[int]) -> float:
 
 
 def left_out(peers: Sequence[str]) -> dict[str, str]:
-    """Return which of `peers` cannot run here, and why."""
+    """Return the peers that cannot run on this machine, with the reason for each."""
     reasons = {name: CONTENDERS[name].missing() for name in peers}
     return {name: reason for name, reason in reasons.items() if reason is not None}
 
@@ -188,22 +188,23 @@ HEADINGS = {
 
 @dataclass(frozen=True, slots=True)
 class Spread:
-    """Least, middle and greatest of what the rounds gave."""
+    """Minimum, median and maximum of a value over the rounds."""
 
     least: float
     median: float
     most: float
 
     def text(self, digits: int = 2) -> str:
-        """Return all three, the middle one first."""
+        """Format the values as `median (minimum to maximum)`."""
         return f"{self.median:.{digits}f} ({self.least:.{digits}f} to {self.most:.{digits}f})"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ratio:
-    """How one of ours compares with a peer: each round's own figures, ours by the peer's.
+    """Ratio of a corfu contender's result to a peer's, computed within each round.
 
-    `what` is "records/s", where more is better, or "p50", where less is.
+    `what` is "records/s", where higher is better, or "p50", where lower is better. The field names
+    are JSON keys.
     """
 
     work: Work
@@ -216,12 +217,12 @@ class Ratio:
 
 
 def spread(values: Sequence[float]) -> Spread:
-    """Return the spread of at least one value."""
+    """Return the minimum, median and maximum of a non-empty sequence."""
     return Spread(min(values), statistics.median(values), max(values))
 
 
 def trials_of(trials: Sequence[Trial], work: Work, size: int) -> dict[str, dict[int, Trial]]:
-    """Return the trials of a work and size, by contender and round."""
+    """Return the trials of one workload and record size, by contender and round."""
     found: dict[str, dict[int, Trial]] = {}
     for trial in trials:
         if (trial.work, trial.size) == (work, size):
@@ -230,7 +231,7 @@ def trials_of(trials: Sequence[Trial], work: Work, size: int) -> dict[str, dict[
 
 
 def ratios(plan: ComparisonPlan, trials: Sequence[Trial]) -> list[Ratio]:
-    """Return every ratio; a round counts only if both have done it."""
+    """Return all ratios. A round counts only if both contenders completed it."""
     return [
         Ratio(
             work=work,
@@ -260,14 +261,14 @@ def _pairs(
 
 
 def _value(trial: Trial) -> float:
-    """Return what is compared of a trial."""
+    """Return the value to compare: median latency for `serial`, otherwise throughput."""
     if trial.work == "serial":
         return trial.measured.latency.percentile(50)
     return trial.measured.rate
 
 
 def durability_table(plan: ComparisonPlan, findings: Findings) -> Table:
-    """Return what each contender was, and what its acknowledgements meant."""
+    """Return a table of each contender's servers, durability settings and producer call."""
     table = plain_table("", "servers and durability", "producer's call")
     for name in plan.contenders:
         if name in findings.durability:
@@ -276,14 +277,14 @@ def durability_table(plan: ComparisonPlan, findings: Findings) -> Table:
 
 
 def heading(plan: ComparisonPlan, work: Work, size: int) -> str:
-    """Return the line above the figures of a work and size."""
+    """Return the heading of the table for one workload and record size."""
     return f"{size:,} B records, {HEADINGS[work]}, --sync {plan.sync}"
 
 
 def work_table(
     plan: ComparisonPlan, trials: Sequence[Trial], work: Work, size: int
 ) -> Table | None:
-    """Return the figures of one work and size, a line for each contender; None without any."""
+    """Return the table of one workload and record size, or None if it has no trials."""
     found = trials_of(trials, work, size)
     if not found:
         return None
@@ -320,12 +321,12 @@ def _latency_text(trials: Sequence[Trial], percent: float) -> str:
 
 
 def _per_record(trial: Trial, seconds: float | None) -> float | None:
-    """Return microseconds a record."""
+    """Convert a trial's CPU seconds to microseconds per record."""
     return None if seconds is None else seconds * 1e6 / trial.measured.total
 
 
 def ratio_table(found: Sequence[Ratio]) -> Table:
-    """Return the ratios, a line each."""
+    """Return a table with one row per ratio."""
     table = plain_table("ratio", "work", "size", "of", "median", "least", "most", "rounds")
     for ratio in found:
         table.add_row(
@@ -340,7 +341,7 @@ def ratio_table(found: Sequence[Ratio]) -> Table:
 
 
 def complaints(findings: Findings) -> list[str]:
-    """Return a line for each peer that has no figures, or not all."""
+    """Return one line for each contender that was skipped or failed."""
     return [
         *(f"{name}: left out: {reason}" for name, reason in findings.left_out.items()),
         *(f"{name}: failed: {reason}" for name, reason in findings.failed.items()),
@@ -348,7 +349,7 @@ def complaints(findings: Findings) -> list[str]:
 
 
 def load_text(before: float, after: float, processors: int) -> str:
-    """Say how busy the machine was: figures taken on a busy one mean little."""
+    """Describe the load average, since results from a busy machine are unreliable."""
     return (
         f"load {before:.1f} at the beginning, {after:.1f} at the end, on "
         f"{counted(processors, 'processor')}"
@@ -356,7 +357,7 @@ def load_text(before: float, after: float, processors: int) -> str:
 
 
 def as_json(plan: ComparisonPlan, findings: Findings, load: tuple[float, float]) -> dict[str, Any]:
-    """Return what `-o json` prints."""
+    """Return the object that `-o json` prints."""
     return {
         "sync": plan.sync.value,
         "chains": plan.chains,
@@ -515,7 +516,7 @@ def compare_command(
     folder: Path | None,
     output: str,
 ) -> None:
-    """Measure the same work against this log and against others, in turn; print ratios."""
+    """Run the same workloads on this log and on other systems, and print ratios."""
     names, findings = _takers(peers, kafka), Findings()
     findings.left_out.update(left_out(names))
     _require_peers(names, findings.left_out, named=peers is not None)
@@ -541,7 +542,7 @@ def compare_command(
 
 
 def _run(plan: ComparisonPlan, findings: Findings, output: str) -> None:
-    """Run all rounds; what was found is printed, however that ends."""
+    """Run all rounds, and print the results even if the run fails or is interrupted."""
     before = os.getloadavg()[0]
     try:
         run(compare(plan, findings, lambda text: click.echo(text, err=True)))
@@ -575,7 +576,7 @@ def _print(plan: ComparisonPlan, findings: Findings, load: tuple[float, float]) 
 
 
 def _takers(peers: str | None, kafka: str | None) -> list[str]:
-    """Return the peers that are asked for: without a word, those that need nothing more said."""
+    """Return the peers named by `--with`. The default is all, but Kafka needs `--kafka`."""
     if peers is not None:
         names = listed("--with", peers, PEERS)
         if "kafka" in names and kafka is None:
@@ -585,7 +586,7 @@ def _takers(peers: str | None, kafka: str | None) -> list[str]:
 
 
 def _require_peers(names: list[str], lacking: dict[str, str], *, named: bool) -> None:
-    """Refuse to leave out who was asked for by name, or everybody."""
+    """Raise CommandError if a peer named by `--with` is unavailable, or if all peers are."""
     if lacking and (named or len(lacking) == len(names)):
         text = "; ".join(f"{name}: {reason}" for name, reason in lacking.items())
         raise CommandError(f"cannot compare with {text}", Status.LOCAL)

@@ -46,7 +46,7 @@ _STREAM = "bench.cursors"
 
 
 class _Member:
-    """The only member of a group of its own. It reads nothing, and all its cursors move."""
+    """Sole member of its own consumer group. It reads nothing but advances all its cursors."""
 
     def __init__(self, groups: GroupClient, runs: int) -> None:
         self._groups = groups
@@ -64,7 +64,7 @@ class _Member:
 
     async def state_cursors(self) -> None:
         number, fence = next(self._numbers), self._whole.fence
-        # Neighbours differ, or they would become one run.
+        # Give adjacent ranges different cursors, or the leader would merge them.
         runs = (
             RangeCursor(*ends, fence, Position(Offset(number), ends[0])) for ends in self._slots
         )
@@ -89,14 +89,17 @@ class _Member:
 
 
 class StatingCursors(LogJob):
-    """`sessions` members, each with one word of `batch` cursors a second, evenly apart."""
+    """Runs `sessions` members that each commit `batch` cursors in one heartbeat per second.
+
+    The members' heartbeats are evenly staggered.
+    """
 
     def __init__(self, assignment: Assignment) -> None:
         super().__init__(assignment)
         self._members: list[_Member] = []
 
     async def open(self) -> None:
-        """See `Job`."""
+        """Connect, create the stream, and create and join one group per member."""
         await super().open()
         await self.log.stream(_STREAM).create()
         for _ in range(self._assignment.sessions):
@@ -105,11 +108,11 @@ class StatingCursors(LogJob):
             self._members.append(member)
 
     def meter(self) -> Meter:
-        """See `Job`."""
+        """Return a meter that counts each cursor of a heartbeat as a record."""
         return Meter(records=self._assignment.batch)
 
     async def work(self, meter: Meter, stop: asyncio.Event) -> None:
-        """See `Job`."""
+        """Send each member's heartbeats until `stop` is set."""
 
         async def speak(member: _Member, due: float) -> None:
             while True:
@@ -130,7 +133,7 @@ class StatingCursors(LogJob):
         )
 
     async def close(self) -> None:
-        """See `Job`."""
+        """Leave and remove the groups, then disconnect."""
         try:
             for member in self._members:
                 await member.leave()
@@ -159,7 +162,7 @@ groups are removed afterwards; the stream {_STREAM} stays. Not for a cluster in 
 @span_options
 @target_options
 def cursors(output: str, plot: Path | None, **given: Any) -> None:
-    """Ask for tokens, alone and while groups state their cursors."""
+    """Measure token latency with and without concurrent cursor commits."""
     wanted = replace(wanted_of(given), settings=(HOLES_STAY,))
     plan, runs = plan_of("cursors", given), -(-given["cursors"] // given["members"])
     if runs > GROUP_SLOTS:

@@ -92,7 +92,7 @@ file, zeroed, for each one that is full, so the disk writes every byte twice.
 )
 @span_options
 def disk(parent: Path | None, output: str, plot: Path | None, **given: Any) -> None:
-    """Write to a disk from several processes, with no cluster: the yardstick for `append`."""
+    """Measure raw disk writes without a cluster, as a baseline for `append`."""
     file_bytes = UnitSettings().journal_file_bytes
     if given["size"] * given["group"] > file_bytes:
         raise CommandError(
@@ -109,10 +109,10 @@ def disk(parent: Path | None, output: str, plot: Path | None, **given: Any) -> N
 
 
 async def write(plan: BenchmarkPlan, folder: Path, say: Say) -> BenchResult:
-    """Let processes write for a while.
+    """Run the disk-writing workers in `folder` and return the result.
 
     Raises:
-        CommandError: One of them failed.
+        CommandError: A worker failed.
     """
     before = machine()
     say("allocating files")
@@ -166,14 +166,16 @@ def _require_room(folder: Path, wanted: int) -> None:
 # What its client processes do: write and sync, and nothing else.
 
 FILES = 8
-"""Journal files of one process, written from one end to the other and again: twice what a disk's
-own cache may hold, and small enough to be made in a second or two."""
+"""Number of journal-sized files that each process overwrites in a cycle.
+
+Together they are twice the size of a large disk cache, but take only a second or two to create.
+"""
 
 
 class DiskWriting:
-    """Writes pieces into preallocated files one after the other, a group of them with each sync.
+    """Writes sequentially to preallocated files, with one sync per group of blocks.
 
-    As a unit does it, with all that is not the disk left out: no network, no index, no digest.
+    This is a storage unit's write pattern without its other costs: no network, index or digest.
     """
 
     def __init__(self, assignment: Assignment) -> None:
@@ -182,23 +184,23 @@ class DiskWriting:
         self._names = [f"file-{number}" for number in range(FILES)]
 
     async def open(self) -> None:
-        """See `Job`."""
+        """Preallocate the files."""
         await asyncio.to_thread(self._allocate)
 
     def meter(self) -> Meter:
-        """See `Job`."""
+        """Return a meter that counts each block of a group as a record."""
         return Meter(self._assignment.batch, self._assignment.size)
 
     async def work(self, meter: Meter, stop: asyncio.Event) -> None:
-        """See `Job`."""
+        """Write from a thread until `stop` is set."""
         await asyncio.to_thread(self._write, meter.samples.append, stop.is_set)
 
     def counters(self) -> Counters:
-        """See `Job`."""
+        """Return an empty mapping, since this job has no counters."""
         return {}
 
     async def close(self) -> None:
-        """See `Job`. Whoever made the folder removes it."""
+        """Do nothing. The parent process removes the folder."""
 
     def _allocate(self) -> None:
         disk = FileDisk(Path(self._assignment.folder))
@@ -212,7 +214,7 @@ class DiskWriting:
 
     def _write(self, note: Callable[[int], None], stopped: Callable[[], bool]) -> None:
         told = self._assignment
-        # Random: a disk may be cleverer about zeros.
+        # Use random bytes, because a disk may optimise writes of zeros.
         group = os.urandom(told.size * told.batch)
         while not stopped():
             for name in self._names:
@@ -243,20 +245,21 @@ class DiskWriting:
 # A storage unit that writes as fast as it can: its journal, index and commits, and no network.
 
 _KEPT_BYTES = 64 << 20
-"""What a unit whose log is trimmed keeps."""
+"""Bytes of the newest entries that a unit retains with `--trimmed`."""
 
 
 class UnitWriting:
-    """Keeps twice a group of entries under way, so that one is taken while the other is synced.
+    """Drives a real storage unit's journal, index and commits at full speed, with no network.
 
-    As a process of a unit does it: a commit at a time in a thread, housekeeping beside it, and an
-    entry counts when its reply leaves.
+    Two groups of entries are kept in flight, so that one is written while the other is synced. As
+    in a unit's server process, commits run one at a time in a thread, housekeeping runs alongside
+    them, and an entry counts when its reply is released.
     """
 
     def __init__(self, assignment: Assignment) -> None:
         self._assignment = assignment
         self._settings = UnitSettings()
-        # Random: a disk may be cleverer about zeros.
+        # Use random bytes, because a disk may optimise writes of zeros.
         self._entry = os.urandom(assignment.size)
         self._begun: deque[int] = deque()
         self._note: Callable[[int], None] = _nowhere
@@ -267,7 +270,7 @@ class UnitWriting:
         self._indexing = False
 
     async def open(self) -> None:
-        """See `Job`."""
+        """Format the folder, and start the unit and its disk thread."""
         loop = self._loop = asyncio.get_running_loop()
         self._lone = await asyncio.to_thread(LoneUnit.make, Path(self._assignment.folder))
         self._worker = ThreadDiskWorker(self._lone.disk, loop.call_soon_threadsafe, self._fail)
@@ -281,11 +284,11 @@ class UnitWriting:
         )
 
     def meter(self) -> Meter:
-        """See `Job`."""
+        """Return a meter that counts each entry as a record."""
         return Meter(1, self._assignment.size)
 
     async def work(self, meter: Meter, stop: asyncio.Event) -> None:
-        """See `Job`."""
+        """Write entries until `stop` is set, then wait for those in flight."""
         self._note = meter.samples.append
         self._guarded(self._pump)
         self._guarded(self._housekeep)
@@ -297,18 +300,18 @@ class UnitWriting:
             raise self._failure
 
     def counters(self) -> Counters:
-        """See `Job`."""
+        """Return the number of completed commits."""
         return {"commits": self._lone.unit.journal.commits_done}
 
     async def close(self) -> None:
-        """See `Job`. Whoever made the folder removes it."""
+        """Stop the disk thread and close the files. The parent removes the folder."""
         self._committer.stop()
         self._worker.close()
         self._lone.disk.close()
 
     def _pump(self) -> None:
-        """Keep entries under way; the committer calls it when some are durable."""
-        # First what came while the last group was synced: the disk is not to wait for the next.
+        """Refill the in-flight entries. The committer calls this after each commit."""
+        # First commit the entries written during the last sync, so that the disk is not idle.
         self._committer.work()
         wrote = False
         for _ in range(2):
@@ -317,11 +320,11 @@ class UnitWriting:
         if self._stopped and not self._begun:
             self._drained.set()
         elif wrote and not self._lone.unit.journal.committing:
-            # What is not synced is written at once: no commit is under way that would call again.
+            # Without syncs a write completes at once, so no pending commit will call back.
             self._loop.call_soon(self._guarded, self._pump)
 
     def _write_group(self) -> bool:
-        """Begin entries up to two groups under way; tells whether there were any to begin."""
+        """Start up to one group, keeping at most two in flight. Return True if it did."""
         lone, group = self._lone, self._assignment.batch
         wanted = min(group, 2 * group - len(self._begun))
         for _ in range(wanted):
@@ -349,7 +352,7 @@ class UnitWriting:
             serial, operations = work
             self._indexing = True
             self._worker.background(operations, lambda error: self._indexed(serial, error))
-        # What waits for a spare goes on without any commit that would call for it.
+        # Writes that wait for a spare journal file have no pending commit to resume them.
         self._pump()
         pause_s = self._settings.housekeeping_s
         self._loop.call_later(pause_s, lambda: self._guarded(self._housekeep))
@@ -372,4 +375,4 @@ class UnitWriting:
 
 
 def _nowhere(_: int) -> None:
-    """Take a sample before there is a meter."""
+    """Discard a latency sample that arrives before the meter exists."""

@@ -22,21 +22,21 @@ from .target import RoleUse
 # Counting one kind of work.
 
 PERCENTS = (50.0, 99.0, 99.9, 100.0)
-"""What is printed of a histogram; 100 is the highest value."""
+"""Percentiles that are printed. 100 is the maximum."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Figures:
-    """One kind of work over one span of time.
+    """Throughput, latency and errors of one workload in one measurement window.
 
     Attributes:
-        what: Its name, such as "append".
-        records: How many were done within the span.
-        bytes: Their length.
-        seconds: The span.
-        latency: What each took, in nanoseconds; empty if that was not measured.
-        errors: What failed, by its text.
-        rates: (seconds since the beginning of the span, records a second) of each short interval.
+        what: Name of the workload, such as "append".
+        records: Number of records completed within the window.
+        bytes: Total size of those records.
+        seconds: Duration of the window.
+        latency: Latency of each call in nanoseconds. Empty if it was not measured.
+        errors: Number of failures, by error message.
+        rates: (seconds since the window began, records per second) for each short interval.
     """
 
     what: str
@@ -49,17 +49,17 @@ class Figures:
 
     @property
     def records_per_s(self) -> float:
-        """Records a second, over the whole span."""
+        """Average records per second over the window."""
         return self.records / self.seconds if self.seconds > 0 else 0.0
 
     @property
     def mb_per_s(self) -> float:
-        """Megabytes (10^6 bytes) of records a second, over the whole span."""
+        """Average megabytes (10^6 bytes) of records per second over the window."""
         return self.bytes / 1e6 / self.seconds if self.seconds > 0 else 0.0
 
 
 def together(what: str, parts: Iterable[Figures]) -> Figures:
-    """Return the figures of processes that worked side by side, over the same span."""
+    """Combine the statistics of processes that ran concurrently in the same window."""
     latency, errors = Histogram(), dict[str, int]()
     rates: dict[float, float] = {}
     records = size = 0
@@ -85,12 +85,12 @@ def together(what: str, parts: Iterable[Figures]) -> Figures:
 
 
 def label_of(percent: float) -> str:
-    """Return what a percentile is called: p50, p99.9, max."""
+    """Return the label of a percentile, such as p50, p99.9 or max."""
     return "max" if percent == PERCENTS[-1] else f"p{percent:g}"
 
 
 def latency_json(latency: Histogram) -> dict[str, float | int] | None:
-    """Return the percentiles in microseconds; None if nothing was recorded."""
+    """Return the percentiles in microseconds, or None if the histogram is empty."""
     if not latency.count:
         return None
     return {
@@ -101,7 +101,7 @@ def latency_json(latency: Histogram) -> dict[str, float | int] | None:
 
 
 def figures_json(figures: Figures) -> dict[str, object]:
-    """Return what `-o json` prints of one kind of work."""
+    """Return one workload's statistics as `-o json` prints them."""
     return {
         "what": figures.what,
         "records": figures.records,
@@ -121,25 +121,25 @@ _UNITS = ((1e9, "s"), (1e6, "ms"), (1e3, "us"))
 
 
 def duration_text(nanoseconds: float) -> str:
-    """Return a duration with three digits: `417 us`, `1.43 ms`, `12.0 s`."""
+    """Format a duration with three significant digits: `417 us`, `1.43 ms`, `12.0 s`."""
     for size, unit in _UNITS:
-        # What would be rounded up to 1,000 of a smaller unit is one of this.
+        # A value that would round up to 1,000 of the smaller unit is shown in this one.
         if nanoseconds >= size * 0.9995:
             return f"{_digits(nanoseconds / size)} {unit}"
     return f"{nanoseconds / 1e3:.2f} us" if nanoseconds else "0"
 
 
 def count_text(value: float) -> str:
-    """Return a number as people read it: whole, with thousands apart; small ones with digits."""
+    """Format a number with thousands separators. Values below 100 keep three digits."""
     return f"{value:,.0f}" if value >= 100 or value == int(value) else _digits(value)
 
 
 def figures_table(rows: Sequence[Figures], first: str = "") -> Table:
-    """Return a table with one line for each kind of work.
+    """Return a table with one row per workload.
 
     Args:
-        rows: What was measured.
-        first: Heading of the names' column.
+        rows: The statistics of each workload.
+        first: Heading of the column of workload names.
     """
     table = Table(box=None, pad_edge=False)
     table.add_column(first)
@@ -151,7 +151,7 @@ def figures_table(rows: Sequence[Figures], first: str = "") -> Table:
 
 
 def figures_cells(figures: Figures) -> tuple[str, ...]:
-    """Return the cells of one line: records, records/s, MB/s, percentiles; "-" is not measured."""
+    """Return a row's cells: records, records/s, MB/s and percentiles ("-" if unmeasured)."""
     latency = figures.latency
     times = [duration_text(latency.percentile(each)) for each in PERCENTS] if latency.count else []
     return (
@@ -163,7 +163,7 @@ def figures_cells(figures: Figures) -> tuple[str, ...]:
 
 
 def _digits(value: float) -> str:
-    """Return a number below 1,000 with three digits."""
+    """Format a number below 1,000 with three digits."""
     for limit, digits in ((9.995, 2), (99.95, 1)):
         if value < limit:
             return f"{value:.{digits}f}"
@@ -173,28 +173,28 @@ def _digits(value: float) -> str:
 # Counting in a client process, as cheaply as can be: what it costs is measured with the rest.
 
 TICK_S = 0.25
-"""How often what was noted is counted, and a rate told."""
+"""Interval at which throughput is sampled and progress is reported."""
 
 ERRORS_KEPT = 16
-"""Different error texts that are told apart; texts name offsets, so there may be thousands."""
+"""Maximum number of distinct error messages. They include offsets, so thousands can differ."""
 
 
 class Meter:
-    """Counts records, latencies and errors of one client, from `begin` to `end`.
+    """Counts the records, latencies and errors of one worker between `begin` and `end`.
 
-    The hot path is `samples.append(nanoseconds)`; the rest is done by `fold` and `tick`.
+    The hot path is only `samples.append(nanoseconds)`. `fold` and `tick` aggregate the samples.
     """
 
     def __init__(self, records: int = 0, size: int = 0) -> None:
-        """Make a meter.
+        """Create a meter.
 
         Args:
-            records: How many records each sample stands for; 0: they are told by `add`.
-            size: Bytes of each of them.
+            records: Number of records per latency sample, or 0 if `add` counts the records.
+            size: Size of each record in bytes.
         """
         self.samples: list[int] = []
         self.collect: Callable[[], list[int]] = list
-        """Returns more samples, whenever they are counted: those that are noted elsewhere."""
+        """Called by `fold` to fetch samples that are recorded elsewhere, such as in Rust."""
 
         self.latency = Histogram()
         self.records = 0
@@ -206,19 +206,19 @@ class Meter:
         self._last_records = 0
 
     def add(self, records: int, size: int) -> None:
-        """Count records that no sample stands for."""
+        """Count records, of `size` bytes in total, that no latency sample accounts for."""
         self.records += records
         self.bytes += size
 
     def error(self, error: Exception) -> None:
-        """Count a failure."""
+        """Count a failed call."""
         text = f"{type(error).__name__}: {error}"
         if text not in self.errors and len(self.errors) >= ERRORS_KEPT:
             text = type(error).__name__
         self.errors[text] = self.errors.get(text, 0) + 1
 
     def begin(self, now_ns: int) -> None:
-        """Forget all that was counted: the warm-up is over."""
+        """Start the measurement window, discarding everything counted during the warm-up."""
         self.fold()
         self.latency = Histogram()
         self.records = self.bytes = self._last_records = 0
@@ -227,18 +227,18 @@ class Meter:
         self._begin_ns = self._last_ns = now_ns
 
     def tick(self, now_ns: int) -> None:
-        """Count what was noted since the last tick."""
+        """Record the throughput since the previous tick."""
         self.fold()
         passed = now_ns - self._last_ns
         if passed > 0:
-            # Named by the planned time, so that those of several processes can be added up.
+            # Round to the scheduled tick time, so that several workers' rates can be summed.
             at = round((now_ns - self._begin_ns) / 1e9 / TICK_S) * TICK_S
             self._rates.append((at, (self.records - self._last_records) / (passed / 1e9)))
         self._last_records, self._last_ns = self.records, now_ns
 
     def end(self, now_ns: int) -> None:
-        """End the span: records that come later do not count; how long they took does."""
-        # A rate over a few milliseconds would say nothing.
+        """End the window. Calls that finish later add to the latency but not to the counts."""
+        # A rate over a few milliseconds would be meaningless.
         if now_ns - self._last_ns > TICK_S * 0.5e9 or not self._rates:
             self.tick(now_ns)
         else:
@@ -247,7 +247,7 @@ class Meter:
         self._weight = (0, 0)
 
     def figures(self, what: str) -> Figures:
-        """Return what was counted, once all calls have ended."""
+        """Return the statistics. Call this after all calls have finished."""
         records, size = self.records, self.bytes
         self.fold()
         return Figures(
@@ -261,11 +261,11 @@ class Meter:
         )
 
     def fold(self) -> None:
-        """Put what was noted into the histogram."""
+        """Move the pending samples into the histogram and the record counts."""
         self.samples += self.collect()
         count = len(self.samples)
         self.latency.record_all(self.samples[:count])
-        # Not replaced: the hot path holds its `append`; and it may be that of another thread.
+        # Delete in place: the hot path holds this list's `append`, maybe on another thread.
         del self.samples[:count]
         records, size = self._weight
         self.records += records * count
@@ -275,7 +275,7 @@ class Meter:
 # The result of a command.
 
 SHOWN_COUNTERS = ("retransmits", "probes", "deferred", "expired", "unusable", "kernel_drops")
-"""What the links of the clients counted that tells of trouble."""
+"""Counters of the clients' links that indicate packet loss or overload."""
 
 
 ALL = "all"
@@ -283,18 +283,18 @@ ALL = "all"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BenchResult:
-    """The result of one command.
+    """Result of one `corfu bench` command.
 
     Attributes:
-        command: Its name.
-        settings: What was asked for, by the options' names.
-        target: What was measured.
-        machine: Where.
-        figures: One for each kind of work; what is told for a record, is for one of the first.
-        uses: What the processes of each role used in the span.
-        counters: What the links of all clients counted in the span.
-        ratios: More figures, each with its name.
-        interrupted: The span was ended early.
+        command: Name of the command.
+        settings: The command's option values by name.
+        target: Description of the cluster or folder that was measured.
+        machine: Description of the machine.
+        stats: One row per workload. Per-record costs are relative to the first row.
+        usage: Resource usage of each role's processes during the measurement window.
+        counters: Link counters of all clients during the window.
+        ratios: Additional derived values, by name.
+        interrupted: True if Ctrl-C ended the window early.
     """
 
     command: str
@@ -309,7 +309,7 @@ class BenchResult:
 
     @property
     def errors(self) -> dict[str, int]:
-        """What failed, by its text."""
+        """Number of failures in all workloads, by error message."""
         found: dict[str, int] = {}
         for each in self.figures:
             for text, times in each.errors.items():
@@ -317,7 +317,7 @@ class BenchResult:
         return found
 
     def as_json(self) -> dict[str, object]:
-        """Return what `-o json` prints."""
+        """Return the object that `-o json` prints."""
         return {
             "command": self.command,
             "settings": dict(self.settings),
@@ -332,7 +332,7 @@ class BenchResult:
         }
 
     def show(self, console: Console) -> None:
-        """Print it for a person."""
+        """Print the result as text and tables."""
         for facts in (self.settings, self.target, self.machine):
             told = ", ".join(f"{name} {value}" for name, value in facts.items() if value != {})
             console.print(told, soft_wrap=True, markup=False)
@@ -351,7 +351,7 @@ class BenchResult:
 
 
 def all_of(uses: Sequence[RoleUse]) -> RoleUse:
-    """Return what all roles used together."""
+    """Return the resource usage summed over all roles."""
     drops = [use.drops for use in uses if use.drops is not None]
     return RoleUse(
         ALL,
@@ -413,10 +413,10 @@ def _noun(name: str) -> str:
 
 
 def machine() -> dict[str, object]:
-    """Return what tells a machine from others, and what runs there.
+    """Return the machine's CPU count, load and software versions.
 
-    `load` is that of the minute before; `compiled` tells whether clients, and servers that are
-    started here, have the compiled path.
+    `load` is the one-minute load average. `compiled` reports whether the clients, and any servers
+    that the benchmark starts, have the fast path.
     """
     return {
         "processors": os.cpu_count() or 0,
@@ -439,13 +439,13 @@ Point = tuple[float, float]
 
 
 def write_plot(path: Path, outcome: BenchResult) -> None:
-    """Draw an outcome into a file."""
+    """Write the plot of a result to an SVG file."""
     target = ", ".join(f"{name} {value}" for name, value in outcome.target.items())
     path.write_text(svg(f"corfu bench {outcome.command}", target, outcome.figures))
 
 
 def svg(title: str, subtitle: str, rows: Sequence[Figures]) -> str:
-    """Return a picture of rates over time (if known) and of latencies (if measured)."""
+    """Return an SVG image with a throughput and a latency panel, omitting any without data."""
     panels: list[str] = []
     top = TOP
     if any(row.rates for row in rows):
@@ -474,7 +474,7 @@ def svg(title: str, subtitle: str, rows: Sequence[Figures]) -> str:
 
 
 def _rates(rows: Sequence[Figures], top: int) -> str:
-    """Return the panel of rates: linear, from 0."""
+    """Return the panel of throughput over time, with a linear axis from 0."""
     across = max(at for row in rows for at, _ in row.rates)
     up = _round_up(max(rate for row in rows for _, rate in row.rates))
     lines = [
@@ -493,7 +493,7 @@ def _rates(rows: Sequence[Figures], top: int) -> str:
 
 
 def _latencies(rows: Sequence[Figures], top: int) -> str:
-    """Return the panel of latencies: logarithmic, over the nines of the percentile."""
+    """Return the panel of latency by percentile, with both axes logarithmic."""
     measured = [(i, row.latency) for i, row in enumerate(rows) if row.latency.count]
     low = min(max(latency.lowest, 1) for _, latency in measured)
     high = max(max(latency.highest, 1) for _, latency in measured)
@@ -533,18 +533,18 @@ def _latencies(rows: Sequence[Figures], top: int) -> str:
 
 
 def _last_percent(latency: Histogram) -> float:
-    """Return the last percentile that so many values can tell of."""
+    """Return the highest percentile for which the histogram has enough samples."""
     told = [percent for percent in DRAWN_PERCENTS if latency.count * (1 - percent / 100) >= 1]
     return max(told, default=50)
 
 
 def _nines(percent: float) -> float:
-    """Return where a percentile stands: 90 at 1, 99 at 2, 99.9 at 3."""
+    """Return a percentile's position on the axis: 1 for 90, 2 for 99, 3 for 99.9."""
     return -math.log10(1 - percent / 100)
 
 
 def _round_up(value: float) -> float:
-    """Return 1, 2, 4 or 8 times a power of ten, at least `value`."""
+    """Round `value` up to 1, 2, 4 or 8 times a power of ten."""
     power = 10.0 ** math.floor(math.log10(value)) if value > 0 else 1.0
     return next(power * step for step in (1, 2, 4, 8, 10) if power * step >= value)
 

@@ -1,6 +1,6 @@
-"""`corfu bench kafka`: the same clients against gateways and against Kafka, in turn.
+"""`corfu bench kafka`: runs the same clients alternately against gateways and Apache Kafka.
 
-Both sides run from the beginning to the end: Kafka is quick only once Java has compiled it.
+Both sides stay up for the whole run, because Kafka is fast only after the JIT has compiled it.
 """
 
 from __future__ import annotations
@@ -42,12 +42,12 @@ UNITS = {
     "idle": "% of a processor",
     "kill": "longest wait, s",
 }
-"""Of each work, in the order in which they are done."""
+"""Unit of each workload's result. Workloads run in this order."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """What is to be measured; see the command's options."""
+    """The command's option values. The field names are JSON keys."""
 
     works: tuple[str, ...]
     sizes: tuple[int, ...]
@@ -62,7 +62,7 @@ class Plan:
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """One measurement. `cpu_us` is the processor time for a record, by who took it."""
+    """One measurement of one side. `cpu_us` is the CPU time per record, by process role."""
 
     side: str
     work: str
@@ -73,16 +73,16 @@ class Trial:
 
 @dataclass(slots=True)
 class Findings:
-    """What has been found so far, and what each side is."""
+    """The trials so far, and a description of each side's servers."""
 
     trials: list[Trial] = field(default_factory=list)
     sides: dict[str, str] = field(default_factory=dict)
 
 
 def turns(plan: Plan) -> Iterator[tuple[str, int, bool]]:
-    """Yield work and size in order, and whether it counts."""
+    """Yield (workload, record size, is measured) for each trial, in running order."""
     last = [work for work in ("idle", "kill") if work in plan.works]
-    # All warming up comes first, and killing last: a new Java process is slow again.
+    # Run all warm-up rounds first and `kill` last, because a restarted JVM is slow again.
     for number in range(-plan.warmup_rounds, plan.rounds):
         for work in (work for work in UNITS if work in plan.works and work not in last):
             for size in plan.sizes if work in ("produce", "consume") else plan.sizes[:1]:
@@ -149,7 +149,7 @@ async def _measure(plan: Plan, side: Brokers, work: str, size: int) -> Trial:
         await side.processes[port].ended(0)
         await side.start(port)
     await side.free_space()
-    # Files are being deleted: the next turn is not to pay for that.
+    # The topic's files are being deleted. Keep that cost out of the next trial.
     await asyncio.sleep(plan.seconds / 3)
     return Trial(side.name, work, size, value, {who: s * 1e6 / records for who, s in spent.items()})
 
@@ -169,7 +169,7 @@ def _number(value: float) -> str:
 
 
 def rows(trials: Sequence[Trial]) -> Iterator[tuple[str, ...]]:
-    """Yield a line for each work, size and side: medians, and the ratios of the rounds."""
+    """Yield a row per workload, size and side, with medians and per-round ratios to Kafka."""
     groups: dict[tuple[str, int, str], list[Trial]] = {}
     for trial in trials:
         groups.setdefault((trial.work, trial.size, trial.side), []).append(trial)
@@ -270,7 +270,7 @@ def kafka(
     output: str,
     **counts: int,
 ) -> None:
-    """Measure Kafka's clients against gateways and against Kafka, in turn."""
+    """Compare gateways with Apache Kafka, using the same Kafka clients."""
     works, sizes = tuple(listed("--work", work, tuple(UNITS))), record_sizes(size)
     if not all("=" in text for text in texts):
         raise CommandError("--set takes NAME=VALUE, such as linger.ms=20", Status.USAGE)

@@ -1,4 +1,4 @@
-"""`corfu bench group`: how fast a member is, and how long keys wait when members come or die."""
+"""`corfu bench group`: consumer group throughput, and delays when members join or are killed."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ KEYS = 1000
 RECORD_BYTES = 100
 
 _NOTE = struct.Struct("<Qd")
-"""What a worker writes down of each record: its number, and when it was handed out."""
+"""Entry that a worker writes to its file per record: record number and delivery time."""
 
 _CALM_S = 3.0
 _PATIENCE_S = 40.0
@@ -61,7 +61,7 @@ Figures = dict[str, float]
 
 
 class Handled(NamedTuple):
-    """One record that was handed out; its key is `number % KEYS`."""
+    """One delivery of a record to a worker. The record's key is `number % KEYS`."""
 
     at: float
     number: int
@@ -69,7 +69,10 @@ class Handled(NamedTuple):
 
 
 def faults(handled: Iterable[Handled], count: int, killed: int | None) -> Figures:
-    """Count what a group must not do with `count` records."""
+    """Count the records, out of `count`, that were missing, out of order or duplicated.
+
+    A redelivery is not a duplicate if the previous delivery went to the worker `killed`.
+    """
     last_worker: dict[int, int] = {}
     newest: dict[int, int] = {}
     twice = disorder = 0
@@ -85,17 +88,17 @@ def faults(handled: Iterable[Handled], count: int, killed: int | None) -> Figure
 
 @dataclass(slots=True)
 class Trial:
-    """A stream, a group of the same name, and the processes that work in it."""
+    """A stream, a consumer group of the same name, and the group's worker processes."""
 
     stream: corfu.Stream
     folder: Path
     workers: list[asyncio.subprocess.Process] = field(default_factory=list)
     acknowledged: list[float] = field(default_factory=list)
-    """When each record was, by its number."""
+    """Time at which each record's append was acknowledged, indexed by record number."""
     producing: bool = True
 
     async def start(self, *arguments: object) -> None:
-        """Start a worker; it joins when it is told to."""
+        """Start a worker and wait until it has connected. It joins the group on `join`."""
         path = self.folder / str(len(self.workers))
         worker = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", __name__, self.stream.name, str(path), *map(str, arguments)),
@@ -108,7 +111,7 @@ class Trial:
         await _heard(worker)
 
     async def join(self, which: slice) -> None:
-        """Let workers join, all at once."""
+        """Make the selected workers join the group at the same time."""
         for worker in self.workers[which]:
             assert worker.stdin is not None
             worker.stdin.write(b"\n")
@@ -116,7 +119,7 @@ class Trial:
             await _heard(worker)
 
     async def produce(self, rate: int) -> None:
-        """Append so many records a second, what is due every 10 ms."""
+        """Append `rate` records per second, in one batch every 10 ms."""
         begun = time.monotonic()
         while self.producing:
             await asyncio.sleep(0.01)
@@ -125,7 +128,7 @@ class Trial:
             self.acknowledged += [time.monotonic()] * len(due)
 
     def handled(self) -> list[Handled]:
-        """Return what the workers have written down so far."""
+        """Return the deliveries that the workers have recorded so far."""
         found: list[Handled] = []
         for worker in range(len(self.workers)):
             notes = (self.folder / str(worker)).read_bytes()
@@ -134,7 +137,7 @@ class Trial:
         return found
 
     async def all_handled(self) -> list[Handled]:
-        """Return the same once no record lacks, or patience is over."""
+        """Return the deliveries once every record has been delivered, or after a timeout."""
         until = time.monotonic() + _PATIENCE_S
         while True:
             await asyncio.sleep(0.5)
@@ -198,7 +201,7 @@ async def _speed(log: corfu.Log, stream: corfu.Stream, count: int) -> Figures:
 
 
 async def _change(trial: Trial, rate: int, *, kill: bool) -> Figures:
-    """Under load, kill a worker or let the second half join; return how long records waited."""
+    """Kill a worker or add the second half under load, and return delivery delays and faults."""
     half = len(trial.workers) // 2
     await trial.join(slice(None if kill else half))
     await asyncio.sleep(_CALM_S)
@@ -247,7 +250,7 @@ def _number(
 @target_options
 @output_option
 def group(case: str, output: str, **given: Any) -> None:
-    """Measure a member's speed, and how long keys wait when members join or die."""
+    """Measure consumer group throughput and the delays caused by rebalancing."""
     cases, wanted = listed("--case", case, CASES), wanted_of(given)
     results: dict[str, Figures] = {}
 
@@ -283,7 +286,11 @@ def group(case: str, output: str, **given: Any) -> None:
 
 
 async def _work(name: str, path: str, cluster: str, parallel: str, work_ms: str) -> None:
-    """Be a worker: say a line when connected, join at a line from the parent, say another."""
+    """Run a worker process.
+
+    It prints a line once connected, joins the group when the parent sends a line, and prints
+    another line once it has joined.
+    """
     notes = os.open(path, os.O_WRONLY | os.O_CREAT, 0o600)
 
     async def handle(record: corfu.StreamRecord) -> None:

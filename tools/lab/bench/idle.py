@@ -1,4 +1,4 @@
-"""`corfu bench idle`: what a development cluster takes that nobody uses."""
+"""`corfu bench idle`: CPU usage and wake-ups of an idle development cluster."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from .figures import machine
 from .target import PROC, cpu_s
 
 PARENT = "corfu dev"
-"""The name of the process that has started all others."""
+"""Name under which the parent process of the servers is listed."""
 
 EPILOG = f"""\
 \b
@@ -43,7 +43,7 @@ of one processor it took, and how often a second it began to run.
 
 @dataclass(frozen=True, slots=True)
 class Use:
-    """What a process has used since it began: processor time, and how often it went to sleep."""
+    """A process's CPU time and voluntary context switches since it started."""
 
     cpu_s: float
     sleeps: int
@@ -51,7 +51,7 @@ class Use:
 
 @dataclass(frozen=True, slots=True)
 class Share:
-    """What a process took in the span."""
+    """A process's CPU usage and wake-up rate in the window. The field names are JSON keys."""
 
     process: str
     processor_percent: float
@@ -59,10 +59,10 @@ class Share:
 
 
 def shares(before: Mapping[str, Use], after: Mapping[str, Use], seconds: float) -> list[Share]:
-    """Return what each process of `before` took in the `seconds` up to `after`.
+    """Return each process's usage between two samples that are `seconds` apart.
 
     Raises:
-        CommandError: One has ended meanwhile.
+        CommandError: A process exited between the samples.
     """
     gone = sorted(before.keys() - after.keys())
     if gone:
@@ -78,7 +78,7 @@ def shares(before: Mapping[str, Use], after: Mapping[str, Use], seconds: float) 
 
 
 def total(rows: list[Share]) -> Share:
-    """Return the sum of all processes."""
+    """Return the usage summed over all processes."""
     return Share(
         "all",
         sum(each.processor_percent for each in rows),
@@ -112,7 +112,7 @@ def total(rows: list[Share]) -> Share:
 def idle(
     sequencers: int, chains: int, replicas: int, seconds: float, warmup: float, output: str
 ) -> None:
-    """Start a cluster, leave it alone, and tell what it takes."""
+    """Start a cluster and measure its CPU usage while it is idle."""
     if sys.platform != "linux":
         raise CommandError("only Linux tells what a process takes", Status.LOCAL)
     shape = Shape(
@@ -155,7 +155,7 @@ def idle(
 
 @contextlib.contextmanager
 def _running(shape: Shape) -> Iterator[dict[str, int]]:
-    """Run `corfu dev` in a folder of its own; gives the id of each process by its name."""
+    """Run `corfu dev` in a temporary folder, and yield the process ids by name."""
     folder = Path(tempfile.mkdtemp(prefix="corfu-bench-idle-"))
     argv = [sys.executable, "-m", "corfu.tools", "dev", "--data", str(folder / "cluster")]
     for name in ("base_port", "sequencers", "chains", "replicas"):
@@ -169,7 +169,7 @@ def _running(shape: Shape) -> Iterator[dict[str, int]]:
         ):
             try:
                 assert parent.stdout is not None
-                # Its first line comes when the cluster serves; none, when it could not.
+                # It prints its first line once the cluster is serving, and none if startup fails.
                 if not parent.stdout.readline():
                     text = last_line((folder / "said").read_text(errors="replace"))
                     raise CommandError(f"the cluster did not start: {text}", Status.LOCAL)
@@ -184,18 +184,18 @@ def _running(shape: Shape) -> Iterator[dict[str, int]]:
 
 
 def _uses(pids: Mapping[str, int]) -> dict[str, Use]:
-    """Return what each process has used up to now; one that is gone is left out."""
+    """Return each process's counters so far, omitting processes that have exited."""
     found: dict[str, Use] = {}
     for name, pid in pids.items():
         used = cpu_s(pid)
         if used is not None:
-            with contextlib.suppress(OSError):  # it ended just now
+            with contextlib.suppress(OSError):  # it has just exited
                 found[name] = Use(used, _sleeps(pid))
     return found
 
 
 def _sleeps(pid: int) -> int:
-    """Return how often the threads of a process went to sleep by themselves."""
+    """Return the number of voluntary context switches of all threads of a process."""
     return sum(
         int(line.split()[1])
         for thread in (PROC / str(pid) / "task").iterdir()

@@ -42,7 +42,7 @@ STAMPED_BYTES_MIN = TAG_BYTES + STAMP_BYTES
 
 
 class JobKind(enum.StrEnum):
-    """What a client does."""
+    """Type of job that a worker process runs."""
 
     APPEND = "append"
     SCAN = "scan"
@@ -56,29 +56,29 @@ class JobKind(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Assignment:
-    """The work of one client process.
+    """Parameters of one worker process's job, passed to the process as JSON.
 
     Attributes:
-        kind: What it does.
-        row: Names its row of the result; empty: its kind does.
-        cluster: Where; a process that only writes files has none.
-        folder: Where that one writes.
-        sync: Whether it syncs.
-        size: Bytes of each record it appends.
-        inflight: Calls that it keeps under way.
-        batch: Records in each call that appends.
-        submit: It appends by `submit`, not by `append`; with a batch of 1 and no rate or tag.
-        stream: Which one it appends to, scans or follows; empty: none.
-        keys: So many different keys its records of that stream have, by turns; 0: none.
-        rate: Calls a second at most; 0: the next one as soon as one has ended.
-        limit: Records that it appends at most, and then it ends; 0: no end.
-        tag: Hex of `TAG_BYTES` bytes that its records begin with, followed by the time of the
-            call; empty: records are random bytes throughout. A follower looks for this tag.
-        sessions: Clients in this process, each with a socket of its own (tokens); or members.
-        trimmed: A storage unit's log is trimmed behind what is written.
-        once: A scan ends at the tail, and is not begun again.
-        timeout_s: Longest wait for one call.
-        settings: Of the client, where they are not the default ones.
+        kind: Type of job.
+        row: Name of the job's row in the result. If empty, the name of `kind` is used.
+        cluster: Cluster to connect to. Empty for disk jobs.
+        folder: Folder in which a disk job writes.
+        sync: Whether a disk job syncs its writes.
+        size: Size of each appended record in bytes.
+        inflight: Number of calls to keep in flight.
+        batch: Number of records per append call.
+        submit: Use `submit` instead of `append`. Requires a batch of 1, and no rate or tag.
+        stream: Stream to append to, scan or follow. If empty, the job uses the whole log.
+        keys: Number of distinct record keys, used round-robin. 0 means no keys.
+        rate: Maximum calls per second. With 0, a call starts as soon as another finishes.
+        limit: Number of records after which the job ends. 0 means no limit.
+        tag: Hex of the `TAG_BYTES` bytes that start each record, followed by the time of the call.
+            A follower counts only records with this tag. If empty, records are all random.
+        sessions: Number of token clients, each with its own socket, or of group members.
+        trimmed: Whether a unit job trims its log behind the newest entries.
+        once: Whether a scan stops at the tail instead of starting over.
+        timeout_s: Timeout of each call.
+        settings: Client settings that override the defaults.
     """
 
     kind: JobKind
@@ -102,41 +102,41 @@ class Assignment:
     settings: Mapping[str, Scalar] = field(default_factory=dict)
 
     def encode(self) -> str:
-        """Return it as an argument."""
+        """Encode the spec as JSON, for use as a command-line argument."""
         return json.dumps(asdict(self))
 
     @classmethod
     def decode(cls, text: str) -> Assignment:
-        """Return what was encoded."""
+        """Decode the output of `encode`."""
         known = cls(**json.loads(text))
         return replace(known, kind=JobKind(known.kind))
 
 
 @dataclass(frozen=True, slots=True)
 class WorkTime:
-    """When to work: from `start_ns` of the machine's clock on, at first without counting."""
+    """Timing of a run: a warm-up from `start_ns` on the monotonic clock, then the window."""
 
     start_ns: int
     warmup_s: float
     seconds: float
 
     def encode(self) -> str:
-        """Return it as a line, without its end."""
+        """Encode the schedule as one line of JSON, without a newline."""
         return json.dumps(asdict(self))
 
     @classmethod
     def decode(cls, text: str) -> WorkTime:
-        """Return what was encoded."""
+        """Decode the output of `encode`."""
         return cls(**json.loads(text))
 
     @property
     def begin_ns(self) -> int:
-        """When counting begins."""
+        """Time at which the warm-up ends and the measurement window begins."""
         return self.start_ns + int(self.warmup_s * 1e9)
 
 
 def client_settings(chosen: Mapping[str, Scalar]) -> ClientSettings:
-    """Return the settings of a client with some of them chosen; raises ValueError."""
+    """Return the default client settings with overrides. Raises ValueError for a bad value."""
     return structs.replace(ClientSettings(), **chosen)
 
 
@@ -144,22 +144,22 @@ Counters = dict[str, int]
 
 
 class Job(Protocol):
-    """Work that a client process does between `open` and `close`."""
+    """Workload that a worker process runs between `open` and `close`."""
 
     async def open(self) -> None:
-        """Connect, and prepare all that is not to be measured."""
+        """Connect, and do all preparation that must not be measured."""
         ...
 
     def meter(self) -> Meter:
-        """Return the meter that fits the work."""
+        """Return a new meter configured for this job's records per sample and record size."""
         ...
 
     async def work(self, meter: Meter, stop: asyncio.Event) -> None:
-        """Work until `stop`, or until there is nothing left to do; ends what was begun."""
+        """Run until `stop` is set or the job is complete, then finish the calls in flight."""
         ...
 
     def counters(self) -> Counters:
-        """Return what the links and the kernel have counted so far."""
+        """Return the link and kernel counters so far."""
         ...
 
     async def close(self) -> None:
@@ -168,7 +168,7 @@ class Job(Protocol):
 
 
 class LogJob:
-    """The part of a job that opens the log as any program does."""
+    """Base class of jobs that connect to the log through the public client API."""
 
     def __init__(self, assignment: Assignment) -> None:
         self._assignment = assignment
@@ -181,25 +181,25 @@ class LogJob:
         return self._log
 
     async def open(self) -> None:
-        """See `Job`."""
+        """Connect to the cluster."""
         told = self._assignment
         self._log = await corfu.connect(
             told.cluster, timeout=told.timeout_s, settings=client_settings(told.settings)
         )
 
     def counters(self) -> Counters:
-        """See `Job`."""
+        """Return the counters of the client's link and socket."""
         endpoint = self.log.endpoint
         assert isinstance(endpoint, Driver)
         return driver_counters([endpoint])
 
     async def close(self) -> None:
-        """See `Job`."""
+        """Close the connection."""
         await self.log.close()
 
 
 def driver_counters(drivers: list[Driver]) -> Counters:
-    """Return the sums of what the links of these sockets counted, and of the kernel's drops."""
+    """Return the link counters and kernel drops, summed over the drivers' sockets."""
     total: Counters = {}
     for driver in drivers:
         counted = structs.asdict(driver.counters())
@@ -216,21 +216,23 @@ def driver_counters(drivers: list[Driver]) -> Counters:
 
 POOL_BYTES = 16 << 20
 POOL_RECORDS = (64, 65_536)
-"""Different records, at least and at most: an entry never holds one twice, so that it is as hard
-to compress as random bytes are."""
+"""Minimum and maximum number of distinct pregenerated records.
+
+No entry contains the same record twice, so entries are as incompressible as random bytes.
+"""
 
 _GROUP_MAX = 32
-"""Records that a program submits in a row, before it lets them leave."""
+"""Number of records submitted in a row before `drain` lets the client send them."""
 
 PAUSE_S = 0.05
-"""After a failed append: what fails at once would fail thousands of times a second."""
+"""Pause after a failed append, which could otherwise fail thousands of times per second."""
 
 
 class Producing(LogJob):
-    """Appends records until it is told to stop.
+    """Appends records until it is stopped or reaches its record limit.
 
-    So many calls as are to be under way have a task each, which lives as long as the work: a task
-    for each record would cost more than the append.
+    Each in-flight call has one long-lived task, because a task per record would cost more than the
+    append itself.
     """
 
     def __init__(self, assignment: Assignment) -> None:
@@ -243,7 +245,7 @@ class Producing(LogJob):
         self._next_at = 0.0
 
     async def open(self) -> None:
-        """See `Job`. Making records takes time, so all are made here."""
+        """Connect and pregenerate all records, since generating them takes time."""
         await super().open()
         told = self._assignment
         self._records = cycle(_pool(told))
@@ -254,12 +256,12 @@ class Producing(LogJob):
             self._keys = cycle([b"%08d" % number for number in range(told.keys)])
 
     def meter(self) -> Meter:
-        """See `Job`."""
+        """Return a meter that counts one batch or submit group per latency sample."""
         told = self._assignment
         return Meter(self._group if told.submit else told.batch, told.size)
 
     async def work(self, meter: Meter, stop: asyncio.Event) -> None:
-        """See `Job`."""
+        """Run the append loop that matches the spec until `stop` is set."""
         told = self._assignment
         self._next_at = time.monotonic()
         if told.submit:
@@ -271,14 +273,14 @@ class Producing(LogJob):
             step = self._append_batches
         else:
             step = self._append
-        # Each task waits for a turn of its own, also at the end: none lies over a second ahead.
+        # Each task waits for its scheduled call even after `stop`, so schedule at most 1 s ahead.
         tasks = min(told.inflight, math.ceil(told.rate)) if told.rate else told.inflight
         async with asyncio.TaskGroup() as group:
             for _ in range(tasks):
                 group.create_task(step(meter, stop))
 
     async def _append(self, meter: Meter, stop: asyncio.Event) -> None:
-        """One record a call: the hot path, hence the local names."""
+        """Append one record per call. This is a hot path, so lookups are cached in locals."""
         append, records, stopped = self.log.append, self._records, stop.is_set
         clock, note = time.monotonic_ns, meter.samples.append
         stream, keys = self._stream, self._keys
@@ -293,10 +295,10 @@ class Producing(LogJob):
                 note(clock() - begun)
 
     async def _submit(self, meter: Meter, stop: asyncio.Event) -> None:
-        """One record a call, and the verdicts in order, as a program does that keeps a window.
+        """Submit one record per call, with a window in flight, and await results in order.
 
-        What is timed is a group of them, up to the last verdict: to look at the clock for each
-        would be a good part of what is measured.
+        Latency is measured per group of records, up to the group's last result. Reading the clock
+        for each record would be a significant part of the cost being measured.
         """
         submit, drain = self.log.submit, self.log.drain
         stopped, clock, records, count = stop.is_set, time.monotonic_ns, self._records, self._group
@@ -342,7 +344,7 @@ class Producing(LogJob):
                 meter.samples.append(time.monotonic_ns() - begun)
 
     async def _append_paced(self, meter: Meter, stop: asyncio.Event) -> None:
-        """No faster than a rate; the records tell when their call began."""
+        """Append at no more than the spec's rate, stamping tagged records with call times."""
         told = self._assignment
         tag, batch = bytes.fromhex(told.tag), told.batch
         while not stop.is_set():
@@ -367,7 +369,7 @@ class Producing(LogJob):
         return stream.append_many([stream.record(each, key=next(self._keys)) for each in records])
 
     async def _turn(self) -> int:
-        """Wait for the time of the next call; return the time from which it counts."""
+        """Wait for the next scheduled call, and return the time its latency counts from."""
         if not self._assignment.rate:
             return time.monotonic_ns()
         at = self._next_at
@@ -375,14 +377,14 @@ class Producing(LogJob):
         wait = at - time.monotonic()
         if wait > 0:
             await asyncio.sleep(wait)
-            # What the timer was late is nobody's delay.
+            # Timer lateness is not the cluster's latency, so exclude it.
             return time.monotonic_ns()
-        # Behind the plan, since the calls before took too long: the wait belongs to this one.
+        # Earlier calls put this one behind schedule, so its latency includes that delay.
         return int(at * 1e9)
 
 
 def _pool(told: Assignment) -> list[bytes]:
-    """Return random records; what a stamp will take is left out."""
+    """Return random records, shortened to leave room for the tag and timestamp if any."""
     size = told.size - (TAG_BYTES + 8 if told.tag else 0)
     least, most = POOL_RECORDS
     count = min(max(POOL_BYTES // max(size, 1), least), most)
@@ -397,21 +399,21 @@ async def _failed(meter: Meter, error: AppendError) -> None:
 # Readers: scans from the first entry to the tail, and reads of single entries anywhere.
 
 READ_PAUSE_S = 0.05
-"""After a failed read: what fails at once would fail thousands of times a second."""
+"""Pause after a failed read, which could otherwise fail thousands of times per second."""
 
 LOOK_S = 0.5
 FAIR_EVERY = 16
 
 
 class _Reading(LogJob):
-    """Knows what there is to read."""
+    """Base class of read jobs. It tracks the range of readable offsets."""
 
     def __init__(self, assignment: Assignment) -> None:
         super().__init__(assignment)
         self._trim_mark = self._tail = Offset(0)
 
     async def open(self) -> None:
-        """See `Job`.
+        """Connect and find the range of readable offsets.
 
         Raises:
             CommandError: The log is empty.
@@ -430,17 +432,17 @@ class _Reading(LogJob):
 
 
 class Scanning(_Reading):
-    """Reads the log from its beginning to its tail, again and again.
+    """Repeatedly scans the log from its first entry to its tail.
 
-    What is timed is the wait for the next batch: what a program sees that does nothing else.
+    Latency is the wait for the next batch, as seen by a program that does nothing else.
     """
 
     def meter(self) -> Meter:
-        """See `Job`."""
+        """Return a meter whose records are counted by `add`."""
         return Meter()
 
     async def work(self, meter: Meter, stop: asyncio.Event) -> None:
-        """See `Job`."""
+        """Scan until `stop` is set, or only once if the spec has `once`."""
         while not stop.is_set():
             try:
                 await self._scan(meter, stop)
@@ -460,20 +462,20 @@ class Scanning(_Reading):
                 if stop.is_set():
                     return
                 meter.add(len(batch), sum([len(record.data or b"") for record in batch]))
-                # What was read ahead comes without ever waiting; others must have their turn.
+                # Prefetched batches arrive without suspending, so yield to other tasks.
                 await asyncio.sleep(0)
                 begun = time.monotonic_ns()
 
 
 class PointReading(_Reading):
-    """Reads entries at random offsets, one at a time or several at once."""
+    """Reads entries at random offsets, with `inflight` concurrent reads."""
 
     def meter(self) -> Meter:
-        """See `Job`."""
+        """Return a meter whose records are counted by `add`."""
         return Meter()
 
     async def work(self, meter: Meter, stop: asyncio.Event) -> None:
-        """See `Job`."""
+        """Read random entries until `stop` is set."""
         looking = asyncio.create_task(self._look())
         try:
             async with asyncio.TaskGroup() as group:
@@ -483,13 +485,13 @@ class PointReading(_Reading):
             looking.cancel()
 
     async def _look(self) -> None:
-        """Know of new entries, if others append meanwhile."""
+        """Poll the tail, so that entries appended during the run are read too."""
         while True:
             await asyncio.sleep(LOOK_S)
             try:
                 self._tail = max(self._tail, await self.log.tail(linearizable=False))
             except CorfuError:
-                # Whatever it is, the reads meet it too, and count it.
+                # The reads will hit the same error and count it.
                 continue
 
     async def _read(self, meter: Meter, stop: asyncio.Event) -> None:
@@ -498,14 +500,14 @@ class PointReading(_Reading):
             if stop.is_set():
                 return
             if turn % FAIR_EVERY == 0:
-                # What the client has in its cache it returns without ever waiting.
+                # Cached entries are returned without suspending, so yield to other tasks.
                 await asyncio.sleep(0)
             offset = rng.randrange(self._trim_mark, self._tail)
             begun = time.monotonic_ns()
             try:
                 records = await self.log.read(offset)
             except JunkError:
-                # A hole that was filled: found, but not worth counting.
+                # The offset is a filled hole, which is neither a record nor an error.
                 continue
             except CorfuError as error:
                 meter.error(error)
@@ -520,9 +522,9 @@ class PointReading(_Reading):
 
 
 class Following(LogJob):
-    """Follows the log from the tail on; counts the records that have this benchmark's tag.
+    """Follows the log from its tail, and measures the delay of records with this run's tag.
 
-    A record carries the time of its call. All processes of one machine share the clock.
+    Each record carries the time of its append call. All processes on a machine share the clock.
     """
 
     def __init__(self, assignment: Assignment) -> None:
@@ -532,19 +534,19 @@ class Following(LogJob):
         assert len(self._tag) == TAG_BYTES
 
     async def open(self) -> None:
-        """See `Job`."""
+        """Connect and record the tail, where following will start."""
         await super().open()
         if self._assignment.stream:
             await self.log.stream(self._assignment.stream).create()
-        # The producers begin later: nothing of theirs is missed.
+        # The producers start later, so none of their records is missed.
         self._from = await self.log.tail()
 
     def meter(self) -> Meter:
-        """See `Job`."""
+        """Return a meter whose records are counted by `add`."""
         return Meter()
 
     async def work(self, meter: Meter, stop: asyncio.Event) -> None:
-        """See `Job`. A follower has no end of its own: it is ended where it waits."""
+        """Follow until `stop` is set, then cancel the pending wait for records."""
         following = asyncio.create_task(self._follow(meter, stop))
         stopping = asyncio.create_task(stop.wait())
         await asyncio.wait((following, stopping), return_when=asyncio.FIRST_COMPLETED)

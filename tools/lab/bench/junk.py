@@ -1,4 +1,4 @@
-"""The process that sends the junk of `corfu bench flood`, only ever to 127.0.0.1."""
+"""Subprocess that sends the junk datagrams of `corfu bench flood`, only ever to 127.0.0.1."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from corfu.tools.cli.processes import terminate_with_parent
 HOST = "127.0.0.1"
 JUNK_BYTES = CIPHER_OVERHEAD_BYTES + codec.HEADER_BYTES
 GAP_S = 0.0005
-"""What is due leaves together so often, each datagram by a system call of its own."""
+"""Interval between bursts. Each datagram of a burst is sent with its own system call."""
 
 BURST_MAX = 1000
 
 
 def junk_of(kind: str, name: bytes) -> bytes:
-    """Return a datagram such as anybody can make who has seen this key name, but has no key."""
+    """Return a datagram that anyone could forge who knows the key's name but not the key."""
     if kind in ("random", "plain"):
         begin, size = (PLAINTEXT_MAGIC if kind == "plain" else b""), JUNK_BYTES
     else:
@@ -42,11 +42,11 @@ def junk_of(kind: str, name: bytes) -> bytes:
 
 
 class JunkSender:
-    """That process, seen from its parent."""
+    """The parent's handle on the subprocess that sends junk."""
 
     def __init__(self, name: bytes, rate: int) -> None:
         self.rates: list[float] = []
-        """Datagrams a second that really left, in each flood."""
+        """Datagrams per second actually sent, for each flood."""
         self._process = subprocess.Popen(  # noqa: S603 - our own command line
             [sys.executable, "-m", __name__, name.hex(), str(rate)],
             stdin=subprocess.PIPE,
@@ -58,13 +58,13 @@ class JunkSender:
 
     @contextlib.contextmanager
     def flooding(self, kind: str, port: int) -> Iterator[None]:
-        """Meanwhile send junk of this kind."""
+        """Send junk of this kind to the port for the duration of the context."""
         self._ask(f"{kind} {port}")
         yield
         self.rates.append(float(self._ask("stop")))
 
     def close(self) -> None:
-        """End the process."""
+        """Kill the subprocess."""
         with self._process:
             self._process.kill()
 
@@ -79,7 +79,7 @@ class JunkSender:
 
 
 def _flood(own: socket.socket, junk: Iterator[bytes], rate: int) -> float:
-    """Send until the parent speaks; return how many a second that were."""
+    """Send junk until the parent writes a line, and return the datagrams sent per second."""
     begun, sent, send, wait_s = time.monotonic(), 0, own.send, 0.0
     while not select.select([sys.stdin], [], [], wait_s)[0]:
         due = min(int((time.monotonic() - begun) * rate) - sent, BURST_MAX)
@@ -90,7 +90,7 @@ def _flood(own: socket.socket, junk: Iterator[bytes], rate: int) -> float:
 
 
 def main() -> None:
-    """Answer each line of the parent with one."""
+    """Run one flood per `KIND PORT` line on stdin, and reply to each line with one line."""
     name, rate = bytes.fromhex(sys.argv[1]), int(sys.argv[2])
     for line in sys.stdin:
         kind, port = line.split()

@@ -42,7 +42,7 @@ keys_option = click.option(
 
 
 def stream_of(given: dict[str, Any]) -> tuple[str, int]:
-    """Return what those two options say; one that was not given is no setting of the result."""
+    """Return `--stream` and `--keys`, and drop unset ones so that the result omits them."""
     for name in ("stream", "keys"):
         if given[name] is None:
             del given[name]
@@ -109,7 +109,7 @@ def append(
     plot: Path | None,
     **given: Any,
 ) -> None:
-    """Append records as fast as they are acknowledged."""
+    """Measure append throughput and latency."""
     wanted = wanted_of(given)
     chosen = given["set"] = parse_client_settings(given.pop("chosen"))
     stream, keys = stream_of(given)
@@ -140,7 +140,7 @@ def append(
 # `corfu bench read`: how fast the log is read, from memory or from disk.
 
 MEGABYTES = 64
-"""Less than the units of two chains keep in memory."""
+"""Default amount of data. It fits in the memory of the units of two chains."""
 
 COLD_MEGABYTES = 256
 FILL_CALL_BYTES = 48 << 10
@@ -190,7 +190,7 @@ def read(
     plot: Path | None,
     **given: Any,
 ) -> None:
-    """Read a log as fast as it comes."""
+    """Measure read throughput and latency."""
     wanted = wanted_of(given)
     chosen = given["set"] = parse_client_settings(given.pop("chosen"))
     stream, keys = stream_of(given)
@@ -201,7 +201,7 @@ def read(
     if megabytes is None and wanted.cluster is None:
         megabytes = COLD_MEGABYTES if cold else MEGABYTES
     if cold and not random:
-        # Each entry is read from disk once.
+        # Skip the warm-up, since each entry is read from disk only once.
         given["warmup"] = 0.0
     settings = {**given, "random": random, "cold": cold, "megabytes": megabytes}
     plan = plan_of("read", settings)
@@ -228,7 +228,7 @@ def read(
 
 
 def filling(found: Target, size: int, megabytes: int) -> Assignment:
-    """Return the work of a producer that appends so much and ends."""
+    """Return the spec of a producer that appends `megabytes` of records and exits."""
     return Assignment(
         kind=JobKind.APPEND,
         cluster=found.cluster,
@@ -240,7 +240,7 @@ def filling(found: Target, size: int, megabytes: int) -> Assignment:
 
 
 async def restart_cold(local: LocalCluster) -> None:
-    """Stop a cluster, have the system forget what it knows of its files, and start it again."""
+    """Stop a cluster, evict its files from the page cache, and start it again."""
     await local.stop()
     for path in sorted(local.folder.rglob("*")):
         if path.is_file():
@@ -250,7 +250,7 @@ async def restart_cold(local: LocalCluster) -> None:
 
 
 def forget(path: Path) -> None:
-    """Drop a file from the page cache, once it is on disk."""
+    """Sync a file and evict it from the page cache."""
     descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)
@@ -288,7 +288,7 @@ producer waited for its acknowledgement; the ratio compares the two medians.
 @span_options
 @target_options
 def follow(output: str, plot: Path | None, **given: Any) -> None:
-    """Measure how soon a follower has what was appended."""
+    """Measure the delay from an append to its delivery to a follower."""
     wanted = wanted_of(given)
     chosen = given["set"] = parse_client_settings(given.pop("chosen"))
     if not given["rate"]:
@@ -315,7 +315,7 @@ def follow(output: str, plot: Path | None, **given: Any) -> None:
 
 
 def with_delay_ratio(outcome: BenchResult) -> BenchResult:
-    """Return an outcome that tells how the follower's median compares with the append's."""
+    """Return the result with the ratio of median delivery delay to median append latency."""
     rows = {row.what: row.latency for row in outcome.figures}
     append, delivered = rows["append"], rows["follow"]
     if not (append.count and delivered.count):
@@ -328,7 +328,7 @@ def with_delay_ratio(outcome: BenchResult) -> BenchResult:
 
 BUSY_CALLS_PER_S = 1000
 QUIET_RECORDS_PER_S = 9.7
-"""No divisor of `BUSY_CALLS_PER_S`: the two producers do not fall into step."""
+"""Not a divisor of `BUSY_CALLS_PER_S`, so that the two producers do not synchronise."""
 
 QUIET_EPILOG = f"""\
 \b
@@ -359,7 +359,7 @@ in two spans: first with a follower of the quiet stream, then with one of the wh
 @span_options
 @target_options
 def quiet(output: str, plot: Path | None, **given: Any) -> None:
-    """Follow a quiet stream beside a busy one."""
+    """Measure a follower of a quiet stream while another stream is busy."""
     wanted = wanted_of(given)
     chosen = given["set"] = parse_client_settings(given.pop("chosen"))
     plan = plan_of("quiet", given)
@@ -390,7 +390,7 @@ def quiet(output: str, plot: Path | None, **given: Any) -> None:
 
 
 def beside(outcome: BenchResult, usual: BenchResult) -> BenchResult:
-    """Return the outcome with a stream's follower, compared with that of the whole log's."""
+    """Combine the results of the stream follower and the whole-log follower, with ratios."""
     ratios = dict(with_delay_ratio(outcome).ratios or {})
     own, whole = outcome.figures[-1], usual.figures[-1]
     if own.latency.count and whole.latency.count:
@@ -408,7 +408,7 @@ def beside(outcome: BenchResult, usual: BenchResult) -> BenchResult:
 
 MIXED_INFLIGHT = 256
 PREPARED_MEGABYTES = 4
-"""So that the readers find something from the first moment on."""
+"""Data appended before the run, so that readers have entries to read from the start."""
 
 MIXED_EPILOG = f"""\
 \b
@@ -448,7 +448,7 @@ one record appended.
 @span_options
 @target_options
 def mixed(followers: int, readers: int, output: str, plot: Path | None, **given: Any) -> None:
-    """Append, follow and read at the same time."""
+    """Measure concurrent appends, followers and random reads."""
     wanted = wanted_of(given)
     chosen = given["set"] = parse_client_settings(given.pop("chosen"))
     settings = {**given, "followers": followers, "readers": readers}
@@ -495,7 +495,10 @@ die, and the units' work is measured with the leader's: on a cluster in service,
 {STATUS_HELP}"""
 
 HOLES_STAY = "hole_sweep_s=86400"
-"""To fill an offset that nobody writes costs units several times what a grant costs the leader."""
+"""Sequencer setting that disables hole filling.
+
+Filling an unwritten offset costs the units several times what a grant costs the leader.
+"""
 
 
 @click.command(epilog=TOKENS_EPILOG)
@@ -512,7 +515,7 @@ HOLES_STAY = "hole_sweep_s=86400"
 @span_options
 @target_options
 def tokens(processes: int, output: str, plot: Path | None, **given: Any) -> None:
-    """Ask the leader for tokens, one at a time."""
+    """Measure how many tokens per second the leader grants."""
     wanted = replace(wanted_of(given), settings=(HOLES_STAY,))
     settings = {**given, "processes": processes}
     plan = plan_of("tokens", settings)
@@ -536,6 +539,6 @@ def tokens(processes: int, output: str, plot: Path | None, **given: Any) -> None
 
 
 def spread(count: int, processes: int) -> list[int]:
-    """Return how many of `count` each process has; nobody has none."""
+    """Divide `count` clients evenly among at most `processes` processes, at least one each."""
     processes = min(processes, count)
     return [count // processes + (number < count % processes) for number in range(processes)]

@@ -1,8 +1,8 @@
-"""One storage unit without a cluster: on a real folder, in this process, obeying this module.
+"""A storage unit that runs in this process on a real folder, without a cluster.
 
-The unit's own code does all the work; only what the sequencer, the client and the driver would do
-is done here, so that a log of millions of entries is made in minutes, and so that what one unit
-costs can be seen alone.
+The unit's own code does all the work. This module stands in only for the sequencer, the client and
+the driver, so that a log of millions of entries can be built in minutes and the cost of one unit
+can be measured in isolation.
 """
 
 from __future__ import annotations
@@ -68,14 +68,14 @@ _ENTRY_ID_BYTES = 16
 
 @dataclass(slots=True)
 class LoneUnit:
-    """A unit that is head and tail unit of the first of `chains` chains.
+    """An in-process unit that is both head and tail unit of the first of `chains` chains.
 
     Attributes:
-        disk: Its folder.
-        unit: Its logic.
-        chains: How many chains the layout has; the unit holds every `chains`-th offset.
-        next_offset: Where the next entry goes.
-        synced: Whether commits reach the disk; False fills a folder faster.
+        disk: The unit's data folder.
+        unit: The unit's state machine.
+        chains: Number of chains in the layout. The unit holds every `chains`-th offset.
+        next_offset: Offset of the next entry.
+        synced: Whether commits are synced to disk. False fills a folder faster.
     """
 
     disk: FileDisk
@@ -93,11 +93,11 @@ class LoneUnit:
     def make(
         cls, folder: Path, *, chains: int = 1, settings: UnitSettings | None = None
     ) -> LoneUnit:
-        """Format `folder`, which must be empty, and start a unit on it, ready for entries.
+        """Format the empty `folder` and start a unit on it, ready for writes.
 
         Raises:
-            FolderError: The folder holds a unit already.
-            OSError: From the disk.
+            FolderError: The folder already holds a unit.
+            OSError: A disk operation failed.
         """
         own = settings or UnitSettings()
         disk = FileDisk(folder)
@@ -123,19 +123,21 @@ class LoneUnit:
         return lone
 
     def probe(self, request: RequestId) -> Probe:
-        """Return what the unit, or the process on its folder, answers with its session."""
+        """Return a Probe for this unit or a server on its folder. The reply has the session."""
         own = self.identity
         return Probe(request, own.unit, own.incarnation, _START, _START, _START)
 
     def orders(
         self, epoch: Epoch, session: Incarnation, new_request: Callable[[], RequestId]
     ) -> tuple[Seal, Install]:
-        """Return what takes the unit, or the process on its folder, to an epoch that begins here.
+        """Return the Seal and Install that start a new epoch at `next_offset`.
+
+        They are valid for this unit, and for a server process that runs on its folder.
 
         Args:
-            epoch: One above that which it was in last.
-            session: Of the unit or process, as it answers a probe.
-            new_request: Makes the ids of the orders.
+            epoch: The unit's last epoch plus one.
+            session: Session of the unit or server process, from its reply to a probe.
+            new_request: Returns a new request id for each message.
         """
         unit, own = self.identity.unit, self.identity.incarnation
         marks = self.unit.store.standing.trim_mark, self.next_offset
@@ -148,11 +150,11 @@ class LoneUnit:
         )
 
     def window_after(self, offset: Offset) -> Offset:
-        """Return the window end that a token for `offset` tells."""
+        """Return the window end that a token for `offset` would carry."""
         return Offset(offset + _WINDOW_OFFSETS)
 
     def write(self, entry: bytes) -> list[Effect]:
-        """Store one entry at the next offset of the chain; durable with the next commit."""
+        """Write one entry at the chain's next offset. It is durable after the next commit."""
         offset = self.next_offset
         self.next_offset = Offset(offset + self.chains)
         entry_id = EntryId((offset + 1).to_bytes(_ENTRY_ID_BYTES, "little"))
@@ -160,7 +162,7 @@ class LoneUnit:
         return self.give(Write(self._request(), self.epoch, offset, entry_id, window_end, entry))
 
     def write_many(self, entry: bytes, count: int, per_commit: int) -> None:
-        """Store the same bytes `count` times, `per_commit` entries to a commit, and index them."""
+        """Write `entry` `count` times, with `per_commit` entries per commit, and index them."""
         for first in range(0, count, per_commit):
             for _ in range(min(per_commit, count - first)):
                 self.write(entry)
@@ -169,13 +171,13 @@ class LoneUnit:
             self.maintain()
 
     def commit(self) -> None:
-        """Make all that was written durable, and keep spare files ready."""
+        """Make all writes durable, and allocate spare journal files."""
         journal = self.unit.journal
         self._carry_out(journal.cut())
         allocate_spares(self.disk, journal)
 
     def maintain(self) -> None:
-        """Look after finished journal files, as the process does beside its other work."""
+        """Run the maintenance and indexing that a server process does in the background."""
         self.unit.maintain(0.0)
         while (work := self.unit.next_index()) is not None:
             serial, operations = work
@@ -183,7 +185,7 @@ class LoneUnit:
             self.unit.index_done(serial, None)
 
     def close_until(self, offset: Offset) -> None:
-        """Let the unit know that every offset below `offset` is decided, as probes do."""
+        """Send a Probe that marks every offset below `offset` as decided."""
         trim_mark = self.unit.store.standing.trim_mark
         self.give(Probe(*self._order(), trim_mark, offset, self.window_after(offset)))
 
@@ -192,20 +194,20 @@ class LoneUnit:
         self.give(TrimTo(*self._order(), mark, mark))
 
     def mark(self) -> None:
-        """Write a mark, as an idle process does."""
+        """Write a journal mark, as an idle server does."""
         self._carry_out(self.unit.journal.mark())
 
     def close(self) -> None:
-        """Commit, and let the folder go as a clean stop does."""
+        """Commit and close the folder, as a clean shutdown does."""
         self.commit()
         self._carry_out(self.unit.journal.mark(clean=True))
         self.disk.close()
 
     def give(self, message: Message) -> list[Effect]:
-        """Hand a message in; returns what the unit wants done.
+        """Pass a message to the unit and return the resulting effects.
 
         Raises:
-            CommandError: The unit refuses.
+            CommandError: The unit refused the message.
         """
         effects = self.unit.handle(message, _NOBODY, 0.0)
         for effect in effects:
@@ -251,7 +253,7 @@ class LoneUnit:
 
 _ANSWER_S_MAX = 30.0
 _AT_ONCE = 50
-"""Entries that one unit gets before it is another's turn."""
+"""Number of consecutive writes to one unit before switching to the next unit."""
 
 _NEXT_EPOCH = Epoch(2)
 
@@ -261,17 +263,17 @@ _Reply = TypeVar("_Reply", Probed, Sealed, Installed, Written)
 def median_delays(
     units: Sequence[tuple[Address, LoneUnit]], entry_bytes: int, writes: int
 ) -> list[float]:
-    """Return for each unit the median delay of a write, in microseconds.
+    """Return the median write latency of each unit, in microseconds.
 
-    They take turns, so that what else the machine does falls upon all of them alike.
+    The units are measured alternately, so that other load on the machine affects them equally.
 
     Args:
-        units: Where each process listens, and what filled its folder.
-        entry_bytes: Length of each entry.
-        writes: How many each unit gets, one at a time.
+        units: The address of each server process, and the standalone unit that filled its folder.
+        entry_bytes: Size of each entry.
+        writes: Number of serial writes to each unit.
 
     Raises:
-        CommandError: A unit refuses, or does not answer.
+        CommandError: A unit refused a request or did not respond.
     """
     return asyncio.run(_median_delays(units, entry_bytes, writes))
 
@@ -289,7 +291,7 @@ async def _median_delays(
             writers.append(_Writer(driver, address, lone))
         for writer in writers:
             await writer.begin()
-        # The first turn is for warming up.
+        # The first round is a warm-up.
         for turn in range(1 + -(-writes // _AT_ONCE)):
             for writer in writers:
                 taken = [await writer.write(entry) for _ in range(_AT_ONCE)]
@@ -299,7 +301,7 @@ async def _median_delays(
 
 
 class _Writer:
-    """The sequencer and the only client of one unit."""
+    """Acts as both the sequencer and the only client of one unit's server process."""
 
     def __init__(self, driver: Driver, address: Address, lone: LoneUnit) -> None:
         self._driver = driver
@@ -309,7 +311,7 @@ class _Writer:
         self.delays: list[float] = []
 
     async def begin(self) -> None:
-        """Take the unit to the epoch after the one in which it was filled."""
+        """Move the unit to the epoch after the one in which its folder was filled."""
         driver, lone = self._driver, self._lone
         probed = await self._ask(lone.probe(driver.new_request()), Probed)
         seal, install = lone.orders(_NEXT_EPOCH, probed.session, driver.new_request)
@@ -317,7 +319,7 @@ class _Writer:
         await self._ask(install, Installed)
 
     async def write(self, entry: bytes) -> float:
-        """Write one entry; returns after how many seconds it was stored durably."""
+        """Write one entry, and return the seconds until it was acknowledged as durable."""
         offset = next(self._places)
         entry_id = EntryId((offset + 1).to_bytes(16, "big"))
         window_end = self._lone.window_after(offset)

@@ -31,15 +31,17 @@ from .wire import TUN, Distance
 # Hosts on this machine: network namespaces, a `Wire` between them, and this process at its end.
 
 _NETWORK = f"198.18.{os.getpid() % 256}."
-"""Of the addresses that are set aside for measuring (RFC 2544), so of nobody else's network. Two
-runs at once have one each."""
+"""Subnet in the range that RFC 2544 reserves for benchmarks, so it overlaps no real network.
+
+It is derived from the process id, so that concurrent runs use different subnets.
+"""
 
 _PREFIX = "corfu-bench-"
 _MTU = 1500
 
 
 def missing() -> str | None:
-    """Return what is missing for hosts on this machine; None: nothing."""
+    """Return why hosts cannot be emulated on this machine, or None if they can."""
     if sys.platform != "linux" or os.geteuid() != 0:
         return "it needs Linux and root: sudo corfu bench network"
     if shutil.which("ip") is None:
@@ -53,17 +55,17 @@ def missing() -> str | None:
 
 @dataclass(frozen=True, slots=True)
 class Hosts:
-    """Those that are there, and the process between them."""
+    """The emulated hosts, and the emulator process that forwards packets between them."""
 
     hosts: tuple[Host, ...]
     wire: asyncio.subprocess.Process
 
     async def packets(self) -> int:
-        """Return how many packets they have sent so far."""
+        """Return the number of packets that the hosts have sent so far."""
         return await self._order("")
 
     async def cut_off(self, host: Host) -> None:
-        """Lose from now on whatever goes to a host, or comes from it."""
+        """Drop all further packets to and from a host."""
         await self._order(host.address)
 
     async def _order(self, text: str) -> int:
@@ -76,10 +78,10 @@ class Hosts:
 
 @contextlib.asynccontextmanager
 async def hosts_apart(count: int, distance: Distance) -> AsyncIterator[Hosts]:
-    """Provide `count` hosts, as far from each other as from this process.
+    """Create `count` hosts with the same link properties to each other and to this process.
 
     Raises:
-        CommandError: The system refuses it.
+        CommandError: The system refused to create a namespace or a device.
     """
     await _remove_left_behind()
     names = [f"{_PREFIX}{os.getpid()}-{number}" for number in range(1, count + 1)]
@@ -89,7 +91,7 @@ async def hosts_apart(count: int, distance: Distance) -> AsyncIterator[Hosts]:
     try:
         for name in names:
             await _ip("netns", "add", name)
-        # The last device is this process's own.
+        # The last device stays in this process's namespace.
         for name, (address, device) in zip([*names, ""], devices.items(), strict=True):
             if name:
                 await _ip("link", "set", device, "netns", name)
@@ -104,11 +106,11 @@ async def hosts_apart(count: int, distance: Distance) -> AsyncIterator[Hosts]:
         yield Hosts(tuple(places), wire)
     finally:
         assert wire.stdin is not None
-        # It ends with its input, and its devices with it.
+        # The emulator exits when its stdin closes, which removes its devices.
         wire.stdin.close()
         await wire.wait()
         for name in names:
-            with contextlib.suppress(CommandError):  # it was not made
+            with contextlib.suppress(CommandError):  # it was never created
                 await _ip("netns", "del", name)
 
 
@@ -128,7 +130,7 @@ async def _start_wire(devices: dict[str, str], distance: Distance) -> asyncio.su
 
 
 async def _remove_left_behind() -> None:
-    """Remove the hosts of a run that was killed."""
+    """Remove the network namespaces left behind by runs that were killed."""
     listed = json.loads(await _ip("-j", "netns", "list") or "[]")
     running = set(os.listdir("/proc"))
     for name in (each["name"] for each in listed):
@@ -138,10 +140,10 @@ async def _remove_left_behind() -> None:
 
 
 async def _ip(*words: str) -> str:
-    """Run `ip`; return what it printed.
+    """Run `ip` and return its output.
 
     Raises:
-        CommandError: It failed; the text is its own.
+        CommandError: The command failed. The message includes its stderr.
     """
     process = await asyncio.create_subprocess_exec(
         "ip", *words, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
@@ -159,14 +161,14 @@ HOSTS = 3
 TAKERS = ("corfu", "nats")
 
 _QUIET_S = 3.0
-"""After its start a cluster has this and that to do."""
+"""Wait after a cluster starts, so that its startup traffic is not measured."""
 
 _CUT_WITHIN_S = 6.0
-"""How long records are appended while a host is cut off."""
+"""Duration of the append run during which a host is disconnected."""
 
 _LOOK_S = 0.5
 _USED_PACKETS = 35
-"""More than this in `_LOOK_S` are not sent by hosts that nobody uses."""
+"""Idle hosts send fewer packets than this in `_POLL_S`."""
 
 EPILOG = f"""\
 \b
@@ -192,7 +194,7 @@ Needs root, iproute2 and /dev/net/tun. All hosts share this machine's processors
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Row:
-    """What one contender did at one distance; times in milliseconds."""
+    """Results of one contender for one link and record size. The field names are JSON keys."""
 
     contender: str
     size: int
@@ -204,12 +206,12 @@ class Row:
     producer_records_s: float | None
     idle_packets_s: float | None
     pauses_ms: list[float]
-    """The longest append of each time that a host was cut off."""
+    """The longest append latency in each run in which a host was disconnected."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DistancePlan:
-    """What is measured at each distance."""
+    """Measurements to take for each set of link properties. The field names are JSON keys."""
 
     sizes: tuple[int, ...]
     serial: bool
@@ -285,7 +287,7 @@ def network(
     cuts: int,
     output: str,
 ) -> None:
-    """Measure appends between hosts that are far apart."""
+    """Measure appends over an emulated wide-area network."""
     distances = [
         Distance(round_trip_s=trip / 1000, loss=loss / 100, bytes_s=rate * 125_000)
         for trip in _numbers("--round-trip", round_trips)
@@ -332,12 +334,12 @@ def _say(text: str) -> None:
 async def _look(
     name: str, distance: Distance, plan: DistancePlan, say: Callable[[str], None]
 ) -> list[Row]:
-    """Measure one contender over hosts that are so far apart, with records of each size."""
+    """Measure one contender with the given link properties, for each record size."""
     say(f"{name}, {1000 * distance.round_trip_s:g} ms, {100 * distance.loss:g} % lost")
     async with _serving(name, distance, plan) as (hosts, servers):
         idle = None if plan.serial else await _idle(hosts, plan.seconds)
         rows = [await _measured(name, servers, distance, plan, size, idle) for size in plan.sizes]
-    # The clients of others are connected to one server, which may be the one that is cut off.
+    # Other systems' clients connect to one server, which might be the one disconnected.
     cuts = plan.cuts if name == "corfu" else 0
     pauses = [await _pause(name, distance, plan, number % HOSTS, say) for number in range(cuts)]
     rows[0].pauses_ms.extend(1000 * pause_s for pause_s in pauses)
@@ -352,7 +354,7 @@ async def _measured(
     size: int,
     idle: float | None,
 ) -> Row:
-    """Measure a contender that runs with records of one size."""
+    """Measure a running contender with one record size."""
     serial = await client_process(_job(name, servers, "serial", distance, plan, size))
     producer = None
     if not plan.serial:
@@ -376,7 +378,7 @@ async def _measured(
 async def _serving(
     name: str, distance: Distance, plan: DistancePlan
 ) -> AsyncIterator[tuple[Hosts, PeerServers]]:
-    """Provide one contender's servers over new hosts, and remove what they leave."""
+    """Run a contender's servers on new emulated hosts, and remove their data afterwards."""
     folder = Path(tempfile.mkdtemp(prefix=f"corfu-bench-{name}-"))
     try:
         async with hosts_apart(HOSTS, distance) as hosts:
@@ -405,7 +407,7 @@ def _job(
 async def _pause(
     name: str, distance: Distance, plan: DistancePlan, number: int, say: Callable[[str], None]
 ) -> float:
-    """Cut a host off while one record after the other is appended; return the longest time."""
+    """Disconnect a host during serial appends, and return the longest latency in seconds."""
     plan = replace(plan, seconds=_CUT_WITHIN_S)
     async with _serving(name, distance, plan) as (hosts, servers):
         await asyncio.sleep(_QUIET_S)
@@ -421,7 +423,7 @@ async def _pause(
 
 
 async def _used(hosts: Hosts) -> None:
-    """Wait until somebody appends: a client's process takes its time to start."""
+    """Wait until the client is appending, since its process takes a while to start."""
     packets, more = await hosts.packets(), 0
     while more < _USED_PACKETS:
         await asyncio.sleep(_LOOK_S)
@@ -464,7 +466,7 @@ def _print(rows: list[Row], plan: DistancePlan, output: str) -> None:
 
 
 def _takers(text: str | None) -> list[str]:
-    """Return who takes part: who was named, or else who can."""
+    """Return the contenders named by `--with`, or by default all that are available."""
     if text is None:
         return [name for name in TAKERS if CONTENDERS[name].missing() is None]
     names = listed("--with", text, TAKERS)

@@ -1,4 +1,4 @@
-"""`corfu bench restart`: how long a unit with many entries takes to start, and its memory."""
+"""`corfu bench restart`: startup time and memory of a storage unit with many entries."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from .target import PROC
 _READY_S_MAX = 120.0
 _PER_COMMIT = 256
 _PART = 20
-"""What an entry costs is measured in the first and in the last part of so many."""
+"""The folder is filled in this many parts, to compare the cost per entry early and late."""
 
 EPILOG = f"""\
 \b
@@ -52,7 +52,7 @@ at a time, each synced: what an append takes at a unit that holds many, and at o
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """One start of the real process: seconds until it was ready, and resident bytes then."""
+    """Time, CPU time and memory of a unit's process when ready. The field names are JSON keys."""
 
     seconds: float
     cpu_s: float
@@ -61,7 +61,7 @@ class Start:
 
 @dataclass(frozen=True, slots=True)
 class Filling:
-    """How long an entry took, in microseconds of processor time, in a part of the filling."""
+    """CPU microseconds per entry early and late in the fill, and the folder's final size."""
 
     first_us: float
     last_us: float
@@ -133,7 +133,7 @@ def restart(
     parent: Path | None,
     output: str,
 ) -> None:
-    """Start a storage unit that holds many entries."""
+    """Measure the startup of a storage unit that holds many entries."""
     folder = Path(tempfile.mkdtemp(prefix="corfu-bench-restart-", dir=parent))
     try:
         _require_room(folder, entries * (size + 100) + (200 << 20))
@@ -197,7 +197,7 @@ def _summed_up(
 
 
 def _fill(folder: Path, entries: int, size: int, chains: int) -> tuple[LoneUnit, Filling]:
-    """Fill a folder, and leave it as a crash does; returns also who did it."""
+    """Fill a folder and leave it as a crash would. Return the unit and the fill's cost."""
     lone = LoneUnit.make(_made(folder), chains=chains)
     lone.synced = False
     entry, part = os.urandom(size), entries // _PART
@@ -205,12 +205,12 @@ def _fill(folder: Path, entries: int, size: int, chains: int) -> tuple[LoneUnit,
     lone.write_many(entry, entries - part * _PART, _PER_COMMIT)
     lone.disk.close()
     used = sum(each.stat().st_size for each in folder.iterdir())
-    # Not the first: then caches fill, and nothing is indexed yet.
+    # Skip the first part, in which caches are warming up and nothing is indexed yet.
     return lone, Filling(took[1], took[-1], used)
 
 
 def _timed_fill(lone: LoneUnit, entry: bytes, count: int) -> float:
-    """Return microseconds of processor time for each entry."""
+    """Write `count` entries and return the CPU microseconds per entry."""
     begun = time.process_time()
     lone.write_many(entry, count, _PER_COMMIT)
     return (time.process_time() - begun) / count * 1e6
@@ -222,13 +222,13 @@ def _made(folder: Path) -> Path:
 
 
 def _start(folder: Path) -> Start:
-    """Start the real process on a folder, wait until it is ready, and kill it."""
+    """Start a unit's server process on a folder, wait until it is ready, and kill it."""
     with _running(folder) as running:
         return Start(running.ready_s, _cpu_s(running.pid), _resident_bytes(running.pid))
 
 
 class _Running(NamedTuple):
-    """A process that is ready: after how many seconds, and where it listens."""
+    """A unit's server process that is ready, with its startup time and address."""
 
     pid: int
     ready_s: float
@@ -237,10 +237,10 @@ class _Running(NamedTuple):
 
 @contextlib.contextmanager
 def _running(folder: Path) -> Iterator[_Running]:
-    """Run the real process on a folder, and kill it in the end.
+    """Run a unit's server process on a folder, and kill it when the context exits.
 
     Raises:
-        CommandError: It ended by itself, or took too long.
+        CommandError: The process exited or was not ready in time.
     """
     argv = [sys.executable, "-m", "corfu.storage_units", "start", str(folder)]
     use_key(None)

@@ -1,7 +1,7 @@
-"""`corfu bench keys` and `flood`: what sealing costs, and what junk does to a cluster with keys.
+"""`corfu bench keys` and `flood`: the cost of encryption, and of junk sent to a keyed cluster.
 
-Whole runs differ by more than that. So the sides take many short turns, and each turn is compared
-with its neighbour.
+The effects are smaller than the variation between whole runs. The variants therefore alternate in
+many short turns, and each turn is compared with the other variant's turn in the same round.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from .target import Target, Wanted, look_at, target
 
 @dataclass(frozen=True, slots=True)
 class Contender:
-    """One of those that take turns: where it appends, what goes on meanwhile, and its turns."""
+    """One configuration under comparison: its cluster, its background load and its results."""
 
     name: str
     cluster: Target
@@ -51,7 +51,7 @@ class Contender:
     turns: list[Figures] = field(default_factory=list)
 
     def row(self) -> Figures:
-        """Return all its turns as one span."""
+        """Return the statistics of all turns, concatenated into one window."""
         seconds, rates = 0.0, []
         for turn in self.turns:
             seconds += turn.seconds
@@ -59,7 +59,7 @@ class Contender:
         return replace(together(self.name, self.turns), seconds=seconds, rates=tuple(rates))
 
     def against(self, other: Contender, figure: Callable[[Figures], float]) -> list[float]:
-        """Return the ratio of a figure in each round in which the other one had any."""
+        """Return a metric's ratio to `other` for each round in which `other` has records."""
         rounds = zip(self.turns, other.turns, strict=False)
         return [figure(own) / figure(theirs) for own, theirs in rounds if theirs.records]
 
@@ -73,7 +73,7 @@ def _p50(turn: Figures) -> float:
 
 
 async def _turn(job: Producing, seconds: float) -> Figures:
-    """Append for a while. What is under way at the end counts, and so does the time it takes."""
+    """Append for `seconds`. Calls still in flight then count, as does the time they take."""
     meter, stop = job.meter(), asyncio.Event()
     asyncio.get_running_loop().call_later(seconds, stop.set)
     meter.begin(time.monotonic_ns())
@@ -100,7 +100,7 @@ async def _rounds(
             await _turn(job, given["seconds"])
         for number in range(given["rounds"]):
             say(f"round {number + 1} of {given['rounds']}")
-            # Nobody always comes after the same one.
+            # Reverse the order every other round, so that no variant always follows the same one.
             for side in sides[:: -1 if number % 2 else 1]:
                 if stopped():
                     return
@@ -111,7 +111,7 @@ async def _rounds(
 async def _in_turns(
     command: str, sides: Sequence[Contender], given: Mapping[str, Any], say: Say
 ) -> BenchResult:
-    """Let the sides take their turns, on the kind of event loop that other benchmarks use."""
+    """Run the variants in alternating turns, on the event loop type that workers use."""
     before, shape = machine(), (await look_at(sides[-1].cluster.cluster)).shape
 
     def work() -> None:
@@ -123,7 +123,7 @@ async def _in_turns(
         try:
             await asyncio.shield(working)
         finally:
-            # The clusters must outlive the last turn.
+            # Wait for the thread, because the clusters must outlive the last turn.
             interrupted = stop.is_set()
             stop.set()
             await asyncio.wait([working])
@@ -182,7 +182,7 @@ median of the rounds; half of all rounds lie between its quartiles. For the keys
 @click.command(epilog=KEYS_EPILOG)
 @_turn_options(rounds=40, seconds=0.1)
 def keys(output: str, plot: Path | None, **given: Any) -> None:
-    """Compare a cluster that has keys with one that has none."""
+    """Compare appends to clusters with and without keys."""
 
     async def measuring(say: Say) -> BenchResult:
         async with (
@@ -231,7 +231,7 @@ appends are compared both with no junk at all and with junk `aside`, to a socket
 )
 @_turn_options(rounds=3, seconds=1.0)
 def flood(output: str, plot: Path | None, **given: Any) -> None:
-    """Append while the leader or a unit gets junk."""
+    """Measure appends while the leader or a unit is flooded with junk."""
     kinds = listed("--junk", given["junk"], JUNK_KINDS)
 
     async def measuring(say: Say) -> BenchResult:

@@ -30,7 +30,7 @@ PROC = Path("/proc")
 
 @dataclass(frozen=True, slots=True)
 class UdpSocket:
-    """One line of the kernel's table."""
+    """One row of the kernel's UDP socket table in /proc/net."""
 
     address: Address
     inode: int
@@ -39,7 +39,7 @@ class UdpSocket:
 
 @dataclass(frozen=True, slots=True)
 class Watched:
-    """A server process on this machine, and its socket."""
+    """A server process on this machine, and its socket address."""
 
     role: str
     name: str
@@ -49,7 +49,7 @@ class Watched:
 
 @dataclass(frozen=True, slots=True)
 class Use:
-    """What one process has used up to a moment."""
+    """Cumulative CPU time and dropped datagrams of one process."""
 
     cpu_s: float
     drops: int
@@ -57,7 +57,7 @@ class Use:
 
 @dataclass(frozen=True, slots=True)
 class RoleUse:
-    """What all processes of one role used in a span; `drops` of their sockets, None: not known."""
+    """Resource usage of one role's processes in a window. `drops` is None if unknown."""
 
     role: str
     processes: int = 0
@@ -65,28 +65,28 @@ class RoleUse:
     drops: int | None = None
 
     def plus(self, cpu_s: float, drops: int | None) -> RoleUse:
-        """Return it with one process more."""
+        """Return a copy with one more process's usage added."""
         if drops is not None:
             drops += self.drops or 0
         return RoleUse(self.role, self.processes + 1, self.cpu_s + cpu_s, drops)
 
 
 def cpu_s(pid: int) -> float | None:
-    """Return the processor time that a process has used, in seconds; None if it is gone.
+    """Return a process's CPU time in seconds, or None if it has exited or this is not Linux.
 
-    /proc counts it in ticks of 10 ms, which overrates who wakes up by timers.
+    This avoids /proc, whose 10 ms ticks overcount processes that are woken by timers.
     """
     if sys.platform != "linux":
         return None
     try:
-        # What clock_getcpuclockid(3) returns for a process: its own clock, in nanoseconds.
+        # The id of the process's CPU clock, computed as clock_getcpuclockid(3) does.
         return time.clock_gettime(~pid << 3 | 2)
     except OSError:
         return None
 
 
 def udp_sockets(proc: Path = PROC) -> list[UdpSocket]:
-    """Return all UDP sockets of this machine's network; none where there is no such table."""
+    """Return all UDP sockets of this network namespace, or [] if the table is unavailable."""
     found: list[UdpSocket] = []
     for name in ("udp", "udp6"):
         try:
@@ -100,7 +100,7 @@ def udp_sockets(proc: Path = PROC) -> list[UdpSocket]:
 
 
 def udp_drops(addresses: Sequence[Address]) -> int | None:
-    """Return how many datagrams to these sockets were dropped; None if one is not in the table."""
+    """Return the total kernel drops of these sockets, or None if one is not in the table."""
     table = {each.address: each.drops for each in udp_sockets()}
     if not all(address in table for address in addresses):
         return None
@@ -108,9 +108,9 @@ def udp_drops(addresses: Sequence[Address]) -> int | None:
 
 
 def local_processes(peers: Iterable[tuple[str, str, Address]]) -> list[Watched]:
-    """Return the processes of this machine behind (role, name, address), those that are found.
+    """Find the local process that serves each (role, name, address), omitting the others.
 
-    A process of another user is not found: its descriptors cannot be looked at.
+    Processes of other users are omitted too, because their file descriptors cannot be inspected.
     """
     wanted = {address: (role, name) for role, name, address in peers if _is_here(address)}
     sockets = {each.address: each for each in udp_sockets()}
@@ -130,8 +130,8 @@ def local_processes(peers: Iterable[tuple[str, str, Address]]) -> list[Watched]:
 
 
 def uses(watched: Iterable[Watched]) -> dict[Watched, Use]:
-    """Return what each process has used up to now; one that is gone is left out."""
-    # By the port: a server that listens everywhere stands in the table with another host.
+    """Return each process's usage so far, omitting processes that have exited."""
+    # Match by port, because a server bound to a wildcard address is listed under that address.
     drops = {each.address.port: each.drops for each in udp_sockets()}
     found: dict[Watched, Use] = {}
     for each in watched:
@@ -142,7 +142,7 @@ def uses(watched: Iterable[Watched]) -> dict[Watched, Use]:
 
 
 def by_role(before: dict[Watched, Use], after: dict[Watched, Use]) -> list[RoleUse]:
-    """Return what was used between two looks, role by role, in the order of `before`."""
+    """Return the usage between two samples, summed by role, in the order of `before`."""
     rows: dict[str, RoleUse] = {}
     for each, first in before.items():
         last = after.get(each)
@@ -153,7 +153,7 @@ def by_role(before: dict[Watched, Use], after: dict[Watched, Use]) -> list[RoleU
 
 
 def _address(text: str) -> Address:
-    """Return the address of the kernel's form: words of 32 bits, each in the machine's order."""
+    """Parse an address from /proc/net, which is hex in 32-bit words of host byte order."""
     host, port = text.split(":")
     raw = b"".join(bytes.fromhex(host[i : i + 8])[::-1] for i in range(0, len(host), 8))
     family = socket.AF_INET if len(raw) == 4 else socket.AF_INET6
@@ -161,7 +161,7 @@ def _address(text: str) -> Address:
 
 
 def _is_here(address: Address) -> bool:
-    """Tell whether an address is this machine's: only such a one can be bound."""
+    """Return True if the address belongs to this machine, by trying to bind to it."""
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
         try:
@@ -172,7 +172,7 @@ def _is_here(address: Address) -> bool:
 
 
 def _owners(inodes: set[int]) -> dict[int, int]:
-    """Return which process holds each of these sockets."""
+    """Return the process id that owns each socket inode."""
     names = {f"socket:[{inode}]": inode for inode in inodes}
     found: dict[int, int] = {}
     for folder in PROC.iterdir() if PROC.is_dir() else ():
@@ -181,10 +181,10 @@ def _owners(inodes: set[int]) -> dict[int, int]:
         try:
             descriptors = os.listdir(folder / "fd")
         except OSError:
-            # Another user's, or it has ended meanwhile.
+            # The process belongs to another user, or has just exited.
             continue
         for descriptor in descriptors:
-            with contextlib.suppress(OSError):  # closed meanwhile
+            with contextlib.suppress(OSError):  # just closed
                 link = os.readlink(folder / "fd" / descriptor)
                 if link in names:
                     found[names[link]] = int(folder.name)
@@ -196,17 +196,17 @@ ANSWER_S = 2.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Wanted:
-    """Which cluster was asked for.
+    """The cluster to benchmark: an existing one, or the shape of a temporary one.
 
     Attributes:
-        cluster: One that runs; None: one of our own, of the shape that follows.
-        sequencers: Its replicas.
-        chains: Its chains.
-        replicas: Units in each chain.
-        sync: What an acknowledged append has reached.
-        parent: Folder in which its own one is made and removed; None: that of temporary files.
-        settings: What its replicas are started with, as `NAME=VALUE`.
-        sealed: Whether it requires keys.
+        cluster: Addresses of an existing cluster, or None to start one from the other fields.
+        sequencers: Number of sequencer replicas.
+        chains: Number of chains.
+        replicas: Number of units per chain.
+        sync: Durability of an acknowledged append.
+        parent: Parent of the temporary data folder, or None for the system's temporary folder.
+        settings: Settings of the sequencer replicas, each as `NAME=VALUE`.
+        sealed: Whether the cluster requires keys and encrypts its datagrams (`--sealed`).
     """
 
     cluster: str | None
@@ -221,7 +221,7 @@ class Wanted:
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """A cluster that serves; `local` is ours to stop and start."""
+    """A running cluster. `local` is set if the benchmark started it and may restart it."""
 
     cluster: str
     local: LocalCluster | None
@@ -229,7 +229,7 @@ class Target:
 
 @dataclass(frozen=True, slots=True)
 class Servers:
-    """What a look at the cluster showed: its shape, and its processes on this machine."""
+    """A cluster's shape, and those of its server processes that run on this machine."""
 
     shape: dict[str, object]
     watched: list[Watched]
@@ -237,13 +237,13 @@ class Servers:
 
 @contextlib.asynccontextmanager
 async def target(wanted: Wanted, say: Callable[[str], None]) -> AsyncIterator[Target]:
-    """Provide the cluster; one of our own is stopped and removed in the end.
+    """Yield the cluster to benchmark. A temporary one is stopped and removed afterwards.
 
     Raises:
-        CommandError: It cannot be started.
+        CommandError: The cluster could not be started, or does not respond.
     """
     if wanted.cluster is not None:
-        # Where nobody answers, clients would wait for long before they say so.
+        # Fail early if the cluster is down. The clients would take much longer to time out.
         await look_at(wanted.cluster)
         yield Target(wanted.cluster, None)
         return
@@ -273,10 +273,10 @@ async def target(wanted: Wanted, say: Callable[[str], None]) -> AsyncIterator[Ta
 
 
 async def look_at(cluster: str) -> Servers:
-    """Ask who is who: the leader, the other replicas, the units.
+    """Query the cluster for its layout and leader, and find its local processes.
 
     Raises:
-        CommandError: No replica answers.
+        CommandError: No replica responds.
     """
     health = await ask_health(cluster, ANSWER_S)
     layout = health.best.layout

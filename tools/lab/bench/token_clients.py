@@ -1,9 +1,9 @@
-"""Clients that want nothing but tokens: how many grants a second one leader makes.
+"""Job that only requests tokens, to measure how many grants per second the leader can make.
 
-Each session is a client of its own: a socket, a link, one request for one token at a time. The
-messages are those of an appending client; the entries never come, so every offset is a hole. Where
-the compiled path is, it takes the grants: in Python a client needs several times what the leader
-does.
+Each session is a separate client with its own socket and link, and each request asks for one token.
+The messages are those of an appending client, but no entry follows, so every offset is a hole. The
+fast path handles the grants if it is available, because a Python client needs several times as much
+CPU per grant as the leader.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ if TYPE_CHECKING:
     from corfu.fastpath._native import PlainRole, TokenAsker
 
 BUDGET_S = 2.0
-"""How long one request is repeated; after that it counts as failed."""
+"""Time for which a request is retransmitted before it counts as failed."""
 
 LOOK_S = 0.1
-"""How often it is looked for requests that failed, and for a new leader if one was refused."""
+"""Interval between checks for failed requests, and for a new leader after a refusal."""
 
 ANSWER_S = 2.0
 END_S = 3.0
@@ -45,7 +45,7 @@ END_S = 3.0
 
 @dataclass(frozen=True, slots=True)
 class Aim:
-    """Who grants, and in which epoch."""
+    """The leader that grants tokens, with its cluster id and epoch."""
 
     cluster: ClusterId
     leader: Address
@@ -53,57 +53,57 @@ class Aim:
 
 
 class TokenSession:
-    """One client as a core under the driver: each answer makes the next request, with no task."""
+    """A token client written as a driver core: each reply triggers a request, with no task."""
 
     def __init__(self, link: Link, aim: Aim, inflight: int) -> None:
-        """Make a session; `start` begins.
+        """Create a session, which is idle until `start`.
 
         Args:
-            link: Its link; the driver sends what is asked here.
-            aim: Whom to ask; may be set anew.
-            inflight: Requests to keep under way.
+            link: The session's link. The driver sends the requests queued on it.
+            leader_info: The leader to ask. The caller may replace it later.
+            inflight: Number of requests to keep in flight.
         """
         self.aim = aim
         self.is_stale = False
-        """The aim no longer leads, or leads in another epoch."""
+        """True if `leader_info` names a former leader or an old epoch."""
 
         self._link = link
         self._inflight = inflight
         self._asked: dict[int, int] = {}
-        """When each request that waits was made, by its sequence; ascending."""
+        """Start time of each pending request, by sequence number in ascending order."""
 
         self._meter = Meter()
         self._deadline: float | None = None
 
     @property
     def journal(self) -> CommitLog | None:
-        """No disk."""
+        """Always None, since a session has no disk."""
         return None
 
     @property
     def deadline(self) -> float | None:
-        """When to look for requests that failed; None: not at work."""
+        """Time of the next check for failed requests, or None if the session is stopped."""
         return self._deadline
 
     @property
     def waits(self) -> bool:
-        """Tell whether an answer is awaited."""
+        """True if any request is awaiting its reply."""
         return bool(self._asked)
 
     def start(self, meter: Meter, now: float) -> None:
-        """Begin to ask."""
+        """Start sending requests."""
         self._meter = meter
         self._fill_up(now)
 
     def stop(self) -> None:
-        """Ask no more; what is under way may still be answered."""
+        """Stop sending requests. Those in flight may still be answered."""
         self._deadline = None
 
     def handle(self, message: Message, sender: Address, now: float) -> list[Effect]:
-        """Take an answer, and ask anew: at once if it was a grant."""
+        """Handle a reply. After a grant, send the next request immediately."""
         begun = self._asked.pop(message.request.sequence, None)
         if begun is None:
-            # Of a request that was given up.
+            # The request has already timed out.
             return []
         self._link.complete(message.request, now)
         match message:
@@ -116,7 +116,7 @@ class TokenSession:
         return []
 
     def tick(self, now: float) -> list[Effect]:
-        """Count what was never answered, and ask anew for all that failed."""
+        """Count the requests that timed out, and replace all failed requests."""
         overdue = time.monotonic_ns() - int((BUDGET_S + LOOK_S) * 1e9)
         for sequence in [each for each, begun in self._asked.items() if begun < overdue]:
             del self._asked[sequence]
@@ -158,34 +158,34 @@ class TokenSession:
 
 
 class CompiledSession(TokenSession):
-    """The same client, but Python sees only what goes wrong."""
+    """A token session whose grants are handled in Rust. Python handles only failures."""
 
     def __init__(self, native: ModuleType, link: Link, aim: Aim, inflight: int) -> None:
-        """See `TokenSession`; `release` is to be set before `start`."""
+        """Create a session. The caller must set `release` before `start`."""
         super().__init__(link, aim, inflight)
         self.asker: TokenAsker = native.TokenAsker(
             link.new_request().client, inflight, int(LOOK_S * 1e9)
         )
         self._role: PlainRole = self.asker.role()
         self.release: Callable[[PlainRole], None]
-        """Lets leave what a role has to send."""
+        """Sends the datagrams that the fast-path handler has queued."""
 
     @property
     def waits(self) -> bool:
-        """Tell whether an answer is awaited."""
+        """True if any request is awaiting its reply."""
         return self.asker.waits > 0
 
     def plain(self) -> PlainRole:
-        """Return what takes the grants, and asks anew for each."""
+        """Return the fast-path handler, which sends a new request for each grant."""
         return self._role
 
     def stop(self) -> None:
-        """Ask no more; what is under way may still be answered."""
+        """Stop sending requests. Those in flight may still be answered."""
         super().stop()
         self.asker.stop()
 
     def handle(self, message: Message, sender: Address, now: float) -> list[Effect]:
-        """Take what is no grant."""
+        """Handle a reply other than a grant."""
         if self.asker.forget(message.request.sequence):
             self._refused(message, sender)
         return []
@@ -205,30 +205,30 @@ class _Client:
 
 
 class TokenClients:
-    """All sessions of one process."""
+    """Runs all token sessions of one worker process."""
 
     def __init__(self, assignment: Assignment) -> None:
         self._assignment = assignment
         self._clients: list[_Client] = []
 
     async def open(self) -> None:
-        """See `Job`.
+        """Find the leader and open the sessions.
 
         Raises:
-            CommandError: Nobody leads.
+            CommandError: The cluster has no leader.
         """
         aim = await self._aim()
         for _ in range(self._assignment.sessions):
             self._clients.append(await _connect(aim, self._assignment.inflight))
 
     def meter(self) -> Meter:
-        """See `Job`."""
+        """Return a meter that also collects the latencies recorded by the fast path."""
         meter = Meter(records=1)
         meter.collect = self._took_ns
         return meter
 
     def _took_ns(self) -> list[int]:
-        """Return what compiled sessions have noted."""
+        """Return the latency samples that the fast-path sessions have recorded."""
         return [each for asker in self._askers() for each in asker.took_ns()]
 
     def _askers(self) -> list[TokenAsker]:
@@ -236,7 +236,7 @@ class TokenClients:
         return [each.asker for each in sessions if isinstance(each, CompiledSession)]
 
     async def work(self, meter: Meter, stop: asyncio.Event) -> None:
-        """See `Job`."""
+        """Request tokens until `stop` is set, then wait up to `END_S` for pending replies."""
         for client in self._clients:
             driver = client.endpoint.driver
             client.session.start(meter, driver.now())
@@ -253,16 +253,16 @@ class TokenClients:
         while any(client.session.waits for client in self._clients):
             if time.monotonic() > give_up:
                 break
-            await asyncio.sleep(LOOK_S / 10)  # an answer sets no event
+            await asyncio.sleep(LOOK_S / 10)  # there is no event for replies
 
     def counters(self) -> Counters:
-        """See `Job`."""
+        """Return the link counters of all sessions, including fast-path retransmits."""
         total = driver_counters([client.endpoint.driver for client in self._clients])
         total["retransmits"] += sum(asker.repeats for asker in self._askers())
         return total
 
     async def close(self) -> None:
-        """See `Job`."""
+        """Close every session's socket."""
         for client in self._clients:
             await client.endpoint.close()
 
@@ -273,7 +273,7 @@ class TokenClients:
         try:
             aim = await self._aim()
         except CommandError:
-            # An election is under way; the requests that fail meanwhile are counted.
+            # An election is in progress. Requests that fail until it ends are counted.
             return
         for session in stale:
             session.aim, session.is_stale = aim, False

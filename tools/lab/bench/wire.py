@@ -1,9 +1,10 @@
-"""Carries packets between hosts that are far apart: each late, some lost, no more than a rate.
+"""Network emulator that forwards packets between hosts with delay, loss and a rate limit.
 
-A process of its own, `python -m corfu.tools.lab.bench.wire JSON`. Each host has a TUN device, whose
-packets it gives to the device of the host that they are for. So nothing is needed of the kernel but
-TUN: `tc netem` is missing in many. Without losses a device hands over what an application sent at
-once as one piece, as a network card with segmentation offload does, and one piece arrives.
+It runs as a separate process: `python -m corfu.tools.lab.bench.network_emulator JSON`. Each host
+has a TUN device, and the emulator forwards each packet to the device of its destination. This needs
+only TUN from the kernel, since many kernels lack `tc netem`. When loss is zero, data that an
+application sent in one call is forwarded as one buffer, as with a network card that has
+segmentation offload.
 """
 
 from __future__ import annotations
@@ -29,22 +30,22 @@ _IFF_TUN_NO_PI_VNET_HDR = 0x0001 | 0x1000 | 0x4000
 _CSUM, _TSO4, _TSO6, _USO4, _USO6 = 0x01, 0x02, 0x04, 0x20, 0x40
 
 _VNET = struct.Struct("=BBHHHH")
-"""What stands before a packet: flags, kind and length of the header, size of its segments, ..."""
+"""The virtio-net header before each packet: flags, GSO type, header and segment sizes, ..."""
 
 _PIECE_BYTES_MAX = 65_600 + _VNET.size
 _IN_A_ROW = 64
-"""Most packets taken from one host before the others have their turn."""
+"""Maximum number of packets read from one host before serving the others."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Distance:
-    """What lies between two hosts.
+    """Properties of the emulated link between any two hosts.
 
     Attributes:
-        round_trip_s: Seconds there and back.
-        loss: Share of the packets that are lost.
-        bytes_s: What each host can get in a second; 0: any amount.
-        seed: Decides which packets are lost.
+        round_trip_s: Round-trip time in seconds.
+        loss: Fraction of packets that are dropped.
+        bytes_s: Receive bandwidth of each host in bytes per second. 0 means unlimited.
+        seed: Random seed that determines which packets are dropped.
     """
 
     round_trip_s: float
@@ -54,7 +55,7 @@ class Distance:
 
 
 class Wire:
-    """Packets on their way; `devices` are the descriptors of the hosts' devices by address."""
+    """Queues packets between hosts. `devices` maps each address to its TUN file descriptor."""
 
     def __init__(self, devices: Mapping[bytes, int], distance: Distance) -> None:
         self._devices = devices
@@ -69,9 +70,9 @@ class Wire:
         self.lost = 0
 
     def turn(self, now: float) -> float | None:
-        """Hand over what has arrived; return when the next packet does, None if none is on its way.
+        """Deliver the packets that are due, and return the next due time, or None if idle.
 
-        What a host cannot take just now is lost, as it would be in a full queue.
+        A packet that the host cannot accept right now is dropped, as it would be by a full queue.
         """
         first: float | None = None
         for device, packets in self._under_way.items():
@@ -85,11 +86,11 @@ class Wire:
         return first
 
     def cut(self, address: bytes) -> None:
-        """Lose from now on all that a host sends, and all that is on its way to it."""
+        """Drop all further packets to and from a host, including those in flight to it."""
         self._cut.add(self._devices[address])
 
     def take(self, device: int, now: float) -> None:
-        """Take what a host has sent."""
+        """Read the packets that a host has sent, and queue them for delivery."""
         for _ in range(_IN_A_ROW):
             try:
                 piece = os.read(device, _PIECE_BYTES_MAX)
@@ -102,7 +103,7 @@ class Wire:
         packet = _VNET.size
         to = self._devices.get(piece[packet + 16 : packet + 20])
         if to is None or piece[packet] >> 4 != 4:
-            # Nobody's, or of IPv6, which looks for routers.
+            # The destination is unknown, or this is IPv6 router discovery.
             return
         _, kind, header_bytes, segment_bytes, _, _ = _VNET.unpack_from(piece)
         body_bytes = len(piece) - packet - header_bytes
@@ -118,13 +119,13 @@ class Wire:
 
 
 def open_device(name: str, *, whole: bool) -> int:
-    """Make a TUN device; return its descriptor. `whole`: what was sent at once stays one piece."""
+    """Create a TUN device and return its descriptor. `use_offload` enables segmentation offload."""
     device = os.open(TUN, os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
     request = struct.pack("16sH22x", name.encode(), _IFF_TUN_NO_PI_VNET_HDR)
     fcntl.ioctl(device, _TUNSETIFF, request)
     if whole:
         for offload in (_CSUM | _TSO4 | _TSO6 | _USO4 | _USO6, _CSUM | _TSO4 | _TSO6):
-            # An older kernel knows no segmentation of UDP.
+            # Older kernels do not support UDP segmentation offload.
             with contextlib.suppress(OSError):
                 fcntl.ioctl(device, _TUNSETOFFLOAD, offload)
                 break
@@ -132,9 +133,9 @@ def open_device(name: str, *, whole: bool) -> int:
 
 
 def main() -> None:
-    """Carry packets until the input ends; each line on it is answered with what was counted.
+    """Forward packets until stdin closes, and answer each input line with the packet counts.
 
-    A line that is not empty is the address of a host that is cut off.
+    A non-empty line is the address of a host to disconnect.
     """
     wanted = json.loads(sys.argv[1])
     distance = Distance(**wanted["distance"])
@@ -142,8 +143,8 @@ def main() -> None:
         socket.inet_aton(address): open_device(name, whole=not distance.loss)
         for address, name in wanted["devices"].items()
     }
-    # Before all else on this machine: a packet that waits for a processor would seem to have come
-    # from further away.
+    # Use real-time priority, because time spent waiting for a CPU would look like extra network
+    # delay.
     with contextlib.suppress(OSError):
         os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
     print("ready", flush=True)  # noqa: T201 - who started us waits for it

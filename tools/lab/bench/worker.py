@@ -1,11 +1,11 @@
-"""One client process of a benchmark.
+"""Entry point of a benchmark's worker process.
 
-    python -m corfu.tools.lab.bench.worker ASSIGNMENT
+    python -m corfu.tools.lab.bench.worker JOB_SPEC
 
-Speaks in lines of JSON. It says {"ready": true} once it is connected and prepared; then it reads
-when to work (`WorkTime`), says {"at": s, "records": n} every `TICK_S` while it counts, and in the
-end {"done": {...}}. A line `stop`, or the end of its input, ends the work early. What keeps it from
-working it says as {"failed": text, "status": n}.
+The worker exchanges JSON lines with its parent. It sends {"ready": true} once it is connected and
+prepared, and then reads a `Schedule`. It sends {"at": s, "records": n} every `TICK_S` during the
+measurement window, and {"done": {...}} at the end. The line `stop`, or the end of stdin, ends the
+job early. A fatal error is sent as {"failed": text, "status": n}.
 """
 
 from __future__ import annotations
@@ -36,14 +36,14 @@ from .jobs import (
 
 TICK_NS = int(TICK_S * 1e9)
 FOLD_NS = 25_000_000
-"""How often samples are put into the histogram: all of a tick at once would hold up the client."""
+"""Interval for moving samples into the histogram. A whole tick's worth would stall the job."""
 
 FEW_RECORDS = 25
-"""A job with fewer between two folds is left alone until the next tick: waking it costs more."""
+"""With fewer records between folds, wait for the next tick: waking the job would cost more."""
 
 
 def job_of(assignment: Assignment) -> Job:
-    """Return the job of an assignment; imports no module that only others need."""
+    """Create the job for a spec. Modules that only some jobs need are imported on demand."""
     match assignment.kind:
         case JobKind.APPEND:
             return Producing(assignment)
@@ -74,32 +74,32 @@ def job_of(assignment: Assignment) -> Job:
 
 
 class Orders:
-    """What the parent says, on our input."""
+    """Reads the parent's commands from stdin."""
 
     def __init__(self) -> None:
         self._reader = asyncio.StreamReader()
         self.stop = asyncio.Event()
 
     async def open(self) -> None:
-        """Begin to listen."""
+        """Start reading stdin."""
         loop = asyncio.get_running_loop()
         await loop.connect_read_pipe(
             lambda: asyncio.StreamReaderProtocol(self._reader), sys.stdin.buffer
         )
 
     async def span(self) -> WorkTime | None:
-        """Return when to work; None if there is no work any more."""
+        """Wait for the schedule. Return None if the parent cancels the run or exits."""
         line = (await self._reader.readline()).decode().strip()
         return None if line in ("", "stop") else WorkTime.decode(line)
 
     async def watch(self) -> None:
-        """Set `stop` when the parent says so or is gone."""
+        """Set `stop` when the parent sends another line or exits."""
         await self._reader.readline()
         self.stop.set()
 
 
 async def serve(job: Job, kind: JobKind) -> None:
-    """Do one job from its preparation to its report."""
+    """Prepare a job, run it on the parent's schedule, and send the report."""
     orders = Orders()
     await orders.open()
     await job.open()
@@ -118,7 +118,7 @@ async def serve(job: Job, kind: JobKind) -> None:
 async def measure(
     job: Job, kind: JobKind, span: WorkTime, stop: asyncio.Event
 ) -> dict[str, object]:
-    """Work for one span; return what there is to report of it."""
+    """Run a job for the warm-up and the measurement window, and return its report."""
     meter = job.meter()
     await _until(span.start_ns)
     work = asyncio.create_task(job.work(meter, stop))
@@ -141,9 +141,9 @@ async def measure(
 async def _count(
     meter: Meter, job: Job, span: WorkTime, work: asyncio.Task[None], stop: asyncio.Event
 ) -> tuple[Counters, Counters, float]:
-    """Count from the end of the warm-up to the end.
+    """Drive the meter from the end of the warm-up to the end of the window.
 
-    Returns the counters at both moments, and the processor time between them.
+    Returns the job's counters at both times, and the CPU time used between them.
     """
     stopping = asyncio.create_task(stop.wait())
     enders = (stopping, work)
@@ -169,7 +169,7 @@ async def _count(
 
 
 async def _until(at_ns: int, enders: Collection[asyncio.Task[object]] = ()) -> None:
-    """Wait for a moment, or for the first of `enders`."""
+    """Sleep until `at_ns`, or until one of `wake_tasks` finishes."""
     while (left := (at_ns - time.monotonic_ns()) / 1e9) > 0:
         if not enders:
             await asyncio.sleep(left)
@@ -178,13 +178,13 @@ async def _until(at_ns: int, enders: Collection[asyncio.Task[object]] = ()) -> N
 
 
 def say(**what: object) -> None:
-    """Tell the parent."""
+    """Send a message to the parent as one line of JSON."""
     sys.stdout.write(json.dumps(what) + "\n")
     sys.stdout.flush()
 
 
 def main() -> None:
-    """Run one client process."""
+    """Run the job given on the command line."""
     assignment = Assignment.decode(sys.argv[1])
     try:
         with asyncio.Runner(loop_factory=new_loop) as runner:

@@ -25,18 +25,18 @@ from corfu.types import SyncMode
 Work = Literal["producer", "serial", "read"]
 
 READ_RECORDS = 20_000
-"""Records of the stream that `read` reads; nothing else is in it."""
+"""Number of records in the stream that the `read` workload reads."""
 
 EXTRA = "pip install 'corfu-log[bench]'"
-"""What brings the libraries and servers of peers."""
+"""Command that installs the peers' client libraries and servers."""
 
 TIMEOUT_S = 30.0
-"""Longest wait for the answer to one append: a peer that needs longer has failed."""
+"""Timeout of one append. A peer that takes longer counts as failed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """Where a server runs: its address, and the words before a command that is to run there."""
+    """A server's host: its address, and the command prefix that runs a program on it."""
 
     address: str
     enter: tuple[str, ...] = ()
@@ -47,72 +47,72 @@ HERE = Host("127.0.0.1")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Setup:
-    """How the servers of a peer are to be started."""
+    """Settings for starting a peer's servers."""
 
     folder: Path
     """An empty folder, for data and logs."""
 
     sync: SyncMode
     hosts: tuple[Host, ...] = (HERE, HERE, HERE)
-    """One for each server of those peers that have several."""
+    """One host per server, for peers that have several servers."""
 
     chains: int = 1
-    """Chains of our own log; peers have one stream. One if the hosts are others than this one."""
+    """Number of corfu chains; other systems use one stream. Always 1 on emulated hosts."""
 
     kafka: str | None = None
-    """Address of a Kafka broker that runs already."""
+    """Address of a Kafka broker that is already running."""
 
     kafka_topic: str | None = None
-    """A topic that is there; None: one is made, and removed afterwards."""
+    """An existing topic, or None to create a temporary one."""
 
 
 class Missing(Exception):  # noqa: N818 - a fact about this machine, which may be asked for
-    """A peer cannot run here; the text says what is missing."""
+    """A peer cannot run on this machine. The message names what is missing."""
 
 
 class PeerError(Exception):
-    """A peer or its client failed; one line says how."""
+    """A peer's server or client failed. The message is a single line."""
 
 
 class PeerServers(AbstractAsyncContextManager["PeerServers"], Protocol):
-    """A peer's servers: they serve from entering until leaving, and leave no process behind.
+    """A peer's servers. Entering the context starts them, and leaving it stops them all.
 
-    Entering raises `Missing` or `PeerError`.
+    Entering raises `PeerUnavailableError` or `PeerError`.
     """
 
     @property
     def durability(self) -> str:
-        """What an acknowledged record has survived, in the peer's own words."""
+        """Durability of an acknowledged record, in terms of the peer's own settings."""
 
     def target(self) -> dict[str, object]:
-        """Return what its client needs in order to connect, as JSON; after entering."""
+        """Return the client's connection parameters as JSON data. Valid after entering."""
 
     def pids(self) -> list[int]:
-        """Return the process ids of the servers that are ours; after entering."""
+        """Return the process ids of the servers started here. Valid after entering."""
 
 
 class PeerClient(Protocol):
-    """A connection to a peer, in a process of its own."""
+    """A connection to a peer, used from a dedicated client process."""
 
     async def append(self, record: bytes) -> None:
         """Append one record and return when it is acknowledged."""
 
     async def produce(self, records: Records, meter: PeerMeter) -> None:
-        """Append with many records outstanding until `meter` is over, then wait for the rest.
+        """Append with many records in flight until `meter` is done, then wait for them.
 
-        It asks whether it is over before it takes a record, or the records of one call.
+        The meter is checked before taking each record, or each call's batch of records.
         """
 
     async def read(self, meter: PeerMeter) -> None:
-        """Read all records in order, again and again, until `meter` is over.
+        """Repeatedly read all records in order until `meter` is done.
 
-        What was read before is not taken from a cache of the client.
+        Repeated reads must not be served from a client-side cache.
         """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PeerJob:
-    """What one client process does; travels to it as JSON."""
+    """Parameters of one client process, passed to it as JSON."""
 
     peer: str
     target: dict[str, object]
@@ -121,12 +121,12 @@ class PeerJob:
     seconds: float
     warm_s: float
     inflight: int | None
-    """Records outstanding; None: what the peer is best at."""
+    """Number of records in flight, or None for the value at which the peer performs best."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Measured:
-    """What one client process saw, within `seconds` after the warm-up."""
+    """Measurements of one client process for the `seconds` after the warm-up."""
 
     records: int
     seconds: float
@@ -134,18 +134,18 @@ class Measured:
     """Nanoseconds from each call to its acknowledgement."""
 
     total: int
-    """Records acknowledged from first to last, outside that span, too."""
+    """Number of records acknowledged in the whole run, including outside the window."""
 
     cpu_s: float
-    """Processor time that the client process took for them."""
+    """CPU time that the client process used for those `total` records."""
 
     @property
     def rate(self) -> float:
-        """Records acknowledged in a second."""
+        """Records acknowledged per second."""
         return self.records / self.seconds
 
     def as_json(self) -> dict[str, object]:
-        """Return what `from_json` takes, for another process."""
+        """Return the report as JSON data for the parent process."""
         return {
             "records": self.records,
             "seconds": self.seconds,
@@ -156,20 +156,20 @@ class Measured:
 
     @classmethod
     def from_json(cls, stored: Mapping[str, Any]) -> Measured:
-        """Return what `as_json` wrote."""
+        """Decode the output of `as_json`."""
         return cls(**{**stored, "latency": Histogram.from_json(stored["latency"])})
 
 
 class Records:
-    """Records of random bytes, made beforehand: making them is no part of the work."""
+    """Cycle of random records, generated in advance so that generating them is not measured."""
 
     COUNT = 1024
-    """So many, or fewer if they would take more than `NOISE_BYTES_MAX`."""
+    """Number of records, unless they would exceed `RANDOM_BYTES_MAX` in total."""
 
     NOISE_BYTES_MAX = 512 << 20
 
     def __init__(self, noise: bytes, size: int) -> None:
-        """Cut `noise` into records, at least one."""
+        """Split `random_bytes` into records of `size` bytes. There must be at least one."""
         count = len(noise) // size
         assert count
         self._records = cycle([noise[i * size : (i + 1) * size] for i in range(count)])
@@ -177,24 +177,24 @@ class Records:
 
     @classmethod
     def random(cls, size: int) -> Records:
-        """Make records of that size."""
+        """Return a pool of random records of `size` bytes each."""
         return cls(os.urandom(min(cls.COUNT, cls.NOISE_BYTES_MAX // size) * size), size)
 
     def one(self) -> bytes:
-        """Return the next record; after the last one the first again."""
+        """Return the next record, wrapping around after the last one."""
         self.given += 1
         return next(self._records)
 
     def many(self, count: int) -> list[bytes]:
-        """Return the next records."""
+        """Return the next `count` records."""
         self.given += count
         return list(islice(self._records, count))
 
 
 class PeerMeter:
-    """Counts what is acknowledged between the end of the warm-up and the end of the work.
+    """Counts the records acknowledged between the end of the warm-up and the end of the run.
 
-    The same for every peer, so that it costs all the same.
+    Every peer uses this class, so that the measurement overhead is the same for all.
     """
 
     def __init__(
@@ -209,17 +209,17 @@ class PeerMeter:
         self.start()
 
     def start(self) -> None:
-        """Let the warm-up begin now, and not when this was made."""
+        """Restart the warm-up from the current time."""
         warm, span = self._span
         self._begin = self.now() + warm
         self._end = self._begin + span
 
     def over(self) -> bool:
-        """Tell whether no further record is to be appended."""
+        """Return True if the measurement window has ended."""
         return self.now() >= self._end
 
     def saw(self, count: int, called: int) -> None:
-        """Note that `count` records, appended by one call at `called`, are acknowledged now."""
+        """Count `count` records just acknowledged, whose append call began at `called`."""
         now = self.now()
         self.total += count
         if self._begin <= now < self._end:
@@ -227,20 +227,20 @@ class PeerMeter:
             self._latencies.append(now - called)
 
     def read(self, count: int) -> None:
-        """Note that `count` records have been read now."""
+        """Count `count` records that were just read."""
         self.total += count
         if self._begin <= self.now() < self._end:
             self.records += count
 
     def latency(self) -> Histogram:
-        """Return how long the calls took, in nanoseconds."""
+        """Return the histogram of call latencies, in nanoseconds."""
         latency = Histogram()
         latency.record_all(self._latencies)
         return latency
 
 
 class Filling(PeerMeter):
-    """Is over when so many records have been taken; counts without a span of time."""
+    """Meter for filling a stream. It ends after a number of records rather than a duration."""
 
     def __init__(self, records: Records, count: int) -> None:
         super().__init__(0.0, 0.0)
@@ -248,7 +248,7 @@ class Filling(PeerMeter):
         self._count = count
 
     def over(self) -> bool:
-        """Tell whether no further record is to be appended."""
+        """Return True once `count` records have been taken from the pool."""
         return self._taken.given >= self._count
 
 
@@ -260,24 +260,24 @@ PEERS = ("nats", "redis", "kafka")
 
 @dataclass(frozen=True, slots=True)
 class Contender:
-    """One that takes part, by the names of its module and of what is in it."""
+    """A system that can be benchmarked: its module, and its servers' and client's names there."""
 
     name: str
     module: str
     servers: str
     client: str
     call: str
-    """The call of its client that the producer makes."""
+    """Name of the client method that the producer calls, shown in the results."""
 
     works: tuple[Work, ...] = get_args(Work)
 
     def missing(self) -> str | None:
-        """Return what it lacks on this machine; None: it can run."""
+        """Return why the contender cannot run on this machine, or None if it can."""
         reason: str | None = import_module(self.module, __package__).missing()
         return reason
 
     def make(self, setup: Setup) -> PeerServers:
-        """Return its servers, not yet started."""
+        """Return the contender's servers, not yet started."""
         factory: Callable[[Setup], PeerServers] = getattr(
             import_module(self.module, __package__), self.servers
         )

@@ -1,4 +1,4 @@
-"""The two sides of `corfu bench kafka`: gateways on a cluster of their own, and Kafka's servers."""
+"""The two sides of `corfu bench kafka`: gateways on a temporary cluster, and Apache Kafka."""
 
 from __future__ import annotations
 
@@ -22,43 +22,43 @@ _START_S_MAX = 120.0
 
 
 class Brokers:
-    """Processes that Kafka's clients talk to, by their ports."""
+    """A set of broker processes that Kafka clients connect to, indexed by port."""
 
     def __init__(self, name: str, durability: str, folder: Path) -> None:
         self.name = name
         self.durability = durability
         self.processes: dict[int, PeerProcess] = {}
         self.cluster: CorfuServers | None = None
-        """The log behind them, if they are gateways."""
+        """The corfu cluster behind the brokers, if they are gateways."""
         self._folder = folder
         self._commands: dict[int, Sequence[str]] = {}
 
     @property
     def bootstrap(self) -> str:
-        """What clients are given."""
+        """The `bootstrap.servers` value for clients."""
         return ",".join(f"{HOST}:{port}" for port in self.processes)
 
     def pids(self) -> list[int]:
-        """Return the ids of these processes."""
+        """Return the brokers' process ids."""
         return [process.pid for process in self.processes.values()]
 
     @asynccontextmanager
     async def running(
         self, ports: Sequence[int], command: Callable[[int], Sequence[str]]
     ) -> AsyncIterator[None]:
-        """Run one at each port."""
+        """Run one broker on each port for the duration of the context."""
         self._commands = {port: command(port) for port in ports}
         try:
             await self.start(*ports)
             yield
         finally:
-            # Their data is of no use any more, and Kafka's last server waits long for the others.
+            # Kill them: the data is not needed, and Kafka's last broker is slow to shut down.
             for process in self.processes.values():
                 process.kill()
             await stop(list(self.processes.values()))
 
     async def start(self, *ports: int) -> None:
-        """Start some of them, and wait until they listen."""
+        """Start the brokers for these ports, and wait until they accept connections."""
         for port in ports:
             name = f"{self.name}-{port}"
             log = self._folder / f"{name}.log"
@@ -76,7 +76,7 @@ class Brokers:
         await until(listen, list(self.processes.values()), what, _START_S_MAX)
 
     async def free_space(self) -> None:
-        """Give back the disk space of deleted topics, as Kafka does by itself."""
+        """Reclaim the disk space of deleted topics. Kafka does this by itself."""
         if self.cluster is not None:
             async with corfu.connect(str(self.cluster.target()["cluster"])) as log:
                 await log.trim(corfu.LATEST)
@@ -84,7 +84,7 @@ class Brokers:
 
 @asynccontextmanager
 async def gateways(folder: Path, sync: SyncMode, count: int) -> AsyncIterator[Brokers]:
-    """Run a cluster with one chain, and so many gateways."""
+    """Run a cluster with one chain and `count` gateways."""
     async with CorfuServers(Setup(folder=folder, sync=sync)) as cluster:
         durability = f"{counted(count, 'gateway')}, {cluster.durability}"
         brokers = Brokers("gateway", durability, folder)
@@ -96,7 +96,7 @@ async def gateways(folder: Path, sync: SyncMode, count: int) -> AsyncIterator[Br
 
 
 def java_for(libs: Path) -> list[str]:
-    """Return the command that runs a class of Kafka's; raises Missing."""
+    """Return the java command with Kafka's class path. Raises PeerUnavailableError."""
     if not any(libs.glob("kafka_*.jar")):
         raise Missing(f"{libs} has no kafka_*.jar: name the folder libs of a release of Kafka 4")
     java = program("java")
@@ -107,7 +107,7 @@ def java_for(libs: Path) -> list[str]:
 
 @asynccontextmanager
 async def kafka(folder: Path, sync: SyncMode, java: list[str]) -> AsyncIterator[Brokers]:
-    """Run three servers, each of them a broker and a controller."""
+    """Run three Kafka servers, each both a broker and a controller."""
     free = free_ports(2 * _KAFKA_SERVERS)
     controllers = dict(zip(free[::2], free[1::2], strict=True))
     files = {port: _configure(folder, sync, port, controllers) for port in controllers}
@@ -121,7 +121,7 @@ async def kafka(folder: Path, sync: SyncMode, java: list[str]) -> AsyncIterator[
 
 
 def _configure(folder: Path, sync: SyncMode, port: int, controllers: dict[int, int]) -> str:
-    """Write the settings of a server, whose id is its port; return the file's path."""
+    """Write a server's properties file and return its path. The node id is the port."""
     voters = [f"{node}@{HOST}:{own}" for node, own in controllers.items()]
     settings = {
         "process.roles": "broker,controller",

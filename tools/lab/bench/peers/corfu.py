@@ -1,4 +1,4 @@
-"""This log: a cluster as `corfu dev` starts it, or over hosts; the client that everybody uses."""
+"""corfu-log as a contender: a local or multi-host cluster, and the standard client."""
 
 from __future__ import annotations
 
@@ -34,25 +34,25 @@ SEQUENCERS = 3
 REPLICAS = 3
 
 RECORDS_BEST = 8192
-"""Records outstanding; `queue_bytes_max` bounds their bytes, too."""
+"""Default number of records in flight. `queue_bytes_max` also limits their total size."""
 
 _GROUP = 32
-"""Records submitted in a row, before a program lets them leave; fills `READ_RECORDS` exactly."""
+"""Number of records submitted in a row before `drain`. It divides `READ_RECORDS` exactly."""
 
 MANY_CALLS_BEST = 16
-"""Calls of `append_many` outstanding."""
+"""Number of `append_many` calls in flight."""
 
 MANY_BYTES = 56_000
-"""Records of one `append_many`: about what one entry takes that leaves in one burst."""
+"""Record bytes per `append_many` call: about the largest entry that is sent in one burst."""
 
 
 def missing() -> str | None:
-    """Return what this peer lacks: nothing."""
+    """Return None, since corfu can always run."""
     return None
 
 
 class CorfuServers:
-    """Three replicas and the chains, with an empty log."""
+    """A temporary cluster with three sequencer replicas and an empty log."""
 
     def __init__(self, setup: Setup) -> None:
         self._setup = setup
@@ -60,7 +60,7 @@ class CorfuServers:
 
     @property
     def durability(self) -> str:
-        """What the sync mode means."""
+        """Description of the chains and the sync mode."""
         chains = "1 chain" if self._setup.chains == 1 else f"{self._setup.chains} chains"
         return f"{chains} of {REPLICAS} units, --sync {self._setup.sync}"
 
@@ -70,7 +70,7 @@ class CorfuServers:
         return {"cluster": self._cluster.cluster}
 
     def pids(self) -> list[int]:
-        """Return the ids of the replicas and units."""
+        """Return the process ids of the replicas and units."""
         assert self._cluster is not None
         return [process.pid for process in self._cluster.processes]
 
@@ -118,7 +118,7 @@ class CorfuServers:
 
 
 class CorfuClient:
-    """The log, one record to a call."""
+    """Client that appends one record per call."""
 
     def __init__(self, log: Log, cluster: str, outstanding: int) -> None:
         self._log = log
@@ -130,10 +130,10 @@ class CorfuClient:
         await self._log.append(record, timeout=TIMEOUT_S)
 
     async def produce(self, records: Records, meter: PeerMeter) -> None:
-        """Submit one record a call, and await the verdicts in their order.
+        """Submit one record per call, and await the results in order.
 
-        The clock is looked at for a group of them: at several 100,000 records a second that would
-        be a good part of what is measured.
+        The clock is read once per group. At several hundred thousand records per second, reading it
+        for each record would be a significant part of the cost being measured.
         """
         submit, drain, now = self._log.submit, self._log.drain, meter.now
         window: deque[tuple[int, list[Submitted]]] = deque()
@@ -163,10 +163,10 @@ class CorfuClient:
 
 
 class CorfuManyClient(CorfuClient):
-    """The log, an entry to a call: for programs that have many records at hand."""
+    """Client that appends a whole entry per call, as a program with batches of records would."""
 
     async def produce(self, records: Records, meter: PeerMeter) -> None:
-        """Append groups of records, each one entry, from as many tasks as may be outstanding."""
+        """Append batches of one entry each, with one task per call in flight."""
         append, now = self._log.append_many, meter.now
         count = max(1, MANY_BYTES // len(records.one()))
 
@@ -183,7 +183,7 @@ class CorfuManyClient(CorfuClient):
 
 @asynccontextmanager
 async def client(target: Mapping[str, object], inflight: int | None) -> AsyncIterator[PeerClient]:
-    """Connect as a program does, with default settings."""
+    """Connect with the default client settings."""
     cluster = str(target["cluster"])
     async with corfu.connect(cluster) as log:
         yield CorfuClient(log, cluster, inflight or RECORDS_BEST)
@@ -193,7 +193,7 @@ async def client(target: Mapping[str, object], inflight: int | None) -> AsyncIte
 async def many_client(
     target: Mapping[str, object], inflight: int | None
 ) -> AsyncIterator[PeerClient]:
-    """Connect for `append_many`; `inflight` counts records elsewhere, calls here."""
+    """Connect for `append_many`. `inflight` is ignored, since it counts records, not calls."""
     cluster = str(target["cluster"])
     async with corfu.connect(cluster) as log:
         yield CorfuManyClient(log, cluster, MANY_CALLS_BEST)
@@ -205,7 +205,10 @@ _SEQUENCER_PORT, _STORAGE_PORT = 9700, 9710
 
 
 class SpreadCluster:
-    """Formatted when it is made; then `start`, `serving`, `stop`."""
+    """A cluster with one replica and one unit on each host. The units form one chain.
+
+    The constructor formats the folders. Then call `start`, `serving` and `stop`.
+    """
 
     def __init__(self, folder: Path, hosts: Sequence[Host], sync: SyncMode) -> None:
         self._folder = folder
@@ -226,7 +229,7 @@ class SpreadCluster:
         return {id_: Address(host.address, port) for id_, host in self._hosts.items()}
 
     async def start(self) -> None:
-        """Start every process and wait until each is ready; raises CommandError."""
+        """Start every process and wait until each is ready. Raises CommandError."""
         programs = [
             *self._programs("storage", _STORAGE_PORT, "--sequencers", self.cluster),
             *self._programs("sequencer", _SEQUENCER_PORT),
@@ -243,7 +246,7 @@ class SpreadCluster:
         ]
 
     async def serving(self) -> None:
-        """Wait until the cluster has a leader that answers; raises CommandError."""
+        """Wait until the cluster has a leader that responds. Raises CommandError."""
         await wait_until_serving(self.cluster, self._folder)
 
     async def stop(self) -> None:
@@ -251,4 +254,4 @@ class SpreadCluster:
         await stop_all(self.processes)
 
     def close(self) -> None:
-        """Nothing is left to give free."""
+        """Do nothing. This method exists to match `LocalCluster`."""

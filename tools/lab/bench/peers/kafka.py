@@ -1,4 +1,4 @@
-"""Kafka: a broker that runs already; a topic of its own, with one partition, for each run."""
+"""Apache Kafka as a peer: existing brokers, and a temporary single-partition topic per run."""
 
 from __future__ import annotations
 
@@ -23,27 +23,27 @@ if TYPE_CHECKING:
 
 REPLICAS_MAX = 3
 READ_COUNT = 1000
-"""Records taken from librdkafka's queue at a time."""
+"""Number of records taken from librdkafka's queue at a time."""
 
 ADMIN_S = 10.0
-"""Longest wait for an answer to a change of topics."""
+"""Timeout for creating or deleting a topic."""
 
 PARTITION = 0
-"""All records go there: a topic that was named may have several, and has no order over them."""
+"""Partition for all records. An existing topic may have several, with no order across them."""
 
 QUEUED_BEST = 100_000
-"""Records outstanding: librdkafka's own default (`queue.buffering.max.messages`)."""
+"""Default number of records in flight: librdkafka's default `queue.buffering.max.messages`."""
 
 
 def missing() -> str | None:
-    """Return what this peer lacks on this machine; None: it can run, given a broker."""
+    """Return why the Kafka client cannot run on this machine, or None if it can."""
     if importlib.util.find_spec("confluent_kafka") is None:
         return f"the package confluent-kafka is missing: {EXTRA}"
     return None
 
 
 class KafkaServers:
-    """A topic on brokers that somebody else runs; one that is made here is removed in the end."""
+    """A topic on externally managed brokers. A topic created here is deleted on exit."""
 
     def __init__(self, setup: Setup) -> None:
         self._setup = setup
@@ -52,7 +52,7 @@ class KafkaServers:
 
     @property
     def durability(self) -> str:
-        """What is known of brokers that we did not start."""
+        """Description of the topic's settings. The brokers' own settings are unknown."""
         if self._setup.kafka_topic is not None:
             topic = f"topic {self._topic} as it is"
         elif self._setup.sync is SyncMode.ALWAYS:
@@ -66,7 +66,7 @@ class KafkaServers:
         return {"brokers": self._setup.kafka, "topic": self._topic}
 
     def pids(self) -> list[int]:
-        """Return nothing: the brokers are not ours."""
+        """Return an empty list, since the brokers were not started here."""
         return []
 
     async def __aenter__(self) -> Self:
@@ -86,7 +86,7 @@ class KafkaServers:
             await self._administer(self._remove_topic)
 
     async def _administer(self, change: Callable[[AdminClient], None]) -> None:
-        """Make a change in a thread: it waits for the brokers."""
+        """Run an admin operation in a thread, because it blocks on the brokers."""
         from confluent_kafka import KafkaException
         from confluent_kafka.admin import AdminClient
 
@@ -116,11 +116,11 @@ class KafkaServers:
 
 
 QUIET: dict[str, str | int | float | bool] = {"log_level": 0}
-"""Errors come from calls; librdkafka would print them as well."""
+"""Turns off librdkafka's logging, which would duplicate the errors that its calls return."""
 
 
 class KafkaClient:
-    """A producer with acks=all. Its calls hold up the event loop."""
+    """A producer with acks=all. Its calls block the event loop."""
 
     def __init__(self, producer: Producer, topic: str, brokers: str) -> None:
         self._producer = producer
@@ -142,7 +142,7 @@ class KafkaClient:
         self._require()
 
     async def produce(self, records: Records, meter: PeerMeter) -> None:
-        """Produce as fast as its queue takes records."""
+        """Produce as fast as librdkafka's queue accepts records."""
         produce, poll, now = self._producer.produce, self._producer.poll, meter.now
 
         def report(called: int, error: KafkaError | None, _message: Message) -> None:
@@ -157,7 +157,7 @@ class KafkaClient:
                 try:
                     produce(self._topic, record, partition=PARTITION, on_delivery=delivered)
                 except BufferError:
-                    # Its queue is full: what is delivered meanwhile makes room.
+                    # The queue is full. Polling for deliveries makes room.
                     poll(0.01)
                 else:
                     break
@@ -168,13 +168,13 @@ class KafkaClient:
             raise PeerError(f"{left} records were not delivered in {TIMEOUT_S:.0f} s")
 
     async def read(self, meter: PeerMeter) -> None:
-        """Consume the partition from its beginning to the end that it had."""
+        """Repeatedly consume the partition from its beginning to its initial end offset."""
         from confluent_kafka import OFFSET_BEGINNING, Consumer, TopicPartition
 
         consumer = Consumer(
             {
                 "bootstrap.servers": self._brokers,
-                # It has to have one; nothing is committed.
+                # A group id is required, although no offsets are committed.
                 "group.id": self._topic,
                 "enable.auto.commit": False,
                 **QUIET,
@@ -184,11 +184,11 @@ class KafkaClient:
         _, end = consumer.get_watermark_offsets(start, timeout=TIMEOUT_S)
         consumer.assign([start])
         try:
-            # Until it is given its first records a consumer takes a second or more.
+            # A consumer takes a second or more to receive its first records.
             _await_records(consumer)
             meter.start()
             while not meter.over():
-                # It waits for that many, so not for long.
+                # `consume` waits for the full count, so use a short timeout.
                 messages = consumer.consume(READ_COUNT, timeout=0.05)
                 for error in (message.error() for message in messages):
                     if error is not None:
@@ -206,7 +206,7 @@ class KafkaClient:
 
 
 def _await_records(consumer: Consumer) -> None:
-    """Wait until a consumer is given records."""
+    """Wait until the consumer receives its first record."""
     give_up = time.monotonic() + TIMEOUT_S
     while not consumer.consume(1, timeout=0.1):
         if time.monotonic() > give_up:
@@ -215,7 +215,7 @@ def _await_records(consumer: Consumer) -> None:
 
 @asynccontextmanager
 async def client(target: Mapping[str, object], inflight: int | None) -> AsyncIterator[PeerClient]:
-    """Make a producer."""
+    """Create a producer."""
     from confluent_kafka import Producer
 
     settings: dict[str, str | int | float | bool] = {
@@ -225,6 +225,6 @@ async def client(target: Mapping[str, object], inflight: int | None) -> AsyncIte
         **QUIET,
     }
     if inflight == 1:
-        # By default it waits 5 ms for a second record, which cannot come.
+        # By default the producer waits 5 ms for a second record, which cannot arrive.
         settings["linger.ms"] = 0
     yield KafkaClient(Producer(settings), str(target["topic"]), str(target["brokers"]))

@@ -1,4 +1,4 @@
-"""The clients of `corfu bench kafka`, the same for both sides. All of this blocks its thread."""
+"""The blocking librdkafka clients of `corfu bench kafka`, identical for both sides."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ from .kafka import QUIET
 _PATIENCE_S = 60.0
 
 _GROUP = 500
-"""Records between two looks at the clock, and for one report: Python is not to be the limit."""
+"""Records per clock read and per delivery report, so that Python is not the bottleneck."""
 
 _BACKLOG_BYTES_PER_S = 100e6
-"""A consumer reads so much for each second that other work takes."""
+"""Size of the `consume` workload's backlog, per second of `--seconds`."""
 
 _KILL_LOAD = 20, 0.002
-"""So many records, then a pause of so many seconds."""
+"""Load of the `kill` workload: records per burst, and seconds between bursts."""
 
 
 class Figure(NamedTuple):
-    """What was measured, and how many records that took."""
+    """The measured value, and the number of records it is based on."""
 
     value: float
     records: int
@@ -41,23 +41,23 @@ class Figure(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Task:
-    """What one measurement is told."""
+    """Parameters and callbacks of one measurement."""
 
     bootstrap: str
     partitions: int
     size: int
     seconds: float
     settings: dict[str, str]
-    """Of producers, beside the usual ones."""
+    """Producer settings that override the defaults."""
     timed: Callable[[], AbstractContextManager[None]]
-    """Stands around the part whose processor time counts."""
+    """Returns a context manager that wraps the section whose CPU time is measured."""
     kill: Callable[[int], None]
-    """Kills the broker at a port."""
+    """Kills the broker that listens on the given port."""
     stopped: threading.Event
 
 
 class Clients:
-    """Measurements on a topic of their own. They raise PeerError and KafkaException."""
+    """Runs one workload on a temporary topic. Methods raise PeerError or KafkaException."""
 
     def __init__(self, task: Task) -> None:
         self._task = task
@@ -68,13 +68,13 @@ class Clients:
         self._error: KafkaError | None = None
 
     def measure(self, work: str) -> Figure:
-        """Make the topic, call the method of that name, and delete the topic."""
+        """Create the topic, run the method named `work`, and delete the topic."""
         made = self._admin.create_topics([NewTopic(self._topic, self._task.partitions)])
         self._wait(made[self._topic].done, "no topic was made")
         made[self._topic].result()
         figure: Figure = getattr(self, work)()
         if work == "kill":
-            # Its topic is small, and librdkafka may go on taking the dead one for the controller.
+            # Keep this small topic: librdkafka may still treat the dead broker as controller.
             return figure
         deleted = self._admin.delete_topics([self._topic])
         self._wait(deleted[self._topic].done, "the topic was not deleted")
@@ -82,7 +82,7 @@ class Clients:
         return figure
 
     def produce(self) -> Figure:
-        """Records a second, from the first call to the last acknowledgement."""
+        """Measure records per second, from the first call to the last acknowledgement."""
         producer = self._producer()
         with self._task.timed():
             began = time.perf_counter()
@@ -95,25 +95,25 @@ class Clients:
         return Figure(count / took, count)
 
     def serial(self) -> Figure:
-        """The median of the milliseconds from a call to its acknowledgement."""
+        """Measure the median milliseconds from a produce call to its acknowledgement."""
         producer = self._producer(linger_ms=0)
         return self._one_by_one(producer, lambda: producer.poll(0.1) > 0)
 
     def deliver(self) -> Figure:
-        """The same, up to the record's arrival at a consumer."""
+        """Measure the median milliseconds from a produce call to delivery to a consumer."""
         producer = self._producer(linger_ms=0)
         with self._consumer() as consumer:
             consumer.assign(self._starts())
             return self._one_by_one(producer, lambda: bool(_consumed(consumer, 1, 0.1)))
 
     def consume(self) -> Figure:
-        """Megabytes a second of a backlog, which is read once."""
+        """Measure the megabytes per second at which a backlog is consumed once."""
         task = self._task
         wanted = _BACKLOG_BYTES_PER_S * task.seconds / max(task.size, 256)
         count = self._flood(self._producer(), lambda count: count < wanted)
         with self._consumer() as consumer:
             for each in self._starts():
-                # So that connecting does not count.
+                # Connect in advance, so that connecting is not measured.
                 consumer.get_watermark_offsets(each, _PATIENCE_S)
             with task.timed():
                 began, left = time.perf_counter(), count
@@ -126,7 +126,7 @@ class Clients:
         return Figure(count * task.size / took / 1e6, count)
 
     def kill(self) -> Figure:
-        """The longest wait, in seconds, from a call to the consumer, as the leader is killed."""
+        """Kill the partition leader, and measure the longest end-to-end delay in seconds."""
         task, producer = self._task, self._producer(is_idempotent=True)
         known = producer.list_topics(self._topic, _PATIENCE_S)
         port = known.brokers[known.topics[self._topic].partitions[0].leader].port
@@ -179,7 +179,7 @@ class Clients:
         return Figure(statistics.median(times) * 1e3, len(times))
 
     def _flood(self, producer: Producer, goes_on: Callable[[int], bool]) -> int:
-        """Produce as fast as it goes; return how many records, once all are acknowledged."""
+        """Produce at full speed, and return the record count once all are acknowledged."""
         produce, topic, count = producer.produce, self._topic, 0
         records = Records.random(self._task.size).many(_GROUP - 1)
         while goes_on(count):
@@ -196,7 +196,7 @@ class Clients:
         return count
 
     def _put(self, producer: Producer, partition: int, key: bytes | None = None) -> None:
-        """Produce a record whose failure is reported, as soon as the queue has room."""
+        """Produce one record with a delivery report, waiting for room in the queue."""
         while True:
             try:
                 producer.produce(self._topic, self._record, key, partition, self._report)
@@ -207,7 +207,7 @@ class Clients:
                 return
 
     def _producer(self, linger_ms: int = 5, *, is_idempotent: bool = False) -> Producer:
-        """Return a producer that is connected: it has written offset 0 of each partition."""
+        """Return a connected producer that has already written offset 0 of each partition."""
         own = {"acks": "all", "enable.idempotence": is_idempotent, "linger.ms": linger_ms}
         producer = Producer({**self._settings, **own, **self._task.settings})
         for partition in range(self._task.partitions):
@@ -217,7 +217,7 @@ class Clients:
 
     @contextmanager
     def _consumer(self) -> Iterator[Consumer]:
-        # By default it rests for a second whenever its queue was full.
+        # By default the consumer backs off for a second whenever its queue was full.
         own = {"group.id": self._topic, "enable.auto.commit": False, "fetch.queue.backoff.ms": 5}
         with closing(Consumer({**self._settings, **own})) as consumer:
             yield consumer

@@ -1,4 +1,4 @@
-"""NATS JetStream: a cluster of three servers and one stream of three replicas, in files."""
+"""NATS JetStream as a peer: three servers and one file-backed stream with three replicas."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ SERVERS = 3
 STREAM = SUBJECT = "bench"
 
 PENDING_BEST = 2000
-"""Records outstanding: as fast as nats-py's own 4,000, or faster, in half of the time for each."""
+"""Default records in flight. As fast as nats-py's default of 4,000, at half the latency."""
 
 
 def missing() -> str | None:
-    """Return what this peer lacks on this machine; None: it can run."""
+    """Return why NATS cannot run on this machine, or None if it can."""
     if importlib.util.find_spec("nats") is None:
         return f"the package nats-py is missing: {EXTRA}"
     if program("nats-server") is None:
@@ -51,13 +51,13 @@ class NatsServers:
 
     @property
     def durability(self) -> str:
-        """When JetStream syncs its files."""
+        """Description of the stream, and of when JetStream syncs its files."""
         always = self._setup.sync is SyncMode.ALWAYS
         mode = 'sync_interval "always"' if always else "defaults (sync_interval 2m)"
         return f"3 servers, R3 stream, file storage, {mode}"
 
     def target(self) -> dict[str, object]:
-        """Return the address of the server that leads the stream: no record takes a detour."""
+        """Return the address of the stream's leader, so that records take no extra hop."""
         return {"address": self._leader}
 
     def pids(self) -> list[int]:
@@ -100,7 +100,7 @@ class NatsServers:
             self._processes.append(PeerProcess(name, argv, log))
 
     def _config(self, name: str, client: str, route: str, routes: list[str]) -> dict[str, object]:
-        # Its configuration language reads JSON, too. All else is left at its defaults.
+        # The NATS configuration parser accepts JSON. All other settings keep their defaults.
         jetstream: dict[str, object] = {"store_dir": str(self._setup.folder / name)}
         if self._setup.sync is SyncMode.ALWAYS:
             jetstream["sync_interval"] = "always"
@@ -121,7 +121,7 @@ class NatsServers:
         from nats.js.api import StorageType
 
         async def made() -> bool:
-            # Until the servers have found each other and a leader, they answer with errors.
+            # The servers return errors until they have formed a cluster and elected a leader.
             try:
                 async with _connected(self._addresses) as (_, js):
                     info = await js.add_stream(
@@ -148,7 +148,7 @@ async def _connected(
     import nats
 
     async def quiet(_error: Exception) -> None:
-        """Calls raise their own errors; nats-py would print them as well."""
+        """Ignore the error. Calls raise their own errors, which nats-py would also print."""
 
     connection = await nats.connect(
         servers=[f"nats://{address}" for address in addresses],
@@ -173,7 +173,7 @@ class NatsClient:
         await self._js.publish(SUBJECT, record)
 
     async def produce(self, records: Records, meter: PeerMeter) -> None:
-        """Publish with `publish_async`, whose own limit of pending records holds the loop back."""
+        """Publish with `publish_async`, whose pending-record limit provides backpressure."""
         publish, now, failed = self._js.publish_async, meter.now, list[BaseException]()
 
         def acknowledged(called: int, future: asyncio.Future[PubAck]) -> None:
@@ -192,7 +192,7 @@ class NatsClient:
             raise PeerError(f"publish_async: {failed[0]}")
 
     async def read(self, meter: PeerMeter) -> None:
-        """Have an ordered consumer pushed the stream, as nats-py has it for replays."""
+        """Read the stream with an ordered push consumer, nats-py's way to replay a stream."""
         while not meter.over():
             last = (await self._js.stream_info(STREAM)).state.last_seq
             ended = asyncio.get_running_loop().create_future()

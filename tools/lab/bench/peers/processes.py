@@ -43,7 +43,7 @@ POLL_S = 0.02
 
 
 class PeerProcess:
-    """One server of a peer; its output goes to a file beside its data."""
+    """One server process of a peer. Its output goes to a log file next to its data."""
 
     def __init__(self, name: str, argv: Sequence[str], log: Path) -> None:
         self.name = name
@@ -55,7 +55,7 @@ class PeerProcess:
                 stdout=output,
                 stderr=subprocess.STDOUT,
                 cwd=log.parent,
-                # Its own session: Ctrl-C at the terminal reaches us alone, and we stop it in order.
+                # Use a new session, so that Ctrl-C reaches only the parent, which stops it.
                 start_new_session=True,
                 preexec_fn=terminate_with_parent(),
             )
@@ -66,29 +66,29 @@ class PeerProcess:
         return self._popen.pid
 
     def require(self) -> None:
-        """Raise PeerError if the process has ended."""
+        """Raise PeerError if the process has exited."""
         status = self._popen.poll()
         if status is not None:
             said = last_line(self.log.read_text(errors="replace"))
             raise PeerError(f"{self.name} {exit_text(status)}: {said}")
 
     def terminate(self) -> None:
-        """Ask the process to end."""
+        """Send SIGTERM if the process is still running."""
         if self._popen.poll() is None:
             self._popen.terminate()
 
     def kill(self) -> None:
-        """End the process at once."""
+        """Send SIGKILL."""
         self._popen.kill()
 
     async def succeeded(self) -> None:
-        """Wait for the end of one that has a job to do; raise PeerError if it has failed."""
+        """Wait for a one-off command to exit, and raise PeerError if it failed."""
         await self.ended(START_S_MAX)
         if self._popen.returncode:
             self.require()
 
     async def ended(self, budget_s: float) -> None:
-        """Wait for the end; a process that is there after `budget_s` is killed."""
+        """Wait for the process to exit, and kill it if it still runs after `budget_s`."""
         loop = asyncio.get_running_loop()
         give_up = loop.time() + budget_s
         while self._popen.poll() is None:
@@ -98,7 +98,7 @@ class PeerProcess:
 
 
 async def stop(processes: Sequence[PeerProcess]) -> None:
-    """End all processes; none is left, also if this is cancelled while it waits."""
+    """Stop all processes. If this call is cancelled while waiting, it kills them."""
     for process in processes:
         process.terminate()
     try:
@@ -116,10 +116,11 @@ async def until(
     what: str,
     budget_s: float = START_S_MAX,
 ) -> None:
-    """Wait until `ready` is true.
+    """Poll until `ready` returns True.
 
     Raises:
-        PeerError: One of `processes` ended, or it took too long; `what` names what was awaited.
+        PeerError: One of `processes` exited, or `budget_s` elapsed. The timeout's message starts
+            with `what`.
     """
     loop = asyncio.get_running_loop()
     give_up = loop.time() + budget_s
@@ -132,7 +133,7 @@ async def until(
 
 
 def free_ports(count: int) -> list[int]:
-    """Return TCP ports of the loopback interface that are free now."""
+    """Return TCP ports that are currently free on the loopback interface."""
     with ExitStack() as held:
         ports = []
         for _ in range(count):
@@ -143,13 +144,16 @@ def free_ports(count: int) -> list[int]:
 
 
 def program(name: str) -> str | None:
-    """Return where a program is: beside this Python, as pip puts it, or in PATH."""
+    """Return a program's path, searching next to this Python interpreter and then PATH."""
     beside = Path(sys.executable).parent
     return shutil.which(name, path=os.pathsep.join([str(beside), os.environ.get("PATH", "")]))
 
 
 def keep_logs(folder: Path) -> bool:
-    """Remove everything but the log files of a peer's folder, or all of it if there is none."""
+    """Delete everything in a peer's folder except log files. Return True if any remain.
+
+    If there are no log files, the folder itself is deleted.
+    """
     logs = set(folder.glob("*.log"))
     if not logs:
         shutil.rmtree(folder)
@@ -171,14 +175,14 @@ def keep_logs(folder: Path) -> bool:
 
 
 async def work(job: PeerJob) -> Measured:
-    """Do the job and return what was seen."""
+    """Connect to the peer, run the job and return the measurements."""
     contender = CONTENDERS[job.peer]
     connect = getattr(import_module(contender.module, __package__), contender.client)
     records = Records.random(job.size)
     outstanding = 1 if job.work == "serial" else job.inflight
     async with connect(job.target, outstanding) as client:
         if job.work != "read":
-            # What is only opened at the first append is not to be measured.
+            # Append once first, so that lazy connection setup is not measured.
             await client.append(records.one())
         return await _measure(client, records, job)
 
@@ -210,17 +214,17 @@ async def _measure(client: PeerClient, records: Records, job: PeerJob) -> Measur
 
 
 async def client_process(job: PeerJob) -> Measured:
-    """Do a job in a process of its own.
+    """Run a job in a new client process and return its report.
 
     Raises:
-        PeerError: The client failed, or did not end in time, or nothing was acknowledged.
+        PeerError: The client failed or timed out, or no record was acknowledged.
     """
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "corfu.tools.lab.bench.peers.processes", json.dumps(asdict(job))),
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
-        # Ctrl-C at the terminal reaches us alone.
+        # Use a new session, so that Ctrl-C in the terminal reaches only the parent.
         start_new_session=True,
         preexec_fn=terminate_with_parent(),
     )
@@ -245,10 +249,10 @@ async def client_process(job: PeerJob) -> Measured:
 
 
 def main() -> None:
-    """Do the job given in the command line."""
+    """Run the job given on the command line."""
     job = PeerJob(**json.loads(sys.argv[1]))
     try:
-        # The fastest loop that there is, for every peer.
+        # Every peer's client uses the fastest available event loop.
         with asyncio.Runner(loop_factory=new_loop) as runner:
             measured = runner.run(work(job))
     except KeyboardInterrupt:

@@ -1,4 +1,4 @@
-"""Redis Streams: one server with an append-only file, no replicas."""
+"""Redis Streams as a peer: one server with an append-only file and no replicas."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ STREAM = "bench"
 FIELD = b"r"
 
 READ_COUNT = 1000
-"""Records asked for in one XRANGE."""
+"""Number of records requested per XRANGE."""
 
 PIPELINES = 4
-"""Connections of the producer, each with a pipeline under way."""
+"""Number of producer connections, each with one pipeline in flight."""
 
 OUTSTANDING_BEST = 1000
-"""Records outstanding in all pipelines together."""
+"""Default number of records in flight, over all pipelines."""
 
 
 def missing() -> str | None:
-    """Return what this peer lacks on this machine; None: it can run."""
+    """Return why Redis cannot run on this machine, or None if it can."""
     if program("redis-server") is None:
         return "no redis-server in PATH"
     if importlib.util.find_spec("redis") is None:
@@ -40,11 +40,11 @@ def missing() -> str | None:
 
 
 class RedisServers:
-    """One Redis server on a socket in its folder."""
+    """One Redis server that listens on a Unix socket in its data folder."""
 
     def __init__(self, setup: Setup) -> None:
         self._setup = setup
-        # Relative to the folder it runs in: a socket's path has at most 107 bytes.
+        # The server is given only the file name, since a socket path has at most 107 bytes.
         self._socket = setup.folder / "redis.sock"
         self._processes: list[PeerProcess] = []
 
@@ -54,7 +54,7 @@ class RedisServers:
 
     @property
     def durability(self) -> str:
-        """When the append-only file is synced."""
+        """Description of the server, and of when it syncs its append-only file."""
         return f"1 server, no replica, appendonly yes, appendfsync {self._fsync}"
 
     def target(self) -> dict[str, object]:
@@ -76,8 +76,8 @@ class RedisServers:
             "dir": str(self._setup.folder),
             "appendonly": "yes",
             "appendfsync": self._fsync,
-            # No snapshots beside the append-only file, and that file is not written anew in the
-            # middle of a round: both would only cost.
+            # Disable snapshots and rewrites of the append-only file, which would only slow Redis
+            # down during a round.
             "save": "",
             "auto-aof-rewrite-percentage": "0",
         }
@@ -121,7 +121,7 @@ async def _connected(path: str) -> AsyncIterator[Redis]:
 
 
 class RedisClient:
-    """Connections to the server, each with a pipeline of its own."""
+    """Client with several connections to the server, each with its own pipeline."""
 
     def __init__(self, connection: Redis, outstanding: int) -> None:
         self._connection = connection
@@ -133,7 +133,7 @@ class RedisClient:
         await self._connection.xadd(STREAM, {FIELD: record})
 
     async def produce(self, records: Records, meter: PeerMeter) -> None:
-        """Send pipelines of XADD; the replies of a pipeline come together."""
+        """Send pipelines of XADD commands. A pipeline's replies arrive together."""
 
         async def loop() -> None:
             while not meter.over():
@@ -149,13 +149,13 @@ class RedisClient:
                 group.create_task(loop())
 
     async def read(self, meter: PeerMeter) -> None:
-        """Ask for ranges, one after the other."""
+        """Read consecutive ranges with XRANGE."""
         start = b"-"
         while not meter.over():
             found = await self._connection.xrange(STREAM, min=start, count=READ_COUNT) or []
             meter.read(len(found))
             last = found[-1][0] if found else None
-            # From behind the last one, or from the beginning again.
+            # Continue after the last record, or start over at the end of the stream.
             start = b"(" + last if isinstance(last, bytes) else b"-"
 
 
