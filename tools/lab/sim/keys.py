@@ -201,7 +201,7 @@ class KeyFaults:
         return {step.__name__: step for step in steps}
 
     async def redirected(self, rng: random.Random) -> None:
-        """Sealed datagrams also reach others, go back, or come from another server's address."""
+        """Copy encrypted datagrams to another server, to the sender, or with a false source."""
 
         def redirect(each: Captured) -> None:
             other = any_host(self._world, rng).address
@@ -258,7 +258,7 @@ class KeyFaults:
         await self._play(rng, recorded)
 
     async def copied_much_later(self, rng: random.Random) -> None:
-        """A server stands still for minutes or an hour, by its clock; then it all comes again."""
+        """Replay a server's datagrams minutes or an hour later, by that server's clock."""
         host = any_host(self._world, rng)
         recorded = await self._record(rng, host.address)
         for seconds in rng.choice(((50, 50, 50), (61, 61), (3600,))):

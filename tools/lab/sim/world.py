@@ -156,7 +156,7 @@ class World:
             self.fail(RuleBroken(f"trim: {late}"))
 
     def applied(self, host: Host, slot: Slot, value: bytes, directory: Directory) -> None:
-        """Equal slots have equal directories, also after a restart or an image."""
+        """Check that all replicas have equal directories at a slot, also after recovery."""
         own = directory.digest, hash(directory.pack())
         if slot not in self._directories and self.on_chosen is not None:
             self.on_chosen(slot, value, directory)
