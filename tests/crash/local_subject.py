@@ -25,7 +25,8 @@ from corfu.journal.format import (
 )
 from corfu.ports import Disk, WriteAt
 from corfu.storage_units.standing import RecordKind, Standing
-from corfu.tools.lab.sim.disk import Crashed, DiskLatency, SimDiskWorker
+from corfu.tools.lab.sim.disk import Crashed
+from corfu.tools.lab.sim.disk_worker import DiskLatency, SimDiskWorker
 from corfu.tools.lab.sim.loop import ProcessTasks, VirtualLoop
 from corfu.types import ClusterId, Incarnation, Offset, SyncMode, UnitId
 from tests.crash.subject import TRIMMED, Ever, Promised, Subject, Value, View

@@ -8,7 +8,7 @@ from corfu.storage_units import fills, writes
 from corfu.storage_units.fills import Fills
 from corfu.storage_units.reads import Answering
 from corfu.storage_units.writes import Writes
-from corfu.tools.lab.sim.disk import DiskLatency
+from corfu.tools.lab.sim.disk_worker import DiskLatency
 from corfu.tools.lab.sim.network import NetworkSettings
 
 from .bug import LOSSY, NEVER_S, Bug, run_of

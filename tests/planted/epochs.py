@@ -16,7 +16,7 @@ from corfu.storage_units.recovery import Replayer
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.standing import Standing
 from corfu.storage_units.writes import Writes
-from corfu.tools.lab.sim.disk import DiskLatency
+from corfu.tools.lab.sim.disk_worker import DiskLatency
 from corfu.tools.lab.sim.network import NetworkSettings
 
 from .bug import LOSSY, Bug, run_of

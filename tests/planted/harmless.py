@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from corfu.sequencer.handlers import status
 from corfu.sequencer.handlers.tokens import TokenDesk
-from corfu.tools.lab.sim.disk import DiskLatency
+from corfu.tools.lab.sim.disk_worker import DiskLatency
 from corfu.tools.lab.sim.network import NetworkSettings
 
 from .bug import Bug, run_of

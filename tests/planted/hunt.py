@@ -8,8 +8,8 @@ from dataclasses import dataclass
 
 from corfu.tools.lab.history.checker import RULES
 from corfu.tools.lab.sim.kafka import RULES as KAFKA_RULES
+from corfu.tools.lab.sim.link_auditor import RULES as KEY_RULES
 from corfu.tools.lab.sim.seed import simulate
-from corfu.tools.lab.sim.wiretap import RULES as KEY_RULES
 
 from .bug import Bug
 from .group_run import RULES as GROUP_RULES

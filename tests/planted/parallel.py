@@ -6,7 +6,7 @@ from corfu.storage_units.reads import Answering
 from corfu.storage_units.recovery import Replayer
 from corfu.storage_units.store import Store
 from corfu.storage_units.writes import Notices, Writes
-from corfu.tools.lab.sim.disk import DiskLatency
+from corfu.tools.lab.sim.disk_worker import DiskLatency
 
 from .bug import Bug, run_of
 from .planting import edit

@@ -10,7 +10,7 @@ from msgspec import structs
 
 from corfu import compression
 from corfu.compression import CodecName, Compression
-from corfu.tools.lab.sim.options import draw
+from corfu.tools.lab.sim.draw import draw
 from corfu.tools.lab.sim.seed import simulate
 from tests.size import sized
 

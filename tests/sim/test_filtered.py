@@ -16,7 +16,8 @@ from corfu.ports import UnansweredError
 from corfu.storage_units import store
 from corfu.storage_units.index import cell_place
 from corfu.storage_units.settings import UnitSettings
-from corfu.tools.lab.sim.faults import Nemesis, _store
+from corfu.tools.lab.sim.bit_rot import _store
+from corfu.tools.lab.sim.nemesis import Nemesis
 from corfu.tools.lab.sim.network import NetworkSettings
 from corfu.tools.lab.sim.operator import Operator
 from corfu.tools.lab.sim.options import Options

@@ -9,14 +9,14 @@ from dataclasses import replace
 
 import pytest
 
-from corfu.tools.lab.sim.options import (
+from corfu.tools.lab.sim.draw import (
     GOALS,
-    Options,
     draw_first,
     draw_without_streams,
     with_goals,
     with_members,
 )
+from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.seed import simulate
 from tests.size import sized
 

@@ -10,8 +10,9 @@ import pytest
 from corfu.client import assignment
 from corfu.sequencer.handlers import group_coordinator
 from corfu.sequencer.state.directory import Directory
+from corfu.tools.lab.sim.draw import draw
 from corfu.tools.lab.sim.groups import STAGES, MemberHost
-from corfu.tools.lab.sim.options import GROUP_KINDS, draw
+from corfu.tools.lab.sim.options import GROUP_KINDS
 from corfu.tools.lab.sim.seed import simulate
 from corfu.tools.lab.workload.members import MemberOptions
 from tests.planted.bug import run_of

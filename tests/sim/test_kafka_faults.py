@@ -3,7 +3,8 @@
 import pytest
 from click.testing import CliRunner
 
-from corfu.tools.lab.sim.options import GATEWAY_KINDS, draw_with_gateways
+from corfu.tools.lab.sim.draw import draw_with_gateways
+from corfu.tools.lab.sim.options import GATEWAY_KINDS
 from corfu.tools.lab.sim.simulate_command import simulate
 from tests.planted.kafka import gateways_with
 from tests.sim.test_group_faults import sound

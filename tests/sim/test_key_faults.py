@@ -6,7 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from corfu.tools.lab.sim.options import KEY_KINDS, KEY_STEPS, KEYS, draw, draw_without_keys
+from corfu.tools.lab.sim.draw import draw, draw_without_keys
+from corfu.tools.lab.sim.options import KEY_KINDS, KEY_STEPS, KEYS
 from corfu.tools.lab.sim.seed import simulate
 from tests.planted.keys import keys_with
 from tests.size import sized

@@ -19,10 +19,12 @@ from msgspec import structs
 from corfu.sequencer.leader import failure_detector
 from corfu.storage_units.healing import Scrubbing
 from corfu.timers import Timer
-from corfu.tools.lab.sim.disk import DiskLatency
+from corfu.tools.lab.sim.disk_worker import DiskLatency
+from corfu.tools.lab.sim.draw import draw, draw_first, draw_without_streams
 from corfu.tools.lab.sim.loop import VirtualLoop
-from corfu.tools.lab.sim.options import Options, draw, draw_first, draw_without_streams
-from corfu.tools.lab.sim.seed import shrink, simulate
+from corfu.tools.lab.sim.options import Options
+from corfu.tools.lab.sim.seed import simulate
+from corfu.tools.lab.sim.shrink import shrink
 from tests.size import sized
 
 STUCK_ONCE: dict[int, tuple[float, float, float, bool]] = {

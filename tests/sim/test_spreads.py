@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from corfu.storage_units.writes import Writes
-from corfu.tools.lab.sim.options import draw_without_streams
+from corfu.tools.lab.sim.draw import draw_without_streams
 from corfu.tools.lab.sim.seed import simulate
 from tests.size import sized
 

@@ -7,7 +7,7 @@ import dataclasses
 
 import pytest
 
-from corfu.tools.lab.sim.disk import DiskLatency
+from corfu.tools.lab.sim.disk_worker import DiskLatency
 from corfu.tools.lab.sim.network import NetworkSettings
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World

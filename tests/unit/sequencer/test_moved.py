@@ -12,7 +12,7 @@ from corfu.sequencer.process import Moving, ReplicaProcess
 from corfu.sequencer.state.machine import is_listed
 from corfu.sequencer.state.model import MoveReplica, changes_members, encode
 from corfu.sequencer.units.tracker import Whereabouts
-from corfu.tools.lab.sim.disk import SimDiskWorker
+from corfu.tools.lab.sim.disk_worker import SimDiskWorker
 from corfu.tools.lab.sim.network import SimDatagrams
 from corfu.tools.lab.sim.world import Host, World
 from corfu.types import Address, Incarnation, ReplicaId, UnitId

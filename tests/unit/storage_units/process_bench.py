@@ -22,7 +22,8 @@ from corfu.runtime.driver import Driver
 from corfu.storage_units.process import UnitProcess, format_unit
 from corfu.storage_units.recovery import UnitIdentity, read_identity
 from corfu.storage_units.settings import UnitSettings
-from corfu.tools.lab.sim.disk import DiskLatency, SimDisk, SimDiskWorker
+from corfu.tools.lab.sim.disk import SimDisk
+from corfu.tools.lab.sim.disk_worker import DiskLatency, SimDiskWorker
 from corfu.tools.lab.sim.loop import VirtualLoop
 from corfu.tools.lab.sim.network import NetworkSettings, SimNetwork
 from corfu.types import Address, Epoch, Incarnation, Offset, RequestId, SyncMode

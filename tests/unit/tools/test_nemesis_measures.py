@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from corfu.tools.lab.history.check_command import percentile
-from corfu.tools.lab.nemesis.findings import RESUME_S, Waits, waits
+from corfu.tools.lab.nemesis.delays import RESUME_S, Waits, waits
 from corfu.tools.lab.workload.clients import Sample
 
 

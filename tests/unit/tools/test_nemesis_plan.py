@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corfu.tools.lab.nemesis.faults import (
+from corfu.tools.lab.nemesis.plan import (
     ABSENCE_S,
     DOWN_S,
     FROZEN_S,

@@ -6,18 +6,20 @@ import json
 
 from corfu.tools.cli.failure import Status
 from corfu.tools.lab.history.operations import Append, FinalLog, Operation, Outcome, Scan
-from corfu.tools.lab.nemesis.faults import Cycle, FaultKind, Victims, describe
-from corfu.tools.lab.nemesis.findings import (
+from corfu.tools.lab.nemesis.delays import Waits
+from corfu.tools.lab.nemesis.injector import describe
+from corfu.tools.lab.nemesis.plan import Cycle, FaultKind
+from corfu.tools.lab.nemesis.report import (
     Made,
     NemesisReport,
     Totals,
-    Waits,
     as_json,
     count,
     judge,
     line_of,
     too_slow,
 )
+from corfu.tools.lab.nemesis.victims import Victims
 from corfu.types import ReplicaId, UnitId
 
 HISTORY: list[Operation] = [

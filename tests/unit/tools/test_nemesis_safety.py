@@ -8,13 +8,12 @@ from msgspec.structs import replace
 from corfu.health import assess
 from corfu.layout import Layout, Leader, Replica, Segment, Unit
 from corfu.messages import ReplicaRole, StatusIs, UnitStatus
-from corfu.tools.lab.nemesis.faults import (
-    FaultKind,
+from corfu.tools.lab.nemesis.plan import FaultKind, possible
+from corfu.tools.lab.nemesis.victims import (
     Situation,
     conflicts,
     lacking,
     may_go,
-    possible,
     sound_units,
     victims,
 )

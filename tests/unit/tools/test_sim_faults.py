@@ -8,7 +8,10 @@ from dataclasses import replace
 
 import pytest
 
-from corfu.tools.lab.sim.faults import MachineFaults, Nemesis, NetworkFaults, Rotten
+from corfu.tools.lab.sim.bit_rot import Rotten
+from corfu.tools.lab.sim.machine_faults import MachineFaults
+from corfu.tools.lab.sim.nemesis import Nemesis
+from corfu.tools.lab.sim.network_faults import NetworkFaults
 from corfu.tools.lab.sim.options import (
     FIRST_KINDS,
     LATER_KINDS,

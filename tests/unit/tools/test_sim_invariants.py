@@ -2,8 +2,9 @@ from __future__ import annotations
 
 import pytest
 
+from corfu.tools.lab.sim.invariants import RuleBroken, tells_of_broken_rule
 from corfu.tools.lab.sim.options import Options
-from corfu.tools.lab.sim.world import RuleBroken, World, tells_of_broken_rule
+from corfu.tools.lab.sim.world import World
 
 CONFLICT = "ALARM: CONFLICT at unit 2: 7 holds junk, forwarded was 00ff"
 LOST = "ALARM: unit 1 was sealed for epoch 3 and now says 1: it has lost state"

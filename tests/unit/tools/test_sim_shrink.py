@@ -6,17 +6,17 @@ from dataclasses import replace
 
 import pytest
 
-from corfu.tools.lab.sim.faults import Fault
-from corfu.tools.lab.sim.options import (
-    CALM,
-    Options,
+from corfu.tools.lab.sim.draw import draw
+from corfu.tools.lab.sim.nemesis import Fault
+from corfu.tools.lab.sim.options import CALM, Options
+from corfu.tools.lab.sim.overrides import (
     OverrideError,
     apply_overrides,
-    draw,
     override_texts,
     parse_overrides,
 )
-from corfu.tools.lab.sim.seed import SeedReport, shrink
+from corfu.tools.lab.sim.seed import SeedReport
+from corfu.tools.lab.sim.shrink import shrink
 from tests.size import some
 
 

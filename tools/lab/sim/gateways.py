@@ -21,8 +21,9 @@ from corfu.keys import Role
 from corfu.tools.cli.gateway import MECHANISMS
 from corfu.types import Address
 
+from .invariants import RuleBroken
 from .loop import ProcessTasks
-from .world import RuleBroken, World
+from .world import World
 
 PORT = 9092
 TRIP_S = 0.0001

@@ -9,10 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-import random
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from itertools import pairwise
 
 from corfu.client.cluster import Cluster
@@ -39,8 +37,8 @@ from corfu.tools.lab.workload.members import GROUPS, MemberWorkload, Overseer, p
 from corfu.tools.lab.workload.workload import Recorder
 from corfu.types import Address, Slot
 
-from .faults import Step
-from .world import Host, RuleBroken, World
+from .invariants import RuleBroken
+from .world import Host, World
 
 LEASE_SHARE = 0.7
 """Lease duration as a fraction of `member_dead_s`.
@@ -361,117 +359,3 @@ class _Overheard(Cluster):
         if isinstance(message, GroupHeartbeat) and isinstance(answer, GroupHeartbeatReply):
             self._host.hears(message, sent, answer)
         return answer
-
-
-class GroupFaults:
-    """Faults of group members, and admin actions on groups. Method names are fault names."""
-
-    def __init__(self, groups: Groups) -> None:
-        self._groups = groups
-        self._world = groups.world
-        self._dead_s = groups.world.options.member_dead_s
-
-    def kinds(self) -> dict[str, Step]:
-        """Return the fault functions by name."""
-        steps = (
-            self.member_stops,
-            self.member_killed,
-            self.member_frozen,
-            self.member_sleeps,
-            self.member_cut_off,
-            self.member_with_stale_leader,
-            self.failover_in_hand_over,
-            self.reset,
-            self.other_streams,
-        )
-        return {step.__name__: step for step in steps}
-
-    async def member_stops(self, rng: random.Random) -> None:
-        """Stop a member gracefully, then start a replacement."""
-        rng.choice(self._groups.members).stop()
-        await asyncio.sleep(self._absence_s(rng))
-        self._groups.refill()
-
-    async def member_killed(self, rng: random.Random) -> None:
-        """Kill a member, then start a replacement."""
-        rng.choice(self._groups.members).kill()
-        await asyncio.sleep(self._absence_s(rng))
-        self._groups.refill()
-
-    async def member_frozen(self, rng: random.Random) -> None:
-        """Pause and resume a member, as with SIGSTOP and SIGCONT."""
-        await rng.choice(self._groups.members).freeze(self._absence_s(rng), sleeps=False)
-
-    async def member_sleeps(self, rng: random.Random) -> None:
-        """Suspend a member's machine, including its timer clock."""
-        await rng.choice(self._groups.members).freeze(self._absence_s(rng), sleeps=True)
-
-    async def member_cut_off(self, rng: random.Random) -> None:
-        """Drop a member's heartbeats or their replies while it continues to read."""
-        ends = [rng.choice(self._groups.members).addresses[-1:], list(self._world.sequencers)]
-        rng.shuffle(ends)
-        self._world.network.block(*ends)
-        await asyncio.sleep(self._absence_s(rng))
-        self._world.network.unblock(*ends)
-
-    async def member_with_stale_leader(self, rng: random.Random) -> None:
-        """Let a member's heartbeats reach only an isolated leader whose clock is frozen."""
-        world, network = self._world, self._world.network
-        if not (leaders := world.leaders()):
-            return
-        leader = rng.choice(leaders)
-        side = [leader.address, *rng.choice(self._groups.members).addresses[-1:]]
-        everybody = (*(host.address for host in world.hosts), *world.client_addresses)
-        rest = [address for address in everybody if address not in side]
-        network.partition(side, rest)
-        leader.set_clock(0.0)
-        await asyncio.sleep(self._dead_s + rng.uniform(0.5, 2))
-        leader.set_clock(1.0)
-        network.unblock(side, rest)
-        network.unblock(rest, side)
-
-    async def failover_in_hand_over(self, rng: random.Random) -> None:
-        """Replace a member, and fail the leader at one of the `STAGES` of the handover."""
-        world, groups, stage = self._world, self._groups, rng.choice(STAGES)
-        member = rng.choice(groups.members)
-        rng.choice((member.stop, member.stop, member.kill))()
-        if rng.random() < 0.5:
-            groups.refill()
-        try:
-            async with asyncio.timeout(self._dead_s + 0.5):
-                await groups.reached(stage)
-        except TimeoutError:
-            return
-        finally:
-            groups.refill()
-        if not (leaders := world.leaders()):
-            return
-        leader, how = rng.choice(leaders), rng.choice(("kill", "pause", "isolate"))
-        world.count(f"failover when {stage}")
-        world.note(leader.name, f"fails when {stage}: {how}")
-        # Datagrams that the leader has just sent may or may not arrive.
-        if how == "isolate" or rng.random() < 0.5:
-            world.network.isolate(leader.address)
-        if how == "kill":
-            leader.kill()
-        elif how == "pause":
-            leader.pause()
-        await asyncio.sleep(rng.uniform(0.3, 1.5))
-        world.network.rejoin(leader.address)
-        leader.resume()
-        leader.start()
-
-    async def reset(self, rng: random.Random) -> None:
-        """Reset a group or skip a record, as an operator would."""
-        with suppress(UnavailableError):
-            await (await self._groups.overseer()).reset(rng.choice(self._groups.names), rng)
-
-    async def other_streams(self, rng: random.Random) -> None:
-        """Try to join a group with a different set of streams."""
-        with suppress(UnavailableError):
-            overseer = await self._groups.overseer()
-            await overseer.join_with_other_streams(rng.choice(self._groups.names), rng)
-
-    def _absence_s(self, rng: random.Random) -> float:
-        """Draw an absence: well within a lease, near its end, or until slots are reassigned."""
-        return self._dead_s * rng.uniform(*rng.choice(((0, 0.2), (0.5, 1.1), (1, 2))))

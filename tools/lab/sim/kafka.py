@@ -32,9 +32,10 @@ from corfu.tools.lab.history.operations import FinalLog
 from .faults import Step
 from .gateways import GatewayHost
 from .groups import LEASE_SHARE
+from .invariants import RuleBroken
 from .kafka_clients import EARLIEST, KEYS, LATEST, PARTITIONS, TOPIC, Client, Told, at_last
 from .kafka_transactions import Counting
-from .world import Host, RuleBroken, World
+from .world import Host, World
 
 RULES = {
     "ledger": "all ledgers of an era are equal at equal offsets, from a checkpoint or not",

@@ -17,7 +17,8 @@ from corfu.gateway.kafka import messages as m
 from corfu.gateway.state.errors import Code
 
 from .gateways import GatewayHost, Line
-from .world import RuleBroken, World
+from .invariants import RuleBroken
+from .world import World
 
 T = TypeVar("T")
 

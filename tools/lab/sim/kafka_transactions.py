@@ -23,8 +23,8 @@ from corfu.gateway.state.errors import Code
 from corfu.tools.lab.history.operations import FinalLog
 
 from .gateways import GatewayHost
+from .invariants import RuleBroken
 from .kafka_clients import EARLIEST, LATEST, PARTITIONS, Client, Target, at_last, batches_of
-from .world import RuleBroken
 
 TOPIC = "counts"
 NAMES = {1: "first", 2: "second"}

@@ -25,7 +25,8 @@ from corfu.tools.cli.goal_client import set_goal, watch
 from corfu.tools.lab.history.checker import LostChain
 from corfu.types import GoalId, Offset, UnitId
 
-from .world import RuleBroken, World
+from .invariants import RuleBroken
+from .world import World
 
 _COMMAND_S = 4.0
 _PATIENCE_S = 20.0

@@ -3,21 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import re
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from corfu.client.log_client import LogClient
-from corfu.client.settings import ClientSettings
 from corfu.errors import UnavailableError
 from corfu.goals import GoalStatus
 from corfu.keys import Role
 from corfu.sequencer.process import ReplicaProcess
-from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.model import ReplicaState
 from corfu.storage_units.process import UnitProcess
-from corfu.storage_units.settings import UnitSettings
 from corfu.tools.lab.history.checker import CheckOptions, check
 from corfu.tools.lab.history.operations import Append, FinalLog, Handling, Operation, Outcome, Trim
 from corfu.tools.lab.workload.workload import (
@@ -30,15 +26,19 @@ from corfu.tools.lab.workload.workload import (
 )
 from corfu.types import Incarnation, Offset, UnitId
 
-from .disk import DiskLatency
-from .faults import Fault, Nemesis, Rotten
-from .groups import GroupFaults, Groups
-from .keys import KeyFaults, KeyOperator
+from .bit_rot import Rotten
+from .draw import draw
+from .group_faults import GroupFaults
+from .groups import Groups
+from .invariants import RuleBroken
+from .key_faults import KeyFaults
+from .key_operator import KeyOperator
+from .link_auditor import Wiretap
 from .loop import SimulationError
+from .nemesis import Fault, Nemesis
 from .operator import Operator
-from .options import CALM, Options, draw
-from .wiretap import Wiretap
-from .world import Host, RuleBroken, World
+from .options import Options
+from .world import Host, World
 
 if TYPE_CHECKING:
     from .kafka import Gateways
@@ -465,157 +465,3 @@ def _compare_replicas(world: World) -> None:
         if applied in seen and seen[applied][0] != digest:
             raise RuleBroken(f"{host.name} and {seen[applied][1]} differ at slot {applied}")
         seen[applied] = (digest, host.name)
-
-
-Run = Callable[[int, Options], SeedReport]
-
-
-@dataclass(frozen=True, slots=True)
-class Shrunk:
-    """The smallest options found that still fail in the same way, and the report of their run."""
-
-    options: Options
-    report: SeedReport
-    runs: int
-
-
-def shrink(
-    seed: int,
-    options: Options,
-    *,
-    runs_max: int = 300,
-    run: Run = simulate,
-    progress: Callable[[int, int], None] = lambda runs, faults: None,
-) -> Shrunk | None:
-    """Return the smallest run that fails in the same way, or None if the seed does not fail.
-
-    Args:
-        seed: The failing seed.
-        options: The options with which it fails.
-        runs_max: Number of runs after which the smallest result so far is returned.
-        run: Function that runs a seed with given options.
-        progress: Called after each run with the number of runs and of remaining faults.
-    """
-    shrinker = _Shrinker(seed, options, runs_max, run, progress)
-    return shrinker.shrunk()
-
-
-class _Shrinker:
-    def __init__(
-        self,
-        seed: int,
-        options: Options,
-        runs_max: int,
-        run: Run,
-        progress: Callable[[int, int], None],
-    ) -> None:
-        self._seed = seed
-        self._best = options
-        self._report: SeedReport | None = None
-        self._runs = 0
-        self._runs_max = runs_max
-        self._run = run
-        self._progress = progress
-
-    def shrunk(self) -> Shrunk | None:
-        if not self._try(self._best):
-            return None
-        while True:
-            before = self._best
-            self._leave_out_faults()
-            for simpler in _simpler(self._best):
-                if self._is_over():
-                    break
-                changed = simpler(self._best)
-                if changed != self._best:
-                    self._try(changed)
-            if self._best == before or self._is_over():
-                break
-        assert self._report is not None
-        return Shrunk(self._best, self._report, self._runs)
-
-    def _leave_out_faults(self) -> None:
-        """Remove as many faults as possible: by halves, then quarters, down to single faults."""
-        faults = self._faults()
-        parts = 2
-        while faults and not self._is_over():
-            size = max(1, len(faults) // parts)
-            for first in range(0, len(faults), size):
-                kept = faults[:first] + faults[first + size :]
-                if self._try(replace(self._best, only_faults=frozenset(kept))):
-                    faults = self._faults()
-                    parts = max(2, parts - 1)
-                    break
-                if self._is_over():
-                    return
-            else:
-                if size == 1:
-                    return
-                parts = min(len(faults), parts * 2)
-
-    def _faults(self) -> list[int]:
-        assert self._report is not None
-        return [fault.number for fault in self._report.injected]
-
-    def _try(self, options: Options) -> bool:
-        """Run with `options`, and keep them if the run fails in the same way as the original."""
-        self._runs += 1
-        report = self._run(self._seed, options)
-        same = report.problem is not None and (
-            self._report is None or _kind(report) == _kind(self._report)
-        )
-        if same:
-            self._best, self._report = options, report
-        self._progress(self._runs, 0 if self._report is None else len(self._report.injected))
-        return same
-
-    def _is_over(self) -> bool:
-        return self._runs >= self._runs_max
-
-
-def _kind(report: SeedReport) -> str:
-    """Return a failure's signature: the first words of its message, with numbers masked."""
-    assert report.problem is not None
-    words = re.sub(r"[0-9.]+", "#", report.problem).split()
-    return " ".join(words[:6])
-
-
-def _simpler(options: Options) -> Iterator[Callable[[Options], Options]]:
-    """Yield functions that simplify options, the most effective first."""
-    plain: dict[str, tuple[object, ...]] = {
-        "goals": ((),),
-        "keys": ("off",),
-        "key_steps": ((),),
-        "members": (0, 1, 2),
-        "groups": (1,),
-        "gateways": (0, 1, 2),
-        "streams": (False,),
-        "minority_stops": (False,),
-        "visits": (False,),
-        "cancel_share": (0.0,),
-        "network": (CALM,),
-        "clients": (1,),
-        "appenders": (1,),
-        "chains": (1,),
-        "spares": (0, 1),
-        "replicas": (1, 3),
-        "units_per_chain": (1, 2),
-        "trim_clients": (0.0,),
-        "large_share": (0.0,),
-        "latency": (DiskLatency(),),
-        "client": (ClientSettings(),),
-        "unit": (UnitSettings(),),
-        "sequencer": (SequencerSettings(),),
-        "parallel_persist": (False,),
-        "seconds": (options.seconds / 2, options.seconds * 0.8),
-    }
-    for name, values in plain.items():
-        for value in values:
-            yield lambda best, name=name, value=value: _set(best, name, value)  # type: ignore[misc]
-
-
-def _set(options: Options, name: str, value: object) -> Options:
-    old = getattr(options, name)
-    if isinstance(old, int | float) and isinstance(value, int | float) and value >= old:
-        return options
-    return replace(options, **{name: value})  # type: ignore[arg-type]

@@ -24,17 +24,12 @@ from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.gateway import require_extra
 from corfu.tools.cli.processes import interrupts_deferred, pool_initializer
 
-from .options import (
-    Options,
-    OverrideError,
-    apply_overrides,
-    draw,
-    draw_with_gateways,
-    override_texts,
-    parse_overrides,
-)
-from .seed import SeedReport, Shrunk, shrink
+from .draw import draw, draw_with_gateways
+from .options import Options
+from .overrides import OverrideError, apply_overrides, override_texts, parse_overrides
+from .seed import SeedReport
 from .seed import simulate as run_seed
+from .shrink import Shrunk, shrink
 
 
 @dataclass(slots=True)

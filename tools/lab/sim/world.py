@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from types import ModuleType
@@ -35,11 +35,9 @@ from corfu.sequencer.state.directory import Directory
 from corfu.sequencer.state.model import Bootstrap, ReplicaState
 from corfu.storage_units.process import UnitProcess, format_unit
 from corfu.storage_units.settings import UnitSettings
-from corfu.storage_units.standing import Standing
 from corfu.types import (
     Address,
     ClusterId,
-    Epoch,
     Incarnation,
     Offset,
     ReplicaId,
@@ -48,7 +46,9 @@ from corfu.types import (
     UnitId,
 )
 
-from .disk import Crashed, DiskLatency, SimDisk, SimDiskWorker
+from .disk import Crashed, SimDisk
+from .disk_worker import DiskLatency, SimDiskWorker
+from .invariants import RuleBroken, tells_of_broken_rule, unit_without_mark
 from .loop import ProcessTasks, VirtualLoop
 from .network import SimDatagrams, SimNetwork
 from .options import CALM, Options
@@ -448,56 +448,7 @@ class World:
             )
 
 
-# Invariants that are checked during a run, in addition to the history check at its end.
-
-NEVER_SAID = (
-    "ALARM: CONFLICT",
-    "ALARM: a second, different layout",
-    "another value is proposed than was chosen",
-    "has another state at slot",
-)
-"""Log messages that a process emits only on a protocol violation, whatever the faults."""
-
-LOST_STATE = "it has lost state"
-"""Log message about a unit that has lost data. Only a replaced disk can explain it."""
-
-
-def tells_of_broken_rule(text: str, *, disks_stay: bool) -> bool:
-    """Return True if a line of a process's log reports a protocol violation.
-
-    Args:
-        text: The log line.
-        disks_intact: Whether acknowledged entries are synced and no disk was wiped so far.
-    """
-    never = (*NEVER_SAID, LOST_STATE) if disks_stay else NEVER_SAID
-    return any(words in text for words in never)
-
-
-def unit_without_mark(
-    mark: Offset, epochs: Iterable[Epoch], standings: Sequence[tuple[str, Standing]]
-) -> str | None:
-    """Describe a unit of the newest epoch that lacks an acknowledged trim mark, or return None.
-
-    The history cannot reveal this, because clients cache what they have read.
-
-    Args:
-        mark: The trim mark that the trim returned.
-        epochs: The active epochs known to the replicas.
-        unit_states: Name and state of each unit.
-    """
-    newest = max([*epochs, *(standing.sealed for _, standing in standings)])
-    for name, standing in standings:
-        serves = standing.sealed == newest and standing.serving and standing.seats
-        if serves and standing.trim_mark < mark:
-            return f"{name} has the mark {standing.trim_mark}, though a trim has returned {mark}"
-    return None
-
-
 Process = UnitProcess | ReplicaProcess
-
-
-class RuleBroken(Exception):  # noqa: N818 - a finding, not an error of the simulator
-    """An invariant of the system under test was violated. The message names it."""
 
 
 @dataclass(slots=True)

@@ -1,178 +1,27 @@
-"""Simulated operator who distributes, requires and revokes keys during a run."""
+"""Faults that test link encryption: replayed, redirected, tampered and unauthorized datagrams."""
 
 from __future__ import annotations
 
 import asyncio
 import copy
 import random
-from collections.abc import Awaitable, Callable
-from functools import partial
-from typing import TypeVar
+from collections.abc import Callable
 
-from corfu.client.keys import KeyAdmin
 from corfu.codec import Frame, encode_frame
-from corfu.errors import AccessError, UnavailableError, UsageError
-from corfu.keys import AccessKey, ClusterKey, Role, parse_key
+from corfu.keys import Role
 from corfu.link.cipher import Sealer
-from corfu.messages import KIND_OF, KINDS, GetServer, KeysChanged, Presence
+from corfu.messages import KIND_OF, KINDS, GetServer
 from corfu.messages.kinds import ROLES
 from corfu.runtime.driver import Driver
 from corfu.types import Address, Epoch, Offset
 
-from .faults import Step, any_host
+from .faults import Step, any_host, restart_if_running
+from .link_auditor import PLAIN, Wiretap, key_name_of
 from .network import Captured
-from .wiretap import PLAIN, Wiretap, key_name_of
-from .world import Host, World
+from .world import World
 
-T = TypeVar("T")
-
-_COMMAND_S = 4.0
 _COPIES_MAX = 60
 """Maximum number of datagrams that one fault copies."""
-
-
-class KeyOperator:
-    """Performs `Options.key_steps` during the faults, using the code of `corfu key`."""
-
-    def __init__(self, world: World, tap: Wiretap) -> None:
-        self._world = world
-        self._tap = tap
-        self._rng = random.Random(f"key-operator-{world.seed}")  # noqa: S311
-        self._admin: KeyAdmin | None = None
-        self._task: asyncio.Task[None] | None = None
-        self._guests: list[asyncio.Task[None]] = []
-        if world.options.keys == "on":
-            for host in world.hosts:
-                tap.expect_refusal(host, PLAIN)
-
-    def begin(self) -> None:
-        """Start the steps that do not lock out any client of the run."""
-        self._task = asyncio.create_task(self._run(), name="key operator")
-
-    async def finish(self) -> None:
-        """Wait for the steps started by `begin` to finish."""
-        assert self._task is not None
-        await self._task
-
-    async def lock_out(self) -> None:
-        """Perform the remaining steps once the clients have ended. Later clients get new keys."""
-        world = self._world
-        if world.options.keys == "half-way" and "require" in world.options.key_steps:
-            await self._require()
-        for old in world.cluster_keys[:-1]:
-            self._invite(old.key(Role.READER))
-            await self._shut_out(old.id, partial(_revoke, old.id.hex()))
-            world.count("cluster key revoked")
-        for guest in self._guests:
-            guest.cancel()
-
-    async def _run(self) -> None:
-        world, options = self._world, self._world.options
-        steps = {
-            "require": self._require,
-            "reopen": self._reopen,
-            "revoke": self._revoke,
-            "renew": self._renew,
-        }
-        if options.keys == "half-way" and options.key_steps:
-            await self._hand_out()
-        for step in options.key_steps:
-            await asyncio.sleep(self._rng.uniform(0, options.seconds / 3))
-            if (options.keys, step) != ("half-way", "require"):
-                world.note("key operator", step)
-                await steps[step]()
-
-    async def _require(self) -> None:
-        self._invite(None)
-        await self._shut_out(PLAIN, KeyAdmin.require)
-        self._world.formats_required = True
-        self._world.count("keys required")
-
-    async def _reopen(self) -> None:
-        self._tap.allow(PLAIN)
-        await self._command(partial(KeyAdmin.require, undo=True))
-        self._world.count("keys no longer required")
-
-    async def _revoke(self) -> None:
-        async def create(admin: KeyAdmin, deadline: float) -> tuple[str, AccessKey]:
-            # Use a new name each time: a command that timed out may have used the last one.
-            label = f"guest{self._rng.getrandbits(32)}"
-            return label, parse_key((await admin.create(Role.READER, label, deadline)).key)
-
-        label, key = await self._command(create)
-        self._invite(key)
-        await asyncio.sleep(0.1)
-        await self._shut_out(key.name, partial(_revoke, label))
-        self._world.count("key revoked")
-
-    async def _renew(self) -> None:
-        world = self._world
-        world.cluster_keys += (ClusterKey.new(world.cluster, world.entropy),)
-        await self._hand_out()
-
-    async def _hand_out(self) -> None:
-        """Install all cluster keys on the servers, with a rolling restart."""
-        world = self._world
-        while lacking := [host for host in world.hosts if host.keys != world.cluster_keys]:
-            host = self._rng.choice(lacking)
-            host.keys = world.cluster_keys
-            _restart(host)
-            await asyncio.sleep(self._rng.uniform(0, 0.2))
-        world.clients_key, self._admin = world.cluster_keys[-1], None
-        world.count("cluster key handed out")
-
-    async def _shut_out(
-        self, name: bytes, order: Callable[[KeyAdmin, float], Awaitable[KeysChanged]]
-    ) -> None:
-        """Run a command that bans a key, and expect each server that confirmed it to refuse it."""
-        disks = {host.address: host.disk for host in self._world.hosts}
-        if "restore" in self._world.options.kinds:
-            # A unit restored from a backup legitimately knows only the older access rules.
-            disks = {host.address: host.disk for host in self._world.replicas}
-        before = await self._answering()
-        pending = (await self._command(order)).pending
-        for server, address in (await self._answering()).items():
-            host = self._world.host_at[address]
-            if server in before and server not in pending and disks.get(address) is host.disk:
-                self._tap.expect_refusal(host, name)
-        # Give the probing clients time to try again.
-        await asyncio.sleep(0.2)
-
-    async def _answering(self) -> dict[str, Address]:
-        servers = (await self._command(KeyAdmin.list)).servers
-        return {each.server: each.address for each in servers if each.presence is Presence.ANSWERS}
-
-    async def _command(self, call: Callable[[KeyAdmin, float], Awaitable[T]]) -> T:
-        """Retry a command until it succeeds. Some are refused while a server is down."""
-        world = self._world
-        while True:
-            try:
-                if self._admin is None:
-                    cluster, _ = world.admin()
-                    await cluster.open(_COMMAND_S)
-                    self._admin = KeyAdmin(cluster)
-                return await call(self._admin, world.loop.now + _COMMAND_S)
-            except (UnavailableError, UsageError, AccessError) as error:
-                world.note("key operator", str(error))
-                await asyncio.sleep(0.25)
-
-    def _invite(self, key: AccessKey | None) -> None:
-        """Start a client that keeps sending requests to all servers and ignores the replies."""
-        world = self._world
-        driver = world.open_driver(None, key)
-        driver.link.cluster = world.cluster
-
-        async def visit() -> None:
-            while True:
-                for host in world.hosts:
-                    driver.send(host.address, GetServer(driver.new_request()))
-                await asyncio.sleep(0.15)
-
-        self._guests.append(asyncio.create_task(visit(), name="guest"))
-
-
-async def _revoke(label: str, admin: KeyAdmin, deadline: float) -> KeysChanged:
-    return await admin.revoke(label, deadline)
 
 
 class KeyFaults:
@@ -222,7 +71,7 @@ class KeyFaults:
         hosts = rng.sample(world.hosts, 3)
         first, second, third = (host.address for host in hosts)
         ways = {(first, second): (second, third), (third, second): (second, first)}
-        _restart(hosts[0])
+        restart_if_running(hosts[0])
         network.block([first], [second])
         await self._listen(
             rng,
@@ -254,7 +103,7 @@ class KeyFaults:
         """Record the datagrams sent to a server, restart it, and replay them."""
         host = any_host(self._world, rng)
         recorded = await self._record(rng, host.address)
-        _restart(host)
+        restart_if_running(host)
         await self._play(rng, recorded)
 
     async def copied_much_later(self, rng: random.Random) -> None:
@@ -345,12 +194,6 @@ class KeyFaults:
         for each in recorded:
             self._world.network.inject(each.source, each.target, each.data)
         await asyncio.sleep(0.02)
-
-
-def _restart(host: Host) -> None:
-    if host.running:
-        host.kill()
-        host.start()
 
 
 def _is_sealed(each: Captured) -> bool:

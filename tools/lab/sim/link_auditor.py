@@ -15,8 +15,9 @@ from corfu.runtime.driver import Driver
 from corfu.types import Address
 
 from .disk import SimDisk
+from .invariants import RuleBroken
 from .network import Captured, Receive
-from .world import Host, RuleBroken, World
+from .world import Host, World
 
 RULES = ("nonce", "plain", "three-times", "tag", "role", "pass", "copy", "revoked")
 """Rule names. Each violation message starts with one."""

@@ -1,0 +1,234 @@
+"""Injects faults into a local cluster by signalling its processes and wiping their folders.
+
+Killed processes are restarted and wiped units are formatted. The cluster must do all other recovery
+by itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import signal
+import sys
+import time
+from collections.abc import Iterable
+
+from corfu.tools.cli.failure import CommandError, Status
+from corfu.tools.cli.local_cluster import LocalCluster
+from corfu.tools.cli.processes import Process, exit_text, last_line, terminate_with_parent
+from corfu.tools.lab.workload.clients import GROUP, Load
+from corfu.tools.lab.workload.members import Overseer
+from corfu.types import UnitId
+
+from .plan import Cycle, FaultKind
+from .victims import Victims
+
+UNSURE_S = 1.5
+"""Time after a process resumes during which the cluster's status of it may be stale."""
+
+CLUSTER_DOWN_S_MAX = 1.0
+
+
+class Faults:
+    """Injects the server faults of one run, one at a time."""
+
+    def __init__(self, cluster: LocalCluster) -> None:
+        self._cluster = cluster
+        self._down: set[UnitId] = set()
+        self._touched: dict[UnitId, float] = {}
+        self.at = 0.0
+        """Time at which the latest fault hit its first process."""
+
+    @property
+    def unsure(self) -> frozenset[UnitId]:
+        """Units that are down, or were hit so recently that the cluster may not have noticed."""
+        now = time.monotonic()
+        lately = {id_ for id_, at in self._touched.items() if now - at < UNSURE_S}
+        return frozenset(self._down | lately)
+
+    async def make(self, cycle: Cycle, victims: Victims) -> None:
+        """Inject a fault and undo it. On return, every process is running.
+
+        Raises:
+            CommandError: A process failed to restart, or to stop on SIGTERM.
+        """
+        self._down.update(self._hit(victims, cycle.kind))
+        self.at = time.monotonic()
+        try:
+            await self._carry_out(cycle, victims)
+        finally:
+            now = time.monotonic()
+            self._touched.update(dict.fromkeys(self._down, now))
+            self._down.clear()
+
+    def _hit(self, victims: Victims, kind: FaultKind) -> Iterable[UnitId]:
+        if kind is FaultKind.KILL_CLUSTER:
+            return map(UnitId, self._cluster.shape.unit_addresses())
+        return victims.units if victims.spare is None else (*victims.units, victims.spare)
+
+    async def _carry_out(self, cycle: Cycle, victims: Victims) -> None:
+        match cycle.kind:
+            case FaultKind.KILL_CLUSTER:
+                down_s = min(cycle.seconds, CLUSTER_DOWN_S_MAX)
+                await self._kill_and_restart(list(self._cluster.processes), down_s)
+            case FaultKind.STOP_LEADER | FaultKind.STOP_REPLICA:
+                await self._stop(self._targets(victims), cycle.seconds)
+            case FaultKind.STOP_HEAD | FaultKind.STOP_MIDDLE | FaultKind.STOP_TAIL:
+                await self._stop(self._targets(victims), cycle.seconds)
+            case FaultKind.WIPE:
+                (unit,) = self._targets(victims)
+                await self._wipe(unit, cycle.seconds)
+            case FaultKind.WIPE_TWICE:
+                await self._wipe_twice(cycle, victims)
+            case FaultKind.RESTART_REPLICA | FaultKind.RESTART_UNIT:
+                await self._restart_in_order(self._targets(victims), cycle.seconds)
+            case FaultKind.REPLACE:
+                assert victims.spare is not None
+                await replace_unit(self._cluster.cluster, victims.units[0], victims.spare)
+            case _:
+                await self._kill_and_restart(self._targets(victims), cycle.seconds)
+
+    def _targets(self, victims: Victims) -> list[Process]:
+        found: list[Process] = []
+        if victims.replica is not None:
+            found.append(self._cluster.process("sequencer", victims.replica))
+        found += [self._cluster.process("storage", id_) for id_ in victims.units]
+        if victims.spare is not None:
+            found.append(self._cluster.process("storage", victims.spare))
+        return found
+
+    async def _kill_and_restart(self, processes: list[Process], down_s: float) -> None:
+        await asyncio.gather(*(process.kill() for process in processes))
+        await asyncio.sleep(down_s)
+        await asyncio.gather(*(self._cluster.restart(process) for process in processes))
+
+    async def _stop(self, processes: list[Process], stopped_s: float) -> None:
+        for process in processes:
+            process.pause()
+        try:
+            await asyncio.sleep(stopped_s)
+        finally:
+            for process in processes:
+                process.resume()
+
+    async def _wipe(self, process: Process, down_s: float) -> Process:
+        """Kill a unit, format its folder, restart it, and return the new process."""
+        await process.kill()
+        await self._cluster.reformat(process)
+        await asyncio.sleep(down_s)
+        return await self._cluster.restart(process)
+
+    async def _wipe_twice(self, cycle: Cycle, victims: Victims) -> None:
+        leader, unit = self._targets(victims)
+        again = await self._wipe(unit, 0.0)
+        # This leader is about to discover the new incarnation. The next leader finds another.
+        await leader.kill()
+        await self._wipe(again, 0.0)
+        await asyncio.sleep(cycle.seconds)
+        await self._cluster.restart(leader)
+
+    async def _restart_in_order(self, processes: list[Process], down_s: float) -> None:
+        for process in processes:
+            status = await process.terminate()
+            if status != 0:
+                raise CommandError(
+                    f"{process.program.name} was told to stop and {exit_text(status)}: "
+                    f"{last_line(process.output())}",
+                    Status.NO,
+                )
+        await asyncio.sleep(down_s)
+        await asyncio.gather(*(self._cluster.restart(process) for process in processes))
+
+
+async def make_group_fault(cycle: Cycle, load: Load, overseer: Overseer) -> None:
+    """Inject a fault of `GROUP_KINDS` and undo it.
+
+    Raises:
+        CommandError: A member exited unexpectedly, or failed to start or stop.
+        UnavailableError: No leader answered the reset.
+    """
+    load.require_all()
+    member = load.members[int(cycle.draw * len(load.members))]
+    if cycle.kind is FaultKind.RESET_GROUP:
+        await overseer.reset(GROUP, random.Random(cycle.draw))  # noqa: S311
+    elif cycle.kind is FaultKind.STOP_MEMBER:
+        member.process.send_signal(signal.SIGSTOP)
+        await asyncio.sleep(cycle.seconds)
+        load.require_all()
+        member.process.send_signal(signal.SIGCONT)
+    else:
+        kills = cycle.kind is FaultKind.KILL_MEMBER
+        await load.end_member(member, signal.SIGKILL if kills else signal.SIGTERM)
+        await asyncio.sleep(cycle.seconds)
+        await load.start_members()
+
+
+async def replace_unit(cluster: str, old: UnitId, new: UnitId) -> None:
+    """Replace unit `old` with the spare `new`, as an operator would. `old` becomes a spare.
+
+    Raises:
+        CommandError: The command failed.
+    """
+    await _command(cluster, "unit", "replace", str(old), str(new))
+    # A replaced unit stays drained until the operator undoes the goal.
+    await _command(cluster, "unit", "replace", str(old), str(new), "--undo")
+
+
+async def _command(cluster: str, *arguments: str) -> None:
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", "corfu.tools.cli.main", *arguments),
+        stdin=asyncio.subprocess.DEVNULL,
+        stdout=asyncio.subprocess.DEVNULL,
+        stderr=asyncio.subprocess.PIPE,
+        env={**os.environ, "CORFU_CLUSTER": cluster},
+        preexec_fn=terminate_with_parent(),
+    )
+    try:
+        _, said = await process.communicate()
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.wait()
+    if process.returncode != 0:
+        raise CommandError(f"corfu {' '.join(arguments)}: {last_line(said.decode())}", Status.NO)
+
+
+_TEXTS = {
+    FaultKind.KILL_LEADER: "kill -9 leader {replica} {down}",
+    FaultKind.KILL_REPLICA: "kill -9 replica {replica} {down}",
+    FaultKind.KILL_HEAD: "kill -9 {place} unit {units} {down}",
+    FaultKind.KILL_MIDDLE: "kill -9 {place} unit {units} {down}",
+    FaultKind.KILL_TAIL: "kill -9 {place} unit {units} {down}",
+    FaultKind.KILL_SPARE: "kill -9 spare unit {spare} {down}",
+    FaultKind.KILL_CLUSTER: "kill -9 the whole cluster",
+    FaultKind.KILL_TWO: "kill -9 units {units} of one chain {down}",
+    FaultKind.STOP_LEADER: "SIGSTOP leader {replica} {down}",
+    FaultKind.STOP_REPLICA: "SIGSTOP replica {replica} {down}",
+    FaultKind.STOP_HEAD: "SIGSTOP {place} unit {units} {down}",
+    FaultKind.STOP_MIDDLE: "SIGSTOP {place} unit {units} {down}",
+    FaultKind.STOP_TAIL: "SIGSTOP {place} unit {units} {down}",
+    FaultKind.WIPE: "wipe {place} unit {units}, back {after}",
+    FaultKind.WIPE_TWICE: "wipe {place} unit {units}, kill -9 leader {replica} {down}, wipe again",
+    FaultKind.LEADER_AND_UNIT: "kill -9 leader {replica} and {place} unit {units} {down}",
+    FaultKind.LONG_ABSENCE: "kill -9 {place} unit {units} {down}",
+    FaultKind.RESTART_REPLICA: "SIGTERM replica {replica} {down}",
+    FaultKind.RESTART_UNIT: "SIGTERM {place} unit {units} {down}",
+    FaultKind.REPLACE: "replace {place} unit {units} by unit {spare}",
+    FaultKind.KILL_MEMBER: "kill -9 a member, a new one {after}",
+    FaultKind.STOP_MEMBER: "SIGSTOP a member {down}",
+    FaultKind.RESTART_MEMBER: "SIGTERM a member, a new one {after}",
+    FaultKind.RESET_GROUP: "reset the group",
+}
+
+
+def describe(cycle: Cycle, victims: Victims) -> str:
+    """Return a one-line description of a fault."""
+    return _TEXTS[cycle.kind].format(
+        replica=victims.replica,
+        place=victims.place,
+        units=" and ".join(map(str, victims.units)),
+        spare=victims.spare,
+        down=f"for {cycle.seconds:.1f} s",
+        after=f"after {cycle.seconds:.1f} s",
+    )

@@ -1,0 +1,313 @@
+"""One nemesis run: applies load, injects each fault, waits for recovery and checks the history."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+
+import corfu
+from corfu.addresses import parse_addresses
+from corfu.errors import CorfuError, UnavailableError
+from corfu.health import Health, assess
+from corfu.tools.cli.admin_client import ask_replicas, connect_admin
+from corfu.tools.cli.failure import CommandError
+from corfu.tools.cli.local_cluster import (
+    LocalCluster,
+)
+from corfu.tools.cli.processes import exit_text, last_line
+from corfu.tools.lab.history.operations import FinalLog, Operation
+from corfu.tools.lab.workload.clients import GROUP, Clients, Load
+from corfu.tools.lab.workload.members import Overseer
+from corfu.tools.lab.workload.workload import FinalLogError, Recorder, compare_units, read_whole
+
+from .delays import waits
+from .injector import Faults, describe, make_group_fault
+from .plan import GROUP_KINDS, Cycle
+from .report import (
+    Made,
+    NemesisReport,
+    Totals,
+    count,
+    judge,
+    line_of,
+    too_slow,
+)
+from .victims import Situation, Victims, conflicts, lacking, victims
+
+FIRST_APPENDS_S_MAX = 30.0
+APPENDS_S_MAX = 60.0
+"""Time limit for appends to resume after a fault was undone."""
+
+WHOLE_S_MAX = 180.0
+"""Time limit for full redundancy. Segments merge at least 10 s after the last change."""
+
+END_S_MAX = 60.0
+"""Time limit for clients to exit. One client operation takes at most 30 s."""
+
+FINAL_READ_S_MAX = 300.0
+STATUS_S = 0.5
+LOOK_S = 0.25
+
+
+class Violated(Exception):  # noqa: N818 - a finding, not an error of the nemesis
+    """The cluster violated a rule or did not recover, which ends the run."""
+
+
+@dataclass(slots=True)
+class _Hit:
+    """An injected fault whose effect is still being measured.
+
+    Append samples before index `first_sample` completed before the fault.
+    """
+
+    cycle: Cycle
+    text: str
+    clock: str
+    at: float
+    first_sample: int
+    whole_s: float | None = None
+
+
+class NemesisRun:
+    """One nemesis run. It starts and stops the given cluster."""
+
+    def __init__(
+        self,
+        cluster: LocalCluster,
+        cycles: Sequence[Cycle],
+        *,
+        seed: int,
+        clients: int,
+        say: Callable[[str], None],
+        members: int = 0,
+    ) -> None:
+        self.faults: list[Made] = []
+        self.violations: list[str] = []
+        self.totals: Totals | None = None
+        self.history: list[Operation] = []
+        self.final: FinalLog | None = None
+        self._cluster = cluster
+        self._cycles = cycles
+        self._seed = seed
+        self._say = say
+        self._load = Load(cluster.folder, cluster.cluster, seed, Clients(clients, members=members))
+        self._overseer: Overseer | None = None
+        self._maker = Faults(cluster)
+        self._hits: list[_Hit] = []
+
+    async def run(self) -> None:
+        """Execute the run and collect its `violations`. All processes are stopped on return."""
+        opened = AsyncExitStack()
+        try:
+            await self._cluster.start()
+            await self._cluster.serving()
+            await self._load.start()
+            if self._load.members:
+                log = await opened.enter_async_context(corfu.connect(self._cluster.cluster))
+                self._overseer = Overseer(log, Recorder(time.monotonic, self.history.append))
+            try:
+                await self._torment()
+            except Violated as found:
+                self.violations.append(str(found))
+            self.violations += await self._load.end(END_S_MAX)
+            self._measure()
+            await self._end_group()
+            await self._conclude()
+        finally:
+            await self._load.kill()
+            await self._cluster.stop()
+            await opened.aclose()
+
+    def report(
+        self, *, seconds: float, leader_s: float | None, unit_s: float | None
+    ) -> NemesisReport:
+        """Return the report of the finished run.
+
+        Args:
+            seconds: Duration of the run.
+            leader_s: Limit on the time for appends to resume after the loss of a leader.
+            unit_s: Limit on the time for appends to resume after the loss of a storage unit.
+        """
+        return NemesisReport(
+            seed=self._seed,
+            cycles=len(self._cycles),
+            seconds=seconds,
+            faults=tuple(self.faults),
+            totals=self.totals,
+            violations=(
+                *self.violations,
+                *too_slow(self.faults, leader_s=leader_s, unit_s=unit_s),
+            ),
+            kept=None,
+        )
+
+    async def _torment(self) -> None:
+        """Inject every fault, then wait for full redundancy.
+
+        Raises:
+            ViolationError: Appends or redundancy did not recover, or a process exited unexpectedly.
+        """
+        await self._appending(0.0, FIRST_APPENDS_S_MAX)
+        await self._caught_up()
+        for cycle in self._cycles:
+            await self._go_through(cycle)
+        await self._whole()
+
+    async def _go_through(self, cycle: Cycle) -> None:
+        hit_whom = await self._victims(cycle)
+        hit = _Hit(
+            cycle,
+            describe(cycle, hit_whom),
+            time.strftime("%H:%M:%S"),
+            time.monotonic(),
+            len(self._load.samples),
+        )
+        self._hits.append(hit)
+        try:
+            await self._make(hit, hit_whom)
+        except (CommandError, UnavailableError) as error:
+            raise Violated(f"cycle {cycle.number}, {hit.text}: {error}") from error
+        await self._appending(hit.at, APPENDS_S_MAX)
+        if not cycle.overlap:
+            await self._whole()
+            hit.whole_s = time.monotonic() - hit.at
+            await self._caught_up()
+        self._say(line_of(self._made(hit, time.monotonic()), len(self._cycles)))
+
+    async def _make(self, hit: _Hit, whom: Victims) -> None:
+        if hit.cycle.kind in GROUP_KINDS:
+            assert self._overseer is not None
+            await make_group_fault(hit.cycle, self._load, self._overseer)
+            return
+        try:
+            await self._maker.make(hit.cycle, whom)
+        finally:
+            hit.at = self._maker.at
+
+    async def _caught_up(self) -> None:
+        """Wait until the consumer group, if any, has processed everything now in the log."""
+        if self._overseer is None:
+            return
+        try:
+            await asyncio.wait_for(self._overseer.caught_up(GROUP), WHOLE_S_MAX)
+        except TimeoutError:
+            raise Violated(f"the group had not caught up after {WHOLE_S_MAX:.0f} s") from None
+
+    async def _end_group(self) -> None:
+        try:
+            if not self.violations:
+                await self._caught_up()
+        except Violated as found:
+            self.violations.append(str(found))
+        self.violations += await self._load.end_members(END_S_MAX)
+
+    async def _victims(self, cycle: Cycle) -> Victims:
+        """Wait until the cycle's fault can be injected safely, and choose its victims."""
+        give_up = time.monotonic() + WHOLE_S_MAX
+        while time.monotonic() < give_up:
+            now = await self._situation()
+            found = victims(cycle.kind, now) if now is not None else ()
+            if found:
+                return found[int(cycle.draw * len(found))]
+            await asyncio.sleep(LOOK_S)
+        raise Violated(
+            f"no {cycle.kind} was possible for {WHOLE_S_MAX:.0f} s: {await self._lack()}"
+        )
+
+    async def _appending(self, since: float, budget_s: float) -> None:
+        try:
+            async with asyncio.timeout(budget_s):
+                await self._load.resumed(since)
+        except TimeoutError:
+            raise Violated(f"a client's appends had not gone on after {budget_s:.0f} s") from None
+        except CommandError as error:
+            raise Violated(str(error)) from error
+
+    async def _whole(self) -> None:
+        """Wait for full redundancy."""
+        give_up = time.monotonic() + WHOLE_S_MAX
+        while time.monotonic() < give_up:
+            now = await self._situation()
+            if now is not None and now.whole:
+                return
+            await asyncio.sleep(LOOK_S)
+        raise Violated(f"redundancy was not full after {WHOLE_S_MAX:.0f} s: {await self._lack()}")
+
+    async def _situation(self) -> Situation | None:
+        """Poll the cluster's status. Return None if no replica answers.
+
+        Raises:
+            ViolationError: A process has exited, or the status shows a conflict or lost entries.
+        """
+        health = await self._health()
+        for process in self._cluster.deaths():
+            assert process.status is not None
+            raise Violated(
+                f"{process.program.name} {exit_text(process.status)}: {last_line(process.output())}"
+            )
+        if health is None:
+            return None
+        for conflict in conflicts(health):
+            raise Violated(conflict)
+        unsure = self._maker.unsure
+        whole = not unsure and self._lacking(health) is None
+        return Situation(health, unsure, whole)
+
+    async def _health(self) -> Health | None:
+        asked = parse_addresses(self._cluster.cluster)
+        answers = await ask_replicas(asked, STATUS_S)
+        return assess(asked, answers) if answers else None
+
+    def _lacking(self, health: Health) -> str | None:
+        shape = self._cluster.shape
+        return lacking(health, units=shape.units, chains=shape.chains, replicas=shape.replicas)
+
+    async def _lack(self) -> str:
+        health = await self._health()
+        return "no replica answers" if health is None else self._lacking(health) or "nothing lacks"
+
+    def _made(self, hit: _Hit, until: float) -> Made:
+        """Return a fault with the append delays that it caused up to `until`."""
+        samples = self._load.samples[hit.first_sample :]
+        cost = waits(samples, hit.at, until)
+        return Made(hit.cycle.number, hit.cycle.kind, hit.text, hit.clock, cost, hit.whole_s)
+
+    def _measure(self) -> None:
+        """Measure every fault again, because appends that it delayed may have completed since."""
+        nexts = [hit.at for hit in self._hits[1:]]
+        ends = [*nexts, time.monotonic()]
+        # If no fault was injected, `ends` has one element too many.
+        self.faults = [self._made(hit, until) for hit, until in zip(self._hits, ends, strict=False)]
+
+    async def _conclude(self) -> None:
+        """Read the whole log, compare it with all units, and check the history."""
+        self.history = sorted([*self.history, *self._load.history()], key=lambda each: each.invoked)
+        try:
+            async with asyncio.timeout(FINAL_READ_S_MAX):
+                self.final = await self._read()
+        except TimeoutError:
+            self.violations.append(f"the log was not read in {FINAL_READ_S_MAX:.0f} s")
+        except (CorfuError, FinalLogError) as error:
+            self.violations.append(f"reading the whole log: {error}")
+        if self.final is not None:
+            self.totals = count(self.history, self.final)
+            self.violations += await asyncio.to_thread(judge, self.history, self.final)
+
+    async def _read(self) -> FinalLog:
+        async with corfu.connect(self._cluster.cluster) as log:
+            final = await read_whole(log)
+        # Compare the units only if there is no violation, which implies full redundancy.
+        if not self.violations:
+            self.final = final
+            health = await self._health()
+            if health is None:
+                raise FinalLogError("no replica answers")
+            layout = health.best.layout
+            async with connect_admin(
+                parse_addresses(self._cluster.cluster), layout.cluster
+            ) as asker:
+                await compare_units(asker.driver, layout, final)
+        return final

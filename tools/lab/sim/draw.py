@@ -1,0 +1,383 @@
+"""Draws the random options of a seed.
+
+Each feature is drawn from its own generator, seeded with the feature's name and the seed. Adding a
+feature therefore leaves the other options of every seed unchanged. Keep it that way, and do not
+change the generators' names.
+"""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+
+from msgspec import structs
+
+from corfu.client.settings import ClientSettings
+from corfu.config import HELD_MAX
+from corfu.sequencer.settings import SequencerSettings
+from corfu.storage_units.settings import UnitSettings
+from corfu.tools.lab.workload.members import MemberOptions
+from corfu.types import SyncMode
+
+from .disk_worker import DiskLatency
+from .network import NetworkSettings
+from .options import (
+    FIRST_KINDS,
+    GATEWAY_KINDS,
+    GROUP_KINDS,
+    KEY_STEPS,
+    KEYS,
+    LATER_KINDS,
+    OUTAGE_KINDS,
+    RESTORE_KINDS,
+    Options,
+)
+
+ROT_SHARE = 0.35
+"""Fraction of the seeds with bit rot."""
+GOALS = ("drain", "replace", "add_chain", "abandon")
+"""Operator goals that concern units and chains."""
+
+MEMBER_GOALS = ("replace_replica", "transfer")
+"""Operator goals that concern sequencer replicas."""
+
+GOAL_SHARE = 0.12
+"""Fraction of the seeds with operator goals."""
+
+MEMBER_SHARE = 0.08
+"""Fraction of the seeds in which replicas are replaced."""
+
+LONG_SHARE = 0.005
+"""Fraction of the seeds with a long run."""
+
+RESTORE_SHARE = 0.06
+"""Fraction of the eligible seeds in which a unit is restored from backups."""
+
+OUTAGE_SHARE = 0.04
+"""Fraction of the eligible seeds with outages of whole chains."""
+
+LIVENESS_SHARE = 0.05
+"""Fraction of the seeds in which clients must make progress with a minority stopped."""
+
+
+SPREAD_SHARE = 0.5
+"""Fraction of the seeds in which clients use fan-out writes."""
+
+SHARED_SHARE = 0.5
+"""Fraction of the seeds in which replicas and units share hosts."""
+
+PARALLEL_SHARE = 0.7
+"""Fraction of the seeds in which units forward before their own fsync."""
+
+STREAM_SHARE, GROUP_SHARE = 0.5, 0.25
+"""Fractions of the seeds with streams, and with both streams and consumer groups."""
+
+KEYS_SHARES = (0.55, 0.1, 0.1, 0.25)
+"""Fraction of the seeds for each value of `KEYS`."""
+
+
+def draw(seed: int) -> Options:
+    """Return the random options of a seed, including its cluster shape and settings."""
+    keys = random.Random(f"keys-{seed}").choices(KEYS, KEYS_SHARES)[0]  # noqa: S311
+    options = draw_without_keys(seed)
+    return options if keys == "off" else with_keys(options, seed, keys)
+
+
+def draw_with_gateways(seed: int) -> Options:
+    """Return a seed's options with Kafka gateways, and a run long enough for their failover."""
+    rng, options = random.Random(f"kafka-{seed}"), draw(seed)  # noqa: S311
+    some = tuple(rng.sample(GATEWAY_KINDS, rng.randint(1, 3)))
+    return replace(
+        options,
+        gateways=rng.choice((1, 2, 2, 3)),
+        gateway_kinds=rng.choice((GATEWAY_KINDS, some)),
+        gateway_fault_share=rng.choice((0.3, 0.7, 1.0)),
+        seconds=rng.uniform(3, 8),
+        fault_gap_s=rng.choice((0.5, 1.0, 2.0)),
+        # Trims make offsets jump, and few guarantees can be checked after a jump.
+        trim_clients=rng.choice((0.0, 0.0, 1.0)),
+        transactions=rng.random() < 0.5,
+        clients=1,
+        members=0,
+        append_gap_s=0.3,
+        read_gap_s=0.5,
+    )
+
+
+def with_keys(options: Options, seed: int, keys: str) -> Options:
+    """Return the options with keys, key faults and key management steps added."""
+    if options.kinds == RESTORE_KINDS:
+        # No fault may take down another unit, and a restored folder has outdated access rules.
+        return replace(options, keys=keys, key_kinds=("redirected", "from_nowhere", "tampered"))
+    rng = random.Random(f"key-steps-{seed}")  # noqa: S311
+    shares = {"reopen": 0.15, "require": 0.3 if keys == "on" else 0.8, "revoke": 0.4, "renew": 0.25}
+    steps = [step for step in KEY_STEPS if rng.random() < shares[step]]
+    rng.shuffle(steps)
+    seconds = max(options.seconds, rng.uniform(0.3, 0.7) * (1 + len(steps)))
+    return replace(options, keys=keys, key_steps=tuple(steps), seconds=seconds)
+
+
+def draw_without_keys(seed: int) -> Options:
+    """Return the options of a seed whose cluster has no keys."""
+    options = draw_without_streams(seed)
+    rng = random.Random(f"streams-{seed}")  # noqa: S311
+    drawn = rng.random()
+    if drawn >= STREAM_SHARE:
+        return options
+    options = replace(options, streams=True, streams_first=rng.random() < 0.85)
+    if drawn >= GROUP_SHARE or options.kinds == RESTORE_KINDS:
+        return options
+    return with_groups(options, seed)
+
+
+def with_groups(options: Options, seed: int) -> Options:
+    """Return the options with group members, and a run long enough for leases to expire."""
+    rng = random.Random(f"groups-{seed}")  # noqa: S311
+    dead_s = rng.choice((0.5, 1.0, 1.0, 2.0))
+    some = tuple(rng.sample(GROUP_KINDS, rng.randint(1, 3)))
+    return replace(
+        options,
+        streams=True,
+        members=rng.randint(2, 4),
+        groups=rng.choice((1, 1, 1, 2)),
+        member=MemberOptions(
+            handle_s=rng.choice((0.001, 0.01, 0.05)), slow_share=rng.choice((0.0, 0.005, 0.03))
+        ),
+        member_dead_s=dead_s,
+        group_kinds=rng.choice((GROUP_KINDS, (*some, "failover_in_hand_over"), some)),
+        seconds=max(options.seconds, dead_s + rng.uniform(0.5, 2.5)),
+        fault_gap_s=rng.choice((0.15, 0.3, 0.6)),
+        read_gap_s=0.15,
+    )
+
+
+def draw_without_streams(seed: int) -> Options:
+    """Return the options of a seed without streams, groups or keys."""
+    options = _with_restores(seed, _with_knobs(seed, _with_length(seed, draw_first(seed))))
+    options = _with_outages(seed, options)
+    rng = random.Random(f"parallel-{seed}")  # noqa: S311
+    options = replace(options, parallel_persist=rng.random() < PARALLEL_SHARE)
+    shared = random.Random(f"hosts-{seed}").random() < SHARED_SHARE  # noqa: S311
+    return _with_spreads(seed, replace(options, shared_hosts=shared))
+
+
+def draw_first(seed: int) -> Options:
+    """Return a seed's base options, before run length and process settings are drawn."""
+    rng = random.Random(f"options-{seed}")  # noqa: S311 - a repeatable run is the point
+    stormy = rng.random() < 0.8
+    network = NetworkSettings(
+        loss=rng.choice((0.0, 0.001, 0.02, 0.1)) if stormy else 0.0,
+        duplicate=rng.choice((0.0, 0.01, 0.1)) if stormy else 0.0,
+        delay_s_max=rng.choice((200e-6, 1e-3, 20e-3)),
+        long_delay=rng.choice((0.0, 0.001, 0.01)) if stormy else 0.0,
+        long_delay_s_max=rng.choice((3.0, 20.0)),
+        corrupt=rng.choice((0.0, 0.005)),
+        truncate=rng.choice((0.0, 0.005)),
+    )
+    trims_much = random.Random(f"trims-{seed}").random() < 0.2  # noqa: S311 - repeatable, too
+    every = FIRST_KINDS
+    kinds = every if rng.random() < 0.5 else tuple(rng.sample(every, rng.randint(1, 4)))
+    options = Options(
+        replicas=rng.choice((1, 3, 3, 3, 5)),
+        chains=rng.choice((1, 2, 2, 3)),
+        units_per_chain=rng.choice((1, 2, 3, 3)),
+        spares=rng.choice((0, 0, 1, 2)),
+        clients=rng.randint(1, 3),
+        appenders=rng.randint(1, 3),
+        append_gap_s=rng.choice((0.01, 0.03, 0.1)),
+        fault_gap_s=rng.choice((0.3, 0.7, 2.0)),
+        kinds=kinds,
+        network=network,
+        latency=DiskLatency(stall_probability=rng.choice((0.0, 0.001, 0.02))),
+        unit_journal_bytes=rng.choice((256 << 10, 512 << 10, 2 << 20)),
+        replica_journal_bytes=rng.choice((64 << 10, 256 << 10)),
+        entry_bytes_target=rng.choice((1, 400, 4096, 60_000)),
+        datagram_bytes_max=rng.choice((1200, 1200, 32 << 10)),
+        window_offsets_min=rng.choice((4, 32, 256)),
+        snapshot_slots=rng.choice((8, 64, 1000)),
+        change_gap_s=rng.choice((0.5, 3.0, 10.0)),
+        boot_grace_s=rng.choice((3.0, 30.0)),
+        sync=rng.choice((SyncMode.ALWAYS,) * 5 + (SyncMode.OS,)),
+        # With frequent trims, nearly every rebuild and failover overlaps with one.
+        trim_clients=1.0 if trims_much else 0.4,
+        trim_share=0.9 if trims_much else 0.2,
+    )
+    return _with_members(seed, _with_goals(seed, _with_rot(seed, options)))
+
+
+def _with_spreads(seed: int, options: Options) -> Options:
+    """Enable fan-out writes for some seeds."""
+    rng = random.Random(f"spreads-{seed}")  # noqa: S311
+    if rng.random() >= SPREAD_SHARE:
+        return options
+    return replace(
+        options, spread_share=rng.choice((0.5, 1.0)), older_share=rng.choice((0.0, 0.0, 0.2))
+    )
+
+
+def _with_length(seed: int, options: Options) -> Options:
+    """Shorten most runs and raise their fault rate, to cover more clusters in the same time."""
+    rng = random.Random(f"length-{seed}")  # noqa: S311
+    if rng.random() < LONG_SHARE:
+        return options
+    # An entry with two large records must still fit in one journal file.
+    large_bytes_max = min(options.large_bytes_max, options.unit_journal_bytes // 8)
+    return replace(
+        options,
+        soon=True,
+        seconds=rng.uniform(0.2, 0.45),
+        fault_gap_s=options.fault_gap_s / 6,
+        clients=min(2, options.clients),
+        appenders=min(2, options.appenders),
+        append_gap_s=max(0.03, options.append_gap_s),
+        large_bytes_max=rng.choice((10_000, 10_000, 10_000, large_bytes_max)),
+        goal_load_s=0.4,
+        # Smaller files roll over and are recycled more often, and make restarts faster.
+        unit_journal_bytes=options.unit_journal_bytes // 2,
+        # Most of the run time goes into restoring redundancy after the faults, so shorten that.
+        replicas=min(3, options.replicas),
+        chains=min(2, options.chains),
+        change_gap_s=rng.choice((0.2, 0.5, 1.0)),
+        boot_grace_s=rng.choice((1.0, 3.0)),
+    )
+
+
+def _with_knobs(seed: int, options: Options) -> Options:
+    """Draw the extra fault kinds and the settings of clients, units and replicas."""
+    rng = random.Random(f"knobs-{seed}")  # noqa: S311
+    later: tuple[str, ...] = LATER_KINDS if set(FIRST_KINDS) <= set(options.kinds) else ()
+    if not later and rng.random() < 0.5:
+        later = tuple(rng.sample(LATER_KINDS, rng.randint(1, 3)))
+    return replace(
+        options,
+        kinds=(*options.kinds, *later),
+        cancel_share=rng.choice((0.0, 0.05, 0.3)),
+        visits=rng.random() < 0.3,
+        minority_stops=rng.random() < LIVENESS_SHARE,
+        client=_client_knobs(rng) if rng.random() < 0.5 else ClientSettings(),
+        unit=_unit_knobs(rng) if rng.random() < 0.5 else UnitSettings(),
+        sequencer=_sequencer_knobs(rng) if rng.random() < 0.5 else SequencerSettings(),
+    )
+
+
+def _with_restores(seed: int, options: Options) -> Options:
+    """Let some seeds restore a unit's folder from backups."""
+    rng = random.Random(f"restores-{seed}")  # noqa: S311
+    forbidden = options.goals or options.minority_stops or options.units_per_chain == 1
+    if forbidden or rng.random() >= RESTORE_SHARE:
+        return options
+    # Avoid false failure detection: a few lost probes must not remove the only other copy.
+    sequencer = structs.replace(options.sequencer, unit_dead_s=3.0)
+    return replace(options, kinds=RESTORE_KINDS, sequencer=sequencer)
+
+
+def _with_outages(seed: int, options: Options) -> Options:
+    """Let some seeds take whole chains down while clients continue on the others."""
+    rng = random.Random(f"outages-{seed}")  # noqa: S311
+    if options.goals or options.kinds == RESTORE_KINDS or rng.random() >= OUTAGE_SHARE:
+        return options
+    sequencer = structs.replace(options.sequencer, unit_dead_s=0.5)
+    return replace(
+        options, kinds=OUTAGE_KINDS, sequencer=sequencer, chains=rng.choice((2, 2, 3)),
+        seconds=3.0, fault_gap_s=1.0,
+    )  # fmt: skip
+
+
+def _client_knobs(rng: random.Random) -> ClientSettings:
+    return ClientSettings(
+        linger_s=rng.choice((0.0, 0.01)),
+        gather_s=rng.choice((0.0, 0.005, 0.05)),
+        entries_in_flight_max=rng.choice((1, 2, 64)),
+        bytes_in_flight_max=rng.choice((1 << 20, 8 << 20)),
+        tokens_per_request_max=rng.choice((1, 2, 64)),
+        write_budget_s=rng.choice((0.2, 1.0, 3.0)),
+        write_look_s=rng.choice((0.05, 0.25, 1.0)),
+        unit_budget_s=rng.choice((0.1, 0.5, 2.0)),
+        replica_budget_s=rng.choice((0.1, 0.4, 1.0)),
+        hole_timeout_s=rng.choice((0.01, 0.25, 1.0)),
+        gap_grace_s=rng.choice((0.0, 0.01, 0.2)),
+        read_bytes=rng.choice((1, 5_000, 60_000)),
+        window_bytes=rng.choice((2_000, 1 << 20)),
+        ahead_bytes=rng.choice((2_000, 2 << 20)),
+        follow_wait_s=rng.choice((0.05, 1.0)),
+        follow_bytes=rng.choice((10_000, 8 << 20)),
+        cache_bytes=rng.choice((0, 4 << 20)),
+    )
+
+
+def _unit_knobs(rng: random.Random) -> UnitSettings:
+    return UnitSettings(
+        loads_max=rng.choice((1, 64)),
+        names_loaded_max=rng.choice((HELD_MAX, 65536)),
+        parked_max=rng.choice((1, 4096)),
+        copies_max=rng.choice((1, 64)),
+        copy_s_max=rng.choice((0.5, 10.0)),
+        fill_offsets_max=rng.choice((3, 16384)),
+        read_offsets_max=rng.choice((1024, 4096)),
+        ping_interval_s=rng.choice((0.1, 0.25, 1.0)),
+        unprobed_s=rng.choice((0.5, 2.0)),
+    )
+
+
+def _sequencer_knobs(rng: random.Random) -> SequencerSettings:
+    return SequencerSettings(
+        probe_s=rng.choice((0.2, 0.25)),
+        unit_dead_s=rng.choice((0.5, 1.0, 3.0)),
+        second_dead_s=rng.choice((1.0, 5.0)),
+        mend_s=rng.choice((0.5, 3.0)),
+        seal_s=rng.choice((0.3, 1.0)),
+        hole_sweep_s=rng.choice((0.1, 1.0)),
+        window_s=rng.choice((0.01, 0.1)),
+        clients_max=rng.choice((1, 4096)),
+        answers_max=rng.choice((1, 1024)),
+        waiting_max=rng.choice((2, 4096)),
+        catchup_bytes_max=rng.choice((2_000, 256 << 10)),
+        rebuild_bytes_s=rng.choice((1e6, 64e6)),
+    )
+
+
+def _with_rot(seed: int, options: Options) -> Options:
+    """Enable bit rot for some seeds."""
+    rng = random.Random(f"rot-{seed}")  # noqa: S311
+    if rng.random() >= ROT_SHARE:
+        return options
+    return replace(
+        options,
+        # Give it extra weight: it waits for all other faults to end, and often never gets to run.
+        kinds=(*options.kinds, *["rot"] * max(1, len(options.kinds) // 4)),
+        unit_cache_bytes=rng.choice((0, 64 << 10, 64 << 20)),
+        scrub_rest_s=rng.choice((1.0, 3600.0)),
+    )
+
+
+def _with_goals(seed: int, options: Options) -> Options:
+    rng = random.Random(f"goals-{seed}")  # noqa: S311
+    if rng.random() < 1 - GOAL_SHARE:
+        return options
+    return with_goals(options, seed, tuple(rng.sample(GOALS, rng.randint(1, len(GOALS)))))
+
+
+def _with_members(seed: int, options: Options) -> Options:
+    """Enable replica replacement for some seeds."""
+    rng = random.Random(f"members-{seed}")  # noqa: S311
+    return options if rng.random() >= MEMBER_SHARE else with_members(options)
+
+
+def with_members(options: Options) -> Options:
+    """Return the options with an operator who replaces replicas and transfers leadership."""
+    if options.replicas == 1:
+        return options
+    return replace(options, goals=(*options.goals, *MEMBER_GOALS), settle_s=2 * options.settle_s)
+
+
+def with_goals(options: Options, seed: int, goals: tuple[str, ...]) -> Options:
+    """Return the options with an operator who sets `goals`, and enough spares for them."""
+    rng = random.Random(f"spares-{seed}")  # noqa: S311
+    spares = options.spares + rng.randint(1, options.units_per_chain + 1)
+    return replace(
+        options,
+        goals=goals,
+        spares=spares,
+        goal_gap_s=rng.choice((0.5, 1.5, 3.0)),
+        settle_s=3 * options.settle_s,
+    )

@@ -1,0 +1,144 @@
+"""Fault scheduler of a simulation: draws faults from the seed, injects them and heals them."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Coroutine
+from dataclasses import dataclass
+
+from .bit_rot import Rotten
+from .faults import Step
+from .machine_faults import MachineFaults
+from .network_faults import NetworkFaults
+from .options import CALM
+from .world import World
+
+CAPTURE_EACH_MAX = 8
+_KIND_AT = 3
+"""Byte position of a frame's kind, after the magic number and the version."""
+
+
+def kind_of_datagram(datagram: bytes) -> int | None:
+    """Return the kind of a datagram's first frame, or its rough length if it is encrypted."""
+    return datagram[_KIND_AT] if len(datagram) > _KIND_AT else None
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """Record of an injected fault: its sequence number, start time and kind."""
+
+    number: int
+    at_s: float
+    kind: str
+
+
+class Nemesis:
+    """Injects random faults into a run until `heal` is called.
+
+    Each fault has its own random generator, so that omitting one (`Options.only_faults`) does not
+    change the random choices of the others.
+    """
+
+    def __init__(self, world: World, more: dict[str, Step] | None = None) -> None:
+        self._world = world
+        self._rng = random.Random(f"faults-{world.seed}")  # noqa: S311
+        self._tasks: list[asyncio.Task[None]] = []
+        self._driver: asyncio.Task[None] | None = None
+        self._free = asyncio.Event()
+        self._free.set()
+        self.injected: list[Fault] = []
+        self.rotten = Rotten(world)
+        self._kinds: dict[str, Step] = {
+            **MachineFaults(world).kinds(),
+            **NetworkFaults(world).kinds(),
+            "rot": self._rot,
+            **(more or {}),
+        }
+
+    def begin(self) -> None:
+        """Start injecting faults."""
+        self._world.network.settings = self._world.options.network
+        self._world.network.capture(kind_of_datagram, CAPTURE_EACH_MAX)
+        self._driver = self._spawn(self._drive())
+
+    async def heal(self) -> None:
+        """End all faults and restart all stopped processes. Damage to disks remains."""
+        for task in self._tasks:
+            # Cancelling a failed task would mark its exception as retrieved.
+            if not task.done():
+                task.cancel()
+        await _end_of(self._tasks)
+        self._tasks.clear()
+        world = self._world
+        world.note("nemesis", "heals")
+        world.network.heal()
+        world.network.settings = CALM
+        for host in world.hosts:
+            host.heal()
+            host.start()
+
+    def _spawn(self, step: Coroutine[object, object, None]) -> asyncio.Task[None]:
+        task = asyncio.get_running_loop().create_task(step, name="fault")
+        self._tasks.append(task)
+        return task
+
+    async def _drive(self) -> None:
+        options, loop = self._world.options, self._world.loop
+        number = 0
+        while True:
+            await asyncio.sleep(self._rng.expovariate(1 / options.fault_gap_s))
+            await self._free.wait()
+            kind = self._rng.choice(options.kinds)
+            if (
+                options.members
+                and options.group_kinds
+                and self._rng.random() < options.group_fault_share
+            ):
+                kind = self._rng.choice(options.group_kinds)
+            has_key_faults = options.keys != "off" and options.key_kinds
+            if has_key_faults and self._rng.random() < options.key_fault_share:
+                kind = self._rng.choice(options.key_kinds)
+            has_gateway_faults = options.gateways and options.gateway_kinds
+            if has_gateway_faults and self._rng.random() < options.gateway_fault_share:
+                kind = self._rng.choice(options.gateway_kinds)
+            number += 1
+            if options.only_faults is not None and number not in options.only_faults:
+                continue
+            self.injected.append(Fault(number, loop.now, kind))
+            self._world.count(kind)
+            self._world.note("nemesis", f"fault {number}", kind)
+            rng = random.Random(f"fault-{self._world.seed}-{number}")  # noqa: S311
+            self._spawn(self._kinds[kind](rng))
+
+    async def _rot(self, rng: random.Random) -> None:
+        """Flip bits on one unit's disk, in records that have intact copies on other units.
+
+        No other fault runs until the damage is repaired: losing the other copies as well would
+        legitimately lose data.
+        """
+        if not self._free.is_set():
+            return
+        self._free.clear()
+        try:
+            me = asyncio.current_task()
+            others = [task for task in self._tasks if task not in (me, self._driver)]
+            await _end_of(others)
+            host = rng.choice(self._world.units)
+            if not self.rotten.flip(host, rng):
+                return
+            if rng.random() < 0.5:
+                host.kill()
+                await asyncio.sleep(rng.uniform(0, 0.3))
+                host.start()
+            while self.rotten.left():
+                await self.rotten.scrub()
+                await asyncio.sleep(0.5)
+        finally:
+            self._free.set()
+
+
+async def _end_of(tasks: list[asyncio.Task[None]]) -> None:
+    """Wait for fault tasks. Unlike `gather`, this leaves exceptions for the loop to report."""
+    if tasks:
+        await asyncio.wait(tasks)
