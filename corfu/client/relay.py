@@ -97,7 +97,7 @@ class _RelayReplies:
                 self.set_offset(message.offset)
             case Rejected() if message.epoch == epoch:
                 self.sent = False
-                self._entry.last_error = f"the leader refused tokens: {message.reason.set_offset}"
+                self._entry.last_error = f"the leader refused tokens: {message.reason.name}"
             case _:
                 # From another replica, or about another epoch: it cannot know.
                 pass

@@ -67,11 +67,11 @@ CONTROL_RECEIVED = 2
 """This note came."""
 WRONG_COOKIE = 3
 """A datagram of this session had a wrong pass, or a revoked key."""
-SEEN = 4
+REPLAYED = 4
 """A counter of this session came twice: a copy, or its sender is a clone."""
 LACKS_ROLE = 5
 """The frame with this header takes a higher role."""
-PLAIN = 6
+PLAINTEXT = 6
 """A plain datagram that begins with these bytes was not taken."""
 
 _FRAME = struct.Struct(">3xB8xI12x9s")
@@ -398,7 +398,7 @@ class Sealer:
             self._drop("copy")
             if now >= session.report_at and self._decrypt(session.cipher, datagram):
                 session.report_at = now + 1
-                self._emit(SEEN, sender, name, session_id[9:])
+                self._emit(REPLAYED, sender, name, session_id[9:])
             return b""
         plaintext = self._decrypt(session.cipher, datagram)
         if not plaintext or not (
@@ -509,7 +509,7 @@ class Sealer:
             # Only from the first tenth of the tries, which leaves the rest to greetings.
             if HEADER_BYTES <= size <= PLAINTEXT_BYTES_MAX and self._tries[0] < TRIES_MAX // 10:
                 self._tries[0] += 1
-                self._emit(PLAIN, sender, b"", data)
+                self._emit(PLAINTEXT, sender, b"", data)
             return []
         kept: list[bytes] = []
         for kind, requester, frame in _frames(data):

@@ -53,17 +53,17 @@ _REQUEST = struct.Struct(">16sQ")
 class ControlType(enum.IntEnum):
     """What a note says."""
 
-    GREETING = 1
+    HELLO = 1
     """Give me a pass. About 8 random bytes and who is greeted; the number is a pass back."""
     HELLO_BACK = 2
     """The same, from a server that spoke plainly until it was greeted."""
-    PASS = 3
+    COOKIE = 3
     """The number is your pass. About the greeting, from where it came, and if it went astray."""
     REVOKED = 4
     """Your key is revoked; the number is a `DenialReason`. About the greeting."""
     HELLO_AGAIN = 5
     """A datagram was not taken. About its session."""
-    SEEN = 6
+    REPLAYED = 6
     """A counter came twice. About its session."""
     LACKS_ROLE = 7
     """The number is 256 times the role that it takes, plus the kind. About the request."""
@@ -226,15 +226,15 @@ class Handshaker:
                     self._handle_control(peer, KeyName(name), data, now)
                 case cipher.WRONG_COOKIE:
                     self._send_control(peer, name, ControlType.HELLO_AGAIN, data)
-                case cipher.SEEN:
-                    self._send_control(peer, name, ControlType.SEEN, data)
+                case cipher.REPLAYED:
+                    self._send_control(peer, name, ControlType.REPLAYED, data)
                 case cipher.LACKS_ROLE:
                     kind, request = data[3], data[28:52]
                     self._send_control(
                         peer, name, ControlType.LACKS_ROLE, request, ROLE_BY_KIND[kind] << 8 | kind
                     )
                 case _:
-                    assert event == cipher.PLAIN
+                    assert event == cipher.PLAINTEXT
                     for frame in codec.decode_untrusted(data).frames[:1]:
                         self._handle_plaintext(peer, frame, now)
 
@@ -244,21 +244,17 @@ class Handshaker:
 
     def _handle_control(self, peer: Address, name: KeyName, control: bytes, now: float) -> None:
         control_type, subject, number = CONTROL_BODY.unpack(control)
-        if control_type in (ControlType.GREETING, ControlType.HELLO_BACK):
+        if control_type in (ControlType.HELLO, ControlType.HELLO_BACK):
             if self.policy is not None:
                 self._answer_hello(peer, name, subject, number, now)
-            if (
-                control_type == ControlType.GREETING
-                and self._allows_plaintext
-                and name in self._names
-            ):
+            if control_type == ControlType.HELLO and self._allows_plaintext and name in self._names:
                 # That server requires keys, and this one has not heard of it yet.
                 self._send_hello(peer, now, back=name)
         elif name not in self._names:
             # No program tells a server anything.
             return
         elif (handshake := self._pending_handshake(peer, subject[:8], now)) is not None:
-            if control_type == ControlType.PASS and not self._was_diverted(
+            if control_type == ControlType.COOKIE and not self._was_diverted(
                 peer, subject, number, now
             ):
                 self._complete_handshake(peer, name, number, now)
@@ -272,7 +268,7 @@ class Handshaker:
             if control_type == ControlType.HELLO_AGAIN:
                 self.sealer.forget_way(peer)
                 self._send_hello(peer, now)
-            elif control_type == ControlType.SEEN:
+            elif control_type == ControlType.REPLAYED:
                 self._end_session(peer, now)
         elif (
             control_type == ControlType.LACKS_ROLE
@@ -329,7 +325,7 @@ class Handshaker:
         handshake.sent_at = now
         handshake.turn += overdue
         name = back or self._names[handshake.turn % len(self._names)]
-        control_type = ControlType.GREETING if back is None else ControlType.HELLO_BACK
+        control_type = ControlType.HELLO if back is None else ControlType.HELLO_BACK
         self._send_control(
             to,
             name,
@@ -370,7 +366,7 @@ class Handshaker:
             misdirected = self._own_digest not in (None, subject[8:16])
             subject = subject[:8] + _address_digest(peer) + bytes([misdirected])
             self._send_control(
-                peer, name, ControlType.PASS, subject, self._issue_cookie(peer, now), cookie
+                peer, name, ControlType.COOKIE, subject, self._issue_cookie(peer, now), cookie
             )
         else:
             self._send_control(peer, name, ControlType.REVOKED, subject, denial_code, cookie)

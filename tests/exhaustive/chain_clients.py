@@ -257,14 +257,14 @@ def writer(
                     world.tell(TellNever(granted.token.offset, own))
                 return fate
 
-            async def _unless_newer(self, work, epoch, look_s):  # type: ignore[no-untyped-def]
+            async def _unless_epoch_changes(self, work, epoch, wait_s):  # type: ignore[no-untyped-def]
                 # One thing after the other here: no event loop runs.
                 found = await work
                 if found is None:
                     await self._cluster.refresh()
                 return found
 
-            async def _spread(
+            async def _fan_out(
                 self, entry: OutgoingEntry, granted: GrantedToken, chain: tuple[Unit, ...]
             ) -> bool:
                 if world.layout.epoch != granted.token.epoch:
@@ -286,7 +286,7 @@ def writer(
                     return True
                 return False
 
-        ways = SimpleNamespace(suit=lambda *_: True)
+        ways = SimpleNamespace(should_fan_out=lambda *_: True)
         try:
             writer = Watched(_cluster(world), cast("Any", tokens), _make_no_room, cast("Any", ways))
             offset = await writer.append(entry)

@@ -62,7 +62,7 @@ class SealTarget:
         rng, compiled = self._rng, self.stages.datagrams // _RENEWED_EVERY % 2 and native()
         link = Link(cluster=UNIT_NAMES.cluster, session=bytes(16), settings=LINK, rng=rng)
         return Handshaker(
-            key, link, rng.randbytes, compiled.Sealer if compiled else seal.Sealer
+            key, link, rng.randbytes, compiled.Sealer if compiled else cipher.Sealer
         ), link
 
     def take(self, datagram, kind):
@@ -103,7 +103,7 @@ class SealTarget:
         yield "part of a datagram", sealed[: rng.randrange(len(sealed))]
         if rng.random() < 0.2:
             # About what the guard waits for, or it would not look at the rest.
-            greeting = guard._greetings.get(peer)
+            greeting = guard._handshakes.get(peer)
             about = rng.choice((plain, guard.sealer.way(peer)[0], greeting and greeting.nonce))
             number = rng.choice((rng.choice(EDGES) % 2**32, rng.randrange(1500), rng.randrange(8)))
             note = CONTROL_BODY.pack(rng.randrange(max(ControlType) + 2), about or b"", number)

@@ -181,6 +181,6 @@ def test_crash_is_found_again_by_its_replay(monkeypatch: pytest.MonkeyPatch) -> 
 
 @pytest.mark.parametrize("words", [("takes <= role", "True"), ("asker != name", "False")])
 def test_seal_that_overlooks_role_or_name_is_found_behind_the_tag(words):
-    broken = planting.plant([planting.edit(Sealer, "_allowed", words)])
+    broken = planting.plant([planting.edit(Sealer, "_filter_frames", words)])
     with broken, pytest.raises(CrashError, match="was taken under"):
         run("seal", 1, 5000)

@@ -25,5 +25,5 @@ async def test_entries_that_running_servers_carry_are_in_the_log_once(tmp_path: 
                 acknowledged[await log.append(b"%d" % number)] = b"%d" % number
             assert isinstance(log, LogClient)
             # It knows of a leader that sends them on.
-            assert log._backend.appender._ways.carries
+            assert log._backend.appender._features.can_relay
         assert await contents(cluster) == acknowledged

@@ -151,7 +151,7 @@ BUGS = (
             ),
             edit(
                 write,
-                "judge_write",
+                "outcome_of_write",
                 (
                     "(state is State.DATA and entry_id != entry.id)",
                     "state is State.DATA",

@@ -29,7 +29,10 @@ BUGS = (
             edit(
                 Writer,
                 "_attempt",
-                ("fate = await self._settle(entry, token)", "fate = planted(Fate.OTHER)"),
+                (
+                    "outcome = await self._settle(entry, token)",
+                    "outcome = planted(WriteOutcome.OTHER)",
+                ),
             ),
         ),
         options=run_of(kinds=("kill", "pause"), network=LOSSY),
@@ -40,10 +43,10 @@ BUGS = (
         edits=(
             edit(
                 write,
-                "judge_write",
+                "outcome_of_write",
                 (
                     "case _:",
-                    "case WrongEpoch():\n            return planted(Fate.OTHER)\n        case _:",
+                    "case WrongEpoch():\n            return planted(WriteOutcome.OTHER)\n        case _:",
                 ),
             ),
         ),
@@ -55,11 +58,11 @@ BUGS = (
         edits=(
             edit(
                 write,
-                "judge_write",
+                "outcome_of_write",
                 (
                     "case _:",
                     "case Refused(reason=Reason.NO_SPACE | Reason.BUSY):\n"
-                    "            return planted(Fate.OTHER)\n"
+                    "            return planted(WriteOutcome.OTHER)\n"
                     "        case _:",
                 ),
             ),
@@ -84,8 +87,8 @@ BUGS = (
                 Appender,
                 "__init__",
                 (
-                    "self._writer = Writer(cluster, self._tokens, self._strand, self._ways)",
-                    "self._writer = Writer(cluster, self._tokens, self._strand, self._ways)\n\n"
+                    "self._writer = Writer(cluster, self._tokens, self._mark_stalled, self._features)",
+                    "self._writer = Writer(cluster, self._tokens, self._mark_stalled, self._features)\n\n"
                     "    def late(entry):\n"
                     "        calls = self._queue.take(self._settings.entry_bytes_target)\n"
                     "        if planted.when(bool(calls)):\n"
@@ -101,8 +104,8 @@ BUGS = (
                 Writer,
                 "append",
                 (
-                    "fate = await self._attempt(entry, granted)",
-                    "self.late(entry)\n        fate = await self._attempt(entry, granted)",
+                    "outcome = await self._attempt(entry, granted)",
+                    "self.late(entry)\n        outcome = await self._attempt(entry, granted)",
                 ),
             ),
         ),
@@ -116,19 +119,19 @@ BUGS = (
                 TokenFetcher,
                 "take",
                 (
-                    "future = self._asked_before.pop(entry, None)",
+                    "future = self._taken_over.pop(entry, None)",
                     "stock = self.__dict__.setdefault('stock', [])\n"
                     "    while stock and stock[-1].token.epoch != self._cluster.layout.epoch:\n"
                     "        self.give_back(stock.pop())\n"
                     "    if stock:\n"
                     "        return planted(stock.pop())\n"
-                    "    future = self._asked_before.pop(entry, None)",
+                    "    future = self._taken_over.pop(entry, None)",
                 ),
             ),
             edit(
                 TokenFetcher,
                 "_get",
-                ("self._new_request(len(takers))", "self._new_request(len(takers) + 1)"),
+                ("self._new_request(len(waiters))", "self._new_request(len(waiters) + 1)"),
                 (
                     "self.give_back(granted)",
                     "self.__dict__.setdefault('stock', []).append(granted)",
@@ -143,7 +146,7 @@ BUGS = (
         edits=(
             edit(
                 Appender,
-                "_verdict",
+                "_timeout_error",
                 ("if entry.unsettled is None:", "if entry.unsettled is None or planted():"),
             ),
         ),

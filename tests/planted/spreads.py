@@ -79,7 +79,7 @@ BUGS = (
         edits=(
             edit(
                 write,
-                "spread",
+                "fan_out_write",
                 ("asyncio.as_completed(asks)", "asyncio.as_completed(asks[: planted(1)])"),
             ),
         ),

@@ -34,7 +34,7 @@ BUGS = (
             edit(
                 _Recovery,
                 "run",
-                ("LiveFile(pieces[-1].start, base.seed", "LiveFile(None, base.seed"),
+                ("LiveFile(batches[-1].start, base.seed", "LiveFile(None, base.seed"),
             ),
             edit(_Recovery, "_keep", ("if not header.opening:", "if planted(False):")),
         ),

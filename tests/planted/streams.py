@@ -61,7 +61,9 @@ BUGS = (
     Bug(
         name="lease-from-the-answer",
         broken="A member counts its lease from when the answer came, not from when its word left.",
-        edits=(edit(Assignment, "heard", ("sent + answer", "planted(self.now()) + answer")),),
+        edits=(
+            edit(Assignment, "handle_reply", ("sent + answer", "planted(self.now()) + answer")),
+        ),
         options=members_with("member_frozen", "member_sleeps", "member_cut_off"),
     ),
     Bug(
@@ -78,7 +80,7 @@ BUGS = (
         edits=(
             edit(
                 Assignment,
-                "heard",
+                "handle_reply",
                 (
                     "if run.fence > self._fences[number]:",
                     "if run.fence > self._fences[number] or planted.when("
@@ -123,11 +125,11 @@ BUGS = (
         edits=(
             edit(
                 Assignment,
-                "_cursors",
+                "_cursor_ranges",
                 (
                     "min(slot.cursor for slot in run)",
                     "min(Position(slot.cursor.offset, slot.cursor.index"
-                    " + planted.when(slot.number in self._hands)) for slot in run)",
+                    " + planted.when(slot.number in self._busy)) for slot in run)",
                 ),
             ),
         ),

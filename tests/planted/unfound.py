@@ -36,8 +36,8 @@ UNFOUND = (
         edits=(
             edit(
                 RelayWriter,
-                "_find_out",
-                ("await self._look_for(entry, message)", "planted(None)"),
+                "_resolve_token",
+                ("await self._search_by_filling(entry, message)", "planted(None)"),
             ),
         ),
         options=CARRIED,

@@ -79,7 +79,7 @@ def examples(ends):
     """Return what the golden datagrams hold, and how they are sealed."""
     ends.entropy = lambda count: {6: b"pepper", 8: b"session1", 32: bytes(32)}[count]
     server, client = ends.pair()
-    note = CONTROL_BODY.pack(ControlType.GREETING, b"greeting", client.pass_for(SERVER, 0))
+    note = CONTROL_BODY.pack(ControlType.HELLO, b"greeting", client.pass_for(SERVER, 0))
     written = frame(3, payload=b"entry-id-0000001")
     return {
         "greeting": (note, client.seal_note(KEY.name, 0, note)),

@@ -216,7 +216,7 @@ def test_pass_is_believed_only_from_the_server_greeted_and_for_that_greeting(net
     head, client = net.open(HEAD, REQUIRED), net.open(CLIENT, WRITER)
     head.send(TAIL, GetServer(head.new_request()))
     net.wait(0.01)
-    nonce = head.guard._greetings[TAIL].nonce
+    nonce = head.guard._handshakes[TAIL].nonce
     server, name = net.open(OTHER, REQUIRED), REQUIRED.outgoing_keys[0]
     for by, key, about, sender, believed in [
         (client, WRITER.name, nonce, TAIL, False),
@@ -225,7 +225,7 @@ def test_pass_is_believed_only_from_the_server_greeted_and_for_that_greeting(net
         (server, name, nonce, TAIL, True),
     ]:
         net.deliver(
-            by.guard.sealer.seal_note(key, 0, CONTROL_BODY.pack(ControlType.PASS, about, 5)),
+            by.guard.sealer.seal_note(key, 0, CONTROL_BODY.pack(ControlType.COOKIE, about, 5)),
             sender,
             HEAD,
         )
@@ -340,7 +340,7 @@ def test_open_log_ends_only_when_most_replicas_refuse_it_under_its_key(net, revo
     client = net.open(CLIENT, WRITER)
     cluster = Cluster(client, ClientSettings(), net.rng, replicas)
     cluster._layout = SimpleNamespace(replicas=[SimpleNamespace(address=at) for at in replicas])
-    cluster._leader, cluster.gone = HEAD, why.append
+    cluster._leader, cluster.on_fatal_error = HEAD, why.append
     with pytest.raises(UnavailableError):
         net.loop.run(cluster.ask_leader(GetServer(client.new_request()), 5, "ask"))
     assert len(cluster._denials) == 3

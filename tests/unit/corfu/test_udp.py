@@ -252,7 +252,7 @@ def test_kernel_drops_are_read_for_this_socket(run: Run, bind_udp: Bind) -> None
 def test_kernel_drops_are_told_once(
     run: Run, bind_udp: Bind, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("corfu.runtime.serving.DROPS_TOLD_S", 0.001)
+    monkeypatch.setattr("corfu.runtime.serving.DROP_REPORT_INTERVAL_S", 0.001)
 
     async def main() -> None:
         a, b = await bind_udp(HOST, 0), await bind_udp(HOST, 0)
@@ -279,7 +279,7 @@ def test_kernel_drops_are_told_once(
 def test_drops_are_not_told_while_no_buffer_was_full(run, monkeypatch):
     async def main():
         looks, said = asyncio.Queue(), []
-        monkeypatch.setattr("corfu.runtime.serving.DROPS_TOLD_S", 0)
+        monkeypatch.setattr("corfu.runtime.serving.DROP_REPORT_INTERVAL_S", 0)
         monkeypatch.setattr("corfu.runtime.serving.overflows", lambda: 7)
         with reporting_drops(
             SimpleNamespace(drops=lambda: looks.put_nowait(1) or 100), said.append

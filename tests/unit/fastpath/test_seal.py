@@ -125,7 +125,7 @@ def test_random_calls_do_the_same_in_both(lane):
     for seed in range(20):
         seen += run_calls(lane, seed)
     reasons = {"junk", "key", "tag", "pass", "copy", "revoked", "name", "role", "plain"}
-    assert set(seen) >= {"opened", *reasons, *range(cipher.PLAIN + 1)}
+    assert set(seen) >= {"opened", *reasons, *range(cipher.PLAINTEXT + 1)}
 
 
 def greeted(lane):
