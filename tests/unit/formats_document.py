@@ -64,7 +64,7 @@ MODULES = (
 
 
 def _namespace() -> dict[str, Any]:
-    names: dict[str, Any] = {"commands": state, "Statement": Statement}
+    names: dict[str, Any] = {"commands": state, "RangeUpdate": Statement}
     for module in MODULES:
         names |= vars(module)
     exec(BLOCKS["python", "names"], names)

@@ -15,7 +15,7 @@ REPLICAS = LAYOUT.replicas
 ALIVE = Condition(dead=False, silent_s=0.1, doubt=False, frozen=False)
 
 
-def is_dead(silent_s: float = 1.1) -> Condition:
+def dead(silent_s: float = 1.1) -> Condition:
     return Condition(dead=True, silent_s=silent_s, doubt=False, frozen=False)
 
 

@@ -182,9 +182,9 @@ def test_unit_is_left_out_sooner_if_its_whole_host_is_silent() -> None:
         each.record_miss(ONE, 0.1)
         each.record_miss(ONE, 0.1)
 
-    def is_dead(now: float, *, host_down: bool) -> bool:
+    def dead(now: float, *, host_down: bool) -> bool:
         views.record_remote_views(ReplicaId(2), other.local_views(now), now)
-        return views.is_dead(ONE, now, STATE.replicas, ReplicaId(1), host_down=gone)
+        return views.is_dead(ONE, now, STATE.replicas, ReplicaId(1), host_down=host_down)
 
     assert not dead(0.49, host_down=True)
     assert dead(0.51, host_down=True)

@@ -29,7 +29,7 @@ def state(directory, member, heir, *stated, round_=1):
 
 
 def stored(directory, group=1):
-    return [(*each[:4], each.cursor.offset) for each in RunTable.load(directory, group).runs]
+    return [(*each[:4], each.cursor.offset) for each in RunTable.load(directory, group).ranges]
 
 
 @pytest.fixture

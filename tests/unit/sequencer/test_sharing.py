@@ -90,7 +90,7 @@ class Bench(Pump):
             self.run(1)
 
     def runs(self):
-        return RunTable.load(self.core(self.leader()).directory, self.group).runs
+        return RunTable.load(self.core(self.leader()).directory, self.group).ranges
 
     def owners(self):
         return {each.member for each in self.runs()}

@@ -58,12 +58,12 @@ _PROPOSAL_LOOK_S = 0.0005
 
 def wrong_change(old: RunTable, new: RunTable, *, by_reset: bool) -> str | None:
     """Return the rule violated by a command that changed `old` into `new`, or None."""
-    edges = [(0, 0), *(run[:2] for run in new.runs), (GROUP_SLOTS, math.inf)]
+    edges = [(0, 0), *(run[:2] for run in new.ranges), (GROUP_SLOTS, math.inf)]
     if not all(left[1] == right[0] < right[1] for left, right in pairwise(edges)):
-        return f"fence: not every slot is in one run: {new.runs}"
-    if new.fence < max(old.fence, *(run.fence for run in new.runs)):
+        return f"fence: not every slot is in one run: {new.ranges}"
+    if new.fence < max(old.fence, *(run.fence for run in new.ranges)):
         return f"fence: the group's highest is only {new.fence}"
-    for slot in sorted({run.first for run in (*old.runs, *new.runs)}):
+    for slot in sorted({run.first for run in (*old.ranges, *new.ranges)}):
         was, now = _run_at(old, slot), _run_at(new, slot)
         is_new = now.fence > old.fence
         if now.fence < was.fence or (now.member != was.member and not is_new):
@@ -74,13 +74,13 @@ def wrong_change(old: RunTable, new: RunTable, *, by_reset: bool) -> str | None:
 
 
 def _run_at(table: RunTable, slot: int) -> OwnedRun:
-    return next(run for run in table.runs if slot < run.end)
+    return next(run for run in table.ranges if slot < run.end)
 
 
 def _hands_over(value: bytes) -> bool:
     command = decode(value)
     return isinstance(command, ChangeRuns) and any(
-        each.heir and each.member for each in command.statements
+        each.new_owner and each.member for each in command.updates
     )
 
 
@@ -182,7 +182,7 @@ class Groups:
             elif _hands_over(value):
                 self.reach("chosen")
                 self.world.note(name, f"slots change hands, fence {table.fence}")
-            runs = tuple((run.first, run.fence, place_of(run.cursor)) for run in table.runs)
+            runs = tuple((run.first, run.fence, place_of(run.cursor)) for run in table.ranges)
             now = self.recorder.now()
             self.recorder.keep(Cursors(now, now, f"Paxos slot {slot}", name, runs))
 
