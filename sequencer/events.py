@@ -20,7 +20,7 @@ from corfu.ports import Effect, Persist, Send, Tell
 from corfu.types import Address, Ballot
 
 
-class TermBegins(Struct, frozen=True):
+class TermStarted(Struct, frozen=True):
     """This replica leads with `ballot`: the procedures of a term are to run."""
 
     ballot: Ballot
@@ -38,48 +38,48 @@ class UnitsChanged(Struct, frozen=True):
     """A unit gave reason to look at it."""
 
 
-class TrimAsked(Struct, frozen=True):
+class TrimRequested(Struct, frozen=True):
     """A client asks to trim; only while this replica grants."""
 
     request: Trim
     sender: Address
 
 
-class GoalAsked(Struct, frozen=True):
+class GoalRequested(Struct, frozen=True):
     """An operator states a goal; only while this replica leads."""
 
     request: SetGoal
     sender: Address
 
 
-class RetentionAsked(Struct, frozen=True):
+class RetentionRequested(Struct, frozen=True):
     """An operator asks for the retention, or sets it; only while this replica leads."""
 
     request: GetRetention | SetRetention
     sender: Address
 
 
-class MemberElsewhere(Struct, frozen=True):
+class ReplicaMoveReported(Struct, frozen=True):
     """A member says that it is at another address than the members list names."""
 
     member: Replica
 
 
-class KeysAsked(Struct, frozen=True):
+class KeysRequested(Struct, frozen=True):
     """A request about keys has come."""
 
     request: Message
     sender: Address
 
 
-class OrderCame(Struct, frozen=True):
+class OrderReceived(Struct, frozen=True):
     """An order has come, for the log; it is carried out elsewhere."""
 
     order: Message
     sender: Address
 
 
-class NoMember(Struct, frozen=True):
+class ReplicaRemoved(Struct, frozen=True):
     """Another replica has taken the place of this one: its process is to end."""
 
 
@@ -89,11 +89,18 @@ class Alarm(Struct, frozen=True):
     text: str
 
 
-ToldOfTerm = StateChanged | UnitsChanged | TrimAsked | GoalAsked | RetentionAsked
+TermEvent = StateChanged | UnitsChanged | TrimRequested | GoalRequested | RetentionRequested
 """What the procedures of a term are told as well."""
 
-Told = (
-    TermBegins | TermEnded | ToldOfTerm | MemberElsewhere | KeysAsked | OrderCame | NoMember | Alarm
+ReplicaEvent = (
+    TermStarted
+    | TermEnded
+    | TermEvent
+    | ReplicaMoveReported
+    | KeysRequested
+    | OrderReceived
+    | ReplicaRemoved
+    | Alarm
 )
 """What the process is told."""
 
@@ -112,7 +119,7 @@ class PendingEffects:
         """Note that something was journalled."""
         self._effects.append(Persist())
 
-    def notify(self, what: Told) -> None:
+    def notify(self, what: ReplicaEvent) -> None:
         """Tell the process."""
         self._effects.append(Tell(what))
 

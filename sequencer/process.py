@@ -24,23 +24,23 @@ from corfu.types import Address, Ballot, Epoch, Incarnation, ReplicaId, Slot
 
 from .events import (
     Alarm,
-    GoalAsked,
-    KeysAsked,
-    MemberElsewhere,
-    NoMember,
-    OrderCame,
-    RetentionAsked,
+    GoalRequested,
+    KeysRequested,
+    OrderReceived,
+    ReplicaEvent,
+    ReplicaMoveReported,
+    ReplicaRemoved,
+    RetentionRequested,
     StateChanged,
-    TermBegins,
     TermEnded,
-    Told,
-    TrimAsked,
+    TermStarted,
+    TrimRequested,
     UnitsChanged,
 )
-from .leader.context import Shell, TermContext
-from .leader.credentials import ORDERS, KeyDesk
+from .leader.context import ReplicaDriver, TermContext
+from .leader.credentials import ORDERS, KeyHandler
 from .leader.term import LeaderTerm
-from .paxos.acceptor import VoteMemory
+from .paxos.acceptor import AcceptorDoubt
 from .paxos.storage import (
     ExpelledError,
     ReplicaIdentity,
@@ -66,9 +66,9 @@ _HAND_OVER_S = 0.5
 _HAND_OVER_POLL_S = 0.02
 
 _DOUBT_TEXTS = {
-    VoteMemory.BLANK: "a new folder: it asks the other replicas before it votes",
-    VoteMemory.JOINING: "a new folder: it votes once it is a member (corfu sequencer replace)",
-    VoteMemory.TORN: "its journal does not end whole: it asks the other replicas before it votes",
+    AcceptorDoubt.BLANK: "a new folder: it asks the other replicas before it votes",
+    AcceptorDoubt.JOINING: "a new folder: it votes once it is a member (corfu sequencer replace)",
+    AcceptorDoubt.TORN: "its journal does not end whole: it asks the other replicas before it votes",
 }
 
 
@@ -92,7 +92,7 @@ def format_replica(
     identity = ReplicaIdentity(bootstrap.cluster, replica, incarnation)
     state = first_state(bootstrap.layout())
     format_folder(
-        disk, identity, Slot(0), state, settings.journal, VoteMemory.BLANK, required=required
+        disk, identity, Slot(0), state, settings.journal, AcceptorDoubt.BLANK, required=required
     )
 
 
@@ -125,7 +125,7 @@ def format_joining(
         slot,
         state,
         settings.journal,
-        VoteMemory.JOINING,
+        AcceptorDoubt.JOINING,
         directory,
         required=required,
     )
@@ -190,13 +190,13 @@ class ReplicaProcess:
         self._wall = wall
         self._keys = keys
         self._keeper: KeyManager | None = None
-        self._key_desk: KeyDesk | None = None
+        self._key_desk: KeyHandler | None = None
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._term: LeaderTerm | None = None
         self._term_task: asyncio.Task[None] | None = None
         self._core: ReplicaCore | None = None
         self._driver: Driver | None = None
-        self._moving: Moving | None = None
+        self._moving: AddressUpdater | None = None
         self._applied = asyncio.Event()
         self._epoch_begins = asyncio.Event()
         self._past_epoch: Epoch | None = None
@@ -263,10 +263,10 @@ class ReplicaProcess:
         keeper.attach(self._driver)
         if self._driver.guard is not None:
             self._driver.guard.set_address(self._advertise or self._datagrams.address)
-        self._key_desk = KeyDesk(self._context(), keeper, self._driver.link.asker)
+        self._key_desk = KeyHandler(self._context(), keeper, self._driver.link.asker)
         for order in ORDERS if self._keys else ():
             core.tell_of(order)
-        self._moving = Moving(
+        self._moving = AddressUpdater(
             core,
             self._driver,
             bound=self._datagrams.address,
@@ -311,10 +311,10 @@ class ReplicaProcess:
 
     # What the core tells.
 
-    def _told(self, what: Told) -> None:
+    def _told(self, what: ReplicaEvent) -> None:
         assert self._key_desk is not None
         match what:
-            case TermBegins(ballot):
+            case TermStarted(ballot):
                 self._log(f"leads with ballot {ballot.round}.{ballot.replica}")
                 assert self._term_task is None
                 self._term = LeaderTerm(self._context(), self._key_desk.begin_term())
@@ -326,20 +326,26 @@ class ReplicaProcess:
                     self._term.end()
                     self._term_task.cancel()
                 self._term = self._term_task = None
-            case StateChanged() | UnitsChanged() | TrimAsked() | GoalAsked() | RetentionAsked():
+            case (
+                StateChanged()
+                | UnitsChanged()
+                | TrimRequested()
+                | GoalRequested()
+                | RetentionRequested()
+            ):
                 if isinstance(what, StateChanged):
                     self._key_desk.on_applied()
                     self._note_applied()
                 if self._term is not None:
                     self._term.handle_event(what)
-            case MemberElsewhere(member):
+            case ReplicaMoveReported(member):
                 assert self._moving is not None
                 self._spawn(self._moving.verify_move(member), f"look for replica {member.id}")
-            case KeysAsked(request, sender):
+            case KeysRequested(request, sender):
                 self._key_desk.handle(request, sender)
-            case OrderCame(order, sender):
+            case OrderReceived(order, sender):
                 self._key_desk.note_order(order, sender)
-            case NoMember():
+            case ReplicaRemoved():
                 self._loop.call_soon(self._failed, ExpelledError())
             case Alarm(text):
                 self._log(f"ALARM: {text}")
@@ -452,13 +458,13 @@ _AGAIN_S_MAX = 10.0
 """How long a moved replica waits before it says so again; doubles."""
 
 
-class Moving:
+class AddressUpdater:
     """What one replica does about its own address, and about others that have moved."""
 
     def __init__(
         self,
         core: ReplicaCore,
-        shell: Shell,
+        shell: ReplicaDriver,
         *,
         bound: Address,
         advertise: Address | None,

@@ -68,40 +68,40 @@ from corfu.types import (
 )
 
 from .events import (
-    GoalAsked,
-    MemberElsewhere,
-    OrderCame,
+    GoalRequested,
+    OrderReceived,
     PendingEffects,
+    ReplicaMoveReported,
     StateChanged,
     TermEnded,
-    TrimAsked,
+    TrimRequested,
     UnitsChanged,
 )
 from .handlers import tokens
 from .handlers.context import Handler
-from .handlers.directory import DirectoryDesk
-from .handlers.groups import GroupDesk
+from .handlers.directory import DirectoryHandler
+from .handlers.groups import GroupHandler
 from .handlers.status import EpochTimes, history_of, layout_is, registered, status_of
 from .handlers.tokens import (
-    Answer,
-    CarryDesk,
     GrantTimes,
-    Medians,
-    Seekers,
-    TokenDesk,
+    LeaderWaiters,
+    MedianWriteLatency,
+    RelayHandler,
+    TokenHandler,
+    TokenReply,
     WaitingTails,
     WriteReports,
 )
-from .paxos.node import PaxosGroup
-from .paxos.proposer import Done
-from .paxos.storage import ReplicaIdentity, Restored, directory_operations
+from .paxos.node import PaxosNode
+from .paxos.proposer import ProposalCallback
+from .paxos.storage import ReplicaIdentity, RestoredReplica, directory_operations
 from .settings import SequencerSettings
 from .state.directory import Directory
 from .state.machine import member_of
-from .state.model import Applied, Command, RegisterUnit, ReplicaState, ReserveOffsets
-from .state.retention import Ages, retention_of
+from .state.model import ApplyResult, Command, RegisterUnit, ReplicaState, ReserveOffsets
+from .state.retention import OffsetAges, retention_of
 from .units.planner import NO_OUTAGE, Outage, find_outage
-from .units.tracker import Newcomers, Probing, UnitViews, Whereabouts, known_units
+from .units.tracker import Prober, RegistrationProber, UnitLocator, UnitTracker, known_units
 
 if TYPE_CHECKING:
     from corfu.fastpath._native import PlainRole
@@ -126,7 +126,7 @@ class ReplicaCore:
         identity: ReplicaIdentity,
         session: Incarnation,
         settings: SequencerSettings,
-        restored: Restored,
+        restored: RestoredReplica,
         rng: random.Random,
         now: float,
         native: ModuleType | None = None,
@@ -134,7 +134,7 @@ class ReplicaCore:
         """Make a replica; `native` is the compiled path, None to do without."""
         self.journal: Journal = restored.votes.journal
         self.identity = identity
-        self.tracker = UnitViews(
+        self.tracker = UnitTracker(
             dead_s=settings.unit_dead_s,
             host_dead_s=settings.host_dead_s,
             dead_s_max=settings.second_dead_s,
@@ -142,21 +142,21 @@ class ReplicaCore:
         )
         self._settings = settings
         self._out = PendingEffects()
-        self._desk: TokenDesk | None = None
+        self._desk: TokenHandler | None = None
         self._issued_before = 0
         """How many tokens the desks of earlier epochs have issued."""
-        self._carrying: CarryDesk | None = None
-        self._looked_at: tuple[TokenDesk | None, ReplicaState | None] = None, None
+        self._carrying: RelayHandler | None = None
+        self._looked_at: tuple[TokenHandler | None, ReplicaState | None] = None, None
         self._grants = False
         """Whether these two let anything be granted."""
         self._twins = native or tokens
         self._reports: WriteReports = self._twins.WriteReports()
-        self._medians = Medians()
+        self._medians = MedianWriteLatency()
         self._times: GrantTimes = self._twins.GrantTimes()
         self._tails = WaitingTails(settings.waiting_max)
-        self._seekers = Seekers(settings.waiting_max)
+        self._seekers = LeaderWaiters(settings.waiting_max)
         self._learner = restored.learner
-        self._paxos = PaxosGroup(
+        self._paxos = PaxosNode(
             identity=identity,
             session=session,
             settings=settings,
@@ -169,15 +169,15 @@ class ReplicaCore:
         self.epoch_times = EpochTimes(self.state.active.epoch, now)
         # Before the first heartbeat is answered: to tell of no unit would mean something else.
         self.tracker.retain(known_units(self.state), now)
-        self.whereabouts = Whereabouts()
-        self._probing = Probing(
+        self.whereabouts = UnitLocator()
+        self._probing = Prober(
             settings, self.tracker, self.whereabouts, self._out, self._paxos.new_request, now
         )
-        self._newcomers = Newcomers(self._out, self._paxos.new_request)
-        self.directory_desk = DirectoryDesk(self, self._out, settings.waiting_max)
-        self.ages = Ages(self.directory, now)
+        self._newcomers = RegistrationProber(self._out, self._paxos.new_request)
+        self.directory_handler = DirectoryHandler(self, self._out, settings.waiting_max)
+        self.ages = OffsetAges(self.directory, now)
         self._add_timers()
-        self._group_desk = GroupDesk(self, settings)
+        self._group_desk = GroupHandler(self, settings)
         self._handlers = self._table()
 
     def _table(self) -> dict[type[Message], Handler]:
@@ -199,7 +199,7 @@ class ReplicaCore:
             Heartbeat: self._on_heartbeat,
             GetImage: self._paxos.learning.on_get_image,
             ImagePart: self._on_image_part,
-            **self.directory_desk.handlers,
+            **self.directory_handler.handlers,
             **self._group_desk.handlers,
         }
 
@@ -208,7 +208,7 @@ class ReplicaCore:
         handle = self._handlers[order]
 
         def report_and_handle(message: Message, sender: Address, now: float) -> None:
-            self._out.notify(OrderCame(message, sender))
+            self._out.notify(OrderReceived(message, sender))
             handle(message, sender, now)
 
         self._handlers[order] = report_and_handle
@@ -262,7 +262,7 @@ class ReplicaCore:
     # The procedures' side.
 
     @property
-    def paxos(self) -> PaxosGroup:
+    def paxos(self) -> PaxosNode:
         """The Paxos group, to look at."""
         return self._paxos
 
@@ -301,7 +301,7 @@ class ReplicaCore:
         """What units may believe: no offset at or above it is granted yet."""
         return self.state.reserved_until
 
-    def propose(self, command: Command, done: Done, now: float) -> list[Effect]:
+    def propose(self, command: Command, done: ProposalCallback, now: float) -> list[Effect]:
         """Propose a command; `done` hears its applied outcome, None if that stays unknown."""
         self._paxos.propose(command, done, now)
         self.group_changed()
@@ -324,10 +324,10 @@ class ReplicaCore:
             active.epoch, active.first_offset, self.state.reserved_until, self._settings,
             self._reports, self._times,
         )  # fmt: skip
-        self._desk = TokenDesk(granted, self._settings)
+        self._desk = TokenHandler(granted, self._settings)
         self._carrying = None
         if self._settings.carries:
-            self._carrying = CarryDesk(self._desk, active, self._twins.Carries(now))
+            self._carrying = RelayHandler(self._desk, active, self._twins.Carries(now))
         self._look_for_outage(now)
         if old is not None:
             self._issued_before += old.issued
@@ -371,7 +371,7 @@ class ReplicaCore:
     def on_deposed(self) -> None:
         """Grant no more, and send who waits elsewhere."""
         self._out.notify(TermEnded())
-        self.directory_desk.on_deposed()
+        self.directory_handler.on_deposed()
         self._group_desk.on_deposed()
         if self._desk is not None:
             for request, sender in self._desk.waiting():
@@ -404,7 +404,7 @@ class ReplicaCore:
     def on_confirmed(self, now: float) -> None:
         """Answer who waits for the tail, as far as a majority has confirmed the leader."""
         self._group_desk.mark_leading(now)
-        self.directory_desk.on_confirmed(now)
+        self.directory_handler.on_confirmed(now)
         if self._desk is None:
             return
         for waiting in self._tails.confirmed(self._paxos.confirmed_round):
@@ -461,7 +461,7 @@ class ReplicaCore:
         # A leader that waits for a unit sends its heartbeat sooner.
         self._paxos_timer.move()
 
-    def ages_at(self, now: float) -> Ages:
+    def ages_at(self, now: float) -> OffsetAges:
         """Return `ages`, having counted the time up to now."""
         self.ages.advance(self.directory, self.tail or self.state.closed_until, now)
         return self.ages
@@ -573,7 +573,7 @@ class ReplicaCore:
             return
         epoch, ballot = desk.epoch, self._paxos.ballot
 
-        def done(outcome: Applied | None) -> None:
+        def done(outcome: ApplyResult | None) -> None:
             if self._desk is desk:
                 accepted = outcome is not None and outcome.accepted
                 self._answer(desk.reserved(until if accepted else None, now))
@@ -635,7 +635,7 @@ class ReplicaCore:
     def _on_moved(self, message: Moved, _sender: Address, _now: float) -> None:
         known = member_of(self.state, message.member.id)
         if known is not None and known.address != message.member.address:
-            self._out.notify(MemberElsewhere(message.member))
+            self._out.notify(ReplicaMoveReported(message.member))
 
     def _on_writes_took(self, message: ReportLatency, _sender: Address, now: float) -> None:
         self._medians.add(message.write_p50_us, now)
@@ -644,7 +644,7 @@ class ReplicaCore:
         if self._desk is None:
             self.not_leader(message.request, sender)
         else:
-            self._out.notify(TrimAsked(message, sender))
+            self._out.notify(TrimRequested(message, sender))
 
     def _look_up(self, message: _Lookup, sender: Address, now: float) -> None:
         self._out.send(sender, self._looked_up(message, now), ordered=False)
@@ -683,7 +683,7 @@ class ReplicaCore:
     def _on_set_goal(self, message: SetGoal, sender: Address, _now: float) -> None:
         # Also while it cannot grant: a goal may be what is needed for that.
         if self._paxos.leads:
-            self._out.notify(GoalAsked(message, sender))
+            self._out.notify(GoalRequested(message, sender))
         else:
             self.not_leader(message.request, sender)
 
@@ -713,7 +713,7 @@ class ReplicaCore:
         reply = Rejected(request, self.state.active.epoch, reason, text)
         self._out.send(to, reply, ordered=False)
 
-    def _answer(self, answers: list[Answer]) -> None:
+    def _answer(self, answers: list[TokenReply]) -> None:
         for answer in answers:
             # The window was chosen by a majority's durable votes: nothing of the grant waits for
             # this replica's own disk.

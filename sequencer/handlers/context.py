@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 from corfu.messages import Rejection
-from corfu.sequencer.paxos.node import PaxosGroup
+from corfu.sequencer.paxos.node import PaxosNode
 from corfu.sequencer.paxos.storage import ReplicaIdentity
 from corfu.sequencer.state.directory import Directory
 from corfu.sequencer.state.model import ReplicaState
@@ -22,7 +22,7 @@ class HandlerContext(Protocol):
     identity: ReplicaIdentity
 
     @property
-    def paxos(self) -> PaxosGroup:
+    def paxos(self) -> PaxosNode:
         """This replica's Paxos node."""
         ...
 

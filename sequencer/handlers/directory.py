@@ -42,8 +42,8 @@ from corfu.messages import (
     ShapeStreams,
     StreamsAre,
 )
-from corfu.sequencer.events import KeysAsked, PendingEffects, RetentionAsked
-from corfu.sequencer.paxos.proposer import Done
+from corfu.sequencer.events import KeysRequested, PendingEffects, RetentionRequested
+from corfu.sequencer.paxos.proposer import ProposalCallback
 from corfu.sequencer.state.directory import CreateStreams, DirectoryCommand, Kind, OpenDirectory
 from corfu.sequencer.state.gateways import (
     ChangeCell,
@@ -53,7 +53,7 @@ from corfu.sequencer.state.gateways import (
     reshaped,
     shape_of,
 )
-from corfu.sequencer.state.model import Applied
+from corfu.sequencer.state.model import ApplyResult
 from corfu.sequencer.state.retention import retention_problem
 from corfu.types import Address, Incarnation, RequestId
 
@@ -73,7 +73,7 @@ class _Poll(NamedTuple):
     shown_at: dict[Incarnation, float]
 
 
-class DirectoryDesk:
+class DirectoryHandler:
     """Takes the requests about streams and cells, and serves the other desks that keep rows."""
 
     def __init__(self, core: HandlerContext, outbox: PendingEffects, waiting_max: int) -> None:
@@ -112,14 +112,14 @@ class DirectoryDesk:
         self.come_back(message, sender)
         return False
 
-    def propose(self, command: DirectoryCommand, done: Done, now: float) -> None:
+    def propose(self, command: DirectoryCommand, done: ProposalCallback, now: float) -> None:
         """Propose a command; `done` hears its outcome, None if that stays unknown."""
         may = self._core.directory.is_open or isinstance(command, OpenDirectory)
         if not may or self._proposed >= PROPOSALS_MAX or self._core.paxos.is_nearly_full:
             done(None)
             return
 
-        def finished(outcome: Applied | None) -> None:
+        def finished(outcome: ApplyResult | None) -> None:
             self._proposed -= 1
             done(outcome)
 
@@ -210,7 +210,7 @@ class DirectoryDesk:
             elif trial and (problem := retention_problem(self._core.directory, trial)):
                 self.refuse(message, sender, problem)
             else:
-                self._out.notify(RetentionAsked(message, sender))
+                self._out.notify(RetentionRequested(message, sender))
 
         if self.admits(message, sender, changes=isinstance(message, SetRetention)):
             self.confirm(go_on, now)
@@ -218,7 +218,7 @@ class DirectoryDesk:
     # Keys, which `key_desk` sees to.
 
     def _on_keys(self, message: Message, sender: Address, _now: float) -> None:
-        self._out.notify(KeysAsked(message, sender))
+        self._out.notify(KeysRequested(message, sender))
 
     def _on_keys_as_leader(self, message: Message, sender: Address, now: float) -> None:
         def go_on(leads: bool) -> None:
@@ -335,7 +335,7 @@ class DirectoryDesk:
         answer: Callable[[], Message],
         now: float,
     ) -> None:
-        def done(outcome: Applied | None) -> None:
+        def done(outcome: ApplyResult | None) -> None:
             self._changing.discard(message.request)
             if outcome is None:
                 self.come_back(message, sender)

@@ -33,25 +33,25 @@ from corfu.messages import (
 )
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.groups import (
-    STATED,
+    PACKED_RANGE,
     TOO_MANY_RANGES,
-    ChangeRuns,
-    OwnedRun,
-    RunTable,
-    Statement,
+    ChangeRanges,
+    OwnedRange,
+    RangeTable,
+    RangeUpdate,
     are_sound,
     find_group,
     leasing_ballot,
     packed_runs,
     room_for_runs,
 )
-from corfu.sequencer.state.model import Applied
-from corfu.sequencer.state.retention import Ages
+from corfu.sequencer.state.model import ApplyResult
+from corfu.sequencer.state.retention import OffsetAges
 from corfu.timers import Timer, Timers
 from corfu.types import Address, Offset
 
 from .context import HandlerContext
-from .directory import DirectoryDesk
+from .directory import DirectoryHandler
 
 COMMAND_BYTES_MAX = 16_000
 CURSORS_EVERY_S = 0.25
@@ -83,9 +83,9 @@ NO_SLOTS = SlotRange(0, 0)
 class GroupHandlerContext(HandlerContext, Protocol):
     """The replica as the consumer group handlers see it."""
 
-    directory_desk: DirectoryDesk
+    directory_handler: DirectoryHandler
     timers: Timers
-    ages: Ages
+    ages: OffsetAges
 
     @property
     def tail(self) -> Offset | None:
@@ -93,10 +93,10 @@ class GroupHandlerContext(HandlerContext, Protocol):
         ...
 
 
-class Stretches:
+class TargetAssignment:
     """Who is meant to own which slots: one stretch each, and together all, if there is anybody."""
 
-    def __init__(self, runs: Iterable[OwnedRun]) -> None:
+    def __init__(self, runs: Iterable[OwnedRange]) -> None:
         """Give each owner the longest stretch that it has, and what lies between to neighbours."""
         longest: dict[MemberId, SlotRange] = {}
         for member, neighbours in groupby(runs, lambda run: run.member):
@@ -157,30 +157,30 @@ class Stretches:
                 of[left], of[right] = SlotRange(first, border), SlotRange(border, end)
 
 
-class LiveGroup:
+class CoordinatedGroup:
     """A group as this leader knows it: its members, and its runs, unpacked once for each change."""
 
     def __init__(self, id_: GroupId, row: bytes, *, of_gateways: bool) -> None:
         self.id = id_
         self.of_gateways = of_gateways
-        self.members: dict[MemberId, LiveMember] = {}
+        self.members: dict[MemberId, MemberSession] = {}
         self._row = b""
         self.read(row)
-        self.stretches = Stretches(self.table.runs)
+        self.stretches = TargetAssignment(self.table.runs)
 
     def read(self, row: bytes) -> None:
         """Follow the group's row in the directory."""
         if row is not self._row:
-            self._row, self.table = row, RunTable.unpack(row)
+            self._row, self.table = row, RangeTable.unpack(row)
             self.owned: dict[MemberId, list[RangeCursor]] = {}
             for run in self.table.runs:
                 self.owned.setdefault(run.member, []).append(run.to_message())
 
 
-class LiveMember:
+class MemberSession:
     """A member that has not been silent for too long. One that left stays, to be told so again."""
 
-    def __init__(self, group: LiveGroup, id_: MemberId) -> None:
+    def __init__(self, group: CoordinatedGroup, id_: MemberId) -> None:
         self.group = group
         self.id = id_
         self.heard_s = 0.0
@@ -192,25 +192,29 @@ class LiveMember:
         """Its last word has had an answer: news does not reach it unless it is called."""
 
 
-class _Draft:
+class _CommandBuilder:
     """The statements of the next command, as many as fit."""
 
     def __init__(self) -> None:
-        self.statements: list[Statement] = []
+        self.statements: list[RangeUpdate] = []
         self._room = COMMAND_BYTES_MAX - _HEAD_BYTES
 
     def add(
-        self, group: LiveGroup, member: MemberId, heir: MemberId | None, runs: Sequence[RangeCursor]
+        self,
+        group: CoordinatedGroup,
+        member: MemberId,
+        heir: MemberId | None,
+        runs: Sequence[RangeCursor],
     ) -> Sequence[RangeCursor]:
         """Take runs; returns those for which there is no room."""
-        count = min(len(runs), max(0, self._room - _HEAD_BYTES) // STATED.size)
+        count = min(len(runs), max(0, self._room - _HEAD_BYTES) // PACKED_RANGE.size)
         if count:
-            self.statements.append(Statement.of(group.id, member, heir, runs[:count]))
-            self._room -= _HEAD_BYTES + count * STATED.size
+            self.statements.append(RangeUpdate.of(group.id, member, heir, runs[:count]))
+            self._room -= _HEAD_BYTES + count * PACKED_RANGE.size
         return runs[count:]
 
     def hand_over(
-        self, group: LiveGroup, member: MemberId, runs: Iterable[RangeCursor]
+        self, group: CoordinatedGroup, member: MemberId, runs: Iterable[RangeCursor]
     ) -> list[RangeCursor]:
         """Take runs that go to those who are meant to own them; returns as `add` does."""
         by_heir: dict[MemberId, list[RangeCursor]] = {}
@@ -220,7 +224,7 @@ class _Draft:
         return [run for heir, own in by_heir.items() for run in self.add(group, member, heir, own)]
 
 
-class Sharing:
+class GroupCoordinator:
     """The members of all groups, for one term."""
 
     def __init__(
@@ -228,35 +232,35 @@ class Sharing:
     ) -> None:
         """Begin a term; `timer` is to run `tick`."""
         self._core = core
-        self._desk = core.directory_desk
+        self._desk = core.directory_handler
         self._ballot = core.ballot
         self._settings = settings
         self._timer = timer
         self.now = now
         self.awake_s = 0.0
         """How long it has led, without the times in which it could hear nobody."""
-        self._groups: dict[GroupId, LiveGroup] = {}
-        self._gateways: LiveGroup | None = None
-        self._by_silence: OrderedDict[LiveMember, None] = OrderedDict()
-        self._confirmed: dict[LiveMember, None] = {}
+        self._groups: dict[GroupId, CoordinatedGroup] = {}
+        self._gateways: CoordinatedGroup | None = None
+        self._by_silence: OrderedDict[MemberSession, None] = OrderedDict()
+        self._confirmed: dict[MemberSession, None] = {}
         """Whose word a majority has confirmed, and waits for a command."""
-        self._calls: dict[LiveMember, int] = {}
+        self._calls: dict[MemberSession, int] = {}
         self._call_at = now
         # What is to be replicated, oldest first. A newer word replaces what the last one said.
-        self._cursors: OrderedDict[LiveMember, Sequence[RangeCursor]] = OrderedDict()
-        self._cut: tuple[LiveMember, Sequence[RangeCursor]] | None = None
+        self._cursors: OrderedDict[MemberSession, Sequence[RangeCursor]] = OrderedDict()
+        self._cut: tuple[MemberSession, Sequence[RangeCursor]] | None = None
         """The rest of a word that a command had no room for: not replaced, or it might never go."""
-        self._let_go: dict[LiveMember, Sequence[RangeCursor]] = {}
+        self._let_go: dict[MemberSession, Sequence[RangeCursor]] = {}
         self._unsettled: dict[GroupId, None] = {}
         """Groups that may have runs without a living owner."""
         self._cursors_at = now
-        self._command: ChangeRuns | None = None
+        self._command: ChangeRanges | None = None
         """The one that is under way."""
         self._again_at = math.inf
         self._moving: dict[tuple[GroupId, MemberId], None] = {}
         """Who gives or gets slots by it."""
 
-    def group(self, id_: GroupId) -> LiveGroup | None:
+    def group(self, id_: GroupId) -> CoordinatedGroup | None:
         """Return a group as it is now; None if there is none."""
         row, group = packed_runs(self._core.directory, id_), self._groups.get(id_)
         if row is None:
@@ -264,11 +268,11 @@ class Sharing:
             return None
         if group is None:
             gateways, _ = find_group(self._core.directory, GATEWAYS_GROUP) or (None, ())
-            group = self._groups[id_] = LiveGroup(id_, row, of_gateways=id_ == gateways)
+            group = self._groups[id_] = CoordinatedGroup(id_, row, of_gateways=id_ == gateways)
             if group.of_gateways:
                 self._gateways = group
             for owner in filter(None, group.owned):
-                member = group.members[owner] = LiveMember(group, owner)
+                member = group.members[owner] = MemberSession(group, owner)
                 self._by_silence[member] = None
                 self._by_silence.move_to_end(member, last=False)
             if group.members:
@@ -296,13 +300,13 @@ class Sharing:
         while self._by_silence and self._is_dead(member := next(iter(self._by_silence))):
             self._drop(member)
 
-    def _dead_s(self, group: LiveGroup) -> float:
+    def _dead_s(self, group: CoordinatedGroup) -> float:
         return min(self._settings.member_dead_s, GATEWAY_DEAD_S if group.of_gateways else math.inf)
 
-    def _is_dead(self, member: LiveMember) -> bool:
+    def _is_dead(self, member: MemberSession) -> bool:
         return self.awake_s - member.heard_s >= self._dead_s(member.group)
 
-    def _drop(self, member: LiveMember) -> None:
+    def _drop(self, member: MemberSession) -> None:
         del self._by_silence[member], member.group.members[member.id]
         member.group.stretches.leave(member.id)
         member.last = None
@@ -360,7 +364,9 @@ class Sharing:
         self._arm()
         return None
 
-    def _no_room(self, group: LiveGroup, word: GroupHeartbeat) -> tuple[GroupRefusal, str] | None:
+    def _no_room(
+        self, group: CoordinatedGroup, word: GroupHeartbeat
+    ) -> tuple[GroupRefusal, str] | None:
         if len(self._by_silence) >= _MEMBERS_KEPT_MAX:
             return GroupRefusal.TOO_MANY_MEMBERS, str(LimitError("members", _MEMBERS_KEPT_MAX))
         if word.leaving:
@@ -372,15 +378,15 @@ class Sharing:
             return GroupRefusal.TOO_MANY_RUNS, TOO_MANY_RANGES
         return None
 
-    def _admit(self, group: LiveGroup, word: GroupHeartbeat) -> LiveMember:
-        member = group.members[word.member] = LiveMember(group, word.member)
+    def _admit(self, group: CoordinatedGroup, word: GroupHeartbeat) -> MemberSession:
+        member = group.members[word.member] = MemberSession(group, word.member)
         self._by_silence[member] = None
         if not word.leaving:
             self.request_heartbeat(group.members.get(group.stretches.join(member.id)))
             self._unsettled[group.id] = None
         return member
 
-    def _note(self, member: LiveMember, word: GroupHeartbeat) -> None:
+    def _note(self, member: MemberSession, word: GroupHeartbeat) -> None:
         """Take what a new word says."""
         group = member.group
         member.waits = member.was_answered = False
@@ -394,7 +400,7 @@ class Sharing:
         if stored and (moved := [run for run in word.cursors if run not in stored]):
             self._cursors[member] = moved
 
-    def _on_round(self, member: LiveMember, word: GroupHeartbeat, *, leads: bool) -> None:
+    def _on_round(self, member: MemberSession, word: GroupHeartbeat, *, leads: bool) -> None:
         if member.last is None or member.last[0].number != word.number:
             return
         if leads:
@@ -403,7 +409,7 @@ class Sharing:
             member.waits = False
             self._desk.come_back(*member.last)
 
-    def _answer(self, member: LiveMember) -> None:
+    def _answer(self, member: MemberSession) -> None:
         """Answer a confirmed word, unless a command is about to change what the member owns."""
         if member.last is None:
             return
@@ -431,10 +437,10 @@ class Sharing:
         self._desk.send(sender, heard)
 
     def _gives_leases(self) -> bool:
-        """Tell if the commands of all earlier leaders are void by now; see `ChangeRuns`."""
+        """Tell if the commands of all earlier leaders are void by now; see `ChangeRanges`."""
         return leasing_ballot(self._core.directory) == self._ballot
 
-    def request_heartbeat(self, member: LiveMember | None, times: int = _CALLS) -> None:
+    def request_heartbeat(self, member: MemberSession | None, times: int = _CALLS) -> None:
         """Ask a member for its next word now: there is news for it."""
         if member is None or member.last is None or not member.was_answered:
             return
@@ -459,13 +465,13 @@ class Sharing:
     def replicate(self) -> None:
         """Propose the next command, if one is due and none is under way."""
         if self._command is None:
-            draft = _Draft()
+            draft = _CommandBuilder()
             self._draft_hand_overs(draft)
             if (self._cut or self._cursors) and self.now >= self._cursors_at:
                 self._draft_cursors(draft)
             if not draft.statements and (not self._by_silence or self._gives_leases()):
                 return
-            self._command = ChangeRuns(self._ballot, tuple(draft.statements))
+            self._command = ChangeRanges(self._ballot, tuple(draft.statements))
             for each in draft.statements:
                 if each.heir is not None:
                     self._moving |= {(each.group, each.member): None, (each.group, each.heir): None}
@@ -474,7 +480,7 @@ class Sharing:
         self._again_at = math.inf
         self._desk.propose(self._command, self._on_outcome, self.now)
 
-    def _draft_hand_overs(self, draft: _Draft) -> None:
+    def _draft_hand_overs(self, draft: _CommandBuilder) -> None:
         for member, runs in list(self._let_go.items()):
             if rest := draft.hand_over(member.group, member.id, runs):
                 self._let_go[member] = rest
@@ -488,7 +494,7 @@ class Sharing:
                         return
             del self._unsettled[id_]
 
-    def _draft_cursors(self, draft: _Draft) -> None:
+    def _draft_cursors(self, draft: _CommandBuilder) -> None:
         self._cursors_at = self.now + CURSORS_EVERY_S
         while self._cut or self._cursors:
             member, runs = self._cut or self._cursors.popitem(last=False)
@@ -497,7 +503,7 @@ class Sharing:
             if rest:
                 return
 
-    def _on_outcome(self, outcome: Applied | None) -> None:
+    def _on_outcome(self, outcome: ApplyResult | None) -> None:
         if self._command is None:
             return
         if outcome is None:

@@ -1,6 +1,6 @@
 """What a leader answers about groups of readers: open, list, show, reset, remove.
 
-Pure; a part of `ReplicaCore`. The words of members go on to the term's `Sharing`.
+Pure; a part of `ReplicaCore`. The words of members go on to the term's `GroupCoordinator`.
 """
 
 from __future__ import annotations
@@ -40,14 +40,14 @@ from corfu.sequencer.state.groups import (
     TOO_MANY_RANGES,
     CreateGroup,
     DeleteGroup,
-    ResetRuns,
+    ResetRanges,
     find_group,
 )
-from corfu.sequencer.state.model import Applied
+from corfu.sequencer.state.model import ApplyResult
 from corfu.types import Address, Offset, Position, StreamId
 
 from .context import Handler
-from .group_coordinator import NO_SLOTS, GroupHandlerContext, LiveGroup, Sharing
+from .group_coordinator import NO_SLOTS, CoordinatedGroup, GroupCoordinator, GroupHandlerContext
 
 _LISTED_MAX = 200
 """An answer to `ListGroups` ends once it names so many groups and streams: tokens wait for it."""
@@ -61,15 +61,15 @@ _REFUSALS = {
 }
 
 
-class GroupDesk:
+class GroupHandler:
     """Takes all requests about groups. Each is answered after a majority round."""
 
     def __init__(self, core: GroupHandlerContext, settings: SequencerSettings) -> None:
         self._core = core
-        self._desk = core.directory_desk
+        self._desk = core.directory_handler
         self._settings = settings
         self._timer = core.timers.add(self._tick)
-        self._term: Sharing | None = None
+        self._term: GroupCoordinator | None = None
         self._stream_names: dict[int, str] = {}
         self._requests: dict[type[Message], Callable[[Any, Address], None]] = {
             OpenGroup: self._open,
@@ -87,7 +87,7 @@ class GroupDesk:
     def mark_leading(self, now: float) -> None:
         """Note that this replica leads at this time."""
         if self._term is None:
-            self._term = Sharing(self._core, self._settings, self._timer, now)
+            self._term = GroupCoordinator(self._core, self._settings, self._timer, now)
         self._term.pass_time(now)
 
     def on_deposed(self) -> None:
@@ -97,7 +97,7 @@ class GroupDesk:
             self._term = None
 
     @property
-    def _sharing(self) -> Sharing:
+    def _sharing(self) -> GroupCoordinator:
         assert self._term is not None
         return self._term
 
@@ -137,7 +137,7 @@ class GroupDesk:
     def _decide(
         self, command: DirectoryCommand, message: Message, sender: Address, then: Callable[[], None]
     ) -> None:
-        def done(outcome: Applied | None) -> None:
+        def done(outcome: ApplyResult | None) -> None:
             if outcome is None:
                 self._desk.come_back(message, sender)
             elif outcome.accepted:
@@ -187,7 +187,7 @@ class GroupDesk:
         if self._sharing.group(message.group) is None:
             self._refuse(message, sender, GroupRefusal.NO_GROUP, NO_GROUP)
             return
-        command = ResetRuns(message.group, message.to, message.forward_only, message.nonce)
+        command = ResetRanges(message.group, message.to, message.forward_only, message.nonce)
         self._decide(command, message, sender, then)
 
     def _remove(self, message: RemoveGroup, sender: Address) -> None:
@@ -240,7 +240,7 @@ class GroupDesk:
         )
         self._desk.send(sender, told)
 
-    def _look_at(self, name: str) -> tuple[LiveGroup, GroupSummary]:
+    def _look_at(self, name: str) -> tuple[CoordinatedGroup, GroupSummary]:
         found = find_group(self._core.directory, name)
         assert found is not None
         group = self._sharing.group(found[0])
@@ -252,7 +252,7 @@ class GroupDesk:
             *self._lag(cursor), longest_ms,
         )  # fmt: skip
 
-    def _members(self, group: LiveGroup) -> list[MemberStatus]:
+    def _members(self, group: CoordinatedGroup) -> list[MemberStatus]:
         found = []
         for id_, member in group.members.items():
             stretch = group.stretches.of(id_)

@@ -14,15 +14,15 @@ from corfu.messages import (
     ReplicaStatus,
     StatusIs,
 )
-from corfu.sequencer.paxos.context import Phase
-from corfu.sequencer.paxos.node import PaxosGroup
-from corfu.sequencer.paxos.storage import Past
+from corfu.sequencer.paxos.context import PaxosPhase
+from corfu.sequencer.paxos.node import PaxosNode
+from corfu.sequencer.paxos.storage import EpochHistory
 from corfu.sequencer.state.model import (
     HISTORY_MAX,
     ReplicaState,
 )
 from corfu.sequencer.units.planner import rebuilds
-from corfu.sequencer.units.tracker import UnitViews
+from corfu.sequencer.units.tracker import UnitTracker
 from corfu.types import (
     Address,
     Epoch,
@@ -39,14 +39,14 @@ GONE_SHOWN_MAX = 100
 """Most units that left, in one answer."""
 
 _ROLES = {
-    Phase.FOLLOWING: ReplicaRole.FOLLOWS,
-    Phase.IN_DOUBT: ReplicaRole.IN_DOUBT,
-    Phase.LEADING: ReplicaRole.LEADS,
+    PaxosPhase.FOLLOWING: ReplicaRole.FOLLOWS,
+    PaxosPhase.IN_DOUBT: ReplicaRole.IN_DOUBT,
+    PaxosPhase.LEADING: ReplicaRole.LEADS,
 }
 
 
 def status_of(
-    request: RequestId, group: PaxosGroup, views: UnitViews, tail: Offset | None, now: float
+    request: RequestId, group: PaxosNode, views: UnitTracker, tail: Offset | None, now: float
 ) -> StatusIs:
     """Return the status; `tail` is None unless this replica grants."""
     state = group.state
@@ -101,13 +101,13 @@ def _gone(state: ReplicaState) -> tuple[UnitId, ...]:
     return tuple(sorted({gone.unit for gone in state.left} - known)[:GONE_SHOWN_MAX])
 
 
-def _leader_heard_ms(group: PaxosGroup, now: float) -> int:
+def _leader_heard_ms(group: PaxosNode, now: float) -> int:
     if group.leader == group.id:
         return 0
     return max(0, round((now - group.leader_heard_at) * 1000))
 
 
-def _heard_ms(group: PaxosGroup, replica: ReplicaId, now: float) -> int | None:
+def _heard_ms(group: PaxosNode, replica: ReplicaId, now: float) -> int | None:
     if replica == group.id:
         return 0
     heard = group.heard_at.get(replica)
@@ -166,14 +166,14 @@ class EpochTimes:
         self._times: dict[Epoch, float] = {}
         self.reasons: tuple[EpochReason, ...] = ()
 
-    def restore(self, past: Past, began: float) -> None:
+    def restore(self, past: EpochHistory, began: float) -> None:
         """Take over what was noted before this process; `began`: when 1970 did, by its clock."""
         self._times = {epoch: began + at for epoch, at in past.times.items()}
         self.reasons = tuple(EpochReason(epoch, text) for epoch, text in past.reasons.items())
 
-    def export(self, began: float) -> Past:
+    def export(self, began: float) -> EpochHistory:
         """Return what another process is to recall."""
-        return Past(
+        return EpochHistory(
             {epoch: at - began for epoch, at in self._times.items()},
             {each.epoch: each.text for each in self.reasons},
         )

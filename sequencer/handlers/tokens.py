@@ -1,6 +1,6 @@
 """Tokens: which offsets are granted to whom, from a window that Paxos has chosen.
 
-Pure. `Grants` keeps what was granted, and the rate; `TokenDesk` decides who has to wait or is
+Pure. `Grants` keeps what was granted, and the rate; `TokenHandler` decides who has to wait or is
 rejected, and when more has to be reserved. One desk serves one epoch in the one process that
 activated it; it lives in memory only, so a restarted process can never grant from it. Source:
 CORFU, NSDI 2012, section 3.4 (the sequencer); the window makes its counter safe to lose.
@@ -99,7 +99,7 @@ _SLOW_MAX = 256
 _USED_HALVED_AT = 20_000
 
 
-class Medians:
+class MedianWriteLatency:
     """How long the writes of a client take in the middle, as each says every few seconds."""
 
     def __init__(self) -> None:
@@ -306,14 +306,14 @@ class Grants:
 __all__ = ["Carries", "GrantFields", "GrantTimes", "Grants", "WriteReports"]
 
 
-class Answer(Struct, frozen=True):
+class TokenReply(Struct, frozen=True):
     """A reply that is due, and to whom."""
 
     to: Address
     message: Grant | Rejected | Relayed | Deliver
 
 
-class TokenDesk:
+class TokenHandler:
     """Grants each offset of the window once, in ascending order.
 
     While chains take no appends their offsets are passed over: nobody gets them, in this epoch or
@@ -356,7 +356,7 @@ class TokenDesk:
 
     def handle(
         self, request: GetToken, sender: Address, now: float, *, paused: bool
-    ) -> list[Answer]:
+    ) -> list[TokenReply]:
         """Take a request; returns the answers that are due, perhaps none yet.
 
         Args:
@@ -396,9 +396,9 @@ class TokenDesk:
         self._wanted += request.count
         return [] if paused else self.serve(now)
 
-    def serve(self, now: float) -> list[Answer]:
+    def serve(self, now: float) -> list[TokenReply]:
         """Grant to who waits, in the order they came, while the window lasts."""
-        answers: list[Answer] = []
+        answers: list[TokenReply] = []
         while self._waiting:
             request, sender, until = next(iter(self._waiting.values()))
             if now > until:
@@ -444,7 +444,7 @@ class TokenDesk:
         wanted = grants.next + self._wanted + size
         return Offset(max(grants.window_end, min(wanted, grants.window_end + WINDOW_OFFSETS_MAX)))
 
-    def reserved(self, until: Offset | None, now: float) -> list[Answer]:
+    def reserved(self, until: Offset | None, now: float) -> list[TokenReply]:
         """Note how a reserve ended: applied with success up to `until`, or None."""
         self.grants.reserving = False
         # Only the applied result counts: a reserve that was chosen after an intent is rejected
@@ -472,7 +472,7 @@ class TokenDesk:
     def _has_room(self, count: int) -> bool:
         return self.grants.has_room(self.outage.next_run(self.next, count).end - self.next)
 
-    def _grant(self, request: GetToken, sender: Address, now: float) -> Answer:
+    def _grant(self, request: GetToken, sender: Address, now: float) -> TokenReply:
         run = self.outage.next_run(self.next, request.count)
         if run.start > self.next:
             self._passed_over += run.start - self.next
@@ -482,16 +482,18 @@ class TokenDesk:
         granted = self.grants.grant(request.request, run.end - run.start, now)
         return self._answer(request, sender, granted)
 
-    def _answer(self, request: GetToken, sender: Address, granted: GrantFields) -> Answer:
-        return Answer(sender, Grant(request.request, self.epoch, *granted))
+    def _answer(self, request: GetToken, sender: Address, granted: GrantFields) -> TokenReply:
+        return TokenReply(sender, Grant(request.request, self.epoch, *granted))
 
-    def _reject_for_outage(self, request: GetToken, sender: Address) -> Answer:
+    def _reject_for_outage(self, request: GetToken, sender: Address) -> TokenReply:
         units = ", ".join(map(str, self.outage.missing))
         text = f"no chain takes appends; units that do not answer: {units}"
         return self._reject(request, sender, Rejection.NO_CHAINS, text)
 
-    def _reject(self, request: GetToken, sender: Address, reason: Rejection, detail: str) -> Answer:
-        return Answer(sender, Rejected(request.request, self.epoch, reason, detail))
+    def _reject(
+        self, request: GetToken, sender: Address, reason: Rejection, detail: str
+    ) -> TokenReply:
+        return TokenReply(sender, Rejected(request.request, self.epoch, reason, detail))
 
 
 # Who waits to hear a confirmed tail, and for which round of heartbeats.
@@ -545,11 +547,11 @@ class WaitingTails:
 # Who looks for a leader while there is none: told as soon as there is one, and not asked to come
 # again and again, which would also be in the way of those who elect it.
 
-SEEK_S = 0.25
+LEADER_WAIT_S = 0.25
 """So long a request waits for a leader: a client asks another replica after 0.4 s."""
 
 
-class Seeker(Struct, frozen=True):
+class LeaderWaiter(Struct, frozen=True):
     """A question for the leader, and who asked it."""
 
     message: GetToken | RelayAppend | GetTail
@@ -557,12 +559,12 @@ class Seeker(Struct, frozen=True):
     until: float
 
 
-class Seekers:
+class LeaderWaiters:
     """Who waits for a leader; at most `most`."""
 
     def __init__(self, most: int) -> None:
         self._most = most
-        self._waiting: dict[RequestId, Seeker] = {}
+        self._waiting: dict[RequestId, LeaderWaiter] = {}
 
     @property
     def deadline(self) -> float | None:
@@ -575,10 +577,10 @@ class Seekers:
             return True
         if len(self._waiting) >= self._most:
             return False
-        self._waiting[message.request] = Seeker(message, sender, now + SEEK_S)
+        self._waiting[message.request] = LeaderWaiter(message, sender, now + LEADER_WAIT_S)
         return True
 
-    def take(self, now: float = math.inf) -> list[Seeker]:
+    def take(self, now: float = math.inf) -> list[LeaderWaiter]:
         """Return those who have waited long enough by `now`, and forget them; without it, all."""
         ready = [seeker for seeker in self._waiting.values() if seeker.until <= now]
         for seeker in ready:
@@ -603,7 +605,7 @@ place through which all entries go."""
 
 _BURST_BYTES = _BYTES_S // 8
 
-CarriedFields = tuple[Offset, Offset, int, int]
+RelayedFields = tuple[Offset, Offset, int, int]
 """What a Carried says, but for whom and in which epoch: offset, window end, p99, permille."""
 
 
@@ -614,11 +616,11 @@ class Carries:
     """
 
     def __init__(self, now: float) -> None:
-        self._last: dict[Incarnation, tuple[int, CarriedFields | None]] = {}
+        self._last: dict[Incarnation, tuple[int, RelayedFields | None]] = {}
         self._bytes_left = float(_BURST_BYTES)
         self._counted_at = now
 
-    def last(self, client: Incarnation) -> tuple[int, CarriedFields | None] | None:
+    def last(self, client: Incarnation) -> tuple[int, RelayedFields | None] | None:
         """Return a client's newest request, and what it was answered if the entry was sent on.
 
         Else it was not, and never will be.
@@ -629,7 +631,7 @@ class Carries:
         """Tell whether a client's newest request can be noted."""
         return len(self._last) < _CLIENTS_MAX or client in self._last
 
-    def note(self, request: RequestId, carried: CarriedFields | None) -> None:
+    def note(self, request: RequestId, carried: RelayedFields | None) -> None:
         """Note a client's newest request."""
         self._last[request.client] = request.sequence, carried
 
@@ -651,10 +653,10 @@ unit, at most. All of that is no more than three times what came in the client's
 `three-times-at-most`)."""
 
 
-class CarryDesk:
+class RelayHandler:
     """Takes entries with the question for their offset. One serves one epoch, beside its desk."""
 
-    def __init__(self, desk: TokenDesk, layout: Layout, carries: Carries) -> None:
+    def __init__(self, desk: TokenHandler, layout: Layout, carries: Carries) -> None:
         """Make one that grants what `desk` does, in the epoch of `layout`."""
         self._desk = desk
         self._layout = layout
@@ -666,14 +668,14 @@ class CarryDesk:
 
     def handle(
         self, message: RelayAppend, sender: Address, now: float, *, paused: bool
-    ) -> list[Answer]:
+    ) -> list[TokenReply]:
         """Take a request; return what is to be sent, perhaps nothing yet.
 
         Args:
             message: What is asked.
             sender: Who asks.
             now: The time.
-            paused: As for `TokenDesk.handle`.
+            paused: As for `TokenHandler.handle`.
         """
         carries, request = self._carries, message.request
         last = carries.last(request.client)
@@ -682,7 +684,7 @@ class CarryDesk:
             return []
         is_first = last is None or request.sequence > last[0]
         if last is not None and not is_first and last[1] is not None:
-            return [Answer(sender, Relayed(request, self._desk.epoch, *last[1]))]
+            return [TokenReply(sender, Relayed(request, self._desk.epoch, *last[1]))]
         may_carry = is_first and carries.has_room(request.client)
         if may_carry:
             # From now on it leaves with this very answer, or never.
@@ -713,6 +715,6 @@ class CarryDesk:
         )
         # The entry first: what the client waits for longest is the answer of the last unit.
         return [
-            *(Answer(unit.address, entry) for unit in chain),
-            Answer(sender, Relayed(request, grant.epoch, *carried)),
+            *(TokenReply(unit.address, entry) for unit in chain),
+            TokenReply(sender, Relayed(request, grant.epoch, *carried)),
         ]

@@ -18,7 +18,7 @@ from corfu.messages import Message
 from corfu.ports import Clock, Effect, Network, UnansweredError
 from corfu.sequencer.replica import ReplicaCore
 from corfu.sequencer.settings import SequencerSettings
-from corfu.sequencer.state.model import Applied, Command, ReplicaState
+from corfu.sequencer.state.model import ApplyResult, Command, ReplicaState
 from corfu.types import Address
 
 _FULL_S = 0.01
@@ -26,7 +26,7 @@ _LOOK_S = 0.1
 """How often it is looked whether a wait may end early."""
 
 
-class Shell(Network, Clock, Protocol):
+class ReplicaDriver(Network, Clock, Protocol):
     """The driver, as procedures see it."""
 
     def run(self, effects: Sequence[Effect]) -> None:
@@ -50,7 +50,7 @@ class TermContext(Struct, frozen=True):
     """Handed to each procedure; the process cancels them all when the term ends."""
 
     core: ReplicaCore
-    shell: Shell
+    shell: ReplicaDriver
     settings: SequencerSettings
     rng: random.Random
     spawn: Spawn
@@ -81,15 +81,17 @@ class TermContext(Struct, frozen=True):
         except UnansweredError:
             return None
 
-    async def decide(self, command: Command) -> Applied:
+    async def decide(self, command: Command) -> ApplyResult:
         """Propose a command and wait for its applied outcome.
 
         A term that ends meanwhile ends the waiting by cancelling the caller.
         """
         while True:
-            future: asyncio.Future[Applied | None] = asyncio.get_running_loop().create_future()
+            future: asyncio.Future[ApplyResult | None] = asyncio.get_running_loop().create_future()
 
-            def done(outcome: Applied | None, to: asyncio.Future[Applied | None] = future) -> None:
+            def done(
+                outcome: ApplyResult | None, to: asyncio.Future[ApplyResult | None] = future
+            ) -> None:
                 if not to.done():
                     to.set_result(outcome)
 
@@ -101,7 +103,7 @@ class TermContext(Struct, frozen=True):
             await self.shell.sleep(_FULL_S)
 
 
-class RetryWait:
+class RetryBackoff:
     """Doubling waits with jitter: none before the first retry if `eager`."""
 
     def __init__(self, context: TermContext, *, eager: bool = False) -> None:

@@ -58,7 +58,7 @@ from corfu.messages import (
 from corfu.runtime.key_manager import OPEN, REQUIRED, KeyManager
 from corfu.sequencer.paxos.proposer import majority
 from corfu.sequencer.state.credentials import (
-    Census,
+    KeyInventory,
     KeyOrder,
     KeyPlan,
     describe,
@@ -111,7 +111,7 @@ def _addresses(layout: Layout) -> list[Address]:
     return [each.address for each in layout.replicas] + [each.address for each in layout.units]
 
 
-class KeyDesk:
+class KeyHandler:
     """Takes what a replica is asked about keys, for as long as its process runs."""
 
     def __init__(
@@ -121,13 +121,13 @@ class KeyDesk:
         self._context = context
         self._keeper = keeper
         self._asker = asker
-        self._term: KeyTerm | None = None
+        self._term: KeyDistributor | None = None
         self._asked: set[RequestId] = set()
         self._logged: dict[Hashable, None] = {}
 
-    def begin_term(self) -> KeyTerm:
+    def begin_term(self) -> KeyDistributor:
         """Begin to lead."""
-        self._term = KeyTerm(self._context, self._keeper)
+        self._term = KeyDistributor(self._context, self._keeper)
         return self._term
 
     def end_term(self) -> None:
@@ -244,7 +244,7 @@ def _order_text(order: Message) -> str | None:
             return None
 
 
-async def take_census(context: TermContext) -> Census:
+async def take_census(context: TermContext) -> KeyInventory:
     """Ask all servers which cluster keys they have, and whom they have heard."""
     servers = _servers(context)
     needed = (*context.state.replicas, *context.state.active.chain_units(Offset(0)))
@@ -258,7 +258,7 @@ async def take_census(context: TermContext) -> Census:
     for use in sorted((use for each in heard for use in each.uses), key=lambda use: use.ago_s):
         if use.address not in own:
             last.setdefault(use.name or use.address.host, use)
-    return Census(
+    return KeyInventory(
         found,
         frozenset(each for who, each in zip(servers, found, strict=True) if who not in needed),
         tuple(last.values())[:_USES_MAX],
@@ -287,7 +287,7 @@ async def _ask_server(context: TermContext, server: Server) -> tuple[ServerKeys,
     return ServerKeys(_named(server), at, presence, (), required=False), None
 
 
-class _Told(Struct, frozen=True):
+class _RulesDelivery(Struct, frozen=True):
     """What a server was told last, which of its processes, and what it answered."""
 
     rules: KeyRules
@@ -296,7 +296,7 @@ class _Told(Struct, frozen=True):
     answer: KeyRulesStored | None
 
 
-class KeyTerm:
+class KeyDistributor:
     """Keys for one leading term."""
 
     def __init__(self, context: TermContext, keeper: KeyManager) -> None:
@@ -304,7 +304,7 @@ class KeyTerm:
         self._keeper = keeper
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._telling: set[tuple[Incarnation, int]] = set()
-        self._told: dict[Incarnation, _Told] = {}
+        self._told: dict[Incarnation, _RulesDelivery] = {}
         self._deciding = asyncio.Lock()
         self._chosen: KeyRules | None = None
         self._forgotten: KeyRules | None = None
@@ -391,7 +391,7 @@ class KeyTerm:
             answer = None
         if rules != self._rules:
             return answer
-        self._told[server.incarnation] = _Told(rules, session, at, answer)
+        self._told[server.incarnation] = _RulesDelivery(rules, session, at, answer)
         if answer is None:
             return None
         if rules.current not in (None, *answer.cluster_keys) and self._is_news(_named(server)):
@@ -444,7 +444,7 @@ class KeyTerm:
             # If it is refused, the next look finds the same reason for it again.
             await self._decide(plan, None)
 
-    def _plan(self, census: Census) -> KeyPlan:
+    def _plan(self, census: KeyInventory) -> KeyPlan:
         plan = KeyPlan(self._context.core.directory, self._rules, self._keeper.ids, census)
         if census.servers:
             plan.choose_cluster_key()
@@ -486,7 +486,7 @@ class KeyTerm:
             and self._rules.current is not None
             and not re.fullmatch("[0-9a-f]{8}", order.label)
         )
-        census = Census() if is_urgent else await take_census(context)
+        census = KeyInventory() if is_urgent else await take_census(context)
         async with self._deciding:
             plan = self._plan(census)
             if is_done(context.core.directory, order.request):

@@ -1,6 +1,6 @@
 """Who is dead, and who of them may be left out of the next layout.
 
-The rules are pure; `Detector` applies them to what this leader and the other replicas see. It
+The rules are pure; `FailureDetector` applies them to what this leader and the other replicas see. It
 decides how soon something is done, never what is true: a living unit that is dropped by mistake
 costs a rebuild, and nothing else.
 """
@@ -12,14 +12,14 @@ from collections.abc import Callable, Iterator, Mapping
 from msgspec import Struct
 
 from corfu.layout import Layout, Unit
-from corfu.sequencer.units.planner import Survey
-from corfu.sequencer.units.tracker import Key
+from corfu.sequencer.units.planner import UnitSurvey
+from corfu.sequencer.units.tracker import UnitKey
 from corfu.types import SyncMode, UnitId
 
 from .context import TermContext
 
 
-class Condition(Struct, frozen=True):
+class UnitCondition(Struct, frozen=True):
     """How a unit is.
 
     Attributes:
@@ -39,7 +39,7 @@ class Condition(Struct, frozen=True):
 
 def droppable(
     layout: Layout,
-    conditions: Mapping[UnitId, Condition],
+    conditions: Mapping[UnitId, UnitCondition],
     *,
     second_s: float,
     boot_grace_s: float,
@@ -74,7 +74,7 @@ def droppable(
 
 
 def broken_links(
-    layout: Layout, conditions: Mapping[UnitId, Condition], accused: Mapping[UnitId, UnitId]
+    layout: Layout, conditions: Mapping[UnitId, UnitCondition], accused: Mapping[UnitId, UnitId]
 ) -> dict[UnitId, UnitId]:
     """Return who is to go because two living units cannot reach each other, and by whose word.
 
@@ -112,13 +112,13 @@ def _chains_of(layout: Layout, id_: UnitId) -> Iterator[tuple[UnitId, ...]]:
                 yield chain
 
 
-class Detector:
+class FailureDetector:
     """What one leading term finds out about the units."""
 
     def __init__(self, context: TermContext, may_join: Callable[[Unit], bool]) -> None:
         self._context = context
         self._may_join = may_join
-        self._lost: set[Key] = set()
+        self._lost: set[UnitKey] = set()
         self._accused: dict[UnitId, UnitId] = {}
 
     def has_lost(self, unit: UnitId) -> None:
@@ -126,7 +126,7 @@ class Detector:
         found = self._context.state.active.unit(unit)
         self._lost.add((found.id, found.incarnation))
 
-    def record_activation(self, survey: Survey) -> None:
+    def record_activation(self, survey: UnitSurvey) -> None:
         """Note by whose word units were left out of the layout that is active now."""
         listed = {unit.id for unit in self._context.state.active.units}
         for gone, word in self._links().items():
@@ -134,14 +134,14 @@ class Detector:
                 self._accused[word] = gone
         self._accused = {word: gone for word, gone in self._accused.items() if word in listed}
 
-    def survey(self) -> Survey:
+    def survey(self) -> UnitSurvey:
         """Return how the units are now."""
         layout, settings = self._context.state.active, self._context.settings
         conditions = {unit.id: self._condition(unit) for unit in layout.units}
         links = broken_links(layout, conditions, self._accused)
         for id_ in links:
             known = conditions[id_]
-            conditions[id_] = Condition(True, known.silent_s, known.doubt, known.frozen)
+            conditions[id_] = UnitCondition(True, known.silent_s, known.doubt, known.frozen)
         drop = droppable(
             layout,
             conditions,
@@ -149,7 +149,7 @@ class Detector:
             boot_grace_s=settings.boot_grace_s,
         )
         dead = frozenset(id_ for id_, condition in conditions.items() if condition.dead)
-        return Survey(
+        return UnitSurvey(
             dead,
             drop,
             self._spares(),
@@ -168,7 +168,7 @@ class Detector:
         conditions = {unit.id: self._condition(unit) for unit in layout.units}
         return broken_links(layout, conditions, self._accused)
 
-    def _condition(self, unit: Unit) -> Condition:
+    def _condition(self, unit: Unit) -> UnitCondition:
         context = self._context
         now, views, settings = context.now(), context.core.tracker, context.settings
         lost = (unit.id, unit.incarnation) in self._lost
@@ -176,9 +176,9 @@ class Detector:
         seen = views.last_reply(unit)
         dead = lost or context.core.is_dead(unit, now)
         if seen is None:
-            return Condition(dead, silent_s, doubt=False, frozen=False)
+            return UnitCondition(dead, silent_s, doubt=False, frozen=False)
         unreachable = views.unreachable(seen, now) if silent_s < settings.unit_silent_s else ()
-        return Condition(dead, silent_s, seen.probed.doubt, seen.probed.frozen, unreachable)
+        return UnitCondition(dead, silent_s, seen.probed.doubt, seen.probed.frozen, unreachable)
 
     def _spares(self) -> tuple[Unit, ...]:
         """Return the registered units that answer this leader and may hold the cluster's data."""

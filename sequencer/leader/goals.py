@@ -34,24 +34,26 @@ from corfu.sequencer.state.machine import (
     still_holds,
 )
 from corfu.sequencer.state.model import AddGoal, EndGoal, ReplaceReplica
-from corfu.sequencer.units.planner import Foreseen, Survey, foresee, steps_left
+from corfu.sequencer.units.planner import GoalPreview, UnitSurvey, foresee, steps_left
 from corfu.types import Address, RequestId
 
 from .context import TermContext
-from .credentials import KeyTerm
+from .credentials import KeyDistributor
 
 _GOAL_LOOK_S = 0.05
 _DRAINS = (GoalKind.DRAIN_UNIT, GoalKind.REPLACE_UNIT)
 
 
-class GoalDesk:
+class GoalHandler:
     """Takes goals for one leading term."""
 
-    def __init__(self, context: TermContext, survey: Callable[[], Survey], keys: KeyTerm) -> None:
+    def __init__(
+        self, context: TermContext, survey: Callable[[], UnitSurvey], keys: KeyDistributor
+    ) -> None:
         self._context = context
         self._survey = survey
         self._begun_at = context.now()
-        self._members = MemberChange(context, keys)
+        self._members = ReplicaReplacer(context, keys)
         self._asked: dict[RequestId, asyncio.Task[None]] = {}
 
     def close(self) -> None:
@@ -142,7 +144,7 @@ class GoalDesk:
         record = goal_record(context.state, goal.id)
         return GoalIs(request.request, True, "", foreseen.steps, record)
 
-    def _told(self, request: SetGoal, foreseen: Foreseen) -> GoalIs:
+    def _told(self, request: SetGoal, foreseen: GoalPreview) -> GoalIs:
         accepted = foreseen.refusal is None
         return GoalIs(request.request, accepted, foreseen.refusal or "", foreseen.steps, None)
 
@@ -200,22 +202,22 @@ _HEARD_S = 1.0
 """A replica that was heard within this time is there."""
 
 
-class MemberChange:
+class ReplicaReplacer:
     """Replaces a replica, for one leading term."""
 
-    def __init__(self, context: TermContext, keys: KeyTerm) -> None:
+    def __init__(self, context: TermContext, keys: KeyDistributor) -> None:
         self._context = context
         self._keys = keys
         self._said = ""
 
-    async def foresee(self, goal: Goal) -> Foreseen:
+    async def foresee(self, goal: Goal) -> GoalPreview:
         """Return what would be done for a goal that is stated now, or why it is refused."""
         state = self._context.state
         _, outcome = apply(state, AddGoal(goal))
         if not outcome.accepted:
-            return Foreseen(outcome.reason, ())
+            return GoalPreview(outcome.reason, ())
         refusal = self._majority_refusal(goal) or await self._newcomer_refusal(goal)
-        return Foreseen(refusal, self.steps_left(goal))
+        return GoalPreview(refusal, self.steps_left(goal))
 
     def steps_left(self, goal: Goal) -> tuple[str, ...]:
         """Return what is still to happen for a goal, in words."""

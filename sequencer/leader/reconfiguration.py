@@ -17,12 +17,12 @@ from corfu.layout import Layout, Leader, Unit
 from corfu.messages import Install, Installed, Probed, Reason, Refused, Seal, Sealed
 from corfu.sequencer.state.machine import successor
 from corfu.sequencer.state.model import ActivateLayout, ProposeLayout, SealedUnit
-from corfu.sequencer.units.planner import Survey, plan
+from corfu.sequencer.units.planner import UnitSurvey, plan
 from corfu.sequencer.units.tracker import probe_of
 from corfu.types import Epoch, Incarnation, Offset, UnitId
 
-from .context import RetryWait, TermContext
-from .failure_detector import Detector
+from .context import RetryBackoff, TermContext
+from .failure_detector import FailureDetector
 from .seal_check import seal_problems
 
 _UNWANTED_LOOK_S = 0.02
@@ -34,15 +34,15 @@ _HAND_OVER_AFTER = 3
 _Attempt = Callable[[Unit], Awaitable[bool]]
 
 
-class EpochMaker:
+class Reconfigurator:
     """Makes one epoch after another, for one leading term."""
 
-    def __init__(self, context: TermContext, detector: Detector) -> None:
+    def __init__(self, context: TermContext, detector: FailureDetector) -> None:
         self._context = context
         self._detector = detector
         self._said: set[str] = set()
 
-    def plan(self) -> tuple[Survey, ProposeLayout]:
+    def plan(self) -> tuple[UnitSurvey, ProposeLayout]:
         """Return how the units are now, and the layout to propose for that."""
         state, core = self._context.state, self._context.core
         survey = self.survey()
@@ -52,7 +52,7 @@ class EpochMaker:
     def _located(self, proposal: ProposeLayout) -> ProposeLayout:
         return replace(proposal, units=tuple(map(self._context.located, proposal.units)))
 
-    def survey(self) -> Survey:
+    def survey(self) -> UnitSurvey:
         """Return how the units are now."""
         return self._detector.survey()
 
@@ -68,7 +68,7 @@ class EpochMaker:
         """
         context = self._context
         context.log(f"a new epoch is needed: {reason}")
-        backoff = RetryWait(context)
+        backoff = RetryBackoff(context)
         while True:
             survey, proposal = self.plan()
             units = successor(context.state, proposal).chain_units(context.state.closed_until)
@@ -95,7 +95,7 @@ class EpochMaker:
                 return sealed
             await backoff.wait()
 
-    def _tell(self, layout: Layout, survey: Survey) -> None:
+    def _tell(self, layout: Layout, survey: UnitSurvey) -> None:
         context = self._context
         chains = " ".join(
             "-".join(str(id_) for id_ in chain) for chain in layout.open_segment.chains
@@ -120,7 +120,7 @@ class EpochMaker:
         Returns False as soon as a unit that lacks is no longer part of the plan.
         """
         context = self._context
-        backoff = RetryWait(context)
+        backoff = RetryBackoff(context)
         missing = units
         failures = 0
         while missing:

@@ -32,10 +32,10 @@ from corfu.messages import (
 )
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.model import DeclareLost, RecordRebuilt
-from corfu.sequencer.units.planner import Rebuilding, rebuilds
+from corfu.sequencer.units.planner import RebuildTask, rebuilds
 from corfu.types import JUNK_ID, OFFSET_MAX, Digest, Offset, Range, State, UnitId
 
-from .context import RetryWait, TermContext
+from .context import RetryBackoff, TermContext
 
 # Settling doubt: what a head cannot tell of an offset, the other units of its chain can.
 #
@@ -49,7 +49,7 @@ _RESOLVES_MAX = 3
 _SOUND = frozenset({State.DATA, State.JUNK, State.TRIMMED, State.LOST})
 
 
-class Witness(Struct, frozen=True):
+class OffsetReport(Struct, frozen=True):
     """What one unit of the chain says of an offset. `certain`: its EMPTY can be trusted."""
 
     unit: Unit
@@ -79,7 +79,7 @@ class Witness(Struct, frozen=True):
         return empty and self.certain and not self.names_damage
 
 
-def resolution(offset: Offset, witnesses: list[Witness], *, closed: bool) -> Resolution | None:
+def resolution(offset: Offset, witnesses: list[OffsetReport], *, closed: bool) -> Resolution | None:
     """Return how an offset is settled at the head, the first of the chain's `witnesses`.
 
     None if the head needs nothing. `closed`: the offset is below closed_until.
@@ -114,7 +114,7 @@ def _without_value(offset: Offset, state: State) -> Resolution:
     return Resolution(offset, state, JUNK_ID, Digest(0), None)
 
 
-class _LookAgain(Exception):  # noqa: N818 - it is no error but a turn of the loop
+class _ReinspectNeeded(Exception):  # noqa: N818 - it is no error but a turn of the loop
     """The head cannot carry a verdict out: what the units hold may have changed."""
 
 
@@ -145,7 +145,7 @@ class DoubtResolver:
         while True:
             try:
                 return await self._settle_once(offsets)
-            except _LookAgain:
+            except _ReinspectNeeded:
                 # The copy that was to be the repair may have turned out to be bad, or its unit
                 # be gone: another unit may hold a sound one.
                 continue
@@ -166,13 +166,13 @@ class DoubtResolver:
             before = left
             try:
                 await self._settle_listed(left)
-            except _LookAgain:
+            except _ReinspectNeeded:
                 before = None
 
     async def _damaged(self) -> tuple[Offset, ...]:
         """Return the lowest offsets at which the head has damage now."""
         context, head = self._context, self._head
-        backoff = RetryWait(context)
+        backoff = RetryBackoff(context)
         while True:
             scrub = Scrub(context.shell.new_request(), head.id, head.incarnation, start=False)
             reply = await context.ask(head.address, scrub, context.settings.seal_s)
@@ -244,14 +244,14 @@ class DoubtResolver:
                 found.append(settled)
         return found, end
 
-    def _witness(self, unit: Unit, offset: Offset, held: InspectedOffset | None) -> Witness:
+    def _witness(self, unit: Unit, offset: Offset, held: InspectedOffset | None) -> OffsetReport:
         answer = self._sealed.get(unit.id)
         named = offset in self._named.get(unit.id, ())
-        return Witness(unit, held, answer is not None and not answer.doubt, named)
+        return OffsetReport(unit, held, answer is not None and not answer.doubt, named)
 
     async def _inspect(self, unit: Unit, part: Range) -> Inspected:
         context = self._context
-        backoff = RetryWait(context)
+        backoff = RetryBackoff(context)
         while True:
             inspect = Inspect(context.shell.new_request(), part.start, part.end)
             reply = await context.ask(unit.address, inspect, context.settings.seal_s)
@@ -269,7 +269,7 @@ class DoubtResolver:
         """Have the head apply resolutions; returns if it still has doubt.
 
         Raises:
-            _LookAgain: It did not say that it has, several times.
+            _ReinspectNeeded: It did not say that it has, several times.
         """
         context, head, epoch = self._context, self._head, self._layout.epoch
         lost = tuple(
@@ -283,7 +283,7 @@ class DoubtResolver:
             if not outcome.accepted:
                 context.log(f"ALARM: lost offsets cannot be declared: {outcome.reason}")
                 return True
-        backoff = RetryWait(context)
+        backoff = RetryBackoff(context)
         for _ in range(_RESOLVES_MAX):
             message = Resolve(
                 context.shell.new_request(), epoch, head.id, head.incarnation,
@@ -296,7 +296,7 @@ class DoubtResolver:
             ):
                 return reply.doubt
             await backoff.wait()
-        raise _LookAgain
+        raise _ReinspectNeeded
 
 
 # Rebuilding: a unit gets the old entries of its chain, beside appends and reads.
@@ -370,7 +370,7 @@ class Rebuilder:
     async def run(self) -> None:
         """Rebuild until nothing is left to copy; cancelled when the epoch ends."""
         context = self._context
-        backoff = RetryWait(context)
+        backoff = RetryBackoff(context)
         # What is to be done changes only with the layout, and then another of these runs.
         while todo := [each for each in rebuilds(context.state) if each.reached < each.end]:
             moved, closed = False, context.state.closed_until
@@ -391,14 +391,14 @@ class Rebuilder:
     def _closed_more(self, closed: Offset) -> bool:
         return self._context.state.closed_until > closed
 
-    def _reached(self, goal: Rebuilding) -> Offset:
+    def _reached(self, goal: RebuildTask) -> Offset:
         place = (goal.unit, goal.start, goal.chain)
         for now in rebuilds(self._context.state):
             if (now.unit, now.start, now.chain) == place:
                 return now.reached
         return goal.end
 
-    async def _copy(self, goal: Rebuilding, start: Offset, end: Offset) -> bool | None:
+    async def _copy(self, goal: RebuildTask, start: Offset, end: Offset) -> bool | None:
         """Copy a part, then record it; False if that has to wait, None if the epoch is over."""
         context = self._context
         if context.state.closed_until < end:
@@ -409,7 +409,7 @@ class Rebuilder:
                 f"unit {goal.unit.id} is rebuilt from {start} to {goal.end}, "
                 f"chain {'-'.join(str(id_) for id_ in goal.sources)}"
             )
-        backoff = RetryWait(context)
+        backoff = RetryBackoff(context)
         failures = 0
         at = start
         while at < end:
@@ -438,7 +438,7 @@ class Rebuilder:
             context.log(f"a rebuild could not be recorded: {outcome.reason}")
         return True if outcome.accepted else None
 
-    async def _piece(self, goal: Rebuilding, start: Offset, end: Offset) -> int | None:
+    async def _piece(self, goal: RebuildTask, start: Offset, end: Offset) -> int | None:
         """Have one block copied and compared; returns how many bytes it took, None to try again."""
         context = self._context
         offsets = range(start + (goal.chain - start) % goal.chains, end, goal.chains)
@@ -461,7 +461,7 @@ class Rebuilder:
         return reply.copied_bytes
 
     async def _items(
-        self, goal: Rebuilding, start: Offset, end: Offset, offsets: range
+        self, goal: RebuildTask, start: Offset, end: Offset, offsets: range
     ) -> tuple[RebuildItem, ...] | None:
         if not offsets:
             return ()

@@ -39,7 +39,7 @@ _IDLE_STATEMENTS = 100
 is lost if all replicas restart, and entries stay that much longer."""
 
 
-class Retainer:
+class RetentionManager:
     """Retention for one leading term."""
 
     def __init__(self, context: TermContext) -> None:
@@ -100,7 +100,7 @@ class Retainer:
         mark = self._mark_by_time(retention)
         looked_at = retention, context.state.closed_until
         if retention.size_bytes and looked_at != self._settled:
-            measuring = Measuring(context, self._sizes)
+            measuring = SizeMeasurement(context, self._sizes)
             mark = max(mark, await measuring.start_of_newest(retention.size_bytes))
             self._settled = None if measuring.unmeasured else looked_at
         async with self._deciding:
@@ -136,8 +136,8 @@ class Retainer:
         """Return what a retention would do now."""
         context = self._context
         state, mark = context.state, self._mark_by_time(retention)
-        oldest_s = int(context.core.ages.stated_age_s(state.trim_mark))
-        measuring, held, going = Measuring(context, self._sizes), 0, 0
+        oldest_s = int(context.core.ages.recorded_age_s(state.trim_mark))
+        measuring, held, going = SizeMeasurement(context, self._sizes), 0, 0
         if measure:
             if retention.size_bytes:
                 mark = max(mark, await measuring.start_of_newest(retention.size_bytes))
@@ -148,7 +148,7 @@ class Retainer:
         )
 
 
-class Measuring:
+class SizeMeasurement:
     """One look at how many bytes the closed part of the log has; units tell it block by block."""
 
     def __init__(self, context: TermContext, known: dict[Range, int]) -> None:

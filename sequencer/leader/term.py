@@ -21,28 +21,28 @@ from corfu.messages import (
     TrimReached,
 )
 from corfu.sequencer.events import (
-    GoalAsked,
-    RetentionAsked,
+    GoalRequested,
+    RetentionRequested,
     StateChanged,
-    ToldOfTerm,
-    TrimAsked,
+    TermEvent,
+    TrimRequested,
     UnitsChanged,
 )
 from corfu.sequencer.state.machine import (
     active_goals,
 )
 from corfu.sequencer.units.planner import changes
-from corfu.sequencer.units.tracker import Key, Seen
+from corfu.sequencer.units.tracker import ProbeReply, UnitKey
 from corfu.types import Address, Offset, RequestId, UnitId
 
-from .context import RetryWait, TermContext
-from .credentials import KeyTerm
-from .failure_detector import Detector
-from .goals import GoalDesk
-from .reconfiguration import EpochMaker, install
+from .context import RetryBackoff, TermContext
+from .credentials import KeyDistributor
+from .failure_detector import FailureDetector
+from .goals import GoalHandler
+from .reconfiguration import Reconfigurator, install
 from .repair import DoubtResolver, Rebuilder
-from .retention import Retainer
-from .trim import Closer, Trimming, heads_of
+from .retention import RetentionManager
+from .trim import OffsetCloser, TrimOperation, heads_of
 
 INSTALL_S = 0.3
 """How long a new epoch waits for its installs before it grants tokens all the same."""
@@ -56,7 +56,7 @@ _TRIMMED_MAX = 256
 """Answers to trims that are kept, for requests that are repeated."""
 
 
-class ServedEpoch:
+class EpochRunner:
     """One active epoch of this term: installs, closes, resolves doubt, rebuilds, watches."""
 
     def __init__(
@@ -64,8 +64,8 @@ class ServedEpoch:
         context: TermContext,
         layout: Layout,
         sealed: Mapping[UnitId, Sealed],
-        maker: EpochMaker,
-        goals: GoalDesk,
+        maker: Reconfigurator,
+        goals: GoalHandler,
         noticed: asyncio.Event,
     ) -> None:
         self._context = context
@@ -75,9 +75,9 @@ class ServedEpoch:
         self.layout = layout
         self._sealed = sealed
         self._sessions = {id_: answer.session for id_, answer in sealed.items()}
-        self.closer = Closer(context, layout)
+        self.closer = OffsetCloser(context, layout)
         self._begun_at = context.now()
-        self._installed_at: dict[Key, float] = {}
+        self._installed_at: dict[UnitKey, float] = {}
         self._resolved_at: dict[UnitId, float] = {}
         self._doubted_at: dict[UnitId, float] = {}
         self._tasks: list[asyncio.Task[None]] = []
@@ -120,7 +120,7 @@ class ServedEpoch:
     async def _install(self, unit: Unit) -> None:
         """Install the layout at a unit, for ever until it has it; stragglers are sealed first."""
         context = self._context
-        backoff = RetryWait(context)
+        backoff = RetryBackoff(context)
         sealed = unit.id in self._sealed
         while True:
             if not sealed:
@@ -207,7 +207,7 @@ class ServedEpoch:
             return f"unit {unit.id} has restarted"
         return self._keeps_doubt(unit, seen)
 
-    def _keeps_doubt(self, unit: Unit, seen: Seen) -> str | None:
+    def _keeps_doubt(self, unit: Unit, seen: ProbeReply) -> str | None:
         """Return why a head's new damage needs an epoch, None if there is none, or not yet."""
         resolved_at = self._resolved_at.get(unit.id)
         if resolved_at is None or not seen.probed.doubt or seen.asked_at < resolved_at:
@@ -223,17 +223,17 @@ class ServedEpoch:
 class LeaderTerm:
     """What a replica does while its ballot leads."""
 
-    def __init__(self, context: TermContext, keys: KeyTerm) -> None:
+    def __init__(self, context: TermContext, keys: KeyDistributor) -> None:
         self._context = context
         self._keys = keys
         self._noticed = asyncio.Event()
         self._wishes = self._current_wishes()
-        self._served: ServedEpoch | None = None
+        self._served: EpochRunner | None = None
         self._trims: dict[RequestId, asyncio.Task[None]] = {}
         self._trimmed: OrderedDict[RequestId, TrimReached] = OrderedDict()
-        self._maker = EpochMaker(context, Detector(context, keys.may_join))
-        self._goals = GoalDesk(context, self._maker.survey, keys)
-        self._retainer = Retainer(context)
+        self._maker = Reconfigurator(context, FailureDetector(context, keys.may_join))
+        self._goals = GoalHandler(context, self._maker.survey, keys)
+        self._retainer = RetentionManager(context)
         self._out: frozenset[int] = frozenset()
         """The chains of which was told that they take no appends."""
 
@@ -241,12 +241,12 @@ class LeaderTerm:
         """Make an epoch and serve it, again and again, until cancelled."""
         context = self._context
         maker = self._maker
-        backoffs: dict[str, tuple[RetryWait, float]] = {}
+        backoffs: dict[str, tuple[RetryBackoff, float]] = {}
         reason = "a new leader"
         try:
             while True:
                 sealed = await maker.create_epoch(reason)
-                self._served = ServedEpoch(
+                self._served = EpochRunner(
                     context, context.state.active, sealed, maker, self._goals, self._noticed
                 )
                 reason = await self._served.run()
@@ -256,7 +256,7 @@ class LeaderTerm:
                     continue
                 # At once the first time; a unit that restarts all the time must not stop all
                 # clients all the time. Units that restart one after the other are no such case.
-                backoff, last = backoffs.get(reason, (RetryWait(context, eager=True), -math.inf))
+                backoff, last = backoffs.get(reason, (RetryBackoff(context, eager=True), -math.inf))
                 if context.now() - last >= context.settings.stable_s:
                     backoff.reset()
                 backoffs[reason] = (backoff, context.now())
@@ -270,7 +270,7 @@ class LeaderTerm:
         """Stop at once what must not run in the next term, also if `run` never began."""
         self._retainer.close()
 
-    def handle_event(self, what: ToldOfTerm) -> None:
+    def handle_event(self, what: TermEvent) -> None:
         """Take what the core tells of the term."""
         match what:
             case UnitsChanged():
@@ -285,11 +285,11 @@ class LeaderTerm:
                     # Layouts are made for these.
                     self._wishes = wishes
                     self._noticed.set()
-            case TrimAsked(request, sender):
+            case TrimRequested(request, sender):
                 self._begin_trim(request, sender)
-            case GoalAsked(request, sender):
+            case GoalRequested(request, sender):
                 self._goals.handle(request, sender)
-            case RetentionAsked(request, sender):
+            case RetentionRequested(request, sender):
                 self._retainer.handle(request, sender)
 
     def _tell_of_outage(self) -> None:
@@ -324,7 +324,7 @@ class LeaderTerm:
 
     async def _trim(self, request: Trim, sender: Address) -> None:
         try:
-            reached = await Trimming(self._context, self._closer).run(request)
+            reached = await TrimOperation(self._context, self._closer).run(request)
             self._trimmed[request.request] = reached
             if len(self._trimmed) > _TRIMMED_MAX:
                 self._trimmed.popitem(last=False)
@@ -332,5 +332,5 @@ class LeaderTerm:
         finally:
             del self._trims[request.request]
 
-    def _closer(self) -> Closer | None:
+    def _closer(self) -> OffsetCloser | None:
         return None if self._served is None else self._served.closer

@@ -14,7 +14,7 @@ from corfu.messages import Fill, Filled, Trim, Trimmed, TrimReached, TrimTo
 from corfu.sequencer.state.model import CloseUntil, RaiseTrimMark
 from corfu.types import Offset, Range, UnitId
 
-from .context import RetryWait, TermContext
+from .context import RetryBackoff, TermContext
 
 # Closing: the leader settles every old offset with range fills, so that closed_until follows.
 #
@@ -25,7 +25,7 @@ _STEP_OFFSETS = 1 << 18
 """Most offsets closed by one command, so that closed_until moves on long ranges too."""
 
 
-class Closer:
+class OffsetCloser:
     """Closes what is below T and, later, what was granted a while ago, in one epoch."""
 
     def __init__(self, context: TermContext, layout: Layout) -> None:
@@ -91,13 +91,13 @@ class Closer:
         outcome = await context.decide(CloseUntil(self._layout.epoch, until))
         if not outcome.accepted:
             context.log(f"closed_until stays at {context.state.closed_until}: {outcome.reason}")
-            await RetryWait(context).wait()
+            await RetryBackoff(context).wait()
 
     async def _fill(self, segment: Segment, index: int, part: Range) -> None:
         """Settle the chain's offsets in `part`; returns when its tail unit has answered for all."""
         context, layout = self._context, self._layout
         head = layout.unit(segment.chains[index][0])
-        backoff = RetryWait(context)
+        backoff = RetryBackoff(context)
         offset = _first_of_chain(part.start, index, len(segment.chains))
         while offset < part.end:
             fill = Fill(
@@ -135,10 +135,10 @@ _CLOSE_POLL_S = 0.01
 _FREEING_POLL_S = 0.05
 
 
-class Trimming:
+class TrimOperation:
     """One trim, from request to answer."""
 
-    def __init__(self, context: TermContext, closer: Callable[[], Closer | None]) -> None:
+    def __init__(self, context: TermContext, closer: Callable[[], OffsetCloser | None]) -> None:
         """Prepare a trim.
 
         Args:
@@ -188,7 +188,7 @@ class Trimming:
 
     async def _push(self, unit: Unit, mark: Offset) -> None:
         """Bring the trim mark to a unit, for as long as the layout has it."""
-        backoff = RetryWait(self._context)
+        backoff = RetryBackoff(self._context)
         while unit in self._context.state.active.units:
             reply = await self._ask(unit, mark, self._context.settings.seal_s)
             if reply is not None and reply.mark >= mark:

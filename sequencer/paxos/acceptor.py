@@ -14,7 +14,7 @@ from corfu.messages import OpenSlot
 from corfu.types import Ballot, Slot
 
 
-class VoteMemory(enum.Enum):
+class AcceptorDoubt(enum.Enum):
     """Whether the acceptor knows all that it ever answered."""
 
     NONE = 0
@@ -50,7 +50,7 @@ class Acceptor:
         promised: Ballot,
         accepted: dict[Slot, tuple[Ballot, bytes]],
         snapshot: Slot,
-        doubt: VoteMemory,
+        doubt: AcceptorDoubt,
     ) -> None:
         self.promised = promised
         self.accepted = accepted
@@ -62,7 +62,7 @@ class Acceptor:
         """Tell if its answers count as votes."""
         # One in doubt may have given a promise, or a vote, that it does not know of: a second
         # majority without that vote could choose another value.
-        return self.doubt is VoteMemory.NONE
+        return self.doubt is AcceptorDoubt.NONE
 
     def promise(self, ballot: Ballot) -> PromisedRecord | None:
         """Promise to accept nothing below `ballot`; None if it is promised already.
@@ -118,7 +118,7 @@ class Acceptor:
             if held is None or held[0] < open_slot.ballot:
                 self.accepted[open_slot.slot] = (open_slot.ballot, open_slot.value)
                 records.append(AcceptedRecord(open_slot.slot, open_slot.ballot, open_slot.value))
-        self.doubt = VoteMemory.NONE
+        self.doubt = AcceptorDoubt.NONE
         records.append(PromisedRecord(self.promised, ends_doubt=True))
         return records
 

@@ -21,7 +21,7 @@ from corfu.sequencer.state.directory import Directory
 from corfu.sequencer.state.model import ReplicaState, decode_image, encode_image
 from corfu.types import Address, ReplicaId, RequestId, Slot
 
-from .context import NodeEvents, PaxosMember
+from .context import NodeEvents, PaxosContext
 
 _LONG_AGO = -1e9
 
@@ -29,7 +29,7 @@ IMAGE_S = 2.0
 """An image counts as under way for so long after its last part, at both ends."""
 
 
-class _Offered(Struct):
+class _OfferedImage(Struct):
     """An image that others fetch. The directory goes on changing meanwhile; this does not."""
 
     slot: Slot
@@ -37,7 +37,7 @@ class _Offered(Struct):
     used_at: float
 
 
-class _Fetched(Struct):
+class _ImageDownload(Struct):
     """An image that this replica fetches, one part after the other."""
 
     source: Address
@@ -48,16 +48,16 @@ class _Fetched(Struct):
     asked_at: float
 
 
-class Learning:
+class CatchupHandler:
     """Feeds the learner."""
 
-    def __init__(self, member: PaxosMember, group: NodeEvents) -> None:
+    def __init__(self, member: PaxosContext, group: NodeEvents) -> None:
         self._member = member
         self._group = group
         self._asked_at = _LONG_AGO
         self._asked: RequestId | None = None
-        self._offered: _Offered | None = None
-        self._fetched: _Fetched | None = None
+        self._offered: _OfferedImage | None = None
+        self._fetched: _ImageDownload | None = None
         self.chosen_until = Slot(0)
         """Highest slot up to which a leader said that all is chosen."""
 
@@ -172,7 +172,7 @@ class Learning:
         # Who comes while another one fetches gets the same: else each would undo the other's work.
         if offered is None or offered.slot < at_least or now - offered.used_at > IMAGE_S:
             data = encode_image(learner.applied, learner.state, learner.directory)
-            offered = self._offered = _Offered(learner.applied, data, now)
+            offered = self._offered = _OfferedImage(learner.applied, data, now)
         return offered.slot, b""
 
     def on_get_image(self, message: GetImage, sender: Address, now: float) -> None:
@@ -183,7 +183,7 @@ class Learning:
             data = offered.data[at : at + min(member.settings.catchup_bytes_max, PART_BYTES_MAX)]
             member.send_to(sender, ImagePart(message.request, at, len(offered.data), data))
 
-    def _fetching(self, now: float) -> _Fetched | None:
+    def _fetching(self, now: float) -> _ImageDownload | None:
         """Return the image that is under way, unless its source is silent or it is of no use."""
         fetched = self._fetched
         if fetched is not None and (
@@ -194,10 +194,12 @@ class Learning:
 
     def _fetch(self, offer: Chosen, source: Address, now: float) -> None:
         if self._fetching(now) is None:
-            self._fetched = _Fetched(source, offer, self._member.request(), bytearray(), now, now)
+            self._fetched = _ImageDownload(
+                source, offer, self._member.request(), bytearray(), now, now
+            )
             self._ask_for_part(self._fetched, now)
 
-    def _ask_for_part(self, fetched: _Fetched, now: float) -> None:
+    def _ask_for_part(self, fetched: _ImageDownload, now: float) -> None:
         fetched.asked_at = now
         ask = GetImage(fetched.request, fetched.offer.snapshot_slot, len(fetched.data))
         self._member.send_to(fetched.source, ask)

@@ -20,17 +20,17 @@ from corfu.types import Address, Ballot, Incarnation, ReplicaId, RequestId, Slot
 
 from .acceptor import AcceptedRecord, PromisedRecord
 from .learner import AppliedSlot
-from .proposer import Attempt, majority
-from .storage import ReplicaIdentity, Restored
+from .proposer import ElectionAttempt, majority
+from .storage import ReplicaIdentity, RestoredReplica
 
 
-class Phase(enum.Enum):
+class PaxosPhase(enum.Enum):
     """What this replica is doing about leadership."""
 
     FOLLOWING = 1
     IN_DOUBT = 2
     """Its acceptor is in doubt: it asks the others what they hold, and votes for nobody."""
-    ASKING = 3
+    PRE_VOTING = 3
     """Pre-vote: would a majority promise?"""
     PREPARING = 4
     CATCHING_UP = 5
@@ -49,7 +49,7 @@ VOTES_BYTES_MAX = 512 << 10
 _SMALL_BYTES = 256
 """Of such values the slots between two snapshots hold too few to matter."""
 
-WITH_BALLOT = frozenset({Phase.CATCHING_UP, Phase.RECOVERING, Phase.LEADING})
+TERM_PHASES = frozenset({PaxosPhase.CATCHING_UP, PaxosPhase.RECOVERING, PaxosPhase.LEADING})
 """The phases of a term: a majority has promised the own ballot."""
 
 
@@ -100,7 +100,7 @@ class NodeEvents(Protocol):
         """Handle a message from the current leader."""
         ...
 
-    def on_elected(self, attempt: Attempt, now: float) -> None:
+    def on_elected(self, attempt: ElectionAttempt, now: float) -> None:
         """Begin a term, since a majority has promised the ballot."""
         ...
 
@@ -117,7 +117,7 @@ class NodeEvents(Protocol):
         ...
 
 
-class PaxosMember:
+class PaxosContext:
     """What all Paxos roles of this replica share."""
 
     def __init__(
@@ -126,7 +126,7 @@ class PaxosMember:
         identity: ReplicaIdentity,
         session: Incarnation,
         settings: SequencerSettings,
-        restored: Restored,
+        restored: RestoredReplica,
         rng: random.Random,
         outbox: PendingEffects,
         now: float,
@@ -137,7 +137,7 @@ class PaxosMember:
         self.acceptor = restored.acceptor
         self.learner = restored.learner
         self.votes = restored.votes
-        self.phase = Phase.FOLLOWING
+        self.phase = PaxosPhase.FOLLOWING
         self.leader: ReplicaId | None = None
         self.leader_heard_at = now
         self.waits_longer = False

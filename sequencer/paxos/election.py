@@ -17,11 +17,11 @@ from corfu.messages import (
 )
 from corfu.types import Ballot, ReplicaId, Slot
 
-from .acceptor import VoteMemory
-from .catchup import Learning
-from .context import WITH_BALLOT, NodeEvents, PaxosMember, Phase
-from .proposer import Attempt, most_remember, votes_again
-from .voting import Voting
+from .acceptor import AcceptorDoubt
+from .catchup import CatchupHandler
+from .context import TERM_PHASES, NodeEvents, PaxosContext, PaxosPhase
+from .proposer import ElectionAttempt, most_remember, votes_again
+from .voting import VoteHandler
 
 ROUNDS_IN_DOUBT = 1 << 16
 """Rounds left out after a doubtful restart: the batch that is in doubt may have held promises of
@@ -35,24 +35,29 @@ class Election:
     """At most one attempt at a time."""
 
     def __init__(
-        self, member: PaxosMember, learning: Learning, voting: Voting, group: NodeEvents, now: float
+        self,
+        member: PaxosContext,
+        learning: CatchupHandler,
+        voting: VoteHandler,
+        group: NodeEvents,
+        now: float,
     ) -> None:
         self._member = member
         self._learning = learning
         self._voting = voting
         self._group = group
-        self.attempt: Attempt | None = None
+        self.attempt: ElectionAttempt | None = None
         self.repeat_at = now
         member.timeout_at = now + member.random_timeout()
         if not member.acceptor.votes:
             member.round_seen += ROUNDS_IN_DOUBT
-            member.phase = Phase.IN_DOUBT
+            member.phase = PaxosPhase.IN_DOUBT
             member.timeout_at = now + member.random_start()
 
     @property
     def deadline(self) -> float:
         """When `tick` is wanted; not during a term."""
-        if self._member.phase in (Phase.PREPARING, Phase.ASKING):
+        if self._member.phase in (PaxosPhase.PREPARING, PaxosPhase.PRE_VOTING):
             return min(self._member.timeout_at, self.repeat_at)
         return min(self._member.timeout_at, self._missed_at)
 
@@ -69,7 +74,10 @@ class Election:
         """Start an attempt, or repeat its questions."""
         member = self._member
         if now < member.timeout_at:
-            if now >= self.repeat_at and member.phase in (Phase.PREPARING, Phase.ASKING):
+            if now >= self.repeat_at and member.phase in (
+                PaxosPhase.PREPARING,
+                PaxosPhase.PRE_VOTING,
+            ):
                 self._repeat(now)
             if now >= self._missed_at:
                 member.misses_leader = True
@@ -78,7 +86,7 @@ class Election:
         member.timeout_at = now + member.random_timeout()
         if member.acceptor.votes:
             self._ask(now)
-        elif member.acceptor.doubt is VoteMemory.JOINING:
+        elif member.acceptor.doubt is AcceptorDoubt.JOINING:
             # It has no vote to remember: it only waits to be admitted.
             self._try_join(now)
         elif self.attempt is None:
@@ -88,7 +96,7 @@ class Election:
             self._repeat(now)
             self.try_end_doubt(now)
 
-    def _new_attempt(self, now: float) -> Attempt:
+    def _new_attempt(self, now: float) -> ElectionAttempt:
         member = self._member
         # Higher than every ballot that was ever seen or promised here, so never used before.
         member.round_seen = max(member.round_seen, member.acceptor.promised.round)
@@ -101,7 +109,7 @@ class Election:
             member.round_seen = max(member.round_seen, member.applied * ROUNDS_PER_SLOT)
         ballot = Ballot(member.round_seen + 1, member.id)
         members = member.state.replicas
-        return Attempt(ballot, members, member.request(), Slot(member.applied + 1), now)
+        return ElectionAttempt(ballot, members, member.request(), Slot(member.applied + 1), now)
 
     def _ask(self, now: float) -> None:
         """Ask for pre-votes: a replica that was cut off must not depose a leader that others hear.
@@ -111,7 +119,7 @@ class Election:
         member = self._member
         self.attempt = self._new_attempt(now)
         self.attempt.granted.add(member.id)
-        member.phase = Phase.ASKING
+        member.phase = PaxosPhase.PRE_VOTING
         if len(self.attempt.granted) >= member.quorum:
             self._prepare(now)
         else:
@@ -125,14 +133,14 @@ class Election:
             # looks in vain for a majority of the old members.
             self._learning.tell_applied(message.replica, message.request)
             return
-        if member.acceptor.doubt is VoteMemory.JOINING:
+        if member.acceptor.doubt is AcceptorDoubt.JOINING:
             # It may be a member by now, and its vote what the asker lacks: no leader is there to
             # tell it, so it asks who seems to know.
             self._learning.catch_up(message.replica, now)
             return
         granted = (
             member.may_vote
-            and member.phase not in WITH_BALLOT
+            and member.phase not in TERM_PHASES
             and now - member.leader_heard_at >= member.silent_s_min
             and message.ballot > member.acceptor.promised
         )
@@ -150,7 +158,7 @@ class Election:
         """Count a pre-vote."""
         member, attempt = self._member, self.attempt
         member.round_seen = max(member.round_seen, message.promised.round)
-        if member.phase is not Phase.ASKING or attempt is None:
+        if member.phase is not PaxosPhase.PRE_VOTING or attempt is None:
             return
         if message.request != attempt.request or not message.granted:
             return
@@ -169,7 +177,7 @@ class Election:
         # have seen is known after a restart, and the next one is higher.
         member.raise_promise(self.attempt.ballot)
         if member.acceptor.votes:
-            member.phase = Phase.PREPARING
+            member.phase = PaxosPhase.PREPARING
         self._repeat(now)
         self.try_end_doubt(now)
 
@@ -178,7 +186,7 @@ class Election:
         member, attempt = self._member, self.attempt
         assert attempt is not None
         self.repeat_at = now + member.settings.heartbeat_s
-        if member.phase is Phase.ASKING:
+        if member.phase is PaxosPhase.PRE_VOTING:
             ask = PreVote(
                 attempt.request,
                 member.id,
@@ -213,10 +221,10 @@ class Election:
             return
         if message.ballot != attempt.ballot:
             return
-        if member.phase is Phase.IN_DOUBT and message.replica != member.id:
+        if member.phase is PaxosPhase.IN_DOUBT and message.replica != member.id:
             attempt.promises[message.replica] = message
             self.try_end_doubt(now)
-        elif member.phase is Phase.PREPARING and not message.doubt:
+        elif member.phase is PaxosPhase.PREPARING and not message.doubt:
             attempt.promises[message.replica] = message
             if attempt.votes() >= member.quorum:
                 self.attempt = None
@@ -230,12 +238,12 @@ class Election:
     def try_end_doubt(self, now: float) -> None:
         """End the acceptor's doubt if the answers allow it."""
         member, attempt = self._member, self.attempt
-        if member.acceptor.doubt is VoteMemory.JOINING:
+        if member.acceptor.doubt is AcceptorDoubt.JOINING:
             self._try_join(now)
             return
-        if member.phase is not Phase.IN_DOUBT or attempt is None:
+        if member.phase is not PaxosPhase.IN_DOUBT or attempt is None:
             return
-        blank = member.acceptor.doubt is VoteMemory.BLANK
+        blank = member.acceptor.doubt is AcceptorDoubt.BLANK
         if not votes_again(attempt.promises, len(member.others), blank=blank):
             return
         if attempt.promises:
@@ -277,7 +285,7 @@ class Election:
             # Without a hint: what was learnt in doubt stands in the snapshot.
             member.votes.append(record, Slot(0))
         member.persisted()
-        member.phase = Phase.FOLLOWING
+        member.phase = PaxosPhase.FOLLOWING
         member.timeout_at = now + member.random_timeout()
         self.attempt = None
 
@@ -287,13 +295,13 @@ class Election:
         if attempt is None or attempt.members == member.state.replicas:
             return
         self.attempt = None
-        if member.phase in (Phase.ASKING, Phase.PREPARING):
-            member.phase = Phase.FOLLOWING
+        if member.phase in (PaxosPhase.PRE_VOTING, PaxosPhase.PREPARING):
+            member.phase = PaxosPhase.FOLLOWING
         member.timeout_at = now + member.random_timeout()
 
     def take_over(self, now: float) -> None:
         """Begin phase 1 at once, without pre-votes: the leader itself has asked for it."""
         member = self._member
-        if member.may_vote and member.phase in (Phase.FOLLOWING, Phase.ASKING):
+        if member.may_vote and member.phase in (PaxosPhase.FOLLOWING, PaxosPhase.PRE_VOTING):
             member.timeout_at = now + member.random_timeout()
             self._prepare(now)

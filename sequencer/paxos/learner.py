@@ -13,7 +13,7 @@ from corfu.layout import Replica
 from corfu.messages import ChosenValue
 from corfu.sequencer.state.directory import Directory, DirectoryCommand
 from corfu.sequencer.state.machine import apply
-from corfu.sequencer.state.model import ACCEPTED, Applied, ReplicaState, decode
+from corfu.sequencer.state.model import ACCEPTED, ApplyResult, ReplicaState, decode
 from corfu.types import Slot
 
 DIGEST_SLOTS = 1000
@@ -25,7 +25,7 @@ class AppliedSlot(Struct, frozen=True):
 
     slot: Slot
     value: bytes
-    outcome: Applied
+    outcome: ApplyResult
 
 
 class Learner:
@@ -74,11 +74,11 @@ class Learner:
             done.append(AppliedSlot(following, chosen, outcome))
         return done
 
-    def _apply(self, slot: Slot, value: bytes) -> Applied:
+    def _apply(self, slot: Slot, value: bytes) -> ApplyResult:
         command = decode(value)
         if isinstance(command, DirectoryCommand):
             refusal = self.directory.execute(slot, command)
-            return ACCEPTED if refusal is None else Applied(accepted=False, reason=refusal)
+            return ACCEPTED if refusal is None else ApplyResult(accepted=False, reason=refusal)
         self.state, outcome = apply(self.state, command)
         return outcome
 

@@ -28,21 +28,21 @@ from corfu.messages import (
     Promise,
     TakeOver,
 )
-from corfu.sequencer.events import NoMember, PendingEffects, TermBegins
+from corfu.sequencer.events import PendingEffects, ReplicaRemoved, TermStarted
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.machine import is_listed
 from corfu.sequencer.state.model import Command, ReplicaState, decode
 from corfu.types import Address, Ballot, Incarnation, ReplicaId, RequestId, Slot
 
-from .acceptor import VoteMemory
-from .catchup import Learning
-from .context import VOTES_BYTES_MAX, WITH_BALLOT, PaxosHost, PaxosMember, Phase
+from .acceptor import AcceptorDoubt
+from .catchup import CatchupHandler
+from .context import TERM_PHASES, VOTES_BYTES_MAX, PaxosContext, PaxosHost, PaxosPhase
 from .election import ROUNDS_PER_SLOT, Election
 from .learner import AppliedSlot
-from .proposer import Attempt, Done
+from .proposer import ElectionAttempt, ProposalCallback
 from .replication import PaxosTerm
-from .storage import ReplicaIdentity, Restored
-from .voting import Voting
+from .storage import ReplicaIdentity, RestoredReplica
+from .voting import VoteHandler
 
 # What a member's message must not contain, whatever its checksum says.
 #
@@ -105,7 +105,7 @@ def _values(message: PaxosMessage) -> list[bytes]:
             return []
 
 
-class PaxosGroup:
+class PaxosNode:
     """Paxos for one replica. Every handler puts its effects into the outbox."""
 
     def __init__(
@@ -114,13 +114,13 @@ class PaxosGroup:
         identity: ReplicaIdentity,
         session: Incarnation,
         settings: SequencerSettings,
-        restored: Restored,
+        restored: RestoredReplica,
         rng: random.Random,
         outbox: PendingEffects,
         core: PaxosHost,
         now: float,
     ) -> None:
-        self._member = PaxosMember(
+        self._member = PaxosContext(
             identity=identity,
             session=session,
             settings=settings,
@@ -132,8 +132,8 @@ class PaxosGroup:
         self.core = core
         """What this is a part of: it hears how the group fares, and knows how the units are."""
         self._out = outbox
-        self._learning = Learning(self._member, self)
-        self._voting = Voting(self._member, self._learning, self)
+        self._learning = CatchupHandler(self._member, self)
+        self._voting = VoteHandler(self._member, self._learning, self)
         self._election = Election(self._member, self._learning, self._voting, self, now)
         self._term = PaxosTerm(self._member, self._learning, self._voting, self)
         self.foreign = 0
@@ -180,7 +180,7 @@ class PaxosGroup:
         return self._member.learner.state
 
     @property
-    def learning(self) -> Learning:
+    def learning(self) -> CatchupHandler:
         """What offers and fetches images."""
         return self._learning
 
@@ -190,7 +190,7 @@ class PaxosGroup:
         return self._member.applied
 
     @property
-    def phase(self) -> Phase:
+    def phase(self) -> PaxosPhase:
         """What it is doing about leadership."""
         return self._member.phase
 
@@ -217,13 +217,13 @@ class PaxosGroup:
     @property
     def ballot(self) -> Ballot:
         """The ballot it leads with, else the one it promised."""
-        in_term = self._member.phase in WITH_BALLOT
+        in_term = self._member.phase in TERM_PHASES
         return self._term.ballot if in_term else self._member.acceptor.promised
 
     @property
     def leads(self) -> bool:
         """Tell if its no-op was applied under its ballot, and no higher ballot was met since."""
-        return self._member.phase is Phase.LEADING
+        return self._member.phase is PaxosPhase.LEADING
 
     @property
     def is_nearly_full(self) -> bool:
@@ -236,7 +236,7 @@ class PaxosGroup:
         return self._member.admitted_at is not None
 
     @property
-    def doubt(self) -> VoteMemory:
+    def doubt(self) -> AcceptorDoubt:
         """Whether its acceptor votes."""
         return self._member.acceptor.doubt
 
@@ -253,7 +253,7 @@ class PaxosGroup:
     @property
     def deadline(self) -> float:
         """When `tick` is wanted."""
-        in_term = self._member.phase in WITH_BALLOT
+        in_term = self._member.phase in TERM_PHASES
         return self._term.deadline if in_term else self._election.deadline
 
     @property
@@ -261,7 +261,7 @@ class PaxosGroup:
         """Tell if it follows a leader that misses nobody: no replica, and no unit."""
         member = self._member
         quiet = member.waits_longer and not member.misses_leader
-        return quiet and self.phase is Phase.FOLLOWING
+        return quiet and self.phase is PaxosPhase.FOLLOWING
 
     def lacks_leader(self, now: float) -> bool:
         """Tell if no other replica is known to lead just now."""
@@ -283,7 +283,7 @@ class PaxosGroup:
         """Note that a member was found at another address than the members list names."""
         self._member.record_address(replica)
 
-    def propose(self, command: Command, done: Done, now: float) -> None:
+    def propose(self, command: Command, done: ProposalCallback, now: float) -> None:
         """Propose a command; `done` hears its applied outcome, or None if the term ends first.
 
         None comes at once if this replica does not lead, or too much is under way.
@@ -292,7 +292,7 @@ class PaxosGroup:
 
     def send_heartbeat(self, now: float) -> None:
         """Begin a heartbeat round now; only during a term."""
-        assert self._member.phase in WITH_BALLOT
+        assert self._member.phase in TERM_PHASES
         self._term.send_heartbeat(now)
 
     def is_silent(self, host: str, now: float, least_s: float) -> bool:
@@ -339,11 +339,11 @@ class PaxosGroup:
         member = self._member
         led = self.leads
         if member.acceptor.votes:
-            member.phase = Phase.FOLLOWING
+            member.phase = PaxosPhase.FOLLOWING
             member.timeout_at = now + member.random_timeout() + rest_s
         else:
             # Its ballot was too low. Until its doubt ends the group has one vote less.
-            member.phase = Phase.IN_DOUBT
+            member.phase = PaxosPhase.IN_DOUBT
             member.timeout_at = now + member.random_start()
         if member.leader == member.id:
             member.leader = None
@@ -431,7 +431,7 @@ class PaxosGroup:
     def _on_expelled(self, message: Expelled, now: float) -> None:
         # A member says so only of what it has applied, so it is chosen: there is no way back.
         if message.expelled == self._member.incarnation:
-            self._out.notify(NoMember())
+            self._out.notify(ReplicaRemoved())
 
     def _on_take_over(self, message: TakeOver, now: float) -> None:
         # Only at the word of the leader that it follows: an old one's must depose nobody.
@@ -440,17 +440,17 @@ class PaxosGroup:
 
     def tick(self, now: float) -> None:
         """Do what is due."""
-        if self._member.phase in WITH_BALLOT:
+        if self._member.phase in TERM_PHASES:
             self._term.tick(now)
         else:
             self._election.tick(now)
 
     def _on_accepted(self, message: Accepted, now: float) -> None:
-        if self._member.phase in WITH_BALLOT:
+        if self._member.phase in TERM_PHASES:
             self._term.on_accepted(message, now)
 
     def _on_heartbeat_ack(self, message: HeartbeatAck, now: float) -> None:
-        if self._member.phase in WITH_BALLOT:
+        if self._member.phase in TERM_PHASES:
             self._term.on_heartbeat_ack(message, now)
 
     def _on_nack(self, message: Nack, now: float) -> None:
@@ -514,15 +514,15 @@ class PaxosGroup:
         """Somebody uses `ballot`: stop an own attempt, or term, under a lower one."""
         self._member.round_seen = max(self._member.round_seen, ballot.round)
         own = self._used_ballot()
-        if own is not None and ballot > own and self._member.phase is not Phase.IN_DOUBT:
+        if own is not None and ballot > own and self._member.phase is not PaxosPhase.IN_DOUBT:
             self.step_down(now)
 
     def _used_ballot(self) -> Ballot | None:
         """Return the ballot that others may have promised to this replica."""
-        if self._member.phase in WITH_BALLOT:
+        if self._member.phase in TERM_PHASES:
             return self._term.ballot
         attempt = self._election.attempt
-        if attempt is None or self._member.phase is Phase.ASKING:
+        if attempt is None or self._member.phase is PaxosPhase.PRE_VOTING:
             return None
         return attempt.ballot
 
@@ -533,13 +533,13 @@ class PaxosGroup:
         member.leader_heard_at = now
         member.waits_longer = waits_longer
         member.misses_leader = False
-        if member.phase is Phase.ASKING:
-            member.phase = Phase.FOLLOWING
+        if member.phase is PaxosPhase.PRE_VOTING:
+            member.phase = PaxosPhase.FOLLOWING
             self._election.attempt = None
-        if member.phase is Phase.FOLLOWING:
+        if member.phase is PaxosPhase.FOLLOWING:
             member.timeout_at = now + member.random_timeout()
 
-    def on_elected(self, attempt: Attempt, now: float) -> None:
+    def on_elected(self, attempt: ElectionAttempt, now: float) -> None:
         """A majority has promised: the term begins."""
         self._term.begin(attempt, now)
 
@@ -558,10 +558,10 @@ class PaxosGroup:
             self.step_down(now)
             # It asks the new members at once; nobody else is to wait for a timeout.
             self._election.take_over(now)
-        elif self._member.phase is Phase.RECOVERING:
+        elif self._member.phase is PaxosPhase.RECOVERING:
             self._term.recover_slots(now)
         if self._term.opened():
-            self._out.notify(TermBegins(self._term.ballot))
+            self._out.notify(TermStarted(self._term.ballot))
         self.core.on_applied(now)
 
     def caught_up(self, source: ReplicaId, chosen_until: Slot, now: float) -> None:

@@ -13,10 +13,10 @@ from msgspec.structs import replace
 
 from corfu.layout import Replica
 from corfu.messages import OpenSlot, Promise
-from corfu.sequencer.state.model import Applied, changes_members
+from corfu.sequencer.state.model import ApplyResult, changes_membership
 from corfu.types import NO_BALLOT, Ballot, ReplicaId, RequestId, Slot
 
-Done = Callable[[Applied | None], None]
+ProposalCallback = Callable[[ApplyResult | None], None]
 """Told what applying a command did; None: the term ended first, it may still be chosen."""
 
 
@@ -25,7 +25,7 @@ def majority(members: int) -> int:
     return members // 2 + 1
 
 
-class Attempt(Struct):
+class ElectionAttempt(Struct):
     """One try to win a ballot: the votes that came in, by member."""
 
     ballot: Ballot
@@ -65,7 +65,7 @@ class Attempt(Struct):
     def tells_of_change(self, above: Slot) -> bool:
         """Tell if a vote above `above` is for a change of the members, perhaps chosen."""
         votes = self.highest(above).values()
-        return any(changes_members(vote.value) for vote in votes)
+        return any(changes_membership(vote.value) for vote in votes)
 
     def highest(self, above: Slot) -> dict[Slot, OpenSlot]:
         """Return, per slot above `above`, the vote with the highest ballot that was told.
@@ -87,7 +87,7 @@ class Proposal(Struct):
 
     slot: Slot
     value: bytes
-    done: Done | None
+    done: ProposalCallback | None
     sent_at: float
     accepted_by: set[ReplicaId] = field(default_factory=set)
     chosen: bool = False
@@ -112,7 +112,7 @@ class Proposals:
         """The slot that the next value takes."""
         return self._next
 
-    def add(self, value: bytes, done: Done | None, now: float) -> Proposal:
+    def add(self, value: bytes, done: ProposalCallback | None, now: float) -> Proposal:
         """Take the next slot for a value."""
         proposal = Proposal(self._next, value, done, now)
         self._open[self._next] = proposal
@@ -138,7 +138,7 @@ class Proposals:
             proposal.sent_at = now
         return found
 
-    def finish(self, slot: Slot, value: bytes) -> Done | None:
+    def finish(self, slot: Slot, value: bytes) -> ProposalCallback | None:
         """Drop a slot at which `value` was applied, if it is what was proposed there.
 
         Returns whom to tell of the outcome.
@@ -158,9 +158,9 @@ class Proposals:
     @property
     def changing(self) -> bool:
         """Tell if a change of the members is proposed and not yet applied."""
-        return any(changes_members(proposal.value) for proposal in self._open.values())
+        return any(changes_membership(proposal.value) for proposal in self._open.values())
 
-    def abandon(self) -> list[Done]:
+    def abandon(self) -> list[ProposalCallback]:
         """Drop all, at the end of a term; returns whom to tell."""
         dropped = [proposal.done for proposal in self._open.values() if proposal.done]
         self._open.clear()

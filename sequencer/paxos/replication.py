@@ -1,6 +1,6 @@
 """A leader's term in Paxos: recovering open slots, proposing, heartbeats and their rounds.
 
-Once it leads, `PaxosGroup` tells the process (`TermBegins`). That runs `LeaderTerm` (`leader`),
+Once it leads, `PaxosNode` tells the process (`TermStarted`). That runs `LeaderTerm` (`leader`),
 which makes the epoch and serves it.
 
 Pure. Begins when a majority has promised the ballot, ends when a higher one is met or no majority
@@ -22,10 +22,10 @@ from corfu.messages import (
 from corfu.sequencer.state.model import Command, Noop, encode
 from corfu.types import Ballot, ReplicaId, Slot
 
-from .catchup import Learning
-from .context import WITH_BALLOT, NodeEvents, PaxosMember, Phase
-from .proposer import Attempt, Done, Proposals
-from .voting import Voting
+from .catchup import CatchupHandler
+from .context import TERM_PHASES, NodeEvents, PaxosContext, PaxosPhase
+from .proposer import ElectionAttempt, ProposalCallback, Proposals
+from .voting import VoteHandler
 
 PROPOSALS_MAX = 64
 """Most values proposed and not yet applied."""
@@ -46,14 +46,14 @@ class PaxosTerm:
     """The proposals and heartbeats of the own ballot."""
 
     def __init__(
-        self, member: PaxosMember, learning: Learning, voting: Voting, group: NodeEvents
+        self, member: PaxosContext, learning: CatchupHandler, voting: VoteHandler, group: NodeEvents
     ) -> None:
         self._member = member
         self._learning = learning
         self._voting = voting
         self._group = group
         self._proposals = Proposals()
-        self._recovering: Attempt | None = None
+        self._recovering: ElectionAttempt | None = None
         self._votes: dict[Slot, OpenSlot] = {}
         self._members: tuple[Replica, ...] = ()
         self._opening_slot: Slot | None = None
@@ -103,10 +103,10 @@ class PaxosTerm:
             due = min(due, waits_since + settings.heartbeat_s)
         return max(due, self._heartbeat_at)
 
-    def begin(self, attempt: Attempt, now: float) -> None:
+    def begin(self, attempt: ElectionAttempt, now: float) -> None:
         """Begin a term with a majority's promises."""
         member = self._member
-        member.phase = Phase.CATCHING_UP
+        member.phase = PaxosPhase.CATCHING_UP
         member.leader = member.id
         self._proposals.begin(attempt.ballot, Slot(member.applied + 1))
         self._recovering = attempt
@@ -120,7 +120,7 @@ class PaxosTerm:
         self.send_heartbeat(now)
         self.recover_slots(now)
 
-    def end(self) -> list[Done]:
+    def end(self) -> list[ProposalCallback]:
         """End the term; returns who waits for the outcome of a proposal."""
         self._recovering = None
         return self._proposals.abandon()
@@ -141,8 +141,8 @@ class PaxosTerm:
         if member.applied < until:
             self._learning.catch_up(source, now)
             return
-        if member.phase is Phase.CATCHING_UP:
-            member.phase = Phase.RECOVERING
+        if member.phase is PaxosPhase.CATCHING_UP:
+            member.phase = PaxosPhase.RECOVERING
             self._proposals.begin(attempt.ballot, Slot(member.applied + 1))
             self._votes = attempt.highest(member.applied)
         last = max(self._votes, default=member.applied)
@@ -160,13 +160,13 @@ class PaxosTerm:
     def opened(self) -> bool:
         """Tell if the term's own no-op was applied just now: then it leads."""
         member = self._member
-        if member.phase is not Phase.RECOVERING or self._opening_slot is None:
+        if member.phase is not PaxosPhase.RECOVERING or self._opening_slot is None:
             return False
         if member.applied < self._opening_slot:
             return False
         # All that earlier leaders may have chosen is applied, and a majority has taken part in
         # this ballot: from here on the state is the newest.
-        member.phase = Phase.LEADING
+        member.phase = PaxosPhase.LEADING
         return True
 
     def members_changed(self) -> bool:
@@ -176,7 +176,7 @@ class PaxosTerm:
         it promised speaks for slots behind the change. Source: Lamport, Malkhi, Zhou,
         Reconfiguring a State Machine (2010), section 2, with a window of one slot.
         """
-        return self._member.phase in WITH_BALLOT and self._members != self._member.state.replicas
+        return self._member.phase in TERM_PHASES and self._members != self._member.state.replicas
 
     def hand_over(self, to: ReplicaId) -> None:
         """Ask a follower to begin an election now; this term goes on until it has."""
@@ -201,25 +201,25 @@ class PaxosTerm:
 
     # Proposals.
 
-    def propose(self, command: Command, done: Done, now: float) -> None:
+    def propose(self, command: Command, done: ProposalCallback, now: float) -> None:
         """Propose a command; `done` hears its applied outcome, or None if the term ends first."""
         full = len(self._proposals) >= PROPOSALS_MAX or self._proposals.changing
-        if self._member.phase is not Phase.LEADING or full:
+        if self._member.phase is not PaxosPhase.LEADING or full:
             done(None)
             return
         self._propose_value(encode(command), done, now)
 
-    def finish(self, slot: Slot, value: bytes) -> Done | None:
+    def finish(self, slot: Slot, value: bytes) -> ProposalCallback | None:
         """Note that a slot was applied; returns whom to tell, if the value is the own one."""
         return self._proposals.finish(slot, value)
 
     def overtaken(self) -> bool:
         """Tell if another ballot's value was applied at a slot that is this term's to fill."""
-        if self._member.phase not in (Phase.RECOVERING, Phase.LEADING):
+        if self._member.phase not in (PaxosPhase.RECOVERING, PaxosPhase.LEADING):
             return False
         return self._proposals.overtaken(self._member.applied)
 
-    def _propose_value(self, value: bytes, done: Done | None, now: float) -> Slot:
+    def _propose_value(self, value: bytes, done: ProposalCallback | None, now: float) -> Slot:
         if self._quiet:
             # Followers hear by a heartbeat what was chosen.
             self._quiet = False
@@ -332,13 +332,13 @@ class PaxosTerm:
         confirmed = rounds[member.quorum - 1]
         if confirmed > self.confirmed_round:
             self.confirmed_round = confirmed
-            if member.phase is Phase.LEADING:
+            if member.phase is PaxosPhase.LEADING:
                 self._group.core.on_confirmed(now)
         for round_ in [each for each in self._unanswered if each <= rounds[-1]]:
             del self._unanswered[round_]
         # All have applied all that there is: the next heartbeat has nothing to tell.
         self._quiet = (
-            member.phase is Phase.LEADING
+            member.phase is PaxosPhase.LEADING
             and not self._proposals
             and all(self._acked_applied.get(each.id) == member.applied for each in member.others)
         )

@@ -36,7 +36,7 @@ from corfu.sequencer.state.directory import KEYS_VERSION, Directory
 from corfu.sequencer.state.model import ReplicaState, decode_image, encode_image
 from corfu.types import NO_BALLOT, Ballot, ClusterId, Epoch, Incarnation, ReplicaId, Slot
 
-from .acceptor import AcceptedRecord, Acceptor, PromisedRecord, VoteMemory
+from .acceptor import AcceptedRecord, Acceptor, AcceptorDoubt, PromisedRecord
 from .learner import Learner
 
 # Who a replica is: the identity file of its folder.
@@ -250,21 +250,21 @@ def _promised(ballot: Ballot, flags: int) -> JournalRecord:
     return JournalRecord(_Kind.PROMISED, flags, 0, 0, _pack_ballot(ballot), b"")
 
 
-def _doubt_flag(doubt: VoteMemory) -> int:
-    return {VoteMemory.BLANK: _FLAG_BLANK, VoteMemory.JOINING: _FLAG_JOINING}.get(doubt, 0)
+def _doubt_flag(doubt: AcceptorDoubt) -> int:
+    return {AcceptorDoubt.BLANK: _FLAG_BLANK, AcceptorDoubt.JOINING: _FLAG_JOINING}.get(doubt, 0)
 
 
-def _made(flags: int) -> VoteMemory:
+def _made(flags: int) -> AcceptorDoubt:
     if flags & _FLAG_BLANK:
-        return VoteMemory.BLANK
-    return VoteMemory.JOINING if flags & _FLAG_JOINING else VoteMemory.NONE
+        return AcceptorDoubt.BLANK
+    return AcceptorDoubt.JOINING if flags & _FLAG_JOINING else AcceptorDoubt.NONE
 
 
 class _Replayed(Struct):
     """What the journal's records add up to."""
 
     promised: Ballot = NO_BALLOT
-    made: VoteMemory = VoteMemory.NONE
+    made: AcceptorDoubt = AcceptorDoubt.NONE
     """How its folder was made, as long as it has not voted since."""
     accepted: dict[Slot, tuple[Ballot, bytes]] = field(default_factory=dict)
     chosen: dict[Slot, bytes] = field(default_factory=dict)
@@ -313,7 +313,7 @@ class _Replayed(Struct):
         return None
 
 
-class Restored(Struct, frozen=True):
+class RestoredReplica(Struct, frozen=True):
     """A replica's memory as its folder had it."""
 
     acceptor: Acceptor
@@ -327,7 +327,7 @@ def format_folder(
     slot: Slot,
     state: ReplicaState,
     settings: JournalSettings,
-    made: VoteMemory,
+    made: AcceptorDoubt,
     directory: Directory | None = None,
     *,
     required: bool = False,
@@ -359,7 +359,7 @@ def format_folder(
     execute_all(disk, replace_file(IDENTITY_NAME, encode_identity(identity, version)))
 
 
-def restore(disk: Disk, identity: ReplicaIdentity, settings: SequencerSettings) -> Restored:
+def restore(disk: Disk, identity: ReplicaIdentity, settings: SequencerSettings) -> RestoredReplica:
     """Return the memory of a replica; everything in it is durable when this returns.
 
     Raises:
@@ -370,13 +370,13 @@ def restore(disk: Disk, identity: ReplicaIdentity, settings: SequencerSettings) 
     snapshot, state, directory = _read_applied(disk, identity)
     replayed = _Replayed()
     recovered = _recover(disk, identity, settings.journal, replayed)
-    doubt = VoteMemory.NONE
+    doubt = AcceptorDoubt.NONE
     if recovered.doubt:
-        doubt = VoteMemory.TORN
+        doubt = AcceptorDoubt.TORN
         # See `replay`: a missing vote makes every hint worthless.
         replayed.hint = Slot(0)
-    if replayed.made is VoteMemory.BLANK or (
-        replayed.made is VoteMemory.JOINING and doubt is VoteMemory.NONE
+    if replayed.made is AcceptorDoubt.BLANK or (
+        replayed.made is AcceptorDoubt.JOINING and doubt is AcceptorDoubt.NONE
     ):
         doubt = replayed.made
     accepted = {slot: vote for slot, vote in replayed.accepted.items() if slot > snapshot}
@@ -387,7 +387,9 @@ def restore(disk: Disk, identity: ReplicaIdentity, settings: SequencerSettings) 
     while (value := replayed.chosen_value(slot)) is not None:
         learner.learn(slot, value)
         slot = Slot(slot + 1)
-    return Restored(acceptor, learner, VoteJournal(recovered.journal, acceptor, replayed.slots))
+    return RestoredReplica(
+        acceptor, learner, VoteJournal(recovered.journal, acceptor, replayed.slots)
+    )
 
 
 def _recover(
@@ -451,7 +453,7 @@ def _version_with(directory: Directory) -> int:
 PAST_NAME = "past"
 
 
-class Past(Struct, frozen=True):
+class EpochHistory(Struct, frozen=True):
     """What a replica remembers of past epochs: when each became active, and why it made them."""
 
     times: dict[Epoch, float] = field(default_factory=dict)
@@ -459,16 +461,16 @@ class Past(Struct, frozen=True):
     reasons: dict[Epoch, str] = field(default_factory=dict)
 
 
-def read_past(disk: Disk) -> Past:
+def read_past(disk: Disk) -> EpochHistory:
     """Return what the folder remembers; raises OSError."""
     if PAST_NAME not in disk.names():
-        return Past()
+        return EpochHistory()
     try:
-        return json.decode(disk.read(PAST_NAME, 0, disk.size(PAST_NAME)), type=Past)
+        return json.decode(disk.read(PAST_NAME, 0, disk.size(PAST_NAME)), type=EpochHistory)
     except (MsgspecError, UnicodeDecodeError):
-        return Past()
+        return EpochHistory()
 
 
-def past_operations(past: Past) -> tuple[DiskOperation, ...]:
+def past_operations(past: EpochHistory) -> tuple[DiskOperation, ...]:
     """Return what replaces the file of past epochs."""
     return replace_file(PAST_NAME, json.encode(past))

@@ -15,14 +15,14 @@ from corfu.messages import (
 )
 from corfu.sequencer.state.model import opens_directory
 
-from .catchup import Learning
-from .context import NodeEvents, PaxosMember
+from .catchup import CatchupHandler
+from .context import NodeEvents, PaxosContext
 
 
-class Voting:
+class VoteHandler:
     """Answers phase 1 and phase 2."""
 
-    def __init__(self, member: PaxosMember, learning: Learning, group: NodeEvents) -> None:
+    def __init__(self, member: PaxosContext, learning: CatchupHandler, group: NodeEvents) -> None:
         self._member = member
         self._learning = learning
         self._group = group

@@ -45,7 +45,7 @@ _OWN_LABEL = "cluster.key"
 _FIRST_LABEL = "admin"
 
 
-class MadeKey(Struct, frozen=True):
+class CreatedKey(Struct, frozen=True):
     """A key, its name for people, and the key that made it; None: it came with its cluster key."""
 
     name: KeyName
@@ -61,7 +61,7 @@ class ChangeKeys(DirectoryCommand, frozen=True):
 
     based_on: int
     rules: KeyRules
-    made: tuple[MadeKey, ...]
+    made: tuple[CreatedKey, ...]
     forgotten: tuple[ClusterKeyId, ...]
     order: int
 
@@ -98,7 +98,7 @@ def names_of(directory: Directory, label: str, held: Iterable[ClusterKeyId]) -> 
     """Return the keys that people call so, revoked ones too; `held`: the leader's cluster keys."""
     # Anybody who reaches a gateway can have this asked: unpack only what may fit.
     sought, stored = schema.pack(label), directory.entries(Kind.KEY).values()
-    made = (schema.unpack(MadeKey, packed) for packed in stored if sought in packed)
+    made = (schema.unpack(CreatedKey, packed) for packed in stored if sought in packed)
     names = [key.name for key in made if key.label == label]
     if label == _FIRST_LABEL:
         names += [key_name(id_, Role.ADMIN, FIRST_ADMIN_NUMBER) for id_ in held]
@@ -120,7 +120,7 @@ def number_for(order: CreateKey) -> int:
     return max(order_id(order.request) % 2**32, FIRST_ADMIN_NUMBER + 1)
 
 
-class Census(Struct, frozen=True):
+class KeyInventory(Struct, frozen=True):
     """What the servers have answered about keys.
 
     Attributes:
@@ -165,7 +165,11 @@ class KeyPlan:
     """
 
     def __init__(
-        self, directory: Directory, rules: KeyRules, held: tuple[ClusterKeyId, ...], census: Census
+        self,
+        directory: Directory,
+        rules: KeyRules,
+        held: tuple[ClusterKeyId, ...],
+        census: KeyInventory,
     ) -> None:
         """Begin with the present `rules`; `held` are the leader's cluster keys, oldest first."""
         self.rules = self._before = rules
@@ -176,10 +180,10 @@ class KeyPlan:
         self._revoked = frozenset(rules.revoked)
         self._usable = [id_ for id_ in held if id_ not in rules.revoked]
         stored = directory.entries(Kind.KEY)
-        self._keys = [schema.unpack(MadeKey, packed) for packed in stored.values()]
+        self._keys = [schema.unpack(CreatedKey, packed) for packed in stored.values()]
         self._stored = len(stored)
         first = (key_name(id_, Role.ADMIN, FIRST_ADMIN_NUMBER) for id_ in self._usable)
-        self._keys += [MadeKey(name, _FIRST_LABEL, None) for name in first if name not in stored]
+        self._keys += [CreatedKey(name, _FIRST_LABEL, None) for name in first if name not in stored]
 
     def command(self, order: RequestId | None = None) -> ChangeKeys:
         """Return the command that carries the plan out."""
@@ -272,7 +276,7 @@ class KeyPlan:
         if not self._before.revision and not self._before.required:
             self.steps.append("from now on every server needs cluster.key to start or to join")
 
-    def _counts(self, key: MadeKey) -> bool:
+    def _counts(self, key: CreatedKey) -> bool:
         """Tell if a key is accepted before the order."""
         return self._revoked.isdisjoint((key.name, cluster_key_of(key.name)))
 
@@ -296,7 +300,7 @@ class KeyPlan:
                 f"a cluster can have at most {KEYS_MAX:,} keys, revoked ones included: change to "
                 "a new cluster key, revoke the old one and remove its line"
             )
-        key = MadeKey(key_name(current, order.role, number_for(order)), label, asker)
+        key = CreatedKey(key_name(current, order.role, number_for(order)), label, asker)
         if key.name in (*self.rules.revoked, *(each.name for each in self._keys)):
             raise UsageError("the new key's random number is taken: try again")
         self._need_free(key)
@@ -308,7 +312,7 @@ class KeyPlan:
             if each.label.startswith(f"{label}@")
         ]
 
-    def _need_free(self, key: MadeKey) -> None:
+    def _need_free(self, key: CreatedKey) -> None:
         for each in filter(self._counts, self._keys):
             if (each.label, cluster_key_of(each.name)) == (key.label, cluster_key_of(key.name)):
                 raise UsageError(
@@ -370,7 +374,7 @@ class KeyPlan:
             )
         self.rules = replace(self.rules, revoked=(*self.rules.revoked, *sorted(names)))
 
-    def _restore(self, key: MadeKey) -> None:
+    def _restore(self, key: CreatedKey) -> None:
         if cluster_key_of(key.name) in self.rules.revoked:
             raise UsageError(f"the cluster key of {key.label} is revoked: create the key again")
         if not self._counts(key):
@@ -412,7 +416,7 @@ class KeyPlan:
 def describe(directory: Directory, name: KeyName) -> str:
     """Return a key as the log names it."""
     packed = directory.get(Kind.KEY, name)
-    label = _unlisted(name) if packed is None else schema.unpack(MadeKey, packed).label
+    label = _unlisted(name) if packed is None else schema.unpack(CreatedKey, packed).label
     return f"the key {label} ({show_key_name(name)})"
 
 

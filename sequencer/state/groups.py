@@ -35,7 +35,7 @@ _U32_END = 1 << 32
 
 _HEAD = struct.Struct("<QQ")
 _OWNED = struct.Struct("<HHQQQI")
-STATED = struct.Struct("<HHQQI")
+PACKED_RANGE = struct.Struct("<HHQQI")
 """A run in a command: first, end, fence, and the cursor's offset and index."""
 
 _RUN_COUNT, _FENCE_FLOOR, _ROUND, _REPLICA = b"runs", b"fence", b"round", b"replica"
@@ -48,7 +48,7 @@ TOO_MANY_GROUPS = str(LimitError("groups", GROUPS_MAX))
 MALFORMED = "no group has such slots, streams or cursors"
 
 
-class OwnedRun(NamedTuple):
+class OwnedRange(NamedTuple):
     """A run as it is stored."""
 
     first: int
@@ -82,7 +82,7 @@ def find_group(directory: Directory, name: str) -> tuple[GroupId, tuple[StreamId
 
 
 def packed_runs(directory: Directory, group: GroupId) -> bytes | None:
-    """Return what `RunTable.unpack` takes; None if there is no such group."""
+    """Return what `RangeTable.unpack` takes; None if there is no such group."""
     return directory.get(Kind.RUN, _key(group)) if group < _U32_END else None
 
 
@@ -101,7 +101,7 @@ def _count_runs(directory: Directory, more: int) -> None:
 
 
 def leasing_ballot(directory: Directory) -> Ballot:
-    """Return the highest ballot of any `ChangeRuns` that was applied."""
+    """Return the highest ballot of any `ChangeRanges` that was applied."""
     replica = ReplicaId(directory.number(Kind.OWN, _REPLICA))
     return Ballot(directory.number(Kind.OWN, _ROUND), replica)
 
@@ -109,27 +109,27 @@ def leasing_ballot(directory: Directory) -> Ballot:
 _FIRST = attrgetter("first")
 
 
-class RunTable(Struct):
+class RangeTable(Struct):
     """The runs of one group: ascending, without a gap, no two neighbours alike."""
 
     fence: int
     """The highest that it has given out."""
     nonce: int
     """Of its last reset."""
-    runs: list[OwnedRun]
+    runs: list[OwnedRange]
 
     @classmethod
-    def unpack(cls, row: bytes) -> RunTable:
+    def unpack(cls, row: bytes) -> RangeTable:
         """Return what `store` has put into the directory."""
         fence, nonce = _HEAD.unpack_from(row)
         runs = [
-            OwnedRun(first, end, member, own, Position(offset, index))
+            OwnedRange(first, end, member, own, Position(offset, index))
             for first, end, member, own, offset, index in _OWNED.iter_unpack(row[_HEAD.size :])
         ]
         return cls(fence, nonce, runs)
 
     @classmethod
-    def load(cls, directory: Directory, group: GroupId) -> RunTable | None:
+    def load(cls, directory: Directory, group: GroupId) -> RangeTable | None:
         """Return the runs of a group; None if there is no such group."""
         row = packed_runs(directory, group)
         return None if row is None else cls.unpack(row)
@@ -142,7 +142,7 @@ class RunTable(Struct):
         rows = [_OWNED.pack(*run[:4], *run.cursor) for run in self.runs]
         directory.put(Kind.RUN, _key(group), _HEAD.pack(self.fence, self.nonce) + b"".join(rows))
 
-    def change(self, first: int, end: int, changed: Callable[[OwnedRun], OwnedRun]) -> None:
+    def change(self, first: int, end: int, changed: Callable[[OwnedRange], OwnedRange]) -> None:
         """Change the slots `[first, end)`: split runs at both ends, join those that are alike."""
         runs = self.runs
         at = bisect_right(runs, first, key=_FIRST) - 1
@@ -153,7 +153,7 @@ class RunTable(Struct):
             self._join(at)
             return
         low, high = max(0, at - 1), bisect_right(runs, end, key=_FIRST)
-        pieces: list[OwnedRun] = []
+        pieces: list[OwnedRange] = []
         for run in runs[low:high]:
             if run.end <= first or end <= run.first:
                 _extend(pieces, run)
@@ -176,15 +176,15 @@ class RunTable(Struct):
             runs[at - 1] = runs[at - 1]._replace(end=runs.pop(at).end)
 
 
-def _extend(runs: list[OwnedRun], run: OwnedRun) -> None:
+def _extend(runs: list[OwnedRange], run: OwnedRange) -> None:
     if runs and runs[-1][2:] == run[2:]:
         runs[-1] = runs[-1]._replace(end=run.end)
     else:
         runs.append(run)
 
 
-class Statement(Struct, frozen=True):
-    """Cursors of one member's slots, packed as `STATED`; with an `heir` the slots go to it."""
+class RangeUpdate(Struct, frozen=True):
+    """Cursors of one member's slots, packed as `PACKED_RANGE`; with an `heir` the slots go to it."""
 
     group: GroupId
     member: MemberId
@@ -194,22 +194,24 @@ class Statement(Struct, frozen=True):
     @classmethod
     def of(
         cls, group: GroupId, member: MemberId, heir: MemberId | None, runs: Iterable[RangeCursor]
-    ) -> Statement:
+    ) -> RangeUpdate:
         """Make one of sound runs."""
-        packed = [STATED.pack(first, end, fence, *cursor) for first, end, fence, cursor in runs]
+        packed = [
+            PACKED_RANGE.pack(first, end, fence, *cursor) for first, end, fence, cursor in runs
+        ]
         return cls(group, member, heir, b"".join(packed))
 
     def unpack_ranges(self) -> list[RangeCursor]:
         """Return its runs; none if they are not sound."""
-        if len(self.runs) % STATED.size:
+        if len(self.runs) % PACKED_RANGE.size:
             return []
         runs = [
             RangeCursor(first, end, fence, Position(offset, index))
-            for first, end, fence, offset, index in STATED.iter_unpack(self.runs)
+            for first, end, fence, offset, index in PACKED_RANGE.iter_unpack(self.runs)
         ]
         return runs if are_sound(runs) else []
 
-    def applies_to(self, stated: RangeCursor, run: OwnedRun) -> bool:
+    def applies_to(self, stated: RangeCursor, run: OwnedRange) -> bool:
         """Tell if what is stated of a run counts (rule `fence-decides`).
 
         A group's fences come from one counter, and an answer tells a member all its runs. So who
@@ -218,29 +220,29 @@ class Statement(Struct, frozen=True):
         """
         return run.member == self.member and run.fence <= stated.fence
 
-    def apply_to(self, table: RunTable) -> None:
+    def apply_to(self, table: RangeTable) -> None:
         """Change the slots for which it holds."""
         highest = table.fence
 
-        def changed(stated: RangeCursor, run: OwnedRun) -> OwnedRun:
+        def changed(stated: RangeCursor, run: OwnedRange) -> OwnedRange:
             if not self.applies_to(stated, run):
                 return run
             cursor = max(run.cursor, stated.cursor)
             if self.heir is None:
-                return OwnedRun(run.first, run.end, run.member, stated.fence, cursor)
+                return OwnedRange(run.first, run.end, run.member, stated.fence, cursor)
             table.fence = highest + 1
-            return OwnedRun(run.first, run.end, self.heir, table.fence, cursor)
+            return OwnedRange(run.first, run.end, self.heir, table.fence, cursor)
 
         for stated in self.unpack_ranges():
             if stated.fence <= highest:
                 table.change(stated.first, stated.end, partial(changed, stated))
 
 
-class ChangeRuns(DirectoryCommand, frozen=True):
+class ChangeRanges(DirectoryCommand, frozen=True):
     """Move cursors on and hand slots over, in any number of groups, for the leader of `ballot`."""
 
     ballot: Ballot
-    statements: tuple[Statement, ...]
+    statements: tuple[RangeUpdate, ...]
 
     def apply(self, directory: Directory) -> str | None:
         """See `DirectoryCommand`."""
@@ -253,9 +255,9 @@ class ChangeRuns(DirectoryCommand, frozen=True):
             directory.put_number(Kind.OWN, _ROUND, self.ballot.round)
             directory.put_number(Kind.OWN, _REPLICA, self.ballot.replica)
         room = room_for_runs(directory)
-        tables: dict[GroupId, RunTable] = {}
+        tables: dict[GroupId, RangeTable] = {}
         for statement in self.statements:
-            table = tables.get(statement.group) or RunTable.load(directory, statement.group)
+            table = tables.get(statement.group) or RangeTable.load(directory, statement.group)
             if table is None:
                 continue
             tables[statement.group] = table
@@ -300,10 +302,12 @@ def add_group(
     directory.put(Kind.GROUP, name.encode(), struct.pack(f"<{1 + len(streams)}I", group, *streams))
     # Above those of all removed groups: a sink may still know the fences of one of this name.
     fence = directory.number(Kind.OWN, _FENCE_FLOOR)
-    RunTable(fence, 0, [OwnedRun(0, GROUP_SLOTS, NO_MEMBER, fence, start)]).store(directory, group)
+    RangeTable(fence, 0, [OwnedRange(0, GROUP_SLOTS, NO_MEMBER, fence, start)]).store(
+        directory, group
+    )
 
 
-class ResetRuns(DirectoryCommand, frozen=True):
+class ResetRanges(DirectoryCommand, frozen=True):
     """What `ResetGroup` asks for: the one command by which a cursor can fall."""
 
     group: GroupId
@@ -313,7 +317,7 @@ class ResetRuns(DirectoryCommand, frozen=True):
 
     def apply(self, directory: Directory) -> str | None:
         """See `DirectoryCommand`."""
-        table, to = RunTable.load(directory, self.group), self.to
+        table, to = RangeTable.load(directory, self.group), self.to
         if table is None:
             return NO_GROUP
         if not (self.nonce and are_sound([to])):
@@ -323,7 +327,7 @@ class ResetRuns(DirectoryCommand, frozen=True):
         if any(r.fence > to.fence for r in table.runs if r.first < to.end and to.first < r.end):
             return OLD_FENCE
 
-        def changed(run: OwnedRun) -> OwnedRun:
+        def changed(run: OwnedRange) -> OwnedRange:
             if self.forward_only and run.cursor >= to.cursor:
                 return run
             # The member stays: it may hand out records until it hears of this, so nobody else may.
@@ -346,7 +350,7 @@ class DeleteGroup(DirectoryCommand, frozen=True):
 
     def apply(self, directory: Directory) -> str | None:
         """See `DirectoryCommand`."""
-        found, table = find_group(directory, self.name), RunTable.load(directory, self.group)
+        found, table = find_group(directory, self.name), RangeTable.load(directory, self.group)
         if found is None or table is None or found[0] != self.group:
             return None
         if any(run.member != NO_MEMBER for run in table.runs):

@@ -21,7 +21,7 @@ from .model import (
     ACCEPTED,
     ActivateLayout,
     AddGoal,
-    Applied,
+    ApplyResult,
     CloseUntil,
     DeclareLost,
     EndGoal,
@@ -53,7 +53,9 @@ REMOVED_MAX = 64
 """Most replaced replicas that are remembered; they are told that they are members no more."""
 
 
-def replace_replica(state: ReplicaState, command: ReplaceReplica) -> tuple[ReplicaState, Applied]:
+def replace_replica(
+    state: ReplicaState, command: ReplaceReplica
+) -> tuple[ReplicaState, ApplyResult]:
     """Apply ReplaceReplica."""
     old = member_of(state, command.old)
     if old is None or old.incarnation != command.incarnation:
@@ -67,7 +69,7 @@ def replace_replica(state: ReplicaState, command: ReplaceReplica) -> tuple[Repli
     return replace(state, replicas=members, removed=removed), ACCEPTED
 
 
-def move_replica(state: ReplicaState, command: MoveReplica) -> tuple[ReplicaState, Applied]:
+def move_replica(state: ReplicaState, command: MoveReplica) -> tuple[ReplicaState, ApplyResult]:
     """Apply MoveReplica."""
     old = member_of(state, command.replica)
     if old is None or old.incarnation != command.incarnation:
@@ -128,10 +130,10 @@ def is_listed(replicas: Iterable[Replica], one: Replica | None) -> bool:
 # with what it held. Source: Vertical Paxos and CORFU's auxiliary (NSDI 2012, section 2.2)
 # reconfigure in the same way, by sealing the old configuration before the next one is used.
 
-Key = tuple[UnitId, Incarnation]
+UnitKey = tuple[UnitId, Incarnation]
 
 
-def propose(state: ReplicaState, command: ProposeLayout) -> tuple[ReplicaState, Applied]:
+def propose(state: ReplicaState, command: ProposeLayout) -> tuple[ReplicaState, ApplyResult]:
     """Apply ProposeLayout: the new intent, or why it is none. Replaces a pending intent."""
     # A layout computed from a stale state must not pass because a number happens to fit.
     if command.based_on != state.active.epoch:
@@ -260,14 +262,14 @@ def _chain_problem(
     return None
 
 
-def _keys(chain: tuple[UnitId, ...], units: tuple[Unit, ...]) -> list[Key] | None:
+def _keys(chain: tuple[UnitId, ...], units: tuple[Unit, ...]) -> list[UnitKey] | None:
     incarnations = {unit.id: unit.incarnation for unit in units}
     if any(id_ not in incarnations for id_ in chain):
         return None
     return [(id_, incarnations[id_]) for id_ in chain]
 
 
-def is_rebuilt(state: ReplicaState, key: Key, bounds: Segment, index: int) -> bool:
+def is_rebuilt(state: ReplicaState, key: UnitKey, bounds: Segment, index: int) -> bool:
     """Tell whether a unit holds all that chain `index` has in the closed segment `bounds`."""
     assert bounds.end is not None
     place = (*key, len(bounds.chains), index)
@@ -290,7 +292,7 @@ def _open_problems(state: ReplicaState, command: ProposeLayout) -> list[str]:
     ]
 
 
-def activate(state: ReplicaState, command: ActivateLayout) -> tuple[ReplicaState, Applied]:
+def activate(state: ReplicaState, command: ActivateLayout) -> tuple[ReplicaState, ApplyResult]:
     """Apply ActivateLayout: the pending intent becomes the active layout."""
     intent = state.intent
     if intent is None or intent.layout.epoch != command.epoch:
@@ -317,7 +319,7 @@ def _first_window_allowed(layout: Layout, until: Offset) -> bool:
 
 
 def _activated(
-    state: ReplicaState, intent: Intent, sealed: set[Key], until: Offset
+    state: ReplicaState, intent: Intent, sealed: set[UnitKey], until: Offset
 ) -> ReplicaState:
     layout = intent.layout
     listed = {(unit.id, unit.incarnation) for unit in layout.units}
@@ -402,7 +404,7 @@ def active_goals(state: ReplicaState, *kinds: GoalKind) -> tuple[Goal, ...]:
     )
 
 
-def add_goal(state: ReplicaState, command: AddGoal) -> tuple[ReplicaState, Applied]:
+def add_goal(state: ReplicaState, command: AddGoal) -> tuple[ReplicaState, ApplyResult]:
     """Apply AddGoal."""
     goal = command.goal
     if goal_record(state, goal.id) is not None:
@@ -487,7 +489,7 @@ def _unfit_to_abandon(state: ReplicaState, gone: tuple[UnitId, ...]) -> str | No
     return None
 
 
-def end_goal(state: ReplicaState, command: EndGoal) -> tuple[ReplicaState, Applied]:
+def end_goal(state: ReplicaState, command: EndGoal) -> tuple[ReplicaState, ApplyResult]:
     """Apply EndGoal: note that a goal is reached, or cancel it."""
     record = goal_record(state, command.id)
     if record is None:
@@ -633,7 +635,7 @@ REGISTERED_MAX = 1_000
 """Most units known besides those of the layout."""
 
 
-def apply(state: ReplicaState, command: StateCommand) -> tuple[ReplicaState, Applied]:  # noqa: C901 - one case each
+def apply(state: ReplicaState, command: StateCommand) -> tuple[ReplicaState, ApplyResult]:  # noqa: C901 - one case each
     """Return the state after `command`, and whether it was accepted."""
     match command:
         case Noop():
@@ -666,7 +668,7 @@ def apply(state: ReplicaState, command: StateCommand) -> tuple[ReplicaState, App
             assert_never(command)
 
 
-def _reserve(state: ReplicaState, command: ReserveOffsets) -> tuple[ReplicaState, Applied]:
+def _reserve(state: ReplicaState, command: ReserveOffsets) -> tuple[ReplicaState, ApplyResult]:
     # While an intent is pending reserved_until stands still: it is the T of the coming epoch,
     # and an offset reserved above it would be granted twice, once in each epoch.
     if state.intent is not None:
@@ -690,7 +692,7 @@ def _window_allowed(reserved_until: Offset, until: Offset) -> bool:
     return until <= min(reserved_until + WINDOW_OFFSETS_MAX, OFFSET_MAX)
 
 
-def _close(state: ReplicaState, command: CloseUntil) -> tuple[ReplicaState, Applied]:
+def _close(state: ReplicaState, command: CloseUntil) -> tuple[ReplicaState, ApplyResult]:
     # The answers behind it came from the tail units of one activated epoch. That epoch must
     # still be the active one: its chains are those for which the claim was found true.
     if not state.active.epoch or command.epoch != state.active.epoch:
@@ -701,7 +703,7 @@ def _close(state: ReplicaState, command: CloseUntil) -> tuple[ReplicaState, Appl
     return replace(state, closed_until=until), ACCEPTED
 
 
-def _trim(state: ReplicaState, command: RaiseTrimMark) -> tuple[ReplicaState, Applied]:
+def _trim(state: ReplicaState, command: RaiseTrimMark) -> tuple[ReplicaState, ApplyResult]:
     # Never above closed_until: an undecided offset that one unit trimmed could still be decided,
     # and shown, by another.
     mark = max(state.trim_mark, min(command.mark, state.closed_until))
@@ -709,7 +711,7 @@ def _trim(state: ReplicaState, command: RaiseTrimMark) -> tuple[ReplicaState, Ap
     return replace(state, trim_mark=mark, lost=lost), ACCEPTED
 
 
-def _register(state: ReplicaState, command: RegisterUnit) -> tuple[ReplicaState, Applied]:
+def _register(state: ReplicaState, command: RegisterUnit) -> tuple[ReplicaState, ApplyResult]:
     unit = command.unit
     key = (unit.id, unit.incarnation)
     if key in {(u.id, u.incarnation) for u in state.active.units}:
@@ -724,7 +726,7 @@ def _register(state: ReplicaState, command: RegisterUnit) -> tuple[ReplicaState,
     return replace(state, registered=(*others, unit)), ACCEPTED
 
 
-def _declare_lost(state: ReplicaState, command: DeclareLost) -> tuple[ReplicaState, Applied]:
+def _declare_lost(state: ReplicaState, command: DeclareLost) -> tuple[ReplicaState, ApplyResult]:
     if not state.active.epoch or command.epoch != state.active.epoch:
         return rejected(state, f"epoch {command.epoch} is not active")
     for lost in command.ranges:
@@ -749,7 +751,9 @@ def join_ranges(ranges: list[Range]) -> tuple[Range, ...]:
     return tuple(joined)
 
 
-def _record_rebuilt(state: ReplicaState, command: RecordRebuilt) -> tuple[ReplicaState, Applied]:
+def _record_rebuilt(
+    state: ReplicaState, command: RecordRebuilt
+) -> tuple[ReplicaState, ApplyResult]:
     if not state.active.epoch or command.epoch != state.active.epoch:
         return rejected(state, f"epoch {command.epoch} is not active")
     key = (command.unit, command.incarnation)

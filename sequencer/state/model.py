@@ -36,8 +36,8 @@ from corfu.types import (
 from .credentials import ChangeKeys
 from .directory import CreateStreams, Directory, DirectoryCommand, OpenDirectory, OpenKeys
 from .gateways import ChangeCell, ChangeShapes, OpenGateways
-from .groups import ChangeRuns, CreateGroup, DeleteGroup, ResetRuns
-from .retention import ChangeRetention, StateTail
+from .groups import ChangeRanges, CreateGroup, DeleteGroup, ResetRanges
+from .retention import ChangeRetention, RecordTailSample
 
 HISTORY_MAX = 64
 """Most past layouts that are kept."""
@@ -172,14 +172,14 @@ class ReplicaState(Struct, frozen=True):
         return None
 
 
-class Applied(Struct, frozen=True):
+class ApplyResult(Struct, frozen=True):
     """What applying a command did. A rejected command changed nothing."""
 
     accepted: bool
     reason: str = ""
 
 
-ACCEPTED = Applied(accepted=True)
+ACCEPTED = ApplyResult(accepted=True)
 
 
 def first_state(active: Layout) -> ReplicaState:
@@ -223,9 +223,9 @@ def past_layouts(state: ReplicaState) -> tuple[Layout, ...]:
     return tuple(reversed(kept))
 
 
-def rejected(state: ReplicaState, reason: str) -> tuple[ReplicaState, Applied]:
+def rejected(state: ReplicaState, reason: str) -> tuple[ReplicaState, ApplyResult]:
     """Return the state unchanged, and why."""
-    return state, Applied(accepted=False, reason=reason)
+    return state, ApplyResult(accepted=False, reason=reason)
 
 
 # Commands of the replicated state machine: what the replicas agree on, one slot each.
@@ -395,11 +395,11 @@ KINDS: dict[int, type[Command]] = {
     12: MoveReplica,
     13: OpenDirectory,
     14: CreateStreams,
-    15: StateTail,
+    15: RecordTailSample,
     16: ChangeRetention,
     20: CreateGroup,
-    21: ChangeRuns,
-    22: ResetRuns,
+    21: ChangeRanges,
+    22: ResetRanges,
     23: DeleteGroup,
     24: OpenKeys,
     25: ChangeKeys,
@@ -418,7 +418,7 @@ def encode(command: Command) -> bytes:
     return bytes((KIND_OF[type(command)],)) + schema.pack(command)
 
 
-def changes_members(value: bytes) -> bool:
+def changes_membership(value: bytes) -> bool:
     """Tell whether a Paxos value, once applied, may change who the members are, or where."""
     return bool(value) and value[0] in _OF_MEMBERS
 
@@ -474,7 +474,7 @@ def decode_image(data: bytes) -> tuple[Slot, ReplicaState, Directory]:
 
 # The bootstrap: what all replicas of a new cluster are formatted with, and its JSON form.
 
-GROUP_SIZES = (1, 3, 5)
+REPLICA_COUNTS = (1, 3, 5)
 
 
 class Bootstrap(Struct, frozen=True):
@@ -512,7 +512,7 @@ class Bootstrap(Struct, frozen=True):
     def check(self) -> None:
         """Raise UsageError unless a cluster can start from this."""
         ids = [replica.id for replica in self.replicas]
-        if len(ids) not in GROUP_SIZES or len(set(ids)) != len(ids):
+        if len(ids) not in REPLICA_COUNTS or len(set(ids)) != len(ids):
             raise UsageError(f"bootstrap: 1, 3 or 5 replicas with different ids, not {ids}")
         incarnations = [m.incarnation for m in self.replicas] + [m.incarnation for m in self.units]
         if len(set(incarnations)) != len(incarnations):

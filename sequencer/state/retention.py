@@ -81,7 +81,7 @@ class ChangeRetention(DirectoryCommand, frozen=True):
         return None
 
 
-class StateTail(DirectoryCommand, frozen=True):
+class RecordTailSample(DirectoryCommand, frozen=True):
     """The clock has gone on from `before_ms` to `now_ms`, and all below `tail` is written.
 
     Samples up to `trim_mark` are needed no more.
@@ -119,7 +119,7 @@ class StateTail(DirectoryCommand, frozen=True):
         return min(range(1, len(samples) - 1), key=gap)
 
 
-class Ages:
+class OffsetAges:
     """One replica's reading of the cluster's clock.
 
     It counts on from when it applied the last statement, which was made before that. Followers
@@ -159,16 +159,16 @@ class Ages:
     def _now_ms(self) -> int:
         return self._stated_ms + int(self.unstated_s * 1000)
 
-    def sample_command(self, tail: Offset, trim_mark: Offset) -> StateTail:
+    def sample_command(self, tail: Offset, trim_mark: Offset) -> RecordTailSample:
         """Return the command that says that all below `tail` is written by now."""
-        return StateTail(self._stated_ms, self._now_ms, tail, trim_mark)
+        return RecordTailSample(self._stated_ms, self._now_ms, tail, trim_mark)
 
     def older_than(self, age_s: int) -> Offset:
         """Return an offset below which all was written at least so long ago."""
         at = bisect_right(self._samples, self._now_ms - age_s * 1000, key=itemgetter(0))
         return self._samples[at - 1][1] if at else Offset(0)
 
-    def stated_age_s(self, offset: Offset) -> float:
+    def recorded_age_s(self, offset: Offset) -> float:
         """Return how old an entry is by the samples, which alone retention goes by."""
         at = bisect_right(self._samples, offset, key=itemgetter(1))
         return (self._now_ms - self._samples[at][0]) / 1000 if at < len(self._samples) else 0.0
@@ -177,4 +177,4 @@ class Ages:
         """Return how long ago, at least, the tail passed an offset; 0 if it has not."""
         at = bisect_right(self._recent, offset, key=itemgetter(1))
         noted_s = self._awake_s - self._recent[at][0] if at < len(self._recent) else 0.0
-        return max(noted_s, self.stated_age_s(offset))
+        return max(noted_s, self.recorded_age_s(offset))

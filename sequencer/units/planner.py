@@ -43,7 +43,7 @@ from corfu.types import Offset, Range, UnitId
 Chain = tuple[UnitId, ...]
 
 
-class Survey(Struct, frozen=True):
+class UnitSurvey(Struct, frozen=True):
     """What the leader found out about the units.
 
     Attributes:
@@ -71,11 +71,11 @@ class Survey(Struct, frozen=True):
 # until others hold them.
 
 
-class ChainOpening:
+class OpenChainPlanner:
     """Forms the chains from T on; `below` are those of each segment, without the dead."""
 
     def __init__(
-        self, state: ReplicaState, survey: Survey, below: tuple[tuple[Chain, ...], ...]
+        self, state: ReplicaState, survey: UnitSurvey, below: tuple[tuple[Chain, ...], ...]
     ) -> None:
         self._state = state
         self._survey = survey
@@ -246,7 +246,7 @@ def kin_of(layout: Layout, chain: Chain) -> set[UnitId]:
     return kin
 
 
-class Rebuilding(Struct, frozen=True):
+class RebuildTask(Struct, frozen=True):
     """`unit` is to get what chain `chain` of `chains`, the units `sources`, has in a segment.
 
     All of `[start, reached)` is done.
@@ -261,7 +261,7 @@ class Rebuilding(Struct, frozen=True):
     sources: Chain
 
 
-def plan(state: ReplicaState, survey: Survey, leader: Leader) -> ProposeLayout:
+def plan(state: ReplicaState, survey: UnitSurvey, leader: Leader) -> ProposeLayout:
     """Return the layout to propose."""
     active = state.active
     abandoned = abandoned_units(state, survey.answering)
@@ -269,7 +269,7 @@ def plan(state: ReplicaState, survey: Survey, leader: Leader) -> ProposeLayout:
         tuple(_without(chain, survey, abandoned) for chain in segment.chains)
         for segment in active.segments
     )
-    opened, joined = ChainOpening(state, survey, below).chains()
+    opened, joined = OpenChainPlanner(state, survey, below).chains()
     spares = {unit.id: unit for unit in survey.spares if unit.id in joined}
     listed = {unit.id: unit for unit in active.units}
     below = tuple(
@@ -300,7 +300,7 @@ def changes(state: ReplicaState, proposal: ProposeLayout) -> bool:
     return {(unit.id, unit.incarnation) for unit in proposal.units} != keys
 
 
-def _without(chain: Chain, survey: Survey, abandoned: Chain) -> Chain:
+def _without(chain: Chain, survey: UnitSurvey, abandoned: Chain) -> Chain:
     # What is given up goes by an operator's word, also the last one.
     chain = tuple(id_ for id_ in chain if id_ not in abandoned)
     # Never the last one, nor the last living one for the sake of a dead one: a chain keeps its
@@ -312,7 +312,7 @@ def _without(chain: Chain, survey: Survey, abandoned: Chain) -> Chain:
 
 def _grown(
     state: ReplicaState,
-    survey: Survey,
+    survey: UnitSurvey,
     segment: Segment,
     chains: tuple[Chain, ...],
     opened: tuple[Chain, ...],
@@ -338,7 +338,11 @@ def _grown(
 
 
 def _relieved(
-    state: ReplicaState, survey: Survey, chain: Chain, joining: Chain, leaving: frozenset[UnitId]
+    state: ReplicaState,
+    survey: UnitSurvey,
+    chain: Chain,
+    joining: Chain,
+    leaving: frozenset[UnitId],
 ) -> Chain:
     """Return a closed chain with those that join it, and without those that can leave now.
 
@@ -356,7 +360,7 @@ def _relieved(
     return (kept or chain[:1]) + joining
 
 
-class _Changing(NamedTuple):
+class _ChainChange(NamedTuple):
     """Who is to join an old chain, having copied what it holds, and who is to leave it then."""
 
     joining: Chain
@@ -365,11 +369,11 @@ class _Changing(NamedTuple):
 
 def _changing(
     state: ReplicaState, chains: tuple[Chain, ...], opened: tuple[Chain, ...]
-) -> list[_Changing]:
+) -> list[_ChainChange]:
     """Return for each old chain how it is to become its group's newest chain."""
     taken = {id_ for chain in chains for id_ in chain}
     drained = frozenset(state.drained)
-    found: list[_Changing] = []
+    found: list[_ChainChange] = []
     for chain, number in zip(chains, groups_of(state, chains, opened), strict=True):
         group: Chain = () if number is None else opened[number]
         leaving = drained
@@ -379,20 +383,20 @@ def _changing(
         joining = [id_ for id_ in group if id_ not in taken | drained] if chain else []
         joining = joining[: max(0, state.wanted_replicas - len({*chain} - leaving))]
         taken.update(joining)
-        found.append(_Changing(tuple(joining), leaving))
+        found.append(_ChainChange(tuple(joining), leaving))
     return found
 
 
-def rebuilds(state: ReplicaState) -> tuple[Rebuilding, ...]:
+def rebuilds(state: ReplicaState) -> tuple[RebuildTask, ...]:
     """Return what is to be copied so that the active layout's old chains can grow, in order."""
     layout = state.active
-    found: list[Rebuilding] = []
+    found: list[RebuildTask] = []
     for segment in layout.segments:
         if segment.end is None:
             continue
         changing = _changing(state, segment.chains, layout.open_segment.chains)
         found += [
-            Rebuilding(
+            RebuildTask(
                 layout.unit(id_), segment.start, segment.end,
                 _reached(state, layout, id_, segment, index), len(segment.chains), index,
                 segment.chains[index],
@@ -426,34 +430,34 @@ _EPOCHS_MAX = 24
 """Epochs looked ahead; a goal takes two or three, many at once a few more."""
 
 
-class Foreseen(Struct, frozen=True):
+class GoalPreview(Struct, frozen=True):
     """What stating a goal would lead to: why it is refused, or what will happen, in words."""
 
     refusal: str | None
     steps: tuple[str, ...]
 
 
-def foresee(state: ReplicaState, survey: Survey, goal: Goal, leader: Leader) -> Foreseen:
+def foresee(state: ReplicaState, survey: UnitSurvey, goal: Goal, leader: Leader) -> GoalPreview:
     """Return what becomes of a goal that is stated now, or was stated before."""
     wished, outcome = apply(state, AddGoal(goal))
     if not outcome.accepted:
-        return Foreseen(outcome.reason, ())
+        return GoalPreview(outcome.reason, ())
     refusal = _units_refusal(state, survey, goal)
     if refusal is not None:
-        return Foreseen(refusal, ())
+        return GoalPreview(refusal, ())
     end, steps = _run_ahead(wished, survey, leader)
     record = goal_record(end, goal.id)
     if record is None or record.status is not GoalStatus.DONE:
-        return Foreseen(_why_stuck(state, survey, end, goal), steps)
-    return Foreseen(None, (*steps, *_afterwards(state, goal)))
+        return GoalPreview(_why_stuck(state, survey, end, goal), steps)
+    return GoalPreview(None, (*steps, *_afterwards(state, goal)))
 
 
-def steps_left(state: ReplicaState, survey: Survey, leader: Leader) -> tuple[str, ...]:
+def steps_left(state: ReplicaState, survey: UnitSurvey, leader: Leader) -> tuple[str, ...]:
     """Return what is still to happen, as things stand, in words."""
     return _run_ahead(state, survey, leader)[1]
 
 
-def _units_refusal(state: ReplicaState, survey: Survey, goal: Goal) -> str | None:
+def _units_refusal(state: ReplicaState, survey: UnitSurvey, goal: Goal) -> str | None:
     """Return what forbids the goal in the units that it names, or stand beside them."""
     match goal.kind:
         case GoalKind.DRAIN_UNIT | GoalKind.REPLACE_UNIT:
@@ -468,7 +472,7 @@ def _units_refusal(state: ReplicaState, survey: Survey, goal: Goal) -> str | Non
             raise AssertionError("what becomes of it is not told by running ahead")
 
 
-def _mates_refusal(state: ReplicaState, survey: Survey, goer: UnitId) -> str | None:
+def _mates_refusal(state: ReplicaState, survey: UnitSurvey, goer: UnitId) -> str | None:
     mates = {id_ for _, chain in _chains_of(state.active, goer) for id_ in chain}
     for id_ in sorted(mates & survey.frozen):
         return f"unit {id_} saw a conflict: find out first which of its chain is right"
@@ -477,7 +481,7 @@ def _mates_refusal(state: ReplicaState, survey: Survey, goer: UnitId) -> str | N
     return None
 
 
-def _spares_refusal(survey: Survey, comers: tuple[UnitId, ...]) -> str | None:
+def _spares_refusal(survey: UnitSurvey, comers: tuple[UnitId, ...]) -> str | None:
     spares = {unit.id for unit in survey.spares}
     for id_ in comers:
         if id_ not in spares:
@@ -485,7 +489,7 @@ def _spares_refusal(survey: Survey, comers: tuple[UnitId, ...]) -> str | None:
     return None
 
 
-def _abandon_refusal(state: ReplicaState, survey: Survey, goal: Goal) -> str | None:
+def _abandon_refusal(state: ReplicaState, survey: UnitSurvey, goal: Goal) -> str | None:
     for id_ in goal.units:
         if id_ in survey.answering:
             return f"unit {id_} answers: nothing to abandon"
@@ -501,7 +505,7 @@ def _abandon_refusal(state: ReplicaState, survey: Survey, goal: Goal) -> str | N
 
 
 def _run_ahead(
-    state: ReplicaState, survey: Survey, leader: Leader
+    state: ReplicaState, survey: UnitSurvey, leader: Leader
 ) -> tuple[ReplicaState, tuple[str, ...]]:
     """Make epochs and rebuild until nothing changes; returns the last state, and what happened."""
     steps: list[str] = []
@@ -536,7 +540,7 @@ def _end_reached(state: ReplicaState) -> ReplicaState:
     return state
 
 
-def _rebuild_all(state: ReplicaState, survey: Survey) -> tuple[ReplicaState, list[str]]:
+def _rebuild_all(state: ReplicaState, survey: UnitSurvey) -> tuple[ReplicaState, list[str]]:
     """Close what is old, and copy what can be copied."""
     told: list[str] = []
     state, _ = apply(state, CloseUntil(state.active.epoch, state.active.first_offset))
@@ -584,7 +588,7 @@ def _gone_chains(segment: Segment, new: Layout) -> list[Chain]:
     return [old for old, now in zip(segment.chains, there.chains, strict=True) if old and not now]
 
 
-def _why_stuck(state: ReplicaState, survey: Survey, end: ReplicaState, goal: Goal) -> str:
+def _why_stuck(state: ReplicaState, survey: UnitSurvey, end: ReplicaState, goal: Goal) -> str:
     """Return why a goal is not reached though all that can be done was."""
     count = len(survey.spares)
     match goal.kind:

@@ -19,7 +19,7 @@ from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.model import ReplicaState
 from corfu.types import Address, Epoch, Incarnation, Offset, ReplicaId, RequestId, UnitId
 
-Key = tuple[UnitId, Incarnation]
+UnitKey = tuple[UnitId, Incarnation]
 
 _MISSED_MIN = 2
 """Fewest probes in a row without an answer before a unit may count as dead."""
@@ -41,7 +41,7 @@ _SLOW_FADES = 0.9
 """What is left of a slow answer's time with each quicker one."""
 
 
-class Seen(Struct, frozen=True):
+class ProbeReply(Struct, frozen=True):
     """A unit's last answer to a probe that was sent at `asked_at`."""
 
     probed: Probed
@@ -49,7 +49,7 @@ class Seen(Struct, frozen=True):
     heard_at: float
 
 
-class UnitViews:
+class UnitTracker:
     """The last answers of all units, here and as the other replicas tell.
 
     A unit is dead for one replica when it has missed `_MISSED_MIN` probes in a row and was not
@@ -88,14 +88,14 @@ class UnitViews:
         self._dead_s_max = dead_s if dead_s_max is None else max(dead_s, dead_s_max)
         self._late: dict[UnitId, tuple[float, float]] = {}
         self._grace_s = grace_s
-        self._known: dict[Key, float] = {}
-        self._missed: dict[Key, int] = {}
-        self._silent_since: dict[Key, float] = {}
-        self._troubled: set[Key] = set()
+        self._known: dict[UnitKey, float] = {}
+        self._missed: dict[UnitKey, int] = {}
+        self._silent_since: dict[UnitKey, float] = {}
+        self._troubled: set[UnitKey] = set()
         self.news = 0
         """How often a unit gave reason to look at it: it is new or another process, missed, in
         trouble, or that no more."""
-        self._seen: dict[Key, Seen] = {}
+        self._seen: dict[UnitKey, ProbeReply] = {}
         self._restarted_at: dict[UnitId, float] = {}
         self._told: dict[ReplicaId, tuple[float, tuple[UnitView, ...]]] = {}
 
@@ -104,7 +104,7 @@ class UnitViews:
         key = (probed.unit, probed.incarnation)
         last = self._seen.get(key)
         if last is None or last.asked_at <= asked_at:
-            self._seen[key] = Seen(probed, asked_at, now)
+            self._seen[key] = ProbeReply(probed, asked_at, now)
             if last is None or last.probed.session != probed.session:
                 self.news += 1
                 self._restarted_at[probed.unit] = -math.inf if last is None else now
@@ -172,11 +172,11 @@ class UnitViews:
             self.news += 1
         self._told[replica] = (now, views)
 
-    def last_reply(self, unit: Unit) -> Seen | None:
+    def last_reply(self, unit: Unit) -> ProbeReply | None:
         """Return a unit's last answer to this replica."""
         return self._seen.get((unit.id, unit.incarnation))
 
-    def unreachable(self, seen: Seen, now: float) -> tuple[UnitId, ...]:
+    def unreachable(self, seen: ProbeReply, now: float) -> tuple[UnitId, ...]:
         """Return the next units that a unit has long missed; time before a restart is left out."""
         least_s = self.dead_timeout_s(now)
         return tuple(
@@ -233,7 +233,7 @@ class UnitViews:
             )
         return votes > len(replicas) // 2
 
-    def _dead(self, key: Key, now: float, least_s: float) -> bool:
+    def _dead(self, key: UnitKey, now: float, least_s: float) -> bool:
         if self._missed.get(key, 0) < _MISSED_MIN:
             return False
         seen = self._seen.get(key)
@@ -247,7 +247,7 @@ class UnitViews:
         """Return how this replica sees the units, to tell the leader."""
         return tuple(self._own(key, now) for key in self._known)
 
-    def _own(self, key: Key, now: float) -> UnitView:
+    def _own(self, key: UnitKey, now: float) -> UnitView:
         dead = self._dead(key, now, self.host_down_timeout_s(now, key[0]))
         seen = self._seen.get(key)
         if seen is None:
@@ -301,7 +301,7 @@ def _ms(seconds: float) -> int:
 # restarts.
 
 
-class _Claim(Struct):
+class _AddressClaim(Struct):
     """What a unit said at `at`."""
 
     address: Address
@@ -313,12 +313,12 @@ class _Claim(Struct):
     """The unit has answered at its old place since."""
 
 
-class Whereabouts:
+class UnitLocator:
     """Where the units of the layout are, if not at the addresses that it lists."""
 
     def __init__(self) -> None:
-        self._claims: dict[Key, _Claim] = {}
-        self._found: dict[Key, Address] = {}
+        self._claims: dict[UnitKey, _AddressClaim] = {}
+        self._found: dict[UnitKey, Address] = {}
 
     def located(self, unit: Unit) -> Unit:
         """Return a unit with the address at which it answers, as far as is known."""
@@ -341,7 +341,7 @@ class Whereabouts:
             return False
         claim = self._claims.get(key)
         if claim is None or claim.address != unit.address:
-            claim = self._claims[key] = _Claim(unit.address, now)
+            claim = self._claims[key] = _AddressClaim(unit.address, now)
         return claim.contested
 
     def record_miss(self, unit: Unit) -> None:
@@ -374,7 +374,7 @@ class Whereabouts:
         self._found = {key: found for key, found in self._found.items() if key in known}
 
 
-def _key(unit: Unit) -> Key:
+def _key(unit: Unit) -> UnitKey:
     return unit.id, unit.incarnation
 
 
@@ -386,7 +386,7 @@ _EARLY_SHARE = 0.2
 """The part of `probe_s` by which a round begins earlier where this replica is awake anyway."""
 
 
-class _Asked(Struct):
+class _PendingProbe(Struct):
     """A probe without an answer so far, which is waited for since `at`; repeated at `again_at`."""
 
     unit: Unit
@@ -404,14 +404,14 @@ _LATE_S_MAX = 10.0
 """An answer that comes later than this counts for nothing."""
 
 
-class Probing:
+class Prober:
     """Asks every unit again and again, and keeps the views of them fresh."""
 
     def __init__(
         self,
         settings: SequencerSettings,
-        tracker: UnitViews,
-        whereabouts: Whereabouts,
+        tracker: UnitTracker,
+        whereabouts: UnitLocator,
         outbox: PendingEffects,
         new_request: Callable[[], RequestId],
         now: float,
@@ -421,7 +421,7 @@ class Probing:
         self._whereabouts = whereabouts
         self._out = outbox
         self._new_request = new_request
-        self._asked: dict[Key, _Asked] = {}
+        self._asked: dict[UnitKey, _PendingProbe] = {}
         self._overdue: dict[RequestId, float] = {}
         """When the probes were sent that had no answer in time."""
         self._due_at = now
@@ -514,7 +514,7 @@ class Probing:
         settings, at = self._settings, now - late_s
         budget_s = _BUDGET_SHARE * self._views.host_down_timeout_s(now, unit.id)
         usual_s = min(self._views.latency_s(unit.id), budget_s / 2)
-        asked = _Asked(
+        asked = _PendingProbe(
             unit=unit,
             silent_since=at if silent_since is None else silent_since,
             at=at,
@@ -525,7 +525,7 @@ class Probing:
         self._asked[(unit.id, unit.incarnation)] = asked
         self._send(asked, state, now)
 
-    def _send(self, asked: _Asked, state: ReplicaState, now: float) -> None:
+    def _send(self, asked: _PendingProbe, state: ReplicaState, now: float) -> None:
         request = self._new_request()
         asked.sent[request] = now
         to = self._whereabouts.next_try(asked.unit)
@@ -550,33 +550,33 @@ def probe_of(unit: Unit, state: ReplicaState, request: RequestId) -> Probe:
 # Pure. Units that are known are probed for as long as they are, at the address that they named. So
 # nobody's word alone makes one known: else it could aim those probes at any host.
 
-NEWCOMERS_MAX = 16
+PENDING_REGISTRATIONS_MAX = 16
 """So many are waited for at a time, and each is sent one probe: that bounds what strangers get."""
 
-ANSWER_S = 2.0
+REGISTRATION_TIMEOUT_S = 2.0
 """So long each is waited for. A unit registers again until it is known."""
 
 
-class _Newcomer(Struct, frozen=True):
+class _PendingRegistration(Struct, frozen=True):
     request: RequestId
     until: float
 
 
-class Newcomers:
+class RegistrationProber:
     """Those that were probed and have not answered yet."""
 
     def __init__(self, outbox: PendingEffects, new_request: Callable[[], RequestId]) -> None:
         self._out = outbox
         self._new_request = new_request
-        self._asked: dict[Unit, _Newcomer] = {}
+        self._asked: dict[Unit, _PendingRegistration] = {}
 
     def probe(self, unit: Unit, state: ReplicaState, now: float) -> None:
         """Ask a unit that has registered whether it is there, unless that was done just now."""
         self._asked = {each: asked for each, asked in self._asked.items() if now < asked.until}
-        if unit in self._asked or len(self._asked) >= NEWCOMERS_MAX:
+        if unit in self._asked or len(self._asked) >= PENDING_REGISTRATIONS_MAX:
             return
         request = self._new_request()
-        self._asked[unit] = _Newcomer(request, now + ANSWER_S)
+        self._asked[unit] = _PendingRegistration(request, now + REGISTRATION_TIMEOUT_S)
         self._out.send(unit.address, probe_of(unit, state, request), ordered=False)
 
     def handle_reply(self, probed: Probed, sender: Address) -> Unit | None:

@@ -8,7 +8,7 @@ from corfu.errors import CorruptionError
 from corfu.journal.format import DamagedRecordError
 from corfu.ports import Disk
 from corfu.sequencer.paxos import storage as replica_identity
-from corfu.sequencer.paxos.storage import SNAPSHOT_NAME, Restored, _read_applied, restore
+from corfu.sequencer.paxos.storage import SNAPSHOT_NAME, RestoredReplica, _read_applied, restore
 from corfu.sequencer.settings import SequencerSettings
 from corfu.storage_units import recovery as unit_identity
 from corfu.storage_units.index import cell_place, entry_digest
@@ -151,7 +151,7 @@ class ReplicaSubject(Subject):
         return found.unknown
 
 
-def _learnt(restored: Restored) -> dict[int, Value]:
+def _learnt(restored: RestoredReplica) -> dict[int, Value]:
     learner, snapshot = restored.learner, restored.acceptor.snapshot
     values: dict[int, Value] = {}
     for number in range(snapshot + 1, learner.applied + 1):

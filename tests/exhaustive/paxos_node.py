@@ -14,18 +14,18 @@ from typing import NamedTuple
 from corfu.journal.format import JournalRecord, JournalSettings
 from corfu.messages import Heartbeat, HeartbeatAck, OpenSlot, PaxosMessage, Promise, UnitView
 from corfu.ports import Effect, Send, Tell
-from corfu.sequencer.events import Alarm, NoMember, PendingEffects
-from corfu.sequencer.paxos.acceptor import Acceptor, VoteMemory
-from corfu.sequencer.paxos.catchup import Learning
-from corfu.sequencer.paxos.context import WITH_BALLOT, PaxosMember
+from corfu.sequencer.events import Alarm, PendingEffects, ReplicaRemoved
+from corfu.sequencer.paxos.acceptor import Acceptor, AcceptorDoubt
+from corfu.sequencer.paxos.catchup import CatchupHandler
+from corfu.sequencer.paxos.context import TERM_PHASES, PaxosContext
 from corfu.sequencer.paxos.election import Election
 from corfu.sequencer.paxos.learner import Learner
-from corfu.sequencer.paxos.node import PaxosGroup
-from corfu.sequencer.paxos.proposer import Attempt, Proposal
+from corfu.sequencer.paxos.node import PaxosNode
+from corfu.sequencer.paxos.proposer import ElectionAttempt, Proposal
 from corfu.sequencer.paxos.replication import PaxosTerm
 from corfu.sequencer.paxos.storage import ReplicaIdentity, VoteJournal, format_folder, restore
 from corfu.sequencer.settings import SequencerSettings
-from corfu.sequencer.state.model import Applied, ReplicaState, ReserveOffsets, first_state
+from corfu.sequencer.state.model import ApplyResult, ReplicaState, ReserveOffsets, first_state
 from corfu.types import Ballot, Epoch, Incarnation, Offset, ReplicaId, Slot
 from tests.unit.corfu.fake_disk import FakeDisk
 from tests.unit.sequencer.group_bench import CLUSTER, bootstrap, incarnation, replica_address
@@ -94,7 +94,7 @@ def _blank_images() -> dict[int, FakeDisk]:
         disk = images[number] = FakeDisk()
         identity = ReplicaIdentity(CLUSTER, ReplicaId(number), incarnation(number))
         state = first_state(bootstrap(len(REPLICAS)).layout())
-        format_folder(disk, identity, Slot(0), state, SETTINGS.journal, VoteMemory.NONE)
+        format_folder(disk, identity, Slot(0), state, SETTINGS.journal, AcceptorDoubt.NONE)
     return images
 
 
@@ -103,7 +103,7 @@ _ADDRESSES = {replica_address(number): name_of(number) for number in REPLICAS}
 _NUMBERS = {name_of(number): replica_address(number) for number in REPLICAS}
 
 
-def _ignore(outcome: Applied | None) -> None:
+def _ignore(outcome: ApplyResult | None) -> None:
     pass
 
 
@@ -138,7 +138,7 @@ class ReplicaNode:
         self._side = DiskSide(self._disk, restored.votes.journal, self._cut)
         self._outbox = PendingEffects()
         self._watch(restored.votes)
-        self._group = PaxosGroup(
+        self._group = PaxosNode(
             identity=identity,
             session=Incarnation(b"%08d%08d" % (self.number, self._life)),
             settings=SETTINGS,
@@ -190,7 +190,7 @@ class ReplicaNode:
             if event.name == DISK_DONE:
                 votes = self._batch_votes
             left = self._do(event.name)
-        if self._group.phase not in WITH_BALLOT:
+        if self._group.phase not in TERM_PHASES:
             self._beaten = Slot(0)
         wrong = self._broken(before)
         told += [TellVote(self.number, *vote) for vote in votes]
@@ -234,7 +234,7 @@ class ReplicaNode:
         if (found.promised, accepted, found.doubt) != (
             self._durable.promised,
             self._durable.accepted,
-            VoteMemory.NONE,
+            AcceptorDoubt.NONE,
         ):
             return (
                 f"r{self.number}: a restart finds {found.promised} {accepted}, not {self._durable}"
@@ -284,7 +284,7 @@ class ReplicaNode:
         moves = [Own(CRASH, "crash")]
         if self._side.busy:
             moves += [Own(CRASH_KEPT, "crash"), Own(DISK_DONE)]
-        if self._ballots and self._group.phase not in WITH_BALLOT:
+        if self._ballots and self._group.phase not in TERM_PHASES:
             moves.append(Own(BALLOT, "ballot"))
         if self._group.leads:
             if self._proposed < self._proposals:
@@ -304,7 +304,7 @@ class ReplicaNode:
         """Return what the driver is to do; what the process is told of is an alarm, if anything."""
         effects = self._outbox.drain()
         for effect in effects:
-            if isinstance(effect, Tell) and isinstance(effect.what, Alarm | NoMember):
+            if isinstance(effect, Tell) and isinstance(effect.what, Alarm | ReplicaRemoved):
                 self._alarms.append(repr(effect.what))
         return effects
 
@@ -380,8 +380,8 @@ _CANONICAL = Canonical(
         ),
     },
     left_out={
-        PaxosGroup: frozenset({"_handlers", "heard_at", "_last_beat"}),
-        PaxosMember: frozenset(
+        PaxosNode: frozenset({"_handlers", "heard_at", "_last_beat"}),
+        PaxosContext: frozenset(
             {
                 "timeout_at",
                 "leader_heard_at",
@@ -393,9 +393,9 @@ _CANONICAL = Canonical(
             }
         ),
         Election: frozenset({"repeat_at"}),
-        Attempt: frozenset({"asked_at"}),
+        ElectionAttempt: frozenset({"asked_at"}),
         Proposal: frozenset({"sent_at"}),
-        Learning: frozenset({"_asked_at", "_asked"}),
+        CatchupHandler: frozenset({"_asked_at", "_asked"}),
         Learner: frozenset({"digest", "digest_slot", "directory"}),
         PaxosTerm: frozenset(
             {

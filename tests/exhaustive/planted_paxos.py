@@ -11,11 +11,11 @@ from corfu.sequencer.paxos import context as member_module
 from corfu.sequencer.paxos import proposer as proposer_module
 from corfu.sequencer.paxos import storage as storage_module
 from corfu.sequencer.paxos.acceptor import AcceptedRecord, Acceptor
-from corfu.sequencer.paxos.catchup import Learning
-from corfu.sequencer.paxos.context import PaxosMember
-from corfu.sequencer.paxos.proposer import Attempt, Proposals
+from corfu.sequencer.paxos.catchup import CatchupHandler
+from corfu.sequencer.paxos.context import PaxosContext
+from corfu.sequencer.paxos.proposer import ElectionAttempt, Proposals
 from corfu.sequencer.paxos.replication import PaxosTerm
-from corfu.sequencer.paxos.voting import Voting
+from corfu.sequencer.paxos.voting import VoteHandler
 from corfu.types import Ballot, ReplicaId, Slot
 
 from .planting import Patch
@@ -48,26 +48,26 @@ def _promise_tells_promised() -> tuple[Patch, ...]:
 
 def _lower_ballot_accepted() -> tuple[Patch, ...]:
     """An acceptor accepts below its promise (< for <=, the wrong way round)."""
-    on_accept = Voting.on_accept
+    on_accept = VoteHandler.on_accept
 
-    def careless(self: Voting, message: Accept, now: float) -> None:
+    def careless(self: VoteHandler, message: Accept, now: float) -> None:
         acceptor = self._member.acceptor
         acceptor.promised = min(acceptor.promised, message.ballot)
         on_accept(self, message, now)
 
-    return (Patch(Voting, "on_accept", careless),)
+    return (Patch(VoteHandler, "on_accept", careless),)
 
 
 def _lower_ballot_promised() -> tuple[Patch, ...]:
     """An acceptor promises a ballot that is lower than what it has promised."""
-    on_prepare = Voting.on_prepare
+    on_prepare = VoteHandler.on_prepare
 
-    def careless(self: Voting, message: Prepare, now: float) -> None:
+    def careless(self: VoteHandler, message: Prepare, now: float) -> None:
         acceptor = self._member.acceptor
         acceptor.promised = min(acceptor.promised, message.ballot)
         on_prepare(self, message, now)
 
-    return (Patch(Voting, "on_prepare", careless),)
+    return (Patch(VoteHandler, "on_prepare", careless),)
 
 
 def _votes_of_one_node_counted_twice() -> tuple[Patch, ...]:
@@ -112,37 +112,37 @@ def _half_is_a_majority() -> tuple[Patch, ...]:
 def _promise_not_durable() -> tuple[Patch, ...]:
     """A promise is not journalled."""
 
-    def raise_promise(self: PaxosMember, ballot: Ballot) -> None:
+    def raise_promise(self: PaxosContext, ballot: Ballot) -> None:
         self.acceptor.promise(ballot)
 
-    return (Patch(PaxosMember, "raise_promise", raise_promise),)
+    return (Patch(PaxosContext, "raise_promise", raise_promise),)
 
 
 def _accepted_before_durable() -> tuple[Patch, ...]:
     """Accepted leaves before the vote is durable."""
-    send = PaxosMember.send
+    send = PaxosContext.send
 
     def hasty(
-        self: PaxosMember, to: ReplicaId, message: PaxosMessage, *, ordered: bool = True
+        self: PaxosContext, to: ReplicaId, message: PaxosMessage, *, ordered: bool = True
     ) -> None:
         send(self, to, message, ordered=ordered and not isinstance(message, Accepted))
 
-    return (Patch(PaxosMember, "send", hasty),)
+    return (Patch(PaxosContext, "send", hasty),)
 
 
 def _votes_found_are_ignored() -> tuple[Patch, ...]:
     """A new leader does not propose again what was voted for."""
 
-    def nothing(self: Attempt, above: Slot) -> dict[Slot, OpenSlot]:
+    def nothing(self: ElectionAttempt, above: Slot) -> dict[Slot, OpenSlot]:
         return {}
 
-    return (Patch(Attempt, "highest", nothing),)
+    return (Patch(ElectionAttempt, "highest", nothing),)
 
 
 def _lowest_vote_wins() -> tuple[Patch, ...]:
     """A new leader proposes the value with the lowest ballot."""
 
-    def lowest(self: Attempt, above: Slot) -> dict[Slot, OpenSlot]:
+    def lowest(self: ElectionAttempt, above: Slot) -> dict[Slot, OpenSlot]:
         found: dict[Slot, OpenSlot] = {}
         for promise in self.promises.values():
             for vote in promise.accepted:
@@ -151,13 +151,13 @@ def _lowest_vote_wins() -> tuple[Patch, ...]:
                     found[vote.slot] = vote
         return found
 
-    return (Patch(Attempt, "highest", lowest),)
+    return (Patch(ElectionAttempt, "highest", lowest),)
 
 
 def _notice_of_any_ballot() -> tuple[Patch, ...]:
     """A commit notice applies what was accepted at whatever ballot."""
 
-    def take_notice(self: Learning, message: Heartbeat, now: float) -> None:
+    def take_notice(self: CatchupHandler, message: Heartbeat, now: float) -> None:
         member = self._member
         while member.applied < message.chosen_until:
             vote = member.acceptor.accepted.get(Slot(member.applied + 1))
@@ -165,7 +165,7 @@ def _notice_of_any_ballot() -> tuple[Patch, ...]:
                 return
             self.learn(Slot(member.applied + 1), vote[1], now)
 
-    return (Patch(Learning, "take_notice", take_notice),)
+    return (Patch(CatchupHandler, "take_notice", take_notice),)
 
 
 def _one_vote_applies() -> tuple[Patch, ...]:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from corfu.sequencer.handlers.tokens import TokenDesk
-from corfu.sequencer.leader.reconfiguration import EpochMaker
-from corfu.sequencer.leader.term import ServedEpoch
+from corfu.sequencer.handlers.tokens import TokenHandler
+from corfu.sequencer.leader.reconfiguration import Reconfigurator
+from corfu.sequencer.leader.term import EpochRunner
 from corfu.sequencer.replica import ReplicaCore
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state import machine
@@ -119,7 +119,7 @@ BUGS = (
         broken="The leader grants from a window that it has only proposed.",
         edits=(
             edit(
-                TokenDesk,
+                TokenHandler,
                 "reserve",
                 (
                     "return Offset(max(grants.window_end, "
@@ -155,7 +155,7 @@ BUGS = (
         broken="Units get the layout of an intent, and may serve it, before it is active.",
         edits=(
             edit(
-                EpochMaker,
+                Reconfigurator,
                 "_activate",
                 (
                     "first = layout.first_offset",
@@ -172,7 +172,7 @@ BUGS = (
         broken="The leader seals one unit of the new layout, and activates.",
         edits=(
             edit(
-                EpochMaker,
+                Reconfigurator,
                 "_seal_chains",
                 (
                     "units = layout.chain_units(self._context.state.closed_until)",
@@ -278,7 +278,7 @@ BUGS = (
                 ),
             ),
             edit(
-                ServedEpoch,
+                EpochRunner,
                 "_needs_epoch",
                 (
                     "!= seen.probed.session",

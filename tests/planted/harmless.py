@@ -12,7 +12,7 @@ No run may fail with one of these planted. If one does, it belongs among the bug
 from __future__ import annotations
 
 from corfu.sequencer.handlers import status
-from corfu.sequencer.handlers.tokens import TokenDesk
+from corfu.sequencer.handlers.tokens import TokenHandler
 from corfu.tools.lab.sim.disk_worker import DiskLatency
 from corfu.tools.lab.sim.network import NetworkSettings
 
@@ -62,7 +62,7 @@ HARMLESS = (
         broken="A token request that comes again gets a second grant.",
         edits=(
             edit(
-                TokenDesk,
+                TokenHandler,
                 "ask",
                 ("if known is not None:", "if known is not None and not planted():"),
                 (

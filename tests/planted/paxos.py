@@ -5,13 +5,13 @@ from __future__ import annotations
 from corfu.runtime.committer import Committer
 from corfu.sequencer.paxos import proposer
 from corfu.sequencer.paxos.acceptor import Acceptor
-from corfu.sequencer.paxos.catchup import Learning
-from corfu.sequencer.paxos.context import PaxosMember
+from corfu.sequencer.paxos.catchup import CatchupHandler
+from corfu.sequencer.paxos.context import PaxosContext
 from corfu.sequencer.paxos.election import Election
 from corfu.sequencer.paxos.learner import Learner
-from corfu.sequencer.paxos.proposer import Attempt, Proposals
+from corfu.sequencer.paxos.proposer import ElectionAttempt, Proposals
 from corfu.sequencer.paxos.replication import PaxosTerm
-from corfu.sequencer.paxos.voting import Voting
+from corfu.sequencer.paxos.voting import VoteHandler
 from corfu.sequencer.process import ReplicaProcess
 from corfu.tools.lab.sim.network import NetworkSettings
 
@@ -46,7 +46,7 @@ BUGS = (
         broken="A promise is kept in memory alone, and answered.",
         edits=(
             edit(
-                PaxosMember,
+                PaxosContext,
                 "raise_promise",
                 ("if record is not None:", "if record is not None and not planted():"),
             ),
@@ -58,7 +58,7 @@ BUGS = (
         broken="An accepted value is kept in memory alone, and the vote is answered.",
         edits=(
             edit(
-                Voting,
+                VoteHandler,
                 "on_accept",
                 ("if record is not None:", "if record is not None and not planted():"),
             ),
@@ -100,7 +100,7 @@ BUGS = (
         broken="A new leader proposes the vote with the lowest ballot again.",
         edits=(
             edit(
-                Attempt,
+                ElectionAttempt,
                 "highest",
                 (
                     "held.ballot < vote.ballot",
@@ -127,7 +127,7 @@ BUGS = (
         broken="An acceptor accepts below the ballot that it has promised.",
         edits=(
             edit(
-                Voting,
+                VoteHandler,
                 "on_accept",
                 (
                     "if message.ballot < acceptor.promised:",
@@ -200,7 +200,7 @@ BUGS = (
         broken="A commit notice applies to whatever was accepted at the slot, under any ballot.",
         edits=(
             edit(
-                Learning,
+                CatchupHandler,
                 "take_notice",
                 (
                     "if vote is None or vote[0] != message.ballot:",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from corfu.client import write
 from corfu.client.settings import ClientSettings
-from corfu.sequencer.handlers.tokens import CarryDesk
+from corfu.sequencer.handlers.tokens import RelayHandler
 from corfu.sequencer.settings import SequencerSettings
 from corfu.storage_units import writes
 from corfu.storage_units.reads import Answering
@@ -41,7 +41,7 @@ BUGS = (
     Bug(
         name="carried-again-by-a-leader-that-forgets",
         broken="A leader keeps no answer of its own to those whose entries it has sent on.",
-        edits=(edit(CarryDesk, "ask", ("carries.last(request.client)", "planted(None)")),),
+        edits=(edit(RelayHandler, "ask", ("carries.last(request.client)", "planted(None)")),),
         options=CARRIED,
     ),
     Bug(

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from corfu.client.assignment import Assignment
 from corfu.client.filtered import _Search
-from corfu.sequencer.handlers.group_coordinator import Sharing
-from corfu.sequencer.handlers.groups import GroupDesk
-from corfu.sequencer.state.groups import Statement
+from corfu.sequencer.handlers.group_coordinator import GroupCoordinator
+from corfu.sequencer.handlers.groups import GroupHandler
+from corfu.sequencer.state.groups import RangeUpdate
 from corfu.storage_units.reads import FilteredReads
 from corfu.tools.lab.workload.members import MemberOptions
 
@@ -70,7 +70,11 @@ BUGS = (
         name="lease-without-majority",
         broken="A leader answers a member's word without asking whether it still leads.",
         edits=(
-            edit(Sharing, "hear", ("self._desk.confirm(", "(lambda done, _: done(planted()))(")),
+            edit(
+                GroupCoordinator,
+                "hear",
+                ("self._desk.confirm(", "(lambda done, _: done(planted()))("),
+            ),
         ),
         options=members_with("member_with_stale_leader", fault_gap_s=1.5, seconds=3.0),
     ),
@@ -100,13 +104,13 @@ BUGS = (
         broken="A cursor is stored whatever fence it was stated under, and so undoes a reset.",
         edits=(
             edit(
-                Statement,
+                RangeUpdate,
                 "holds",
                 ("run.fence <= stated.fence", "(run.fence <= stated.fence or planted())"),
             ),
             # Or the fence that falls would give it away before any harm is done.
             edit(
-                Statement,
+                RangeUpdate,
                 "apply_to",
                 ("run.member, stated.fence,", "run.member, max(run.fence, stated.fence),"),
             ),
@@ -116,7 +120,7 @@ BUGS = (
     Bug(
         name="other-streams-admitted",
         broken="A member is admitted though it names other streams than its group has.",
-        edits=(edit(GroupDesk, "_open", ("!= names:", "!= names and planted(False):")),),
+        edits=(edit(GroupHandler, "_open", ("!= names:", "!= names and planted(False):")),),
         options=members_with("other_streams", seconds=0.5),
     ),
     Bug(

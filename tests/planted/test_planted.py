@@ -12,7 +12,7 @@ from click.testing import CliRunner
 
 from corfu.sequencer.paxos import proposer
 from corfu.sequencer.paxos.acceptor import Acceptor
-from corfu.sequencer.paxos.context import PaxosMember
+from corfu.sequencer.paxos.context import PaxosContext
 from tests.size import sized
 
 from . import found as kept
@@ -116,7 +116,7 @@ def test_plant_of_many_edits_when_one_is_stale_changes_nothing() -> None:
 
 
 def test_plant_of_module_function_reaches_the_modules_that_imported_it() -> None:
-    imported = function_of(vars(PaxosMember)["quorum"]).__globals__
+    imported = function_of(vars(PaxosContext)["quorum"]).__globals__
     before = proposer.majority
     with plant([edit(proposer, "majority", ("+ 1", "+ planted(2)"))]) as planted:
         assert proposer.majority(3) == imported["majority"](3) == 3

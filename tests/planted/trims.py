@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from corfu.sequencer.leader.repair import Rebuilder
-from corfu.sequencer.leader.trim import Closer, Trimming
+from corfu.sequencer.leader.trim import OffsetCloser, TrimOperation
 from corfu.storage_units.control import Control, Rebuilds
 from corfu.storage_units.recovery import UnitIdentity
 from corfu.tools.lab.sim.network import NetworkSettings
@@ -37,7 +37,7 @@ BUGS = (
         broken="closed_until moves on though nobody has settled the offsets below.",
         edits=(
             edit(
-                Closer,
+                OffsetCloser,
                 "_close",
                 (
                     "await asyncio.gather(*fills)",
@@ -63,7 +63,7 @@ BUGS = (
         broken="trim() returns before any unit has the mark.",
         edits=(
             edit(
-                Trimming,
+                TrimOperation,
                 "run",
                 (
                     "while lacking := "

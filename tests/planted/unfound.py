@@ -16,9 +16,9 @@ are named. What is known of each:
 from __future__ import annotations
 
 from corfu.client.relay import RelayWriter
-from corfu.sequencer.leader.reconfiguration import EpochMaker
+from corfu.sequencer.leader.reconfiguration import Reconfigurator
 from corfu.sequencer.leader.repair import Rebuilder
-from corfu.sequencer.leader.term import ServedEpoch
+from corfu.sequencer.leader.term import EpochRunner
 from corfu.sequencer.paxos.acceptor import Acceptor
 from corfu.sequencer.state import machine
 
@@ -53,7 +53,7 @@ UNFOUND = (
         broken="An epoch is activated, and offsets are granted, with no unit sealed.",
         edits=(
             edit(
-                EpochMaker,
+                Reconfigurator,
                 "_seal_chains",
                 (
                     "units = layout.chain_units(self._context.state.closed_until)",
@@ -66,7 +66,7 @@ UNFOUND = (
                 ("if (unit.id, unit.incarnation) not in sealed:", "if False:"),
             ),
             edit(
-                ServedEpoch,
+                EpochRunner,
                 "run",
                 ("await self._wait_for_installs(installs)", "await asyncio.sleep(0)"),
             ),

@@ -47,7 +47,7 @@ async def opened(world):
 
 
 def make_old(host):
-    desk = host.process.core.directory_desk
+    desk = host.process.core.directory_handler
     send = desk.send
     desk.send = lambda to, m: send(
         to, structs.replace(m, version=1) if type(m) is DirectoryIs else m

@@ -92,7 +92,9 @@ def test_age_goes_on_across_failovers_that_come_sooner_than_statements():
             process._driver.run(process.core.hand_over(world.loop.time()))
         await asyncio.sleep(1)
         took_s = world.loop.time() - began
-        assert took_s - 1 < world.leader.process.core.ages.stated_age_s(place.offset) < took_s + 0.1
+        assert (
+            took_s - 1 < world.leader.process.core.ages.recorded_age_s(place.offset) < took_s + 0.1
+        )
 
     Scene().play(story)
 

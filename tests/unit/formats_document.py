@@ -24,7 +24,7 @@ import corfu.storage_units.recovery
 import corfu.storage_units.standing
 import corfu.types
 from corfu.sequencer.state import model as state
-from corfu.sequencer.state.groups import Statement
+from corfu.sequencer.state.groups import RangeUpdate
 
 DATA_MESSAGES = {
     *corfu.messages.members_of(corfu.messages.DataMessage),
@@ -64,7 +64,7 @@ MODULES = (
 
 
 def _namespace() -> dict[str, Any]:
-    names: dict[str, Any] = {"commands": state, "RangeUpdate": Statement}
+    names: dict[str, Any] = {"commands": state, "RangeUpdate": RangeUpdate}
     for module in MODULES:
         names |= vars(module)
     exec(BLOCKS["python", "names"], names)

@@ -32,7 +32,7 @@ from corfu.labels import batch_labels
 from corfu.link.core import Link
 from corfu.messages import Message
 from corfu.sequencer.paxos import storage
-from corfu.sequencer.paxos.acceptor import AcceptedRecord, Acceptor, PromisedRecord, VoteMemory
+from corfu.sequencer.paxos.acceptor import AcceptedRecord, Acceptor, AcceptorDoubt, PromisedRecord
 from corfu.sequencer.state import model as state
 from corfu.types import Address, Incarnation, Slot
 from tests.unit.corfu.fake_disk import FakeDisk
@@ -283,7 +283,7 @@ def test_votes_examples_are_what_a_replica_journals() -> None:
     disk, identity = FakeDisk(), value_of("replica-identity")
     settings = corfu.journal.format.JournalSettings(4096, 2)
     journal = create(disk, storage.journal_identity(identity), settings, list)
-    acceptor = Acceptor(NAMES["ballot"], {}, Slot(0), VoteMemory.NONE)
+    acceptor = Acceptor(NAMES["ballot"], {}, Slot(0), AcceptorDoubt.NONE)
     votes = storage.VoteJournal(journal, acceptor, {})
     votes.append(PromisedRecord(NAMES["ballot"]), Slot(0))
     votes.append(AcceptedRecord(Slot(5), NAMES["ballot"], accepted.body), Slot(4))

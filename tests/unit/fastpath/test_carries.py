@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from corfu.messages import GetToken, RelayAppend
 from corfu.sequencer.handlers import tokens
-from corfu.sequencer.handlers.tokens import CarryDesk, TokenDesk
+from corfu.sequencer.handlers.tokens import RelayHandler, TokenHandler
 from corfu.sequencer.settings import SequencerSettings
 from corfu.types import Address, EntryId, Epoch, Incarnation, Offset, RequestId
 from tests.unit.corfu.client_world import make_layout
@@ -55,9 +55,9 @@ class Leader:
             LAYOUT.epoch, LAYOUT.first_offset, Offset(150), SETTINGS,
             twins.WriteReports(), twins.GrantTimes(),
         )  # fmt: skip
-        self.tokens = TokenDesk(self.grants, SETTINGS)
+        self.tokens = TokenHandler(self.grants, SETTINGS)
         self.book = twins.Carries(0.0)
-        self.carries = CarryDesk(self.tokens, LAYOUT, self.book)
+        self.carries = RelayHandler(self.tokens, LAYOUT, self.book)
 
     def ask(self, message, now):
         """Return what leaves for a message, and what is to be reserved then."""

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from corfu.messages import GetTail, GetToken
 from corfu.schema import INTEGER_MAX
 from corfu.sequencer.handlers import tokens
-from corfu.sequencer.handlers.tokens import TokenDesk
+from corfu.sequencer.handlers.tokens import TokenHandler
 from corfu.sequencer.settings import TOKENS_PER_REQUEST_MAX, SequencerSettings
 from corfu.sequencer.units.planner import NO_OUTAGE, Outage
 from corfu.types import Address, Epoch, Incarnation, Offset, RequestId
@@ -50,7 +50,7 @@ class Leader:
         self.grants = twins.Grants(
             EPOCH, Offset(0), Offset(window_end), SETTINGS, self.reports, self.times
         )
-        self.desk = TokenDesk(self.grants, SETTINGS)
+        self.desk = TokenHandler(self.grants, SETTINGS)
 
     def state(self, requests: list[RequestId], now: float) -> object:
         """Return all that can be told; to ask for an answer counts as a use of it."""

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from corfu.codec import decode_body, decode_untrusted, encode, encode_whole
 from corfu.messages import GetToken, Grant, Message
-from corfu.sequencer.handlers.tokens import Answer, TokenDesk
+from corfu.sequencer.handlers.tokens import TokenHandler, TokenReply
 from corfu.types import Address, ClusterId
 
 if TYPE_CHECKING:
@@ -87,9 +87,11 @@ class Front:
         assert isinstance(grant, Grant)
         return grant
 
-    def ask(self, desk: TokenDesk, request: GetToken, sender: Address, now: float) -> list[Answer]:
+    def ask(
+        self, desk: TokenHandler, request: GetToken, sender: Address, now: float
+    ) -> list[TokenReply]:
         """Have a request answered, by the desk if it is not plain."""
         grant = self.grant(desk.plain(), request, sender, now)
         if grant is not None:
-            return [Answer(sender, grant)]
+            return [TokenReply(sender, grant)]
         return desk.handle(request, sender, now, paused=False)

@@ -19,7 +19,7 @@ from corfu.journal.format import JournalSettings
 from corfu.layout import Leader, Replica, Unit
 from corfu.messages import GetToken, Grant, Message, Probe, Probed
 from corfu.ports import Effect, Send, Tell
-from corfu.sequencer.events import Alarm, NoMember, TermBegins
+from corfu.sequencer.events import Alarm, ReplicaRemoved, TermStarted
 from corfu.sequencer.paxos.storage import (
     ReplicaIdentity,
     read_identity,
@@ -31,7 +31,7 @@ from corfu.sequencer.replica import ReplicaCore as Core
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.model import (
     ActivateLayout,
-    Applied,
+    ApplyResult,
     Bootstrap,
     ProposeLayout,
     SealedUnit,
@@ -383,9 +383,9 @@ class MiniLeader:
 
     def told(self, what: object) -> None:
         match what:
-            case TermBegins(ballot) if self._pump.grant:
+            case TermStarted(ballot) if self._pump.grant:
                 self._pump.at(self._pump.now, lambda: self._if_alive(lambda: self._propose(ballot)))
-            case NoMember():
+            case ReplicaRemoved():
                 self._pump.log.append(f"{self._node.number}: expelled")
             case Alarm(text):
                 self._pump.log.append(f"{self._node.number}: {text}")
@@ -402,7 +402,7 @@ class MiniLeader:
         command = same_chains(core, ballot)
         self._decide(core, command, lambda outcome: self._activate(core, ballot, outcome))
 
-    def _activate(self, core: Core, ballot: Ballot, outcome: Applied | None) -> None:
+    def _activate(self, core: Core, ballot: Ballot, outcome: ApplyResult | None) -> None:
         intent = core.state.intent
         if outcome is None or not outcome.accepted or intent is None:
             return
@@ -412,7 +412,7 @@ class MiniLeader:
         command = ActivateLayout(layout.epoch, sealed, until)
         self._decide(core, command, lambda outcome: self._grant(core, ballot, outcome))
 
-    def _grant(self, core: Core, ballot: Ballot, outcome: Applied | None) -> None:
+    def _grant(self, core: Core, ballot: Ballot, outcome: ApplyResult | None) -> None:
         if outcome is not None and outcome.accepted and core.leads and core.ballot == ballot:
             self._pump.act(self._node.number, lambda core: core.begin_granting(self._pump.now))
 
@@ -420,11 +420,11 @@ class MiniLeader:
         self,
         core: Core,
         command: ProposeLayout | ActivateLayout,
-        then: Callable[[Applied | None], None],
+        then: Callable[[ApplyResult | None], None],
     ) -> None:
         pump = self._pump
 
-        def done(outcome: Applied | None) -> None:
+        def done(outcome: ApplyResult | None) -> None:
             # Not from within the core's own event.
             pump.at(pump.now, lambda: self._if_alive(lambda: then(outcome)))
 

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from corfu.messages import Accepted, HeartbeatAck, Message, Nack, OpenSlot, Promise
-from corfu.sequencer.paxos.acceptor import Acceptor, VoteMemory
-from corfu.sequencer.paxos.context import PaxosMember
+from corfu.sequencer.paxos.acceptor import Acceptor, AcceptorDoubt
+from corfu.sequencer.paxos.context import PaxosContext
 from corfu.types import Ballot, ReplicaId, Slot
 from tests.unit.machines import Plant, explore
 from tests.unit.sequencer.test_votes import Solo, value
@@ -67,7 +67,7 @@ class AcceptorModel(RuleBasedStateMachine):
     def restart(self, power: bool) -> None:
         """Stop at once. Every answer was durable, so there is nothing to be in doubt about."""
         self.solo.restart(power=power)
-        if self.solo.doubt() is not VoteMemory.NONE:
+        if self.solo.doubt() is not AcceptorDoubt.NONE:
             # It was nobody's fault: settle as a process does, and see that nothing is missing.
             self.solo.settle()
             self.promised = max(self.promised, self.solo.member.acceptor.promised)
@@ -104,7 +104,7 @@ def test_acceptor_after_very_many_rows_of_messages_is_what_the_model_is() -> Non
 
 def promise_is_not_journalled(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        PaxosMember, "raise_promise", lambda self, ballot: self.acceptor.promise(ballot) and None
+        PaxosContext, "raise_promise", lambda self, ballot: self.acceptor.promise(ballot) and None
     )
 
 

@@ -6,8 +6,8 @@ import pytest
 
 from corfu.layout import Replica
 from corfu.messages import Accept, Accepted, Catchup, Chosen, Heartbeat, Prepare, PreVote
-from corfu.sequencer.paxos.acceptor import VoteMemory
-from corfu.sequencer.state.model import Applied, Command, RegisterUnit, ReplaceReplica
+from corfu.sequencer.paxos.acceptor import AcceptorDoubt
+from corfu.sequencer.state.model import ApplyResult, Command, RegisterUnit, ReplaceReplica
 from corfu.types import Ballot, ReplicaId, Slot
 from tests.unit.sequencer.group_bench import Pump, incarnation, replica_address
 from tests.unit.sequencer.test_group import spoil_last_record
@@ -15,8 +15,8 @@ from tests.unit.sequencer.test_machine import unit
 from tests.unit.sequencer.test_membership import check_agreement, members
 
 
-def propose(pump: Pump, at: int, command: Command) -> list[Applied | None]:
-    told: list[Applied | None] = []
+def propose(pump: Pump, at: int, command: Command) -> list[ApplyResult | None]:
+    told: list[ApplyResult | None] = []
     pump.act(at, lambda core: core.propose(command, told.append, pump.now))
     return told
 
@@ -99,7 +99,7 @@ def test_torn_acceptors_that_hold_a_vote_for_a_change_vote_again() -> None:
     for number in others:
         spoil_last_record(pump, number)
     pump.start(*others)
-    assert {pump.core(n).paxos.doubt for n in others} == {VoteMemory.TORN}
+    assert {pump.core(n).paxos.doubt for n in others} == {AcceptorDoubt.TORN}
     pump.cut_off = set()
     pump.dropped = lambda source, to, message: False
     pump.run_until(lambda: is_changed_everywhere(pump, leader, others[1], 4))

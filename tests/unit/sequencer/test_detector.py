@@ -4,22 +4,22 @@ from __future__ import annotations
 
 from corfu.layout import Layout, Unit
 from corfu.messages import Probed, UnitView
-from corfu.sequencer.leader.failure_detector import Condition, broken_links, droppable
-from corfu.sequencer.units.tracker import UnitViews
+from corfu.sequencer.leader.failure_detector import UnitCondition, broken_links, droppable
+from corfu.sequencer.units.tracker import UnitTracker
 from corfu.types import Epoch, Offset, ReplicaId, RequestId, SyncMode, UnitId
 from tests.unit.sequencer.group_bench import bootstrap, incarnation
 from tests.unit.sequencer.test_machine import unit
 
 LAYOUT = bootstrap(chains=((1, 2, 3), (4, 5, 6))).layout()
 REPLICAS = LAYOUT.replicas
-ALIVE = Condition(dead=False, silent_s=0.1, doubt=False, frozen=False)
+ALIVE = UnitCondition(dead=False, silent_s=0.1, doubt=False, frozen=False)
 
 
-def dead(silent_s: float = 1.1) -> Condition:
-    return Condition(dead=True, silent_s=silent_s, doubt=False, frozen=False)
+def dead(silent_s: float = 1.1) -> UnitCondition:
+    return UnitCondition(dead=True, silent_s=silent_s, doubt=False, frozen=False)
 
 
-def dropped(layout: Layout = LAYOUT, **found: Condition) -> set[int]:
+def dropped(layout: Layout = LAYOUT, **found: UnitCondition) -> set[int]:
     conditions = {u.id: found.get(f"u{u.id}", ALIVE) for u in layout.units}
     return set(droppable(layout, conditions, second_s=5.0, boot_grace_s=30.0))
 
@@ -43,25 +43,25 @@ def test_last_living_unit_is_waited_for_and_no_dead_chain_is_dropped() -> None:
 
 
 def test_frozen_unit_is_never_dropped() -> None:
-    assert dropped(u2=Condition(dead=True, silent_s=99.0, doubt=False, frozen=True)) == set()
+    assert dropped(u2=UnitCondition(dead=True, silent_s=99.0, doubt=False, frozen=True)) == set()
 
 
 def test_unit_that_could_settle_anothers_doubt_is_waited_for() -> None:
-    doubtful = Condition(dead=False, silent_s=0.1, doubt=True, frozen=False)
+    doubtful = UnitCondition(dead=False, silent_s=0.1, doubt=True, frozen=False)
     assert dropped(u1=doubtful, u2=dead(29.0)) == set()
     assert dropped(u1=doubtful, u5=dead(1.1)) == {5}
     assert dropped(u1=doubtful, u2=dead(31.0)) == {2}
 
 
-def links(accused: dict[UnitId, UnitId] | None = None, **found: Condition) -> dict[int, int]:
+def links(accused: dict[UnitId, UnitId] | None = None, **found: UnitCondition) -> dict[int, int]:
     conditions = {u.id: found.get(f"u{u.id}", ALIVE) for u in LAYOUT.units}
     found_links = broken_links(LAYOUT, conditions, accused or {})
     return {int(gone): int(word) for gone, word in found_links.items()}
 
 
-def cut_off_from(*others: int) -> Condition:
+def cut_off_from(*others: int) -> UnitCondition:
     gone = tuple(UnitId(id_) for id_ in others)
-    return Condition(dead=False, silent_s=0.1, doubt=False, frozen=False, unreachable=gone)
+    return UnitCondition(dead=False, silent_s=0.1, doubt=False, frozen=False, unreachable=gone)
 
 
 def test_broken_link_costs_the_later_unit_its_place() -> None:
@@ -88,8 +88,8 @@ def probed(of: Unit) -> Probed:
     )  # fmt: skip
 
 
-def views(*, heard: bool, misses: int = 3) -> UnitViews:
-    found = UnitViews(dead_s=1.0, grace_s=30.0)
+def views(*, heard: bool, misses: int = 3) -> UnitTracker:
+    found = UnitTracker(dead_s=1.0, grace_s=30.0)
     found.retain((unit(1),), 0.0)
     if heard:
         found.record_reply(probed(unit(1)), 0.0, 0.0)
@@ -98,7 +98,7 @@ def views(*, heard: bool, misses: int = 3) -> UnitViews:
     return found
 
 
-def verdict(found: UnitViews, now: float) -> bool:
+def verdict(found: UnitTracker, now: float) -> bool:
     (view,) = found.local_views(now)
     return view.dead
 

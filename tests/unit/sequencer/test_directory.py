@@ -29,7 +29,7 @@ from corfu.sequencer.state.directory import (
     OpenDirectory,
 )
 from corfu.sequencer.state.model import decode, encode
-from corfu.sequencer.state.retention import STEP_S_MAX, Ages, StateTail, samples_of
+from corfu.sequencer.state.retention import STEP_S_MAX, OffsetAges, RecordTailSample, samples_of
 from tests.unit.sequencer.group_bench import SETTINGS, Pump
 
 
@@ -173,9 +173,9 @@ def test_folder_without_its_own_whole_directory_is_refused(harm):
 @pytest.mark.rule("retention-errs-late")
 def test_clock_that_jumps_or_is_stated_twice_ages_nothing():
     directory = Directory()
-    assert StateTail(0, 1000, 10, 0).apply(directory) is None
-    assert StateTail(0, 9_000_000, 20, 0).apply(directory) is not None
-    ages = Ages(directory, 5.0)
+    assert RecordTailSample(0, 1000, 10, 0).apply(directory) is None
+    assert RecordTailSample(0, 9_000_000, 20, 0).apply(directory) is not None
+    ages = OffsetAges(directory, 5.0)
     ages.advance(directory, 10, 1e9)
     assert (ages.age_s(9), ages.age_s(10)) == (STEP_S_MAX, 0)
     assert (ages.older_than(2), ages.older_than(3)) == (10, 0)
@@ -186,8 +186,8 @@ def test_thinned_samples_make_entries_a_little_younger_and_never_older(monkeypat
     monkeypatch.setattr(retention, "SAMPLES_MAX", 64)
     directory = Directory()
     for second in range(2000):
-        StateTail(second * 1000, (second + 1) * 1000, second + 1, 0).apply(directory)
+        RecordTailSample(second * 1000, (second + 1) * 1000, second + 1, 0).apply(directory)
     assert len(samples_of(directory)) == 64
-    ages = Ages(directory, 0.0)
+    ages = OffsetAges(directory, 0.0)
     for offset in range(2000):
         assert 0.8 * (1999 - offset) <= ages.age_s(offset) <= 1999 - offset

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from corfu.messages import InspectedOffset, Resolution
-from corfu.sequencer.leader.repair import Witness, resolution
+from corfu.sequencer.leader.repair import OffsetReport, resolution
 from corfu.types import JUNK_ID, Digest, EntryId, Offset, State
 from tests.unit.sequencer.test_machine import unit
 
@@ -21,15 +21,15 @@ def held(state: State) -> InspectedOffset:
 
 def witness(
     number: int, state: State | None = None, *, certain: bool = True, names: bool = False
-) -> Witness:
-    return Witness(unit(number), held(state) if state is not None else None, certain, names)
+) -> OffsetReport:
+    return OffsetReport(unit(number), held(state) if state is not None else None, certain, names)
 
 
 DOUBT = witness(1, None, certain=False)
 NAMED = witness(1, State.DAMAGED, names=True)
 
 
-def settled(*witnesses: Witness, closed: bool = False) -> State | None:
+def settled(*witnesses: OffsetReport, closed: bool = False) -> State | None:
     result = resolution(AT, list(witnesses), closed=closed)
     return None if result is None else result.state
 
@@ -53,14 +53,14 @@ TENTATIVE = InspectedOffset(AT, State.DATA, ID, Digest(5), 10, tentative=True)
 
 @pytest.mark.rule("head-takes-tentative")
 def test_tentative_copy_restores_a_head_in_doubt() -> None:
-    tentative = Witness(unit(3), TENTATIVE, certain=True, names_damage=True)
+    tentative = OffsetReport(unit(3), TENTATIVE, certain=True, names_damage=True)
     result = resolution(AT, [DOUBT, witness(2), tentative], closed=False)
     assert result == Resolution(AT, State.DATA, ID, Digest(5), unit(3).address)
 
 
 @pytest.mark.rule("head-takes-tentative")
 def test_what_a_unit_holds_goes_before_a_tentative_copy() -> None:
-    tentative = Witness(unit(2), TENTATIVE, certain=True, names_damage=True)
+    tentative = OffsetReport(unit(2), TENTATIVE, certain=True, names_damage=True)
     result = resolution(AT, [NAMED, tentative, witness(3, State.JUNK)], closed=False)
     assert result == Resolution(AT, State.JUNK, JUNK_ID, Digest(0), None)
 
@@ -90,7 +90,7 @@ def test_record_that_is_torn_at_every_unit_is_empty() -> None:
     """What a power cut of all leaves: its header reached the disks, its entry did not."""
     torn = InspectedOffset(AT, State.DAMAGED, ID, Digest(5), 10, doubtful=True)
     one, other = (
-        Witness(unit(number), torn, certain=False, names_damage=True) for number in (1, 2)
+        OffsetReport(unit(number), torn, certain=False, names_damage=True) for number in (1, 2)
     )
     assert settled(one, other) is State.EMPTY
     assert settled(one, other, closed=True) is State.LOST

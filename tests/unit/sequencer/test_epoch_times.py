@@ -8,7 +8,7 @@ from corfu.journal.execute import execute_all
 from corfu.journal.planner import replace_file
 from corfu.messages import EpochReason, EpochTime
 from corfu.sequencer.handlers.status import EpochTimes
-from corfu.sequencer.paxos.storage import PAST_NAME, Past, past_operations, read_past
+from corfu.sequencer.paxos.storage import PAST_NAME, EpochHistory, past_operations, read_past
 from corfu.sequencer.state.model import HISTORY_MAX
 from corfu.tools.lab.sim.disk import SimDisk
 from corfu.types import Epoch
@@ -62,6 +62,6 @@ def test_a_restarted_replica_recalls_when_epochs_began_and_why() -> None:
 @pytest.mark.parametrize("data", [b"", b"{", b'{"times": 3}', b'{"reasons": {"1": "\xff"}}'])
 def test_a_damaged_file_of_past_epochs_is_as_none(data: bytes) -> None:
     disk = SimDisk()
-    assert read_past(disk) == Past()
+    assert read_past(disk) == EpochHistory()
     execute_all(disk, replace_file(PAST_NAME, data))
-    assert read_past(disk) == Past()
+    assert read_past(disk) == EpochHistory()

@@ -6,7 +6,7 @@ import pytest
 
 from corfu.goals import GoalKind
 from corfu.sequencer.state.model import CloseUntil, RecordRebuilt, RegisterUnit, ReplicaState
-from corfu.sequencer.units.planner import Survey, foresee, steps_left
+from corfu.sequencer.units.planner import UnitSurvey, foresee, steps_left
 from corfu.types import Offset, UnitId
 from tests.unit.sequencer.test_goal_plans import begun, reborn
 from tests.unit.sequencer.test_goals import goal, stated
@@ -18,11 +18,11 @@ def ids(*numbers: int) -> frozenset[UnitId]:
     return frozenset(UnitId(number) for number in numbers)
 
 
-def refusal(state: ReplicaState, found: Survey, kind: GoalKind, *units: int) -> str | None:
+def refusal(state: ReplicaState, found: UnitSurvey, kind: GoalKind, *units: int) -> str | None:
     return foresee(state, found, goal(9, kind, *units), LEADER).refusal
 
 
-def steps(state: ReplicaState, found: Survey, kind: GoalKind, *units: int) -> tuple[str, ...]:
+def steps(state: ReplicaState, found: UnitSurvey, kind: GoalKind, *units: int) -> tuple[str, ...]:
     foreseen = foresee(state, found, goal(9, kind, *units), LEADER)
     assert foreseen.refusal is None
     return foreseen.steps
@@ -72,7 +72,7 @@ def test_abandon_tells_what_is_lost_from_the_trim_mark_to_the_end() -> None:
 def test_abandon_whose_units_are_back_formatted_anew_is_foreseen_to_end() -> None:
     state = begun(((1, 2), (3, 4)))
     state = good(good(state, RegisterUnit(reborn(1))), RegisterUnit(reborn(2)))
-    gone = Survey(ids(1, 2), ids(), (reborn(1), reborn(2)))
+    gone = UnitSurvey(ids(1, 2), ids(), (reborn(1), reborn(2)))
     found = steps(state, gone, GoalKind.ABANDON_CHAIN, 1, 2)
     assert found[0] == "new entries go to 3-4 instead of 1-2 3-4"
     assert "new entries go to 3-4 1-2 instead of 3-4" in found
@@ -100,19 +100,19 @@ def test_abandon_whose_units_are_back_formatted_anew_is_foreseen_to_end() -> Non
             "unit 1 does not answer, nor does another that holds what chain 1-2 holds",
         ),
         (
-            Survey(ids(), ids(), (unit(7),), doubtful=ids(2)),
+            UnitSurvey(ids(), ids(), (unit(7),), doubtful=ids(2)),
             GoalKind.DRAIN_UNIT,
             (1,),
             "unit 2 is in doubt",
         ),
         (
-            Survey(ids(), ids(), (unit(7),), frozen=ids(1)),
+            UnitSurvey(ids(), ids(), (unit(7),), frozen=ids(1)),
             GoalKind.DRAIN_UNIT,
             (1,),
             "unit 1 saw a conflict",
         ),
         (
-            Survey(ids(1), ids(), (), answering=ids(2, 3, 4)),
+            UnitSurvey(ids(1), ids(), (), answering=ids(2, 3, 4)),
             GoalKind.ABANDON_CHAIN,
             (1, 2),
             "unit 2 answers: nothing to abandon",
@@ -121,7 +121,7 @@ def test_abandon_whose_units_are_back_formatted_anew_is_foreseen_to_end() -> Non
     ],
 )
 def test_goal_that_cannot_be_reached_or_would_do_harm_is_refused(
-    found: Survey, kind: GoalKind, units: tuple[int, ...], reason: str
+    found: UnitSurvey, kind: GoalKind, units: tuple[int, ...], reason: str
 ) -> None:
     said = refusal(begun(((1, 2), (3, 4)), 7, 8), found, kind, *units)
     assert said is not None

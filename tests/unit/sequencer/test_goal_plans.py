@@ -11,7 +11,7 @@ from corfu.goals import GoalKind
 from corfu.layout import Unit
 from corfu.sequencer.state.machine import active_goals, reached
 from corfu.sequencer.state.model import CloseUntil, RegisterUnit, ReplicaState
-from corfu.sequencer.units.planner import Survey, changes, plan, rebuilds
+from corfu.sequencer.units.planner import UnitSurvey, changes, plan, rebuilds
 from corfu.types import UnitId
 from tests.size import some
 from tests.unit.sequencer.group_bench import incarnation
@@ -38,7 +38,7 @@ def reborn(number: int) -> Unit:
     return replace(unit(number), incarnation=incarnation(200 + number))
 
 
-def settled(state: ReplicaState, found: Survey) -> tuple[ReplicaState, int]:
+def settled(state: ReplicaState, found: UnitSurvey) -> tuple[ReplicaState, int]:
     """Make epochs and rebuild until nothing changes; returns also how many epochs it took."""
     for epochs in range(12):
         if not changes(state, plan(state, found, LEADER)):
@@ -116,7 +116,7 @@ def test_drained_unit_that_alone_answers_keeps_appends_going() -> None:
 def test_drained_unit_stays_in_old_chains_while_another_is_in_doubt_or_dead() -> None:
     state = stated(begun(((1, 2),), 7), 1, GoalKind.DRAIN_UNIT, 1)
     state = rebuild_all(step(state, survey(spares=(7,))))
-    doubt = Survey(frozenset(), frozenset(), (), doubtful=frozenset({UnitId(2)}))
+    doubt = UnitSurvey(frozenset(), frozenset(), (), doubtful=frozenset({UnitId(2)}))
     assert plan(state, doubt, LEADER).chains_below[0] == chains((1, 2, 7))
     dead = survey(dead=(2,), keep=(2,))
     assert plan(state, dead, LEADER).chains_below[0] == chains((1, 2, 7))
@@ -135,8 +135,8 @@ def test_unit_that_is_drained_no_more_but_has_lost_its_place_becomes_a_spare() -
     assert chains_of(state.active) == [chains((2, 7), (4, 1))]
 
 
-def _only(*spares: Unit) -> Survey:
-    return Survey(frozenset(), frozenset(), spares)
+def _only(*spares: Unit) -> UnitSurvey:
+    return UnitSurvey(frozenset(), frozenset(), spares)
 
 
 def test_drained_unit_that_dies_is_dropped_and_the_goal_goes_on() -> None:
@@ -207,7 +207,7 @@ def test_abandoned_chain_without_spares_leaves_the_others_to_take_appends() -> N
     assert chains_of(state.active) == [chains((), (3, 4)), chains((3, 4))]
     state = good(state, ended(1, done=True))
     state = good(good(state, RegisterUnit(reborn(1))), RegisterUnit(reborn(2)))
-    state = step(state, Survey(frozenset(), frozenset(), (reborn(1), reborn(2))))
+    state = step(state, UnitSurvey(frozenset(), frozenset(), (reborn(1), reborn(2))))
     # The same ids, formatted anew: new incarnations, which are spares as any other.
     assert state.active.open_segment.chains == chains((3, 4), (1, 2))
     assert chains_of(state.active)[0] == chains((), (3, 4))
@@ -229,7 +229,7 @@ def test_abandoned_unit_that_answers_as_a_new_incarnation_is_no_spare_before_it_
     state = stated(begun(((1, 2), (3, 4))), 1, GoalKind.ABANDON_CHAIN, 1, 2)
     state = good(good(state, RegisterUnit(reborn(1))), RegisterUnit(reborn(2)))
     gone = frozenset({UnitId(1), UnitId(2)})
-    state = step(state, Survey(gone, frozenset(), (reborn(1), reborn(2))))
+    state = step(state, UnitSurvey(gone, frozenset(), (reborn(1), reborn(2))))
     assert chains_of(state.active) == [chains((), (3, 4)), chains((3, 4))]
 
 
@@ -237,7 +237,7 @@ def test_abandoned_unit_under_a_new_incarnation_is_used_only_when_the_goal_has_e
     state = stated(begun(((1, 2), (3, 4))), 1, GoalKind.ABANDON_CHAIN, 1, 2)
     state = step(state, survey(dead=(1, 2), keep=(1, 2)))
     state = good(good(state, RegisterUnit(reborn(1))), RegisterUnit(reborn(2)))
-    back = Survey(frozenset(), frozenset(), (reborn(1), reborn(2)))
+    back = UnitSurvey(frozenset(), frozenset(), (reborn(1), reborn(2)))
     # Else the next plan would give them up, too.
     assert not changes(state, plan(state, back, LEADER))
     state = step(good(state, ended(1, done=True)), back)

@@ -21,8 +21,8 @@ from corfu.messages import (
     Rejected,
     TailIs,
 )
-from corfu.sequencer.handlers.tokens import SEEK_S
-from corfu.sequencer.paxos.acceptor import VoteMemory
+from corfu.sequencer.handlers.tokens import LEADER_WAIT_S
+from corfu.sequencer.paxos.acceptor import AcceptorDoubt
 from corfu.sequencer.state.model import RegisterUnit, encode
 from corfu.types import Epoch, Incarnation, Slot
 from tests.size import some
@@ -104,7 +104,7 @@ def test_who_asks_for_a_token_where_nobody_can_lead_is_told_that_soon() -> None:
     ((at, _, answer),) = pump.to_client
     assert isinstance(answer, NotLeader)
     assert answer.leader is None or answer.leader != replica_address(3)
-    assert at - asked_at == pytest.approx(SEEK_S)
+    assert at - asked_at == pytest.approx(LEADER_WAIT_S)
 
 
 def test_group_leader_without_a_majority_stops_leading() -> None:
@@ -367,12 +367,12 @@ def test_vote_forgotten_with_a_torn_journal_is_fetched_before_it_counts_again(se
     pump.kill(victim)
     spoil_last_record(pump, victim)
     pump.start(victim)
-    assert pump.core(victim).paxos.doubt is VoteMemory.TORN
+    assert pump.core(victim).paxos.doubt is AcceptorDoubt.TORN
     pump.run(1.0)
     # Silence is no answer: while one of two others is cut off it does not vote.
-    assert pump.core(victim).paxos.doubt is VoteMemory.TORN
+    assert pump.core(victim).paxos.doubt is AcceptorDoubt.TORN
     pump.cut_off = set()
-    pump.run_until(lambda: pump.core(victim).paxos.doubt is VoteMemory.NONE)
+    pump.run_until(lambda: pump.core(victim).paxos.doubt is AcceptorDoubt.NONE)
     pump.kill(leader)
     pump.run_until(lambda: pump.granting() is not None)
     successor = pump.granting()
@@ -474,7 +474,7 @@ def test_group_formatted_anew_under_its_old_identity_votes_only_after_fetching()
     fresh = Pump(1).nodes[victim]
     pump.nodes[victim].disk = fresh.disk
     pump.start(victim)
-    assert pump.core(victim).paxos.doubt is VoteMemory.BLANK
+    assert pump.core(victim).paxos.doubt is AcceptorDoubt.BLANK
     applied = pump.core(leader).paxos.applied
-    pump.run_until(lambda: pump.core(victim).paxos.doubt is VoteMemory.NONE)
+    pump.run_until(lambda: pump.core(victim).paxos.doubt is AcceptorDoubt.NONE)
     assert pump.core(victim).paxos.applied >= applied

@@ -14,8 +14,8 @@ from corfu.layout import Layout, Unit
 from corfu.messages import Refused, Sealed, Trim, TrimReached
 from corfu.ports import UnansweredError
 from corfu.sequencer.leader.context import TermContext
-from corfu.sequencer.leader.reconfiguration import EpochMaker
-from corfu.sequencer.leader.term import ServedEpoch
+from corfu.sequencer.leader.reconfiguration import Reconfigurator
+from corfu.sequencer.leader.term import EpochRunner
 from corfu.sequencer.process import ReplicaProcess
 from corfu.sequencer.replica import ReplicaCore
 from corfu.storage_units.process import UnitProcess, format_unit
@@ -245,23 +245,25 @@ def test_unit_whose_folder_is_put_back_as_it_was_before_its_first_epoch_is_left_
 
 def _let_all_straggle(patch: pytest.MonkeyPatch) -> None:
     """Let an epoch begin as if no unit were sealed for it, and lose their first answers then."""
-    begin, seal = ServedEpoch.__init__, EpochMaker.seal
+    begin, seal = EpochRunner.__init__, Reconfigurator.seal
     lost: set[tuple[UnitId, Epoch]] = set()
 
     def begin_unsealed(
-        self: ServedEpoch, context: TermContext, layout: Layout, _sealed: object, *others: Any
+        self: EpochRunner, context: TermContext, layout: Layout, _sealed: object, *others: Any
     ) -> None:
         begin(self, context, layout, {}, *others)
 
-    async def seal_unheard(self: EpochMaker, unit: Unit, epoch: Epoch) -> Sealed | Refused | None:
+    async def seal_unheard(
+        self: Reconfigurator, unit: Unit, epoch: Epoch
+    ) -> Sealed | Refused | None:
         answer = await seal(self, unit, epoch)
         if epoch != self._context.state.active.epoch or (unit.id, epoch) in lost:
             return answer
         lost.add((unit.id, epoch))
         return None
 
-    patch.setattr(ServedEpoch, "__init__", begin_unsealed)
-    patch.setattr(EpochMaker, "seal", seal_unheard)
+    patch.setattr(EpochRunner, "__init__", begin_unsealed)
+    patch.setattr(Reconfigurator, "seal", seal_unheard)
 
 
 def test_units_restarted_one_after_the_other_each_get_their_epoch_at_once() -> None:

@@ -16,13 +16,19 @@ from corfu.messages import Cell, KeyHash, KeyRules, RangeCursor, Retention, Shap
 from corfu.sequencer.state.credentials import ChangeKeys
 from corfu.sequencer.state.directory import CreateStreams, OpenDirectory, OpenKeys
 from corfu.sequencer.state.gateways import ChangeCell, ChangeShapes, OpenGateways
-from corfu.sequencer.state.groups import ChangeRuns, CreateGroup, DeleteGroup, ResetRuns, Statement
+from corfu.sequencer.state.groups import (
+    ChangeRanges,
+    CreateGroup,
+    DeleteGroup,
+    RangeUpdate,
+    ResetRanges,
+)
 from corfu.sequencer.state.machine import apply
 from corfu.sequencer.state.model import (
     KINDS,
     ActivateLayout,
     AddGoal,
-    Applied,
+    ApplyResult,
     CloseUntil,
     Command,
     DeclareLost,
@@ -42,7 +48,7 @@ from corfu.sequencer.state.model import (
     encode,
     first_state,
 )
-from corfu.sequencer.state.retention import ChangeRetention, StateTail
+from corfu.sequencer.state.retention import ChangeRetention, RecordTailSample
 from corfu.types import Address, Ballot, Epoch, GoalId, Offset, Position, Range, ReplicaId, UnitId
 from tests.size import some
 from tests.unit.sequencer.group_bench import bootstrap, incarnation, replica_address
@@ -78,7 +84,7 @@ def proposal(state: ReplicaState, **changes: object) -> ProposeLayout:
 
 def good(state: ReplicaState, command: Command) -> ReplicaState:
     after, outcome = apply(state, command)
-    assert outcome == Applied(accepted=True), outcome.reason
+    assert outcome == ApplyResult(accepted=True), outcome.reason
     return after
 
 
@@ -509,13 +515,13 @@ def test_command_of_every_kind_survives_its_encoding() -> None:
         MoveReplica(ReplicaId(3), incarnation(3), replica_address(9)),
         OpenDirectory(1),
         CreateStreams(("clicks",)),
-        StateTail(0, 60_000, Offset(1000), Offset(7)),
+        RecordTailSample(0, 60_000, Offset(1000), Offset(7)),
         ChangeRetention(Retention(1, 3600, 0)),
         CreateGroup("workers", (1, 2), Position(7, 0)),
-        ChangeRuns(
-            Ballot(3, 1), (Statement.of(3, 5, 6, [RangeCursor(0, 512, 1, Position(9, 2))]),)
+        ChangeRanges(
+            Ballot(3, 1), (RangeUpdate.of(3, 5, 6, [RangeCursor(0, 512, 1, Position(9, 2))]),)
         ),
-        ResetRuns(3, RangeCursor(0, 1024, 2, Position(7, 0)), False, 99),
+        ResetRanges(3, RangeCursor(0, 1024, 2, Position(7, 0)), False, 99),
         DeleteGroup("workers", 3),
         OpenKeys(2),
         ChangeKeys(1, KeyRules(2, True, b"ckey", (b"gone",)), (), (b"gone",), 9),

@@ -17,9 +17,14 @@ from corfu.messages import (
     Transfer,
     Transferring,
 )
-from corfu.sequencer.paxos.acceptor import VoteMemory
+from corfu.sequencer.paxos.acceptor import AcceptorDoubt
 from corfu.sequencer.replica import ReplicaCore as Core
-from corfu.sequencer.state.model import Applied, RegisterUnit, ReplaceReplica, changes_members
+from corfu.sequencer.state.model import (
+    ApplyResult,
+    RegisterUnit,
+    ReplaceReplica,
+    changes_membership,
+)
 from corfu.types import Ballot, ReplicaId
 from tests.size import some
 from tests.unit.sequencer.group_bench import Pump, incarnation
@@ -44,8 +49,8 @@ def follower(pump: Pump) -> int:
     return next(n for n in pump.nodes if n != leader)
 
 
-def change(pump: Pump, old: int, new: Replica) -> list[Applied | None]:
-    told: list[Applied | None] = []
+def change(pump: Pump, old: int, new: Replica) -> list[ApplyResult | None]:
+    told: list[ApplyResult | None] = []
     command = ReplaceReplica(ReplicaId(old), incarnation(old), new)
     pump.act(granting(pump), lambda core: core.propose(command, told.append, pump.now))
     return told
@@ -73,7 +78,7 @@ def test_new_members_votes_make_a_majority() -> None:
     pump = started()
     old = follower(pump)
     new = pump.join(4, granting(pump))
-    assert pump.core(4).paxos.doubt is VoteMemory.JOINING
+    assert pump.core(4).paxos.doubt is AcceptorDoubt.JOINING
     pump.kill(old)
     change(pump, old, new)
     pump.run_until(lambda: is_changed(pump, 4))
@@ -81,11 +86,11 @@ def test_new_members_votes_make_a_majority() -> None:
     third = next(n for n in (1, 2, 3, 4) if n not in (old, leader, 4)) if leader != 4 else None
     if third is not None:
         pump.kill(third)
-    done: list[Applied | None] = []
+    done: list[ApplyResult | None] = []
     command = RegisterUnit(unit(9))
     pump.act(leader, lambda core: core.propose(command, done.append, pump.now))
     pump.run_until(lambda: bool(done))
-    assert done == [Applied(accepted=True)]
+    assert done == [ApplyResult(accepted=True)]
     check_agreement(pump)
 
 
@@ -94,7 +99,7 @@ def test_joining_replica_neither_votes_nor_asks_before_it_is_a_member() -> None:
     pump = started()
     pump.join(4, granting(pump))
     pump.run(3.0)
-    assert pump.core(4).paxos.doubt is VoteMemory.JOINING
+    assert pump.core(4).paxos.doubt is AcceptorDoubt.JOINING
     assert not pump.core(4).paxos.votes
     votes = (Promise, Accepted, Prepare, PreVote)
     assert not any(number == 4 and isinstance(message, votes) for _, number, message in pump.sent)
@@ -113,7 +118,7 @@ def test_joining_replica_restarted_still_waits_and_votes_once_admitted() -> None
     pump.run(0.1)
     pump.kill(4)
     pump.start(4)
-    assert pump.core(4).paxos.doubt is VoteMemory.NONE
+    assert pump.core(4).paxos.doubt is AcceptorDoubt.NONE
 
 
 @pytest.mark.rule("nothing-behind-a-change")
@@ -126,13 +131,13 @@ def test_no_slot_behind_a_change_is_opened_before_it_is_applied() -> None:
 
     def dropped(source: int, to: int, message: Message) -> bool:
         if isinstance(message, Accept):
-            slots.append((message.slot, changes_members(message.value)))
+            slots.append((message.slot, changes_membership(message.value)))
             return True
         return False
 
     pump.dropped = dropped
     change(pump, old, new)
-    refused: list[Applied | None] = []
+    refused: list[ApplyResult | None] = []
     command = RegisterUnit(unit(9))
     for _ in range(3):
         pump.act(leader, lambda core: core.propose(command, refused.append, pump.now))

@@ -8,10 +8,10 @@ import pytest
 from msgspec.structs import replace
 
 from corfu.layout import Replica, Unit
-from corfu.sequencer.process import Moving, ReplicaProcess
+from corfu.sequencer.process import AddressUpdater, ReplicaProcess
 from corfu.sequencer.state.machine import is_listed
-from corfu.sequencer.state.model import MoveReplica, changes_members, encode
-from corfu.sequencer.units.tracker import Whereabouts
+from corfu.sequencer.state.model import MoveReplica, changes_membership, encode
+from corfu.sequencer.units.tracker import UnitLocator
 from corfu.tools.lab.sim.disk_worker import SimDiskWorker
 from corfu.tools.lab.sim.network import SimDatagrams
 from corfu.tools.lab.sim.world import Host, World
@@ -101,7 +101,7 @@ async def test_moved_leader_hands_over_again_when_it_leads_again() -> None:
 
     shell = SimpleNamespace(run=handed_over.append, now=lambda: 0.0, sleep=sleep)
     told = {"advertise": None, "sequencers": (), "source_towards": None, "log": print}
-    await Moving(core, shell, bound=NEW, **told).announce()
+    await AddressUpdater(core, shell, bound=NEW, **told).announce()
     assert handed_over == [1, 2]
 
 
@@ -133,7 +133,7 @@ def test_replicas_that_listen_everywhere_are_found_where_they_have_moved(
 
 
 def test_unit_is_looked_for_where_it_says_it_is_once_it_is_silent() -> None:
-    places = Whereabouts()
+    places = UnitLocator()
     assert not places.record_claim(MOVED, UNIT, NEW, 1.0)
     assert places.next_try(UNIT) == OLD
     places.record_miss(UNIT)
@@ -146,7 +146,7 @@ def test_unit_is_looked_for_where_it_says_it_is_once_it_is_silent() -> None:
 
 
 def test_unit_that_answers_where_it_was_stays_there() -> None:
-    places = Whereabouts()
+    places = UnitLocator()
     places.record_claim(MOVED, UNIT, NEW, 1.0)
     places.record_reply(UNIT, 0.5)
     assert not places.record_claim(MOVED, UNIT, NEW, 2.0), "it was asked before it said so"
@@ -161,7 +161,7 @@ def test_unit_that_answers_where_it_was_stays_there() -> None:
 
 def test_name_that_leads_to_where_a_unit_is_tells_nothing_new() -> None:
     named = replace(UNIT, address=Address("unit-1.example", 9710))
-    places = Whereabouts()
+    places = UnitLocator()
     assert not places.record_claim(named, UNIT, OLD, 1.0)
     places.record_miss(UNIT)
     assert places.next_try(UNIT) == OLD
@@ -175,6 +175,6 @@ def test_member_that_moves_keeps_its_place_and_takes_nobodys_address() -> None:
     assert good(moved, MoveReplica(one.id, one.incarnation, NEW)) == moved
     bad(state, MoveReplica(one.id, one.incarnation, two.address), "another member is at")
     bad(state, MoveReplica(one.id, two.incarnation, NEW), "another incarnation")
-    assert changes_members(encode(MoveReplica(one.id, one.incarnation, NEW)))
+    assert changes_membership(encode(MoveReplica(one.id, one.incarnation, NEW)))
     # What was asked for by its old address, as to put it in the place of another, stays reached.
     assert is_listed(moved.replicas, one)

@@ -12,7 +12,11 @@ from corfu.messages import Probe
 from corfu.ports import Send
 from corfu.sequencer.events import PendingEffects
 from corfu.sequencer.state.model import first_state
-from corfu.sequencer.units.tracker import ANSWER_S, NEWCOMERS_MAX, Newcomers
+from corfu.sequencer.units.tracker import (
+    PENDING_REGISTRATIONS_MAX,
+    REGISTRATION_TIMEOUT_S,
+    RegistrationProber,
+)
 from corfu.types import Address, RequestId, UnitId
 from tests.unit.sequencer.group_bench import bootstrap, incarnation, probed
 
@@ -28,7 +32,9 @@ class Bench:
     def __init__(self) -> None:
         self.outbox = PendingEffects()
         numbers = itertools.count(1)
-        self.newcomers = Newcomers(self.outbox, lambda: RequestId(incarnation(9), next(numbers)))
+        self.newcomers = RegistrationProber(
+            self.outbox, lambda: RequestId(incarnation(9), next(numbers))
+        )
 
     def register(self, number: int, now: float) -> list[Probe]:
         """Return what is sent when this unit registers."""
@@ -69,7 +75,11 @@ def test_hosts_that_are_no_units_get_few_probes_whoever_is_said_to_be_there() ->
     bench = Bench()
     seconds = 10
     sent = [bench.register(number, at) for at in range(seconds) for number in range(100, 400)]
-    assert 0 < sum(map(len, sent)) <= NEWCOMERS_MAX * (1 + seconds / ANSWER_S)
+    assert (
+        0
+        < sum(map(len, sent))
+        <= PENDING_REGISTRATIONS_MAX * (1 + seconds / REGISTRATION_TIMEOUT_S)
+    )
     # The same one over and over is asked no more often.
     again = [bench.register(8, seconds + 3 + n / 100) for n in range(100)]
     assert sum(map(len, again)) == 1

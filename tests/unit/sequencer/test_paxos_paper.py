@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from corfu.messages import OpenSlot, Promise
-from corfu.sequencer.paxos.acceptor import AcceptedRecord, Acceptor, PromisedRecord, VoteMemory
-from corfu.sequencer.paxos.proposer import Attempt, Proposals, majority, votes_again
+from corfu.sequencer.paxos.acceptor import AcceptedRecord, Acceptor, AcceptorDoubt, PromisedRecord
+from corfu.sequencer.paxos.proposer import ElectionAttempt, Proposals, majority, votes_again
 from corfu.types import NO_BALLOT, Ballot, Incarnation, ReplicaId, RequestId, Slot
 
 ONE, TWO, THREE = ReplicaId(1), ReplicaId(2), ReplicaId(3)
@@ -14,7 +14,7 @@ LOW, HIGH, HIGHER = Ballot(1, ONE), Ballot(2, TWO), Ballot(3, ONE)
 REQUEST = RequestId(Incarnation(bytes(16)), 1)
 
 
-def acceptor(doubt: VoteMemory = VoteMemory.NONE) -> Acceptor:
+def acceptor(doubt: AcceptorDoubt = AcceptorDoubt.NONE) -> Acceptor:
     return Acceptor(NO_BALLOT, {}, Slot(0), doubt)
 
 
@@ -32,8 +32,8 @@ def promise(
     )  # fmt: skip
 
 
-def attempt(*promises: Promise) -> Attempt:
-    made = Attempt(HIGHER, (), REQUEST, Slot(1), 0.0)
+def attempt(*promises: Promise) -> ElectionAttempt:
+    made = ElectionAttempt(HIGHER, (), REQUEST, Slot(1), 0.0)
     made.promises = {each.replica: each for each in promises}
     return made
 
@@ -85,7 +85,7 @@ def test_acceptor_forgets_votes_only_up_to_the_snapshot() -> None:
 
 
 def test_acceptor_in_doubt_does_not_vote_until_settled() -> None:
-    one = acceptor(VoteMemory.TORN)
+    one = acceptor(AcceptorDoubt.TORN)
     assert not one.votes
     one.promise(HIGHER)
     records = one.end_doubt([OpenSlot(Slot(1), HIGH, b"v")])
@@ -95,7 +95,7 @@ def test_acceptor_in_doubt_does_not_vote_until_settled() -> None:
 
 
 def test_acceptor_settling_keeps_its_own_higher_vote() -> None:
-    one = Acceptor(HIGHER, {Slot(1): (HIGH, b"own")}, Slot(0), VoteMemory.TORN)
+    one = Acceptor(HIGHER, {Slot(1): (HIGH, b"own")}, Slot(0), AcceptorDoubt.TORN)
     one.end_doubt([OpenSlot(Slot(1), LOW, b"told")])
     assert one.open_slots(Slot(1)) == (OpenSlot(Slot(1), HIGH, b"own"),)
 

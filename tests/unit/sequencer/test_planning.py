@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from corfu.layout import Layout, Unit
 from corfu.sequencer.state.model import CloseUntil, RecordRebuilt, RegisterUnit, ReplicaState
-from corfu.sequencer.units.planner import Survey, changes, plan, rebuilds
+from corfu.sequencer.units.planner import UnitSurvey, changes, plan, rebuilds
 from corfu.types import Address, Offset, UnitId
 from tests.size import some
 from tests.unit.sequencer.test_machine import (
@@ -23,10 +23,10 @@ from tests.unit.sequencer.test_machine import (
 
 def survey(
     dead: tuple[int, ...] = (), spares: tuple[int, ...] = (), keep: tuple[int, ...] = ()
-) -> Survey:
+) -> UnitSurvey:
     gone = frozenset(UnitId(id_) for id_ in dead)
     drop = gone - {UnitId(id_) for id_ in keep}
-    return Survey(gone, drop, tuple(unit(id_) for id_ in spares))
+    return UnitSurvey(gone, drop, tuple(unit(id_) for id_ in spares))
 
 
 def registered(state: ReplicaState, *numbers: int) -> ReplicaState:
@@ -35,7 +35,7 @@ def registered(state: ReplicaState, *numbers: int) -> ReplicaState:
     return state
 
 
-def step(state: ReplicaState, found: Survey, window: int = 100) -> ReplicaState:
+def step(state: ReplicaState, found: UnitSurvey, window: int = 100) -> ReplicaState:
     return activated(state, plan(state, found, LEADER), window)
 
 
@@ -116,7 +116,7 @@ def test_spare_without_a_short_chain_stays_a_spare() -> None:
 def test_spare_under_the_id_of_a_unit_that_is_still_listed_is_not_used() -> None:
     state = activated(fresh(((1, 2), (3, 4))))
     wiped = unit(1)
-    found = Survey(frozenset({UnitId(1)}), frozenset(), (wiped,))
+    found = UnitSurvey(frozenset({UnitId(1)}), frozenset(), (wiped,))
     assert not changes(state, plan(state, found, LEADER))
 
 

@@ -11,7 +11,7 @@ from corfu.messages import Probe
 from corfu.ports import Send
 from corfu.sequencer.events import PendingEffects
 from corfu.sequencer.state.model import first_state
-from corfu.sequencer.units.tracker import Probing, UnitViews, Whereabouts
+from corfu.sequencer.units.tracker import Prober, UnitLocator, UnitTracker
 from corfu.types import Address, ReplicaId, RequestId, UnitId
 from tests.unit.sequencer.group_bench import SETTINGS, bootstrap, incarnation, probed
 
@@ -23,16 +23,16 @@ class Bench:
     """Probes the two units of the layout; time is as the test says."""
 
     def __init__(self) -> None:
-        self.views = UnitViews(dead_s=1.0, dead_s_max=5.0, grace_s=30.0)
+        self.views = UnitTracker(dead_s=1.0, dead_s_max=5.0, grace_s=30.0)
         self.outbox = PendingEffects()
         self.every = 1
         self.state = STATE
         self.places: set[Address] = set()
         numbers = itertools.count(1)
-        self.probing = Probing(
+        self.probing = Prober(
             SETTINGS,
             self.views,
-            Whereabouts(),
+            UnitLocator(),
             self.outbox,
             lambda: RequestId(incarnation(9), next(numbers)),
             0.0,
@@ -145,7 +145,7 @@ def test_units_that_answer_late_are_waited_for_longer() -> None:
 
 
 def test_units_of_silent_hosts_are_waited_for_longer_where_units_answer_slowly() -> None:
-    views = UnitViews(dead_s=1.0, gone_s=0.5, dead_s_max=5.0, grace_s=30.0)
+    views = UnitTracker(dead_s=1.0, gone_s=0.5, dead_s_max=5.0, grace_s=30.0)
     views.record_latency(ONE.id, 0.12)
     # One alone may be in trouble itself, and is waited for itself.
     assert views.host_down_timeout_s(0.0, TWO.id) == 0.5
@@ -161,7 +161,7 @@ def test_units_of_silent_hosts_are_waited_for_longer_where_units_answer_slowly()
 
 def test_probe_of_a_unit_that_answers_quickly_is_missed_sooner() -> None:
     bench = Bench()
-    bench.views = UnitViews(dead_s=1.0, gone_s=0.5, grace_s=30.0)
+    bench.views = UnitTracker(dead_s=1.0, gone_s=0.5, grace_s=30.0)
     bench.probing._views = bench.views
     bench.answer(bench.tick(0.0), 0.001)
     asked_at = bench.deadline
@@ -173,8 +173,8 @@ def test_probe_of_a_unit_that_answers_quickly_is_missed_sooner() -> None:
 
 @pytest.mark.rule("silent-host-sooner")
 def test_unit_is_left_out_sooner_if_its_whole_host_is_silent() -> None:
-    views = UnitViews(dead_s=1.0, gone_s=0.5, grace_s=30.0)
-    other = UnitViews(dead_s=1.0, gone_s=0.5, grace_s=30.0)
+    views = UnitTracker(dead_s=1.0, gone_s=0.5, grace_s=30.0)
+    other = UnitTracker(dead_s=1.0, gone_s=0.5, grace_s=30.0)
     answer = probed(Probe(RequestId(incarnation(9), 1), ONE.id, ONE.incarnation, 0, 0, 0))
     for each in (views, other):
         each.retain((ONE,), 0.0)

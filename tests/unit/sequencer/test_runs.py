@@ -8,12 +8,12 @@ from corfu.messages import GROUPS_MAX, NO_MEMBER, RangeCursor
 from corfu.sequencer.state import groups
 from corfu.sequencer.state.directory import Directory, Kind
 from corfu.sequencer.state.groups import (
-    ChangeRuns,
+    ChangeRanges,
     CreateGroup,
     DeleteGroup,
-    ResetRuns,
-    RunTable,
-    Statement,
+    RangeTable,
+    RangeUpdate,
+    ResetRanges,
 )
 from corfu.types import Ballot, Position
 
@@ -25,11 +25,13 @@ def run(first, end, fence, offset):
 
 
 def state(directory, member, heir, *stated, round_=1):
-    return ChangeRuns(Ballot(round_, 1), (Statement.of(1, member, heir, stated),)).apply(directory)
+    return ChangeRanges(Ballot(round_, 1), (RangeUpdate.of(1, member, heir, stated),)).apply(
+        directory
+    )
 
 
 def stored(directory, group=1):
-    return [(*each[:4], each.cursor.offset) for each in RunTable.load(directory, group).ranges]
+    return [(*each[:4], each.cursor.offset) for each in RangeTable.load(directory, group).ranges]
 
 
 @pytest.fixture
@@ -64,21 +66,21 @@ def test_slots_that_came_back_ignore_the_old_fence_and_merge_under_the_new(direc
 @pytest.mark.rule("cursors-only-rise")
 def test_reset_happens_once_and_is_not_undone(directory):
     state(directory, A, None, run(0, 1024, 1, 50))
-    reset = ResetRuns(1, run(0, 1024, 1, 3), False, 77)
+    reset = ResetRanges(1, run(0, 1024, 1, 3), False, 77)
     assert reset.apply(directory) is None
     state(directory, A, None, run(0, 1024, 1, 60))
     assert stored(directory) == [(0, 1024, A, 2, 3)]
     state(directory, A, None, run(0, 1024, 2, 8))
     state(directory, A, None, run(0, 1024, 2, 4))
     assert reset.apply(directory) is None
-    assert ResetRuns(1, run(0, 1024, 1, 3), False, 78).apply(directory) == groups.OLD_FENCE
-    assert ResetRuns(1, run(5, 6, 2, 7), True, 79).apply(directory) is None
+    assert ResetRanges(1, run(0, 1024, 1, 3), False, 78).apply(directory) == groups.OLD_FENCE
+    assert ResetRanges(1, run(5, 6, 2, 7), True, 79).apply(directory) is None
     assert stored(directory) == [(0, 1024, A, 2, 8)]
 
 
 @pytest.mark.rule("leases-void-old-commands")
 def test_command_of_an_earlier_leader_takes_nothing(directory):
-    ChangeRuns(Ballot(2, 1), ()).apply(directory)
+    ChangeRanges(Ballot(2, 1), ()).apply(directory)
     assert state(directory, A, B, run(0, 1024, 1, 0), round_=1) is not None
     assert stored(directory) == [(0, 1024, A, 1, 0)]
 
@@ -102,7 +104,7 @@ def test_limit_of_groups_has_its_own_error():
 def test_limit_of_runs_stops_splits_and_no_hand_over(directory, monkeypatch):
     monkeypatch.setattr(groups, "SLOT_RANGES_MAX", 1)
     assert CreateGroup("h", (7,), Position(0, 0)).apply(directory) == groups.TOO_MANY_RANGES
-    assert ResetRuns(1, run(5, 6, 1, 7), True, 1).apply(directory) == groups.TOO_MANY_RANGES
+    assert ResetRanges(1, run(5, 6, 1, 7), True, 1).apply(directory) == groups.TOO_MANY_RANGES
     state(directory, A, None, run(0, 10, 1, 9))
     state(directory, A, B, run(512, 1024, 1, 5))
     state(directory, A, None, run(0, 512, 1, 7))
@@ -116,11 +118,11 @@ def test_limit_of_runs_stops_splits_and_no_hand_over(directory, monkeypatch):
         CreateGroup("h", (2**32,), Position(0, 0)),
         CreateGroup("h", (7,), Position(0, 2**32)),
         CreateGroup("h h", (7,), Position(0, 0)),
-        ResetRuns(2**40, run(0, 1, 1, 0), False, 1),
-        ResetRuns(1, run(0, 1025, 1, 0), False, 1),
-        ChangeRuns(Ballot(1, 1), (Statement(1, A, B, b"short"),)),
-        ChangeRuns(Ballot(1, 1), (Statement.of(1, A, B, [run(9, 2, 1, 0)]),)),
-        ChangeRuns(Ballot(1, 1), (Statement.of(1, A, B, [run(0, 2, 1, 2**63)]),)),
+        ResetRanges(2**40, run(0, 1, 1, 0), False, 1),
+        ResetRanges(1, run(0, 1025, 1, 0), False, 1),
+        ChangeRanges(Ballot(1, 1), (RangeUpdate(1, A, B, b"short"),)),
+        ChangeRanges(Ballot(1, 1), (RangeUpdate.of(1, A, B, [run(9, 2, 1, 0)]),)),
+        ChangeRanges(Ballot(1, 1), (RangeUpdate.of(1, A, B, [run(0, 2, 1, 2**63)]),)),
     ],
 )
 def test_senseless_command_changes_nothing(directory, command):

@@ -20,10 +20,10 @@ from corfu.messages import (
     RemoveGroup,
     ResetGroup,
 )
-from corfu.sequencer.handlers.group_coordinator import Stretches
+from corfu.sequencer.handlers.group_coordinator import TargetAssignment
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state import groups
-from corfu.sequencer.state.groups import ChangeRuns, OwnedRun, RunTable
+from corfu.sequencer.state.groups import ChangeRanges, OwnedRange, RangeTable
 from corfu.sequencer.state.model import decode
 from corfu.types import Position
 from tests.unit.sequencer.group_bench import Pump
@@ -90,7 +90,7 @@ class Bench(Pump):
             self.run(1)
 
     def runs(self):
-        return RunTable.load(self.core(self.leader()).directory, self.group).ranges
+        return RangeTable.load(self.core(self.leader()).directory, self.group).ranges
 
     def owners(self):
         return {each.member for each in self.runs()}
@@ -99,7 +99,7 @@ class Bench(Pump):
         """Return when each ChangeRuns was first proposed, and its length."""
         found = {}
         for at, _, sent in self.sent:
-            if isinstance(sent, Accept) and isinstance(decode(sent.value), ChangeRuns):
+            if isinstance(sent, Accept) and isinstance(decode(sent.value), ChangeRanges):
                 found.setdefault(sent.slot, (at, len(sent.value)))
         return [each for each in found.values() if each[0] >= since]
 
@@ -292,7 +292,7 @@ def test_lag_is_told_with_and_without_members(bench):
 
 
 def test_stretches_halve_the_largest_and_even_out_neighbours():
-    stretches = Stretches([])
+    stretches = TargetAssignment([])
     assert [stretches.join(member) for member in (1, 2, 3, 4)] == [0, 1, 1, 2]
     stretches.leave(3)
     assert [stretches.of(n) for n in (1, 2, 4)] == [(0, 384), (384, 768), (768, 1024)]
@@ -302,5 +302,5 @@ def test_stretches_halve_the_largest_and_even_out_neighbours():
 
 def test_stretches_of_a_new_leader_finish_a_hand_over():
     owned = [(0, 512, 1), (512, 700, 2), (700, 701, 1), (701, 1024, 2)]
-    stretches = Stretches(OwnedRun(*each, 1, Position(0, 0)) for each in owned)
+    stretches = TargetAssignment(OwnedRange(*each, 1, Position(0, 0)) for each in owned)
     assert (stretches.of(1), stretches.of(2)) == ((0, 512), (512, 1024))

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from corfu.messages import GetToken, Grant, Rejected, Rejection
 from corfu.sequencer.handlers import tokens
-from corfu.sequencer.handlers.tokens import Answer, Grants, TokenDesk, _Client
+from corfu.sequencer.handlers.tokens import Grants, TokenHandler, TokenReply, _Client
 from corfu.sequencer.settings import SequencerSettings
 from corfu.types import Address, Epoch, Offset, RequestId
 from tests.unit.machines import Plant, explore
@@ -54,7 +54,7 @@ class TokenModel(RuleBasedStateMachine):
             Epoch(self.epoch), Offset(first), Offset(self.reserved), SETTINGS,
             self.twins.WriteReports(), self.twins.GrantTimes(),
         )  # fmt: skip
-        self.desk = TokenDesk(granted, SETTINGS)
+        self.desk = TokenHandler(granted, SETTINGS)
         self.waiting.clear()
         self.closed = False
 
@@ -127,7 +127,7 @@ class TokenModel(RuleBasedStateMachine):
             return
         self._take(answers)
 
-    def _take(self, answers: list[Answer]) -> None:
+    def _take(self, answers: list[TokenReply]) -> None:
         for answer in answers:
             message = answer.message
             asked = self.waiting.pop(message.request)
@@ -178,19 +178,21 @@ def pruned_requests_are_granted_again(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def refused_reserve_counts(monkeypatch: pytest.MonkeyPatch) -> None:
-    reserved = TokenDesk.reserved
+    reserved = TokenHandler.reserved
     monkeypatch.setattr(
-        TokenDesk, "reserved", lambda self, until, now: reserved(self, until or Offset(10**6), now)
+        TokenHandler,
+        "reserved",
+        lambda self, until, now: reserved(self, until or Offset(10**6), now),
     )
 
 
 def epoch_is_not_looked_at(monkeypatch: pytest.MonkeyPatch) -> None:
-    ask = TokenDesk.ask
+    ask = TokenHandler.ask
 
     def planted(self, request, sender, now, *, paused):  # type: ignore[no-untyped-def]
         return ask(self, replace(request, epoch=self.epoch), sender, now, paused=paused)
 
-    monkeypatch.setattr(TokenDesk, "ask", planted)
+    monkeypatch.setattr(TokenHandler, "ask", planted)
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ import pytest
 
 from corfu.config import WINDOW_OFFSETS_MAX
 from corfu.messages import GetToken, Grant, Rejected, Rejection
-from corfu.sequencer.handlers.tokens import Answer, Medians, TokenDesk
+from corfu.sequencer.handlers.tokens import MedianWriteLatency, TokenHandler, TokenReply
 from corfu.sequencer.settings import TOKENS_PER_REQUEST_MAX, SequencerSettings
 from corfu.sequencer.units.planner import NO_OUTAGE, Outage
 from corfu.types import Address, Epoch, Offset, RequestId, UnitId
@@ -19,15 +19,15 @@ CLIENT = Address("10.9.9.9", 1)
 SETTINGS = SequencerSettings(window_offsets_min=8, answers_max=4, clients_max=2, waiting_max=3)
 
 
-MakeDesk = Callable[..., TokenDesk]
+MakeDesk = Callable[..., TokenHandler]
 
 
 @pytest.fixture
 def desk(twins: ModuleType) -> MakeDesk:
-    def make(window_end: int = 100) -> TokenDesk:
+    def make(window_end: int = 100) -> TokenHandler:
         reports, times = twins.WriteReports(), twins.GrantTimes()
         grants = twins.Grants(Epoch(3), Offset(10), Offset(window_end), SETTINGS, reports, times)
-        return TokenDesk(grants, SETTINGS)
+        return TokenHandler(grants, SETTINGS)
 
     return make
 
@@ -40,23 +40,23 @@ def get(sequence: int, count: int = 1, *, client: int = 1, oldest: int = 0, epoc
 
 
 def ask(
-    at: TokenDesk, request: GetToken, now: float = 0.0, *, paused: bool = False
-) -> list[Answer]:
+    at: TokenHandler, request: GetToken, now: float = 0.0, *, paused: bool = False
+) -> list[TokenReply]:
     return at.ask(request, CLIENT, now, paused=paused)
 
 
-def only(answers: list[Answer]) -> Grant | Rejected:
+def only(answers: list[TokenReply]) -> Grant | Rejected:
     (answer,) = answers
     return answer.message
 
 
-def grant(answers: list[Answer]) -> Grant:
+def grant(answers: list[TokenReply]) -> Grant:
     message = only(answers)
     assert isinstance(message, Grant)
     return message
 
 
-def reason(answers: list[Answer]) -> Rejection:
+def reason(answers: list[TokenReply]) -> Rejection:
     message = only(answers)
     assert isinstance(message, Rejected)
     return message.reason
@@ -214,7 +214,7 @@ def test_grant_carries_what_clients_report_of_their_writes(desk: MakeDesk) -> No
 
 
 def test_median_is_that_of_what_all_clients_said_lately() -> None:
-    medians = Medians()
+    medians = MedianWriteLatency()
     assert medians.usual_us(0.0) == 0
     for at, told in ((0.0, 9000), (5.0, 700), (6.0, 900), (7.0, 500)):
         medians.add(told, at)

@@ -30,8 +30,8 @@ from corfu.messages import (
 )
 from corfu.ports import Effect, Persist, Send, Tell
 from corfu.sequencer.events import Alarm
-from corfu.sequencer.paxos.acceptor import VoteMemory
-from corfu.sequencer.paxos.context import Phase
+from corfu.sequencer.paxos.acceptor import AcceptorDoubt
+from corfu.sequencer.paxos.context import PaxosPhase
 from corfu.sequencer.paxos.storage import read_identity, restore, snapshot_operations
 from corfu.sequencer.process import format_replica
 from corfu.sequencer.replica import ReplicaCore
@@ -101,7 +101,7 @@ class Solo:
     def settle(self) -> None:
         prepare = self.until(Prepare)
         self.take(self.promise(2, prepare, doubt=True))
-        assert self.doubt() is VoteMemory.NONE
+        assert self.doubt() is AcceptorDoubt.NONE
 
     def run(self, effects: Sequence[Effect]) -> list[Send]:
         """Commit, then deliver what it sends to itself; returns all sends but those to units."""
@@ -151,7 +151,7 @@ class Solo:
         self._sequence += 1
         return RequestId(incarnation(2), self._sequence)
 
-    def doubt(self) -> VoteMemory:
+    def doubt(self) -> AcceptorDoubt:
         return self.group.doubt
 
     # What the others say.
@@ -362,7 +362,7 @@ def test_new_leader_proposes_the_highest_votes_fills_gaps_and_adds_its_own() -> 
         send.message.slot: send.message.value for send in sends if isinstance(send.message, Accept)
     }
     assert proposed == {1: value(40), 2: NOOP, 3: value(41), 4: NOOP}
-    assert solo.group.phase is Phase.RECOVERING
+    assert solo.group.phase is PaxosPhase.RECOVERING
 
 
 def accept_all(solo: Solo, sends: list[Send]) -> list[Send]:
@@ -500,14 +500,14 @@ def test_restart_with_a_torn_vote_takes_no_hint_for_true() -> None:
     data = solo.disk.read(name, 0, solo.disk.size(name))
     solo.disk.flip(name, data.rindex(value(41)), 0)
     solo.restart()
-    assert solo.doubt() is VoteMemory.TORN
+    assert solo.doubt() is AcceptorDoubt.TORN
     assert solo.group.applied == 0
     # The doubt ends, the hint of before stays worthless: also at the restart after that.
     prepare = solo.until(Prepare)
     solo.take(solo.promise(2, prepare, doubt=True), 2)
-    assert solo.doubt() is VoteMemory.NONE
+    assert solo.doubt() is AcceptorDoubt.NONE
     solo.restart()
-    assert solo.doubt() is VoteMemory.NONE
+    assert solo.doubt() is AcceptorDoubt.NONE
     assert solo.group.applied == 0
 
 
@@ -520,20 +520,20 @@ def test_doubt_does_not_end_before_what_the_others_know_is_in_the_own_snapshot()
     vote = OpenSlot(Slot(4), HIGH, value(44))
     solo.take(solo.promise(2, prepare, chosen_until=3))
     sends = solo.take(solo.promise(3, prepare, vote, chosen_until=2), 3)
-    assert solo.doubt() is VoteMemory.BLANK
+    assert solo.doubt() is AcceptorDoubt.BLANK
     solo.now += SETTINGS.heartbeat_s
     values = tuple((slot, value(40 + slot)) for slot in (1, 2, 3))
     sends = solo.take(solo.chosen(*values, until=3))
     assert Accepted not in kinds(sends)
-    assert solo.doubt() is VoteMemory.BLANK
+    assert solo.doubt() is AcceptorDoubt.BLANK
     wanted = solo.group.snapshot_wanted()
     assert wanted is not None
     execute_all(solo.disk, snapshot_operations(*wanted))
     solo.run(solo.core.snapshot_saved(wanted[0], solo.now))
-    assert solo.doubt() is VoteMemory.NONE
+    assert solo.doubt() is AcceptorDoubt.NONE
     assert solo.member.acceptor.accepted == {4: (HIGH, value(44))}
     solo.restart()
-    assert solo.doubt() is VoteMemory.NONE
+    assert solo.doubt() is AcceptorDoubt.NONE
     assert solo.group.applied == 3
     assert solo.member.acceptor.accepted == {4: (HIGH, value(44))}
 

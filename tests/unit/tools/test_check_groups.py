@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from corfu.sequencer.state.groups import OwnedRun, RunTable
+from corfu.sequencer.state.groups import OwnedRange, RangeTable
 from corfu.tools.check import CheckOptions, check
 from corfu.tools.lab.history.check_command import summary_of
 from corfu.tools.lab.history.checker import STREAM_RULES
@@ -146,7 +146,10 @@ def test_line_of_a_group_that_is_wrong_is_refused(operation, change):
     ],
 )
 def test_simulator_judges_what_one_command_did_to_the_runs(change, by_reset, rule):
-    low, high = OwnedRun(0, 512, 1, 3, Position(5, 0)), OwnedRun(512, 1024, 2, 2, Position(5, 0))
-    old, new = RunTable(3, 0, [low, high]), RunTable(4, 0, [low, high._replace(**change)])
+    low, high = (
+        OwnedRange(0, 512, 1, 3, Position(5, 0)),
+        OwnedRange(512, 1024, 2, 2, Position(5, 0)),
+    )
+    old, new = RangeTable(3, 0, [low, high]), RangeTable(4, 0, [low, high._replace(**change)])
     found = wrong_change(old, new, by_reset=by_reset)
     assert (found and found.split(":")[0]) == rule

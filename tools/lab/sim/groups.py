@@ -29,7 +29,13 @@ from corfu.messages import (
 from corfu.runtime.driver import Driver
 from corfu.sequencer.process import ReplicaProcess
 from corfu.sequencer.state.directory import Directory
-from corfu.sequencer.state.groups import ChangeRuns, OwnedRun, ResetRuns, RunTable, find_group
+from corfu.sequencer.state.groups import (
+    ChangeRanges,
+    OwnedRange,
+    RangeTable,
+    ResetRanges,
+    find_group,
+)
 from corfu.sequencer.state.model import decode
 from corfu.streams import StreamRecord
 from corfu.tools.lab.history.operations import Cursors, Handling, Operation, RecordKey
@@ -56,7 +62,7 @@ A handover after a lease expiry starts at "proposed". The strings appear in trac
 _PROPOSAL_LOOK_S = 0.0005
 
 
-def wrong_change(old: RunTable, new: RunTable, *, by_reset: bool) -> str | None:
+def wrong_change(old: RangeTable, new: RangeTable, *, by_reset: bool) -> str | None:
     """Return the rule violated by a command that changed `old` into `new`, or None."""
     edges = [(0, 0), *(run[:2] for run in new.ranges), (GROUP_SLOTS, math.inf)]
     if not all(left[1] == right[0] < right[1] for left, right in pairwise(edges)):
@@ -73,13 +79,13 @@ def wrong_change(old: RunTable, new: RunTable, *, by_reset: bool) -> str | None:
     return None
 
 
-def _run_at(table: RunTable, slot: int) -> OwnedRun:
+def _run_at(table: RangeTable, slot: int) -> OwnedRange:
     return next(run for run in table.ranges if slot < run.end)
 
 
 def _hands_over(value: bytes) -> bool:
     command = decode(value)
-    return isinstance(command, ChangeRuns) and any(
+    return isinstance(command, ChangeRanges) and any(
         each.new_owner and each.member for each in command.updates
     )
 
@@ -100,7 +106,7 @@ class Groups:
         self.recorder = recorder
         self.names = list(GROUPS)[: min(world.options.groups, world.options.members)]
         self.members: list[MemberHost] = []
-        self.tables: dict[str, RunTable] = {}
+        self.tables: dict[str, RangeTable] = {}
         self.reset_fences: dict[str, int] = defaultdict(int)
         self.done_by: dict[tuple[str, RecordKey], tuple[MemberHost, int]] = {}
         self._all: dict[str, MemberHost] = {}
@@ -169,10 +175,10 @@ class Groups:
     def _chosen(self, slot: Slot, value: bytes, directory: Directory) -> None:
         for name in self.names:
             found = find_group(directory, name)
-            table = found and RunTable.load(directory, found[0])
+            table = found and RangeTable.load(directory, found[0])
             if not table or table == self.tables.get(name):
                 continue
-            by_reset = isinstance(decode(value), ResetRuns)
+            by_reset = isinstance(decode(value), ResetRanges)
             if problem := wrong_change(self.tables.get(name, table), table, by_reset=by_reset):
                 self.world.fail(RuleBroken(f"{problem}, at slot {slot} of the Paxos log"))
             self.tables[name] = table

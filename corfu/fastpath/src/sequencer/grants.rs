@@ -1,6 +1,6 @@
 //! What was granted in one epoch, and to whom. The twin of `sequencer/handlers/tokens.py`.
 //!
-//! It answers the plain requests by itself: those that `TokenDesk.ask` (`sequencer/handlers/tokens.py`) would
+//! It answers the plain requests by itself: those that `TokenHandler.ask` (`sequencer/handlers/tokens.py`) would
 //! answer at once, and after which nothing has to be reserved.
 
 use std::collections::{BTreeMap, HashMap};
@@ -257,7 +257,7 @@ impl Grants {
 }
 
 impl Grants {
-    /// Takes an entry with the question for its offset: see `CarryDesk` in `sequencer/handlers/tokens.py`.
+    /// Takes an entry with the question for its offset: see `RelayHandler` in `sequencer/handlers/tokens.py`.
     fn carry(
         &mut self,
         carry: &Carry<'_>,
@@ -331,7 +331,7 @@ impl PlainRole for Grants {
                 self.grant(request, asked.count, now)
             }
         };
-        // As `TokenDesk.reserve` does after each request.
+        // As `TokenHandler.reserve` does after each request.
         if !self.reserving {
             self.rate.count(0, now);
         }
