@@ -119,9 +119,9 @@ class PendingEffects:
         """Note that something was journalled."""
         self._effects.append(Persist())
 
-    def notify(self, what: ReplicaEvent) -> None:
+    def notify(self, event: ReplicaEvent) -> None:
         """Tell the process."""
-        self._effects.append(Tell(what))
+        self._effects.append(Tell(event))
 
     def drain(self) -> list[Effect]:
         """Return the collected effects and start anew."""

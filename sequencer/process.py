@@ -55,7 +55,7 @@ from .replica import ReplicaCore
 from .settings import SequencerSettings
 from .state.credentials import rules_of
 from .state.directory import Directory
-from .state.machine import member_of
+from .state.machine import find_replica
 from .state.model import Bootstrap, MoveReplica, ReplicaState, first_state
 
 _SNAPSHOT_GATHER_S = 0.05
@@ -190,13 +190,13 @@ class ReplicaProcess:
         self._wall = wall
         self._keys = keys
         self._keeper: KeyManager | None = None
-        self._key_desk: KeyHandler | None = None
+        self._key_handler: KeyHandler | None = None
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._term: LeaderTerm | None = None
         self._term_task: asyncio.Task[None] | None = None
         self._core: ReplicaCore | None = None
         self._driver: Driver | None = None
-        self._moving: AddressUpdater | None = None
+        self._address_updater: AddressUpdater | None = None
         self._applied = asyncio.Event()
         self._epoch_begins = asyncio.Event()
         self._past_epoch: Epoch | None = None
@@ -257,16 +257,16 @@ class ReplicaProcess:
             on_fatal=self._failed,
             native=self._native,
             log=self._log,
-            told=self._told,
+            told=self._handle_event,
             key=keeper.policy,
         )
         keeper.attach(self._driver)
         if self._driver.guard is not None:
             self._driver.guard.set_address(self._advertise or self._datagrams.address)
-        self._key_desk = KeyHandler(self._context(), keeper, self._driver.link.asker)
+        self._key_handler = KeyHandler(self._context(), keeper, self._driver.link.asker)
         for order in ORDERS if self._keys else ():
-            core.tell_of(order)
-        self._moving = AddressUpdater(
+            core.report_orders(order)
+        self._address_updater = AddressUpdater(
             core,
             self._driver,
             bound=self._datagrams.address,
@@ -279,7 +279,7 @@ class ReplicaProcess:
         if self._wall is not None:
             core.epoch_times.restore(read_past(self._disk), self._loop.time() - self._wall())
             self._spawn(self._save_past(self._wall), "past epochs")
-        self._spawn(self._moving.announce(), "announce")
+        self._spawn(self._address_updater.announce(), "announce")
 
     async def drain(self) -> None:
         """Stop cleanly: hand over, make durable what is under way, then end.
@@ -311,17 +311,17 @@ class ReplicaProcess:
 
     # What the core tells.
 
-    def _told(self, what: ReplicaEvent) -> None:
-        assert self._key_desk is not None
-        match what:
+    def _handle_event(self, event: ReplicaEvent) -> None:
+        assert self._key_handler is not None
+        match event:
             case TermStarted(ballot):
                 self._log(f"leads with ballot {ballot.round}.{ballot.replica}")
                 assert self._term_task is None
-                self._term = LeaderTerm(self._context(), self._key_desk.begin_term())
+                self._term = LeaderTerm(self._context(), self._key_handler.begin_term())
                 self._term_task = self._spawn(self._term.run(), "term")
             case TermEnded():
                 self._log("leads no more")
-                self._key_desk.end_term()
+                self._key_handler.end_term()
                 if self._term is not None and self._term_task is not None:
                     self._term.end()
                     self._term_task.cancel()
@@ -333,18 +333,20 @@ class ReplicaProcess:
                 | GoalRequested()
                 | RetentionRequested()
             ):
-                if isinstance(what, StateChanged):
-                    self._key_desk.on_applied()
+                if isinstance(event, StateChanged):
+                    self._key_handler.on_applied()
                     self._note_applied()
                 if self._term is not None:
-                    self._term.handle_event(what)
+                    self._term.handle_event(event)
             case ReplicaMoveReported(member):
-                assert self._moving is not None
-                self._spawn(self._moving.verify_move(member), f"look for replica {member.id}")
+                assert self._address_updater is not None
+                self._spawn(
+                    self._address_updater.verify_move(member), f"look for replica {member.id}"
+                )
             case KeysRequested(request, sender):
-                self._key_desk.handle(request, sender)
+                self._key_handler.handle(request, sender)
             case OrderReceived(order, sender):
-                self._key_desk.note_order(order, sender)
+                self._key_handler.log_order(order, sender)
             case ReplicaRemoved():
                 self._loop.call_soon(self._failed, ExpelledError())
             case Alarm(text):
@@ -403,7 +405,7 @@ class ReplicaProcess:
                 continue
             slot, state = wanted
             operations = core.directory_operations() + snapshot_operations(slot, state)
-            error = await self._written(operations)
+            error = await self._run_disk_operations(operations)
             if error is None:
                 # Only now: the votes up to the slot are needed until the snapshot is durable.
                 driver.run(core.snapshot_saved(slot, driver.now()))
@@ -423,9 +425,9 @@ class ReplicaProcess:
             self._epoch_begins.clear()
             past = core.epoch_times.export(driver.now() - wall())
             # What cannot be written now is with the next epoch's.
-            await self._written(past_operations(past))
+            await self._run_disk_operations(past_operations(past))
 
-    async def _written(self, operations: tuple[DiskOperation, ...]) -> OSError | None:
+    async def _run_disk_operations(self, operations: tuple[DiskOperation, ...]) -> OSError | None:
         """Carry out disk operations beside the journal's; return what failed."""
         written: asyncio.Future[OSError | None] = self._loop.create_future()
 
@@ -444,7 +446,7 @@ class ReplicaProcess:
 # whoever leads has the new address chosen for the members list, from which clients and units learn
 # it.
 
-_LOOK_S = 1.0
+_VERIFY_S = 1.0
 """How long an address may take to answer before nobody counts as being there."""
 
 _LOST_S = 3.0
@@ -464,7 +466,7 @@ class AddressUpdater:
     def __init__(
         self,
         core: ReplicaCore,
-        shell: ReplicaDriver,
+        driver: ReplicaDriver,
         *,
         bound: Address,
         advertise: Address | None,
@@ -476,7 +478,7 @@ class AddressUpdater:
 
         Args:
             core: This replica.
-            shell: Asks for it.
+            driver: Asks for it.
             bound: Where it listens.
             advertise: Where others find it, if that is not where it listens.
             sequencers: Where others may be, beside the addresses in the members list.
@@ -487,19 +489,19 @@ class AddressUpdater:
         self._port = bound.port
         self._source_towards = source_towards
         self._core = core
-        self._shell = shell
+        self._driver = driver
         self._advertise = advertise
         self._own = advertise or (None if is_unspecified(bound) else bound)
         self._sequencers = sequencers
         self._log = log
-        self._looking: set[ReplicaId] = set()
+        self._verifying: set[ReplicaId] = set()
 
     async def announce(self) -> None:
         """Say where this replica is, until the members list says the same."""
-        core, shell = self._core, self._shell
+        core, driver = self._core, self._driver
         if self._own is None:
             # It listens everywhere, and all that it knows is where it is listed.
-            await shell.sleep(_LOST_S)
+            await driver.sleep(_LOST_S)
             if core.paxos.leader is None:
                 self._own = self._source()
         again_s = _AGAIN_S_MIN
@@ -515,24 +517,24 @@ class AddressUpdater:
                 elif is_new:
                     # Whether it is still found where it was is seen from outside alone. First it
                     # finds the others: who leads next would else have to hand over, too.
-                    await shell.sleep(_FINDING_S)
+                    await driver.sleep(_FINDING_S)
                     if core.leads and core.ballot == ballot:
-                        shell.run(core.hand_over(shell.now()))
+                        driver.run(core.hand_over(driver.now()))
             elif own is not None:
                 for to in self._others():
-                    shell.send(to, Moved(shell.new_request(), own))
-            await shell.sleep(again_s)
+                    driver.send(to, Moved(driver.new_request(), own))
+            await driver.sleep(again_s)
             again_s = min(2 * again_s, _AGAIN_S_MAX)
 
     def _others(self) -> tuple[Address, ...]:
         """Return where other replicas may be."""
         core = self._core
         others = [each for each in core.state.replicas if each.id != core.identity.replica]
-        return tuple(dict.fromkeys((*map(core.paxos.place_of, others), *self._sequencers)))
+        return tuple(dict.fromkeys((*map(core.paxos.address_of, others), *self._sequencers)))
 
     def _source(self) -> Address | None:
         """Return the address from which the others hear this replica."""
-        to = next(filter(None, map(self._shell.place, self._others())), None)
+        to = next(filter(None, map(self._driver.place, self._others())), None)
         if self._source_towards is None or to is None:
             return None
         host = self._source_towards(to)
@@ -541,7 +543,7 @@ class AddressUpdater:
     def _own_entry(self) -> Replica | None:
         """Return this replica as it should be listed; None while it is no member."""
         identity = self._core.identity
-        listed = member_of(self._core.state, identity.replica)
+        listed = find_replica(self._core.state, identity.replica)
         if listed is None or listed.incarnation != identity.incarnation:
             return None
         return Replica(listed.id, listed.incarnation, self._own or listed.address)
@@ -554,34 +556,34 @@ class AddressUpdater:
 
     async def verify_move(self, moved: Replica) -> None:
         """Find out whether a member is where it says that it is, and no more where it was."""
-        if moved.id in self._looking:
+        if moved.id in self._verifying:
             return
-        self._looking.add(moved.id)
+        self._verifying.add(moved.id)
         try:
             if await self._has_moved(moved):
                 self._core.paxos.record_address(moved)
                 if self._core.leads:
                     self._log(f"replica {moved.id} has moved to {moved.address}")
                     command = MoveReplica(moved.id, moved.incarnation, moved.address)
-                    now = self._shell.now()
-                    self._shell.run(self._core.propose(command, lambda _: None, now))
+                    now = self._driver.now()
+                    self._driver.run(self._core.propose(command, lambda _: None, now))
         finally:
-            self._looking.discard(moved.id)
+            self._verifying.discard(moved.id)
 
     async def _has_moved(self, moved: Replica) -> bool:
-        listed = member_of(self._core.state, moved.id)
+        listed = find_replica(self._core.state, moved.id)
         if listed is None or listed.incarnation != moved.incarnation:
             return False
         # A name is what an operator wants it to be known by. A number may be its own side of a
         # translated address, which others do not reach.
-        if not is_name(moved.address) and await self._answers(listed):
+        if not is_name(moved.address) and await self._replies_at(listed):
             return False
-        return await self._answers(moved)
+        return await self._replies_at(moved)
 
-    async def _answers(self, member: Replica) -> bool:
-        ask = GetStatus(self._shell.new_request())
+    async def _replies_at(self, member: Replica) -> bool:
+        ask = GetStatus(self._driver.new_request())
         try:
-            answer = await self._shell.ask(member.address, ask, _LOOK_S)
+            answer = await self._driver.ask(member.address, ask, _VERIFY_S)
         except UnansweredError:
             return False
         return isinstance(answer, StatusIs) and (

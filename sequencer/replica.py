@@ -97,7 +97,7 @@ from .paxos.proposer import ProposalCallback
 from .paxos.storage import ReplicaIdentity, RestoredReplica, directory_operations
 from .settings import SequencerSettings
 from .state.directory import Directory
-from .state.machine import member_of
+from .state.machine import find_replica
 from .state.model import ApplyResult, Command, RegisterUnit, ReplicaState, ReserveOffsets
 from .state.retention import OffsetAges, retention_of
 from .units.planner import NO_OUTAGE, Outage, find_outage
@@ -107,7 +107,7 @@ if TYPE_CHECKING:
     from corfu.fastpath._native import PlainRole
 
 
-_QUIET_EVERY = 40
+_IDLE_PROBE_EVERY = 40
 """Of so many rounds of probes a replica begins one while the leader that it follows misses nobody.
 
 What it sees itself counts only together with what the leader sees, and is looked at as soon as that
@@ -142,19 +142,19 @@ class ReplicaCore:
         )
         self._settings = settings
         self._out = PendingEffects()
-        self._desk: TokenHandler | None = None
+        self._token_handler: TokenHandler | None = None
         self._issued_before = 0
         """How many tokens the desks of earlier epochs have issued."""
-        self._carrying: RelayHandler | None = None
-        self._looked_at: tuple[TokenHandler | None, ReplicaState | None] = None, None
+        self._relay_handler: RelayHandler | None = None
+        self._checked_for: tuple[TokenHandler | None, ReplicaState | None] = None, None
         self._grants = False
         """Whether these two let anything be granted."""
-        self._twins = native or tokens
-        self._reports: WriteReports = self._twins.WriteReports()
-        self._medians = MedianWriteLatency()
-        self._times: GrantTimes = self._twins.GrantTimes()
+        self._implementation = native or tokens
+        self._reports: WriteReports = self._implementation.WriteReports()
+        self._median_latency = MedianWriteLatency()
+        self._times: GrantTimes = self._implementation.GrantTimes()
         self._tails = WaitingTails(settings.waiting_max)
-        self._seekers = LeaderWaiters(settings.waiting_max)
+        self._leader_waiters = LeaderWaiters(settings.waiting_max)
         self._learner = restored.learner
         self._paxos = PaxosNode(
             identity=identity,
@@ -169,22 +169,22 @@ class ReplicaCore:
         self.epoch_times = EpochTimes(self.state.active.epoch, now)
         # Before the first heartbeat is answered: to tell of no unit would mean something else.
         self.tracker.retain(known_units(self.state), now)
-        self.whereabouts = UnitLocator()
-        self._probing = Prober(
-            settings, self.tracker, self.whereabouts, self._out, self._paxos.new_request, now
+        self.locator = UnitLocator()
+        self._prober = Prober(
+            settings, self.tracker, self.locator, self._out, self._paxos.new_request, now
         )
-        self._newcomers = RegistrationProber(self._out, self._paxos.new_request)
+        self._registration_prober = RegistrationProber(self._out, self._paxos.new_request)
         self.directory_handler = DirectoryHandler(self, self._out, settings.waiting_max)
         self.ages = OffsetAges(self.directory, now)
         self._add_timers()
-        self._group_desk = GroupHandler(self, settings)
+        self._group_handler = GroupHandler(self, settings)
         self._handlers = self._table()
 
     def _table(self) -> dict[type[Message], Handler]:
         return {
             GetToken: self._on_get_token,
             RelayAppend: self._on_get_token,
-            GetFeatures: self._on_get_ways,
+            GetFeatures: self._on_get_features,
             GetTail: self._on_get_tail,
             **dict.fromkeys(get_args(_Lookup), self._look_up),
             GetHoles: self._on_get_holes,
@@ -192,18 +192,18 @@ class ReplicaCore:
             Register: self._on_register,
             Moved: self._on_moved,
             Trim: self._on_trim,
-            ReportLatency: self._on_writes_took,
+            ReportLatency: self._on_report_latency,
             SetGoal: self._on_set_goal,
             Probed: self._on_probed,
             **dict.fromkeys(members_of(PaxosMessage), self._on_paxos),
             Heartbeat: self._on_heartbeat,
-            GetImage: self._paxos.learning.on_get_image,
+            GetImage: self._paxos.catchup.on_get_image,
             ImagePart: self._on_image_part,
             **self.directory_handler.handlers,
-            **self._group_desk.handlers,
+            **self._group_handler.handlers,
         }
 
-    def tell_of(self, order: type[Message]) -> None:
+    def report_orders(self, order: type[Message]) -> None:
         """From now on tell the process of each such message, before it is handled."""
         handle = self._handlers[order]
 
@@ -230,14 +230,16 @@ class ReplicaCore:
 
     def counts(self, now: float) -> dict[str, int]:
         """Return what `GetCounts` asks for: retention, tokens, and how long writes take."""
-        issued = self._issued_before + (0 if self._desk is None else self._desk.issued)
+        issued = self._issued_before + (
+            0 if self._token_handler is None else self._token_handler.issued
+        )
         retention = retention_of(self.directory)
         return {
             "has_gateways": int(self.directory.has_gateways),
             "retention_s": retention.time_s,
             "retention_bytes": retention.size_bytes,
             "tokens_issued": issued,
-            "write_p50_us": self._medians.usual_us(now),
+            "write_p50_us": self._median_latency.usual_us(now),
         }
 
     def fetched(self, ticket: int, data: bytes | None, now: float) -> list[Effect]:
@@ -251,13 +253,13 @@ class ReplicaCore:
 
     def plain(self) -> PlainRole | None:
         """Return what answers plain token requests by itself; None: no request is plain now."""
-        desk, state = self._desk, self.state
-        if desk is not self._looked_at[0] or state is not self._looked_at[1]:
-            self._looked_at = desk, state
+        handler, state = self._token_handler, self.state
+        if handler is not self._checked_for[0] or state is not self._checked_for[1]:
+            self._checked_for = handler, state
             self._grants = bool(
-                desk is not None and not self._paused and state.active.open_segment.chains
+                handler is not None and not self._paused and state.active.open_segment.chains
             )
-        return desk.plain() if self._grants and desk is not None else None
+        return handler.plain() if self._grants and handler is not None else None
 
     # The procedures' side.
 
@@ -289,12 +291,12 @@ class ReplicaCore:
     @property
     def tail(self) -> Offset | None:
         """The first offset not yet granted; None unless this replica grants."""
-        return None if self._desk is None else self._desk.next
+        return None if self._token_handler is None else self._token_handler.next
 
     @property
     def outage(self) -> Outage:
         """Which chains are passed over in what this replica grants."""
-        return NO_OUTAGE if self._desk is None else self._desk.outage
+        return NO_OUTAGE if self._token_handler is None else self._token_handler.outage
 
     @property
     def window_end(self) -> Offset:
@@ -304,7 +306,7 @@ class ReplicaCore:
     def propose(self, command: Command, done: ProposalCallback, now: float) -> list[Effect]:
         """Propose a command; `done` hears its applied outcome, None if that stays unknown."""
         self._paxos.propose(command, done, now)
-        self.group_changed()
+        self.paxos_changed()
         return self._out.drain()
 
     def begin_granting(self, now: float) -> list[Effect]:
@@ -316,32 +318,34 @@ class ReplicaCore:
             raise RuntimeError("no epoch of this term to grant in")
         if active.leader.ballot != self._paxos.ballot:
             raise RuntimeError(f"epoch {active.epoch} is another ballot's")
-        assert self._desk is None or self._desk.epoch < active.epoch
-        old = self._desk
+        assert self._token_handler is None or self._token_handler.epoch < active.epoch
+        old = self._token_handler
         # What the window before left unused was never granted: it is as old as this epoch.
         self._times.note(active.first_offset if old is None else old.next, now)
-        granted = self._twins.Grants(
+        granted = self._implementation.Grants(
             active.epoch, active.first_offset, self.state.reserved_until, self._settings,
             self._reports, self._times,
         )  # fmt: skip
-        self._desk = TokenHandler(granted, self._settings)
-        self._carrying = None
+        self._token_handler = TokenHandler(granted, self._settings)
+        self._relay_handler = None
         if self._settings.carries:
-            self._carrying = RelayHandler(self._desk, active, self._twins.Carries(now))
-        self._look_for_outage(now)
+            self._relay_handler = RelayHandler(
+                self._token_handler, active, self._implementation.Carries(now)
+            )
+        self._update_outage(now)
         if old is not None:
             self._issued_before += old.issued
             for request, sender in old.waiting():
-                self._answer(self._desk.handle(request, sender, now, paused=False))
-        for seeker in self._seekers.take():
-            self._handlers[type(seeker.message)](seeker.message, seeker.sender, now)
-        self._seekers_timer.move()
+                self._answer(self._token_handler.handle(request, sender, now, paused=False))
+        for waiter in self._leader_waiters.take():
+            self._handlers[type(waiter.message)](waiter.message, waiter.sender, now)
+        self._waiters_timer.move()
         # The followers hear of the new layout now, not at the next heartbeat.
         self._paxos.send_heartbeat(now)
-        self.group_changed()
+        self.paxos_changed()
         return self._out.drain()
 
-    def made_epoch(self, epoch: Epoch, reason: str) -> None:
+    def record_epoch_reason(self, epoch: Epoch, reason: str) -> None:
         """Note, for people, why this term has made an epoch."""
         self.epoch_times.record_reason(epoch, reason)
 
@@ -353,7 +357,7 @@ class ReplicaCore:
     def step_down(self, now: float, rest_s: float) -> list[Effect]:
         """Stop leading, and let others try first for `rest_s` seconds."""
         self._paxos.step_down(now, rest_s=rest_s)
-        self.group_changed()
+        self.paxos_changed()
         return self._out.drain()
 
     def directory_operations(self) -> tuple[DiskOperation, ...]:
@@ -363,7 +367,7 @@ class ReplicaCore:
     def snapshot_saved(self, slot: Slot, now: float) -> list[Effect]:
         """Note that the snapshot as of `slot` is durable."""
         self._paxos.snapshot_saved(slot, now)
-        self.group_changed()
+        self.paxos_changed()
         return self._out.drain()
 
     # What the group tells.
@@ -372,40 +376,40 @@ class ReplicaCore:
         """Grant no more, and send who waits elsewhere."""
         self._out.notify(TermEnded())
         self.directory_handler.on_deposed()
-        self._group_desk.on_deposed()
-        if self._desk is not None:
-            for request, sender in self._desk.waiting():
+        self._group_handler.on_deposed()
+        if self._token_handler is not None:
+            for request, sender in self._token_handler.waiting():
                 self.not_leader(request.request, sender)
-            self._desk.close()
-            self._issued_before += self._desk.issued
-            self._desk = self._carrying = None
+            self._token_handler.close()
+            self._issued_before += self._token_handler.issued
+            self._token_handler = self._relay_handler = None
         # A later term of this replica cannot tell what others granted meanwhile.
-        self._times = self._twins.GrantTimes()
+        self._times = self._implementation.GrantTimes()
         for waiting in self._tails.clear():
             self.not_leader(waiting.request, waiting.sender)
 
     def on_applied(self, now: float) -> None:
         """Hold the desk to the state."""
-        desk, active = self._desk, self.state.active
+        handler, active = self._token_handler, self.state.active
         self.epoch_times.observe(
             active.epoch, now, own=self.leads and active.leader.ballot == self.ballot
         )
         self.ages_at(now)
         self._times.forget_below(self.state.closed_until)
-        if desk is not None and self.state.active.epoch != desk.epoch:
+        if handler is not None and self.state.active.epoch != handler.epoch:
             # Its epoch is over: units are sealed against its tokens. Who waits is told when the
             # new epoch's desk opens.
-            desk.stop()
+            handler.stop()
         elif self.outage.chains:
             # What is closed needs no seal any more: a new epoch may be possible now.
-            self._look_for_outage(now)
+            self._update_outage(now)
         self._out.notify(StateChanged())
 
     def on_confirmed(self, now: float) -> None:
         """Answer who waits for the tail, as far as a majority has confirmed the leader."""
-        self._group_desk.mark_leading(now)
+        self._group_handler.mark_leading(now)
         self.directory_handler.on_confirmed(now)
-        if self._desk is None:
+        if self._token_handler is None:
             return
         for waiting in self._tails.confirmed(self._paxos.confirmed_round):
             self._send_tail(waiting.request, waiting.sender, now)
@@ -416,7 +420,7 @@ class ReplicaCore:
         self, replica: ReplicaId, views: tuple[UnitView, ...], now: float
     ) -> None:
         """Note how another replica sees the units."""
-        self._look_at_units(lambda: self.tracker.record_remote_views(replica, views, now), now)
+        self._update_tracker(lambda: self.tracker.record_remote_views(replica, views, now), now)
 
     def unit_views(self, now: float) -> tuple[UnitView, ...]:
         """Return this replica's view of the storage units, to report to the leader."""
@@ -424,18 +428,18 @@ class ReplicaCore:
 
     def is_dead(self, unit: Unit, now: float) -> bool:
         """Tell if a majority of replicas miss a unit, as this leader has heard."""
-        group = self._paxos
-        host_down = group.is_silent(unit.address.host, now, self._settings.host_dead_s)
-        return self.tracker.is_dead(unit, now, self.state.replicas, group.id, host_down=host_down)
+        paxos = self._paxos
+        host_down = paxos.is_silent(unit.address.host, now, self._settings.host_dead_s)
+        return self.tracker.is_dead(unit, now, self.state.replicas, paxos.id, host_down=host_down)
 
     @property
-    def waits_since(self) -> float | None:
+    def probe_overdue_since(self) -> float | None:
         """Since when a unit lets this replica wait for an answer; None if none does."""
-        return self._probing.waits_since
+        return self._prober.probe_overdue_since
 
     @property
     def _probes_every(self) -> int:
-        return _QUIET_EVERY if self._paxos.follows_quiet_leader else 1
+        return _IDLE_PROBE_EVERY if self._paxos.follows_idle_leader else 1
 
     # Timers.
 
@@ -444,17 +448,19 @@ class ReplicaCore:
         self._paxos_timer = timers.add(self._paxos.tick, lambda: self._paxos.deadline)
         # Early: probes leave with a heartbeat, so that an idle cluster wakes once for both.
         self._probes_timer = timers.add(
-            self._probe, lambda: self._probing.deadline(every=self._probes_every), early=True
+            self._probe, lambda: self._prober.deadline(every=self._probes_every), early=True
         )
         # Early: a window that could not be proposed is tried again with each heartbeat.
-        self._desk_timer = timers.add(self._serve_waiting, self._desk_deadline, early=True)
-        self._seekers_timer = timers.add(self._dismiss_seekers, lambda: self._seekers.deadline)
+        self._token_timer = timers.add(self._serve_waiting, self._token_deadline, early=True)
+        self._waiters_timer = timers.add(
+            self._redirect_waiters, lambda: self._leader_waiters.deadline
+        )
 
-    def group_changed(self) -> None:
+    def paxos_changed(self) -> None:
         """Move the group's timer, and those that depend on who leads and on what is chosen."""
         self._paxos_timer.move()
         self._probes_timer.move()
-        self._desk_timer.move()
+        self._token_timer.move()
 
     def _probes_changed(self) -> None:
         self._probes_timer.move()
@@ -470,76 +476,76 @@ class ReplicaCore:
         # Here, since this is done with each heartbeat, by who sends it and who gets it.
         self.ages_at(now)
         every = self._probes_every
-        self._look_at_units(lambda: self._probing.tick(self.state, now, every=every), now)
+        self._update_tracker(lambda: self._prober.tick(self.state, now, every=every), now)
         self._probes_changed()
 
-    def _desk_deadline(self) -> float | None:
-        waiting = None if self._desk is None else self._desk.deadline
+    def _token_deadline(self) -> float | None:
+        waiting = None if self._token_handler is None else self._token_handler.deadline
         return None if waiting is None or self._paused else waiting
 
     def _serve_waiting(self, now: float) -> None:
-        if self._desk is not None and not self._paused:
-            self._answer(self._desk.serve(now))
+        if self._token_handler is not None and not self._paused:
+            self._answer(self._token_handler.serve(now))
             self._reserve(now)
 
-    def _dismiss_seekers(self, until: float) -> None:
-        for seeker in self._seekers.take(until):
-            self.not_leader(seeker.message.request, seeker.sender)
+    def _redirect_waiters(self, until: float) -> None:
+        for waiter in self._leader_waiters.take(until):
+            self.not_leader(waiter.message.request, waiter.sender)
 
     # What other replicas and probed units say.
 
     def _on_paxos(self, message: PaxosMessage, sender: Address, now: float) -> None:
         self._paxos.handle(message, sender, now)
-        self.group_changed()
+        self.paxos_changed()
 
     def _on_heartbeat(self, message: Heartbeat, sender: Address, now: float) -> None:
         self._on_paxos(message, sender, now)
         if not self._paxos.lacks_leader(now):
-            self._dismiss_seekers(math.inf)
-            self._seekers_timer.move()
+            self._redirect_waiters(math.inf)
+            self._waiters_timer.move()
         # The leader probes now, too: units are woken once for both.
         self._probe(now)
 
     def _on_image_part(self, message: ImagePart, _sender: Address, now: float) -> None:
-        self._paxos.learning.on_image_part(message, now)
-        self.group_changed()
+        self._paxos.catchup.on_image_part(message, now)
+        self.paxos_changed()
 
     def _on_probed(self, message: Probed, sender: Address, now: float) -> None:
-        newcomer = self._newcomers.handle_reply(message, sender)
+        newcomer = self._registration_prober.handle_reply(message, sender)
         if newcomer is None:
-            self._look_at_units(lambda: self._probing.handle_reply(message, now), now)
+            self._update_tracker(lambda: self._prober.handle_reply(message, now), now)
             self._probes_changed()
         elif self._paxos.leads:
             self._paxos.propose(RegisterUnit(newcomer), lambda outcome: None, now)
-            self.group_changed()
+            self.paxos_changed()
 
-    def _look_at_units(self, update: Callable[[], None], now: float) -> None:
-        news = self.tracker.news
+    def _update_tracker(self, update: Callable[[], None], now: float) -> None:
+        change_count = self.tracker.change_count
         update()
-        if self.tracker.news != news:
-            self._look_for_outage(now)
+        if self.tracker.change_count != change_count:
+            self._update_outage(now)
             self._out.notify(UnitsChanged())
 
-    def _look_for_outage(self, now: float) -> None:
-        if self._desk is None:
+    def _update_outage(self, now: float) -> None:
+        if self._token_handler is None:
             return
         state = self.state
-        self._desk.outage = find_outage(
+        self._token_handler.outage = find_outage(
             state.active, state.closed_until, lambda unit: self.is_dead(unit, now)
         )
 
     # What clients, units and tools ask.
 
-    def _on_get_ways(self, message: GetFeatures, sender: Address, _now: float) -> None:
-        ways = 0 if self._carrying is None else FEATURE_RELAY
-        self._out.send(sender, FeaturesAre(message.request, ways), ordered=False)
+    def _on_get_features(self, message: GetFeatures, sender: Address, _now: float) -> None:
+        features = 0 if self._relay_handler is None else FEATURE_RELAY
+        self._out.send(sender, FeaturesAre(message.request, features), ordered=False)
 
     def _on_get_token(self, message: GetToken | RelayAppend, sender: Address, now: float) -> None:
-        desk = self._desk
-        if desk is None:
-            self._seek_leader(message, sender, now)
+        handler = self._token_handler
+        if handler is None:
+            self._wait_for_leader(message, sender, now)
             return
-        if not self.state.active.open_segment.chains and message.epoch == desk.epoch:
+        if not self.state.active.open_segment.chains and message.epoch == handler.epoch:
             short = self.state.active.min_replicas
             text = (
                 f"no chain has {short} units: start units that are down again, or add spares "
@@ -549,11 +555,11 @@ class ReplicaCore:
             return
         paused = self._paused
         if isinstance(message, GetToken):
-            self._answer(desk.handle(message, sender, now, paused=paused))
-        elif self._carrying is not None:
-            self._answer(self._carrying.handle(message, sender, now, paused=paused))
+            self._answer(handler.handle(message, sender, now, paused=paused))
+        elif self._relay_handler is not None:
+            self._answer(self._relay_handler.handle(message, sender, now, paused=paused))
         if not paused:
-            self._desk_timer.set(desk.deadline)
+            self._token_timer.set(handler.deadline)
             self._reserve(now)
 
     @property
@@ -561,54 +567,54 @@ class ReplicaCore:
         # From the intent on until seals arrive tokens of this epoch could still be used, but
         # most would be lost: who asks now is served by the next epoch.
         return self.state.intent is not None or (
-            self._desk is not None and self._desk.epoch != self.state.active.epoch
+            self._token_handler is not None and self._token_handler.epoch != self.state.active.epoch
         )
 
     def _reserve(self, now: float) -> None:
-        desk = self._desk
-        if desk is None or not self.state.active.open_segment.chains:
+        handler = self._token_handler
+        if handler is None or not self.state.active.open_segment.chains:
             return
-        until = desk.reserve(now)
+        until = handler.reserve(now)
         if until is None:
             return
-        epoch, ballot = desk.epoch, self._paxos.ballot
+        epoch, ballot = handler.epoch, self._paxos.ballot
 
         def done(outcome: ApplyResult | None) -> None:
-            if self._desk is desk:
+            if self._token_handler is handler:
                 accepted = outcome is not None and outcome.accepted
-                self._answer(desk.reserved(until if accepted else None, now))
+                self._answer(handler.reserved(until if accepted else None, now))
 
         self._paxos.propose(ReserveOffsets(epoch, ballot, until), done, now)
-        self.group_changed()
+        self.paxos_changed()
 
     def _on_get_tail(self, message: GetTail, sender: Address, now: float) -> None:
-        if self._desk is None:
-            self._seek_leader(message, sender, now)
+        if self._token_handler is None:
+            self._wait_for_leader(message, sender, now)
         elif not message.linearizable:
             self._send_tail(message.request, sender, now)
         elif not self._tails.add(message.request, sender, self._paxos.heartbeat_round):
             self.reject(message.request, sender, Rejection.BUSY, "too many wait")
         elif self._paxos.heartbeat_round == self._paxos.confirmed_round:
             self._paxos.send_heartbeat(now)
-            self.group_changed()
+            self.paxos_changed()
 
     def _send_tail(self, request: RequestId, to: Address, now: float) -> None:
-        desk = self._desk
-        assert desk is not None
+        handler = self._token_handler
+        assert handler is not None
         reply = TailIs(
-            request, desk.epoch, desk.next, self.state.trim_mark, self.state.closed_until,
+            request, handler.epoch, handler.next, self.state.trim_mark, self.state.closed_until,
             self._reports.p99_us(now), self._reports.lost_permille(),
         )  # fmt: skip
         self._out.send(to, reply, ordered=False)
 
     def _on_get_holes(self, message: GetHoles, sender: Address, now: float) -> None:
-        desk, closed = self._desk, self.state.closed_until
-        if desk is None:
+        handler, closed = self._token_handler, self.state.closed_until
+        if handler is None:
             self.not_leader(message.request, sender)
             return
         # Between an activation and the first grant closed_until may pass the old desk's tail.
         samples = tuple(TailSample(*each) for each in self._times.samples(now))
-        reply = HolesAre(message.request, desk.epoch, closed, max(desk.next, closed), samples)
+        reply = HolesAre(message.request, handler.epoch, closed, max(handler.next, closed), samples)
         self._out.send(sender, reply, ordered=False)
 
     def _on_register(self, message: Register, sender: Address, now: float) -> None:
@@ -617,7 +623,7 @@ class ReplicaCore:
         elsewhere = (
             listed is not None
             and not is_unspecified(unit.address)
-            and self.whereabouts.record_claim(unit, listed, sender, now)
+            and self.locator.record_claim(unit, listed, sender, now)
         )
         reply = registered(message, state, elsewhere=elsewhere)
         known = reply.member or reply.left or unit in state.registered
@@ -630,18 +636,18 @@ class ReplicaCore:
             return
         self._out.send(sender, reply, ordered=False)
         if self._paxos.leads and not known:
-            self._newcomers.probe(unit, self.state, now)
+            self._registration_prober.probe(unit, self.state, now)
 
     def _on_moved(self, message: Moved, _sender: Address, _now: float) -> None:
-        known = member_of(self.state, message.member.id)
+        known = find_replica(self.state, message.member.id)
         if known is not None and known.address != message.member.address:
             self._out.notify(ReplicaMoveReported(message.member))
 
-    def _on_writes_took(self, message: ReportLatency, _sender: Address, now: float) -> None:
-        self._medians.add(message.write_p50_us, now)
+    def _on_report_latency(self, message: ReportLatency, _sender: Address, now: float) -> None:
+        self._median_latency.add(message.write_p50_us, now)
 
     def _on_trim(self, message: Trim, sender: Address, _now: float) -> None:
-        if self._desk is None:
+        if self._token_handler is None:
             self.not_leader(message.request, sender)
         else:
             self._out.notify(TrimRequested(message, sender))
@@ -664,14 +670,14 @@ class ReplicaCore:
             case GetReasons():
                 return ReasonsAre(message.request, self.epoch_times.reasons)
             case GetState():
-                slot, state = self._paxos.learning.offer(Slot(0), now)
+                slot, state = self._paxos.catchup.offer(Slot(0), now)
                 return StateIs(message.request, self.state.cluster, slot, state)
 
     def _on_transfer(self, message: Transfer, sender: Address, now: float) -> None:
-        if self._desk is None:
+        if self._token_handler is None:
             self.not_leader(message.request, sender)
             return
-        if message.to not in {member.id for member in self.state.replicas}:
+        if message.to not in {replica.id for replica in self.state.replicas}:
             text = f"replica {message.to} is no member"
             self.reject(message.request, sender, Rejection.MALFORMED, text)
             return
@@ -688,18 +694,18 @@ class ReplicaCore:
             self.not_leader(message.request, sender)
 
     def _leader_address(self) -> Address | None:
-        for member in self.state.replicas:
-            if member.id == self._paxos.leader:
-                return self._paxos.place_of(member)
+        for replica in self.state.replicas:
+            if replica.id == self._paxos.leader:
+                return self._paxos.address_of(replica)
         return None
 
-    def _seek_leader(
+    def _wait_for_leader(
         self, message: GetToken | RelayAppend | GetTail, sender: Address, now: float
     ) -> None:
         """Tell who leads, or a little later if nobody does just now."""
-        if not self._paxos.lacks_leader(now) or not self._seekers.add(message, sender, now):
+        if not self._paxos.lacks_leader(now) or not self._leader_waiters.add(message, sender, now):
             self.not_leader(message.request, sender)
-        self._seekers_timer.move()
+        self._waiters_timer.move()
 
     def not_leader(self, request: RequestId, to: Address) -> None:
         """Answer a request with whom to ask instead."""

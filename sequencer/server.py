@@ -509,9 +509,9 @@ def own_address(disk: Disk) -> Address:
     """
     identity = read_identity(disk)
     _, state = read_snapshot(disk)
-    for member in state.replicas:
-        if (member.id, member.incarnation) == (identity.replica, identity.incarnation):
-            return member.address
+    for replica in state.replicas:
+        if (replica.id, replica.incarnation) == (identity.replica, identity.incarnation):
+            return replica.address
     raise UsageError("this replica is no member (yet): say where to listen (--listen HOST:PORT)")
 
 

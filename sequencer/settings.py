@@ -10,7 +10,7 @@ from corfu.journal.format import JournalSettings
 TOKENS_PER_REQUEST_MAX = 4096
 """Most tokens in one grant; a client asks for entries that could leave at once."""
 
-_QUIET_SHARE = 0.5
+_IDLE_SHARE = 0.5
 """The part of the shortest election timeout between heartbeats that everybody answers."""
 
 _WAIT_SHARE = 0.55
@@ -130,7 +130,7 @@ class SequencerSettings(Struct, frozen=True, kw_only=True):
     @property
     def pause_s(self) -> float:
         """The time between heartbeats that everybody answers, while nothing is new."""
-        return _QUIET_SHARE * self.election_s_min
+        return _IDLE_SHARE * self.election_s_min
 
     @property
     def extra_wait_s(self) -> float:

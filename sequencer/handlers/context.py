@@ -46,7 +46,7 @@ class HandlerContext(Protocol):
         """Whether this replica is the leader."""
         ...
 
-    def group_changed(self) -> None:
+    def paxos_changed(self) -> None:
         """Reschedule the timers that depend on the Paxos node; call it after using the node."""
         ...
 

@@ -62,15 +62,15 @@ from .context import Handler, HandlerContext
 PROPOSALS_MAX = 16
 """Most of its commands that are under way: the rest of a leader's open slots is for tokens."""
 
-SHOWN_S = 2.0
+SUPPORT_VALID_S = 2.0
 """So long it counts that a replica knows the directory: it may be taken back to an old version."""
 
 
-class _Poll(NamedTuple):
+class _VersionPoll(NamedTuple):
     """The question whether all replicas know an opening, and when each has shown that it does."""
 
     request: RequestId
-    shown_at: dict[Incarnation, float]
+    supported_at: dict[Incarnation, float]
 
 
 class DirectoryHandler:
@@ -83,7 +83,7 @@ class DirectoryHandler:
         self._confirming: deque[tuple[int, Callable[[bool], None]]] = deque()
         self._proposed = 0
         self._changing: set[RequestId] = set()
-        self._polls: dict[OpenDirectory, _Poll] = {}
+        self._polls: dict[OpenDirectory, _VersionPoll] = {}
         self.handlers: dict[type[Message], Handler] = {
             GetDirectory: self._on_get_directory,
             DirectoryIs: self._on_directory_is,
@@ -108,8 +108,8 @@ class DirectoryHandler:
         if core.leads and (core.directory.is_open or not changes):
             return True
         if core.leads:
-            self._ask_replicas(OpenDirectory(DIRECTORY_VERSION))
-        self.come_back(message, sender)
+            self._poll_replicas(OpenDirectory(DIRECTORY_VERSION))
+        self.ask_to_retry(message, sender)
         return False
 
     def propose(self, command: DirectoryCommand, done: ProposalCallback, now: float) -> None:
@@ -125,17 +125,17 @@ class DirectoryHandler:
 
         self._proposed += 1
         self._core.paxos.propose(command, finished, now)
-        self._core.group_changed()
+        self._core.paxos_changed()
 
     def confirm(self, done: Callable[[bool], None], now: float) -> None:
         """Tell `done` whether a majority follows this leader, in a round begun from now on."""
-        group = self._core.paxos
-        if not group.leads or len(self._confirming) >= self._waiting_max:
+        paxos = self._core.paxos
+        if not paxos.leads or len(self._confirming) >= self._waiting_max:
             done(False)
             return
-        self._confirming.append((group.heartbeat_round + 1, done))
+        self._confirming.append((paxos.heartbeat_round + 1, done))
         self.on_confirmed(now)
-        self._core.group_changed()
+        self._core.paxos_changed()
 
     def send(self, to: Address, message: Message) -> None:
         """Send what rests on chosen commands alone, and so waits for no disk."""
@@ -145,7 +145,7 @@ class DirectoryHandler:
         """Answer that a request is wrong, and why."""
         self._core.reject(message.request, sender, Rejection.MALFORMED, text)
 
-    def come_back(self, message: Message, sender: Address) -> None:
+    def ask_to_retry(self, message: Message, sender: Address) -> None:
         """Answer that a request is to be made again, here or at another leader."""
         core = self._core
         if not core.leads:
@@ -160,11 +160,11 @@ class DirectoryHandler:
 
     def on_confirmed(self, now: float) -> None:
         """Go on with what a majority has confirmed; begin a round for the rest."""
-        group = self._core.paxos
-        while self._confirming and self._confirming[0][0] <= group.confirmed_round:
+        paxos = self._core.paxos
+        while self._confirming and self._confirming[0][0] <= paxos.confirmed_round:
             self._confirming.popleft()[1](True)
-        if self._confirming and group.heartbeat_round == group.confirmed_round:
-            group.send_heartbeat(now)
+        if self._confirming and paxos.heartbeat_round == paxos.confirmed_round:
+            paxos.send_heartbeat(now)
 
     def on_deposed(self) -> None:
         """Confirm nothing any more."""
@@ -174,25 +174,28 @@ class DirectoryHandler:
 
     # Opening. An old replica drops a command that it does not know, and applies nothing behind it.
 
-    def _ask_replicas(self, opening: OpenDirectory) -> None:
-        group = self._core.paxos
+    def _poll_replicas(self, opening: OpenDirectory) -> None:
+        paxos = self._core.paxos
         if opening not in self._polls:
-            self._polls[opening] = _Poll(group.new_request(), {})
-        for member in group.state.replicas:
-            self.send(group.place_of(member), GetDirectory(self._polls[opening].request))
+            self._polls[opening] = _VersionPoll(paxos.new_request(), {})
+        for replica in paxos.state.replicas:
+            self.send(paxos.address_of(replica), GetDirectory(self._polls[opening].request))
 
     def _on_get_directory(self, message: GetDirectory, sender: Address, _now: float) -> None:
         own, is_open = self._core.identity.incarnation, self._core.directory.is_open
         self.send(sender, DirectoryIs(message.request, own, GATEWAYS_VERSION, is_open))
 
     def _on_directory_is(self, message: DirectoryIs, _sender: Address, now: float) -> None:
-        members = {member.incarnation for member in self._core.state.replicas}
-        for opening, (request, shown_at) in list(self._polls.items()):
+        replicas = {replica.incarnation for replica in self._core.state.replicas}
+        for opening, (request, supported_at) in list(self._polls.items()):
             knows = message.request == request and message.version >= opening.version
-            if not knows or message.incarnation not in members:
+            if not knows or message.incarnation not in replicas:
                 continue
-            shown_at[message.incarnation] = now
-            if all(who in shown_at and now - shown_at[who] < SHOWN_S for who in members):
+            supported_at[message.incarnation] = now
+            if all(
+                who in supported_at and now - supported_at[who] < SUPPORT_VALID_S
+                for who in replicas
+            ):
                 del self._polls[opening]
                 if self._core.directory.version < opening.version:
                     # Who waits for it asks again, whatever the outcome.
@@ -203,17 +206,17 @@ class DirectoryHandler:
     def _on_retention(
         self, message: GetRetention | SetRetention, sender: Address, now: float
     ) -> None:
-        def go_on(leads: bool) -> None:
+        def proceed(leads: bool) -> None:
             trial = message.trial if isinstance(message, GetRetention) else None
             if not leads:
-                self.come_back(message, sender)
+                self.ask_to_retry(message, sender)
             elif trial and (problem := retention_problem(self._core.directory, trial)):
                 self.refuse(message, sender, problem)
             else:
                 self._out.notify(RetentionRequested(message, sender))
 
         if self.admits(message, sender, changes=isinstance(message, SetRetention)):
-            self.confirm(go_on, now)
+            self.confirm(proceed, now)
 
     # Keys, which `key_desk` sees to.
 
@@ -221,13 +224,13 @@ class DirectoryHandler:
         self._out.notify(KeysRequested(message, sender))
 
     def _on_keys_as_leader(self, message: Message, sender: Address, now: float) -> None:
-        def go_on(leads: bool) -> None:
+        def proceed(leads: bool) -> None:
             if leads:
                 self._on_keys(message, sender, now)
             else:
                 self._core.not_leader(message.request, sender)
 
-        self.confirm(go_on, now)
+        self.confirm(proceed, now)
 
     # Streams.
 
@@ -245,7 +248,7 @@ class DirectoryHandler:
 
         def answer(is_newest: bool) -> None:
             self._changing.discard(message.request)
-            self._tell_streams(message, sender, (*names, COMMANDS_STREAM), is_newest=is_newest)
+            self._send_streams(message, sender, (*names, COMMANDS_STREAM), is_newest=is_newest)
 
         new = tuple(name for name in names if directory.stream_id(name) is None)
         if not new:
@@ -263,15 +266,15 @@ class DirectoryHandler:
             names = self._core.directory.entries(Kind.STREAM)
             skip = min(message.skip, len(names))
             page = islice(names, skip, skip + NAMES_PER_MESSAGE_MAX)
-            self._tell_streams(message, sender, map(bytes.decode, page), is_newest=is_newest)
+            self._send_streams(message, sender, map(bytes.decode, page), is_newest=is_newest)
 
         self.confirm(answer, now)
 
-    def _tell_streams(
+    def _send_streams(
         self, message: Message, sender: Address, names: Iterable[str], *, is_newest: bool
     ) -> None:
         if not is_newest:
-            self.come_back(message, sender)
+            self.ask_to_retry(message, sender)
             return
         total = len(self._core.directory.entries(Kind.STREAM))
         self.send(sender, StreamsAre(message.request, self._named(names), total))
@@ -294,7 +297,7 @@ class DirectoryHandler:
         if len(message.names) > NAMES_PER_MESSAGE_MAX:
             self.refuse(message, sender, f"more than {NAMES_PER_MESSAGE_MAX} names")
         else:
-            self._look(message, sender, lambda: self._shapes(message, message.names), now)
+            self._read(message, sender, lambda: self._shapes(message, message.names), now)
 
     def _shapes(self, message: Message, names: Sequence[str]) -> ShapesAre:
         directory = self._core.directory
@@ -310,22 +313,22 @@ class DirectoryHandler:
         def answer() -> CellsAre:
             return self._cells(message, map(bytes.decode, self._core.directory.entries(Kind.CELL)))
 
-        self._look(message, sender, answer, now)
+        self._read(message, sender, answer, now)
 
     def _cells(self, message: Message, names: Iterable[str]) -> CellsAre:
         cells = (cell_of(self._core.directory, name) for name in names)
         return CellsAre(message.request, tuple(filter(None, cells)))
 
-    def _look(
+    def _read(
         self, message: Message, sender: Address, answer: Callable[[], Message], now: float
     ) -> None:
-        def go_on(leads: bool) -> None:
+        def proceed(leads: bool) -> None:
             if leads:
                 self.send(sender, answer())
             else:
-                self.come_back(message, sender)
+                self.ask_to_retry(message, sender)
 
-        self.confirm(go_on, now)
+        self.confirm(proceed, now)
 
     def _change(
         self,
@@ -338,7 +341,7 @@ class DirectoryHandler:
         def done(outcome: ApplyResult | None) -> None:
             self._changing.discard(message.request)
             if outcome is None:
-                self.come_back(message, sender)
+                self.ask_to_retry(message, sender)
             elif outcome.accepted:
                 self.send(sender, answer())
             else:
@@ -349,8 +352,8 @@ class DirectoryHandler:
         if problem := command.problem():
             self.refuse(message, sender, problem)
         elif not self._core.directory.has_gateways:
-            self._ask_replicas(OpenGateways(GATEWAYS_VERSION))
-            self.come_back(message, sender)
+            self._poll_replicas(OpenGateways(GATEWAYS_VERSION))
+            self.ask_to_retry(message, sender)
         elif message.request not in self._changing:
             self._changing.add(message.request)
             self.propose(command, done, now)

@@ -1,6 +1,6 @@
 """How a leader shares out the slots of groups: words, leases, hand-overs, and the pace of cursors.
 
-Pure; a part of `ReplicaCore`. Who owns a slot is replicated (`runs.py`). Who is meant to own it,
+Pure; a part of `ReplicaCore`. Who owns a slot is replicated (`ranges.py`). Who is meant to own it,
 and when a member was heard, only the leader knows: each term begins anew, from the runs.
 """
 
@@ -39,11 +39,11 @@ from corfu.sequencer.state.groups import (
     OwnedRange,
     RangeTable,
     RangeUpdate,
-    are_sound,
+    are_valid_ranges,
     find_group,
     leasing_ballot,
-    packed_runs,
-    room_for_runs,
+    packed_ranges,
+    room_for_ranges,
 )
 from corfu.sequencer.state.model import ApplyResult
 from corfu.sequencer.state.retention import OffsetAges
@@ -60,19 +60,19 @@ CURSORS_EVERY_S = 0.25
 _HEAD_BYTES = 32
 """At least what a command, and each statement in it, takes beside the runs."""
 
-_LEASE_SHARE, _WORD_SHARE, _WORD_SHARE_MAX = 0.7, 0.1, 0.3
+_LEASE_SHARE, _HEARTBEAT_SHARE, _HEARTBEAT_SHARE_MAX = 0.7, 0.1, 0.3
 """Of `member_dead_s`: the lease, and the time between words."""
 
 GATEWAY_DEAD_S = 3.0
 """In place of a longer `member_dead_s`: all clients of a dead gateway wait for this."""
 
-_GATEWAY_WORD_SHARE = 0.2
+_GATEWAY_HEARTBEAT_SHARE = 0.2
 
 _MANY_MEMBERS = 250
 """With more members than this, in all groups, the time between words grows with their number."""
 
 _MEMBERS_KEPT_MAX = 2 * SLOT_RANGES_MAX
-_CALLS, _CALL_AGAIN_S = 5, 0.02
+_PROMPTS, _PROMPT_INTERVAL_S = 5, 0.02
 """A member for which there is news is called so many times, so far apart."""
 
 _FULL_S = 0.01
@@ -96,10 +96,10 @@ class GroupHandlerContext(HandlerContext, Protocol):
 class TargetAssignment:
     """Who is meant to own which slots: one stretch each, and together all, if there is anybody."""
 
-    def __init__(self, runs: Iterable[OwnedRange]) -> None:
+    def __init__(self, ranges: Iterable[OwnedRange]) -> None:
         """Give each owner the longest stretch that it has, and what lies between to neighbours."""
         longest: dict[MemberId, SlotRange] = {}
-        for member, neighbours in groupby(runs, lambda run: run.member):
+        for member, neighbours in groupby(ranges, lambda slots: slots.member):
             own, known = list(neighbours), longest.get(member, NO_SLOTS)
             if member != NO_MEMBER and own[-1].end - own[0].first > known.end - known.first:
                 longest[member] = SlotRange(own[0].first, own[-1].end)
@@ -119,12 +119,12 @@ class TargetAssignment:
         if not self._order:
             self._order, self._of = [member], {member: SlotRange(0, GROUP_SLOTS)}
             return NO_MEMBER
-        giver = max(self._order, key=lambda each: self._of[each].end - self._of[each].first)
-        first, end = self._of[giver]
+        donor = max(self._order, key=lambda each: self._of[each].end - self._of[each].first)
+        first, end = self._of[donor]
         middle = (first + end) // 2
-        self._of[giver], self._of[member] = SlotRange(first, middle), SlotRange(middle, end)
-        self._order.insert(self._order.index(giver) + 1, member)
-        return giver
+        self._of[donor], self._of[member] = SlotRange(first, middle), SlotRange(middle, end)
+        self._order.insert(self._order.index(donor) + 1, member)
+        return donor
 
     def leave(self, member: MemberId) -> None:
         """Give a member's stretch, if it has one, to its neighbours."""
@@ -132,16 +132,16 @@ class TargetAssignment:
             self._order.remove(member)
             self._close_gaps()
 
-    def heirs(self, run: RangeCursor) -> Iterator[tuple[MemberId, RangeCursor]]:
+    def split_by_owner(self, slots: RangeCursor) -> Iterator[tuple[MemberId, RangeCursor]]:
         """Cut a run where stretches end; yields each piece with who is meant to own it."""
         if not self._order:
-            yield NO_MEMBER, run
+            yield NO_MEMBER, slots
             return
-        first = run.first
-        while first < run.end:
-            heir = self._order[bisect_right(self._order, first, key=lambda m: self._of[m].end)]
-            end = min(run.end, self._of[heir].end)
-            yield heir, run._replace(first=first, end=end)
+        first = slots.first
+        while first < slots.end:
+            new_owner = self._order[bisect_right(self._order, first, key=lambda m: self._of[m].end)]
+            end = min(slots.end, self._of[new_owner].end)
+            yield new_owner, slots._replace(first=first, end=end)
             first = end
 
     def _close_gaps(self) -> None:
@@ -166,15 +166,15 @@ class CoordinatedGroup:
         self.members: dict[MemberId, MemberSession] = {}
         self._row = b""
         self.read(row)
-        self.stretches = TargetAssignment(self.table.runs)
+        self.targets = TargetAssignment(self.table.ranges)
 
     def read(self, row: bytes) -> None:
         """Follow the group's row in the directory."""
         if row is not self._row:
             self._row, self.table = row, RangeTable.unpack(row)
             self.owned: dict[MemberId, list[RangeCursor]] = {}
-            for run in self.table.runs:
-                self.owned.setdefault(run.member, []).append(run.to_message())
+            for slots in self.table.ranges:
+                self.owned.setdefault(slots.member, []).append(slots.to_message())
 
 
 class MemberSession:
@@ -196,32 +196,36 @@ class _CommandBuilder:
     """The statements of the next command, as many as fit."""
 
     def __init__(self) -> None:
-        self.statements: list[RangeUpdate] = []
+        self.updates: list[RangeUpdate] = []
         self._room = COMMAND_BYTES_MAX - _HEAD_BYTES
 
     def add(
         self,
         group: CoordinatedGroup,
         member: MemberId,
-        heir: MemberId | None,
-        runs: Sequence[RangeCursor],
+        new_owner: MemberId | None,
+        ranges: Sequence[RangeCursor],
     ) -> Sequence[RangeCursor]:
         """Take runs; returns those for which there is no room."""
-        count = min(len(runs), max(0, self._room - _HEAD_BYTES) // PACKED_RANGE.size)
+        count = min(len(ranges), max(0, self._room - _HEAD_BYTES) // PACKED_RANGE.size)
         if count:
-            self.statements.append(RangeUpdate.of(group.id, member, heir, runs[:count]))
+            self.updates.append(RangeUpdate.of(group.id, member, new_owner, ranges[:count]))
             self._room -= _HEAD_BYTES + count * PACKED_RANGE.size
-        return runs[count:]
+        return ranges[count:]
 
     def hand_over(
-        self, group: CoordinatedGroup, member: MemberId, runs: Iterable[RangeCursor]
+        self, group: CoordinatedGroup, member: MemberId, ranges: Iterable[RangeCursor]
     ) -> list[RangeCursor]:
         """Take runs that go to those who are meant to own them; returns as `add` does."""
-        by_heir: dict[MemberId, list[RangeCursor]] = {}
-        for run in runs:
-            for heir, piece in group.stretches.heirs(run):
-                by_heir.setdefault(heir, []).append(piece)
-        return [run for heir, own in by_heir.items() for run in self.add(group, member, heir, own)]
+        by_owner: dict[MemberId, list[RangeCursor]] = {}
+        for slots in ranges:
+            for new_owner, part in group.targets.split_by_owner(slots):
+                by_owner.setdefault(new_owner, []).append(part)
+        return [
+            slots
+            for new_owner, own in by_owner.items()
+            for slots in self.add(group, member, new_owner, own)
+        ]
 
 
 class GroupCoordinator:
@@ -232,7 +236,7 @@ class GroupCoordinator:
     ) -> None:
         """Begin a term; `timer` is to run `tick`."""
         self._core = core
-        self._desk = core.directory_handler
+        self._directory_handler = core.directory_handler
         self._ballot = core.ballot
         self._settings = settings
         self._timer = timer
@@ -244,13 +248,13 @@ class GroupCoordinator:
         self._by_silence: OrderedDict[MemberSession, None] = OrderedDict()
         self._confirmed: dict[MemberSession, None] = {}
         """Whose word a majority has confirmed, and waits for a command."""
-        self._calls: dict[MemberSession, int] = {}
-        self._call_at = now
+        self._prompts: dict[MemberSession, int] = {}
+        self._prompt_at = now
         # What is to be replicated, oldest first. A newer word replaces what the last one said.
         self._cursors: OrderedDict[MemberSession, Sequence[RangeCursor]] = OrderedDict()
-        self._cut: tuple[MemberSession, Sequence[RangeCursor]] | None = None
+        self._remainder: tuple[MemberSession, Sequence[RangeCursor]] | None = None
         """The rest of a word that a command had no room for: not replaced, or it might never go."""
-        self._let_go: dict[MemberSession, Sequence[RangeCursor]] = {}
+        self._released: dict[MemberSession, Sequence[RangeCursor]] = {}
         self._unsettled: dict[GroupId, None] = {}
         """Groups that may have runs without a living owner."""
         self._cursors_at = now
@@ -262,7 +266,7 @@ class GroupCoordinator:
 
     def group(self, id_: GroupId) -> CoordinatedGroup | None:
         """Return a group as it is now; None if there is none."""
-        row, group = packed_runs(self._core.directory, id_), self._groups.get(id_)
+        row, group = packed_ranges(self._core.directory, id_), self._groups.get(id_)
         if row is None:
             self._groups.pop(id_, None)
             return None
@@ -284,7 +288,7 @@ class GroupCoordinator:
 
     # Time.
 
-    def pass_time(self, now: float) -> None:
+    def advance_clock(self, now: float) -> None:
         """Note that the leader is awake, as it is for each heartbeat, and drop who is silent."""
         # In a longer gap it was stopped or cut off: the silence was its own.
         self.awake_s += min(max(0.0, now - self.now), 2 * self._settings.long_pause_s)
@@ -308,148 +312,152 @@ class GroupCoordinator:
 
     def _drop(self, member: MemberSession) -> None:
         del self._by_silence[member], member.group.members[member.id]
-        member.group.stretches.leave(member.id)
+        member.group.targets.leave(member.id)
         member.last = None
         self._unsettled[member.group.id] = None
         self._arm()
 
     def tick(self, now: float) -> None:
         """Do what is due."""
-        self.pass_time(now)
+        self.advance_clock(now)
         self.replicate()
-        if now >= self._call_at:
-            calls, self._calls = self._calls, {}
-            for member, times in calls.items():
+        if now >= self._prompt_at:
+            prompts, self._prompts = self._prompts, {}
+            for member, times in prompts.items():
                 self.request_heartbeat(member, times)
         self._arm()
 
     def _arm(self) -> None:
         if self._command is not None:
             due = self._again_at
-        elif self._let_go or self._unsettled:
+        elif self._released or self._unsettled:
             due = self.now
         else:
-            due = self._cursors_at if self._cut or self._cursors else math.inf
-        self._timer.set(min(due, self._call_at) if self._calls else due)
+            due = self._cursors_at if self._remainder or self._cursors else math.inf
+        self._timer.set(min(due, self._prompt_at) if self._prompts else due)
 
     # Words.
 
     def handle_heartbeat(
-        self, word: GroupHeartbeat, sender: Address
+        self, heartbeat: GroupHeartbeat, sender: Address
     ) -> tuple[GroupRefusal, str] | None:
         """Take a word, and answer it in time; or return why it is refused."""
-        group = self.group(word.group)
+        group = self.group(heartbeat.group)
         # The role that a word takes goes by its name.
-        if group is None or group.of_gateways != (word.name == GATEWAYS_GROUP):
-            return _removed(word)
-        if not _is_sound(word):
+        if group is None or group.of_gateways != (heartbeat.name == GATEWAYS_GROUP):
+            return _removed(heartbeat)
+        if not _is_valid(heartbeat):
             return GroupRefusal.MALFORMED, "the member's word names slots that no group has"
-        member = group.members.get(word.member)
+        member = group.members.get(heartbeat.member)
         if member is None:
-            if refusal := self._no_room(group, word):
+            if refusal := self._no_room(group, heartbeat):
                 return refusal
-            member = self._admit(group, word)
+            member = self._admit(group, heartbeat)
         number = -1 if member.last is None else member.last[0].number
-        if word.number < number:
+        if heartbeat.number < number:
             return None
-        member.heard_s, member.last = self.awake_s, (word, sender)
+        member.heard_s, member.last = self.awake_s, (heartbeat, sender)
         self._by_silence.move_to_end(member)
-        if word.number > number:
-            self._note(member, word)
+        if heartbeat.number > number:
+            self._record_heartbeat(member, heartbeat)
         if not member.waits:
             member.waits = True
             self.replicate()
             # A successor that this leader has not heard of may be counting the member's silence.
-            self._desk.confirm(lambda leads: self._on_round(member, word, leads=leads), self.now)
+            self._directory_handler.confirm(
+                lambda leads: self._on_round(member, heartbeat, leads=leads), self.now
+            )
         self._arm()
         return None
 
     def _no_room(
-        self, group: CoordinatedGroup, word: GroupHeartbeat
+        self, group: CoordinatedGroup, heartbeat: GroupHeartbeat
     ) -> tuple[GroupRefusal, str] | None:
         if len(self._by_silence) >= _MEMBERS_KEPT_MAX:
             return GroupRefusal.TOO_MANY_MEMBERS, str(LimitError("members", _MEMBERS_KEPT_MAX))
-        if word.leaving:
+        if heartbeat.leaving:
             return None
-        if len(group.stretches) == GROUP_SLOTS:
-            text = f"group {word.name!r} has a member for each of its {GROUP_SLOTS:,} slots already"
+        if len(group.targets) == GROUP_SLOTS:
+            text = f"group {heartbeat.name!r} has a member for each of its {GROUP_SLOTS:,} slots already"
             return GroupRefusal.TOO_MANY_MEMBERS, text
-        if group.stretches and room_for_runs(self._core.directory) < 1:
+        if group.targets and room_for_ranges(self._core.directory) < 1:
             return GroupRefusal.TOO_MANY_RUNS, TOO_MANY_RANGES
         return None
 
-    def _admit(self, group: CoordinatedGroup, word: GroupHeartbeat) -> MemberSession:
-        member = group.members[word.member] = MemberSession(group, word.member)
+    def _admit(self, group: CoordinatedGroup, heartbeat: GroupHeartbeat) -> MemberSession:
+        member = group.members[heartbeat.member] = MemberSession(group, heartbeat.member)
         self._by_silence[member] = None
-        if not word.leaving:
-            self.request_heartbeat(group.members.get(group.stretches.join(member.id)))
+        if not heartbeat.leaving:
+            self.request_heartbeat(group.members.get(group.targets.join(member.id)))
             self._unsettled[group.id] = None
         return member
 
-    def _note(self, member: MemberSession, word: GroupHeartbeat) -> None:
+    def _record_heartbeat(self, member: MemberSession, heartbeat: GroupHeartbeat) -> None:
         """Take what a new word says."""
         group = member.group
         member.waits = member.was_answered = False
         self._confirmed.pop(member, None)
-        self._calls.pop(member, None)
-        if word.leaving:
-            group.stretches.leave(member.id)
+        self._prompts.pop(member, None)
+        if heartbeat.leaving:
+            group.targets.leave(member.id)
         stored = set(group.owned.get(member.id, ()))
-        if stored and word.released:
-            self._let_go[member] = word.released
-        if stored and (moved := [run for run in word.cursors if run not in stored]):
+        if stored and heartbeat.released:
+            self._released[member] = heartbeat.released
+        if stored and (moved := [slots for slots in heartbeat.cursors if slots not in stored]):
             self._cursors[member] = moved
 
-    def _on_round(self, member: MemberSession, word: GroupHeartbeat, *, leads: bool) -> None:
-        if member.last is None or member.last[0].number != word.number:
+    def _on_round(self, member: MemberSession, heartbeat: GroupHeartbeat, *, leads: bool) -> None:
+        if member.last is None or member.last[0].number != heartbeat.number:
             return
         if leads:
             self._answer(member)
         else:
             member.waits = False
-            self._desk.come_back(*member.last)
+            self._directory_handler.ask_to_retry(*member.last)
 
     def _answer(self, member: MemberSession) -> None:
         """Answer a confirmed word, unless a command is about to change what the member owns."""
         if member.last is None:
             return
-        moves = member in self._let_go or (member.group.id, member.id) in self._moving
+        moves = member in self._released or (member.group.id, member.id) in self._moving
         if moves or not self._gives_leases():
             self._confirmed[member] = None
             return
-        (word, sender), group = member.last, self.group(member.group.id)
+        (heartbeat, sender), group = member.last, self.group(member.group.id)
         member.waits, member.was_answered = False, True
         if group is None:
-            self._desk.send(sender, GroupRefused(word.request, *_removed(word)))
+            self._directory_handler.send(
+                sender, GroupRefused(heartbeat.request, *_removed(heartbeat))
+            )
             return
         dead_ms = self._dead_s(group) * 1000
-        share = _WORD_SHARE * max(1.0, len(self._by_silence) / _MANY_MEMBERS)
+        share = _HEARTBEAT_SHARE * max(1.0, len(self._by_silence) / _MANY_MEMBERS)
         if group.of_gateways:
-            share = _GATEWAY_WORD_SHARE
+            share = _GATEWAY_HEARTBEAT_SHARE
         heard = GroupHeartbeatReply(
-            word.request,
-            word.number,
+            heartbeat.request,
+            heartbeat.number,
             tuple(group.owned.get(member.id, ())),
-            group.stretches.of(member.id),
+            group.targets.of(member.id),
             lease_ms=round(dead_ms * _LEASE_SHARE),
-            next_heartbeat_ms=round(dead_ms * min(share, _WORD_SHARE_MAX)),
+            next_heartbeat_ms=round(dead_ms * min(share, _HEARTBEAT_SHARE_MAX)),
         )
-        self._desk.send(sender, heard)
+        self._directory_handler.send(sender, heard)
 
     def _gives_leases(self) -> bool:
         """Tell if the commands of all earlier leaders are void by now; see `ChangeRanges`."""
         return leasing_ballot(self._core.directory) == self._ballot
 
-    def request_heartbeat(self, member: MemberSession | None, times: int = _CALLS) -> None:
+    def request_heartbeat(self, member: MemberSession | None, times: int = _PROMPTS) -> None:
         """Ask a member for its next word now: there is news for it."""
         if member is None or member.last is None or not member.was_answered:
             return
-        word, sender = member.last
-        self._desk.send(sender, GroupHeartbeatWanted(word.request))
+        heartbeat, sender = member.last
+        self._directory_handler.send(sender, GroupHeartbeatWanted(heartbeat.request))
         if times > 1:
-            if not self._calls:
-                self._call_at = self.now + _CALL_AGAIN_S
-            self._calls[member] = times - 1
+            if not self._prompts:
+                self._prompt_at = self.now + _PROMPT_INTERVAL_S
+            self._prompts[member] = times - 1
             self._arm()
 
     def end(self) -> None:
@@ -458,48 +466,51 @@ class GroupCoordinator:
         self._timer.set(None)
         for member in self._confirmed:
             if member.last is not None:
-                self._desk.come_back(*member.last)
+                self._directory_handler.ask_to_retry(*member.last)
 
     # Commands, one at a time.
 
     def replicate(self) -> None:
         """Propose the next command, if one is due and none is under way."""
         if self._command is None:
-            draft = _CommandBuilder()
-            self._draft_hand_overs(draft)
-            if (self._cut or self._cursors) and self.now >= self._cursors_at:
-                self._draft_cursors(draft)
-            if not draft.statements and (not self._by_silence or self._gives_leases()):
+            builder = _CommandBuilder()
+            self._add_hand_overs(builder)
+            if (self._remainder or self._cursors) and self.now >= self._cursors_at:
+                self._add_cursors(builder)
+            if not builder.updates and (not self._by_silence or self._gives_leases()):
                 return
-            self._command = ChangeRanges(self._ballot, tuple(draft.statements))
-            for each in draft.statements:
-                if each.heir is not None:
-                    self._moving |= {(each.group, each.member): None, (each.group, each.heir): None}
+            self._command = ChangeRanges(self._ballot, tuple(builder.updates))
+            for each in builder.updates:
+                if each.new_owner is not None:
+                    self._moving |= {
+                        (each.group, each.member): None,
+                        (each.group, each.new_owner): None,
+                    }
         elif self.now < self._again_at:
             return
         self._again_at = math.inf
-        self._desk.propose(self._command, self._on_outcome, self.now)
+        self._directory_handler.propose(self._command, self._on_outcome, self.now)
 
-    def _draft_hand_overs(self, draft: _CommandBuilder) -> None:
-        for member, runs in list(self._let_go.items()):
-            if rest := draft.hand_over(member.group, member.id, runs):
-                self._let_go[member] = rest
+    def _add_hand_overs(self, builder: _CommandBuilder) -> None:
+        for member, ranges in list(self._released.items()):
+            if rest := builder.hand_over(member.group, member.id, ranges):
+                self._released[member] = rest
                 return
-            del self._let_go[member]
+            del self._released[member]
         for id_ in list(self._unsettled):
             if (group := self.group(id_)) is not None:
-                for owner, runs in group.owned.items():
-                    stays = owner in group.members or (owner == NO_MEMBER and not group.stretches)
-                    if not stays and draft.hand_over(group, owner, runs):
+                for owner, ranges in group.owned.items():
+                    stays = owner in group.members or (owner == NO_MEMBER and not group.targets)
+                    if not stays and builder.hand_over(group, owner, ranges):
                         return
             del self._unsettled[id_]
 
-    def _draft_cursors(self, draft: _CommandBuilder) -> None:
+    def _add_cursors(self, builder: _CommandBuilder) -> None:
         self._cursors_at = self.now + CURSORS_EVERY_S
-        while self._cut or self._cursors:
-            member, runs = self._cut or self._cursors.popitem(last=False)
-            rest = draft.add(member.group, member.id, None, runs)
-            self._cut = (member, rest) if rest else None
+        while self._remainder or self._cursors:
+            member, ranges = self._remainder or self._cursors.popitem(last=False)
+            rest = builder.add(member.group, member.id, None, ranges)
+            self._remainder = (member, rest) if rest else None
             if rest:
                 return
 
@@ -523,12 +534,17 @@ class GroupCoordinator:
         self._arm()
 
 
-def _removed(word: GroupHeartbeat) -> tuple[GroupRefusal, str]:
-    return GroupRefusal.NO_GROUP, f"group {word.name!r} has been removed"
+def _removed(heartbeat: GroupHeartbeat) -> tuple[GroupRefusal, str]:
+    return GroupRefusal.NO_GROUP, f"group {heartbeat.name!r} has been removed"
 
 
-def _is_sound(word: GroupHeartbeat) -> bool:
-    fits = len(word.label) <= MEMBER_LABEL_MAX and len(word.in_progress) <= IN_PROGRESS_MAX
+def _is_valid(heartbeat: GroupHeartbeat) -> bool:
+    fits = (
+        len(heartbeat.label) <= MEMBER_LABEL_MAX and len(heartbeat.in_progress) <= IN_PROGRESS_MAX
+    )
     return (
-        fits and word.member != NO_MEMBER and are_sound(word.cursors) and are_sound(word.released)
+        fits
+        and heartbeat.member != NO_MEMBER
+        and are_valid_ranges(heartbeat.cursors)
+        and are_valid_ranges(heartbeat.released)
     )

@@ -66,10 +66,10 @@ class GroupHandler:
 
     def __init__(self, core: GroupHandlerContext, settings: SequencerSettings) -> None:
         self._core = core
-        self._desk = core.directory_handler
+        self._directory_handler = core.directory_handler
         self._settings = settings
         self._timer = core.timers.add(self._tick)
-        self._term: GroupCoordinator | None = None
+        self._current_coordinator: GroupCoordinator | None = None
         self._stream_names: dict[int, str] = {}
         self._requests: dict[type[Message], Callable[[Any, Address], None]] = {
             OpenGroup: self._open,
@@ -86,29 +86,31 @@ class GroupHandler:
 
     def mark_leading(self, now: float) -> None:
         """Note that this replica leads at this time."""
-        if self._term is None:
-            self._term = GroupCoordinator(self._core, self._settings, self._timer, now)
-        self._term.pass_time(now)
+        if self._current_coordinator is None:
+            self._current_coordinator = GroupCoordinator(
+                self._core, self._settings, self._timer, now
+            )
+        self._current_coordinator.advance_clock(now)
 
     def on_deposed(self) -> None:
         """Forget all members."""
-        if self._term is not None:
-            self._term.end()
-            self._term = None
+        if self._current_coordinator is not None:
+            self._current_coordinator.end()
+            self._current_coordinator = None
 
     @property
-    def _sharing(self) -> GroupCoordinator:
-        assert self._term is not None
-        return self._term
+    def _coordinator(self) -> GroupCoordinator:
+        assert self._current_coordinator is not None
+        return self._current_coordinator
 
     def _tick(self, now: float) -> None:
-        self._sharing.tick(now)
+        self._coordinator.tick(now)
 
     # Requests.
 
     def _on_request(self, message: GroupMessage, sender: Address, now: float) -> None:
         # A group needs a stream, so the directory is open before there is anything to change.
-        if not self._desk.admits(message, sender, changes=False):
+        if not self._directory_handler.admits(message, sender, changes=False):
             return
         self.mark_leading(now)
         refusal = None
@@ -117,36 +119,36 @@ class GroupHandler:
         if not of_gateways and (problem := name_problem(name, "group")):
             refusal = GroupRefusal.MALFORMED, problem
         elif isinstance(message, GroupHeartbeat) and not (
-            refusal := self._sharing.handle_heartbeat(message, sender)
+            refusal := self._coordinator.handle_heartbeat(message, sender)
         ):
             return
 
         def confirmed(leads: bool) -> None:
             if not leads:
-                self._desk.come_back(message, sender)
+                self._directory_handler.ask_to_retry(message, sender)
             elif refusal is not None:
                 self._refuse(message, sender, *refusal)
             else:
                 self._requests[type(message)](message, sender)
 
-        self._desk.confirm(confirmed, now)
+        self._directory_handler.confirm(confirmed, now)
 
     def _refuse(self, message: Message, sender: Address, reason: GroupRefusal, text: str) -> None:
-        self._desk.send(sender, GroupRefused(message.request, reason, text))
+        self._directory_handler.send(sender, GroupRefused(message.request, reason, text))
 
     def _decide(
         self, command: DirectoryCommand, message: Message, sender: Address, then: Callable[[], None]
     ) -> None:
         def done(outcome: ApplyResult | None) -> None:
             if outcome is None:
-                self._desk.come_back(message, sender)
+                self._directory_handler.ask_to_retry(message, sender)
             elif outcome.accepted:
                 then()
             else:
                 reason = _REFUSALS.get(outcome.reason, GroupRefusal.MALFORMED)
                 self._refuse(message, sender, reason, outcome.reason)
 
-        self._desk.propose(command, done, self._sharing.now)
+        self._directory_handler.propose(command, done, self._coordinator.now)
 
     def _open(self, message: OpenGroup, sender: Address) -> None:
         directory, names = self._core.directory, tuple(sorted(set(message.streams)))
@@ -163,7 +165,7 @@ class GroupHandler:
             )
             self._refuse(message, sender, GroupRefusal.OTHER_STREAMS, text)
         else:
-            self._desk.send(sender, GroupDone(message.request, found[0]))
+            self._directory_handler.send(sender, GroupDone(message.request, found[0]))
 
     def _create(self, message: OpenGroup, sender: Address, names: tuple[str, ...]) -> None:
         ids = [self._core.directory.stream_id(name) for name in names]
@@ -178,13 +180,15 @@ class GroupHandler:
 
     def _reset(self, message: ResetGroup, sender: Address) -> None:
         def then() -> None:
-            self._desk.send(sender, GroupDone(message.request, message.group))
-            if (group := self._sharing.group(message.group)) is not None:
-                reset = (run.member for run in group.table.runs if run.fence > message.to.fence)
+            self._directory_handler.send(sender, GroupDone(message.request, message.group))
+            if (group := self._coordinator.group(message.group)) is not None:
+                reset = (
+                    slots.member for slots in group.table.ranges if slots.fence > message.to.fence
+                )
                 for owner in dict.fromkeys(reset):
-                    self._sharing.request_heartbeat(group.members.get(owner))
+                    self._coordinator.request_heartbeat(group.members.get(owner))
 
-        if self._sharing.group(message.group) is None:
+        if self._coordinator.group(message.group) is None:
             self._refuse(message, sender, GroupRefusal.NO_GROUP, NO_GROUP)
             return
         command = ResetRanges(message.group, message.to, message.forward_only, message.nonce)
@@ -192,14 +196,14 @@ class GroupHandler:
 
     def _remove(self, message: RemoveGroup, sender: Address) -> None:
         def then() -> None:
-            self._sharing.group(message.group)  # which forgets it
-            self._desk.send(sender, GroupDone(message.request, message.group))
+            self._coordinator.group(message.group)  # which forgets it
+            self._directory_handler.send(sender, GroupDone(message.request, message.group))
 
-        if (group := self._sharing.group(message.group)) is None:
+        if (group := self._coordinator.group(message.group)) is None:
             then()
         elif any(owner not in group.members for owner in filter(None, group.owned)):
             # Its slots are just being taken from a member that is gone.
-            self._desk.come_back(message, sender)
+            self._directory_handler.ask_to_retry(message, sender)
         else:
             self._decide(DeleteGroup(message.name, message.group), message, sender, then)
 
@@ -213,54 +217,58 @@ class GroupHandler:
         page: list[GroupSummary] = []
         named = 0
         for name in nsmallest(_LISTED_MAX, later):
-            page.append(self._look_at(name.decode())[1])
+            page.append(self._summarize(name.decode())[1])
             named += 1 + len(page[-1].streams)
             if named >= _LISTED_MAX:
                 break
         more, trim_mark = len(page) < len(later), self._core.state.trim_mark
-        self._desk.send(sender, GroupsAre(message.request, tuple(page), more, trim_mark))
+        self._directory_handler.send(
+            sender, GroupsAre(message.request, tuple(page), more, trim_mark)
+        )
 
     def _show(self, message: GetGroup, sender: Address) -> None:
         if find_group(self._core.directory, message.name) is None:
             text = f"there is no group {message.name!r}"
             self._refuse(message, sender, GroupRefusal.NO_GROUP, text)
             return
-        group, summary = self._look_at(message.name)
-        told = GroupIs(
+        group, summary = self._summarize(message.name)
+        reply = GroupIs(
             message.request,
             summary,
             group.table.fence,
             tuple(
                 RangeStatus(r.to_message(), r.member, *self._lag(r.cursor))
-                for r in group.table.runs
+                for r in group.table.ranges
             ),
             tuple(sorted(self._members(group), key=lambda each: each.target)),
             self._core.state.trim_mark,
             self._tail,
         )
-        self._desk.send(sender, told)
+        self._directory_handler.send(sender, reply)
 
-    def _look_at(self, name: str) -> tuple[CoordinatedGroup, GroupSummary]:
+    def _summarize(self, name: str) -> tuple[CoordinatedGroup, GroupSummary]:
         found = find_group(self._core.directory, name)
         assert found is not None
-        group = self._sharing.group(found[0])
+        group = self._coordinator.group(found[0])
         assert group is not None
-        cursor, members = min(run.cursor for run in group.table.runs), self._members(group)
+        cursor, members = min(slots.cursor for slots in group.table.ranges), self._members(group)
         longest_ms = max((held.for_ms for each in members for held in each.in_progress), default=0)
         return group, GroupSummary(
-            name, group.id, self._names(found[1]), len(members), len(group.table.runs), cursor,
+            name, group.id, self._names(found[1]), len(members), len(group.table.ranges), cursor,
             *self._lag(cursor), longest_ms,
         )  # fmt: skip
 
     def _members(self, group: CoordinatedGroup) -> list[MemberStatus]:
         found = []
         for id_, member in group.members.items():
-            stretch = group.stretches.of(id_)
-            if stretch != NO_SLOTS or id_ in group.owned:
-                word = None if member.last is None else member.last[0]
-                label, in_progress = ("", ()) if word is None else (word.label, word.in_progress)
-                silent_ms = round((self._sharing.awake_s - member.heard_s) * 1000)
-                found.append(MemberStatus(id_, label, stretch, silent_ms, in_progress))
+            target = group.targets.of(id_)
+            if target != NO_SLOTS or id_ in group.owned:
+                heartbeat = None if member.last is None else member.last[0]
+                label, in_progress = (
+                    ("", ()) if heartbeat is None else (heartbeat.label, heartbeat.in_progress)
+                )
+                silent_ms = round((self._coordinator.awake_s - member.heard_s) * 1000)
+                found.append(MemberStatus(id_, label, target, silent_ms, in_progress))
         return found
 
     @property

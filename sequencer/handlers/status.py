@@ -46,23 +46,23 @@ _ROLES = {
 
 
 def status_of(
-    request: RequestId, group: PaxosNode, views: UnitTracker, tail: Offset | None, now: float
+    request: RequestId, paxos: PaxosNode, tracker: UnitTracker, tail: Offset | None, now: float
 ) -> StatusIs:
     """Return the status; `tail` is None unless this replica grants."""
-    state = group.state
+    state = paxos.state
     return StatusIs(
         request=request,
-        replica=group.id,
-        incarnation=group.incarnation,
-        role=_ROLES.get(group.phase, ReplicaRole.ELECTING),
-        votes=group.votes,
+        replica=paxos.id,
+        incarnation=paxos.incarnation,
+        role=_ROLES.get(paxos.phase, ReplicaRole.ELECTING),
+        votes=paxos.votes,
         granting=tail is not None,
-        ballot=group.ballot,
-        leader=group.leader,
-        leader_heard_ms=None if group.leader is None else _leader_heard_ms(group, now),
-        chosen_until=group.chosen_until,
-        applied=group.applied,
-        snapshot=group.snapshot,
+        ballot=paxos.ballot,
+        leader=paxos.leader,
+        leader_heard_ms=None if paxos.leader is None else _leader_heard_ms(paxos, now),
+        chosen_until=paxos.chosen_until,
+        applied=paxos.applied,
+        snapshot=paxos.snapshot,
         layout=state.active,
         pending_epoch=state.intent.layout.epoch if state.intent is not None else None,
         tail=tail,
@@ -70,11 +70,11 @@ def status_of(
         closed_until=state.closed_until,
         trim_mark=state.trim_mark,
         lost=state.lost[:LOST_SHOWN_MAX],
-        units=tuple(views.status(unit, now) for unit in (*state.active.units, *state.registered)),
+        units=tuple(tracker.status(unit, now) for unit in (*state.active.units, *state.registered)),
         gone=_gone(state),
         replicas=tuple(
             ReplicaStatus(
-                member.id, member.incarnation, member.address, _heard_ms(group, member.id, now)
+                member.id, member.incarnation, member.address, _heard_ms(paxos, member.id, now)
             )
             for member in state.replicas
         ),
@@ -101,16 +101,16 @@ def _gone(state: ReplicaState) -> tuple[UnitId, ...]:
     return tuple(sorted({gone.unit for gone in state.left} - known)[:GONE_SHOWN_MAX])
 
 
-def _leader_heard_ms(group: PaxosNode, now: float) -> int:
-    if group.leader == group.id:
+def _leader_heard_ms(paxos: PaxosNode, now: float) -> int:
+    if paxos.leader == paxos.id:
         return 0
-    return max(0, round((now - group.leader_heard_at) * 1000))
+    return max(0, round((now - paxos.leader_heard_at) * 1000))
 
 
-def _heard_ms(group: PaxosNode, replica: ReplicaId, now: float) -> int | None:
-    if replica == group.id:
+def _heard_ms(paxos: PaxosNode, replica: ReplicaId, now: float) -> int | None:
+    if replica == paxos.id:
         return 0
-    heard = group.heard_at.get(replica)
+    heard = paxos.heard_at.get(replica)
     return None if heard is None else max(0, round((now - heard) * 1000))
 
 

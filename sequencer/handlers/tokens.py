@@ -103,15 +103,15 @@ class MedianWriteLatency:
     """How long the writes of a client take in the middle, as each says every few seconds."""
 
     def __init__(self) -> None:
-        self._told: deque[tuple[float, int]] = deque(maxlen=_SLOW_MAX)
+        self._reports: deque[tuple[float, int]] = deque(maxlen=_SLOW_MAX)
 
     def add(self, write_p50_us: int, now: float) -> None:
         """Take what a client says of its newest writes."""
-        self._told.append((now, write_p50_us))
+        self._reports.append((now, write_p50_us))
 
     def usual_us(self, now: float) -> int:
         """Return the median over all that clients said in the last seconds; 0: nothing."""
-        lately = sorted(told for at, told in self._told if now - at <= _KEPT_S)
+        lately = sorted(p50_us for at, p50_us in self._reports if now - at <= _KEPT_S)
         return lately[len(lately) // 2] if lately else 0
 
 
@@ -236,7 +236,7 @@ class Grants:
         """Always None: only the compiled twin has a role."""
         return None
 
-    def carry(self, carries: Carries, chains: list[list[Address]]) -> None:
+    def carry(self, relay_state: Carries, chains: list[list[Address]]) -> None:
         """Do nothing: only the role of the compiled twin sends entries on."""
 
     def known(self, request: RequestId) -> GrantFields | None:
@@ -427,7 +427,7 @@ class TokenHandler:
         if grants.reserving:
             return None
         # What is passed over before the next grant is no room for it.
-        size = grants.window(now) + self.outage.among
+        size = grants.window(now) + self.outage.chain_count
         left = grants.window_end - grants.next
         if left - self._wanted > size // 2:
             return None
@@ -470,16 +470,16 @@ class TokenHandler:
         return [(request, sender) for request, sender, _ in self._waiting.values()]
 
     def _has_room(self, count: int) -> bool:
-        return self.grants.has_room(self.outage.next_run(self.next, count).end - self.next)
+        return self.grants.has_room(self.outage.next_range(self.next, count).end - self.next)
 
     def _grant(self, request: GetToken, sender: Address, now: float) -> TokenReply:
-        run = self.outage.next_run(self.next, request.count)
-        if run.start > self.next:
-            self._passed_over += run.start - self.next
-            self.grants.pass_over(run.start - self.next, now)
+        offsets = self.outage.next_range(self.next, request.count)
+        if offsets.start > self.next:
+            self._passed_over += offsets.start - self.next
+            self.grants.pass_over(offsets.start - self.next, now)
         # Fewer than were asked for, if a chain that takes none comes between: who gets them asks
         # again for the others.
-        granted = self.grants.grant(request.request, run.end - run.start, now)
+        granted = self.grants.grant(request.request, offsets.end - offsets.start, now)
         return self._answer(request, sender, granted)
 
     def _answer(self, request: GetToken, sender: Address, granted: GrantFields) -> TokenReply:
@@ -569,7 +569,7 @@ class LeaderWaiters:
     @property
     def deadline(self) -> float | None:
         """When the first one is to be told that there is none; None: nobody waits."""
-        return next((seeker.until for seeker in self._waiting.values()), None)
+        return next((waiter.until for waiter in self._waiting.values()), None)
 
     def add(self, message: GetToken | RelayAppend | GetTail, sender: Address, now: float) -> bool:
         """Let somebody wait; False: too many do."""
@@ -582,9 +582,9 @@ class LeaderWaiters:
 
     def take(self, now: float = math.inf) -> list[LeaderWaiter]:
         """Return those who have waited long enough by `now`, and forget them; without it, all."""
-        ready = [seeker for seeker in self._waiting.values() if seeker.until <= now]
-        for seeker in ready:
-            del self._waiting[seeker.message.request]
+        ready = [waiter for waiter in self._waiting.values() if waiter.until <= now]
+        for waiter in ready:
+            del self._waiting[waiter.message.request]
         return ready
 
 
@@ -593,7 +593,7 @@ class LeaderWaiters:
 # That saves a client half a round trip, and costs a leader several times what a token does: so it
 # does it for small entries only, and for few.
 #
-# Rule `carried-once`: an entry leaves with the first answer to its question, or never. So what was
+# Rule `relayed-once`: an entry leaves with the first answer to its question, or never. So what was
 # answered is kept for each client as long as the epoch lasts; who finds no room any more is only
 # granted tokens. A client uses the id of a `RelayAppend` for nothing else.
 
@@ -631,9 +631,9 @@ class Carries:
         """Tell whether a client's newest request can be noted."""
         return len(self._last) < _CLIENTS_MAX or client in self._last
 
-    def note(self, request: RequestId, carried: RelayedFields | None) -> None:
+    def note(self, request: RequestId, relayed: RelayedFields | None) -> None:
         """Note a client's newest request."""
-        self._last[request.client] = request.sequence, carried
+        self._last[request.client] = request.sequence, relayed
 
     def has_time(self, size: int, now: float) -> bool:
         """Tell whether so many bytes may leave now, and count them."""
@@ -646,7 +646,7 @@ class Carries:
         return True
 
 
-_ASKED_BYTES = 120
+_REQUEST_BYTES = 120
 _ANSWER_BYTES = 100
 """What a request has beside its entry, at least, and what its client gets of the leader and of each
 unit, at most. All of that is no more than three times what came in the client's name (rule
@@ -656,15 +656,15 @@ unit, at most. All of that is no more than three times what came in the client's
 class RelayHandler:
     """Takes entries with the question for their offset. One serves one epoch, beside its desk."""
 
-    def __init__(self, desk: TokenHandler, layout: Layout, carries: Carries) -> None:
-        """Make one that grants what `desk` does, in the epoch of `layout`."""
-        self._desk = desk
+    def __init__(self, token_handler: TokenHandler, layout: Layout, relay_state: Carries) -> None:
+        """Make one that grants what `token_handler` does, in the epoch of `layout`."""
+        self._token_handler = token_handler
         self._layout = layout
-        self._carries = carries
+        self._carries = relay_state
         chains = [
             [layout.unit(id_).address for id_ in chain] for chain in layout.open_segment.chains
         ]
-        desk.grants.carry(carries, chains)
+        token_handler.grants.carry(relay_state, chains)
 
     def handle(
         self, message: RelayAppend, sender: Address, now: float, *, paused: bool
@@ -677,33 +677,33 @@ class RelayHandler:
             now: The time.
             paused: As for `TokenHandler.handle`.
         """
-        carries, request = self._carries, message.request
-        last = carries.last(request.client)
+        relay_state, request = self._carries, message.request
+        last = relay_state.last(request.client)
         if last is not None and request.sequence < last[0]:
             # Its client waits for it no more.
             return []
         is_first = last is None or request.sequence > last[0]
         if last is not None and not is_first and last[1] is not None:
-            return [TokenReply(sender, Relayed(request, self._desk.epoch, *last[1]))]
-        may_carry = is_first and carries.has_room(request.client)
-        if may_carry:
+            return [TokenReply(sender, Relayed(request, self._token_handler.epoch, *last[1]))]
+        may_relay = is_first and relay_state.has_room(request.client)
+        if may_relay:
             # From now on it leaves with this very answer, or never.
-            carries.note(request, None)
+            relay_state.note(request, None)
         reports = (message.oldest, message.write_p99_us, message.tokens_lost, message.tokens_used)
         asked = GetToken(request, message.epoch, 1, *reports)
-        answers = self._desk.handle(asked, sender, now, paused=paused)
+        answers = self._token_handler.handle(asked, sender, now, paused=paused)
         grant = answers[0].message if answers else None
-        if not (may_carry and isinstance(grant, Grant)):
+        if not (may_relay and isinstance(grant, Grant)):
             return answers
         chain = self._layout.chain_of(grant.offset)
         if not (
             message.offset <= grant.offset < message.offset + RELAY_OFFSETS_MAX
-            and (1 + len(chain)) * _ANSWER_BYTES <= 3 * (_ASKED_BYTES + len(message.entry))
-            and carries.has_time(len(chain) * len(message.entry), now)
+            and (1 + len(chain)) * _ANSWER_BYTES <= 3 * (_REQUEST_BYTES + len(message.entry))
+            and relay_state.has_time(len(chain) * len(message.entry), now)
         ):
             return answers
-        carried = grant.offset, grant.window_end, grant.write_p99_us, grant.lost_permille
-        carries.note(request, carried)
+        relayed = grant.offset, grant.window_end, grant.write_p99_us, grant.lost_permille
+        relay_state.note(request, relayed)
         entry = Deliver(
             request,
             grant.epoch,
@@ -716,5 +716,5 @@ class RelayHandler:
         # The entry first: what the client waits for longest is the answer of the last unit.
         return [
             *(TokenReply(unit.address, entry) for unit in chain),
-            TokenReply(sender, Relayed(request, grant.epoch, *carried)),
+            TokenReply(sender, Relayed(request, grant.epoch, *relayed)),
         ]

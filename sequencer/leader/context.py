@@ -22,7 +22,7 @@ from corfu.sequencer.state.model import ApplyResult, Command, ReplicaState
 from corfu.types import Address
 
 _FULL_S = 0.01
-_LOOK_S = 0.1
+_POLL_S = 0.1
 """How often it is looked whether a wait may end early."""
 
 
@@ -50,7 +50,7 @@ class TermContext(Struct, frozen=True):
     """Handed to each procedure; the process cancels them all when the term ends."""
 
     core: ReplicaCore
-    shell: ReplicaDriver
+    driver: ReplicaDriver
     settings: SequencerSettings
     rng: random.Random
     spawn: Spawn
@@ -63,21 +63,21 @@ class TermContext(Struct, frozen=True):
 
     def now(self) -> float:
         """Return the time."""
-        return self.shell.now()
+        return self.driver.now()
 
-    def located(self, unit: Unit) -> Unit:
+    def locate(self, unit: Unit) -> Unit:
         """Return a unit as the next layout is to list it: where it is now, by its number.
 
         Units and clients reach it there at each entry: no name server is to be needed for that.
         """
-        unit = self.core.whereabouts.located(unit)
-        at = self.shell.place(unit.address)
+        unit = self.core.locator.locate(unit)
+        at = self.driver.place(unit.address)
         return unit if at is None else replace(unit, address=at)
 
     async def ask(self, to: Address, message: Message, budget_s: float) -> Message | None:
         """Ask; None if nobody answered in time."""
         try:
-            return await self.shell.ask(to, message, budget_s)
+            return await self.driver.ask(to, message, budget_s)
         except UnansweredError:
             return None
 
@@ -95,12 +95,12 @@ class TermContext(Struct, frozen=True):
                 if not to.done():
                     to.set_result(outcome)
 
-            self.shell.run(self.core.propose(command, done, self.now()))
+            self.driver.run(self.core.propose(command, done, self.now()))
             outcome = await future
             if outcome is not None:
                 return outcome
             # Not proposed, as too much is under way; or the term is over, and this ends here.
-            await self.shell.sleep(_FULL_S)
+            await self.driver.sleep(_FULL_S)
 
 
 class RetryBackoff:
@@ -120,13 +120,13 @@ class RetryBackoff:
         settings = self._context.settings
         wait_s = self._next_s * self._context.rng.uniform(0.75, 1.0)
         self._next_s = min(max(2 * self._next_s, settings.backoff_s_min), settings.backoff_s_max)
-        shell = self._context.shell
+        driver = self._context.driver
         if until is None:
-            await shell.sleep(wait_s)
+            await driver.sleep(wait_s)
             return False
-        ends = shell.now() + wait_s
+        ends = driver.now() + wait_s
         while not until():
-            if shell.now() >= ends:
+            if driver.now() >= ends:
                 return False
-            await shell.sleep(min(_LOOK_S, max(0.0, ends - shell.now())))
+            await driver.sleep(min(_POLL_S, max(0.0, ends - driver.now())))
         return True

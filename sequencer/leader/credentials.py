@@ -82,11 +82,11 @@ ORDERS = (
 _ASK_S = 0.5
 """A server that takes longer counts as away."""
 
-_LOOK_S = 1.0
-_RETELL_S = 30.0
+_POLL_S = 1.0
+_RESEND_S = 30.0
 """Nothing shows that a replica was started on a new or an older folder."""
 
-_ASKED_MAX = 32
+_REQUESTS_MAX = 32
 _LOGGED_MAX = 256
 _USES_MAX = 4096
 
@@ -103,8 +103,8 @@ def _servers(context: TermContext) -> tuple[Server, ...]:
 
 def _address(context: TermContext, server: Server) -> Address:
     if isinstance(server, Unit):
-        return context.located(server).address
-    return context.core.paxos.place_of(server)
+        return context.locate(server).address
+    return context.core.paxos.address_of(server)
 
 
 def _addresses(layout: Layout) -> list[Address]:
@@ -115,14 +115,17 @@ class KeyHandler:
     """Takes what a replica is asked about keys, for as long as its process runs."""
 
     def __init__(
-        self, context: TermContext, keeper: KeyManager, asker: Callable[[RequestId], KeyName | None]
+        self,
+        context: TermContext,
+        keeper: KeyManager,
+        requester: Callable[[RequestId], KeyName | None],
     ) -> None:
-        """Make it; `asker` tells under which key a request has come."""
+        """Make it; `requester` tells under which key a request has come."""
         self._context = context
         self._keeper = keeper
-        self._asker = asker
+        self._requester = requester
         self._term: KeyDistributor | None = None
-        self._asked: set[RequestId] = set()
+        self._requests: set[RequestId] = set()
         self._logged: dict[Hashable, None] = {}
 
     def begin_term(self) -> KeyDistributor:
@@ -150,13 +153,13 @@ class KeyHandler:
         elif isinstance(message, GetKeyStatus | ListKeys):
             self._answer(message, sender, partial(self._status, message))
         elif isinstance(message, GetLogins):
-            self._context.shell.send(sender, self._logins(message))
+            self._context.driver.send(sender, self._logins(message))
         elif isinstance(message, KeyOrder) and term is not None:
-            asker = self._asker(message.request)
-            if task := self._answer(message, sender, partial(term.carry_out, message, asker)):
+            requester = self._requester(message.request)
+            if task := self._answer(message, sender, partial(term.execute, message, requester)):
                 term.track_task(task)
 
-    def note_order(self, order: Message, sender: Address) -> None:
+    def log_order(self, order: Message, sender: Address) -> None:
         """Log who gives an order, once however often it comes."""
         what = _order_text(order)
         # A tool states its goal again and again, to see how far it is.
@@ -166,7 +169,7 @@ class KeyHandler:
         self._logged[once] = None
         if len(self._logged) > _LOGGED_MAX:
             del self._logged[next(iter(self._logged))]
-        name = self._asker(order.request)
+        name = self._requester(order.request)
         key = "no key" if name is None else describe(self._context.core.directory, name)
         self._context.log(f"order from {sender} with {key}: {what}")
 
@@ -174,15 +177,15 @@ class KeyHandler:
         self, message: Message, sender: Address, work: Callable[[], Awaitable[Message]]
     ) -> asyncio.Task[None] | None:
         async def answer() -> None:
-            self._context.shell.send(sender, await work())
+            self._context.driver.send(sender, await work())
 
         # Readers must not use up the room that an admin needs to revoke their key.
-        most = _ASKED_MAX // 2 if isinstance(message, GetKeyStatus) else _ASKED_MAX
-        if message.request in self._asked or len(self._asked) >= most:
+        most = _REQUESTS_MAX // 2 if isinstance(message, GetKeyStatus) else _REQUESTS_MAX
+        if message.request in self._requests or len(self._requests) >= most:
             return None
-        self._asked.add(message.request)
+        self._requests.add(message.request)
         task = self._context.spawn(answer(), "asked about keys")
-        task.add_done_callback(lambda _: self._asked.discard(message.request))
+        task.add_done_callback(lambda _: self._requests.discard(message.request))
         return task
 
     def _logins(self, message: GetLogins) -> LoginsAre:
@@ -190,7 +193,7 @@ class KeyHandler:
         salt = ScramHash.SHA256.of(context.state.cluster + message.label.encode())[:16]
         names = names_of(context.core.directory, message.label, keeper.ids)
         # While keys are not required, a request without one passes for an admin's.
-        usable = keeper.usable(keeper.rules) if self._asker(message.request) else ()
+        usable = keeper.usable(keeper.rules) if self._requester(message.request) else ()
         logins = tuple(
             _login(key.key(role_of(name), number_of(name)), message.hash, salt)
             for name in names
@@ -202,14 +205,16 @@ class KeyHandler:
         return LoginsAre(message.request, keeper.rules.revision, salt, logins)
 
     async def _status(self, message: GetKeyStatus | ListKeys) -> KeysAre:
-        census, rules = await take_census(self._context), self._keeper.rules
+        inventory, rules = await collect_inventory(self._context), self._keeper.rules
         keys: tuple[ListedKey, ...] = ()
         if isinstance(message, ListKeys):
-            keys = KeyPlan(self._context.core.directory, rules, self._keeper.ids, census).listed()
+            keys = KeyPlan(
+                self._context.core.directory, rules, self._keeper.ids, inventory
+            ).listed()
         retired = tuple(ClusterKeyId(each) for each in rules.revoked if len(each) == 4)
         return KeysAre(
             message.request, rules.required, rules.current, retired,
-            census.servers, census.keyless, census.watched_s, keys,
+            inventory.servers, inventory.keyless, inventory.watched_s, keys,
         )  # fmt: skip
 
 
@@ -244,7 +249,7 @@ def _order_text(order: Message) -> str | None:
             return None
 
 
-async def take_census(context: TermContext) -> KeyInventory:
+async def collect_inventory(context: TermContext) -> KeyInventory:
     """Ask all servers which cluster keys they have, and whom they have heard."""
     servers = _servers(context)
     needed = (*context.state.replicas, *context.state.active.chain_units(Offset(0)))
@@ -253,7 +258,7 @@ async def take_census(context: TermContext) -> KeyInventory:
     heard = [uses for _, uses in answers if uses is not None and uses.cluster_keys]
     # Servers ask each other what programs ask, too; and so did those that have left.
     past = (at for each in context.state.history for at in _addresses(each))
-    own = set(map(context.shell.place, dict.fromkeys((*(each.address for each in found), *past))))
+    own = set(map(context.driver.place, dict.fromkeys((*(each.address for each in found), *past))))
     last: dict[KeyName | str, KeyUse] = {}
     for use in sorted((use for each in heard for use in each.uses), key=lambda use: use.ago_s):
         if use.address not in own:
@@ -267,14 +272,14 @@ async def take_census(context: TermContext) -> KeyInventory:
 
 
 async def _ask_server(context: TermContext, server: Server) -> tuple[ServerKeys, KeyUsesAre | None]:
-    at, new_request = _address(context, server), context.shell.new_request
+    at, new_request = _address(context, server), context.driver.new_request
     # An old version says nothing to the new question, but answers this one.
     old = (
         probe_of(server, context.state, new_request())
         if isinstance(server, Unit)
         else GetStatus(new_request())
     )
-    uses, lives = await asyncio.gather(
+    uses, old_reply = await asyncio.gather(
         context.ask(at, GetKeyUses(new_request()), _ASK_S), context.ask(at, old, _ASK_S / 2)
     )
     if isinstance(uses, KeyUsesAre) and uses.incarnation == server.incarnation:
@@ -282,7 +287,7 @@ async def _ask_server(context: TermContext, server: Server) -> tuple[ServerKeys,
         return ServerKeys(_named(server), at, Presence.ANSWERS, keys, uses.required), uses
     # Once keys are required an old version cannot be heard at all.
     rules = rules_of(context.core.directory) or OPEN
-    is_old = uses is None and isinstance(lives, Probed | StatusIs) and not rules.required
+    is_old = uses is None and isinstance(old_reply, Probed | StatusIs) and not rules.required
     presence = Presence.OLD_VERSION if is_old else Presence.AWAY
     return ServerKeys(_named(server), at, presence, (), required=False), None
 
@@ -303,13 +308,13 @@ class KeyDistributor:
         self._context = context
         self._keeper = keeper
         self._tasks: dict[asyncio.Task[None], None] = {}
-        self._telling: set[tuple[Incarnation, int]] = set()
-        self._told: dict[Incarnation, _RulesDelivery] = {}
+        self._in_flight: set[tuple[Incarnation, int]] = set()
+        self._deliveries: dict[Incarnation, _RulesDelivery] = {}
         self._deciding = asyncio.Lock()
         self._chosen: KeyRules | None = None
         self._forgotten: KeyRules | None = None
         """Rules that a server has and the directory has not: the replicas came from a backup."""
-        self._said: set[str] = set()
+        self._logged: set[str] = set()
         if keeper.keys:
             self.track_task(context.spawn(self._run(), "keys"))
 
@@ -335,19 +340,19 @@ class KeyDistributor:
 
     def may_join(self, spare: Unit) -> bool:
         """Tell if a spare has the key that it needs in a chain."""
-        rules, told = self._rules, self._told.get(spare.incarnation)
+        rules, delivery = self._rules, self._deliveries.get(spare.incarnation)
         if rules.current is None:
             return True
-        if told is None or told.answer is None:
+        if delivery is None or delivery.answer is None:
             # Then it could not have been heard without a key.
             return rules.required
-        return rules.current in told.answer.cluster_keys
+        return rules.current in delivery.answer.cluster_keys
 
     async def refusal(self, newcomer: Replica) -> str | None:
         """Tell the rules to a replica that is to become a member; return why it cannot."""
         if not self._keeper.keys:
             return None
-        answer, current = await self._tell(newcomer), self._rules.current
+        answer, current = await self._send_rules(newcomer), self._rules.current
         if current is None or (answer is not None and current in answer.cluster_keys):
             return None
         return f"replica {newcomer.id} lacks the cluster key: start it with --key cluster.key"
@@ -360,41 +365,43 @@ class KeyDistributor:
             return
         context, rules = self._context, self._rules
         for server in _servers(context):
-            under_way = server.incarnation, rules.revision
-            if under_way not in self._telling and self._is_due(server):
-                self._telling.add(under_way)
-                self.track_task(context.spawn(self._keep_telling(server, rules), "tell key rules"))
+            delivery_key = server.incarnation, rules.revision
+            if delivery_key not in self._in_flight and self._is_due(server):
+                self._in_flight.add(delivery_key)
+                self.track_task(context.spawn(self._deliver(server, rules), "tell key rules"))
 
     def _session(self, server: Server) -> Incarnation | None:
         seen = self._context.core.tracker.last_reply(server) if isinstance(server, Unit) else None
         return None if seen is None else seen.probed.session
 
     def _is_due(self, server: Server) -> bool:
-        told = self._told.get(server.incarnation)
+        delivery = self._deliveries.get(server.incarnation)
         return (
-            told is None
-            or (told.rules, told.session) != (self._rules, self._session(server))
-            or self._context.now() - told.at >= (_RETELL_S if told.answer else _ASK_S / 2)
+            delivery is None
+            or (delivery.rules, delivery.session) != (self._rules, self._session(server))
+            or self._context.now() - delivery.at >= (_RESEND_S if delivery.answer else _ASK_S / 2)
         )
 
-    async def _keep_telling(self, server: Server, rules: KeyRules) -> None:
-        await self._tell(server)
-        self._telling.discard((server.incarnation, rules.revision))
+    async def _deliver(self, server: Server, rules: KeyRules) -> None:
+        await self._send_rules(server)
+        self._in_flight.discard((server.incarnation, rules.revision))
         self.distribute_rules()
 
-    async def _tell(self, server: Server) -> KeyRulesStored | None:
+    async def _send_rules(self, server: Server) -> KeyRulesStored | None:
         context, rules = self._context, self._rules
         session, at = self._session(server), context.now()
-        message = SetKeyRules(context.shell.new_request(), rules, self._keeper.sign(rules))
+        message = SetKeyRules(context.driver.new_request(), rules, self._keeper.sign(rules))
         answer = await context.ask(_address(context, server), message, _ASK_S)
         if not isinstance(answer, KeyRulesStored) or answer.incarnation != server.incarnation:
             answer = None
         if rules != self._rules:
             return answer
-        self._told[server.incarnation] = _RulesDelivery(rules, session, at, answer)
+        self._deliveries[server.incarnation] = _RulesDelivery(rules, session, at, answer)
         if answer is None:
             return None
-        if rules.current not in (None, *answer.cluster_keys) and self._is_news(_named(server)):
+        if rules.current not in (None, *answer.cluster_keys) and self._is_first_time(
+            _named(server)
+        ):
             context.log(f"{_named(server)} lacks the cluster key in use: give it cluster.key")
         if answer.rules != rules and self._keeper.believes(answer):
             if answer.rules.revision >= max(1, rules.revision):
@@ -404,37 +411,39 @@ class KeyDistributor:
                 self._keeper.follow(answer.rules)
         return answer
 
-    def _is_news(self, text: str) -> bool:
-        is_news = text not in self._said
-        self._said.add(text)
-        return is_news
+    def _is_first_time(self, text: str) -> bool:
+        is_first = text not in self._logged
+        self._logged.add(text)
+        return is_first
 
     # Changing them.
 
     async def _run(self) -> None:
         while True:
             known = {server.incarnation for server in _servers(self._context)}
-            self._told = {who: told for who, told in self._told.items() if who in known}
+            self._deliveries = {
+                who: delivery for who, delivery in self._deliveries.items() if who in known
+            }
             self.distribute_rules()
             rules = self._rules
             has_newer = rules != OPEN and self._keeper.usable(rules)[-1:] != (rules.current,)
             if has_newer or self._forgotten is not None:
                 await self._renew()
-            await self._context.shell.doze(_LOOK_S)
+            await self._context.driver.doze(_POLL_S)
 
     async def _renew(self) -> None:
         """Make the changes that take no order: a new cluster's first rules, the next key."""
-        context, census = self._context, await take_census(self._context)
+        context, inventory = self._context, await collect_inventory(self._context)
         async with self._deciding:
-            before, plan = self._rules, self._plan(census)
-            replicas = census.servers[: len(context.state.replicas)]
+            before, plan = self._rules, self._plan(inventory)
+            replicas = inventory.servers[: len(context.state.replicas)]
             if self._forgotten is not None and plan.rules.current is not None:
                 plan.merge(self._forgotten)
                 self._forgotten = None
             elif plan.rules == before:
                 for newest in self._keeper.usable(before)[-1:]:
-                    lacking = census.lacking(newest, away=True)
-                    if lacking and self._is_news(lacking):
+                    lacking = inventory.lacking(newest, away=True)
+                    if lacking and self._is_first_time(lacking):
                         context.log(f"the cluster key {newest.hex()} is not in use yet: {lacking}")
                 return
             elif not before.revision and (
@@ -444,9 +453,9 @@ class KeyDistributor:
             # If it is refused, the next look finds the same reason for it again.
             await self._decide(plan, None)
 
-    def _plan(self, census: KeyInventory) -> KeyPlan:
-        plan = KeyPlan(self._context.core.directory, self._rules, self._keeper.ids, census)
-        if census.servers:
+    def _plan(self, inventory: KeyInventory) -> KeyPlan:
+        plan = KeyPlan(self._context.core.directory, self._rules, self._keeper.ids, inventory)
+        if inventory.servers:
             plan.choose_cluster_key()
         return plan
 
@@ -460,17 +469,17 @@ class KeyDistributor:
             context.log(f"the servers use the cluster key {current.hex()}")
         return outcome.reason
 
-    async def carry_out(self, order: KeyOrder, asker: KeyName | None) -> KeysChanged:
+    async def execute(self, order: KeyOrder, requester: KeyName | None) -> KeysChanged:
         """Carry out an order, and wait until the servers that answer have it on their disks."""
         try:
-            plan = await self._order(order, asker)
-            key = "" if order.dry_run else self._key_text(plan, order, asker)
+            plan = await self._order(order, requester)
+            key = "" if order.dry_run else self._key_text(plan, order, requester)
         except UsageError as refusal:
             return KeysChanged(order.request, str(refusal), (), (), (), "")
         pending: tuple[str, ...] = ()
         if not order.dry_run and not isinstance(order, CreateKey):
             servers, revision = _servers(self._context), self._rules.revision
-            answers = await asyncio.gather(*map(self._tell, servers))
+            answers = await asyncio.gather(*map(self._send_rules, servers))
             pending = tuple(
                 _named(server)
                 for server, answer in zip(servers, answers, strict=True)
@@ -478,7 +487,7 @@ class KeyDistributor:
             )
         return KeysChanged(order.request, "", tuple(plan.steps), tuple(plan.warnings), pending, key)
 
-    async def _order(self, order: KeyOrder, asker: KeyName | None) -> KeyPlan:
+    async def _order(self, order: KeyOrder, requester: KeyName | None) -> KeyPlan:
         context = self._context
         # A lost key must be out at once, whichever server is away.
         is_urgent = (
@@ -486,23 +495,23 @@ class KeyDistributor:
             and self._rules.current is not None
             and not re.fullmatch("[0-9a-f]{8}", order.label)
         )
-        census = KeyInventory() if is_urgent else await take_census(context)
+        inventory = KeyInventory() if is_urgent else await collect_inventory(context)
         async with self._deciding:
-            plan = self._plan(census)
+            plan = self._plan(inventory)
             if is_done(context.core.directory, order.request):
                 plan.steps.append(f"done: {_order_text(order)}")
                 return plan
-            plan.carry_out(order, asker)
+            plan.execute(order, requester)
             # Also if nothing changes: a late copy of this order must change nothing either.
             counts = not order.dry_run and (plan.steps or self._rules.revision)
             if counts and (refusal := await self._decide(plan, order.request)):
                 raise UsageError(refusal)
             return plan
 
-    def _key_text(self, plan: KeyPlan, order: KeyOrder, asker: KeyName | None) -> str:
+    def _key_text(self, plan: KeyPlan, order: KeyOrder, requester: KeyName | None) -> str:
         if not isinstance(order, CreateKey):
             return ""
-        name = None if asker is None else plan.made_by(order, asker)
+        name = None if requester is None else plan.made_by(order, requester)
         for cluster_key in self._keeper.keys:
             if name is not None and cluster_key.id == cluster_key_of(name):
                 return cluster_key.key(role_of(name), number_of(name)).text()

@@ -57,15 +57,15 @@ def droppable(
     # The one that is gone for longest first.
     for id_ in sorted(dead, key=lambda each: (-conditions[each].silent_s, each)):
         condition = conditions[id_]
-        mates = {mate for chain in _chains_of(layout, id_) for mate in chain} - {id_}
+        peers = {peer for chain in _chains_of(layout, id_) for peer in chain} - {id_}
         # What a Conflict has left behind only an operator may judge.
         if condition.frozen:
             continue
         # The doubt of a head is settled by what the others of its chain hold: this one, too.
-        if any(conditions[mate].doubt for mate in mates) and condition.silent_s < boot_grace_s:
+        if any(conditions[peer].doubt for peer in peers) and condition.silent_s < boot_grace_s:
             continue
         # One at a time: several that are missed at once are more likely a broken network.
-        if mates & chosen and condition.silent_s < second_s:
+        if peers & chosen and condition.silent_s < second_s:
             continue
         # With no living unit beside it, it goes from no chain.
         if any(not dead.issuperset(chain) for chain in _chains_of(layout, id_)):
@@ -86,8 +86,8 @@ def broken_links(
     found: dict[UnitId, UnitId] = {}
     for id_, condition in conditions.items():
         for other in condition.unreachable:
-            seen = conditions.get(other)
-            if condition.dead or seen is None or seen.dead or not _follows(layout, id_, other):
+            reply = conditions.get(other)
+            if condition.dead or reply is None or reply.dead or not _follows(layout, id_, other):
                 continue
             # The later one goes: what it holds, the other one holds as well. But a unit that
             # no longer reaches two different ones in a row has lost its own link.
@@ -121,7 +121,7 @@ class FailureDetector:
         self._lost: set[UnitKey] = set()
         self._accused: dict[UnitId, UnitId] = {}
 
-    def has_lost(self, unit: UnitId) -> None:
+    def mark_state_lost(self, unit: UnitId) -> None:
         """Note that a unit's answer to a seal shows that it has lost what it held."""
         found = self._context.state.active.unit(unit)
         self._lost.add((found.id, found.incarnation))
@@ -129,10 +129,12 @@ class FailureDetector:
     def record_activation(self, survey: UnitSurvey) -> None:
         """Note by whose word units were left out of the layout that is active now."""
         listed = {unit.id for unit in self._context.state.active.units}
-        for gone, word in self._links().items():
-            if gone in survey.drop:
-                self._accused[word] = gone
-        self._accused = {word: gone for word, gone in self._accused.items() if word in listed}
+        for dropped, reporter in self._links().items():
+            if dropped in survey.drop:
+                self._accused[reporter] = dropped
+        self._accused = {
+            reporter: dropped for reporter, dropped in self._accused.items() if reporter in listed
+        }
 
     def survey(self) -> UnitSurvey:
         """Return how the units are now."""
@@ -153,15 +155,17 @@ class FailureDetector:
             dead,
             drop,
             self._spares(),
-            answering=frozenset(unit.id for unit in layout.units if self._answers(unit)),
+            answering=frozenset(unit.id for unit in layout.units if self._is_responsive(unit)),
             doubtful=frozenset(id_ for id_, condition in conditions.items() if condition.doubt),
             frozen=frozenset(id_ for id_, condition in conditions.items() if condition.frozen),
         )
 
-    def _answers(self, unit: Unit) -> bool:
+    def _is_responsive(self, unit: Unit) -> bool:
         context = self._context
-        seen = context.core.tracker.last_reply(unit)
-        return seen is not None and context.now() - seen.heard_at <= context.settings.unit_silent_s
+        reply = context.core.tracker.last_reply(unit)
+        return (
+            reply is not None and context.now() - reply.heard_at <= context.settings.unit_silent_s
+        )
 
     def _links(self) -> dict[UnitId, UnitId]:
         layout = self._context.state.active
@@ -170,33 +174,33 @@ class FailureDetector:
 
     def _condition(self, unit: Unit) -> UnitCondition:
         context = self._context
-        now, views, settings = context.now(), context.core.tracker, context.settings
+        now, tracker, settings = context.now(), context.core.tracker, context.settings
         lost = (unit.id, unit.incarnation) in self._lost
-        silent_s = views.silent_s(unit, now)
-        seen = views.last_reply(unit)
+        silent_s = tracker.silent_s(unit, now)
+        reply = tracker.last_reply(unit)
         dead = lost or context.core.is_dead(unit, now)
-        if seen is None:
+        if reply is None:
             return UnitCondition(dead, silent_s, doubt=False, frozen=False)
-        unreachable = views.unreachable(seen, now) if silent_s < settings.unit_silent_s else ()
-        return UnitCondition(dead, silent_s, seen.probed.doubt, seen.probed.frozen, unreachable)
+        unreachable = tracker.unreachable(reply, now) if silent_s < settings.unit_silent_s else ()
+        return UnitCondition(dead, silent_s, reply.probed.doubt, reply.probed.frozen, unreachable)
 
     def _spares(self) -> tuple[Unit, ...]:
         """Return the registered units that answer this leader and may hold the cluster's data."""
         context = self._context
-        now, views, state = context.now(), context.core.tracker, context.state
+        now, tracker, state = context.now(), context.core.tracker, context.state
         usable: list[Unit] = []
         for unit in state.registered:
-            seen = views.last_reply(unit)
-            if seen is None or views.silent_s(unit, now) > context.settings.unit_silent_s:
+            reply = tracker.last_reply(unit)
+            if reply is None or tracker.silent_s(unit, now) > context.settings.unit_silent_s:
                 continue
             weaker = (
-                state.active.sync is SyncMode.ALWAYS and seen.probed.sync is not SyncMode.ALWAYS
+                state.active.sync is SyncMode.ALWAYS and reply.probed.sync is not SyncMode.ALWAYS
             )
-            if not weaker and not seen.probed.frozen and self._may_join(unit):
+            if not weaker and not reply.probed.frozen and self._may_join(unit):
                 usable.append(unit)
         # Who has more of the old entries has less to copy.
         return tuple(sorted(usable, key=lambda unit: (-self._tail(unit), unit.id)))
 
     def _tail(self, unit: Unit) -> int:
-        seen = self._context.core.tracker.last_reply(unit)
-        return 0 if seen is None else int(seen.probed.local_tail)
+        reply = self._context.core.tracker.last_reply(unit)
+        return 0 if reply is None else int(reply.probed.local_tail)

@@ -26,21 +26,21 @@ from corfu.sequencer.paxos.proposer import majority
 from corfu.sequencer.state.machine import (
     active_goals,
     apply,
-    cannot_be_cancelled,
+    cancel_problem,
+    find_replica,
     goal_record,
     is_listed,
-    member_of,
     reached,
     still_holds,
 )
 from corfu.sequencer.state.model import AddGoal, EndGoal, ReplaceReplica
-from corfu.sequencer.units.planner import GoalPreview, UnitSurvey, foresee, steps_left
+from corfu.sequencer.units.planner import GoalPreview, UnitSurvey, preview_goal, steps_left
 from corfu.types import Address, RequestId
 
 from .context import TermContext
 from .credentials import KeyDistributor
 
-_GOAL_LOOK_S = 0.05
+_POLL_S = 0.05
 _DRAINS = (GoalKind.DRAIN_UNIT, GoalKind.REPLACE_UNIT)
 
 
@@ -53,26 +53,26 @@ class GoalHandler:
         self._context = context
         self._survey = survey
         self._begun_at = context.now()
-        self._members = ReplicaReplacer(context, keys)
-        self._asked: dict[RequestId, asyncio.Task[None]] = {}
+        self._replacer = ReplicaReplacer(context, keys)
+        self._requests: dict[RequestId, asyncio.Task[None]] = {}
 
     def close(self) -> None:
         """Answer nobody any more: the next leader does."""
-        for task in self._asked.values():
+        for task in self._requests.values():
             task.cancel()
 
     def handle(self, request: SetGoal, sender: Address) -> None:
         """Answer in the background; a request that comes again while it is looked at is one."""
         context = self._context
-        if request.request in self._asked:
+        if request.request in self._requests:
             return
-        if len(self._asked) >= context.settings.waiting_max:
+        if len(self._requests) >= context.settings.waiting_max:
             epoch = context.state.active.epoch
             busy = Rejected(request.request, epoch, Rejection.BUSY, "too many wait")
-            context.shell.send(sender, busy)
+            context.driver.send(sender, busy)
             return
         task = context.spawn(self._answer(request, sender), "goal")
-        self._asked[request.request] = task
+        self._requests[request.request] = task
 
     async def advance(self) -> None:
         """Go on with each goal; end those that are reached, and those that must not go on."""
@@ -80,14 +80,14 @@ class GoalHandler:
         for goal in active_goals(context.state, *GoalKind):
             state = context.state
             if reached(state, goal):
-                if goal.replica is not None and not self._members.is_voting(goal.replica):
+                if goal.replica is not None and not self._replacer.is_voting(goal.replica):
                     continue
                 detail = f"reached in epoch {state.active.epoch}"
                 outcome = await context.decide(EndGoal(goal.id, done=True, detail=detail))
                 if outcome.accepted:
                     context.log(f"the {goal} is done")
             elif goal.kind is GoalKind.REPLACE_REPLICA:
-                await self._members.advance(goal)
+                await self._replacer.advance(goal)
             elif goal.kind is GoalKind.ABANDON_CHAIN and state.intent is None:
                 # The operator was wrong: what this unit holds is not gone.
                 back = sorted({*goal.units} & self._survey().answering)
@@ -100,9 +100,9 @@ class GoalHandler:
         try:
             await self._wait_for_views()
             reply = await (self._cancel(request) if request.undo else self._submit(request))
-            self._context.shell.send(sender, reply)
+            self._context.driver.send(sender, reply)
         finally:
-            del self._asked[request.request]
+            del self._requests[request.request]
 
     async def _wait_for_views(self) -> None:
         """Wait until this leader has heard the units, or they had time enough to be heard."""
@@ -114,7 +114,7 @@ class GoalHandler:
                 context.core.tracker.last_reply(u) for u in (*state.active.units, *state.registered)
             ):
                 return
-            await context.shell.sleep(_GOAL_LOOK_S)
+            await context.driver.sleep(_POLL_S)
 
     def _leader(self) -> Leader:
         core = self._context.core
@@ -126,27 +126,27 @@ class GoalHandler:
         known = self._known(goal)
         if known is not None:
             left = (
-                self._members.steps_left(goal)
+                self._replacer.steps_left(goal)
                 if goal.kind is GoalKind.REPLACE_REPLICA
                 else steps_left(context.state, self._survey(), self._leader())
             )
             return GoalIs(request.request, True, "", left, known)
         if goal.kind is GoalKind.REPLACE_REPLICA:
-            foreseen = await self._members.foresee(goal)
+            preview = await self._replacer.preview_goal(goal)
         else:
-            foreseen = foresee(context.state, self._survey(), goal, self._leader())
-        if foreseen.refusal is not None or request.dry_run:
-            return self._told(request, foreseen)
+            preview = preview_goal(context.state, self._survey(), goal, self._leader())
+        if preview.refusal is not None or request.dry_run:
+            return self._preview_reply(request, preview)
         outcome = await context.decide(AddGoal(goal))
         if not outcome.accepted:
             return GoalIs(request.request, False, outcome.reason, (), None)
         context.log(f"an operator asks for the {goal}")
         record = goal_record(context.state, goal.id)
-        return GoalIs(request.request, True, "", foreseen.steps, record)
+        return GoalIs(request.request, True, "", preview.steps, record)
 
-    def _told(self, request: SetGoal, foreseen: GoalPreview) -> GoalIs:
-        accepted = foreseen.refusal is None
-        return GoalIs(request.request, accepted, foreseen.refusal or "", foreseen.steps, None)
+    def _preview_reply(self, request: SetGoal, preview: GoalPreview) -> GoalIs:
+        accepted = preview.refusal is None
+        return GoalIs(request.request, accepted, preview.refusal or "", preview.steps, None)
 
     def _known(self, goal: Goal) -> GoalRecord | None:
         """Return the goal of this id, or one that wants the same and still holds."""
@@ -168,7 +168,7 @@ class GoalHandler:
         record = self._to_cancel(request.goal)
         if record is None:
             return GoalIs(request.request, False, f"there is no {request.goal}", (), None)
-        reason = cannot_be_cancelled(state, record)
+        reason = cancel_problem(state, record)
         steps: tuple[str, ...] = (f"the {record.goal} is lifted",)
         if record.goal.kind in _DRAINS:
             steps += (f"unit {record.goal.units[0]} may be used again",)
@@ -198,7 +198,7 @@ class GoalHandler:
 
 # A change of the members: what forbids it, and doing it.
 
-_HEARD_S = 1.0
+_REACHABLE_S = 1.0
 """A replica that was heard within this time is there."""
 
 
@@ -208,9 +208,9 @@ class ReplicaReplacer:
     def __init__(self, context: TermContext, keys: KeyDistributor) -> None:
         self._context = context
         self._keys = keys
-        self._said = ""
+        self._logged = ""
 
-    async def foresee(self, goal: Goal) -> GoalPreview:
+    async def preview_goal(self, goal: Goal) -> GoalPreview:
         """Return what would be done for a goal that is stated now, or why it is refused."""
         state = self._context.state
         _, outcome = apply(state, AddGoal(goal))
@@ -238,16 +238,16 @@ class ReplicaReplacer:
         context, new = self._context, goal.replica
         assert new is not None
         state = context.state
-        old = member_of(state, goal.replaced)
+        old = find_replica(state, goal.replaced)
         if old is None or is_listed(state.replicas, new):
             return  # the epoch of the next leading term publishes it
         if old.id == context.core.identity.replica:
             # Its own term would end with the change, and it could go on with nothing.
-            context.shell.run(context.core.hand_over(context.now()))
+            context.driver.run(context.core.hand_over(context.now()))
             return
         reason = self._majority_refusal(goal) or await self._newcomer_refusal(goal)
         if reason is not None:
-            self._say(f"the {goal} waits: {reason}")
+            self._log_once(f"the {goal} waits: {reason}")
             return
         await context.decide(ReplaceReplica(old.id, old.incarnation, new))
 
@@ -255,38 +255,40 @@ class ReplicaReplacer:
         """Tell whether a member votes: it leads, or has lately followed this leader."""
         core, now = self._context.core, self._context.now()
         own = new.id == core.identity.replica
-        return own or core.paxos.is_followed_by(new.id, now, _HEARD_S)
+        return own or core.paxos.is_followed_by(new.id, now, _REACHABLE_S)
 
     def _majority_refusal(self, goal: Goal) -> str | None:
         """Return why the group could be without a majority after the change."""
         state = self._context.state
         own = self._context.core.identity.replica
-        others = [member for member in state.replicas if member.id != goal.replaced]
-        there = [member for member in others if member.id == own or self._hears(member)]
+        others = [replica for replica in state.replicas if replica.id != goal.replaced]
+        reachable = [
+            replica for replica in others if replica.id == own or self._is_reachable(replica)
+        ]
         # The new one counts: it answers, and needs nobody's vote to get the state.
-        if len(there) + 1 < majority(len(state.replicas)):
-            silent = [member.id for member in others if member not in there]
+        if len(reachable) + 1 < majority(len(state.replicas)):
+            silent = [replica.id for replica in others if replica not in reachable]
             return f"replicas {silent} do not answer: no majority would be sure to be left"
         return None
 
-    def _hears(self, member: Replica) -> bool:
+    def _is_reachable(self, replica: Replica) -> bool:
         context = self._context
-        heard = context.core.paxos.heard_at.get(member.id)
-        return heard is not None and context.now() - heard < _HEARD_S
+        heard = context.core.paxos.heard_at.get(replica.id)
+        return heard is not None and context.now() - heard < _REACHABLE_S
 
     async def _newcomer_refusal(self, goal: Goal) -> str | None:
         """Return what is wrong with the replica that is to come."""
         context, new = self._context, goal.replica
         assert new is not None
         answer = await context.ask(
-            new.address, GetStatus(context.shell.new_request()), context.settings.seal_s
+            new.address, GetStatus(context.driver.new_request()), context.settings.seal_s
         )
         if not isinstance(answer, StatusIs):
             return f"replica {new.id} does not answer at {new.address}"
         if (answer.replica, answer.incarnation) != (new.id, new.incarnation):
             return f"another replica answers at {new.address}"
         if context.core.directory.is_open:
-            ask = GetDirectory(context.shell.new_request())
+            ask = GetDirectory(context.driver.new_request())
             answer = await context.ask(new.address, ask, context.settings.seal_s)
             if not isinstance(answer, DirectoryIs):
                 return f"replica {new.id} runs a version without streams: upgrade it first"
@@ -294,7 +296,7 @@ class ReplicaReplacer:
                 return f"replica {new.id} runs a version without Kafka gateways: upgrade it first"
         return await self._keys.refusal(new)
 
-    def _say(self, text: str) -> None:
-        if text != self._said:
-            self._said = text
+    def _log_once(self, text: str) -> None:
+        if text != self._logged:
+            self._logged = text
             self._context.log(text)

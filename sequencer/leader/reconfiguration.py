@@ -25,7 +25,7 @@ from .context import RetryBackoff, TermContext
 from .failure_detector import FailureDetector
 from .seal_check import seal_problems
 
-_UNWANTED_LOOK_S = 0.02
+_PLAN_POLL_S = 0.02
 """How often it is looked whether those who do not answer are wanted still."""
 
 _HAND_OVER_AFTER = 3
@@ -40,23 +40,23 @@ class Reconfigurator:
     def __init__(self, context: TermContext, detector: FailureDetector) -> None:
         self._context = context
         self._detector = detector
-        self._said: set[str] = set()
+        self._logged: set[str] = set()
 
     def plan(self) -> tuple[UnitSurvey, ProposeLayout]:
         """Return how the units are now, and the layout to propose for that."""
         state, core = self._context.state, self._context.core
         survey = self.survey()
         proposal = plan(state, survey, Leader(core.identity.replica, core.ballot))
-        return survey, self._located(proposal)
+        return survey, self._with_current_addresses(proposal)
 
-    def _located(self, proposal: ProposeLayout) -> ProposeLayout:
-        return replace(proposal, units=tuple(map(self._context.located, proposal.units)))
+    def _with_current_addresses(self, proposal: ProposeLayout) -> ProposeLayout:
+        return replace(proposal, units=tuple(map(self._context.locate, proposal.units)))
 
     def survey(self) -> UnitSurvey:
         """Return how the units are now."""
         return self._detector.survey()
 
-    def drops(self) -> bool:
+    def has_droppable_unit(self) -> bool:
         """Tell whether a unit is to be left out now."""
         return bool(self.survey().drop)
 
@@ -73,14 +73,14 @@ class Reconfigurator:
             survey, proposal = self.plan()
             units = successor(context.state, proposal).chain_units(context.state.closed_until)
             # No intent before all answer, or epochs storm.
-            if not await self._for_all(units, self._probe, "reached"):
+            if not await self._retry_for_all(units, self._probe, "reached"):
                 continue
             # That took its time. What is given up cannot be taken back, so it is looked at last:
             # a unit that answers by now is not gone.
             if self.plan()[1].abandoned != proposal.abandoned:
                 continue
             # A name may have been found only now.
-            outcome = await context.decide(self._located(proposal))
+            outcome = await context.decide(self._with_current_addresses(proposal))
             intent = context.state.intent
             if not outcome.accepted or intent is None:
                 context.log(f"the new layout was rejected: {outcome.reason}")
@@ -88,14 +88,14 @@ class Reconfigurator:
                 continue
             sealed = await self._seal_chains(intent.layout)
             if sealed is not None and await self._activate(intent.layout, sealed):
-                self._said.clear()
+                self._logged.clear()
                 self._detector.record_activation(survey)
-                context.core.made_epoch(intent.layout.epoch, reason)
-                self._tell(intent.layout, survey)
+                context.core.record_epoch_reason(intent.layout.epoch, reason)
+                self._log_activation(intent.layout, survey)
                 return sealed
             await backoff.wait()
 
-    def _tell(self, layout: Layout, survey: UnitSurvey) -> None:
+    def _log_activation(self, layout: Layout, survey: UnitSurvey) -> None:
         context = self._context
         chains = " ".join(
             "-".join(str(id_) for id_ in chain) for chain in layout.open_segment.chains
@@ -107,14 +107,14 @@ class Reconfigurator:
     async def _probe(self, unit: Unit) -> bool:
         answer = await probe(self._context, unit, self._context.settings.seal_s)
         if isinstance(answer, Refused) and answer.reason is Reason.WRONG_INCARNATION:
-            self._say(
+            self._log_once(
                 f"another folder than that of unit {unit.id} is at {unit.address}: start the one "
                 f"with the incarnation {unit.incarnation.hex()}; in a new cluster, make the "
                 "bootstrap anew with what the formats of the units have printed"
             )
         return isinstance(answer, Probed)
 
-    async def _for_all(self, units: tuple[Unit, ...], attempt: _Attempt, what: str) -> bool:
+    async def _retry_for_all(self, units: tuple[Unit, ...], attempt: _Attempt, what: str) -> bool:
         """Repeat `attempt` for each unit until it has succeeded once for all.
 
         Returns False as soon as a unit that lacks is no longer part of the plan.
@@ -127,14 +127,14 @@ class Reconfigurator:
             missing = await self._attempt(missing, attempt)
             if not missing:
                 return True
-            if self._unwanted(missing):
+            if self._any_unplanned(missing):
                 return False
             failures += 1
             names = ", ".join(f"{unit.id} at {unit.address}" for unit in missing)
-            self._say(f"waiting: no epoch can be made before these units are {what}: {names}")
+            self._log_once(f"waiting: no epoch can be made before these units are {what}: {names}")
             if failures >= _HAND_OVER_AFTER:
                 self._hand_over(missing)
-            if await backoff.wait(until=partial(self._unwanted, missing)):
+            if await backoff.wait(until=partial(self._any_unplanned, missing)):
                 return False
         return True
 
@@ -147,15 +147,15 @@ class Reconfigurator:
         try:
             pending = set(tasks)
             while pending:
-                _, pending = await asyncio.wait(pending, timeout=_UNWANTED_LOOK_S)
-                if pending and self._unwanted(tuple(tasks[each] for each in pending)):
+                _, pending = await asyncio.wait(pending, timeout=_PLAN_POLL_S)
+                if pending and self._any_unplanned(tuple(tasks[each] for each in pending)):
                     break
             return tuple(u for task, u in tasks.items() if not task.done() or not task.result())
         finally:
             for task in tasks:
                 task.cancel()
 
-    def _unwanted(self, units: tuple[Unit, ...]) -> bool:
+    def _any_unplanned(self, units: tuple[Unit, ...]) -> bool:
         """Tell whether one of these units would be no part of a layout planned now."""
         layout = successor(self._context.state, self.plan()[1])
         wanted = layout.chain_units(self._context.state.closed_until)
@@ -166,15 +166,15 @@ class Reconfigurator:
         context, settings = self._context, self._context.settings
         within_s = settings.unit_silent_s
         now = context.now()
-        unseen = [u for u in missing if not self._heard(u, now - within_s)]
+        unseen = [u for u in missing if not self._replied_since(u, now - within_s)]
         if any(context.core.tracker.reached_by_others(u, now, within_s) for u in unseen):
             context.log("other replicas reach units that this one does not: it hands over")
             rest_s = 4 * settings.election_s_max
-            context.shell.run(context.core.step_down(now, rest_s))
+            context.driver.run(context.core.step_down(now, rest_s))
 
-    def _heard(self, unit: Unit, since: float) -> bool:
-        seen = self._context.core.tracker.last_reply(unit)
-        return seen is not None and seen.heard_at >= since
+    def _replied_since(self, unit: Unit, since: float) -> bool:
+        last_reply = self._context.core.tracker.last_reply(unit)
+        return last_reply is not None and last_reply.heard_at >= since
 
     async def seal(self, unit: Unit, epoch: Epoch) -> Sealed | Refused | None:
         """Seal a unit; None if it did not answer, or another incarnation did.
@@ -182,11 +182,13 @@ class Reconfigurator:
         One that refuses because it has lost what it held counts as dead from then on.
         """
         context = self._context
-        seen = context.core.tracker.last_reply(unit)
+        last_reply = context.core.tracker.last_reply(unit)
         reply = (
-            None if seen is None else await _seal_process(context, unit, seen.probed.session, epoch)
+            None
+            if last_reply is None
+            else await _seal_process(context, unit, last_reply.probed.session, epoch)
         )
-        if seen is None or (isinstance(reply, Refused) and reply.reason is Reason.RESTARTED):
+        if last_reply is None or (isinstance(reply, Refused) and reply.reason is Reason.RESTARTED):
             # A seal is for one process, which its answer to a probe names. This one has not been
             # heard here yet.
             found = await probe(context, unit, context.settings.seal_s)
@@ -197,10 +199,10 @@ class Reconfigurator:
             )
         if isinstance(reply, Refused) and reply.reason is Reason.LOST_STATE:
             # It counts as dead, and is left out of the plan.
-            self._detector.has_lost(unit.id)
-            self._say(f"ALARM: unit {unit.id} refuses to be sealed: LOST_STATE")
+            self._detector.mark_state_lost(unit.id)
+            self._log_once(f"ALARM: unit {unit.id} refuses to be sealed: LOST_STATE")
         elif isinstance(reply, Refused) and reply.reason is not Reason.STALE_EPOCH:
-            self._say(f"unit {unit.id} refuses to be sealed: {reply.reason.name}")
+            self._log_once(f"unit {unit.id} refuses to be sealed: {reply.reason.name}")
         return reply
 
     async def _seal_chains(self, layout: Layout) -> dict[UnitId, Sealed] | None:
@@ -219,7 +221,7 @@ class Reconfigurator:
             return isinstance(reply, Sealed)
 
         units = layout.chain_units(self._context.state.closed_until)
-        if not await self._for_all(units, attempt, "sealed"):
+        if not await self._retry_for_all(units, attempt, "sealed"):
             return None
         if stale:
             self._context.log(f"units {stale} are sealed for a later epoch")
@@ -234,15 +236,17 @@ class Reconfigurator:
         if back:
             # Sealing may have taken long. An intent can still be replaced by one that keeps what
             # this unit holds; once it is active that is LOST.
-            self._say(f"units {sorted(back)} were to be abandoned, and answer: not without them")
+            self._log_once(
+                f"units {sorted(back)} were to be abandoned, and answer: not without them"
+            )
             return False
         problems = seal_problems(context.state, layout, sealed)
         if problems:
             # To activate would let a unit that has lost values decide about them.
-            self._say("ALARM: " + "; ".join(problem.text for problem in problems))
+            self._log_once("ALARM: " + "; ".join(problem.text for problem in problems))
             for problem in problems:
                 if problem.lost is not None and problem.lost in before:
-                    self._detector.has_lost(problem.lost)
+                    self._detector.mark_state_lost(problem.lost)
             return False
         first = layout.first_offset
         window = min(2 * context.settings.window_offsets_min, WINDOW_OFFSETS_MAX)
@@ -253,10 +257,10 @@ class Reconfigurator:
             context.log(f"the activation was rejected: {outcome.reason}")
         return outcome.accepted
 
-    def _say(self, text: str) -> None:
+    def _log_once(self, text: str) -> None:
         """Log a text once, not at each retry."""
-        if text not in self._said:
-            self._said.add(text)
+        if text not in self._logged:
+            self._logged.add(text)
             self._context.log(text)
 
 
@@ -265,7 +269,7 @@ async def _seal_process(
 ) -> Sealed | Refused | None:
     state = context.state
     message = Seal(
-        context.shell.new_request(), epoch, unit.id, unit.incarnation, session,
+        context.driver.new_request(), epoch, unit.id, unit.incarnation, session,
         state.sealed_epoch(unit.id, unit.incarnation),
         state.trim_mark, state.closed_until, state.lost,
     )  # fmt: skip
@@ -282,7 +286,7 @@ async def _seal_process(
 async def probe(context: TermContext, unit: Unit, budget_s: float) -> Probed | Refused | None:
     """Probe a unit and note its answer; Refused if another incarnation is there, None if nobody."""
     asked_at = context.now()
-    message = probe_of(unit, context.state, context.shell.new_request())
+    message = probe_of(unit, context.state, context.driver.new_request())
     reply = await context.ask(unit.address, message, budget_s)
     if not isinstance(reply, Probed):
         return reply if isinstance(reply, Refused) else None
@@ -298,7 +302,7 @@ async def install(context: TermContext, unit: Unit, layout: Layout) -> bool:
     # Activated layouts only: a unit must never serve an epoch that could still be replaced.
     assert layout == state.active
     message = Install(
-        context.shell.new_request(), unit.id, unit.incarnation, layout,
+        context.driver.new_request(), unit.id, unit.incarnation, layout,
         state.trim_mark, state.closed_until, context.core.window_end, state.lost,
     )  # fmt: skip
     reply = await context.ask(unit.address, message, context.settings.seal_s)

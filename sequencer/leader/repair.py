@@ -46,7 +46,7 @@ _ITEMS_MAX = 512
 
 _RESOLVES_MAX = 3
 """A verdict that the head could not carry out so often is looked into again."""
-_SOUND = frozenset({State.DATA, State.JUNK, State.TRIMMED, State.LOST})
+_INTACT = frozenset({State.DATA, State.JUNK, State.TRIMMED, State.LOST})
 
 
 class OffsetReport(Struct, frozen=True):
@@ -58,9 +58,9 @@ class OffsetReport(Struct, frozen=True):
     names_damage: bool
 
     @property
-    def sound(self) -> bool:
+    def intact(self) -> bool:
         """It holds the offset's value, whole."""
-        return self.held is not None and self.held.state in _SOUND
+        return self.held is not None and self.held.state in _INTACT
 
     @property
     def tentative(self) -> bool:
@@ -68,42 +68,42 @@ class OffsetReport(Struct, frozen=True):
         return self.held is not None and self.held.tentative
 
     @property
-    def knows_of_a_value(self) -> bool:
+    def had_durable_value(self) -> bool:
         """It has a damaged record that was durable once, so perhaps acknowledged."""
         return self.names_damage and not (self.held is not None and self.held.doubtful)
 
     @property
-    def soundly_empty(self) -> bool:
+    def certainly_empty(self) -> bool:
         """It never held anything there."""
         empty = self.held is None or self.held.state is State.EMPTY
         return empty and self.certain and not self.names_damage
 
 
-def resolution(offset: Offset, witnesses: list[OffsetReport], *, closed: bool) -> Resolution | None:
-    """Return how an offset is settled at the head, the first of the chain's `witnesses`.
+def resolution(offset: Offset, reports: list[OffsetReport], *, closed: bool) -> Resolution | None:
+    """Return how an offset is settled at the head, the first of the chain's `reports`.
 
     None if the head needs nothing. `closed`: the offset is below closed_until.
     """
-    head, others = witnesses[0], witnesses[1:]
-    if head.sound or (head.soundly_empty and not closed):
+    head, others = reports[0], reports[1:]
+    if head.intact or (head.certainly_empty and not closed):
         return None
     # A sound copy anywhere: every unit before it held the same, the head too. A tentative one is
     # the only entry that was ever written there: the head held it, or may decide for it now. Of one
     # that was only offered the head may have known nothing, but nobody was shown another value.
-    for witness in sorted(others, key=lambda each: each.tentative):
-        held = witness.held
-        if witness.sound and held is not None:
-            source = witness.unit.address if held.state is State.DATA else None
+    for report in sorted(others, key=lambda each: each.tentative):
+        held = report.held
+        if report.intact and held is not None:
+            source = report.unit.address if held.state is State.DATA else None
             return Resolution(offset, held.state, held.entry_id, held.digest, source)
     # Below closed_until each unit has held a value: no EMPTY there is believed.
     if closed:
         return _without_value(offset, State.LOST)
     # An acknowledged value is on every unit: one that soundly never held it proves that it was
     # not acknowledged.
-    if any(witness.soundly_empty for witness in others):
+    if any(report.certainly_empty for report in others):
         return _without_value(offset, State.EMPTY)
     # A chain of one has no witness, and a damaged record that was durable once was a value.
-    if not others or any(witness.knows_of_a_value for witness in witnesses):
+    if not others or any(report.had_durable_value for report in reports):
         return _without_value(offset, State.LOST)
     # All in doubt: an acknowledged record was synced by each of them, and would have to be
     # unreadable on all at once. What a power cut of all leaves is torn on all: never synced.
@@ -174,7 +174,7 @@ class DoubtResolver:
         context, head = self._context, self._head
         backoff = RetryBackoff(context)
         while True:
-            scrub = Scrub(context.shell.new_request(), head.id, head.incarnation, start=False)
+            scrub = Scrub(context.driver.new_request(), head.id, head.incarnation, start=False)
             reply = await context.ask(head.address, scrub, context.settings.seal_s)
             if isinstance(reply, ScrubIs):
                 return reply.offsets
@@ -198,7 +198,7 @@ class DoubtResolver:
                     break
                 at += 1
             end = Offset(min(last + 1, first + BLOCK_OFFSETS, segment.end or OFFSET_MAX))
-            found, _ = await self._look(segment, first % step, Range(first, end))
+            found, _ = await self._inspect_chain(segment, first % step, Range(first, end))
             items += found
         for start in range(0, len(items), _ITEMS_MAX):
             await self._resolve(items[start : start + _ITEMS_MAX], all_known=False)
@@ -213,14 +213,14 @@ class DoubtResolver:
                 start = part.start
                 while start < part.end:
                     end = min(part.end, Offset(start + BLOCK_OFFSETS))
-                    found, start = await self._look(segment, index, Range(start, end))
+                    found, start = await self._inspect_chain(segment, index, Range(start, end))
                     items += found
                     while len(items) > _ITEMS_MAX:
                         await self._resolve(items[:_ITEMS_MAX], all_known=False)
                         del items[:_ITEMS_MAX]
         return await self._resolve(items, all_known=True)
 
-    async def _look(
+    async def _inspect_chain(
         self, segment: Segment, index: int, part: Range
     ) -> tuple[list[Resolution], Offset]:
         """Ask every unit of the chain about a range; returns up to where all have answered."""
@@ -235,16 +235,16 @@ class DoubtResolver:
         start = max(part.start, mark)
         for number in range(start + (index - start) % step, end, step):
             offset = Offset(number)
-            witnesses = [
-                self._witness(unit, offset, held.get(offset))
+            reports = [
+                self._report(unit, offset, held.get(offset))
                 for unit, held in zip(chain, known, strict=True)
             ]
-            settled = resolution(offset, witnesses, closed=offset < closed_until)
+            settled = resolution(offset, reports, closed=offset < closed_until)
             if settled is not None:
                 found.append(settled)
         return found, end
 
-    def _witness(self, unit: Unit, offset: Offset, held: InspectedOffset | None) -> OffsetReport:
+    def _report(self, unit: Unit, offset: Offset, held: InspectedOffset | None) -> OffsetReport:
         answer = self._sealed.get(unit.id)
         named = offset in self._named.get(unit.id, ())
         return OffsetReport(unit, held, answer is not None and not answer.doubt, named)
@@ -253,7 +253,7 @@ class DoubtResolver:
         context = self._context
         backoff = RetryBackoff(context)
         while True:
-            inspect = Inspect(context.shell.new_request(), part.start, part.end)
+            inspect = Inspect(context.driver.new_request(), part.start, part.end)
             reply = await context.ask(unit.address, inspect, context.settings.seal_s)
             if (
                 isinstance(reply, Inspected)
@@ -286,7 +286,7 @@ class DoubtResolver:
         backoff = RetryBackoff(context)
         for _ in range(_RESOLVES_MAX):
             message = Resolve(
-                context.shell.new_request(), epoch, head.id, head.incarnation,
+                context.driver.new_request(), epoch, head.id, head.incarnation,
                 tuple(items), all_known,
             )  # fmt: skip
             reply = await context.ask(head.address, message, context.settings.seal_s)
@@ -318,11 +318,11 @@ _REST_S_MAX = 0.05
 
 _VALUES = (State.DATA, State.JUNK, State.LOST)
 
-Held = dict[Offset, InspectedOffset]
+HeldOffsets = dict[Offset, InspectedOffset]
 
 
 def chosen_items(
-    offsets: range, sources: list[tuple[Unit, Held]], lost: frozenset[Offset]
+    offsets: range, sources: list[tuple[Unit, HeldOffsets]], lost: frozenset[Offset]
 ) -> tuple[RebuildItem, ...] | None:
     """Return what a chain holds at `offsets`, from units that hold it soundly.
 
@@ -364,7 +364,7 @@ class Rebuilder:
     def __init__(self, context: TermContext, layout: Layout) -> None:
         self._context = context
         self._layout = layout
-        self._told: set[tuple[UnitId, Offset]] = set()
+        self._logged: set[tuple[UnitId, Offset]] = set()
         self._refused: Reason | None = None
 
     async def run(self) -> None:
@@ -374,9 +374,9 @@ class Rebuilder:
         # What is to be done changes only with the layout, and then another of these runs.
         while todo := [each for each in rebuilds(context.state) if each.reached < each.end]:
             moved, closed = False, context.state.closed_until
-            for goal in todo:
-                while (at := self._reached(goal)) < goal.end:
-                    copied = await self._copy(goal, at, min(goal.end, Offset(at + _RECORD_OFFSETS)))
+            for task in todo:
+                while (at := self._reached(task)) < task.end:
+                    copied = await self._copy(task, at, min(task.end, Offset(at + _RECORD_OFFSETS)))
                     if copied is None:
                         return
                     moved |= copied
@@ -391,23 +391,23 @@ class Rebuilder:
     def _closed_more(self, closed: Offset) -> bool:
         return self._context.state.closed_until > closed
 
-    def _reached(self, goal: RebuildTask) -> Offset:
-        place = (goal.unit, goal.start, goal.chain)
+    def _reached(self, task: RebuildTask) -> Offset:
+        place = (task.unit, task.start, task.chain)
         for now in rebuilds(self._context.state):
             if (now.unit, now.start, now.chain) == place:
                 return now.reached
-        return goal.end
+        return task.end
 
-    async def _copy(self, goal: RebuildTask, start: Offset, end: Offset) -> bool | None:
+    async def _copy(self, task: RebuildTask, start: Offset, end: Offset) -> bool | None:
         """Copy a part, then record it; False if that has to wait, None if the epoch is over."""
         context = self._context
         if context.state.closed_until < end:
             return False
-        if (goal.unit.id, goal.start) not in self._told:
-            self._told.add((goal.unit.id, goal.start))
+        if (task.unit.id, task.start) not in self._logged:
+            self._logged.add((task.unit.id, task.start))
             context.log(
-                f"unit {goal.unit.id} is rebuilt from {start} to {goal.end}, "
-                f"chain {'-'.join(str(id_) for id_ in goal.sources)}"
+                f"unit {task.unit.id} is rebuilt from {start} to {task.end}, "
+                f"chain {'-'.join(str(id_) for id_ in task.sources)}"
             )
         backoff = RetryBackoff(context)
         failures = 0
@@ -417,7 +417,7 @@ class Rebuilder:
             # What was trimmed meanwhile nobody holds any more.
             at = max(at, min(end, context.state.trim_mark))
             until = min(end, Offset(at + BLOCK_OFFSETS))
-            copied = await self._piece(goal, at, until)
+            copied = await self._copy_block(task, at, until)
             if copied is None:
                 failures += 1
                 if failures >= _FAILURES_MAX:
@@ -427,52 +427,52 @@ class Rebuilder:
             failures = 0
             backoff.reset()
             at = until
-            await context.shell.sleep(rest_s(context.settings, context.now() - began, copied))
+            await context.driver.sleep(rest_s(context.settings, context.now() - began, copied))
         outcome = await context.decide(
             RecordRebuilt(
-                self._layout.epoch, goal.unit.id, goal.unit.incarnation, start, end,
-                goal.chains, goal.chain,
+                self._layout.epoch, task.unit.id, task.unit.incarnation, start, end,
+                task.chains, task.chain,
             )
         )  # fmt: skip
         if not outcome.accepted:
             context.log(f"a rebuild could not be recorded: {outcome.reason}")
         return True if outcome.accepted else None
 
-    async def _piece(self, goal: RebuildTask, start: Offset, end: Offset) -> int | None:
+    async def _copy_block(self, task: RebuildTask, start: Offset, end: Offset) -> int | None:
         """Have one block copied and compared; returns how many bytes it took, None to try again."""
         context = self._context
-        offsets = range(start + (goal.chain - start) % goal.chains, end, goal.chains)
-        items = await self._items(goal, start, end, offsets)
+        offsets = range(start + (task.chain - start) % task.chains, end, task.chains)
+        items = await self._items(task, start, end, offsets)
         if items is None:
             return None
         message = Rebuild(
-            context.shell.new_request(), self._layout.epoch, goal.unit.id, goal.unit.incarnation,
+            context.driver.new_request(), self._layout.epoch, task.unit.id, task.unit.incarnation,
             context.state.trim_mark, context.state.closed_until, items,
         )  # fmt: skip
-        reply = await context.ask(goal.unit.address, message, 5 * context.settings.seal_s)
+        reply = await context.ask(task.unit.address, message, 5 * context.settings.seal_s)
         if isinstance(reply, Refused) and reply.reason is not self._refused:
             self._refused = reply.reason
-            context.log(f"unit {goal.unit.id} refuses to be rebuilt: {reply.reason.name}")
+            context.log(f"unit {task.unit.id} refuses to be rebuilt: {reply.reason.name}")
         if not isinstance(reply, RebuildDone) or (reply.unit, reply.incarnation) != (
-            goal.unit.id,
-            goal.unit.incarnation,
+            task.unit.id,
+            task.unit.incarnation,
         ):
             return None
         return reply.copied_bytes
 
     async def _items(
-        self, goal: RebuildTask, start: Offset, end: Offset, offsets: range
+        self, task: RebuildTask, start: Offset, end: Offset, offsets: range
     ) -> tuple[RebuildItem, ...] | None:
         if not offsets:
             return ()
-        sources: list[tuple[Unit, Held]] = []
+        sources: list[tuple[Unit, HeldOffsets]] = []
         lost = frozenset(
             Offset(offset)
             for each in self._context.state.lost
             for offset in range(max(start, each.start), min(end, each.end))
         )
         # One unit of the chain is enough, unless it has damage.
-        for id_ in goal.sources:
+        for id_ in task.sources:
             unit = self._layout.unit(id_)
             answer = await self._inspect(unit, start, end)
             if answer is None:
@@ -481,20 +481,22 @@ class Rebuilder:
             sources.append((unit, held))
             if mark > start:
                 # Trimmed while it was asked: its entries are gone, and need not be copied.
-                offsets = range(offsets.start + _up(mark - offsets.start, goal.chains), end,
-                                goal.chains)  # fmt: skip
+                offsets = range(offsets.start + _round_up(mark - offsets.start, task.chains), end,
+                                task.chains)  # fmt: skip
             items = chosen_items(offsets, sources, lost)
             if items is not None:
                 return items
         return None
 
-    async def _inspect(self, unit: Unit, start: Offset, end: Offset) -> tuple[Held, Offset] | None:
+    async def _inspect(
+        self, unit: Unit, start: Offset, end: Offset
+    ) -> tuple[HeldOffsets, Offset] | None:
         """Return what a unit holds in a range, and its trim mark; None if it does not answer."""
         context = self._context
-        held: Held = {}
+        held: HeldOffsets = {}
         at, mark = start, Offset(0)
         while at < end:
-            inspect = Inspect(context.shell.new_request(), at, end)
+            inspect = Inspect(context.driver.new_request(), at, end)
             reply = await context.ask(unit.address, inspect, context.settings.seal_s)
             if not isinstance(reply, Inspected) or reply.start != at or reply.end <= at:
                 return None
@@ -505,6 +507,6 @@ class Rebuilder:
         return held, mark
 
 
-def _up(distance: int, step: int) -> int:
+def _round_up(distance: int, step: int) -> int:
     """Return the least multiple of `step` that is at least `distance` (and at least 0)."""
     return max(0, -(-distance // step) * step)

@@ -29,12 +29,12 @@ from corfu.types import Address, Offset, Range, RequestId, UnitId
 
 from .context import TermContext
 
-_ASKED_MAX = 16
+_REQUESTS_MAX = 16
 
 _BLOCKS_PER_TURN = 256
 """After adding up so many that it knows, a leader grants tokens again."""
 
-_IDLE_STATEMENTS = 100
+_IDLE_SAMPLES = 100
 """While nothing is appended the clock is stated so often in a retention's time. What is not stated
 is lost if all replicas restart, and entries stay that much longer."""
 
@@ -66,10 +66,10 @@ class RetentionManager:
         """Answer in the background; who is not taken now asks again."""
 
         async def answer() -> None:
-            self._context.shell.send(sender, await self._answer(request))
+            self._context.driver.send(sender, await self._answer(request))
             del self._tasks[request.request]
 
-        if request.request not in self._tasks and len(self._tasks) <= _ASKED_MAX:
+        if request.request not in self._tasks and len(self._tasks) <= _REQUESTS_MAX:
             self._tasks[request.request] = self._context.spawn(answer(), "asked of retention")
 
     @property
@@ -79,30 +79,30 @@ class RetentionManager:
     async def _run(self) -> None:
         while True:
             self._wake.clear()
-            await self._state_tail()
+            await self._record_tail()
             await self._trim()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self._context.settings.sample_s):
                     await self._wake.wait()
 
-    async def _state_tail(self) -> None:
+    async def _record_tail(self) -> None:
         context = self._context
         state, time_s = context.state, self._retention.time_s
         ages = context.core.ages_at(context.now())
         # Not the tail itself: an offset that is granted may be written much later.
-        grown = state.closed_until > max(ages.stated_tail, state.trim_mark)
+        grown = state.closed_until > max(ages.recorded_tail, state.trim_mark)
         ageing = time_s and state.closed_until > state.trim_mark
-        if grown or (ageing and ages.unstated_s * _IDLE_STATEMENTS >= time_s):
+        if grown or (ageing and ages.unrecorded_s * _IDLE_SAMPLES >= time_s):
             await context.decide(ages.sample_command(state.closed_until, state.trim_mark))
 
     async def _trim(self) -> None:
         context, retention = self._context, self._retention
         mark = self._mark_by_time(retention)
-        looked_at = retention, context.state.closed_until
-        if retention.size_bytes and looked_at != self._settled:
-            measuring = SizeMeasurement(context, self._sizes)
-            mark = max(mark, await measuring.start_of_newest(retention.size_bytes))
-            self._settled = None if measuring.unmeasured else looked_at
+        checked = retention, context.state.closed_until
+        if retention.size_bytes and checked != self._settled:
+            measurement = SizeMeasurement(context, self._sizes)
+            mark = max(mark, await measurement.start_of_newest(retention.size_bytes))
+            self._settled = None if measurement.unmeasured else checked
         async with self._deciding:
             if retention == self._retention and mark > context.state.trim_mark:
                 # All below is closed, and probes bring the mark to the units.
@@ -137,14 +137,17 @@ class RetentionManager:
         context = self._context
         state, mark = context.state, self._mark_by_time(retention)
         oldest_s = int(context.core.ages.recorded_age_s(state.trim_mark))
-        measuring, held, going = SizeMeasurement(context, self._sizes), 0, 0
+        measurement, held, trimmable = SizeMeasurement(context, self._sizes), 0, 0
         if measure:
             if retention.size_bytes:
-                mark = max(mark, await measuring.start_of_newest(retention.size_bytes))
-            held, going = await measuring.below(state.closed_until), await measuring.below(mark)
-        unmeasured = tuple(sorted(measuring.unmeasured))
+                mark = max(mark, await measurement.start_of_newest(retention.size_bytes))
+            held, trimmable = (
+                await measurement.below(state.closed_until),
+                await measurement.below(mark),
+            )
+        unmeasured = tuple(sorted(measurement.unmeasured))
         return RetentionIs(
-            request, retention, state.trim_mark, mark, held, going, oldest_s, unmeasured
+            request, retention, state.trim_mark, mark, held, trimmable, oldest_s, unmeasured
         )
 
 
@@ -191,7 +194,7 @@ class SizeMeasurement:
 
     async def _bytes_in(self, offsets: Range) -> int:
         if offsets.start % (_BLOCKS_PER_TURN * MEASURE_OFFSETS) == 0:
-            await self._context.shell.sleep(0)
+            await self._context.driver.sleep(0)
         if offsets in self._known:
             return self._known[offsets]
         layout = self._context.state.active
@@ -212,7 +215,7 @@ class SizeMeasurement:
         context = self._context
         for id_ in reversed(chain):
             if id_ not in self._silent:
-                ask = Measure(context.shell.new_request(), part.start, part.end, chains, number)
+                ask = Measure(context.driver.new_request(), part.start, part.end, chains, number)
                 reply = await context.ask(
                     layout.unit(id_).address, ask, context.settings.probe_budget_s
                 )

@@ -49,7 +49,7 @@ INSTALL_S = 0.3
 
 _INSTALL_GRACE_S = 1.0
 _WATCHES_PER_PROBE = 2
-_LOOK_S = 1.0
+_IDLE_POLL_S = 1.0
 """How often a leader looks what to change while nothing has: some changes wait for their time."""
 
 _TRIMMED_MAX = 256
@@ -64,14 +64,14 @@ class EpochRunner:
         context: TermContext,
         layout: Layout,
         sealed: Mapping[UnitId, Sealed],
-        maker: Reconfigurator,
+        reconfigurator: Reconfigurator,
         goals: GoalHandler,
-        noticed: asyncio.Event,
+        wakeup: asyncio.Event,
     ) -> None:
         self._context = context
-        self._maker = maker
+        self._reconfigurator = reconfigurator
         self._goals = goals
-        self._noticed = noticed
+        self._wakeup = wakeup
         self.layout = layout
         self._sealed = sealed
         self._sessions = {id_: answer.session for id_, answer in sealed.items()}
@@ -90,7 +90,7 @@ class EpochRunner:
                 self._start(self._install(unit), f"install {unit.id}") for unit in self.layout.units
             ]
             await self._wait_for_installs(installs)
-            context.shell.run(context.core.begin_granting(context.now()))
+            context.driver.run(context.core.begin_granting(context.now()))
             self._start(self.closer.run(), "close")
             self._start(self.closer.watch(), "look what to close")
             self._start(Rebuilder(context, self.layout).run(), "rebuild")
@@ -124,7 +124,7 @@ class EpochRunner:
         sealed = unit.id in self._sealed
         while True:
             if not sealed:
-                answer = await self._maker.seal(unit, self.layout.epoch)
+                answer = await self._reconfigurator.seal(unit, self.layout.epoch)
                 if isinstance(answer, Sealed):
                     sealed = True
                     # The first one: a process that comes after it serves nothing of this epoch.
@@ -142,8 +142,8 @@ class EpochRunner:
         doubtful = answer is not None and (
             answer.doubt or any(block.named for block in answer.blocks)
         )
-        seen = self._context.core.tracker.last_reply(unit)
-        if doubtful or (seen is not None and seen.probed.doubt):
+        last_reply = self._context.core.tracker.last_reply(unit)
+        if doubtful or (last_reply is not None and last_reply.probed.doubt):
             resolver = DoubtResolver(self._context, self.layout, unit, self._sealed)
             if not await resolver.run():
                 # No later epoch could tell more: wait for an operator, not for another seal.
@@ -157,7 +157,7 @@ class EpochRunner:
         units = self.layout.chain_units(Offset(0))
         while True:
             await self._goals.advance()
-            self._noticed.clear()
+            self._wakeup.clear()
             for unit in units:
                 reason = self._needs_epoch(unit)
                 if reason is not None:
@@ -165,16 +165,16 @@ class EpochRunner:
             reason = self._needs_other_chains()
             if reason is not None:
                 return reason
-            busy = context.core.tracker.needs_watching or active_goals(context.state, *GoalKind)
-            pause_s = context.settings.probe_s / _WATCHES_PER_PROBE if busy else _LOOK_S
+            busy = context.core.tracker.has_suspects or active_goals(context.state, *GoalKind)
+            pause_s = context.settings.probe_s / _WATCHES_PER_PROBE if busy else _IDLE_POLL_S
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):
-                    await self._noticed.wait()
+                    await self._wakeup.wait()
 
     def _needs_other_chains(self) -> str | None:
         """Return why the chains should change, None if they should not, or not yet."""
         context = self._context
-        survey, proposal = self._maker.plan()
+        survey, proposal = self._reconfigurator.plan()
         if not changes(context.state, proposal):
             return None
         stood = {id_ for s in self.layout.segments for chain in s.chains for id_ in chain}
@@ -192,30 +192,30 @@ class EpochRunner:
         return None
 
     def _needs_epoch(self, unit: Unit) -> str | None:
-        seen = self._context.core.tracker.last_reply(unit)
-        if seen is None:
+        last_reply = self._context.core.tracker.last_reply(unit)
+        if last_reply is None:
             return None
-        if self._context.located(unit) != unit:
+        if self._context.locate(unit) != unit:
             return f"unit {unit.id} is at another address"
         # A probe from before the install tells of the restart that this epoch was made for.
         installed_at = self._installed_at.get((unit.id, unit.incarnation))
         since = self._begun_at + _INSTALL_GRACE_S if installed_at is None else installed_at
-        if seen.probed.restarted and seen.asked_at >= since:
+        if last_reply.probed.restarted and last_reply.asked_at >= since:
             return f"unit {unit.id} has restarted"
         # A folder as old as to know of no epoch at all tells of no restart: it is new to itself.
-        if self._sessions.get(unit.id, seen.probed.session) != seen.probed.session:
+        if self._sessions.get(unit.id, last_reply.probed.session) != last_reply.probed.session:
             return f"unit {unit.id} has restarted"
-        return self._keeps_doubt(unit, seen)
+        return self._persistent_doubt(unit, last_reply)
 
-    def _keeps_doubt(self, unit: Unit, seen: ProbeReply) -> str | None:
+    def _persistent_doubt(self, unit: Unit, last_reply: ProbeReply) -> str | None:
         """Return why a head's new damage needs an epoch, None if there is none, or not yet."""
         resolved_at = self._resolved_at.get(unit.id)
-        if resolved_at is None or not seen.probed.doubt or seen.asked_at < resolved_at:
+        if resolved_at is None or not last_reply.probed.doubt or last_reply.asked_at < resolved_at:
             self._doubted_at.pop(unit.id, None)
             return None
         # A head that can name what it lost copies it without stopping anybody.
-        since = self._doubted_at.setdefault(unit.id, seen.asked_at)
-        if seen.asked_at - since < self._context.settings.mend_s:
+        since = self._doubted_at.setdefault(unit.id, last_reply.asked_at)
+        if last_reply.asked_at - since < self._context.settings.mend_s:
             return None
         return f"unit {unit.id} is in doubt"
 
@@ -226,31 +226,31 @@ class LeaderTerm:
     def __init__(self, context: TermContext, keys: KeyDistributor) -> None:
         self._context = context
         self._keys = keys
-        self._noticed = asyncio.Event()
-        self._wishes = self._current_wishes()
-        self._served: EpochRunner | None = None
+        self._wakeup = asyncio.Event()
+        self._plan_inputs = self._current_plan_inputs()
+        self._runner: EpochRunner | None = None
         self._trims: dict[RequestId, asyncio.Task[None]] = {}
         self._trimmed: OrderedDict[RequestId, TrimReached] = OrderedDict()
-        self._maker = Reconfigurator(context, FailureDetector(context, keys.may_join))
-        self._goals = GoalHandler(context, self._maker.survey, keys)
-        self._retainer = RetentionManager(context)
-        self._out: frozenset[int] = frozenset()
+        self._reconfigurator = Reconfigurator(context, FailureDetector(context, keys.may_join))
+        self._goals = GoalHandler(context, self._reconfigurator.survey, keys)
+        self._retention_manager = RetentionManager(context)
+        self._outage_chains: frozenset[int] = frozenset()
         """The chains of which was told that they take no appends."""
 
     async def run(self) -> None:
         """Make an epoch and serve it, again and again, until cancelled."""
         context = self._context
-        maker = self._maker
+        reconfigurator = self._reconfigurator
         backoffs: dict[str, tuple[RetryBackoff, float]] = {}
         reason = "a new leader"
         try:
             while True:
-                sealed = await maker.create_epoch(reason)
-                self._served = EpochRunner(
-                    context, context.state.active, sealed, maker, self._goals, self._noticed
+                sealed = await reconfigurator.create_epoch(reason)
+                self._runner = EpochRunner(
+                    context, context.state.active, sealed, reconfigurator, self._goals, self._wakeup
                 )
-                reason = await self._served.run()
-                if context.state.active.epoch and maker.drops():
+                reason = await self._runner.run()
+                if context.state.active.epoch and reconfigurator.has_droppable_unit():
                     # No backoff: the dead unit already blocks appends, and each unit can be dropped
                     # only once.
                     continue
@@ -268,44 +268,44 @@ class LeaderTerm:
 
     def end(self) -> None:
         """Stop at once what must not run in the next term, also if `run` never began."""
-        self._retainer.close()
+        self._retention_manager.close()
 
-    def handle_event(self, what: TermEvent) -> None:
+    def handle_event(self, event: TermEvent) -> None:
         """Take what the core tells of the term."""
-        match what:
+        match event:
             case UnitsChanged():
                 self._keys.distribute_rules()
-                self._tell_of_outage()
-                self._noticed.set()
+                self._log_outage()
+                self._wakeup.set()
             case StateChanged():
                 self._keys.distribute_rules()
-                self._retainer.start_if_ready()
-                wishes = self._current_wishes()
-                if wishes != self._wishes:
+                self._retention_manager.start_if_ready()
+                plan_inputs = self._current_plan_inputs()
+                if plan_inputs != self._plan_inputs:
                     # Layouts are made for these.
-                    self._wishes = wishes
-                    self._noticed.set()
+                    self._plan_inputs = plan_inputs
+                    self._wakeup.set()
             case TrimRequested(request, sender):
                 self._begin_trim(request, sender)
             case GoalRequested(request, sender):
                 self._goals.handle(request, sender)
             case RetentionRequested(request, sender):
-                self._retainer.handle(request, sender)
+                self._retention_manager.handle(request, sender)
 
-    def _tell_of_outage(self) -> None:
+    def _log_outage(self) -> None:
         outage = self._context.core.outage
-        if outage.chains == self._out:
+        if outage.chains == self._outage_chains:
             return
-        self._out = outage.chains
+        self._outage_chains = outage.chains
         if outage.chains:
             self._context.log(
                 f"ALARM: the units {list(outage.missing)} do not answer, and no epoch can be made "
-                f"without them: {len(outage.chains)} of {outage.among} chains take no appends"
+                f"without them: {len(outage.chains)} of {outage.chain_count} chains take no appends"
             )
         else:
             self._context.log("all chains take appends again")
 
-    def _current_wishes(self) -> tuple[object, ...]:
+    def _current_plan_inputs(self) -> tuple[object, ...]:
         state = self._context.state
         return state.registered, state.rebuilt, state.goals, state.drained
 
@@ -315,7 +315,7 @@ class LeaderTerm:
             return
         if request.request in self._trimmed:
             # The answer was lost. Done again, it would count nothing: all is freed by now.
-            self._context.shell.send(sender, self._trimmed[request.request])
+            self._context.driver.send(sender, self._trimmed[request.request])
             return
         if len(self._trims) >= self._context.settings.waiting_max:
             return
@@ -328,9 +328,9 @@ class LeaderTerm:
             self._trimmed[request.request] = reached
             if len(self._trimmed) > _TRIMMED_MAX:
                 self._trimmed.popitem(last=False)
-            self._context.shell.send(sender, reached)
+            self._context.driver.send(sender, reached)
         finally:
             del self._trims[request.request]
 
     def _closer(self) -> OffsetCloser | None:
-        return None if self._served is None else self._served.closer
+        return None if self._runner is None else self._runner.closer

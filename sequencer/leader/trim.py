@@ -58,7 +58,7 @@ class OffsetCloser:
         """
         context = self._context
         while True:
-            await context.shell.doze(context.settings.hole_sweep_s)
+            await context.driver.doze(context.settings.hole_sweep_s)
             if self._target() > context.state.closed_until:
                 self._wake.set()
 
@@ -101,7 +101,7 @@ class OffsetCloser:
         offset = _first_of_chain(part.start, index, len(segment.chains))
         while offset < part.end:
             fill = Fill(
-                context.shell.new_request(), layout.epoch, offset, part.end, only_if_written=False
+                context.driver.new_request(), layout.epoch, offset, part.end, only_if_written=False
             )
             reply = await context.ask(head.address, fill, context.settings.seal_s)
             if (
@@ -183,7 +183,7 @@ class TrimOperation:
             closer = self._closer()
             if closer is not None:
                 closer.close_now(target)
-            await context.shell.sleep(_CLOSE_POLL_S)
+            await context.driver.sleep(_CLOSE_POLL_S)
         await context.decide(RaiseTrimMark(target))
 
     async def _push(self, unit: Unit, mark: Offset) -> None:
@@ -206,7 +206,7 @@ class TrimOperation:
             freeing = [u for u, reply in self._after.items() if reply.freeing and u in listed]
             if not freeing:
                 return
-            await context.shell.sleep(_FREEING_POLL_S)
+            await context.driver.sleep(_FREEING_POLL_S)
             await self._ask_each(tuple(freeing), mark, self._after)
 
     async def _ask_each(
@@ -221,7 +221,7 @@ class TrimOperation:
     async def _ask(self, unit: Unit, mark: Offset, budget_s: float) -> Trimmed | None:
         context = self._context
         message = TrimTo(
-            context.shell.new_request(), unit.id, unit.incarnation,
+            context.driver.new_request(), unit.id, unit.incarnation,
             mark, context.state.closed_until,
         )  # fmt: skip
         reply = await context.ask(unit.address, message, budget_s)

@@ -103,15 +103,15 @@ class Acceptor:
         self.accepted[slot] = (ballot, value)
         return AcceptedRecord(slot, ballot, value)
 
-    def end_doubt(self, told: list[OpenSlot]) -> list[AcceptedRecord | PromisedRecord]:
+    def end_doubt(self, reported: list[OpenSlot]) -> list[AcceptedRecord | PromisedRecord]:
         """End the doubt: take over what the others hold, and vote again.
 
         The caller has made its promised ballot known to a majority of the others, who therefore
         accept nothing lower any more; any majority that counted a forgotten vote of this
-        acceptor has a member among them, so what that vote was for is in `told`.
+        acceptor has a member among them, so what that vote was for is in `reported`.
         """
         records: list[AcceptedRecord | PromisedRecord] = []
-        for open_slot in told:
+        for open_slot in reported:
             if open_slot.slot <= self.snapshot:
                 continue
             held = self.accepted.get(open_slot.slot)

@@ -57,7 +57,7 @@ class PaxosHost(Protocol):
     """The replica around a Paxos node, as Paxos sees it. All calls are synchronous."""
 
     @property
-    def waits_since(self) -> float | None:
+    def probe_overdue_since(self) -> float | None:
         """The time from which a storage unit's probe reply is overdue; None if none is."""
         ...
 
@@ -88,15 +88,15 @@ class NodeEvents(Protocol):
     """The Paxos node as its roles see it: the events that one role reports to the others."""
 
     @property
-    def core(self) -> PaxosHost:
+    def host(self) -> PaxosHost:
         """The replica that hosts the node."""
         ...
 
-    def met_higher(self, ballot: Ballot, now: float) -> None:
+    def observe_ballot(self, ballot: Ballot, now: float) -> None:
         """Handle a ballot seen in a message, which may be higher than this node's own."""
         ...
 
-    def heard_leader(self, replica: ReplicaId, now: float) -> None:
+    def observe_leader(self, replica: ReplicaId, now: float) -> None:
         """Handle a message from the current leader."""
         ...
 
@@ -108,11 +108,11 @@ class NodeEvents(Protocol):
         """Stop leading, or stop campaigning."""
         ...
 
-    def applied_slots(self, applied: list[AppliedSlot], now: float) -> None:
+    def on_slots_applied(self, applied: list[AppliedSlot], now: float) -> None:
         """Handle newly applied slots; the list is empty after a snapshot was installed."""
         ...
 
-    def caught_up(self, source: ReplicaId, chosen_until: Slot, now: float) -> None:
+    def on_catchup_reply(self, source: ReplicaId, chosen_until: Slot, now: float) -> None:
         """Handle the end of a catch-up reply from `source`."""
         ...
 
@@ -142,15 +142,15 @@ class PaxosContext:
         self.leader_heard_at = now
         self.waits_longer = False
         """Whether it waits longer for the next heartbeat, and has told the leader that it does."""
-        self.misses_leader = False
+        self.leader_overdue = False
         """Whether that heartbeat is late: what its leader saw to it may have to do soon."""
         self.timeout_at = now + settings.election_s_max
         self.round_seen = self.acceptor.promised.round
         self.installed = self.acceptor.snapshot
         self.admitted_at: Slot | None = None
-        self._found: dict[Incarnation, Address] = {}
+        self._moved_to: dict[Incarnation, Address] = {}
         """Where members are that have moved, until the members list says so."""
-        self.look_for_own_place()
+        self.check_admission()
         self._session = session
         self._rng = rng
         self._out = outbox
@@ -175,28 +175,28 @@ class PaxosContext:
     @property
     def others(self) -> list[Replica]:
         """The other members."""
-        return [member for member in self.state.replicas if member.id != self.id]
+        return [known for known in self.state.replicas if known.id != self.id]
 
-    def is_member(self, id_: ReplicaId, incarnation: Incarnation) -> bool:
+    def is_in_cluster(self, id_: ReplicaId, incarnation: Incarnation) -> bool:
         """Tell if exactly this replica belongs to the group."""
         return any(m.id == id_ and m.incarnation == incarnation for m in self.state.replicas)
 
-    def look_for_own_place(self) -> None:
+    def check_admission(self) -> None:
         """Note the first slot after which this replica is known to be a member."""
-        if self.admitted_at is None and self.is_member(self.id, self.incarnation):
+        if self.admitted_at is None and self.is_in_cluster(self.id, self.incarnation):
             self.admitted_at = self.applied
 
     @property
     def was_replaced(self) -> bool:
         """Tell if this replica was a member, and by what it has applied is none any more."""
-        return self.admitted_at is not None and not self.is_member(self.id, self.incarnation)
+        return self.admitted_at is not None and not self.is_in_cluster(self.id, self.incarnation)
 
     @property
     def may_vote(self) -> bool:
         """Tell if its answers count."""
         # A member votes only with a state that admits it: it then knows all that was chosen
         # before it was a member.
-        return self.acceptor.votes and self.is_member(self.id, self.incarnation)
+        return self.acceptor.votes and self.is_in_cluster(self.id, self.incarnation)
 
     def has_room(self, body_bytes: int) -> bool:
         """Tell if a vote of this size can be journalled; else it is not given."""
@@ -248,24 +248,24 @@ class PaxosContext:
 
     def send(self, to: ReplicaId, message: PaxosMessage, *, ordered: bool = True) -> None:
         """Send to a member, itself included."""
-        for member in self.state.replicas:
-            if member.id == to:
-                self._out.send(self.place_of(member), message, ordered=ordered)
+        for known in self.state.replicas:
+            if known.id == to:
+                self._out.send(self.address_of(known), message, ordered=ordered)
 
-    def place_of(self, member: Replica) -> Address:
+    def address_of(self, known: Replica) -> Address:
         """Return where a member is: at the address in the members list, unless it has moved."""
-        return self._found.get(member.incarnation, member.address)
+        return self._moved_to.get(known.incarnation, known.address)
 
-    def record_address(self, member: Replica) -> None:
+    def record_address(self, known: Replica) -> None:
         """Note that a member was found at another address than the members list names."""
-        self._found[member.incarnation] = member.address
+        self._moved_to[known.incarnation] = known.address
 
     def heard_from(self, replica: ReplicaId, sender: Address) -> None:
         """Note where a member's message came from: it may have moved back."""
-        if self._found:
-            for member in self.state.replicas:
-                if member.id == replica and member.address == sender:
-                    self._found.pop(member.incarnation, None)
+        if self._moved_to:
+            for known in self.state.replicas:
+                if known.id == replica and known.address == sender:
+                    self._moved_to.pop(known.incarnation, None)
 
     def send_to(self, address: Address, message: Message) -> None:
         """Send to a replica that is no member, as far as is known here."""

@@ -61,12 +61,12 @@ class Learner:
         # Without gaps: a command's result depends on all commands before it.
         while (following := Slot(self.applied + 1)) in self._waiting:
             chosen = self._waiting.pop(following)
-            members = self.state.replicas
+            replicas = self.state.replicas
             outcome = self._apply(following, chosen)
             self.applied = following
             if self.watch is not None:
                 self.watch(following, chosen, self.directory)
-            self._forget_unless(members)
+            self._drop_waiting_if_reconfigured(replicas)
             self._kept[following] = chosen
             self._kept.pop(Slot(following - self._keep_slots), None)
             if following % DIGEST_SLOTS == 0:
@@ -88,23 +88,23 @@ class Learner:
     def install(self, slot: Slot, state: ReplicaState, directory: Directory) -> None:
         """Take over state and directory as of `slot`, which is above what is applied."""
         assert slot > self.applied
-        members = self.state.replicas
+        replicas = self.state.replicas
         self.state = state
         self.applied = slot
         self.directory = directory
         self._take_digest()
         self._kept.clear()
         self._waiting = {s: v for s, v in self._waiting.items() if s > slot}
-        self._forget_unless(members)
+        self._drop_waiting_if_reconfigured(replicas)
 
-    def _forget_unless(self, members: tuple[Replica, ...]) -> None:
+    def _drop_waiting_if_reconfigured(self, replicas: tuple[Replica, ...]) -> None:
         """Forget what waits behind a change of the members: it was counted with other votes.
 
         A leader counts votes for several slots at once. If a lower one turns out to be a change,
         which another leader had proposed and a later one found, then a majority of the old members
         has chosen nothing behind it: those slots are the new members' to choose.
         """
-        if self.state.replicas != members:
+        if self.state.replicas != replicas:
             self._waiting.clear()
 
     def missed(self, from_slot: Slot, bytes_max: int) -> tuple[ChosenValue, ...] | None:

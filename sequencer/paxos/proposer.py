@@ -20,16 +20,16 @@ ProposalCallback = Callable[[ApplyResult | None], None]
 """Told what applying a command did; None: the term ended first, it may still be chosen."""
 
 
-def majority(members: int) -> int:
+def majority(replicas: int) -> int:
     """Return how many of so many members any two majorities have one in common of."""
-    return members // 2 + 1
+    return replicas // 2 + 1
 
 
 class ElectionAttempt(Struct):
     """One try to win a ballot: the votes that came in, by member."""
 
     ballot: Ballot
-    members: tuple[Replica, ...]
+    replicas: tuple[Replica, ...]
     request: RequestId
     from_slot: Slot
     asked_at: float
@@ -62,7 +62,7 @@ class ElectionAttempt(Struct):
         if promise is not None and chosen_until < promise.chosen_until:
             self.promises[replica] = replace(promise, chosen_until=chosen_until)
 
-    def tells_of_change(self, above: Slot) -> bool:
+    def has_membership_change(self, above: Slot) -> bool:
         """Tell if a vote above `above` is for a change of the members, perhaps chosen."""
         votes = self.highest(above).values()
         return any(changes_membership(vote.value) for vote in votes)
@@ -119,14 +119,16 @@ class Proposals:
         self._next = Slot(self._next + 1)
         return proposal
 
-    def accepted(self, member: ReplicaId, ballot: Ballot, slot: Slot, members: int) -> bytes | None:
+    def accepted(
+        self, member: ReplicaId, ballot: Ballot, slot: Slot, replicas: int
+    ) -> bytes | None:
         """Count a vote; returns the value if that makes it chosen."""
         proposal = self._open.get(slot)
         # Votes at different ballots make no majority together, however many they are.
         if proposal is None or ballot != self.ballot or proposal.chosen:
             return None
         proposal.accepted_by.add(member)
-        if len(proposal.accepted_by) < majority(members):
+        if len(proposal.accepted_by) < majority(replicas):
             return None
         proposal.chosen = True
         return proposal.value
@@ -171,7 +173,7 @@ class Proposals:
         return len(self._open)
 
 
-def votes_again(answers: Mapping[ReplicaId, Promise], others: int, *, blank: bool) -> bool:
+def may_vote_again(answers: Mapping[ReplicaId, Promise], others: int, *, blank: bool) -> bool:
     """Tell if an acceptor in doubt may vote again, once it took over what `answers` tell.
 
     Args:
@@ -181,7 +183,7 @@ def votes_again(answers: Mapping[ReplicaId, Promise], others: int, *, blank: boo
     """
     # Any majority that counted a forgotten vote has a member in every majority of the others,
     # and these have promised a higher ballot since.
-    if most_remember(answers, others):
+    if majority_without_doubt(answers, others):
         return True
     wanted = majority(others)
     if blank:
@@ -195,7 +197,7 @@ def votes_again(answers: Mapping[ReplicaId, Promise], others: int, *, blank: boo
     return others - doubtful < wanted
 
 
-def most_remember(answers: Mapping[ReplicaId, Promise], others: int) -> bool:
+def majority_without_doubt(answers: Mapping[ReplicaId, Promise], others: int) -> bool:
     """Tell if a majority of the others have answered, and know all that they ever answered."""
     return sum(not answer.doubt for answer in answers.values()) >= majority(others)
 

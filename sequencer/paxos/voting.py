@@ -22,83 +22,83 @@ from .context import NodeEvents, PaxosContext
 class VoteHandler:
     """Answers phase 1 and phase 2."""
 
-    def __init__(self, member: PaxosContext, learning: CatchupHandler, group: NodeEvents) -> None:
-        self._member = member
-        self._learning = learning
-        self._group = group
+    def __init__(self, context: PaxosContext, catchup: CatchupHandler, node: NodeEvents) -> None:
+        self._context = context
+        self._catchup = catchup
+        self._node = node
 
     def on_prepare(self, message: Prepare, now: float) -> None:
         """Promise, if nothing higher is promised."""
-        member = self._member
-        acceptor = member.acceptor
-        if not member.may_vote:
+        context = self._context
+        acceptor = context.acceptor
+        if not context.may_vote:
             # No promise, and nothing is changed: only what is still held, for another in doubt.
-            member.send(message.replica, self._promise(message, doubt=True))
+            context.send(message.replica, self._promise(message, doubt=True))
             return
         if message.ballot < acceptor.promised:
-            member.nack(message.replica, message.ballot)
+            context.nack(message.replica, message.ballot)
             return
         if message.ballot > acceptor.promised:
-            if not member.has_room(0):
+            if not context.has_room(0):
                 return
-            self._group.met_higher(message.ballot, now)
-            member.raise_promise(message.ballot)
-        if message.replica != member.id and not self._may_be_too_old(message):
-            member.timeout_at = now + member.random_timeout()
-        member.send(message.replica, self._promise(message, doubt=False))
+            self._node.observe_ballot(message.ballot, now)
+            context.raise_promise(message.ballot)
+        if message.replica != context.id and not self._may_be_too_old(message):
+            context.timeout_at = now + context.random_timeout()
+        context.send(message.replica, self._promise(message, doubt=False))
 
     def _may_be_too_old(self, message: Prepare) -> bool:
         """Tell if a candidate has yet to apply the opening of the directory.
 
         One of an old version never will, and asks on and on: nobody puts off an election for it.
         """
-        member = self._member
-        return message.from_slot <= member.learner.directory.opened_at or any(
-            opens_directory(vote.value) for vote in member.acceptor.open_slots(message.from_slot)
+        context = self._context
+        return message.from_slot <= context.learner.directory.opened_at or any(
+            opens_directory(vote.value) for vote in context.acceptor.open_slots(message.from_slot)
         )
 
     def _promise(self, message: Prepare, *, doubt: bool) -> Promise:
-        member = self._member
+        context = self._context
         return Promise(
             message.request,
-            member.id,
-            member.incarnation,
+            context.id,
+            context.incarnation,
             message.ballot,
-            member.acceptor.snapshot,
-            member.applied,
+            context.acceptor.snapshot,
+            context.applied,
             doubt,
-            member.acceptor.open_slots(message.from_slot),
+            context.acceptor.open_slots(message.from_slot),
         )
 
     def on_accept(self, message: Accept, now: float) -> None:
         """Accept, if nothing higher is promised and the slot is still open here."""
-        member = self._member
-        acceptor = member.acceptor
-        if not member.may_vote:
+        context = self._context
+        acceptor = context.acceptor
+        if not context.may_vote:
             return
         if message.ballot < acceptor.promised:
-            member.nack(message.replica, message.ballot)
+            context.nack(message.replica, message.ballot)
             return
         if message.slot <= acceptor.snapshot:
             # Chosen long ago; the vote for it is forgotten and must not be given again.
             ask = Catchup(message.request, message.replica, message.incarnation, message.slot)
-            self._learning.on_catchup(ask, now)
+            self._catchup.on_catchup(ask, now)
             return
-        known = member.learner.value(message.slot)
+        known = context.learner.value(message.slot)
         if known is not None and known != message.value:
-            member.alarm(f"slot {message.slot}: another value is proposed than was chosen")
+            context.alarm(f"slot {message.slot}: another value is proposed than was chosen")
             return
-        if not member.has_room(len(message.value)):
+        if not context.has_room(len(message.value)):
             return
-        if not member.fits_promise(message.slot, message.value):
+        if not context.fits_promise(message.slot, message.value):
             return
-        self._group.met_higher(message.ballot, now)
+        self._node.observe_ballot(message.ballot, now)
         record = acceptor.accept(message.ballot, message.slot, message.value)
         if record is not None:
-            member.journal(record)
-        if message.replica != member.id:
-            self._group.heard_leader(message.replica, now)
+            context.journal(record)
+        if message.replica != context.id:
+            self._node.observe_leader(message.replica, now)
         reply = Accepted(
-            message.request, member.id, member.incarnation, message.ballot, message.slot
+            message.request, context.id, context.incarnation, message.ballot, message.slot
         )
-        member.send(message.replica, reply)
+        context.send(message.replica, reply)

@@ -155,7 +155,7 @@ class KeyInventory(Struct, frozen=True):
             else:
                 continue
             found.setdefault(advice, []).append(each.server)
-        return "; ".join(advice.format(_some(servers)) for advice, servers in found.items())
+        return "; ".join(advice.format(_abbreviated(servers)) for advice, servers in found.items())
 
 
 class KeyPlan:
@@ -169,13 +169,13 @@ class KeyPlan:
         directory: Directory,
         rules: KeyRules,
         held: tuple[ClusterKeyId, ...],
-        census: KeyInventory,
+        inventory: KeyInventory,
     ) -> None:
         """Begin with the present `rules`; `held` are the leader's cluster keys, oldest first."""
         self.rules = self._before = rules
         self.steps: list[str] = []
         self.warnings: list[str] = []
-        self._census = census
+        self._inventory = inventory
         self._held = held
         self._revoked = frozenset(rules.revoked)
         self._usable = [id_ for id_ in held if id_ not in rules.revoked]
@@ -201,11 +201,11 @@ class KeyPlan:
 
     def listed(self) -> tuple[ListedKey, ...]:
         """Return all keys. One that has a successor under a newer cluster key reads `name@id`."""
-        uses = {use.name: use for use in self._census.uses}
-        newest = {key.label: key for key in self._keys if self._counts(key)}
+        uses = {use.name: use for use in self._inventory.uses}
+        newest = {key.label: key for key in self._keys if self._is_accepted(key)}
         labels = {
             key.name: f"{key.label}@{cluster_key_of(key.name).hex()}"
-            if self._counts(key) and newest[key.label] is not key
+            if self._is_accepted(key) and newest[key.label] is not key
             else key.label
             for key in self._keys
         }
@@ -214,16 +214,16 @@ class KeyPlan:
                 labels[key.name],
                 key.name,
                 "" if key.maker is None else labels.get(key.maker) or _unlisted(key.maker),
-                not self._counts(key),
+                not self._is_accepted(key),
                 uses.get(key.name),
             )
             for key in self._keys
         )
 
-    def made_by(self, order: CreateKey, asker: KeyName) -> KeyName | None:
+    def made_by(self, order: CreateKey, requester: KeyName) -> KeyName | None:
         """Return the key that an order has made, unless it is revoked."""
-        wanted = order.label, number_for(order), asker
-        for key in filter(self._counts, self._keys):
+        wanted = order.label, number_for(order), requester
+        for key in filter(self._is_accepted, self._keys):
             if (key.label, number_of(key.name), key.maker) == wanted:
                 return key.name
         return None
@@ -236,7 +236,7 @@ class KeyPlan:
         for id_ in reversed(self._usable):
             if id_ == rules.current:
                 return
-            if not self._census.lacking(id_, away=away):
+            if not self._inventory.lacking(id_, away=away):
                 self.rules = replace(rules, current=id_)
                 return
 
@@ -250,25 +250,25 @@ class KeyPlan:
             tuple(dict.fromkeys((*rules.revoked, *other.revoked))),
         )
 
-    def carry_out(self, order: KeyOrder, asker: KeyName | None) -> None:
-        """Plan an order that came under the key `asker`."""
+    def execute(self, order: KeyOrder, requester: KeyName | None) -> None:
+        """Plan an order that came under the key `requester`."""
         if not self._usable:
             raise UsageError(
                 "the leader has no key: run `corfu key init`, and restart each server with "
                 "--key cluster.key"
             )
-        if asker is None:
+        if requester is None:
             raise UsageError("this takes an admin's key: set CORFU_KEY=admin.key")
-        if not self._revoked.isdisjoint((asker, cluster_key_of(asker))):
+        if not self._revoked.isdisjoint((requester, cluster_key_of(requester))):
             raise UsageError("the key of this order was revoked while the order waited")
         if isinstance(order, RequireKeys) and order.undo and not self.rules.required:
             return
         if self.rules.current is None:
             self._need_everywhere(self._usable[-1], away=True)
         if isinstance(order, CreateKey):
-            self._create(order, asker)
+            self._create(order, requester)
         elif isinstance(order, RevokeKey):
-            self._revoke(order, asker)
+            self._revoke(order, requester)
         elif order.undo:
             self._open()
         else:
@@ -276,15 +276,15 @@ class KeyPlan:
         if not self._before.revision and not self._before.required:
             self.steps.append("from now on every server needs cluster.key to start or to join")
 
-    def _counts(self, key: CreatedKey) -> bool:
+    def _is_accepted(self, key: CreatedKey) -> bool:
         """Tell if a key is accepted before the order."""
         return self._revoked.isdisjoint((key.name, cluster_key_of(key.name)))
 
     def _need_everywhere(self, key: ClusterKeyId | None, *, away: bool = False) -> None:
-        if lacking := self._census.lacking(key, away=away):
+        if lacking := self._inventory.lacking(key, away=away):
             raise UsageError(f"not every server has the cluster key: {lacking}")
 
-    def _create(self, order: CreateKey, asker: KeyName) -> None:
+    def _create(self, order: CreateKey, requester: KeyName) -> None:
         label, current = order.label, self.rules.current
         if problem := name_problem(label, "key"):
             raise UsageError(problem)
@@ -300,7 +300,7 @@ class KeyPlan:
                 f"a cluster can have at most {KEYS_MAX:,} keys, revoked ones included: change to "
                 "a new cluster key, revoke the old one and remove its line"
             )
-        key = CreatedKey(key_name(current, order.role, number_for(order)), label, asker)
+        key = CreatedKey(key_name(current, order.role, number_for(order)), label, requester)
         if key.name in (*self.rules.revoked, *(each.name for each in self._keys)):
             raise UsageError("the new key's random number is taken: try again")
         self._need_free(key)
@@ -313,7 +313,7 @@ class KeyPlan:
         ]
 
     def _need_free(self, key: CreatedKey) -> None:
-        for each in filter(self._counts, self._keys):
+        for each in filter(self._is_accepted, self._keys):
             if (each.label, cluster_key_of(each.name)) == (key.label, cluster_key_of(key.name)):
                 raise UsageError(
                     f"there is a key named {key.label} already: revoke it, or choose another name"
@@ -327,7 +327,7 @@ class KeyPlan:
         self.steps += ["servers refuse programs without a key", "servers seal all that they send"]
         self.warnings += [
             f"this locks out a program at {use.address.host}, last heard {_ago(use)}"
-            for use in self._census.keyless
+            for use in self._inventory.keyless
         ]
 
     def _open(self) -> None:
@@ -335,7 +335,7 @@ class KeyPlan:
         self.steps.append("servers let programs without a key in again")
         self.warnings.append("whoever reaches a server can read and delete the log")
 
-    def _revoke(self, order: RevokeKey, asker: KeyName) -> None:
+    def _revoke(self, order: RevokeKey, requester: KeyName) -> None:
         known = {cluster_key_of(key.name) for key in self._keys}
         named = [
             key
@@ -343,7 +343,7 @@ class KeyPlan:
             if order.label in (key.label, f"{key.label}@{cluster_key_of(key.name).hex()}")
         ]
         if order.label in map(bytes.hex, known):
-            self._revoke_cluster_key(ClusterKeyId(bytes.fromhex(order.label)), order, asker)
+            self._revoke_cluster_key(ClusterKeyId(bytes.fromhex(order.label)), order, requester)
         elif order.label in map(bytes.hex, self.rules.revoked):
             if order.undo:
                 raise UsageError(f"{order.label} is gone for good: make a new key")
@@ -352,12 +352,12 @@ class KeyPlan:
         elif order.undo:
             self._restore(named[-1])
         else:
-            self._revoke_keys({key.name for key in named if self._counts(key)}, asker)
+            self._revoke_keys({key.name for key in named if self._is_accepted(key)}, requester)
         if not order.undo and not self.rules.required:
             self.warnings.append("anybody still gets in without a key: run `corfu key require`")
 
-    def _revoke_keys(self, names: set[KeyName], asker: KeyName) -> None:
-        if asker in names:
+    def _revoke_keys(self, names: set[KeyName], requester: KeyName) -> None:
+        if requester in names:
             raise UsageError(
                 "a key cannot revoke itself: use another admin's key, or cluster.key on a server"
             )
@@ -377,7 +377,7 @@ class KeyPlan:
     def _restore(self, key: CreatedKey) -> None:
         if cluster_key_of(key.name) in self.rules.revoked:
             raise UsageError(f"the cluster key of {key.label} is revoked: create the key again")
-        if not self._counts(key):
+        if not self._is_accepted(key):
             self._need_free(key)
             self._accept_again(key.name, f"the key {key.label}")
 
@@ -386,22 +386,24 @@ class KeyPlan:
         self.rules = replace(self.rules, revoked=rest)
         self.steps.append(f"servers accept {what} again")
 
-    def _revoke_cluster_key(self, id_: ClusterKeyId, order: RevokeKey, asker: KeyName) -> None:
+    def _revoke_cluster_key(self, id_: ClusterKeyId, order: RevokeKey, requester: KeyName) -> None:
         current, what = self.rules.current, f"the cluster key {id_.hex()}"
         if (id_ in self.rules.revoked) != order.undo:
             return
         if id_ == current:
-            lacking = self._usable[-1] != id_ and self._census.lacking(self._usable[-1], away=True)
+            lacking = self._usable[-1] != id_ and self._inventory.lacking(
+                self._usable[-1], away=True
+            )
             advice = lacking or "append a new one to cluster.key, and restart each server with it"
             raise UsageError(f"the servers still need {what}: {advice}")
-        if cluster_key_of(asker) != current:
+        if cluster_key_of(requester) != current:
             raise UsageError(
                 "this takes an admin's key of the cluster key in use: see `corfu key ls`"
             )
         if order.undo:
             self._accept_again(id_, what)
             return
-        if lacking := self._census.lacking(current, away=False):
+        if lacking := self._inventory.lacking(current, away=False):
             raise UsageError(f"a server still needs {what}: {lacking}")
         self.steps.append(f"servers refuse {what}, and all keys derived from it")
         self.warnings += [
@@ -424,7 +426,7 @@ def _unlisted(name: KeyName) -> str:
     return {OWN_NUMBER: _OWN_LABEL, FIRST_ADMIN_NUMBER: "admin"}.get(number_of(name), "?")
 
 
-def _some(names: Iterable[str]) -> str:
+def _abbreviated(names: Iterable[str]) -> str:
     each = list(names)
     more = f" and {len(each) - _NAMED_MAX} more" if len(each) > _NAMED_MAX else ""
     return ", ".join(each[:_NAMED_MAX]) + more

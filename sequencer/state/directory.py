@@ -33,7 +33,7 @@ class Kind(enum.IntEnum):
     OWN = 0
     STREAM = 1
     GROUP = 2
-    RUN = 3
+    RANGES = 3
     RETENTION = 4
     KEY = 5
     KEY_RULES = 6
@@ -49,7 +49,7 @@ KEYS_VERSION = 2
 _LIMITS = {
     Kind.STREAM: ("streams", STREAMS_MAX),
     Kind.GROUP: ("groups", GROUPS_MAX),
-    Kind.RUN: ("runs", SLOT_RANGES_MAX),
+    Kind.RANGES: ("runs", SLOT_RANGES_MAX),
     Kind.CELL: ("cells", CELLS_MAX),
 }
 

@@ -38,7 +38,7 @@ _OWNED = struct.Struct("<HHQQQI")
 PACKED_RANGE = struct.Struct("<HHQQI")
 """A run in a command: first, end, fence, and the cursor's offset and index."""
 
-_RUN_COUNT, _FENCE_FLOOR, _ROUND, _REPLICA = b"runs", b"fence", b"round", b"replica"
+_RANGE_COUNT, _FENCE_FLOOR, _ROUND, _REPLICA = b"runs", b"fence", b"round", b"replica"
 
 NO_GROUP = "the group has been removed"
 OLD_FENCE = "the group's slots have changed hands meanwhile: try again"
@@ -62,10 +62,10 @@ class OwnedRange(NamedTuple):
         return RangeCursor(self.first, self.end, self.fence, self.cursor)
 
 
-def are_sound(runs: Iterable[RangeCursor]) -> bool:
+def are_valid_ranges(ranges: Iterable[RangeCursor]) -> bool:
     """Tell if runs ascend without overlap, within the slots, with cursors that can be stored."""
     reached = 0
-    for first, end, _, (offset, index) in runs:
+    for first, end, _, (offset, index) in ranges:
         if not reached <= first < end <= GROUP_SLOTS or offset > OFFSET_MAX or index >= _U32_END:
             return False
         reached = end
@@ -81,23 +81,25 @@ def find_group(directory: Directory, name: str) -> tuple[GroupId, tuple[StreamId
     return group, tuple(streams)
 
 
-def packed_runs(directory: Directory, group: GroupId) -> bytes | None:
+def packed_ranges(directory: Directory, group: GroupId) -> bytes | None:
     """Return what `RangeTable.unpack` takes; None if there is no such group."""
-    return directory.get(Kind.RUN, _key(group)) if group < _U32_END else None
+    return directory.get(Kind.RANGES, _key(group)) if group < _U32_END else None
 
 
 def _key(group: GroupId) -> bytes:
     return group.to_bytes(4, "little")
 
 
-def room_for_runs(directory: Directory) -> int:
+def room_for_ranges(directory: Directory) -> int:
     """Return how many more runs there may be; hand-overs, never refused, can bring it below 0."""
-    return SLOT_RANGES_MAX - directory.number(Kind.OWN, _RUN_COUNT)
+    return SLOT_RANGES_MAX - directory.number(Kind.OWN, _RANGE_COUNT)
 
 
-def _count_runs(directory: Directory, more: int) -> None:
+def _count_ranges(directory: Directory, more: int) -> None:
     if more:
-        directory.put_number(Kind.OWN, _RUN_COUNT, directory.number(Kind.OWN, _RUN_COUNT) + more)
+        directory.put_number(
+            Kind.OWN, _RANGE_COUNT, directory.number(Kind.OWN, _RANGE_COUNT) + more
+        )
 
 
 def leasing_ballot(directory: Directory) -> Ballot:
@@ -116,133 +118,137 @@ class RangeTable(Struct):
     """The highest that it has given out."""
     nonce: int
     """Of its last reset."""
-    runs: list[OwnedRange]
+    ranges: list[OwnedRange]
 
     @classmethod
     def unpack(cls, row: bytes) -> RangeTable:
         """Return what `store` has put into the directory."""
         fence, nonce = _HEAD.unpack_from(row)
-        runs = [
+        ranges = [
             OwnedRange(first, end, member, own, Position(offset, index))
             for first, end, member, own, offset, index in _OWNED.iter_unpack(row[_HEAD.size :])
         ]
-        return cls(fence, nonce, runs)
+        return cls(fence, nonce, ranges)
 
     @classmethod
     def load(cls, directory: Directory, group: GroupId) -> RangeTable | None:
         """Return the runs of a group; None if there is no such group."""
-        row = packed_runs(directory, group)
+        row = packed_ranges(directory, group)
         return None if row is None else cls.unpack(row)
 
     def store(self, directory: Directory, group: GroupId) -> None:
         """Put it into the directory, and keep the count of all runs."""
-        before = packed_runs(directory, group)
+        before = packed_ranges(directory, group)
         had = 0 if before is None else (len(before) - _HEAD.size) // _OWNED.size
-        _count_runs(directory, len(self.runs) - had)
-        rows = [_OWNED.pack(*run[:4], *run.cursor) for run in self.runs]
-        directory.put(Kind.RUN, _key(group), _HEAD.pack(self.fence, self.nonce) + b"".join(rows))
+        _count_ranges(directory, len(self.ranges) - had)
+        rows = [_OWNED.pack(*slots[:4], *slots.cursor) for slots in self.ranges]
+        directory.put(Kind.RANGES, _key(group), _HEAD.pack(self.fence, self.nonce) + b"".join(rows))
 
     def change(self, first: int, end: int, changed: Callable[[OwnedRange], OwnedRange]) -> None:
         """Change the slots `[first, end)`: split runs at both ends, join those that are alike."""
-        runs = self.runs
-        at = bisect_right(runs, first, key=_FIRST) - 1
-        if runs[at].first == first and runs[at].end == end:
+        ranges = self.ranges
+        at = bisect_right(ranges, first, key=_FIRST) - 1
+        if ranges[at].first == first and ranges[at].end == end:
             # The usual case, hundreds of times in a command for which tokens wait.
-            runs[at] = changed(runs[at])
+            ranges[at] = changed(ranges[at])
             self._join(at + 1)
             self._join(at)
             return
-        low, high = max(0, at - 1), bisect_right(runs, end, key=_FIRST)
-        pieces: list[OwnedRange] = []
-        for run in runs[low:high]:
-            if run.end <= first or end <= run.first:
-                _extend(pieces, run)
+        low, high = max(0, at - 1), bisect_right(ranges, end, key=_FIRST)
+        parts: list[OwnedRange] = []
+        for slots in ranges[low:high]:
+            if slots.end <= first or end <= slots.first:
+                _extend(parts, slots)
                 continue
-            inside = run
-            if run.first < first:
-                _extend(pieces, run._replace(end=first))
-                inside = run._replace(first=first)
-            if end < run.end:
-                _extend(pieces, changed(inside._replace(end=end)))
-                _extend(pieces, run._replace(first=end))
+            inside = slots
+            if slots.first < first:
+                _extend(parts, slots._replace(end=first))
+                inside = slots._replace(first=first)
+            if end < slots.end:
+                _extend(parts, changed(inside._replace(end=end)))
+                _extend(parts, slots._replace(first=end))
             else:
-                _extend(pieces, changed(inside))
-        runs[low:high] = pieces
+                _extend(parts, changed(inside))
+        ranges[low:high] = parts
 
     def _join(self, at: int) -> None:
         """Join a run to the one before it, if they are alike."""
-        runs = self.runs
-        if 0 < at < len(runs) and runs[at - 1][2:] == runs[at][2:]:
-            runs[at - 1] = runs[at - 1]._replace(end=runs.pop(at).end)
+        ranges = self.ranges
+        if 0 < at < len(ranges) and ranges[at - 1][2:] == ranges[at][2:]:
+            ranges[at - 1] = ranges[at - 1]._replace(end=ranges.pop(at).end)
 
 
-def _extend(runs: list[OwnedRange], run: OwnedRange) -> None:
-    if runs and runs[-1][2:] == run[2:]:
-        runs[-1] = runs[-1]._replace(end=run.end)
+def _extend(ranges: list[OwnedRange], slots: OwnedRange) -> None:
+    if ranges and ranges[-1][2:] == slots[2:]:
+        ranges[-1] = ranges[-1]._replace(end=slots.end)
     else:
-        runs.append(run)
+        ranges.append(slots)
 
 
 class RangeUpdate(Struct, frozen=True):
-    """Cursors of one member's slots, packed as `PACKED_RANGE`; with an `heir` the slots go to it."""
+    """Cursors of one member's slots, packed as `PACKED_RANGE`; with an `new_owner` the slots go to it."""
 
     group: GroupId
     member: MemberId
-    heir: MemberId | None
-    runs: bytes
+    new_owner: MemberId | None
+    ranges: bytes
 
     @classmethod
     def of(
-        cls, group: GroupId, member: MemberId, heir: MemberId | None, runs: Iterable[RangeCursor]
+        cls,
+        group: GroupId,
+        member: MemberId,
+        new_owner: MemberId | None,
+        ranges: Iterable[RangeCursor],
     ) -> RangeUpdate:
         """Make one of sound runs."""
         packed = [
-            PACKED_RANGE.pack(first, end, fence, *cursor) for first, end, fence, cursor in runs
+            PACKED_RANGE.pack(first, end, fence, *cursor) for first, end, fence, cursor in ranges
         ]
-        return cls(group, member, heir, b"".join(packed))
+        return cls(group, member, new_owner, b"".join(packed))
 
     def unpack_ranges(self) -> list[RangeCursor]:
         """Return its runs; none if they are not sound."""
-        if len(self.runs) % PACKED_RANGE.size:
+        if len(self.ranges) % PACKED_RANGE.size:
             return []
-        runs = [
+        ranges = [
             RangeCursor(first, end, fence, Position(offset, index))
-            for first, end, fence, offset, index in PACKED_RANGE.iter_unpack(self.runs)
+            for first, end, fence, offset, index in PACKED_RANGE.iter_unpack(self.ranges)
         ]
-        return runs if are_sound(runs) else []
+        return ranges if are_valid_ranges(ranges) else []
 
-    def applies_to(self, stated: RangeCursor, run: OwnedRange) -> bool:
+    def applies_to(self, reported: RangeCursor, slots: OwnedRange) -> bool:
         """Tell if what is stated of a run counts (rule `fence-decides`).
 
         A group's fences come from one counter, and an answer tells a member all its runs. So who
         knows a fence has seen every change of its slots up to that one: it may state runs that
         have met under the highest of their fences, and so make them one.
         """
-        return run.member == self.member and run.fence <= stated.fence
+        return slots.member == self.member and slots.fence <= reported.fence
 
     def apply_to(self, table: RangeTable) -> None:
         """Change the slots for which it holds."""
         highest = table.fence
 
-        def changed(stated: RangeCursor, run: OwnedRange) -> OwnedRange:
-            if not self.applies_to(stated, run):
-                return run
-            cursor = max(run.cursor, stated.cursor)
-            if self.heir is None:
-                return OwnedRange(run.first, run.end, run.member, stated.fence, cursor)
+        def changed(reported: RangeCursor, slots: OwnedRange) -> OwnedRange:
+            if not self.applies_to(reported, slots):
+                return slots
+            cursor = max(slots.cursor, reported.cursor)
+            if self.new_owner is None:
+                return OwnedRange(slots.first, slots.end, slots.member, reported.fence, cursor)
             table.fence = highest + 1
-            return OwnedRange(run.first, run.end, self.heir, table.fence, cursor)
+            return OwnedRange(slots.first, slots.end, self.new_owner, table.fence, cursor)
 
-        for stated in self.unpack_ranges():
-            if stated.fence <= highest:
-                table.change(stated.first, stated.end, partial(changed, stated))
+        for reported in self.unpack_ranges():
+            if reported.fence <= highest:
+                table.change(reported.first, reported.end, partial(changed, reported))
 
 
 class ChangeRanges(DirectoryCommand, frozen=True):
     """Move cursors on and hand slots over, in any number of groups, for the leader of `ballot`."""
 
     ballot: Ballot
-    statements: tuple[RangeUpdate, ...]
+    updates: tuple[RangeUpdate, ...]
 
     def apply(self, directory: Directory) -> str | None:
         """See `DirectoryCommand`."""
@@ -254,19 +260,19 @@ class ChangeRanges(DirectoryCommand, frozen=True):
         if self.ballot > leasing:
             directory.put_number(Kind.OWN, _ROUND, self.ballot.round)
             directory.put_number(Kind.OWN, _REPLICA, self.ballot.replica)
-        room = room_for_runs(directory)
+        room = room_for_ranges(directory)
         tables: dict[GroupId, RangeTable] = {}
-        for statement in self.statements:
-            table = tables.get(statement.group) or RangeTable.load(directory, statement.group)
+        for update in self.updates:
+            table = tables.get(update.group) or RangeTable.load(directory, update.group)
             if table is None:
                 continue
-            tables[statement.group] = table
-            before = list(table.runs)
-            statement.apply_to(table)
+            tables[update.group] = table
+            before = list(table.ranges)
+            update.apply_to(table)
             # Cursors are stated again; slots that were let go of would stand still.
-            if statement.heir is None and len(table.runs) - len(before) > max(0, room):
-                table.runs = before
-            room -= len(table.runs) - len(before)
+            if update.new_owner is None and len(table.ranges) - len(before) > max(0, room):
+                table.ranges = before
+            room -= len(table.ranges) - len(before)
         for group, table in tables.items():
             table.store(directory, group)
         return None
@@ -284,11 +290,11 @@ class CreateGroup(DirectoryCommand, frozen=True):
         if find_group(directory, self.name) is not None:
             return None
         fit = 0 < len(self.streams) <= GROUP_STREAMS_MAX and max(self.streams) < _U32_END
-        if not (fit and are_sound([RangeCursor(0, GROUP_SLOTS, 0, self.start)])):
+        if not (fit and are_valid_ranges([RangeCursor(0, GROUP_SLOTS, 0, self.start)])):
             return MALFORMED
         if refusal := name_problem(self.name, "group") or directory.full(Kind.GROUP):
             return refusal
-        if room_for_runs(directory) < 1:
+        if room_for_ranges(directory) < 1:
             return TOO_MANY_RANGES
         add_group(directory, self.name, self.streams, self.start)
         return None
@@ -320,23 +326,23 @@ class ResetRanges(DirectoryCommand, frozen=True):
         table, to = RangeTable.load(directory, self.group), self.to
         if table is None:
             return NO_GROUP
-        if not (self.nonce and are_sound([to])):
+        if not (self.nonce and are_valid_ranges([to])):
             return MALFORMED
         if table.nonce == self.nonce:
             return None
-        if any(r.fence > to.fence for r in table.runs if r.first < to.end and to.first < r.end):
+        if any(r.fence > to.fence for r in table.ranges if r.first < to.end and to.first < r.end):
             return OLD_FENCE
 
-        def changed(run: OwnedRange) -> OwnedRange:
-            if self.forward_only and run.cursor >= to.cursor:
-                return run
+        def changed(slots: OwnedRange) -> OwnedRange:
+            if self.forward_only and slots.cursor >= to.cursor:
+                return slots
             # The member stays: it may hand out records until it hears of this, so nobody else may.
-            return run._replace(fence=table.fence, cursor=to.cursor)
+            return slots._replace(fence=table.fence, cursor=to.cursor)
 
-        before = len(table.runs)
+        before = len(table.ranges)
         table.fence, table.nonce = table.fence + 1, self.nonce
         table.change(to.first, to.end, changed)
-        if len(table.runs) - before > max(0, room_for_runs(directory)):
+        if len(table.ranges) - before > max(0, room_for_ranges(directory)):
             return TOO_MANY_RANGES
         table.store(directory, self.group)
         return None
@@ -353,11 +359,11 @@ class DeleteGroup(DirectoryCommand, frozen=True):
         found, table = find_group(directory, self.name), RangeTable.load(directory, self.group)
         if found is None or table is None or found[0] != self.group:
             return None
-        if any(run.member != NO_MEMBER for run in table.runs):
+        if any(slots.member != NO_MEMBER for slots in table.ranges):
             return HAS_MEMBERS
         floor = max(table.fence, directory.number(Kind.OWN, _FENCE_FLOOR))
         directory.put_number(Kind.OWN, _FENCE_FLOOR, floor)
-        _count_runs(directory, -len(table.runs))
+        _count_ranges(directory, -len(table.ranges))
         directory.remove(Kind.GROUP, self.name.encode())
-        directory.remove(Kind.RUN, _key(self.group))
+        directory.remove(Kind.RANGES, _key(self.group))
         return None

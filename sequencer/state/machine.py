@@ -57,38 +57,38 @@ def replace_replica(
     state: ReplicaState, command: ReplaceReplica
 ) -> tuple[ReplicaState, ApplyResult]:
     """Apply ReplaceReplica."""
-    old = member_of(state, command.old)
+    old = find_replica(state, command.old)
     if old is None or old.incarnation != command.incarnation:
         return rejected(state, f"replica {command.old} is no member, or another incarnation")
-    reason = unfit_replica(state, command.old, command.new) or _cancelled(state, command.new)
+    reason = replacement_problem(state, command.old, command.new) or _cancelled(state, command.new)
     if reason is not None:
         return rejected(state, reason)
-    others = [member for member in state.replicas if member != old]
-    members = tuple(sorted((*others, command.new), key=lambda member: member.id))
+    others = [replica for replica in state.replicas if replica != old]
+    replicas = tuple(sorted((*others, command.new), key=lambda replica: replica.id))
     removed = (*state.removed, old)[-REMOVED_MAX:]
-    return replace(state, replicas=members, removed=removed), ACCEPTED
+    return replace(state, replicas=replicas, removed=removed), ACCEPTED
 
 
 def move_replica(state: ReplicaState, command: MoveReplica) -> tuple[ReplicaState, ApplyResult]:
     """Apply MoveReplica."""
-    old = member_of(state, command.replica)
+    old = find_replica(state, command.replica)
     if old is None or old.incarnation != command.incarnation:
         return rejected(state, f"replica {command.replica} is no member, or another incarnation")
     if any(other.address == command.address for other in state.replicas if other != old):
         return rejected(state, f"another member is at {command.address}")
     moved = replace(old, address=command.address)
-    members = tuple(moved if member == old else member for member in state.replicas)
-    return replace(state, replicas=members), ACCEPTED
+    replicas = tuple(moved if replica == old else replica for replica in state.replicas)
+    return replace(state, replicas=replicas), ACCEPTED
 
 
-def member_of(state: ReplicaState, id_: ReplicaId) -> Replica | None:
+def find_replica(state: ReplicaState, id_: ReplicaId) -> Replica | None:
     """Return the member of this id; None if there is none."""
-    return next((member for member in state.replicas if member.id == id_), None)
+    return next((replica for replica in state.replicas if replica.id == id_), None)
 
 
-def unfit_replica(state: ReplicaState, old: ReplicaId, new: Replica) -> str | None:
+def replacement_problem(state: ReplicaState, old: ReplicaId, new: Replica) -> str | None:
     """Return why `new` cannot take the place of the member `old`; None if it can."""
-    if member_of(state, old) is None:
+    if find_replica(state, old) is None:
         return f"replica {old} is no member"
     if len(state.replicas) == 1:
         # When it steps down nobody is left who could tell the new one what was chosen.
@@ -96,9 +96,9 @@ def unfit_replica(state: ReplicaState, old: ReplicaId, new: Replica) -> str | No
     # A new id and a new incarnation: no vote, ballot or message of one that left, or was formatted
     # anew, is ever taken for one of the new member's.
     known = (*state.replicas, *state.removed)
-    if any(new.id == member.id or new.incarnation == member.incarnation for member in known):
+    if any(new.id == replica.id or new.incarnation == replica.incarnation for replica in known):
         return f"replica id {new.id}, or its incarnation, was used before: format it anew"
-    if any(new.address == member.address and member.id != old for member in state.replicas):
+    if any(new.address == replica.address and replica.id != old for replica in state.replicas):
         return f"another member is at {new.address}"
     return None
 
@@ -409,7 +409,7 @@ def add_goal(state: ReplicaState, command: AddGoal) -> tuple[ReplicaState, Apply
     goal = command.goal
     if goal_record(state, goal.id) is not None:
         return state, ACCEPTED
-    reason = _conflict(state, goal) or _unfit(state, goal)
+    reason = _conflict(state, goal) or _goal_problem(state, goal)
     if reason is not None:
         return rejected(state, reason)
     record = GoalRecord(goal, GoalStatus.ACTIVE, "")
@@ -438,12 +438,12 @@ def _conflict(state: ReplicaState, goal: Goal) -> str | None:
     return None
 
 
-def _unfit(state: ReplicaState, goal: Goal) -> str | None:
+def _goal_problem(state: ReplicaState, goal: Goal) -> str | None:
     """Return why the goal is none that the state allows."""
     if goal.kind is GoalKind.REPLACE_REPLICA:
         if goal.units or goal.replica is None:
             return "it names units, or no replica"
-        return unfit_replica(state, goal.replaced, goal.replica)
+        return replacement_problem(state, goal.replaced, goal.replica)
     least, most = _COUNTS[goal.kind]
     if not least <= len(goal.units) <= most or len({*goal.units}) != len(goal.units):
         return "it names too few units, too many, or one twice"
@@ -455,21 +455,21 @@ def _unfit(state: ReplicaState, goal: Goal) -> str | None:
         return f"unit {unknown[0]} {'left the layout' if gone else 'is not known'}"
     match goal.kind:
         case GoalKind.REPLACE_UNIT:
-            return _unfit_spares(state, goal.units[1:])
+            return _spares_problem(state, goal.units[1:])
         case GoalKind.ADD_CHAIN:
             least, most = state.active.min_replicas, state.wanted_replicas
             if not least <= len(goal.units) <= most:
                 return f"a chain has at least {least} units here, and at most {most}"
-            return _unfit_spares(state, goal.units)
+            return _spares_problem(state, goal.units)
         case GoalKind.ABANDON_CHAIN:
-            return _unfit_to_abandon(state, goal.units)
+            return _abandon_problem(state, goal.units)
         case _:
             return None
 
 
-def _unfit_spares(state: ReplicaState, comers: tuple[UnitId, ...]) -> str | None:
+def _spares_problem(state: ReplicaState, incoming: tuple[UnitId, ...]) -> str | None:
     listed = {unit.id for unit in state.active.units}
-    for id_ in comers:
+    for id_ in incoming:
         if id_ in listed:
             return f"unit {id_} is no spare: it stands in the layout"
         if id_ in state.drained:
@@ -477,7 +477,7 @@ def _unfit_spares(state: ReplicaState, comers: tuple[UnitId, ...]) -> str | None
     return None
 
 
-def _unfit_to_abandon(state: ReplicaState, gone: tuple[UnitId, ...]) -> str | None:
+def _abandon_problem(state: ReplicaState, gone: tuple[UnitId, ...]) -> str | None:
     listed = {unit.id for unit in state.active.units}
     for id_ in gone:
         if id_ not in listed:
@@ -502,7 +502,7 @@ def end_goal(state: ReplicaState, command: EndGoal) -> tuple[ReplicaState, Apply
         return _ended(state, record, GoalStatus.DONE, command.detail), ACCEPTED
     if record.status is GoalStatus.CANCELLED:
         return state, ACCEPTED
-    reason = cannot_be_cancelled(state, record)
+    reason = cancel_problem(state, record)
     if reason is not None:
         return rejected(state, reason)
     if record.goal.kind in _DRAINS:
@@ -513,7 +513,7 @@ def end_goal(state: ReplicaState, command: EndGoal) -> tuple[ReplicaState, Apply
     return _ended(state, record, GoalStatus.CANCELLED, command.detail), ACCEPTED
 
 
-def cannot_be_cancelled(state: ReplicaState, record: GoalRecord) -> str | None:
+def cancel_problem(state: ReplicaState, record: GoalRecord) -> str | None:
     """Return why a goal cannot be cancelled; None if it can."""
     goal, intent = record.goal, state.intent
     if goal.kind in _DRAINS:
@@ -613,7 +613,7 @@ def _still_listed(state: ReplicaState, goal: Goal) -> set[UnitId]:
     return {unit.id for unit in state.active.units} & {*goal.units}
 
 
-def stand_ins(state: ReplicaState) -> dict[UnitId, UnitId]:
+def replacements(state: ReplicaState) -> dict[UnitId, UnitId]:
     """Return for each unit that is being replaced the spare that is to take its place.
 
     One that stands in the layout has that place by now, or another one by need; and one that has

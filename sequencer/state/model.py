@@ -548,10 +548,10 @@ def bootstrap_of(
         sync=sync,
         min_replicas=min_replicas,
     )
-    said = schema.pack(nameless.layout())
+    packed = schema.pack(nameless.layout())
 
     def incarnation(id_: ReplicaId) -> Incarnation:
-        return Incarnation(blake2b(said, digest_size=16, salt=id_.to_bytes(4, "big")).digest())
+        return Incarnation(blake2b(packed, digest_size=16, salt=id_.to_bytes(4, "big")).digest())
 
     named = tuple(replace(each, incarnation=incarnation(each.id)) for each in nameless.replicas)
     return replace(nameless, replicas=named)
@@ -588,15 +588,15 @@ def decode_bootstrap(text: str) -> Bootstrap:
         UsageError: It is no JSON of this shape, or no cluster can start from it.
     """
     try:
-        plain = cast("dict[str, Any]", json.loads(text))
+        parsed = cast("dict[str, Any]", json.loads(text))
         bootstrap = Bootstrap(
-            cluster=ClusterId(_hex(plain["cluster"], 8)),
-            replicas=tuple(Replica(ReplicaId(i), n, a) for i, n, a in _members(plain["replicas"])),
-            units=tuple(Unit(UnitId(i), n, a) for i, n, a in _members(plain["units"])),
-            chains=tuple(tuple(UnitId(int(id_)) for id_ in chain) for chain in plain["chains"]),
-            sync=SyncMode(plain["sync"]),
-            min_replicas=int(plain["min_replicas"]),
-            keys=bool(plain.get("keys")),
+            cluster=ClusterId(_hex(parsed["cluster"], 8)),
+            replicas=tuple(Replica(ReplicaId(i), n, a) for i, n, a in _members(parsed["replicas"])),
+            units=tuple(Unit(UnitId(i), n, a) for i, n, a in _members(parsed["units"])),
+            chains=tuple(tuple(UnitId(int(id_)) for id_ in chain) for chain in parsed["chains"]),
+            sync=SyncMode(parsed["sync"]),
+            min_replicas=int(parsed["min_replicas"]),
+            keys=bool(parsed.get("keys")),
         )
     except (ValueError, KeyError, TypeError) as error:
         raise UsageError(f"bootstrap: not of the expected shape: {error!r}") from error
@@ -604,9 +604,9 @@ def decode_bootstrap(text: str) -> Bootstrap:
     return bootstrap
 
 
-def _members(plain: Any) -> list[tuple[int, Incarnation, Address]]:
+def _members(parsed: Any) -> list[tuple[int, Incarnation, Address]]:
     found = []
-    for one in plain:
+    for one in parsed:
         host, port = one["address"]
         incarnation = Incarnation(_hex(one["incarnation"], 16))
         found.append((int(one["id"]), incarnation, Address(str(host), int(port))))

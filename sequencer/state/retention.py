@@ -34,7 +34,7 @@ Sample = tuple[int, Offset]
 """A time on the cluster's clock, and an offset below which all was written by then."""
 
 
-def stated_ms(directory: Directory) -> int:
+def recorded_ms(directory: Directory) -> int:
     """Return the cluster's clock, as it was last stated."""
     return directory.number(Kind.RETENTION, _CLOCK)
 
@@ -95,18 +95,18 @@ class RecordTailSample(DirectoryCommand, frozen=True):
     def apply(self, directory: Directory) -> str | None:
         """See `DirectoryCommand`."""
         # Else the same time would be counted twice, by two leaders.
-        if not stated_ms(directory) == self.before_ms < self.now_ms:
-            return f"the clock stands at {stated_ms(directory)}"
+        if not recorded_ms(directory) == self.before_ms < self.now_ms:
+            return f"the clock stands at {recorded_ms(directory)}"
         samples = [each for each in samples_of(directory) if each[1] > self.trim_mark]
         if self.tail > (samples[-1][1] if samples else self.trim_mark):
             samples.append((self.now_ms, self.tail))
         if len(samples) > SAMPLES_MAX:
-            del samples[self._least_missed(samples)]
+            del samples[self._least_useful(samples)]
         directory.put_number(Kind.RETENTION, _CLOCK, self.now_ms)
         directory.put(Kind.RETENTION, _SAMPLES, b"".join(_SAMPLE.pack(*each) for each in samples))
         return None
 
-    def _least_missed(self, samples: list[Sample]) -> int:
+    def _least_useful(self, samples: list[Sample]) -> int:
         """Return the sample that leaves the shortest gap, for its age.
 
         Its entries then count as written at the next one: younger, never older.
@@ -127,41 +127,41 @@ class OffsetAges:
     """
 
     def __init__(self, directory: Directory, now: float) -> None:
-        self._looked_at = now
+        self._advanced_at = now
         self._awake_s = 0.0
         self._applied_s = 0.0
-        self._stated_ms = stated_ms(directory)
+        self._recorded_ms = recorded_ms(directory)
         self._samples = samples_of(directory)
         self._recent: deque[tuple[float, Offset]] = deque(maxlen=_RECENT_MAX)
 
     def advance(self, directory: Directory, tail: Offset, now: float) -> None:
         """Count the time since the last look, and note an offset that the tail has reached."""
-        self._awake_s += min(max(now - self._looked_at, 0.0), STEP_S_MAX)
-        self._looked_at = now
-        if stated_ms(directory) != self._stated_ms:
-            self._stated_ms, self._applied_s = stated_ms(directory), self._awake_s
+        self._awake_s += min(max(now - self._advanced_at, 0.0), STEP_S_MAX)
+        self._advanced_at = now
+        if recorded_ms(directory) != self._recorded_ms:
+            self._recorded_ms, self._applied_s = recorded_ms(directory), self._awake_s
             self._samples = samples_of(directory)
         noted_s, noted = self._recent[-1] if self._recent else (-_RECENT_S, 0)
         if tail > noted and self._awake_s - noted_s >= _RECENT_S:
             self._recent.append((self._awake_s, tail))
 
     @property
-    def unstated_s(self) -> float:
+    def unrecorded_s(self) -> float:
         """How long ago the clock was stated, at least."""
         return self._awake_s - self._applied_s
 
     @property
-    def stated_tail(self) -> Offset:
+    def recorded_tail(self) -> Offset:
         """The offset of the newest sample; 0 if there is none."""
         return self._samples[-1][1] if self._samples else Offset(0)
 
     @property
     def _now_ms(self) -> int:
-        return self._stated_ms + int(self.unstated_s * 1000)
+        return self._recorded_ms + int(self.unrecorded_s * 1000)
 
     def sample_command(self, tail: Offset, trim_mark: Offset) -> RecordTailSample:
         """Return the command that says that all below `tail` is written by now."""
-        return RecordTailSample(self._stated_ms, self._now_ms, tail, trim_mark)
+        return RecordTailSample(self._recorded_ms, self._now_ms, tail, trim_mark)
 
     def older_than(self, age_s: int) -> Offset:
         """Return an offset below which all was written at least so long ago."""

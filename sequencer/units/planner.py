@@ -24,7 +24,7 @@ from corfu.sequencer.state.machine import (
     goal_record,
     is_rebuilt,
     reached,
-    stand_ins,
+    replacements,
 )
 from corfu.sequencer.state.model import (
     ActivateLayout,
@@ -89,34 +89,34 @@ class OpenChainPlanner:
         barred = kept | given_up | {*state.drained}
         left = [spare.id for spare in survey.spares if spare.id not in barred]
         self._joined = frozenset(left)
-        self._stand_ins = stand_ins(state)
+        self._replacements = replacements(state)
         self._chain_goal = next(iter(active_goals(state, GoalKind.ADD_CHAIN)), None)
-        named = {*self._stand_ins.values()}
+        named = {*self._replacements.values()}
         if self._chain_goal is not None:
             named.update(self._chain_goal.units)
         # What a goal names goes elsewhere only if nobody else is left.
         self._named = frozenset(named)
-        self._left = left
+        self._unused_spares = left
         units = (*state.active.units, *survey.spares)
         self._hosts = {unit.id: unit.address.host for unit in units}
         # Who is to be replaced by a unit that is not there stays until that one is.
-        self._staying = {old for old, new in self._stand_ins.items() if new not in left}
+        self._staying = {old for old, new in self._replacements.items() if new not in left}
 
     def chains(self) -> tuple[tuple[Chain, ...], frozenset[UnitId]]:
         """Return the chains, and which of their units are spares."""
         state = self._state
         self._gather_old_holders()
         self._fill()
-        self._open_new(state.wanted_chains - len(self._opened) - self._waiting())
-        formed = [self._without_leaving(chain) for chain in self._opened]
+        self._open_new(state.wanted_chains - len(self._opened) - self._dead_lineages())
+        formed = [self._without_surplus_drained(chain) for chain in self._opened]
         chosen = tuple(chain for chain in formed if len(chain) >= state.active.min_replicas)
         return chosen, self._joined & {id_ for chain in chosen for id_ in chain}
 
-    def _counts(self, id_: UnitId) -> bool:
+    def _counts_as_copy(self, id_: UnitId) -> bool:
         return id_ not in self._state.drained or id_ in self._staying
 
-    def _lacks(self, chain: Iterable[UnitId]) -> int:
-        return max(0, self._state.wanted_replicas - sum(map(self._counts, chain)))
+    def _shortfall(self, chain: Iterable[UnitId]) -> int:
+        return max(0, self._state.wanted_replicas - sum(map(self._counts_as_copy, chain)))
 
     def _gather_old_holders(self) -> None:
         """Bring back who holds old entries of a chain and stands in the open segment no more."""
@@ -127,43 +127,47 @@ class OpenChainPlanner:
                 rest = [id_ for id_ in chain if id_ not in used and id_ not in self._survey.dead]
                 if not rest:
                     continue
-                group = groups_of(state, chains, opened)[index]
-                if kin_of(state.active, chain).isdisjoint(id_ for c in opened for id_ in c) and (
-                    len(opened) < state.wanted_chains
-                ):
+                lineage = open_chain_indexes(state, chains, opened)[index]
+                if connected_units(state.active, chain).isdisjoint(
+                    id_ for c in opened for id_ in c
+                ) and (len(opened) < state.wanted_chains):
                     at = index if len(chains) == state.wanted_chains else len(opened)
                     opened.insert(at, rest)
-                elif group is not None:
-                    rest = self._join(opened[group], rest)
+                elif lineage is not None:
+                    rest = self._join(opened[lineage], rest)
                 else:
                     continue
                 used.update(rest)
 
-    def _join(self, group: list[UnitId], rest: list[UnitId]) -> list[UnitId]:
+    def _join(self, lineage: list[UnitId], rest: list[UnitId]) -> list[UnitId]:
         """Put old holders at the end of a chain that lacks some; return those that joined."""
-        joining = [id_ for id_ in rest if self._counts(id_)][: self._lacks(group)]
+        joining = [id_ for id_ in rest if self._counts_as_copy(id_)][: self._shortfall(lineage)]
         # Drained ones hold the place of those that will still lack in the end.
-        joining += [id_ for id_ in rest if not self._counts(id_)]
-        group += joining
+        joining += [id_ for id_ in rest if not self._counts_as_copy(id_)]
+        lineage += joining
         return joining
 
     def _fill(self) -> None:
         """Give spares to the chains that lack units, the shortest first."""
         wanted = self._state.wanted_replicas
-        while self._left and (lacking := [c for c in self._opened if self._lacks(c)]):
+        while self._unused_spares and (lacking := [c for c in self._opened if self._shortfall(c)]):
             # A chain that is short goes before one whose drained units still serve.
-            short = min(lacking, key=lambda chain: (min(len(chain), wanted), -self._lacks(chain)))
-            wish = (self._stand_ins.get(id_) for id_ in short)
-            spare = next((id_ for id_ in wish if id_ in self._left), None)
+            short = min(
+                lacking, key=lambda chain: (min(len(chain), wanted), -self._shortfall(chain))
+            )
+            preferred = (self._replacements.get(id_) for id_ in short)
+            spare = next((id_ for id_ in preferred if id_ in self._unused_spares), None)
             if spare is None:
                 spare = self._best_spare(short)
-            self._left.remove(spare)
+            self._unused_spares.remove(spare)
             short.append(spare)
 
     def _best_spare(self, chain: Sequence[UnitId]) -> UnitId:
         """Return who is to join a chain: if it can be, somebody on a machine without a copy."""
         taken = {self._hosts[id_] for id_ in chain}
-        return min(self._left, key=lambda id_: (id_ in self._named, self._hosts[id_] in taken))
+        return min(
+            self._unused_spares, key=lambda id_: (id_ in self._named, self._hosts[id_] in taken)
+        )
 
     def _open_new(self, count: int) -> None:
         """Begin chains of which nobody holds an entry, as there is none."""
@@ -173,35 +177,35 @@ class OpenChainPlanner:
             registered = {unit.id for unit in self._state.registered}
             # It waits for those that are known and do not answer; one that is no spare any more
             # was needed elsewhere.
-            if registered.isdisjoint({*goal.units} - {*self._left}):
-                self._begin([id_ for id_ in goal.units if id_ in self._left])
+            if registered.isdisjoint({*goal.units} - {*self._unused_spares}):
+                self._begin([id_ for id_ in goal.units if id_ in self._unused_spares])
         for _ in range(count):
             self._begin([])
 
     def _begin(self, first: list[UnitId]) -> None:
         chain = first[: self._state.wanted_replicas]
-        self._left = [id_ for id_ in self._left if id_ not in chain]
-        while self._left and len(chain) < self._state.wanted_replicas:
+        self._unused_spares = [id_ for id_ in self._unused_spares if id_ not in chain]
+        while self._unused_spares and len(chain) < self._state.wanted_replicas:
             chain.append(self._best_spare(chain))
-            self._left.remove(chain[-1])
+            self._unused_spares.remove(chain[-1])
         self._opened.append(chain)
 
-    def _without_leaving(self, chain: list[UnitId]) -> Chain:
+    def _without_surplus_drained(self, chain: list[UnitId]) -> Chain:
         """Return the chain with so many of its drained units as are needed for its width."""
-        room = self._lacks(chain)
+        room = self._shortfall(chain)
         formed: list[UnitId] = []
         for id_ in chain:
-            if self._counts(id_):
+            if self._counts_as_copy(id_):
                 formed.append(id_)
             elif room > 0:
                 formed.append(id_)
                 room -= 1
         return tuple(formed)
 
-    def _waiting(self) -> int:
+    def _dead_lineages(self) -> int:
         """Return how many groups have old entries and no chain that is open: all are dead."""
         layout = self._state.active
-        members = {id_ for chain in self._opened for id_ in chain}
+        open_units = {id_ for chain in self._opened for id_ in chain}
         chains = {
             chain
             for segment in layout.segments
@@ -209,11 +213,11 @@ class OpenChainPlanner:
             # What is given up is waited for by nobody.
             if not self._abandoned.issuperset(chain)
         }
-        groups = {frozenset(kin_of(layout, chain)) for chain in chains}
-        return sum(group.isdisjoint(members) for group in groups)
+        lineages = {frozenset(connected_units(layout, chain)) for chain in chains}
+        return sum(lineage.isdisjoint(open_units) for lineage in lineages)
 
 
-def groups_of(
+def open_chain_indexes(
     state: ReplicaState, chains: Sequence[Chain], opened: Sequence[Sequence[UnitId]]
 ) -> list[int | None]:
     """Return for each chain of a segment the number of the open chain that is of its group."""
@@ -221,7 +225,7 @@ def groups_of(
     for chain in chains:
         places = (
             number
-            for near in (set(chain), kin_of(state.active, chain))
+            for near in (set(chain), connected_units(state.active, chain))
             for number, each in enumerate(opened)
             if not near.isdisjoint(each)
         )
@@ -238,12 +242,14 @@ def groups_of(
     return found
 
 
-def kin_of(layout: Layout, chain: Chain) -> set[UnitId]:
+def connected_units(layout: Layout, chain: Chain) -> set[UnitId]:
     """Return the units that stand in a chain with these, or with such a unit, and so on."""
-    kin, chains = set(chain), [set(c) for segment in layout.segments for c in segment.chains]
-    while more := [each for each in chains if not each.isdisjoint(kin) and not each <= kin]:
-        kin.update(*more)
-    return kin
+    connected, chains = set(chain), [set(c) for segment in layout.segments for c in segment.chains]
+    while more := [
+        each for each in chains if not each.isdisjoint(connected) and not each <= connected
+    ]:
+        connected.update(*more)
+    return connected
 
 
 class RebuildTask(Struct, frozen=True):
@@ -273,7 +279,7 @@ def plan(state: ReplicaState, survey: UnitSurvey, leader: Leader) -> ProposeLayo
     spares = {unit.id: unit for unit in survey.spares if unit.id in joined}
     listed = {unit.id: unit for unit in active.units}
     below = tuple(
-        _grown(state, survey, segment, chains, opened, spares)
+        _with_rebuilt_units(state, survey, segment, chains, opened, spares)
         for segment, chains in zip(active.segments, below, strict=True)
     )
     below_ids = {id_ for chains in below for chain in chains for id_ in chain}
@@ -310,7 +316,7 @@ def _without(chain: Chain, survey: UnitSurvey, abandoned: Chain) -> Chain:
     return tuple(id_ for id_ in chain if id_ not in survey.drop)
 
 
-def _grown(
+def _with_rebuilt_units(
     state: ReplicaState,
     survey: UnitSurvey,
     segment: Segment,
@@ -323,7 +329,7 @@ def _grown(
         return chains
     # A spare has rebuilt nothing yet, though an earlier incarnation under its id may have.
     keys = {unit.id: (unit.id, unit.incarnation) for unit in state.active.units}
-    changing = _changing(state, segment.chains, opened)
+    changing = _chain_changes(state, segment.chains, opened)
     grown: list[Chain] = []
     for index, chain in enumerate(chains):
         joining = tuple(
@@ -333,11 +339,11 @@ def _grown(
         )
         # What is given up stays given up: nobody joins a chain of which nothing is left.
         leaving = changing[index].leaving
-        grown.append(_relieved(state, survey, chain, joining, leaving) if chain else ())
+        grown.append(_exchange_units(state, survey, chain, joining, leaving) if chain else ())
     return tuple(grown)
 
 
-def _relieved(
+def _exchange_units(
     state: ReplicaState,
     survey: UnitSurvey,
     chain: Chain,
@@ -351,8 +357,8 @@ def _relieved(
     """
     if any(id_ in survey.doubtful for id_ in chain):
         return chain + joining
-    sound = [id_ for id_ in chain + joining if id_ not in leaving | survey.dead]
-    room = max(0, state.wanted_replicas - len(sound))
+    healthy = [id_ for id_ in chain + joining if id_ not in leaving | survey.dead]
+    room = max(0, state.wanted_replicas - len(healthy))
     serving = [id_ for id_ in chain if id_ in leaving][:room]
     kept = tuple(id_ for id_ in chain if id_ not in leaving or id_ in serving)
     # A chain always keeps a unit of those before: the last of them goes an epoch later, when the
@@ -367,20 +373,20 @@ class _ChainChange(NamedTuple):
     leaving: frozenset[UnitId]
 
 
-def _changing(
+def _chain_changes(
     state: ReplicaState, chains: tuple[Chain, ...], opened: tuple[Chain, ...]
 ) -> list[_ChainChange]:
     """Return for each old chain how it is to become its group's newest chain."""
     taken = {id_ for chain in chains for id_ in chain}
     drained = frozenset(state.drained)
     found: list[_ChainChange] = []
-    for chain, number in zip(chains, groups_of(state, chains, opened), strict=True):
-        group: Chain = () if number is None else opened[number]
+    for chain, number in zip(chains, open_chain_indexes(state, chains, opened), strict=True):
+        lineage: Chain = () if number is None else opened[number]
         leaving = drained
-        if len({*group} - drained) >= state.wanted_replicas:
+        if len({*lineage} - drained) >= state.wanted_replicas:
             # Who is not needed in the newest chain is needed as a spare, perhaps.
-            leaving |= frozenset(chain) - frozenset(group)
-        joining = [id_ for id_ in group if id_ not in taken | drained] if chain else []
+            leaving |= frozenset(chain) - frozenset(lineage)
+        joining = [id_ for id_ in lineage if id_ not in taken | drained] if chain else []
         joining = joining[: max(0, state.wanted_replicas - len({*chain} - leaving))]
         taken.update(joining)
         found.append(_ChainChange(tuple(joining), leaving))
@@ -394,7 +400,7 @@ def rebuilds(state: ReplicaState) -> tuple[RebuildTask, ...]:
     for segment in layout.segments:
         if segment.end is None:
             continue
-        changing = _changing(state, segment.chains, layout.open_segment.chains)
+        changing = _chain_changes(state, segment.chains, layout.open_segment.chains)
         found += [
             RebuildTask(
                 layout.unit(id_), segment.start, segment.end,
@@ -437,31 +443,33 @@ class GoalPreview(Struct, frozen=True):
     steps: tuple[str, ...]
 
 
-def foresee(state: ReplicaState, survey: UnitSurvey, goal: Goal, leader: Leader) -> GoalPreview:
+def preview_goal(
+    state: ReplicaState, survey: UnitSurvey, goal: Goal, leader: Leader
+) -> GoalPreview:
     """Return what becomes of a goal that is stated now, or was stated before."""
-    wished, outcome = apply(state, AddGoal(goal))
+    with_goal, outcome = apply(state, AddGoal(goal))
     if not outcome.accepted:
         return GoalPreview(outcome.reason, ())
     refusal = _units_refusal(state, survey, goal)
     if refusal is not None:
         return GoalPreview(refusal, ())
-    end, steps = _run_ahead(wished, survey, leader)
+    end, steps = _simulate(with_goal, survey, leader)
     record = goal_record(end, goal.id)
     if record is None or record.status is not GoalStatus.DONE:
         return GoalPreview(_why_stuck(state, survey, end, goal), steps)
-    return GoalPreview(None, (*steps, *_afterwards(state, goal)))
+    return GoalPreview(None, (*steps, *_final_steps(state, goal)))
 
 
 def steps_left(state: ReplicaState, survey: UnitSurvey, leader: Leader) -> tuple[str, ...]:
     """Return what is still to happen, as things stand, in words."""
-    return _run_ahead(state, survey, leader)[1]
+    return _simulate(state, survey, leader)[1]
 
 
 def _units_refusal(state: ReplicaState, survey: UnitSurvey, goal: Goal) -> str | None:
     """Return what forbids the goal in the units that it names, or stand beside them."""
     match goal.kind:
         case GoalKind.DRAIN_UNIT | GoalKind.REPLACE_UNIT:
-            return _mates_refusal(state, survey, goal.units[0]) or _spares_refusal(
+            return _peers_refusal(state, survey, goal.units[0]) or _spares_refusal(
                 survey, goal.units[1:]
             )
         case GoalKind.ADD_CHAIN:
@@ -472,18 +480,18 @@ def _units_refusal(state: ReplicaState, survey: UnitSurvey, goal: Goal) -> str |
             raise AssertionError("what becomes of it is not told by running ahead")
 
 
-def _mates_refusal(state: ReplicaState, survey: UnitSurvey, goer: UnitId) -> str | None:
-    mates = {id_ for _, chain in _chains_of(state.active, goer) for id_ in chain}
-    for id_ in sorted(mates & survey.frozen):
+def _peers_refusal(state: ReplicaState, survey: UnitSurvey, outgoing: UnitId) -> str | None:
+    peers = {id_ for _, chain in _chains_of(state.active, outgoing) for id_ in chain}
+    for id_ in sorted(peers & survey.frozen):
         return f"unit {id_} saw a conflict: find out first which of its chain is right"
-    for id_ in sorted(mates & survey.doubtful):
+    for id_ in sorted(peers & survey.doubtful):
         return f"unit {id_} is in doubt about what it holds: wait until that is settled"
     return None
 
 
-def _spares_refusal(survey: UnitSurvey, comers: tuple[UnitId, ...]) -> str | None:
+def _spares_refusal(survey: UnitSurvey, incoming: tuple[UnitId, ...]) -> str | None:
     spares = {unit.id for unit in survey.spares}
-    for id_ in comers:
+    for id_ in incoming:
         if id_ not in spares:
             return f"unit {id_} does not answer, or cannot serve this cluster"
     return None
@@ -504,7 +512,7 @@ def _abandon_refusal(state: ReplicaState, survey: UnitSurvey, goal: Goal) -> str
     return None
 
 
-def _run_ahead(
+def _simulate(
     state: ReplicaState, survey: UnitSurvey, leader: Leader
 ) -> tuple[ReplicaState, tuple[str, ...]]:
     """Make epochs and rebuild until nothing changes; returns the last state, and what happened."""
@@ -527,7 +535,7 @@ def _run_ahead(
         state, outcome = apply(state, ActivateLayout(layout.epoch, sealed, until))
         if not outcome.accepted:
             break
-        steps += _told(before, state)
+        steps += _describe_changes(before, state)
         state = _end_reached(state)
     return state, tuple(steps)
 
@@ -542,7 +550,7 @@ def _end_reached(state: ReplicaState) -> ReplicaState:
 
 def _rebuild_all(state: ReplicaState, survey: UnitSurvey) -> tuple[ReplicaState, list[str]]:
     """Close what is old, and copy what can be copied."""
-    told: list[str] = []
+    steps: list[str] = []
     state, _ = apply(state, CloseUntil(state.active.epoch, state.active.first_offset))
     for each in rebuilds(state):
         # Nobody is left to copy from, or the one to copy to is not there.
@@ -553,31 +561,31 @@ def _rebuild_all(state: ReplicaState, survey: UnitSurvey) -> tuple[ReplicaState,
         if each.reached < each.end:
             state, outcome = apply(state, done)
             if outcome.accepted:
-                told.append(
+                steps.append(
                     f"unit {each.unit.id} gets what chain {_name(each.sources)} holds in "
                     f"{_range(each.start, each.end)}"
                 )
-    return state, told
+    return state, steps
 
 
-def _told(before: ReplicaState, after: ReplicaState) -> list[str]:
+def _describe_changes(before: ReplicaState, after: ReplicaState) -> list[str]:
     """Return what one new epoch changes, in words."""
-    told: list[str] = []
+    steps: list[str] = []
     old, new = before.active, after.active
     if old.open_segment.chains != new.open_segment.chains:
         chains = " ".join(map(_name, new.open_segment.chains)) or "no chain"
-        told.append(f"new entries go to {chains} instead of {_open(old)}")
+        steps.append(f"new entries go to {chains} instead of {_open(old)}")
     for segment in old.segments:
         end = new.first_offset if segment.end is None else segment.end
         for chain in _gone_chains(segment, new):
             mark = max(segment.start, after.trim_mark)
             if mark < end:
-                told.append(f"LOST: all that chain {_name(chain)} held in {_range(mark, end)}")
+                steps.append(f"LOST: all that chain {_name(chain)} held in {_range(mark, end)}")
     listed = {unit.id for unit in new.units}
-    told += [f"unit {unit.id} leaves" for unit in old.units if unit.id not in listed]
+    steps += [f"unit {unit.id} leaves" for unit in old.units if unit.id not in listed]
     if len(new.segments) < len(old.segments):
-        told.append("old segments with equal chains are merged")
-    return told
+        steps.append("old segments with equal chains are merged")
+    return steps
 
 
 def _gone_chains(segment: Segment, new: Layout) -> list[Chain]:
@@ -598,28 +606,28 @@ def _why_stuck(state: ReplicaState, survey: UnitSurvey, end: ReplicaState, goal:
                 f"take appends, with {count} spares"
             )
         case GoalKind.DRAIN_UNIT | GoalKind.REPLACE_UNIT:
-            goer = goal.units[0]
-            if any(goer in chain for chain in end.active.open_segment.chains):
-                return f"no spare is there to take the place of unit {goer}"
-            for segment, chain in _chains_of(state.active, goer):
+            outgoing = goal.units[0]
+            if any(outgoing in chain for chain in end.active.open_segment.chains):
+                return f"no spare is there to take the place of unit {outgoing}"
+            for segment, chain in _chains_of(state.active, outgoing):
                 if survey.dead.issuperset(chain):
                     return (
-                        f"unit {goer} does not answer, nor does another that holds what chain "
+                        f"unit {outgoing} does not answer, nor does another that holds what chain "
                         f"{_name(chain)} holds from offset {segment.start} on"
                     )
-            return f"too few units are left for the old entries of unit {goer}"
+            return f"too few units are left for the old entries of unit {outgoing}"
         case _:
             return f"the {goal} would not come to an end"
 
 
-def _afterwards(state: ReplicaState, goal: Goal) -> tuple[str, ...]:
+def _final_steps(state: ReplicaState, goal: Goal) -> tuple[str, ...]:
     match goal.kind:
         case GoalKind.DRAIN_UNIT | GoalKind.REPLACE_UNIT:
-            goer = goal.units[0]
-            said = f"unit {goer} is not used any more, and can be switched off"
-            if goer not in {unit.id for unit in state.active.units}:
-                return (f"unit {goer} is a spare: it is not used any more",)
-            return (said,)
+            outgoing = goal.units[0]
+            step = f"unit {outgoing} is not used any more, and can be switched off"
+            if outgoing not in {unit.id for unit in state.active.units}:
+                return (f"unit {outgoing} is a spare: it is not used any more",)
+            return (step,)
         case GoalKind.ABANDON_CHAIN:
             return ("the units abandoned return only when they are formatted anew",)
         case _:
@@ -656,30 +664,30 @@ class Outage(Struct, frozen=True):
 
     Attributes:
         chains: Their indexes.
-        among: How many chains the open segment has.
+        chain_count: How many chains the open segment has.
         missing: The units that do not answer, of all chains that can still change.
     """
 
     chains: frozenset[int] = frozenset()
-    among: int = 0
+    chain_count: int = 0
     missing: tuple[UnitId, ...] = ()
 
     @property
     def is_total(self) -> bool:
         """Tell whether no chain is left."""
-        return bool(self.chains) and len(self.chains) == self.among
+        return bool(self.chains) and len(self.chains) == self.chain_count
 
-    def next_run(self, start: Offset, count: int) -> Range:
+    def next_range(self, start: Offset, count: int) -> Range:
         """Return the first offsets from `start` on that other chains have, in a row.
 
         At most `count`; there must be another chain.
         """
         if not self.chains:
             return Range(start, Offset(start + count))
-        while start % self.among in self.chains:
+        while start % self.chain_count in self.chains:
             start = Offset(start + 1)
         end = start + 1
-        while end < start + count and end % self.among not in self.chains:
+        while end < start + count and end % self.chain_count not in self.chains:
             end += 1
         return Range(start, Offset(end))
 

@@ -37,7 +37,7 @@ _LATE_KEPT_S = 60.0
 _SLOW_TIMES = 6.0
 """A unit is waited for so many times as long as its slower answers take, within bounds."""
 
-_SLOW_FADES = 0.9
+_LATENCY_DECAY = 0.9
 """What is left of a slow answer's time with each quicker one."""
 
 
@@ -53,7 +53,7 @@ class UnitTracker:
     """The last answers of all units, here and as the other replicas tell.
 
     A unit is dead for one replica when it has missed `_MISSED_MIN` probes in a row and was not
-    heard for `dead_s`, in which a process can be restarted, or for `gone_s` if its whole host is
+    heard for `dead_s`, in which a process can be restarted, or for `host_dead_s` if its whole host is
     silent; one that was never heard here, only after `grace_s`: after a power cut
     many are merely slow to come back.
 
@@ -71,7 +71,7 @@ class UnitTracker:
         *,
         dead_s: float,
         grace_s: float,
-        gone_s: float | None = None,
+        host_dead_s: float | None = None,
         dead_s_max: float | None = None,
     ) -> None:
         """Make one.
@@ -79,61 +79,61 @@ class UnitTracker:
         Args:
             dead_s: How long it waits at least for a unit whose host lives.
             grace_s: How long for a unit that it never heard.
-            gone_s: How long at least for one whose host is silent; None: as long.
+            host_dead_s: How long at least for one whose host is silent; None: as long.
             dead_s_max: How long at most where living units answer late.
         """
         self._dead_s = dead_s
-        self._gone_s = dead_s if gone_s is None else min(dead_s, gone_s)
-        self._took_s: dict[UnitId, float] = {}
+        self._host_dead_s = dead_s if host_dead_s is None else min(dead_s, host_dead_s)
+        self._latency_s: dict[UnitId, float] = {}
         self._dead_s_max = dead_s if dead_s_max is None else max(dead_s, dead_s_max)
         self._late: dict[UnitId, tuple[float, float]] = {}
         self._grace_s = grace_s
-        self._known: dict[UnitKey, float] = {}
+        self._known_since: dict[UnitKey, float] = {}
         self._missed: dict[UnitKey, int] = {}
         self._silent_since: dict[UnitKey, float] = {}
-        self._troubled: set[UnitKey] = set()
-        self.news = 0
+        self._unhealthy: set[UnitKey] = set()
+        self.change_count = 0
         """How often a unit gave reason to look at it: it is new or another process, missed, in
         trouble, or that no more."""
-        self._seen: dict[UnitKey, ProbeReply] = {}
+        self._replies: dict[UnitKey, ProbeReply] = {}
         self._restarted_at: dict[UnitId, float] = {}
-        self._told: dict[ReplicaId, tuple[float, tuple[UnitView, ...]]] = {}
+        self._remote_views: dict[ReplicaId, tuple[float, tuple[UnitView, ...]]] = {}
 
     def record_reply(self, probed: Probed, asked_at: float, now: float) -> None:
         """Note a unit's answer to this replica's own probe."""
         key = (probed.unit, probed.incarnation)
-        last = self._seen.get(key)
+        last = self._replies.get(key)
         if last is None or last.asked_at <= asked_at:
-            self._seen[key] = ProbeReply(probed, asked_at, now)
+            self._replies[key] = ProbeReply(probed, asked_at, now)
             if last is None or last.probed.session != probed.session:
-                self.news += 1
+                self.change_count += 1
                 self._restarted_at[probed.unit] = -math.inf if last is None else now
-            troubled = probed.restarted or probed.doubt or probed.frozen or bool(probed.silent)
-            if troubled != (key in self._troubled):
-                self._troubled ^= {key}
-                self.news += 1
+            unhealthy = probed.restarted or probed.doubt or probed.frozen or bool(probed.silent)
+            if unhealthy != (key in self._unhealthy):
+                self._unhealthy ^= {key}
+                self.change_count += 1
         if self._missed.pop(key, None) is not None:
-            self.news += 1
+            self.change_count += 1
 
     def record_latency(self, unit: UnitId, seconds: float) -> None:
         """Note how long a unit's answer took."""
-        self._took_s[unit] = max(seconds, _SLOW_FADES * self._took_s.get(unit, 0.0))
+        self._latency_s[unit] = max(seconds, _LATENCY_DECAY * self._latency_s.get(unit, 0.0))
 
     def latency_s(self, unit: UnitId) -> float:
         """Return how long a unit's slower answers take; 0 if it has never answered."""
-        return self._took_s.get(unit, 0.0)
+        return self._latency_s.get(unit, 0.0)
 
-    def heard_late(self, probed: Probed, asked_at: float, now: float) -> None:
+    def record_late_reply(self, probed: Probed, asked_at: float, now: float) -> None:
         """Note an answer that came after its time: it proves life when it was asked for."""
         took_s = now - asked_at
-        longest_s = self._late[probed.unit][0] if self._is_kept(probed.unit, now) else 0.0
+        longest_s = self._late[probed.unit][0] if self._was_late_recently(probed.unit, now) else 0.0
         # Else it would be waited for long enough anyway.
         if took_s >= max(longest_s, self._dead_s / _LATE_TIMES):
             self._late[probed.unit] = took_s, now
-        if (probed.unit, probed.incarnation) in self._known:
+        if (probed.unit, probed.incarnation) in self._known_since:
             self.record_reply(probed, asked_at, asked_at)
 
-    def _is_kept(self, unit: UnitId, now: float) -> bool:
+    def _was_late_recently(self, unit: UnitId, now: float) -> bool:
         return unit in self._late and now - self._late[unit][1] < _LATE_KEPT_S
 
     def dead_timeout_s(self, now: float) -> float:
@@ -144,11 +144,13 @@ class UnitTracker:
         """Return the same for a unit whose whole host is silent."""
         if self._late_s(now):
             return self.dead_timeout_s(now)
-        slow_s = max(_second(self._took_s.values()), self.latency_s(unit))
-        return min(max(self._gone_s, _SLOW_TIMES * slow_s), self._dead_s)
+        slow_s = max(_second_longest(self._latency_s.values()), self.latency_s(unit))
+        return min(max(self._host_dead_s, _SLOW_TIMES * slow_s), self._dead_s)
 
     def _late_s(self, now: float) -> float:
-        return _second(took_s for id_, (took_s, _) in self._late.items() if self._is_kept(id_, now))
+        return _second_longest(
+            took_s for id_, (took_s, _) in self._late.items() if self._was_late_recently(id_, now)
+        )
 
     def record_miss(self, unit: Unit, since: float = -math.inf) -> None:
         """Note that a probe of this replica was not answered, as none was from `since` on."""
@@ -156,51 +158,51 @@ class UnitTracker:
         self._silent_since[key] = since
         # Counted, because time alone passes for a replica that was itself stopped, too.
         self._missed[key] = self._missed.get(key, 0) + 1
-        self.news += 1
+        self.change_count += 1
 
     @property
-    def needs_watching(self) -> bool:
+    def has_suspects(self) -> bool:
         """Tell if time alone may give a reason to do something about a unit."""
-        return bool(self._missed or self._troubled)
+        return bool(self._missed or self._unhealthy)
 
     def record_remote_views(
         self, replica: ReplicaId, views: tuple[UnitView, ...], now: float
     ) -> None:
         """Note how another replica sees the units."""
-        _, before = self._told.get(replica, (now, ()))
+        _, before = self._remote_views.get(replica, (now, ()))
         if [view.unit for view in views if view.dead] != [v.unit for v in before if v.dead]:
-            self.news += 1
-        self._told[replica] = (now, views)
+            self.change_count += 1
+        self._remote_views[replica] = (now, views)
 
     def last_reply(self, unit: Unit) -> ProbeReply | None:
         """Return a unit's last answer to this replica."""
-        return self._seen.get((unit.id, unit.incarnation))
+        return self._replies.get((unit.id, unit.incarnation))
 
-    def unreachable(self, seen: ProbeReply, now: float) -> tuple[UnitId, ...]:
+    def unreachable(self, reply: ProbeReply, now: float) -> tuple[UnitId, ...]:
         """Return the next units that a unit has long missed; time before a restart is left out."""
         least_s = self.dead_timeout_s(now)
         return tuple(
             each.unit
-            for each in seen.probed.silent
+            for each in reply.probed.silent
             if each.silent_ms >= least_s * 1000
-            and seen.asked_at - self._restarted_at.get(each.unit, -math.inf) >= least_s
+            and reply.asked_at - self._restarted_at.get(each.unit, -math.inf) >= least_s
         )
 
     def reached_by_others(self, unit: Unit, now: float, within_s: float) -> bool:
         """Tell if another replica has heard the unit in the last `within_s` seconds."""
-        for told_at, views in self._told.values():
+        for reported_at, views in self._remote_views.values():
             for view in views:
                 if (view.unit, view.incarnation) != (unit.id, unit.incarnation):
                     continue
-                if view.heard_ms is not None and now - told_at + view.heard_ms / 1e3 < within_s:
+                if view.heard_ms is not None and now - reported_at + view.heard_ms / 1e3 < within_s:
                     return True
         return False
 
     def silent_s(self, unit: Unit, now: float) -> float:
         """Return for how long this replica has not heard a unit."""
         key = (unit.id, unit.incarnation)
-        seen = self._seen.get(key)
-        return now - (self._known.get(key, now) if seen is None else seen.heard_at)
+        reply = self._replies.get(key)
+        return now - (self._known_since.get(key, now) if reply is None else reply.heard_at)
 
     def is_dead(
         self,
@@ -217,12 +219,12 @@ class UnitTracker:
         """
         key = (unit.id, unit.incarnation)
         least_s = self.host_down_timeout_s(now, unit.id) if host_down else self.dead_timeout_s(now)
-        if not self._dead(key, now, least_s):
+        if not self._is_dead_locally(key, now, least_s):
             return False
         votes = 1
         for replica in replicas:
-            told_at, views = self._told.get(replica.id, (0.0, ()))
-            if replica.id == own or now - told_at > self._dead_s:
+            reported_at, views = self._remote_views.get(replica.id, (0.0, ()))
+            if replica.id == own or now - reported_at > self._dead_s:
                 continue
             votes += any(
                 # Others do not know whether the host is gone, and tell early.
@@ -233,57 +235,61 @@ class UnitTracker:
             )
         return votes > len(replicas) // 2
 
-    def _dead(self, key: UnitKey, now: float, least_s: float) -> bool:
+    def _is_dead_locally(self, key: UnitKey, now: float, least_s: float) -> bool:
         if self._missed.get(key, 0) < _MISSED_MIN:
             return False
-        seen = self._seen.get(key)
-        if seen is None:
-            return now - self._known.get(key, now) >= self._grace_s
+        reply = self._replies.get(key)
+        if reply is None:
+            return now - self._known_since.get(key, now) >= self._grace_s
         # While nobody was asked nobody was silent.
-        asked_s = now - self._silent_since[key]
-        return now - seen.heard_at >= least_s and asked_s >= _MISSED_MIN * _BUDGET_SHARE * least_s
+        probed_s = now - self._silent_since[key]
+        return now - reply.heard_at >= least_s and probed_s >= _MISSED_MIN * _BUDGET_SHARE * least_s
 
     def local_views(self, now: float) -> tuple[UnitView, ...]:
         """Return how this replica sees the units, to tell the leader."""
-        return tuple(self._own(key, now) for key in self._known)
+        return tuple(self._local_view(key, now) for key in self._known_since)
 
-    def _own(self, key: UnitKey, now: float) -> UnitView:
-        dead = self._dead(key, now, self.host_down_timeout_s(now, key[0]))
-        seen = self._seen.get(key)
-        if seen is None:
+    def _local_view(self, key: UnitKey, now: float) -> UnitView:
+        dead = self._is_dead_locally(key, now, self.host_down_timeout_s(now, key[0]))
+        reply = self._replies.get(key)
+        if reply is None:
             return UnitView(*key, None, restarted=False, doubt=False, dead=dead)
-        heard_ms, probed = _ms(now - seen.heard_at), seen.probed
+        heard_ms, probed = _ms(now - reply.heard_at), reply.probed
         return UnitView(*key, heard_ms, probed.restarted, probed.doubt, dead)
 
     def retain(self, units: tuple[Unit, ...], now: float) -> None:
         """Know these units, and forget all others."""
         keys = [(unit.id, unit.incarnation) for unit in units]
-        self._known = {key: self._known.get(key, now) for key in keys}
-        self._seen = {key: seen for key, seen in self._seen.items() if key in self._known}
-        self._missed = {key: n for key, n in self._missed.items() if key in self._known}
-        self._silent_since = {k: at for k, at in self._silent_since.items() if k in self._known}
-        self._troubled &= self._known.keys()
+        self._known_since = {key: self._known_since.get(key, now) for key in keys}
+        self._replies = {
+            key: reply for key, reply in self._replies.items() if key in self._known_since
+        }
+        self._missed = {key: n for key, n in self._missed.items() if key in self._known_since}
+        self._silent_since = {
+            k: at for k, at in self._silent_since.items() if k in self._known_since
+        }
+        self._unhealthy &= self._known_since.keys()
         ids = {id_ for id_, _ in keys}
-        self._took_s = {id_: took_s for id_, took_s in self._took_s.items() if id_ in ids}
+        self._latency_s = {id_: took_s for id_, took_s in self._latency_s.items() if id_ in ids}
 
     def status(self, unit: Unit, now: float) -> UnitStatus:
         """Return a unit's line of the status."""
-        seen = self.last_reply(unit)
-        if seen is None:
+        reply = self.last_reply(unit)
+        if reply is None:
             return UnitStatus(
                 unit.id, unit.incarnation, unit.address, None, Epoch(0),
                 restarted=False, doubt=False, frozen=False, local_tail=Offset(0), free_bytes=0,
                 sync=None,
             )  # fmt: skip
-        probed = seen.probed
+        probed = reply.probed
         return UnitStatus(
-            unit.id, unit.incarnation, unit.address, _ms(now - seen.heard_at), probed.epoch,
+            unit.id, unit.incarnation, unit.address, _ms(now - reply.heard_at), probed.epoch,
             restarted=probed.restarted, doubt=probed.doubt, frozen=probed.frozen,
             local_tail=probed.local_tail, free_bytes=probed.free_bytes, sync=probed.sync,
         )  # fmt: skip
 
 
-def _second(times: Iterable[float]) -> float:
+def _second_longest(times: Iterable[float]) -> float:
     """Return the longest time but one: a unit that is alone with it may be in trouble itself."""
     longest = sorted(times)[-_LATE_MIN:]
     return longest[0] if len(longest) == _LATE_MIN else 0.0
@@ -306,7 +312,7 @@ class _AddressClaim(Struct):
 
     address: Address
     at: float
-    tried: bool = False
+    probe_next: bool = False
     """The next probe goes there."""
     answered: bool = False
     contested: bool = False
@@ -318,23 +324,23 @@ class UnitLocator:
 
     def __init__(self) -> None:
         self._claims: dict[UnitKey, _AddressClaim] = {}
-        self._found: dict[UnitKey, Address] = {}
+        self._moved_to: dict[UnitKey, Address] = {}
 
-    def located(self, unit: Unit) -> Unit:
+    def locate(self, unit: Unit) -> Unit:
         """Return a unit with the address at which it answers, as far as is known."""
-        found = self._found.get(_key(unit))
+        found = self._moved_to.get(_key(unit))
         return unit if found is None else replace(unit, address=found)
 
-    def next_try(self, unit: Unit) -> Address:
+    def probe_address(self, unit: Unit) -> Address:
         """Return where the next probe of a unit goes."""
         claim = self._claims.get(_key(unit))
-        if claim is not None and claim.tried:
+        if claim is not None and claim.probe_next:
             return claim.address
-        return self.located(unit).address
+        return self.locate(unit).address
 
     def record_claim(self, unit: Unit, listed: Unit, sender: Address, now: float) -> bool:
         """Note where a unit says that it is; tell whether it answers elsewhere all the same."""
-        key, at = _key(unit), self.located(listed).address
+        key, at = _key(unit), self.locate(listed).address
         # What a name leads to tells the address that its word came from.
         if at in (unit.address, sender if is_name(unit.address) else None):
             self._claims.pop(key, None)
@@ -350,19 +356,19 @@ class UnitLocator:
         claim = self._claims.get(key)
         if claim is None:
             return
-        if claim.answered and not claim.tried:
-            self._found[key] = claim.address
+        if claim.answered and not claim.probe_next:
+            self._moved_to[key] = claim.address
             del self._claims[key]
         else:
-            claim.tried, claim.answered = not claim.tried, False
+            claim.probe_next, claim.answered = not claim.probe_next, False
 
     def record_reply(self, unit: Unit, asked_at: float) -> None:
         """Note that a unit has answered its last probe."""
         claim = self._claims.get(_key(unit))
         if claim is None:
             return
-        if claim.tried:
-            claim.tried, claim.answered = False, True
+        if claim.probe_next:
+            claim.probe_next, claim.answered = False, True
         else:
             claim.answered = False
             claim.contested = claim.contested or asked_at > claim.at
@@ -371,7 +377,7 @@ class UnitLocator:
         """Forget all units but these."""
         known = set(map(_key, units))
         self._claims = {key: claim for key, claim in self._claims.items() if key in known}
-        self._found = {key: found for key, found in self._found.items() if key in known}
+        self._moved_to = {key: found for key, found in self._moved_to.items() if key in known}
 
 
 def _key(unit: Unit) -> UnitKey:
@@ -411,17 +417,17 @@ class Prober:
         self,
         settings: SequencerSettings,
         tracker: UnitTracker,
-        whereabouts: UnitLocator,
+        locator: UnitLocator,
         outbox: PendingEffects,
         new_request: Callable[[], RequestId],
         now: float,
     ) -> None:
         self._settings = settings
-        self._views = tracker
-        self._whereabouts = whereabouts
+        self._tracker = tracker
+        self._locator = locator
         self._out = outbox
         self._new_request = new_request
-        self._asked: dict[UnitKey, _PendingProbe] = {}
+        self._pending: dict[UnitKey, _PendingProbe] = {}
         self._overdue: dict[RequestId, float] = {}
         """When the probes were sent that had no answer in time."""
         self._due_at = now
@@ -429,15 +435,16 @@ class Prober:
     def deadline(self, *, every: int = 1) -> float:
         """Return when `tick` has something to do."""
         round_at = self._round_at(every)
-        if not self._asked:
+        if not self._pending:
             return round_at
-        return min(round_at, *[min(each.again_at, each.until) for each in self._asked.values()])
+        return min(round_at, *[min(each.again_at, each.until) for each in self._pending.values()])
 
     @property
-    def waits_since(self) -> float | None:
+    def probe_overdue_since(self) -> float | None:
         """Since when the first unit lets this replica wait longer than usual; None: none does."""
         late = (
-            each.silent_since + self._views.latency_s(each.unit.id) for each in self._asked.values()
+            each.silent_since + self._tracker.latency_s(each.unit.id)
+            for each in self._pending.values()
         )
         return min(late, default=None)
 
@@ -457,53 +464,53 @@ class Prober:
             late_s = 0 if every > 1 else min(max(0, now - self._due_at), settings.heartbeat_s)
             self._due_at = now + settings.probe_s
             units = known_units(state)
-            self._views.retain(units, now)
-            self._whereabouts.retain(units)
+            self._tracker.retain(units, now)
+            self._locator.retain(units)
             known = {(unit.id, unit.incarnation): unit for unit in units}
             self._overdue = {
                 request: at for request, at in self._overdue.items() if now - at < _LATE_S_MAX
             }
-            for key in [key for key in self._asked if key not in known]:
+            for key in [key for key in self._pending if key not in known]:
                 # One that was left out and answers was alive.
-                self._overdue.update(self._asked.pop(key).sent)
+                self._overdue.update(self._pending.pop(key).sent)
             for key, unit in known.items():
-                asked = self._asked.get(key)
-                if asked is None:
-                    self._ask(unit, state, now, late_s)
+                pending = self._pending.get(key)
+                if pending is None:
+                    self._start_probe(unit, state, now, late_s)
                 else:
                     # Another layout may list it at another address.
-                    asked.unit = unit
-        for asked in list(self._asked.values()):
-            if now >= asked.until:
-                self._views.record_miss(asked.unit, asked.silent_since)
-                self._whereabouts.record_miss(asked.unit)
-                self._overdue.update(asked.sent)
-                self._ask(asked.unit, state, now, silent_since=asked.silent_since)
-            elif now >= asked.again_at:
+                    pending.unit = unit
+        for pending in list(self._pending.values()):
+            if now >= pending.until:
+                self._tracker.record_miss(pending.unit, pending.silent_since)
+                self._locator.record_miss(pending.unit)
+                self._overdue.update(pending.sent)
+                self._start_probe(pending.unit, state, now, silent_since=pending.silent_since)
+            elif now >= pending.again_at:
                 # Each pause is as long as all before it together.
-                asked.again_at = now + max(now - asked.at, self._settings.heartbeat_s)
-                self._send(asked, state, now)
+                pending.again_at = now + max(now - pending.at, self._settings.heartbeat_s)
+                self._send(pending, state, now)
 
     def handle_reply(self, probed: Probed, now: float) -> None:
         """Take an answer."""
         key = (probed.unit, probed.incarnation)
-        asked = self._asked.get(key)
-        sent_at = None if asked is None else asked.sent.get(probed.request)
-        if asked is not None and sent_at is not None:
-            del self._asked[key]
-            self._whereabouts.record_reply(asked.unit, sent_at)
-            self._views.record_latency(probed.unit, now - sent_at)
-            self._views.record_reply(probed, sent_at, now)
+        pending = self._pending.get(key)
+        sent_at = None if pending is None else pending.sent.get(probed.request)
+        if pending is not None and sent_at is not None:
+            del self._pending[key]
+            self._locator.record_reply(pending.unit, sent_at)
+            self._tracker.record_latency(probed.unit, now - sent_at)
+            self._tracker.record_reply(probed, sent_at, now)
             return
         asked_at = self._overdue.pop(probed.request, None)
         if asked_at is not None:
-            self._views.record_latency(probed.unit, now - asked_at)
-            self._views.heard_late(probed, asked_at, now)
+            self._tracker.record_latency(probed.unit, now - asked_at)
+            self._tracker.record_late_reply(probed, asked_at, now)
 
     def _round_at(self, every: int) -> float:
         return self._due_at + (every - 1) * self._settings.probe_s
 
-    def _ask(
+    def _start_probe(
         self,
         unit: Unit,
         state: ReplicaState,
@@ -512,24 +519,24 @@ class Prober:
         silent_since: float | None = None,
     ) -> None:
         settings, at = self._settings, now - late_s
-        budget_s = _BUDGET_SHARE * self._views.host_down_timeout_s(now, unit.id)
-        usual_s = min(self._views.latency_s(unit.id), budget_s / 2)
-        asked = _PendingProbe(
+        budget_s = _BUDGET_SHARE * self._tracker.host_down_timeout_s(now, unit.id)
+        latency_s = min(self._tracker.latency_s(unit.id), budget_s / 2)
+        pending = _PendingProbe(
             unit=unit,
             silent_since=at if silent_since is None else silent_since,
             at=at,
-            again_at=now + settings.heartbeat_s + usual_s,
+            again_at=now + settings.heartbeat_s + latency_s,
             until=at + min(settings.probe_budget_s, budget_s),
             sent={},
         )
-        self._asked[(unit.id, unit.incarnation)] = asked
-        self._send(asked, state, now)
+        self._pending[(unit.id, unit.incarnation)] = pending
+        self._send(pending, state, now)
 
-    def _send(self, asked: _PendingProbe, state: ReplicaState, now: float) -> None:
+    def _send(self, pending: _PendingProbe, state: ReplicaState, now: float) -> None:
         request = self._new_request()
-        asked.sent[request] = now
-        to = self._whereabouts.next_try(asked.unit)
-        self._out.send(to, probe_of(asked.unit, state, request), ordered=False)
+        pending.sent[request] = now
+        to = self._locator.probe_address(pending.unit)
+        self._out.send(to, probe_of(pending.unit, state, request), ordered=False)
 
 
 def known_units(state: ReplicaState) -> tuple[Unit, ...]:
@@ -568,25 +575,27 @@ class RegistrationProber:
     def __init__(self, outbox: PendingEffects, new_request: Callable[[], RequestId]) -> None:
         self._out = outbox
         self._new_request = new_request
-        self._asked: dict[Unit, _PendingRegistration] = {}
+        self._pending: dict[Unit, _PendingRegistration] = {}
 
     def probe(self, unit: Unit, state: ReplicaState, now: float) -> None:
         """Ask a unit that has registered whether it is there, unless that was done just now."""
-        self._asked = {each: asked for each, asked in self._asked.items() if now < asked.until}
-        if unit in self._asked or len(self._asked) >= PENDING_REGISTRATIONS_MAX:
+        self._pending = {
+            each: pending for each, pending in self._pending.items() if now < pending.until
+        }
+        if unit in self._pending or len(self._pending) >= PENDING_REGISTRATIONS_MAX:
             return
         request = self._new_request()
-        self._asked[unit] = _PendingRegistration(request, now + REGISTRATION_TIMEOUT_S)
+        self._pending[unit] = _PendingRegistration(request, now + REGISTRATION_TIMEOUT_S)
         self._out.send(unit.address, probe_of(unit, state, request), ordered=False)
 
     def handle_reply(self, probed: Probed, sender: Address) -> Unit | None:
         """Return the unit whose answer this is; None if nobody has waited for it."""
-        for unit, asked in self._asked.items():
+        for unit, pending in self._pending.items():
             # A name, or 0.0.0.0, does not tell from where the answer comes. That one came is
             # enough: nobody else knows the number of the request.
-            told = not is_name(unit.address) and not is_unspecified(unit.address)
-            if asked.request == probed.request and (unit.address == sender or not told):
-                del self._asked[unit]
+            is_numeric = not is_name(unit.address) and not is_unspecified(unit.address)
+            if pending.request == probed.request and (unit.address == sender or not is_numeric):
+                del self._pending[unit]
                 here = (unit.id, unit.incarnation) == (probed.unit, probed.incarnation)
                 return unit if here else None
         return None

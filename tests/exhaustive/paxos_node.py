@@ -310,7 +310,7 @@ class ReplicaNode:
 
     # What the group asks of its core.
 
-    waits_since = None
+    probe_overdue_since = None
 
     def on_deposed(self) -> None:
         pass

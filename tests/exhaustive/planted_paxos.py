@@ -157,7 +157,7 @@ def _lowest_vote_wins() -> tuple[Patch, ...]:
 def _notice_of_any_ballot() -> tuple[Patch, ...]:
     """A commit notice applies what was accepted at whatever ballot."""
 
-    def take_notice(self: CatchupHandler, message: Heartbeat, now: float) -> None:
+    def learn_from_heartbeat(self: CatchupHandler, message: Heartbeat, now: float) -> None:
         member = self._member
         while member.applied < message.chosen_until:
             vote = member.acceptor.accepted.get(Slot(member.applied + 1))
@@ -165,7 +165,7 @@ def _notice_of_any_ballot() -> tuple[Patch, ...]:
                 return
             self.learn(Slot(member.applied + 1), vote[1], now)
 
-    return (Patch(CatchupHandler, "take_notice", take_notice),)
+    return (Patch(CatchupHandler, "take_notice", learn_from_heartbeat),)
 
 
 def _one_vote_applies() -> tuple[Patch, ...]:

@@ -11,7 +11,7 @@ from corfu.sequencer.handlers import tokens
 
 
 @pytest.fixture(params=["python", "compiled"])
-def twins(request: pytest.FixtureRequest) -> ModuleType:
+def implementation(request: pytest.FixtureRequest) -> ModuleType:
     """What has `Grants`, `GrantTimes` and `WriteReports`."""
     module = tokens if request.param == "python" else native()
     if module is None:

@@ -6,7 +6,7 @@ import pytest
 
 from corfu.goals import GoalKind
 from corfu.sequencer.state.model import CloseUntil, RecordRebuilt, RegisterUnit, ReplicaState
-from corfu.sequencer.units.planner import UnitSurvey, foresee, steps_left
+from corfu.sequencer.units.planner import UnitSurvey, preview_goal, steps_left
 from corfu.types import Offset, UnitId
 from tests.unit.sequencer.test_goal_plans import begun, reborn
 from tests.unit.sequencer.test_goals import goal, stated
@@ -19,13 +19,13 @@ def ids(*numbers: int) -> frozenset[UnitId]:
 
 
 def refusal(state: ReplicaState, found: UnitSurvey, kind: GoalKind, *units: int) -> str | None:
-    return foresee(state, found, goal(9, kind, *units), LEADER).refusal
+    return preview_goal(state, found, goal(9, kind, *units), LEADER).refusal
 
 
 def steps(state: ReplicaState, found: UnitSurvey, kind: GoalKind, *units: int) -> tuple[str, ...]:
-    foreseen = foresee(state, found, goal(9, kind, *units), LEADER)
-    assert foreseen.refusal is None
-    return foreseen.steps
+    preview = preview_goal(state, found, goal(9, kind, *units), LEADER)
+    assert preview.refusal is None
+    return preview.steps
 
 
 @pytest.mark.rule("plan-is-run-ahead")

@@ -247,8 +247,8 @@ def test_abandoned_unit_under_a_new_incarnation_is_used_only_when_the_goal_has_e
 @pytest.mark.rule("abandoned-by-name")
 def test_layout_that_empties_a_chain_without_an_abandon_is_rejected() -> None:
     state = begun(((1, 2), (3, 4)), 7, 8)
-    wished = stated(state, 1, GoalKind.ABANDON_CHAIN, 1, 2)
-    proposal = plan(wished, survey(dead=(1, 2), keep=(1, 2), spares=(7, 8)), LEADER)
+    with_goal = stated(state, 1, GoalKind.ABANDON_CHAIN, 1, 2)
+    proposal = plan(with_goal, survey(dead=(1, 2), keep=(1, 2), spares=(7, 8)), LEADER)
     assert proposal.abandoned == (1, 2)
     bad(state, replace(proposal, abandoned=()), "would lose all its units")
 

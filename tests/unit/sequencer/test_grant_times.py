@@ -9,16 +9,16 @@ from corfu.sequencer.handlers.tokens import SAMPLES_MAX
 from corfu.types import Offset
 
 
-def test_samples_tell_the_tail_before_each_grant(twins: ModuleType) -> None:
-    times = twins.GrantTimes()
+def test_samples_tell_the_tail_before_each_grant(implementation: ModuleType) -> None:
+    times = implementation.GrantTimes()
     times.note(Offset(0), 1.0)
     times.note(Offset(10), 1.5)
     times.note(Offset(30), 2.0)
     assert times.samples(2.5) == [(0, 1500), (10, 1000), (30, 500)]
 
 
-def test_samples_close_to_each_other_keep_the_earlier_one(twins: ModuleType) -> None:
-    times = twins.GrantTimes()
+def test_samples_close_to_each_other_keep_the_earlier_one(implementation: ModuleType) -> None:
+    times = implementation.GrantTimes()
     times.note(Offset(0), 1.0)
     times.note(Offset(10), 1.001)
     times.note(Offset(10), 1.5)
@@ -26,8 +26,8 @@ def test_samples_close_to_each_other_keep_the_earlier_one(twins: ModuleType) -> 
     assert times.samples(2.0) == [(0, 1000), (10, 500)]
 
 
-def test_samples_of_what_is_closed_are_forgotten(twins: ModuleType) -> None:
-    times = twins.GrantTimes()
+def test_samples_of_what_is_closed_are_forgotten(implementation: ModuleType) -> None:
+    times = implementation.GrantTimes()
     for second in range(6):
         times.note(Offset(10 * second), float(second))
     times.forget_below(Offset(35))
@@ -35,10 +35,10 @@ def test_samples_of_what_is_closed_are_forgotten(twins: ModuleType) -> None:
     assert [tail for tail, _ in times.samples(6.0)] == [30, 40, 50]
 
 
-def test_samples_stay_bounded_and_their_ages_never_too_low(twins: ModuleType) -> None:
+def test_samples_stay_bounded_and_their_ages_never_too_low(implementation: ModuleType) -> None:
     """A week without closing: each offset's age is at least the true one, and near it."""
     seed = random.Random(5)
-    times = twins.GrantTimes()
+    times = implementation.GrantTimes()
     granted: list[tuple[Offset, float]] = []
     now, tail = 0.0, 0
     for _ in range(20_000):
@@ -55,8 +55,8 @@ def test_samples_stay_bounded_and_their_ages_never_too_low(twins: ModuleType) ->
         assert true_ms - 1 <= ago_ms <= true_ms + now * 1000 * 4 / SAMPLES_MAX
 
 
-def test_samples_are_close_again_once_the_old_ones_are_closed(twins: ModuleType) -> None:
-    times = twins.GrantTimes()
+def test_samples_are_close_again_once_the_old_ones_are_closed(implementation: ModuleType) -> None:
+    times = implementation.GrantTimes()
     for step in range(4 * SAMPLES_MAX):
         times.note(Offset(step), step * 0.02)
     now = 4 * SAMPLES_MAX * 0.02

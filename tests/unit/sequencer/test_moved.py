@@ -99,9 +99,9 @@ async def test_moved_leader_hands_over_again_when_it_leads_again() -> None:
         if seconds < 1:
             core.ballot = 2
 
-    shell = SimpleNamespace(run=handed_over.append, now=lambda: 0.0, sleep=sleep)
+    driver = SimpleNamespace(run=handed_over.append, now=lambda: 0.0, sleep=sleep)
     told = {"advertise": None, "sequencers": (), "source_towards": None, "log": print}
-    await AddressUpdater(core, shell, bound=NEW, **told).announce()
+    await AddressUpdater(core, driver, bound=NEW, **told).announce()
     assert handed_over == [1, 2]
 
 
@@ -135,14 +135,14 @@ def test_replicas_that_listen_everywhere_are_found_where_they_have_moved(
 def test_unit_is_looked_for_where_it_says_it_is_once_it_is_silent() -> None:
     places = UnitLocator()
     assert not places.record_claim(MOVED, UNIT, NEW, 1.0)
-    assert places.next_try(UNIT) == OLD
+    assert places.probe_address(UNIT) == OLD
     places.record_miss(UNIT)
-    assert places.next_try(UNIT) == NEW
+    assert places.probe_address(UNIT) == NEW
     places.record_reply(UNIT, 2.0)
     # Only a silence at the old place as well tells that it has moved.
-    assert (places.located(UNIT), places.next_try(UNIT)) == (UNIT, OLD)
+    assert (places.locate(UNIT), places.probe_address(UNIT)) == (UNIT, OLD)
     places.record_miss(UNIT)
-    assert (places.located(UNIT), places.next_try(UNIT)) == (MOVED, NEW)
+    assert (places.locate(UNIT), places.probe_address(UNIT)) == (MOVED, NEW)
 
 
 def test_unit_that_answers_where_it_was_stays_there() -> None:
@@ -156,7 +156,7 @@ def test_unit_that_answers_where_it_was_stays_there() -> None:
     places.record_miss(UNIT)
     places.record_reply(UNIT, 3.0)
     places.record_reply(UNIT, 3.5)
-    assert places.located(UNIT) == UNIT
+    assert places.locate(UNIT) == UNIT
 
 
 def test_name_that_leads_to_where_a_unit_is_tells_nothing_new() -> None:
@@ -164,7 +164,7 @@ def test_name_that_leads_to_where_a_unit_is_tells_nothing_new() -> None:
     places = UnitLocator()
     assert not places.record_claim(named, UNIT, OLD, 1.0)
     places.record_miss(UNIT)
-    assert places.next_try(UNIT) == OLD
+    assert places.probe_address(UNIT) == OLD
 
 
 def test_member_that_moves_keeps_its_place_and_takes_nobodys_address() -> None:

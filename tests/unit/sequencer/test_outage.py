@@ -58,10 +58,10 @@ def test_chain_of_old_entries_that_is_gone_counts_until_they_are_closed() -> Non
 
 def test_next_run_steps_over_the_offsets_of_these_chains() -> None:
     found = Outage(frozenset({1, 2}), 4)
-    runs = [tuple(found.next_run(Offset(start), 9)) for start in range(5)]
+    runs = [tuple(found.next_range(Offset(start), 9)) for start in range(5)]
     assert runs == [(0, 1), (3, 5), (3, 5), (3, 5), (4, 5)]
-    assert found.next_run(Offset(3), 1) == Range(Offset(3), Offset(4))
-    assert NO_OUTAGE.next_run(Offset(3), 9) == Range(Offset(3), Offset(12))
+    assert found.next_range(Offset(3), 1) == Range(Offset(3), Offset(4))
+    assert NO_OUTAGE.next_range(Offset(3), 9) == Range(Offset(3), Offset(12))
 
 
 @pytest.mark.rule("chain-passed-over")

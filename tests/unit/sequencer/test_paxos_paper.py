@@ -6,7 +6,7 @@ import pytest
 
 from corfu.messages import OpenSlot, Promise
 from corfu.sequencer.paxos.acceptor import AcceptedRecord, Acceptor, AcceptorDoubt, PromisedRecord
-from corfu.sequencer.paxos.proposer import ElectionAttempt, Proposals, majority, votes_again
+from corfu.sequencer.paxos.proposer import ElectionAttempt, Proposals, majority, may_vote_again
 from corfu.types import NO_BALLOT, Ballot, Incarnation, ReplicaId, RequestId, Slot
 
 ONE, TWO, THREE = ReplicaId(1), ReplicaId(2), ReplicaId(3)
@@ -147,7 +147,7 @@ def test_promise_of_an_acceptor_in_doubt_is_no_vote() -> None:
 
 
 def votes(*answers: Promise, others: int = 2, blank: bool = False) -> bool:
-    return votes_again({each.replica: each for each in answers}, others, blank=blank)
+    return may_vote_again({each.replica: each for each in answers}, others, blank=blank)
 
 
 def test_doubt_ends_with_a_majority_of_the_others_free_of_it() -> None:

@@ -80,7 +80,7 @@ def test_units_that_answer_are_all_asked_once_in_each_interval() -> None:
         probes = bench.tick(now)
         assert [probe.unit for probe in probes] == [ONE.id, TWO.id]
         bench.answer(probes, now + 0.001)
-        assert bench.probing.waits_since is None
+        assert bench.probing.probe_overdue_since is None
 
 
 def test_round_begins_a_little_earlier_where_the_replica_is_awake_but_not_much() -> None:
@@ -99,12 +99,12 @@ def test_silent_unit_is_asked_again_and_again_and_missed_after_each_budget() -> 
                 sent.append((now, probe))
             else:
                 bench.answer([probe], now)
-        assert bench.views.needs_watching == (now >= SETTINGS.probe_budget_s)
+        assert bench.views.has_suspects == (now >= SETTINGS.probe_budget_s)
     assert [at for at, _ in sent] == pytest.approx([0, 0.05, 0.1, 0.2, 0.4, 0.45, 0.5, 0.6])
     # So it is known which of them is answered, and how long that took.
     assert len({probe.request for _, probe in sent}) == len(sent)
     bench.answer([sent[-1][1]], 0.76)
-    assert not bench.views.needs_watching
+    assert not bench.views.has_suspects
 
 
 def test_units_are_asked_seldom_while_that_is_enough_and_at_once_when_it_is_not() -> None:
@@ -118,7 +118,7 @@ def test_units_are_asked_seldom_while_that_is_enough_and_at_once_when_it_is_not(
     assert bench.deadline < now
     assert len(bench.tick(now)) == 2
     # Whom the leader has missed for a while already is missed here as soon as there.
-    assert bench.probing.waits_since == pytest.approx(now - SETTINGS.heartbeat_s)
+    assert bench.probing.probe_overdue_since == pytest.approx(now - SETTINGS.heartbeat_s)
     assert bench.deadline == pytest.approx(now + SETTINGS.heartbeat_s)
 
 
@@ -126,9 +126,9 @@ def test_answer_that_comes_after_its_time_proves_life_when_it_was_asked_for() ->
     bench = Bench()
     late = bench.tick(0.0)
     bench.asked(SETTINGS.probe_budget_s + 0.01)
-    assert bench.views.needs_watching
+    assert bench.views.has_suspects
     bench.answer(late, 0.42)
-    assert not bench.views.needs_watching
+    assert not bench.views.has_suspects
     assert bench.views.silent_s(ONE, 0.42) == pytest.approx(0.42)
 
 
@@ -145,7 +145,7 @@ def test_units_that_answer_late_are_waited_for_longer() -> None:
 
 
 def test_units_of_silent_hosts_are_waited_for_longer_where_units_answer_slowly() -> None:
-    views = UnitTracker(dead_s=1.0, gone_s=0.5, dead_s_max=5.0, grace_s=30.0)
+    views = UnitTracker(dead_s=1.0, host_dead_s=0.5, dead_s_max=5.0, grace_s=30.0)
     views.record_latency(ONE.id, 0.12)
     # One alone may be in trouble itself, and is waited for itself.
     assert views.host_down_timeout_s(0.0, TWO.id) == 0.5
@@ -161,20 +161,20 @@ def test_units_of_silent_hosts_are_waited_for_longer_where_units_answer_slowly()
 
 def test_probe_of_a_unit_that_answers_quickly_is_missed_sooner() -> None:
     bench = Bench()
-    bench.views = UnitTracker(dead_s=1.0, gone_s=0.5, grace_s=30.0)
+    bench.views = UnitTracker(dead_s=1.0, host_dead_s=0.5, grace_s=30.0)
     bench.probing._views = bench.views
     bench.answer(bench.tick(0.0), 0.001)
     asked_at = bench.deadline
     bench.asked(asked_at + 0.19)
-    assert not bench.views.needs_watching
+    assert not bench.views.has_suspects
     bench.asked(asked_at + 0.21)
-    assert bench.views.needs_watching
+    assert bench.views.has_suspects
 
 
 @pytest.mark.rule("silent-host-sooner")
 def test_unit_is_left_out_sooner_if_its_whole_host_is_silent() -> None:
-    views = UnitTracker(dead_s=1.0, gone_s=0.5, grace_s=30.0)
-    other = UnitTracker(dead_s=1.0, gone_s=0.5, grace_s=30.0)
+    views = UnitTracker(dead_s=1.0, host_dead_s=0.5, grace_s=30.0)
+    other = UnitTracker(dead_s=1.0, host_dead_s=0.5, grace_s=30.0)
     answer = probed(Probe(RequestId(incarnation(9), 1), ONE.id, ONE.incarnation, 0, 0, 0))
     for each in (views, other):
         each.retain((ONE,), 0.0)
@@ -208,7 +208,7 @@ def test_answer_of_another_incarnation_is_none() -> None:
     bench = Bench()
     (one, _) = bench.tick(0.0)
     bench.probing.handle_reply(replace(probed(one), incarnation=incarnation(77)), 0.001)
-    assert bench.probing.waits_since == 0.0
+    assert bench.probing.probe_overdue_since == 0.0
 
 
 def test_unit_that_is_known_no_more_is_asked_no_more() -> None:

@@ -89,7 +89,7 @@ def test_group_made_again_has_another_id_and_no_lower_fence(directory):
     assert DeleteGroup("g", 1).apply(directory) == groups.HAS_MEMBERS
     state(directory, A, NO_MEMBER, run(0, 1024, 1, 5))
     assert DeleteGroup("g", 1).apply(directory) is None
-    assert groups.room_for_runs(directory) == groups.SLOT_RANGES_MAX
+    assert groups.room_for_ranges(directory) == groups.SLOT_RANGES_MAX
     CreateGroup("g", (7,), Position(0, 0)).apply(directory)
     DeleteGroup("g", 1).apply(directory)
     assert stored(directory, 2) == [(0, 1024, NO_MEMBER, 2, 0)]
@@ -154,4 +154,4 @@ def test_random_statements_agree_with_a_list_of_all_slots(directory, seed):
         found = stored(directory)
         assert [each[2:] for each in found for _ in range(each[0], each[1])] == slots
         assert len(found) == 1 + sum(slots[n] != slots[n + 1] for n in range(1023))
-        assert groups.room_for_runs(directory) == groups.SLOT_RANGES_MAX - len(found)
+        assert groups.room_for_ranges(directory) == groups.SLOT_RANGES_MAX - len(found)

@@ -292,15 +292,15 @@ def test_lag_is_told_with_and_without_members(bench):
 
 
 def test_stretches_halve_the_largest_and_even_out_neighbours():
-    stretches = TargetAssignment([])
-    assert [stretches.join(member) for member in (1, 2, 3, 4)] == [0, 1, 1, 2]
-    stretches.leave(3)
-    assert [stretches.of(n) for n in (1, 2, 4)] == [(0, 384), (384, 768), (768, 1024)]
-    heirs = [(heir, piece[:2]) for heir, piece in stretches.heirs(run(256, 512, 1, 0))]
+    targets = TargetAssignment([])
+    assert [targets.join(member) for member in (1, 2, 3, 4)] == [0, 1, 1, 2]
+    targets.leave(3)
+    assert [targets.of(n) for n in (1, 2, 4)] == [(0, 384), (384, 768), (768, 1024)]
+    heirs = [(heir, piece[:2]) for heir, piece in targets.heirs(run(256, 512, 1, 0))]
     assert heirs == [(1, (256, 384)), (2, (384, 512))]
 
 
 def test_stretches_of_a_new_leader_finish_a_hand_over():
     owned = [(0, 512, 1), (512, 700, 2), (700, 701, 1), (701, 1024, 2)]
-    stretches = TargetAssignment(OwnedRange(*each, 1, Position(0, 0)) for each in owned)
-    assert (stretches.of(1), stretches.of(2)) == ((0, 512), (512, 1024))
+    targets = TargetAssignment(OwnedRange(*each, 1, Position(0, 0)) for each in owned)
+    assert (targets.of(1), targets.of(2)) == ((0, 512), (512, 1024))

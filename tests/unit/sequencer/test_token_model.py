@@ -28,11 +28,11 @@ CLIENTS = st.integers(1, 3)
 class TokenModel(RuleBasedStateMachine):
     """One desk at a time; a new epoch's desk begins where the reserve of the one before ends."""
 
-    twins: ModuleType = tokens
+    implementation: ModuleType = tokens
 
     def __init__(self) -> None:
         super().__init__()
-        self.front = Front(None if self.twins is tokens else self.twins)
+        self.front = Front(None if self.implementation is tokens else self.implementation)
         self.now = 0.0
         self.closed = False
         self.epoch = 0
@@ -50,9 +50,9 @@ class TokenModel(RuleBasedStateMachine):
         self.epoch += 1
         first = self.reserved
         self.reserved = first + window
-        granted = self.twins.Grants(
+        granted = self.implementation.Grants(
             Epoch(self.epoch), Offset(first), Offset(self.reserved), SETTINGS,
-            self.twins.WriteReports(), self.twins.GrantTimes(),
+            self.implementation.WriteReports(), self.implementation.GrantTimes(),
         )  # fmt: skip
         self.desk = TokenHandler(granted, SETTINGS)
         self.waiting.clear()
@@ -148,19 +148,23 @@ def model(of: ModuleType) -> type[TokenModel]:
     """Return the model of a desk that is made of these twins."""
 
     class Model(TokenModel):
-        twins = of
+        implementation = of
 
     return Model
 
 
-def test_grants_after_any_row_of_requests_are_those_of_the_model(twins: ModuleType) -> None:
-    explore(model(twins), 150, 40)
+def test_grants_after_any_row_of_requests_are_those_of_the_model(
+    implementation: ModuleType,
+) -> None:
+    explore(model(implementation), 150, 40)
 
 
 @pytest.mark.long
 @pytest.mark.timeout(1800)
-def test_grants_after_very_many_rows_of_requests_are_those_of_the_model(twins: ModuleType) -> None:
-    explore(model(twins), 4000, 50)
+def test_grants_after_very_many_rows_of_requests_are_those_of_the_model(
+    implementation: ModuleType,
+) -> None:
+    explore(model(implementation), 4000, 50)
 
 
 def answers_are_not_kept(monkeypatch: pytest.MonkeyPatch) -> None:

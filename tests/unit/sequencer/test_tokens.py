@@ -23,10 +23,12 @@ MakeDesk = Callable[..., TokenHandler]
 
 
 @pytest.fixture
-def desk(twins: ModuleType) -> MakeDesk:
+def desk(implementation: ModuleType) -> MakeDesk:
     def make(window_end: int = 100) -> TokenHandler:
-        reports, times = twins.WriteReports(), twins.GrantTimes()
-        grants = twins.Grants(Epoch(3), Offset(10), Offset(window_end), SETTINGS, reports, times)
+        reports, times = implementation.WriteReports(), implementation.GrantTimes()
+        grants = implementation.Grants(
+            Epoch(3), Offset(10), Offset(window_end), SETTINGS, reports, times
+        )
         return TokenHandler(grants, SETTINGS)
 
     return make
