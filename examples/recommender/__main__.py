@@ -11,9 +11,9 @@ import uvicorn
 
 import corfu
 
-from .crew import NAMES, Crew
 from .producer import produce
 from .shop import ACTIONS, Shop
+from .supervisor import NAMES, Crew
 from .web import Site
 from .worker import work
 

@@ -15,10 +15,10 @@ from starlette.staticfiles import StaticFiles
 import corfu
 
 from .checks import quality, replay
-from .crew import NAMES, Crew
 from .model import Model, Update
 from .producer import append
 from .shop import Event, Shop, is_new
+from .supervisor import NAMES, Crew
 
 
 class Site:

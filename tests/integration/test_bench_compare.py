@@ -12,16 +12,9 @@ from typing import Literal
 
 import pytest
 
-from corfu.tools.lab.bench.peers import (
-    CONTENDERS,
-    READ_RECORDS,
-    Measured,
-    PeerError,
-    PeerJob,
-    Setup,
-    Work,
-)
-from corfu.tools.lab.bench.peers.processes import client_process
+from corfu.tools.lab.bench.peers.base import READ_RECORDS, Measured, PeerError, PeerJob, Setup, Work
+from corfu.tools.lab.bench.peers.registry import CONTENDERS
+from corfu.tools.lab.bench.peers.runner import client_process
 from corfu.types import SyncMode
 
 from .running import DEADLINE_S, command, complaint, corfu, environment, wait_until_gone

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from corfu.tools.lab.bench.gateway import UNITS, Trial, rows
+from corfu.tools.lab.bench.commands.kafka import UNITS, Trial, rows
 
 pytest.importorskip("confluent_kafka")
 

@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from corfu.tools.lab.bench.network import missing
+from corfu.tools.lab.bench.emulated_hosts import missing
 from tests.integration.running import command, complaint, corfu, environment
 
 pytestmark = [

@@ -1,27 +1,24 @@
-"""The demo: a cluster, the standard library's sources as records, a killed leader, a proof.
+"""Demo that appends the standard library's sources, kills the leader and verifies the log.
 
     python -m corfu.tools.lab.demo        (make demo)
     python -m corfu.tools.lab.demo produce CLUSTER NUMBER PRODUCERS     (its clients)
     python -m corfu.tools.lab.demo follow CLUSTER PRODUCERS
 
-Two producers append every line of every `.py` file of the standard library, each its share, while
-a follower reads. Half-way the leader is killed. At the end what was read must be, for each
-producer, exactly what it appended: same count, same digest, same order. Exit status 0 only then.
+Two producers divide the standard library's `.py` files between them and append every line, while
+a follower reads the log. The leader is killed half-way through. The exit status is 0 only if the
+follower read exactly what each producer appended, with the same count, digest and order.
 """
 
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import json
 import shutil
 import signal
 import sys
-import sysconfig
 import tempfile
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
-from contextlib import aclosing
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -33,17 +30,17 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-import corfu
 from corfu.addresses import parse_addresses
 from corfu.errors import CorfuError
 from corfu.health import leader_of
 from corfu.tools.cli.admin_client import ask_replicas
-from corfu.tools.cli.appending import Totals, append_batches
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.cli.local_cluster import LocalCluster, Shape, free_base_port, open_cluster
 from corfu.tools.cli.options import use_key
 from corfu.tools.cli.processes import Process, last_line, terminate_with_parent
-from corfu.tools.cli.splitting import Lines, groups
+
+from .demo_clients import follow, lines_of, produce, sources
+from .demo_records import MismatchError
 
 PRODUCERS = 2
 SECONDS_MAX = 240.0
@@ -292,174 +289,6 @@ def _with_cluster(folder: Path, body: Callable[[LocalCluster], Status]) -> Statu
         return body(cluster)
     finally:
         cluster.close()
-
-
-# Its clients, each a process of its own: two producers and a follower.
-#
-# They report on stdout, a JSON object a line: {"records": n, "bytes": n}, and at the end
-# {"done": true, ...}. Exit status 0 only after that.
-
-# The demo's records, and the tally that proves they were all read, once each and in order.
-#
-# Pure. A record is `producer sequence L line`; `producer count E` ends a producer's stream.
-
-
-class MismatchError(Exception):
-    """The records read differ from the records appended."""
-
-
-@dataclass(slots=True)
-class Stream:
-    """Count, total size and running digest of one producer's records, in order."""
-
-    records: int = 0
-    size: int = 0
-    ended: bool = False
-    _digest: hashlib._Hash = field(default_factory=hashlib.sha256)
-
-    def add(self, record: bytes) -> None:
-        """Count one more record."""
-        self.records += 1
-        self.size += len(record)
-        self._digest.update(record + b"\n")
-
-    @property
-    def digest(self) -> str:
-        """SHA-256 of all records so far, each followed by a newline."""
-        return self._digest.hexdigest()
-
-
-def tagged(producer: int, lines: Iterable[bytes], stream: Stream) -> Iterator[bytes]:
-    """Yield a record for each line, adding it to `summary`, and then the end record."""
-    for line in lines:
-        record = b"%d %d L %b" % (producer, stream.records, line)
-        stream.add(record)
-        yield record
-    yield b"%d %d E" % (producer, stream.records)
-
-
-class Tally:
-    """Checks that each producer's records appear in the log exactly once and in order."""
-
-    def __init__(self, producers: int) -> None:
-        self.streams = [Stream() for _ in range(producers)]
-
-    @property
-    def complete(self) -> bool:
-        """True once every producer's end record has been seen."""
-        return all(stream.ended for stream in self.streams)
-
-    @property
-    def records(self) -> int:
-        """Number of lines seen so far, over all producers."""
-        return sum(stream.records for stream in self.streams)
-
-    def add(self, record: bytes) -> None:
-        """Check and count the next record of the log.
-
-        Raises:
-            MismatchError: The record is not the next one expected from its producer.
-        """
-        producer, sequence, rest = record.split(b" ", 2)
-        stream = self.streams[int(producer)]
-        if stream.ended or int(sequence) != stream.records:
-            raise MismatchError(
-                f"producer {int(producer)}: record {int(sequence)} came where "
-                f"{'its stream had ended' if stream.ended else f'{stream.records} was due'}"
-            )
-        if rest[:1] == b"E":
-            stream.ended = True
-        else:
-            stream.add(record)
-
-
-APPEND_S_MAX = 30.0
-REPORT_S = 0.1
-
-
-def sources() -> list[Path]:
-    """Return every Python source of the standard library, sorted."""
-    folder = Path(sysconfig.get_paths()["stdlib"])
-    return [path for path in sorted(folder.rglob("*.py")) if "site-packages" not in path.parts]
-
-
-def lines_of(paths: list[Path]) -> Iterator[bytes]:
-    """Yield every line of the files, without newlines."""
-    for path in paths:
-        yield from path.read_bytes().splitlines()
-
-
-class _Gaps:
-    """Tracks the longest time without progress, which shows the cost of the leader's failure."""
-
-    def __init__(self) -> None:
-        self.longest_s = 0.0
-        self._records = 0
-        self._since = time.monotonic()
-
-    def see(self, records: int) -> None:
-        now = time.monotonic()
-        if records != self._records:
-            self.longest_s = max(self.longest_s, now - self._since)
-            self._records, self._since = records, now
-
-
-async def produce(cluster: str, number: int, producers: int) -> None:
-    """Append every line of this producer's subset of the source files, in order."""
-    stream, totals, gaps = Stream(), Totals(), _Gaps()
-
-    async def batches() -> AsyncIterator[Lines]:
-        for group in groups(tagged(number, lines_of(sources()[number::producers]), stream)):
-            yield group
-
-    async def report() -> None:
-        reported = 0.0
-        while True:
-            gaps.see(totals.records)
-            if time.monotonic() - reported > REPORT_S:
-                reported = time.monotonic()
-                _say(records=totals.records, bytes=totals.bytes)
-            await asyncio.sleep(0.01)
-
-    async with corfu.connect(cluster, ordered=True, timeout=APPEND_S_MAX) as log:
-        reporting = asyncio.create_task(report())
-        try:
-            await append_batches(log, batches(), totals)
-        finally:
-            reporting.cancel()
-    _say(
-        done=True,
-        records=stream.records,
-        bytes=stream.size,
-        digest=stream.digest,
-        longest_s=gaps.longest_s,
-    )
-
-
-async def follow(cluster: str, producers: int) -> None:
-    """Follow the log from the start, checking the order, until every producer has finished."""
-    tally = Tally(producers)
-    reported = 0.0
-    async with (
-        corfu.connect(cluster) as log,
-        aclosing(log.follow_batches(corfu.EARLIEST)) as batches,
-    ):
-        while not tally.complete:
-            for record in await anext(batches):
-                tally.add(record.data)
-            if time.monotonic() - reported > REPORT_S:
-                reported = time.monotonic()
-                _say(records=tally.records)
-    _say(
-        done=True,
-        records=tally.records,
-        streams=[{"records": s.records, "digest": s.digest} for s in tally.streams],
-    )
-
-
-def _say(**report: object) -> None:
-    sys.stdout.write(json.dumps(report) + "\n")
-    sys.stdout.flush()
 
 
 def main() -> None:

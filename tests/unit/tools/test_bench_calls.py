@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from corfu.tools.lab.bench.calls import count_calls
+from corfu.tools.lab.bench.commands.calls import count_calls
 from corfu.types import SyncMode
 
 APPENDS = 15

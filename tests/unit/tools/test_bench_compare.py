@@ -13,26 +13,26 @@ from rich.console import Console
 from rich.table import Table
 
 from corfu.histogram import Histogram
-from corfu.tools.lab.bench.compare import (
+from corfu.tools.lab.bench.comparison import (
     ComparisonPlan,
     Findings,
-    Spread,
     Trial,
-    as_json,
     compare,
+    left_out,
+    works_of,
+)
+from corfu.tools.lab.bench.comparison_report import (
+    Spread,
+    as_json,
     complaints,
     durability_table,
     heading,
-    left_out,
     load_text,
     ratios,
     spread,
     work_table,
-    works_of,
 )
-from corfu.tools.lab.bench.peers import (
-    CONTENDERS,
-    Contender,
+from corfu.tools.lab.bench.peers.base import (
     Filling,
     Measured,
     PeerError,
@@ -41,6 +41,7 @@ from corfu.tools.lab.bench.peers import (
     Setup,
     Work,
 )
+from corfu.tools.lab.bench.peers.registry import CONTENDERS, Contender
 from corfu.types import SyncMode
 
 MS = 1_000_000

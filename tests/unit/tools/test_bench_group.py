@@ -1,6 +1,6 @@
 """What `corfu bench group` counts as a fault."""
 
-from corfu.tools.lab.bench.group import KEYS, Handled, faults
+from corfu.tools.lab.bench.commands.group import KEYS, Handled, faults
 
 
 def test_only_what_a_killed_worker_had_may_come_again():

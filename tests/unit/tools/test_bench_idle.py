@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from corfu.tools.cli.failure import CommandError
-from corfu.tools.lab.bench.idle import Share, Use, shares, total
+from corfu.tools.lab.bench.commands.idle import Share, Use, shares, total
 
 BEFORE = {"sequencer-1": Use(1.5, 100), "storage-1": Use(0.25, 8)}
 

@@ -10,7 +10,9 @@ from pathlib import Path
 import pytest
 
 from corfu.histogram import Histogram
-from corfu.tools.lab.bench.figures import BenchResult, Figures, svg, write_plot
+from corfu.tools.lab.bench.stats.plot import svg, write_plot
+from corfu.tools.lab.bench.stats.result import BenchResult
+from corfu.tools.lab.bench.stats.workload import Figures
 
 SVG = "{http://www.w3.org/2000/svg}"
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from corfu.tools.lab.bench.target import (
+from corfu.tools.lab.bench.stats.usage import (
     Use,
     Watched,
     by_role,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from corfu.tools.lab.demo import MismatchError, Stream, Tally, tagged
+from corfu.tools.lab.demo_records import MismatchError, Stream, Tally, tagged
 
 LINES = [b"import os", b"", b"print(1 2 E)"]
 

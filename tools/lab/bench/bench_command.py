@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 import click
 from rich.console import Console
 
+from corfu.client.directory import checked_name
 from corfu.client.settings import ClientSettings
 from corfu.config import Scalar, parse_settings
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
@@ -21,27 +22,28 @@ from corfu.tools.cli.tables import table_console
 from corfu.types import SyncMode
 
 from .benchmark import Say
-from .figures import BenchResult, write_plot
+from .stats.plot import write_plot
+from .stats.result import BenchResult
 from .target import Target, Wanted, target
 
 COMMANDS: dict[str, str] = {
-    "append": "corfu.tools.lab.bench.load_commands:append",
-    "read": "corfu.tools.lab.bench.load_commands:read",
-    "follow": "corfu.tools.lab.bench.load_commands:follow",
-    "quiet": "corfu.tools.lab.bench.load_commands:quiet",
-    "tokens": "corfu.tools.lab.bench.load_commands:tokens",
-    "cursors": "corfu.tools.lab.bench.cursors:cursors",
-    "mixed": "corfu.tools.lab.bench.load_commands:mixed",
-    "group": "corfu.tools.lab.bench.group:group",
-    "keys": "corfu.tools.lab.bench.sealing:keys",
-    "flood": "corfu.tools.lab.bench.sealing:flood",
-    "disk": "corfu.tools.lab.bench.disk:disk",
-    "restart": "corfu.tools.lab.bench.restart:restart",
-    "idle": "corfu.tools.lab.bench.idle:idle",
-    "calls": "corfu.tools.lab.bench.calls:calls",
-    "compare": "corfu.tools.lab.bench.compare:compare_command",
-    "kafka": "corfu.tools.lab.bench.gateway:kafka",
-    "network": "corfu.tools.lab.bench.network:network",
+    "append": "corfu.tools.lab.bench.commands.append:append",
+    "read": "corfu.tools.lab.bench.commands.read:read",
+    "follow": "corfu.tools.lab.bench.commands.follow:follow",
+    "quiet": "corfu.tools.lab.bench.commands.quiet:quiet",
+    "tokens": "corfu.tools.lab.bench.commands.tokens:tokens",
+    "cursors": "corfu.tools.lab.bench.commands.cursors:cursors",
+    "mixed": "corfu.tools.lab.bench.commands.mixed:mixed",
+    "group": "corfu.tools.lab.bench.commands.group:group",
+    "keys": "corfu.tools.lab.bench.commands.encryption:keys",
+    "flood": "corfu.tools.lab.bench.commands.encryption:flood",
+    "disk": "corfu.tools.lab.bench.commands.disk:disk",
+    "restart": "corfu.tools.lab.bench.commands.restart:restart",
+    "idle": "corfu.tools.lab.bench.commands.idle:idle",
+    "calls": "corfu.tools.lab.bench.commands.calls:calls",
+    "compare": "corfu.tools.lab.bench.commands.compare:compare_command",
+    "kafka": "corfu.tools.lab.bench.commands.kafka:kafka",
+    "network": "corfu.tools.lab.bench.commands.network:network",
 }
 """Maps each command name to `module:attribute`, which is imported on first use."""
 
@@ -315,3 +317,24 @@ def parse_client_settings(texts: Iterable[str]) -> dict[str, Scalar]:
         return parse_settings(ClientSettings(), texts)
     except ValueError as error:
         raise CommandError(f"--set {error}", Status.USAGE) from error
+
+
+stream_option = click.option("--stream", metavar="NAME", help="The records are of this stream.")
+keys_option = click.option(
+    "--keys",
+    type=click.IntRange(1, 10_000_000),
+    metavar="N",
+    help="With --stream: each record has one of N keys of 8 bytes.",
+)
+
+
+def stream_of(given: dict[str, Any]) -> tuple[str, int]:
+    """Return `--stream` and `--keys`, and drop unset ones so that the result omits them."""
+    for name in ("stream", "keys"):
+        if given[name] is None:
+            del given[name]
+    if "stream" in given:
+        return checked_name(given["stream"]), given.get("keys", 0)
+    if "keys" in given:
+        raise click.UsageError("only the records of a stream have keys: add --stream")
+    return "", 0

@@ -21,18 +21,12 @@ from corfu.errors import CorfuError
 from corfu.runtime.serving import new_loop
 from corfu.tools.cli.failure import CommandError, status_of, text_of
 
-from .figures import TICK_S, Meter, figures_json
-from .jobs import (
-    Assignment,
-    Counters,
-    Following,
-    Job,
-    JobKind,
-    PointReading,
-    Producing,
-    Scanning,
-    WorkTime,
-)
+from .jobs.append import Producing
+from .jobs.base import Assignment, Counters, Job, JobKind, WorkTime
+from .jobs.follow import Following
+from .jobs.read import PointReading, Scanning
+from .stats.meter import TICK_S, Meter
+from .stats.workload import figures_json
 
 TICK_NS = int(TICK_S * 1e9)
 FOLD_NS = 25_000_000
@@ -54,19 +48,19 @@ def job_of(assignment: Assignment) -> Job:
         case JobKind.FOLLOW:
             return Following(assignment)
         case JobKind.TOKENS:
-            from .token_clients import TokenClients
+            from .jobs.tokens import TokenClients
 
             return TokenClients(assignment)
         case JobKind.CURSORS:
-            from .cursors import StatingCursors
+            from .jobs.cursors import StatingCursors
 
             return StatingCursors(assignment)
         case JobKind.DISK:
-            from .disk import DiskWriting
+            from .jobs.disk import DiskWriting
 
             return DiskWriting(assignment)
         case JobKind.UNIT:
-            from .disk import UnitWriting
+            from .jobs.disk import UnitWriting
 
             return UnitWriting(assignment)
         case _:

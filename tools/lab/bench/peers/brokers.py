@@ -12,7 +12,7 @@ import corfu
 from corfu.tools.cli.tables import counted
 from corfu.types import SyncMode
 
-from . import Missing, Setup
+from .base import Missing, Setup
 from .corfu import CorfuServers
 from .processes import HOST, PeerProcess, free_ports, program, stop, until
 

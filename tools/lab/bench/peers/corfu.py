@@ -28,7 +28,7 @@ from corfu.tools.cli.options import use_key
 from corfu.tools.cli.processes import Process, Program, Role, stop_all
 from corfu.types import Address, SyncMode
 
-from . import HERE, TIMEOUT_S, Host, PeerClient, PeerError, PeerMeter, Records, Setup
+from .base import HERE, TIMEOUT_S, Host, PeerClient, PeerError, PeerMeter, Records, Setup
 
 SEQUENCERS = 3
 REPLICAS = 3
@@ -198,8 +198,6 @@ async def many_client(
     async with corfu.connect(cluster) as log:
         yield CorfuManyClient(log, cluster, MANY_CALLS_BEST)
 
-
-# A cluster over several hosts: on each a replica and a unit, which form one chain.
 
 _SEQUENCER_PORT, _STORAGE_PORT = 9700, 9710
 

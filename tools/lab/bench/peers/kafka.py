@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Self
 from corfu.tools.cli.tables import counted
 from corfu.types import SyncMode
 
-from . import EXTRA, TIMEOUT_S, Missing, PeerClient, PeerError, PeerMeter, Records, Setup
+from .base import EXTRA, TIMEOUT_S, Missing, PeerClient, PeerError, PeerMeter, Records, Setup
 
 if TYPE_CHECKING:
     from confluent_kafka import Consumer, KafkaError, Message, Producer

@@ -17,7 +17,7 @@ from confluent_kafka import Consumer, KafkaError, Message, Producer, TopicPartit
 from confluent_kafka.admin import AdminClient
 from confluent_kafka.cimpl import NewTopic
 
-from . import PeerError, Records
+from .base import PeerError, Records
 from .kafka import QUIET
 
 _PATIENCE_S = 60.0

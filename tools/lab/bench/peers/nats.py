@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Self
 
 from corfu.types import SyncMode
 
-from . import EXTRA, Missing, PeerClient, PeerError, PeerMeter, Records, Setup
+from .base import EXTRA, Missing, PeerClient, PeerError, PeerMeter, Records, Setup
 from .processes import PeerProcess, free_ports, program, stop, until
 
 if TYPE_CHECKING:

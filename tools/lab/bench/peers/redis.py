@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Self
 
 from corfu.types import SyncMode
 
-from . import EXTRA, Missing, PeerClient, PeerMeter, Records, Setup
+from .base import EXTRA, Missing, PeerClient, PeerMeter, Records, Setup
 from .processes import PeerProcess, program, stop, until
 
 if TYPE_CHECKING:

@@ -1,0 +1,100 @@
+"""What lies between hosts that are far apart: time, losses, a rate."""
+
+from __future__ import annotations
+
+import os
+import socket
+import struct
+
+import pytest
+
+from corfu.tools.lab.bench.network_emulator import Distance, Wire
+
+
+def packet(to, data=b"data", kind=0, segment_bytes=0):
+    """Return a packet as a TUN device gives it."""
+    ip = bytes([0x45]) + bytes(15) + socket.inet_aton(to)
+    return struct.pack("=BBHHHH", 0, kind, len(ip), segment_bytes, 0, 0) + ip + data
+
+
+@pytest.fixture
+def ends():
+    pairs = [socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET) for _ in range(2)]
+    for pair in pairs:
+        for each in pair:
+            each.setblocking(False)
+    yield pairs
+    for pair in pairs:
+        for each in pair:
+            each.close()
+
+
+def wire(ends, **distance):
+    devices = {
+        socket.inet_aton(f"198.18.66.{number}"): inner.fileno()
+        for number, (inner, _) in enumerate(ends, 1)
+    }
+    return Wire(devices, Distance(round_trip_s=0.01, **distance))
+
+
+def arrived(end):
+    found = []
+    while True:
+        try:
+            found.append(end.recv(100_000))
+        except BlockingIOError:
+            return found
+
+
+def test_packet_comes_after_half_of_the_round_trip_and_to_its_host_alone(ends):
+    between, sent = wire(ends), packet("198.18.66.2")
+    os.write(ends[0][1].fileno(), sent)
+    between.take(ends[0][0].fileno(), 1.0)
+    assert between.turn(1.0049) == pytest.approx(1.005)
+    assert arrived(ends[1][1]) == []
+    assert between.turn(1.0051) is None
+    assert (arrived(ends[0][1]), arrived(ends[1][1])) == ([], [sent])
+
+
+def test_packets_come_no_faster_than_the_rate(ends):
+    sent = packet("198.18.66.2", bytes(970))
+    between = wire(ends, bytes_s=100_000.0)
+    for _ in range(3):
+        os.write(ends[0][1].fileno(), sent)
+    between.take(ends[0][0].fileno(), 0.0)
+    seen = []
+    for step in range(50):
+        between.turn(step / 1000)
+        seen += [step] * len(arrived(ends[1][1]))
+    assert seen == [15, 25, 35]
+
+
+def test_share_of_the_packets_is_lost_and_what_was_one_piece_counts_as_many(ends):
+    between = wire(ends, loss=0.2)
+    for _ in range(1000):
+        os.write(ends[0][1].fileno(), packet("198.18.66.2"))
+        between.take(ends[0][0].fileno(), 0.0)
+    assert between.packets == 1000
+    assert 150 < between.lost < 250
+    os.write(ends[0][1].fileno(), packet("198.18.66.2", bytes(2500), 5, 1000))
+    between.take(ends[0][0].fileno(), 0.0)
+    assert between.packets == 1003
+
+
+def test_host_that_is_cut_off_neither_gets_nor_sends_anything(ends):
+    between = wire(ends)
+    os.write(ends[0][1].fileno(), packet("198.18.66.2"))
+    between.take(ends[0][0].fileno(), 0.0)
+    between.cut(socket.inet_aton("198.18.66.2"))
+    os.write(ends[1][1].fileno(), packet("198.18.66.1"))
+    between.take(ends[1][0].fileno(), 0.0)
+    assert between.turn(1.0) is None
+    assert (arrived(ends[0][1]), arrived(ends[1][1])) == ([], [])
+
+
+def test_what_is_for_nobody_is_dropped(ends):
+    between = wire(ends)
+    os.write(ends[0][1].fileno(), packet("10.0.0.1"))
+    between.take(ends[0][0].fileno(), 0.0)
+    assert between.turn(1.0) is None
+    assert between.packets == 0

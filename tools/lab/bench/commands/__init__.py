@@ -1,0 +1,1 @@
+"""The commands of `corfu bench`, each imported on first use."""

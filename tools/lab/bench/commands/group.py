@@ -1,0 +1,309 @@
+"""`corfu bench group`: consumer group throughput, and delays when members join or are killed."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import struct
+import sys
+import tempfile
+import time
+from collections.abc import AsyncIterator, Callable, Iterable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import click
+from rich.console import Console
+
+import corfu
+from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
+from corfu.tools.cli.options import output_option
+from corfu.tools.cli.processes import terminate_with_parent
+from corfu.tools.cli.runner import run
+from corfu.tools.cli.tables import plain_table, table_console
+from corfu.tools.lab.bench.bench_command import Command, listed, target_options, wanted_of
+from corfu.tools.lab.bench.stats.machine import machine
+from corfu.tools.lab.bench.target import target
+
+CASES = ("speed", "grow", "kill")
+KEYS = 1000
+RECORD_BYTES = 100
+
+_NOTE = struct.Struct("<Qd")
+"""Entry that a worker writes to its file per record: record number and delivery time."""
+
+_CALM_S = 3.0
+_PATIENCE_S = 40.0
+
+EPILOG = f"""\
+\b
+Cases:
+  speed   records/s of one member that has a backlog and does nothing with it
+  grow    4 workers, and 4 more join at once
+  kill    one of 16 workers is killed
+
+\b
+Examples:
+  corfu bench group
+  corfu bench group --case grow --parallel 32 --work-ms 5 -o json
+
+Each worker is a process. A record waits from when its append was acknowledged until it is first
+handed out. The exit status is 1 if a record never came, came out of its key's order, or came twice
+though its worker lived. With --cluster, streams and groups named bench-... stay behind.
+
+{STATUS_HELP}"""
+
+Figures = dict[str, float]
+
+
+class Handled(NamedTuple):
+    """One delivery of a record to a worker. The record's key is `number % KEYS`."""
+
+    at: float
+    number: int
+    worker: int
+
+
+def faults(handled: Iterable[Handled], count: int, killed: int | None) -> Figures:
+    """Count the records, out of `count`, that were missing, out of order or duplicated.
+
+    A redelivery is not a duplicate if the previous delivery went to the worker `killed`.
+    """
+    last_worker: dict[int, int] = {}
+    newest: dict[int, int] = {}
+    twice = disorder = 0
+    for _, number, worker in sorted(handled):
+        if number in last_worker:
+            twice += last_worker[number] != killed
+        else:
+            disorder += number < newest.get(number % KEYS, 0)
+            newest[number % KEYS] = number
+        last_worker[number] = worker
+    return {"missing": count - len(last_worker), "out_of_order": disorder, "twice": twice}
+
+
+@dataclass(slots=True)
+class Trial:
+    """A stream, a consumer group of the same name, and the group's worker processes."""
+
+    stream: corfu.Stream
+    folder: Path
+    workers: list[asyncio.subprocess.Process] = field(default_factory=list)
+    acknowledged: list[float] = field(default_factory=list)
+    """Time at which each record's append was acknowledged, indexed by record number."""
+    producing: bool = True
+
+    async def start(self, *arguments: object) -> None:
+        """Start a worker and wait until it has connected. It joins the group on `join`."""
+        path = self.folder / str(len(self.workers))
+        worker = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-m", __name__, self.stream.name, str(path), *map(str, arguments)),
+            stdin=asyncio.subprocess.PIPE,
+            stdout=asyncio.subprocess.PIPE,
+            preexec_fn=terminate_with_parent(),
+            start_new_session=True,
+        )
+        self.workers.append(worker)
+        await _heard(worker)
+
+    async def join(self, which: slice) -> None:
+        """Make the selected workers join the group at the same time."""
+        for worker in self.workers[which]:
+            assert worker.stdin is not None
+            worker.stdin.write(b"\n")
+        for worker in self.workers[which]:
+            await _heard(worker)
+
+    async def produce(self, rate: int) -> None:
+        """Append `rate` records per second, in one batch every 10 ms."""
+        begun = time.monotonic()
+        while self.producing:
+            await asyncio.sleep(0.01)
+            due = range(len(self.acknowledged), int((time.monotonic() - begun) * rate))[:KEYS]
+            await _append(self.stream, due)
+            self.acknowledged += [time.monotonic()] * len(due)
+
+    def handled(self) -> list[Handled]:
+        """Return the deliveries that the workers have recorded so far."""
+        found: list[Handled] = []
+        for worker in range(len(self.workers)):
+            notes = (self.folder / str(worker)).read_bytes()
+            whole = notes[: len(notes) - len(notes) % _NOTE.size]
+            found += [Handled(at, number, worker) for number, at in _NOTE.iter_unpack(whole)]
+        return found
+
+    async def all_handled(self) -> list[Handled]:
+        """Return the deliveries once every record has been delivered, or after a timeout."""
+        until = time.monotonic() + _PATIENCE_S
+        while True:
+            await asyncio.sleep(0.5)
+            found = self.handled()
+            whole = len({each.number for each in found}) == len(self.acknowledged)
+            if whole or time.monotonic() > until:
+                return found
+
+
+async def _heard(worker: asyncio.subprocess.Process) -> None:
+    assert worker.stdout is not None
+    if not await worker.stdout.readline():
+        raise CommandError("a worker ended by itself", Status.LOCAL)
+
+
+async def _append(stream: corfu.Stream, numbers: range) -> None:
+    await stream.append_many(
+        [stream.record(n.to_bytes(RECORD_BYTES), key=b"%d" % (n % KEYS)) for n in numbers]
+    )
+
+
+@contextlib.asynccontextmanager
+async def _trial(log: corfu.Log) -> AsyncIterator[Trial]:
+    with tempfile.TemporaryDirectory(prefix="corfu-bench-group-") as folder:
+        trial = Trial(log.stream(f"bench-{os.urandom(4).hex()}"), Path(folder))
+        await trial.stream.create()
+        try:
+            yield trial
+        finally:
+            for worker in trial.workers:
+                with contextlib.suppress(ProcessLookupError):
+                    worker.kill()
+                await worker.wait()
+
+
+async def _speed(log: corfu.Log, stream: corfu.Stream, count: int) -> Figures:
+    start = await log.tail()
+    for first in range(0, count, 500):
+        await _append(stream, range(first, min(count, first + 500)))
+
+    async def rate(parallel: int | None) -> float:
+        member = log.group(f"{stream.name}-{parallel or 0}", streams=[stream.name], start=start)
+        left = count
+
+        async def handle(_: corfu.StreamRecord) -> None:
+            nonlocal left
+            left -= 1
+            if not left:
+                member.stop()
+
+        async with member:
+            begun = time.monotonic()
+            if parallel is None:
+                async for record in member:
+                    await handle(record)
+            else:
+                await member.run(handle, parallel=parallel)
+            return round(count / (time.monotonic() - begun))
+
+    return {"loop_records_per_s": await rate(None), "run_32_records_per_s": await rate(32)}
+
+
+async def _change(trial: Trial, rate: int, *, kill: bool) -> Figures:
+    """Kill a worker or add the second half under load, and return delivery delays and faults."""
+    half = len(trial.workers) // 2
+    await trial.join(slice(None if kill else half))
+    await asyncio.sleep(_CALM_S)
+    producer = asyncio.create_task(trial.produce(rate))
+    try:
+        await asyncio.sleep(_CALM_S)
+        changed = time.monotonic()
+        if kill:
+            trial.workers[half].kill()
+        else:
+            await trial.join(slice(half, None))
+        await asyncio.sleep(15 if kill else _CALM_S)
+        trial.producing = False
+        await producer
+    finally:
+        producer.cancel()
+    handled = await trial.all_handled()
+    concerned = (half,) if kill else range(half, len(trial.workers))
+    moved = {each.number % KEYS for each in handled if each.worker in concerned}
+    waits: dict[str, list[float]] = {"before": [], "moved_keys": [], "other_keys": []}
+    for number, at in {each.number: each.at for each in sorted(handled, reverse=True)}.items():
+        kind = "moved_keys" if number % KEYS in moved else "other_keys"
+        waits["before" if at < changed else kind].append(max(0, at - trial.acknowledged[number]))
+    figures: Figures = {"records": len(trial.acknowledged), "moved_keys": len(moved)}
+    for kind, each in waits.items():
+        if each:
+            figures[f"{kind}_wait_ms_p99"] = round(1e3 * sorted(each)[len(each) * 99 // 100], 1)
+            figures[f"{kind}_wait_ms_max"] = round(1e3 * max(each), 1)
+    return figures | faults(handled, len(trial.acknowledged), half if kill else None)
+
+
+def _number(
+    name: str, default: int, bounds: click.IntRange, text: str
+) -> Callable[[Command], Command]:
+    return click.option(
+        name, type=bounds, default=default, show_default=True, metavar="N", help=text
+    )
+
+
+@click.command(epilog=EPILOG)
+@click.option("--case", default=",".join(CASES), show_default=True, metavar="LIST", help="Which.")
+@_number("--records", 500_000, click.IntRange(1), "The backlog of `speed`.")
+@_number("--rate", 2000, click.IntRange(KEYS), "Records a second in `grow` and `kill`.")
+@_number("--parallel", 1, click.IntRange(1, 1024), "Records that each worker may have in hand.")
+@_number("--work-ms", 0, click.IntRange(0), "How long a worker keeps each record in hand.")
+@target_options
+@output_option
+def group(case: str, output: str, **given: Any) -> None:
+    """Measure consumer group throughput and the delays caused by rebalancing."""
+    cases, wanted = listed("--case", case, CASES), wanted_of(given)
+    results: dict[str, Figures] = {}
+
+    async def measure(name: str, cluster: str) -> Figures:
+        async with corfu.connect(cluster, cache_bytes=0) as log, _trial(log) as trial:
+            if name == "speed":
+                return await _speed(log, trial.stream, given["records"])
+            for _ in range(16 if name == "kill" else 8):
+                await trial.start(cluster, given["parallel"], given["work_ms"])
+            return await _change(trial, given["rate"], kill=name == "kill")
+
+    async def measure_all() -> None:
+        with Console(stderr=True).status("", refresh_per_second=4) as status:
+            async with target(wanted, status.update) as found:
+                for name in cases:
+                    status.update(name)
+                    results[name] = await measure(name, found.cluster)
+
+    run(measure_all())
+    if output == "json":
+        told = {"command": "group", "settings": given, "machine": machine(), "results": results}
+        click.echo(json.dumps(told, indent=2))
+    else:
+        console, table = table_console(), plain_table("case", "figure", "value")
+        for facts in (given, machine()):
+            console.print(", ".join(f"{name} {value}" for name, value in facts.items()))
+        for name, figures in results.items():
+            for figure, value in figures.items():
+                table.add_row(name, figure.replace("_", " "), f"{value:,}")
+        console.print(table)
+    if any(figures.get(fault) for figures in results.values() for fault in faults((), 0, None)):
+        sys.exit(Status.NO)
+
+
+async def _work(name: str, path: str, cluster: str, parallel: str, work_ms: str) -> None:
+    """Run a worker process.
+
+    It prints a line once connected, joins the group when the parent sends a line, and prints
+    another line once it has joined.
+    """
+    notes = os.open(path, os.O_WRONLY | os.O_CREAT, 0o600)
+
+    async def handle(record: corfu.StreamRecord) -> None:
+        os.write(notes, _NOTE.pack(int.from_bytes(record.data or b""), time.monotonic()))
+        if int(work_ms):
+            await asyncio.sleep(int(work_ms) / 1e3)
+
+    async with corfu.connect(cluster) as log:
+        click.echo()
+        await asyncio.to_thread(sys.stdin.readline)
+        async with log.group(name, streams=[name], start=corfu.LATEST) as member:
+            click.echo()
+            await member.run(handle, parallel=int(parallel))
+
+
+if __name__ == "__main__":
+    asyncio.run(_work(*sys.argv[1:]))

@@ -1,0 +1,203 @@
+"""`corfu bench idle`: CPU usage and wake-ups of an idle development cluster."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+import click
+
+from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
+from corfu.tools.cli.local_cluster import Shape, free_base_port
+from corfu.tools.cli.options import output_option
+from corfu.tools.cli.processes import last_line, terminate_with_parent
+from corfu.tools.cli.tables import plain_table, table_console
+from corfu.tools.lab.bench.stats.machine import machine
+from corfu.tools.lab.bench.stats.usage import PROC, cpu_s
+
+PARENT = "corfu dev"
+"""Name under which the parent process of the servers is listed."""
+
+EPILOG = f"""\
+\b
+Examples:
+  corfu bench idle                                  3 replicas, 2 chains of 3 units, for 20 s
+  corfu bench idle --seconds 60 -o json
+  corfu bench idle --sequencers 1 --chains 1 --replicas 1
+
+Starts `corfu dev` in a folder of its own and asks it for nothing. Tells for each process what share
+of one processor it took, and how often a second it began to run.
+
+{STATUS_HELP}"""
+
+
+@dataclass(frozen=True, slots=True)
+class Use:
+    """A process's CPU time and voluntary context switches since it started."""
+
+    cpu_s: float
+    sleeps: int
+
+
+@dataclass(frozen=True, slots=True)
+class Share:
+    """A process's CPU usage and wake-up rate in the window. The field names are JSON keys."""
+
+    process: str
+    processor_percent: float
+    wakeups_per_s: float
+
+
+def shares(before: Mapping[str, Use], after: Mapping[str, Use], seconds: float) -> list[Share]:
+    """Return each process's usage between two samples that are `seconds` apart.
+
+    Raises:
+        CommandError: A process exited between the samples.
+    """
+    gone = sorted(before.keys() - after.keys())
+    if gone:
+        raise CommandError(f"{', '.join(gone)} ended by itself", Status.LOCAL)
+    return [
+        Share(
+            name,
+            100 * (after[name].cpu_s - first.cpu_s) / seconds,
+            (after[name].sleeps - first.sleeps) / seconds,
+        )
+        for name, first in before.items()
+    ]
+
+
+def total(rows: list[Share]) -> Share:
+    """Return the usage summed over all processes."""
+    return Share(
+        "all",
+        sum(each.processor_percent for each in rows),
+        sum(each.wakeups_per_s for each in rows),
+    )
+
+
+@click.command(epilog=EPILOG)
+@click.option("--sequencers", type=int, default=3, show_default=True, metavar="N", help="Replicas.")
+@click.option("--chains", type=int, default=2, show_default=True, metavar="N", help="Chains.")
+@click.option(
+    "--replicas", type=int, default=3, show_default=True, metavar="N", help="Units in each chain."
+)
+@click.option(
+    "--seconds",
+    type=click.FloatRange(min=0.1),
+    default=20.0,
+    show_default=True,
+    metavar="N",
+    help="How long is measured.",
+)
+@click.option(
+    "--warmup",
+    type=click.FloatRange(min=0),
+    default=5.0,
+    show_default=True,
+    metavar="N",
+    help="Seconds after the start that do not count: what a start leaves to do is done then.",
+)
+@output_option
+def idle(
+    sequencers: int, chains: int, replicas: int, seconds: float, warmup: float, output: str
+) -> None:
+    """Start a cluster and measure its CPU usage while it is idle."""
+    if sys.platform != "linux":
+        raise CommandError("only Linux tells what a process takes", Status.LOCAL)
+    shape = Shape(
+        base_port=free_base_port(sequencers + chains * replicas),
+        sequencers=sequencers,
+        chains=chains,
+        replicas=replicas,
+    )
+    with _running(shape) as pids:
+        time.sleep(warmup)
+        before, begun = _uses(pids), time.perf_counter()
+        time.sleep(seconds)
+        after, ended = _uses(pids), time.perf_counter()
+    rows = shares(before, after, ended - begun)
+    settings = {
+        "sequencers": sequencers,
+        "chains": chains,
+        "replicas": replicas,
+        "seconds": seconds,
+        "warmup": warmup,
+    }
+    if output == "json":
+        told = {
+            "command": "idle",
+            "settings": settings,
+            "machine": machine(),
+            "processes": [asdict(each) for each in rows],
+            "all": asdict(total(rows)),
+        }
+        click.echo(json.dumps(told, indent=2))
+        return
+    console = table_console()
+    console.print(", ".join(f"{name} {value}" for name, value in settings.items()))
+    console.print(", ".join(f"{name} {value}" for name, value in machine().items()))
+    table = plain_table("process", "% of a processor", "wake-ups/s")
+    for each in (*rows, total(rows)):
+        table.add_row(each.process, f"{each.processor_percent:.2f}", f"{each.wakeups_per_s:.1f}")
+    console.print(table)
+
+
+@contextlib.contextmanager
+def _running(shape: Shape) -> Iterator[dict[str, int]]:
+    """Run `corfu dev` in a temporary folder, and yield the process ids by name."""
+    folder = Path(tempfile.mkdtemp(prefix="corfu-bench-idle-"))
+    argv = [sys.executable, "-m", "corfu.tools", "dev", "--data", str(folder / "cluster")]
+    for name in ("base_port", "sequencers", "chains", "replicas"):
+        argv += ["--" + name.replace("_", "-"), str(getattr(shape, name))]
+    try:
+        with (
+            (folder / "said").open("w+b") as said,
+            subprocess.Popen(  # noqa: S603 - our own command line
+                argv, stdout=subprocess.PIPE, stderr=said, preexec_fn=terminate_with_parent()
+            ) as parent,
+        ):
+            try:
+                assert parent.stdout is not None
+                # It prints its first line once the cluster is serving, and none if startup fails.
+                if not parent.stdout.readline():
+                    text = last_line((folder / "said").read_text(errors="replace"))
+                    raise CommandError(f"the cluster did not start: {text}", Status.LOCAL)
+                description = json.loads((folder / "cluster" / "cluster.json").read_text())
+                yield {
+                    f"{each['role']}-{each['id']}": each["pid"] for each in description["processes"]
+                } | {PARENT: parent.pid}
+            finally:
+                parent.send_signal(signal.SIGTERM)
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+def _uses(pids: Mapping[str, int]) -> dict[str, Use]:
+    """Return each process's counters so far, omitting processes that have exited."""
+    found: dict[str, Use] = {}
+    for name, pid in pids.items():
+        used = cpu_s(pid)
+        if used is not None:
+            with contextlib.suppress(OSError):  # it has just exited
+                found[name] = Use(used, _sleeps(pid))
+    return found
+
+
+def _sleeps(pid: int) -> int:
+    """Return the number of voluntary context switches of all threads of a process."""
+    return sum(
+        int(line.split()[1])
+        for thread in (PROC / str(pid) / "task").iterdir()
+        for line in (thread / "status").read_text().splitlines()
+        if line.startswith("voluntary_ctxt_switches:")
+    )

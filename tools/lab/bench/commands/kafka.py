@@ -1,0 +1,301 @@
+"""`corfu bench kafka`: runs the same clients alternately against gateways and Apache Kafka.
+
+Both sides stay up for the whole run, because Kafka is fast only after the JIT has compiled it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import shutil
+import statistics
+import tempfile
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import AsyncExitStack, contextmanager
+from dataclasses import asdict, dataclass, field
+from functools import partial
+from pathlib import Path
+
+import click
+from rich.table import Table
+
+from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
+from corfu.tools.cli.options import output_option
+from corfu.tools.cli.runner import run
+from corfu.tools.cli.tables import plain_table, table_console
+from corfu.tools.lab.bench.bench_command import compared_sync_option, listed, record_sizes
+from corfu.tools.lab.bench.comparison import total_cpu_s
+from corfu.tools.lab.bench.comparison_report import load_text, spread
+from corfu.tools.lab.bench.peers import brokers
+from corfu.tools.lab.bench.peers.base import Missing, PeerError
+from corfu.tools.lab.bench.peers.brokers import Brokers
+from corfu.tools.lab.bench.peers.kafka import missing
+from corfu.tools.lab.bench.peers.processes import keep_logs
+from corfu.types import SyncMode
+
+UNITS = {
+    "produce": "records/s",
+    "serial": "p50, ms",
+    "deliver": "p50, ms",
+    "consume": "MB/s",
+    "idle": "% of a processor",
+    "kill": "longest wait, s",
+}
+"""Unit of each workload's result. Workloads run in this order."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """The command's option values. The field names are JSON keys."""
+
+    works: tuple[str, ...]
+    sizes: tuple[int, ...]
+    rounds: int
+    warmup_rounds: int
+    seconds: float
+    partitions: int
+    gateways: int
+    sync: SyncMode
+    settings: dict[str, str]
+
+
+@dataclass(frozen=True, slots=True)
+class Trial:
+    """One measurement of one side. `cpu_us` is the CPU time per record, by process role."""
+
+    side: str
+    work: str
+    size: int
+    value: float
+    cpu_us: dict[str, float] = field(default_factory=dict)
+
+
+@dataclass(slots=True)
+class Findings:
+    """The trials so far, and a description of each side's servers."""
+
+    trials: list[Trial] = field(default_factory=list)
+    sides: dict[str, str] = field(default_factory=dict)
+
+
+def turns(plan: Plan) -> Iterator[tuple[str, int, bool]]:
+    """Yield (workload, record size, is measured) for each trial, in running order."""
+    last = [work for work in ("idle", "kill") if work in plan.works]
+    # Run all warm-up rounds first and `kill` last, because a restarted JVM is slow again.
+    for number in range(-plan.warmup_rounds, plan.rounds):
+        for work in (work for work in UNITS if work in plan.works and work not in last):
+            for size in plan.sizes if work in ("produce", "consume") else plan.sizes[:1]:
+                yield work, size, number >= 0
+    for work in last:
+        yield from [(work, plan.sizes[0], True)] * plan.rounds
+
+
+async def _compare(plan: Plan, folder: Path, java: list[str] | None, findings: Findings) -> None:
+    async with AsyncExitStack() as stack:
+        starts = [brokers.gateways(folder, plan.sync, plan.gateways)]
+        if java is not None:
+            starts.append(brokers.kafka(folder, plan.sync, java))
+        sides = [await stack.enter_async_context(start) for start in starts]
+        findings.sides = {side.name: side.durability for side in sides}
+        for work, size, counts in turns(plan):
+            for side in sides:
+                try:
+                    trial = await (_idle if work == "idle" else _measure)(plan, side, work, size)
+                except PeerError as error:
+                    raise PeerError(f"{side.name}, {work}: {error}") from error
+                text = f"{work}, {size:,} B, {side.name}: {_number(trial.value)} ({UNITS[work]})"
+                click.echo(text if counts else f"{text}, warming up", err=True)
+                if counts:
+                    findings.trials.append(trial)
+
+
+async def _idle(plan: Plan, side: Brokers, work: str, size: int) -> Trial:
+    before = {pid: total_cpu_s([pid]) for pid in side.pids()}
+    await asyncio.sleep(plan.seconds)
+    most = max(total_cpu_s([pid]) - used for pid, used in before.items())
+    return Trial(side.name, work, size, 100 * most / plan.seconds)
+
+
+async def _measure(plan: Plan, side: Brokers, work: str, size: int) -> Trial:
+    from confluent_kafka import KafkaException
+
+    from corfu.tools.lab.bench.peers.librdkafka import Clients, Task
+
+    spent: dict[str, float] = {}
+    killed: list[int] = []
+
+    def kill(port: int) -> None:
+        killed.append(port)
+        side.processes[port].kill()
+
+    task = Task(
+        bootstrap=side.bootstrap,
+        partitions=plan.partitions,
+        size=size,
+        seconds=plan.seconds,
+        settings=plan.settings,
+        timed=partial(_timed, side, spent),
+        kill=kill,
+        stopped=threading.Event(),
+    )
+    try:
+        value, records = await asyncio.to_thread(lambda: Clients(task).measure(work))
+    except KafkaException as error:
+        raise PeerError(error.args[0].str()) from error
+    finally:
+        task.stopped.set()
+    for port in killed:
+        await side.processes[port].ended(0)
+        await side.start(port)
+    await side.free_space()
+    # The topic's files are being deleted. Keep that cost out of the next trial.
+    await asyncio.sleep(plan.seconds / 3)
+    return Trial(side.name, work, size, value, {who: s * 1e6 / records for who, s in spent.items()})
+
+
+@contextmanager
+def _timed(side: Brokers, spent: dict[str, float]) -> Iterator[None]:
+    pids = {"client": [os.getpid()], "brokers": side.pids()}
+    if side.cluster is not None:
+        pids["log"] = side.cluster.pids()
+    before = {who: total_cpu_s(own) for who, own in pids.items()}
+    yield
+    spent.update({who: total_cpu_s(own) - before[who] for who, own in pids.items()})
+
+
+def _number(value: float) -> str:
+    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
+
+
+def rows(trials: Sequence[Trial]) -> Iterator[tuple[str, ...]]:
+    """Yield a row per workload, size and side, with medians and per-round ratios to Kafka."""
+    groups: dict[tuple[str, int, str], list[Trial]] = {}
+    for trial in trials:
+        groups.setdefault((trial.work, trial.size, trial.side), []).append(trial)
+    for (work, size, side), own in groups.items():
+        theirs = groups.get((work, size, "kafka"), []) if side != "kafka" else []
+        ratios = [a.value / b.value for a, b in zip(own, theirs, strict=False) if b.value]
+        cpu = [statistics.median(each.cpu_us[who] for each in own) for who in own[0].cpu_us]
+        yield (
+            work if work == "idle" else f"{work}, {size:,} B",
+            side,
+            _number(statistics.median(each.value for each in own)),
+            UNITS[work],
+            spread(ratios).text() if ratios else "",
+            " + ".join(map(_number, cpu)),
+        )
+
+
+def _table(trials: Sequence[Trial]) -> Table:
+    table = plain_table("work", "side", "median", "of", "against Kafka", "CPU, us a record")
+    for row in rows(trials):
+        table.add_row(*row)
+    return table
+
+
+def _print(plan: Plan, findings: Findings, load: tuple[float, float], output: str) -> None:
+    if output == "json":
+        click.echo(json.dumps({**asdict(plan), **asdict(findings), "load": load}))
+    elif findings.trials:
+        table_console().print(_table(findings.trials))
+        click.echo("\nCPU: of the client + the brokers + the log behind them")
+        for name, durability in findings.sides.items():
+            click.echo(f"{name}: {durability}")
+        click.echo(load_text(*load, os.cpu_count() or 1))
+
+
+EPILOG = f"""\
+\b
+Work:
+  produce   one producer with acks=all, as fast as it goes
+  serial    one record at a time, from the call to its acknowledgement
+  deliver   one record at a time, from the call to a consumer
+  consume   one consumer reads a backlog, once
+  idle      what the busiest broker takes while nobody uses it
+  kill      the leader is killed under load; each record must come once, in order
+
+\b
+Examples:
+  corfu bench kafka                                  gateways alone
+  corfu bench kafka --libs kafka_2.13-4.1.0/libs     against three Kafka servers
+  corfu bench kafka --work produce --partitions 12 --set enable.idempotence=true
+
+Everything runs on this machine, in a new folder, and is stopped at the end. The client is
+librdkafka, with the same settings for both. Needs `pip install 'corfu-log[bench,kafka]'`.
+
+{STATUS_HELP}"""
+
+_FOLDER = click.Path(path_type=Path, exists=True, file_okay=False)
+_option = partial(click.option, show_default=True, metavar="N", type=click.IntRange(1))
+
+
+@click.command(epilog=EPILOG)
+@click.option("--libs", type=_FOLDER, metavar="DIR", help="Kafka's jars, to compare with it.")
+@_option("--work", type=str, default=",".join(UNITS), metavar="WORK,...", help="What to measure.")
+@_option(
+    "--size",
+    type=str,
+    default="1024,100",
+    metavar="BYTES,...",
+    help="Bytes in a record. Only produce and consume take more than the first.",
+)
+@_option("--rounds", default=3, help="Turns of each side that count.")
+@_option(
+    "--warmup-rounds",
+    type=click.IntRange(0),
+    default=6,
+    help="Turns before those: Kafka needs them.",
+)
+@_option("--seconds", type=click.FloatRange(0.1), default=3.0, help="How long a turn takes.")
+@_option("--partitions", type=click.IntRange(1, 1024), default=1, help="Of each topic.")
+@_option("--gateways", default=3, help="How many run.")
+@click.option("--set", "texts", multiple=True, metavar="NAME=VALUE", help="A producer's setting.")
+@compared_sync_option
+@click.option(
+    "--data",
+    type=_FOLDER,
+    metavar="DIR",
+    help="Where servers make their folders.  [default: for temporary files]",
+)
+@output_option
+def kafka(
+    libs: Path | None,
+    work: str,
+    size: str,
+    seconds: float,
+    texts: tuple[str, ...],
+    sync: str,
+    data: Path | None,
+    output: str,
+    **counts: int,
+) -> None:
+    """Compare gateways with Apache Kafka, using the same Kafka clients."""
+    works, sizes = tuple(listed("--work", work, tuple(UNITS))), record_sizes(size)
+    if not all("=" in text for text in texts):
+        raise CommandError("--set takes NAME=VALUE, such as linger.ms=20", Status.USAGE)
+    settings = dict(text.split("=", 1) for text in texts)
+    plan = Plan(
+        works=works, sizes=sizes, seconds=seconds, sync=SyncMode(sync), settings=settings, **counts
+    )
+    if "kill" in works and plan.gateways < 2:
+        raise CommandError("the work kill needs --gateways 2 or more", Status.USAGE)
+    if (reason := missing()) is not None:
+        raise CommandError(reason, Status.LOCAL)
+    try:
+        java = None if libs is None else brokers.java_for(libs)
+    except Missing as error:
+        raise CommandError(str(error), Status.LOCAL) from None
+    folder = Path(tempfile.mkdtemp(prefix="corfu-bench-kafka-", dir=data)).resolve()
+    findings, load, has_failed = Findings(), os.getloadavg()[0], False
+    try:
+        run(_compare(plan, folder, java, findings))
+    except PeerError as error:
+        has_failed = True
+        logs = f" (logs: {folder})" if keep_logs(folder) else ""
+        raise CommandError(f"{error}{logs}", Status.NO) from None
+    finally:
+        if not has_failed:
+            shutil.rmtree(folder)
+        _print(plan, findings, (load, os.getloadavg()[0]), output)

@@ -1,0 +1,364 @@
+"""`corfu bench network`: this log and NATS over links with emulated delay and loss."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import shutil
+import tempfile
+from collections.abc import AsyncIterator, Callable
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+
+import click
+
+from corfu.tools.cli.failure import STATUS_HELP, CommandError, SilentExit, Status
+from corfu.tools.cli.options import output_option
+from corfu.tools.cli.runner import run
+from corfu.tools.cli.tables import plain_table, table_console
+from corfu.tools.lab.bench.bench_command import compared_sync_option, listed, record_sizes
+from corfu.tools.lab.bench.emulated_hosts import Hosts, hosts_apart, missing
+from corfu.tools.lab.bench.network_emulator import Distance
+from corfu.tools.lab.bench.peers.base import (
+    Missing,
+    PeerError,
+    PeerJob,
+    PeerServers,
+    Setup,
+    Work,
+)
+from corfu.tools.lab.bench.peers.processes import keep_logs
+from corfu.tools.lab.bench.peers.registry import CONTENDERS
+from corfu.tools.lab.bench.peers.runner import client_process
+from corfu.tools.lab.bench.stats.formatting import count_text, duration_text
+from corfu.tools.lab.bench.stats.machine import machine
+from corfu.types import SyncMode
+
+HOSTS = 3
+TAKERS = ("corfu", "nats")
+
+_QUIET_S = 3.0
+"""Wait after a cluster starts, so that its startup traffic is not measured."""
+
+_CUT_WITHIN_S = 6.0
+"""Duration of the append run during which a host is disconnected."""
+
+_LOOK_S = 0.5
+_USED_PACKETS = 35
+"""Idle hosts send fewer packets than this in `_POLL_S`."""
+
+EPILOG = f"""\
+\b
+Examples:
+  corfu bench network                                 1.4, 10 and 50 ms, beside NATS
+  corfu bench network --round-trip 10 --loss 0,1      what a lost packet costs
+  corfu bench network --serial --size 1024,32768      one append at a time, and nothing else
+  corfu bench network --round-trip 10 --rate 100      on links of 100 Mbit/s
+  corfu bench network --round-trip 1.4 --cut 5        how long appends pause when a host is cut off
+  corfu bench network --with corfu -o json
+
+Makes three hosts on this machine, network namespaces with one server of each kind, and clients on a
+fourth. Packets between them take half of --round-trip each way. `trips` is the p50 of one append at
+a time, counted in round trips; `idle` are packets a second while nobody appends.
+
+`pause` is the longest that one append took, of one after the other, while a host was cut off: its
+cable pulled, as it were. Each time is with a new cluster of this log, and with another host.
+
+Needs root, iproute2 and /dev/net/tun. All hosts share this machine's processors.
+
+{STATUS_HELP}"""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Row:
+    """Results of one contender for one link and record size. The field names are JSON keys."""
+
+    contender: str
+    size: int
+    round_trip_ms: float
+    loss_percent: float
+    serial_p50_ms: float
+    trips: float
+    serial_p99_ms: float
+    producer_records_s: float | None
+    idle_packets_s: float | None
+    pauses_ms: list[float]
+    """The longest append latency in each run in which a host was disconnected."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DistancePlan:
+    """Measurements to take for each set of link properties. The field names are JSON keys."""
+
+    sizes: tuple[int, ...]
+    serial: bool
+    sync: SyncMode
+    seconds: float
+    warm_s: float
+    cuts: int
+
+
+@click.command("network", epilog=EPILOG)
+@click.option(
+    "--round-trip",
+    "round_trips",
+    default="1.4,10,50",
+    show_default=True,
+    metavar="MS,...",
+    help="Milliseconds between any two hosts, there and back.",
+)
+@click.option(
+    "--loss", "losses", default="0", show_default=True, metavar="%,...", help="Packets lost."
+)
+@click.option(
+    "--rate",
+    type=click.FloatRange(min=0),
+    default=0.0,
+    show_default=True,
+    metavar="MBIT",
+    help="What each host can get in a second; 0: any amount.",
+)
+@click.option(
+    "--with",
+    "takers",
+    metavar="NAME,...",
+    help=f"Of {', '.join(TAKERS)}.  [default: those that can run here]",
+)
+@click.option(
+    "--size",
+    "sizes",
+    default="1024",
+    show_default=True,
+    metavar="BYTES,...",
+    help="Bytes in a record.",
+)
+@click.option("--serial", is_flag=True, help="Measure only one append at a time.")
+@compared_sync_option
+@click.option(
+    "--seconds",
+    type=click.FloatRange(min=0, min_open=True),
+    default=5.0,
+    show_default=True,
+    metavar="S",
+    help="How long one measurement takes.",
+)
+@click.option(
+    "--cut",
+    "cuts",
+    type=click.IntRange(min=0),
+    default=0,
+    show_default=True,
+    metavar="TIMES",
+    help="Also cut a host off, another one each time.",
+)
+@output_option
+def network(
+    round_trips: str,
+    losses: str,
+    rate: float,
+    takers: str | None,
+    sizes: str,
+    serial: bool,
+    sync: str,
+    seconds: float,
+    cuts: int,
+    output: str,
+) -> None:
+    """Measure appends over an emulated wide-area network."""
+    distances = [
+        Distance(round_trip_s=trip / 1000, loss=loss / 100, bytes_s=rate * 125_000)
+        for trip in _numbers("--round-trip", round_trips)
+        for loss in _numbers("--loss", losses)
+    ]
+    if any(distance.loss >= 1 or not distance.round_trip_s for distance in distances):
+        raise CommandError("--loss must be below 100, --round-trip above 0", Status.USAGE)
+    if (reason := missing()) is not None:
+        raise CommandError(reason, Status.LOCAL)
+    names = _takers(takers)
+    plan = DistancePlan(
+        sizes=record_sizes(sizes),
+        serial=serial,
+        sync=SyncMode(sync),
+        seconds=seconds,
+        warm_s=1.0,
+        cuts=cuts,
+    )
+    rows: list[Row] = []
+    failed: list[str] = []
+
+    async def measuring() -> None:
+        for distance in distances:
+            for name in names:
+                try:
+                    rows.extend(await _look(name, distance, plan, _say))
+                except (PeerError, Missing) as error:
+                    failed.append(f"{name} at {1000 * distance.round_trip_s:g} ms: {error}")
+
+    try:
+        run(measuring())
+    finally:
+        _print(rows, plan, output)
+    for text in failed:
+        click.echo(text, err=True)
+    if failed:
+        raise SilentExit(Status.NO)
+
+
+def _say(text: str) -> None:
+    click.echo(text, err=True)
+
+
+async def _look(
+    name: str, distance: Distance, plan: DistancePlan, say: Callable[[str], None]
+) -> list[Row]:
+    """Measure one contender with the given link properties, for each record size."""
+    say(f"{name}, {1000 * distance.round_trip_s:g} ms, {100 * distance.loss:g} % lost")
+    async with _serving(name, distance, plan) as (hosts, servers):
+        idle = None if plan.serial else await _idle(hosts, plan.seconds)
+        rows = [await _measured(name, servers, distance, plan, size, idle) for size in plan.sizes]
+    # Other systems' clients connect to one server, which might be the one disconnected.
+    cuts = plan.cuts if name == "corfu" else 0
+    pauses = [await _pause(name, distance, plan, number % HOSTS, say) for number in range(cuts)]
+    rows[0].pauses_ms.extend(1000 * pause_s for pause_s in pauses)
+    return rows
+
+
+async def _measured(
+    name: str,
+    servers: PeerServers,
+    distance: Distance,
+    plan: DistancePlan,
+    size: int,
+    idle: float | None,
+) -> Row:
+    """Measure a running contender with one record size."""
+    serial = await client_process(_job(name, servers, "serial", distance, plan, size))
+    producer = None
+    if not plan.serial:
+        producer = await client_process(_job(name, servers, "producer", distance, plan, size))
+    p50_s, p99_s = (serial.latency.percentile(share) / 1e9 for share in (50, 99))
+    return Row(
+        contender=name,
+        size=size,
+        round_trip_ms=1000 * distance.round_trip_s,
+        loss_percent=100 * distance.loss,
+        serial_p50_ms=1000 * p50_s,
+        trips=p50_s / distance.round_trip_s,
+        serial_p99_ms=1000 * p99_s,
+        producer_records_s=None if producer is None else producer.rate,
+        idle_packets_s=idle,
+        pauses_ms=[],
+    )
+
+
+@contextlib.asynccontextmanager
+async def _serving(
+    name: str, distance: Distance, plan: DistancePlan
+) -> AsyncIterator[tuple[Hosts, PeerServers]]:
+    """Run a contender's servers on new emulated hosts, and remove their data afterwards."""
+    folder = Path(tempfile.mkdtemp(prefix=f"corfu-bench-{name}-"))
+    try:
+        async with hosts_apart(HOSTS, distance) as hosts:
+            setup = Setup(folder=folder, sync=plan.sync, hosts=hosts.hosts)
+            async with CONTENDERS[name].make(setup) as servers:
+                yield hosts, servers
+    except PeerError as error:
+        raise PeerError(f"{error} (logs: {folder})" if keep_logs(folder) else str(error)) from error
+    shutil.rmtree(folder, ignore_errors=True)
+
+
+def _job(
+    name: str, servers: PeerServers, work: Work, distance: Distance, plan: DistancePlan, size: int
+) -> PeerJob:
+    return PeerJob(
+        peer=name,
+        target=servers.target(),
+        work=work,
+        size=size,
+        seconds=plan.seconds,
+        warm_s=plan.warm_s + 4 * distance.round_trip_s,
+        inflight=None,
+    )
+
+
+async def _pause(
+    name: str, distance: Distance, plan: DistancePlan, number: int, say: Callable[[str], None]
+) -> float:
+    """Disconnect a host during serial appends, and return the longest latency in seconds."""
+    plan = replace(plan, seconds=_CUT_WITHIN_S)
+    async with _serving(name, distance, plan) as (hosts, servers):
+        await asyncio.sleep(_QUIET_S)
+        job = _job(name, servers, "serial", distance, plan, plan.sizes[0])
+        async with asyncio.TaskGroup() as group:
+            appending = group.create_task(client_process(job))
+            await _used(hosts)
+            await asyncio.sleep(job.warm_s + 1.0)
+            await hosts.cut_off(hosts.hosts[number])
+        pause_s = appending.result().latency.percentile(100) / 1e9
+    say(f"  host {number + 1} cut off: {duration_text(pause_s * 1e9)}")
+    return pause_s
+
+
+async def _used(hosts: Hosts) -> None:
+    """Wait until the client is appending, since its process takes a while to start."""
+    packets, more = await hosts.packets(), 0
+    while more < _USED_PACKETS:
+        await asyncio.sleep(_LOOK_S)
+        before, packets = packets, await hosts.packets()
+        more = packets - before
+
+
+async def _idle(hosts: Hosts, seconds: float) -> float:
+    await asyncio.sleep(_QUIET_S)
+    before = await hosts.packets()
+    await asyncio.sleep(seconds)
+    return (await hosts.packets() - before) / seconds
+
+
+def _print(rows: list[Row], plan: DistancePlan, output: str) -> None:
+    settings = {**asdict(plan), "sync": plan.sync.value}
+    if output == "json":
+        told = {"command": "network", "settings": settings, "machine": machine()}
+        click.echo(json.dumps({**told, "rows": [asdict(row) for row in rows]}, indent=2))
+        return
+    console = table_console()
+    for facts in (settings, machine()):
+        console.print(", ".join(f"{name} {value}" for name, value in facts.items()))
+    heads = ["", "bytes", "round trip", "lost", "one append: p50", "trips", "p99"]
+    table = plain_table(*heads, *([] if plan.serial else ["records/s", "idle: packets/s"]), "pause")
+    for row in rows:
+        more = (row.producer_records_s, row.idle_packets_s)
+        table.add_row(
+            row.contender,
+            count_text(row.size),
+            f"{row.round_trip_ms:g} ms",
+            f"{row.loss_percent:g} %",
+            duration_text(row.serial_p50_ms * 1e6),
+            f"{row.trips:.1f}",
+            duration_text(row.serial_p99_ms * 1e6),
+            *(count_text(figure) for figure in more if figure is not None),
+            duration_text(max(row.pauses_ms) * 1e6) if row.pauses_ms else "",
+        )
+    console.print(table)
+
+
+def _takers(text: str | None) -> list[str]:
+    """Return the contenders named by `--with`, or by default all that are available."""
+    if text is None:
+        return [name for name in TAKERS if CONTENDERS[name].missing() is None]
+    names = listed("--with", text, TAKERS)
+    for name in names:
+        if (reason := CONTENDERS[name].missing()) is not None:
+            raise CommandError(f"cannot measure {name}: {reason}", Status.LOCAL)
+    return names
+
+
+def _numbers(option: str, text: str) -> list[float]:
+    try:
+        numbers = [float(part) for part in text.split(",")]
+    except ValueError:
+        raise CommandError(f"{option} takes numbers, not {text!r}", Status.USAGE) from None
+    if not all(0 <= number < 1e6 for number in numbers):
+        raise CommandError(f"{option} takes numbers from 0 on, not {text!r}", Status.USAGE)
+    return numbers

@@ -1,0 +1,142 @@
+"""Emulated hosts on this machine: network namespaces connected by the network emulator."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import shutil
+import sys
+from collections.abc import AsyncIterator
+from dataclasses import asdict, dataclass
+
+from corfu.tools.cli.failure import CommandError, Status
+from corfu.tools.cli.processes import terminate_with_parent
+
+from .network_emulator import TUN, Distance
+from .peers.base import Host
+
+_NETWORK = f"198.18.{os.getpid() % 256}."
+"""Subnet in the range that RFC 2544 reserves for benchmarks, so it overlaps no real network.
+
+It is derived from the process id, so that concurrent runs use different subnets.
+"""
+
+_PREFIX = "corfu-bench-"
+_MTU = 1500
+
+
+def missing() -> str | None:
+    """Return why hosts cannot be emulated on this machine, or None if they can."""
+    if sys.platform != "linux" or os.geteuid() != 0:
+        return "it needs Linux and root: sudo corfu bench network"
+    if shutil.which("ip") is None:
+        return "no ip in PATH: install iproute2"
+    try:
+        os.close(os.open(TUN, os.O_RDWR))
+    except OSError as error:
+        return f"{TUN}: {error.strerror}: is the kernel module tun there, and allowed here?"
+    return None
+
+
+@dataclass(frozen=True, slots=True)
+class Hosts:
+    """The emulated hosts, and the emulator process that forwards packets between them."""
+
+    hosts: tuple[Host, ...]
+    wire: asyncio.subprocess.Process
+
+    async def packets(self) -> int:
+        """Return the number of packets that the hosts have sent so far."""
+        return await self._order("")
+
+    async def cut_off(self, host: Host) -> None:
+        """Drop all further packets to and from a host."""
+        await self._order(host.address)
+
+    async def _order(self, text: str) -> int:
+        assert self.wire.stdin is not None
+        assert self.wire.stdout is not None
+        self.wire.stdin.write(f"{text}\n".encode())
+        counted = json.loads(await self.wire.stdout.readline())
+        return int(counted["packets"])
+
+
+@contextlib.asynccontextmanager
+async def hosts_apart(count: int, distance: Distance) -> AsyncIterator[Hosts]:
+    """Create `count` hosts with the same link properties to each other and to this process.
+
+    Raises:
+        CommandError: The system refused to create a namespace or a device.
+    """
+    await _remove_left_behind()
+    names = [f"{_PREFIX}{os.getpid()}-{number}" for number in range(1, count + 1)]
+    addresses = [f"{_NETWORK}{number}" for number in range(1, count + 2)]
+    devices = {address: f"cb{os.getpid()}n{at}" for at, address in enumerate(addresses)}
+    wire = await _start_wire(devices, distance)
+    try:
+        for name in names:
+            await _ip("netns", "add", name)
+        # The last device stays in this process's namespace.
+        for name, (address, device) in zip([*names, ""], devices.items(), strict=True):
+            if name:
+                await _ip("link", "set", device, "netns", name)
+            inside = ("-n", name) if name else ()
+            await _ip(*inside, "addr", "add", f"{address}/24", "dev", device)
+            await _ip(*inside, "link", "set", device, "mtu", str(_MTU), "up")
+            await _ip(*inside, "link", "set", "lo", "up")
+        places = (
+            Host(address, ("ip", "netns", "exec", name))
+            for name, address in zip(names, addresses, strict=False)
+        )
+        yield Hosts(tuple(places), wire)
+    finally:
+        assert wire.stdin is not None
+        # The emulator exits when its stdin closes, which removes its devices.
+        wire.stdin.close()
+        await wire.wait()
+        for name in names:
+            with contextlib.suppress(CommandError):  # it was never created
+                await _ip("netns", "del", name)
+
+
+async def _start_wire(devices: dict[str, str], distance: Distance) -> asyncio.subprocess.Process:
+    wanted = json.dumps({"devices": devices, "distance": asdict(distance)})
+    wire = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", "corfu.tools.lab.bench.network_emulator", wanted),
+        stdin=asyncio.subprocess.PIPE,
+        stdout=asyncio.subprocess.PIPE,
+        start_new_session=True,
+        preexec_fn=terminate_with_parent(),
+    )
+    assert wire.stdout is not None
+    if not await wire.stdout.readline():
+        raise CommandError("no TUN device could be made, see above", Status.LOCAL)
+    return wire
+
+
+async def _remove_left_behind() -> None:
+    """Remove the network namespaces left behind by runs that were killed."""
+    listed = json.loads(await _ip("-j", "netns", "list") or "[]")
+    running = set(os.listdir("/proc"))
+    for name in (each["name"] for each in listed):
+        owner = name.removeprefix(_PREFIX).partition("-")[0]
+        if name.startswith(_PREFIX) and owner not in running:
+            await _ip("netns", "del", name)
+
+
+async def _ip(*words: str) -> str:
+    """Run `ip` and return its output.
+
+    Raises:
+        CommandError: The command failed. The message includes its stderr.
+    """
+    process = await asyncio.create_subprocess_exec(
+        "ip", *words, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
+    )
+    output, complaint = await process.communicate()
+    if process.returncode:
+        said = complaint.decode(errors="replace").strip()
+        raise CommandError(f"ip {' '.join(words)}: {said}", Status.LOCAL)
+    return output.decode()

@@ -1,0 +1,1 @@
+"""Jobs: the workloads that a benchmark's worker processes run."""

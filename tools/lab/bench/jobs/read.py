@@ -1,0 +1,137 @@
+"""Reader jobs: scans of the whole log, and reads of single entries at random offsets."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+import time
+from contextlib import aclosing
+
+import corfu
+from corfu.errors import CorfuError, JunkError
+from corfu.tools.cli.failure import CommandError, Status
+from corfu.tools.cli.reading import Batches
+from corfu.tools.lab.bench.stats.meter import Meter
+from corfu.types import Offset
+
+from .base import Assignment, LogJob
+
+READ_PAUSE_S = 0.05
+"""Pause after a failed read, which could otherwise fail thousands of times per second."""
+
+LOOK_S = 0.5
+FAIR_EVERY = 16
+
+
+class _Reading(LogJob):
+    """Base class of read jobs. It tracks the range of readable offsets."""
+
+    def __init__(self, assignment: Assignment) -> None:
+        super().__init__(assignment)
+        self._trim_mark = self._tail = Offset(0)
+
+    async def open(self) -> None:
+        """Connect and find the range of readable offsets.
+
+        Raises:
+            CommandError: The log is empty.
+        """
+        await super().open()
+        self._tail = await self.log.tail()
+        self._trim_mark = await self._first()
+        if self._trim_mark >= self._tail:
+            raise CommandError("there is nothing to read in this log", Status.NO)
+
+    async def _first(self) -> Offset:
+        async with aclosing(self.log.scan_batches(corfu.EARLIEST)) as batches:
+            async for batch in batches:
+                return batch[0].position.offset
+        return self._tail
+
+
+class Scanning(_Reading):
+    """Repeatedly scans the log from its first entry to its tail.
+
+    Latency is the wait for the next batch, as seen by a program that does nothing else.
+    """
+
+    def meter(self) -> Meter:
+        """Return a meter whose records are counted by `add`."""
+        return Meter()
+
+    async def work(self, meter: Meter, stop: asyncio.Event) -> None:
+        """Scan until `stop` is set, or only once if the spec has `once`."""
+        while not stop.is_set():
+            try:
+                await self._scan(meter, stop)
+            except CorfuError as error:
+                meter.error(error)
+                await asyncio.sleep(READ_PAUSE_S)
+            if self._assignment.once:
+                return
+
+    async def _scan(self, meter: Meter, stop: asyncio.Event) -> None:
+        name = self._assignment.stream
+        batches: Batches = (self.log.stream(name) if name else self.log).scan_batches()
+        async with aclosing(batches):
+            begun = time.monotonic_ns()
+            async for batch in batches:
+                meter.samples.append(time.monotonic_ns() - begun)
+                if stop.is_set():
+                    return
+                meter.add(len(batch), sum([len(record.data or b"") for record in batch]))
+                # Prefetched batches arrive without suspending, so yield to other tasks.
+                await asyncio.sleep(0)
+                begun = time.monotonic_ns()
+
+
+class PointReading(_Reading):
+    """Reads entries at random offsets, with `inflight` concurrent reads."""
+
+    def meter(self) -> Meter:
+        """Return a meter whose records are counted by `add`."""
+        return Meter()
+
+    async def work(self, meter: Meter, stop: asyncio.Event) -> None:
+        """Read random entries until `stop` is set."""
+        looking = asyncio.create_task(self._look())
+        try:
+            async with asyncio.TaskGroup() as group:
+                for _ in range(self._assignment.inflight):
+                    group.create_task(self._read(meter, stop))
+        finally:
+            looking.cancel()
+
+    async def _look(self) -> None:
+        """Poll the tail, so that entries appended during the run are read too."""
+        while True:
+            await asyncio.sleep(LOOK_S)
+            try:
+                self._tail = max(self._tail, await self.log.tail(linearizable=False))
+            except CorfuError:
+                # The reads will hit the same error and count it.
+                continue
+
+    async def _read(self, meter: Meter, stop: asyncio.Event) -> None:
+        rng = random.Random()  # noqa: S311 - which offset, nothing more
+        for turn in itertools.count():
+            if stop.is_set():
+                return
+            if turn % FAIR_EVERY == 0:
+                # Cached entries are returned without suspending, so yield to other tasks.
+                await asyncio.sleep(0)
+            offset = rng.randrange(self._trim_mark, self._tail)
+            begun = time.monotonic_ns()
+            try:
+                records = await self.log.read(offset)
+            except JunkError:
+                # The offset is a filled hole, which is neither a record nor an error.
+                continue
+            except CorfuError as error:
+                meter.error(error)
+                await asyncio.sleep(READ_PAUSE_S)
+            else:
+                meter.samples.append(time.monotonic_ns() - begun)
+                if not stop.is_set():
+                    meter.add(len(records), sum([len(record.data) for record in records]))

@@ -1,0 +1,1 @@
+"""Collects, combines and prints benchmark statistics."""

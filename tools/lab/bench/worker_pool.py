@@ -1,0 +1,280 @@
+"""Starts a benchmark's worker processes, schedules them and collects their reports."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import IO
+
+from corfu.histogram import Histogram
+from corfu.tools.cli.failure import CommandError, Status
+from corfu.tools.cli.processes import exit_text, last_line, terminate_with_parent
+
+from .jobs.base import Assignment, WorkTime
+from .stats.usage import Use, Watched, uses
+from .stats.workload import Figures
+
+READY_S_MAX = 60.0
+"""Timeout for a worker to connect and generate its records."""
+
+END_S_MAX = 45.0
+"""Timeout for in-flight calls to finish at the end. It exceeds the timeout of any call."""
+
+LATE_S_MAX = 30.0
+"""Allowance for a worker that starts after its scheduled time, and so also ends late."""
+
+HEAD_START_S = 0.1
+"""Delay between sending the schedule and the start, so that all workers start together."""
+
+LINE_BYTES_MAX = 4 << 20
+"""Maximum length of a worker's output line. A report has thousands of histogram buckets."""
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerReport:
+    """Final report of one worker process."""
+
+    role: str
+    assignment: Assignment
+    figures: Figures
+    counters: dict[str, int]
+    cpu_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class Measured:
+    """Reports of all workers, and the servers' resource usage before and after the window."""
+
+    reports: tuple[WorkerReport, ...]
+    before: dict[Watched, Use]
+    after: dict[Watched, Use]
+
+
+class Worker:
+    """The parent's handle on one worker process; `worker.py` describes the protocol."""
+
+    def __init__(
+        self,
+        name: str,
+        role: str,
+        assignment: Assignment,
+        process: asyncio.subprocess.Process,
+        errors: IO[bytes],
+    ) -> None:
+        self.name = name
+        self.role = role
+        self.assignment = assignment
+        self.process = process
+        self.records = 0
+        """Number of records that the worker has reported so far."""
+
+        self.report: WorkerReport | None = None
+        self.ready = asyncio.Event()
+        self._errors = errors
+        self.listening = asyncio.create_task(self._listen())
+
+    def tell(self, line: str) -> None:
+        """Write a line to the worker's stdin. Does nothing if the worker has exited."""
+        assert self.process.stdin is not None
+        with contextlib.suppress(ConnectionError):
+            self.process.stdin.write(line.encode() + b"\n")
+
+    async def end(self) -> None:
+        """Kill the process if it is still running, and release its resources."""
+        if self.process.returncode is None:
+            self.process.kill()
+        await self.process.wait()
+        self.listening.cancel()
+        await asyncio.gather(self.listening, return_exceptions=True)
+        self._errors.close()
+
+    async def _listen(self) -> None:
+        """Read the worker's messages until it exits.
+
+        Raises:
+            CommandError: The worker failed, or exited without a report.
+        """
+        assert self.process.stdout is not None
+        async for line in self.process.stdout:
+            self._take(json.loads(line))
+        status = await self.process.wait()
+        if status != 0 or (self.report is None and self.ready.is_set()):
+            self._errors.seek(0)
+            said = last_line(self._errors.read().decode(errors="replace"))
+            raise CommandError(f"client {self.name} {exit_text(status)}: {said}", Status.NO)
+
+    def _take(self, said: dict[str, object]) -> None:
+        match said:
+            case {"ready": True}:
+                self.ready.set()
+            case {"at": float() | int(), "records": int(records)}:
+                self.records = records
+            case {"done": dict(done)}:
+                figures = _figures(done)
+                figures = replace(figures, what=self.assignment.row or figures.what)
+                self.report = WorkerReport(
+                    self.role, self.assignment, figures, done["counters"], done["cpu_s"]
+                )
+            case {"failed": str(text), "status": int(status)}:
+                raise CommandError(f"client {self.name}: {text}", Status(status))
+            case _:
+                raise AssertionError(f"client {self.name} said {said}")
+
+
+class Crew:
+    """The worker processes of one benchmark.
+
+    Entering the `async with` block starts them, and leaving it kills any that remain.
+    """
+
+    def __init__(self, assignments: Sequence[tuple[str, Assignment]]) -> None:
+        """Create the pool without starting any process.
+
+        Args:
+            specs: The role name and the job of each worker.
+        """
+        self._assignments = assignments
+        self._workers: list[Worker] = []
+
+    async def __aenter__(self) -> Crew:
+        try:
+            for number, (role, assignment) in enumerate(self._assignments, 1):
+                self._workers.append(await _start(str(number), role, assignment))
+            await self._all_ready()
+        except BaseException:
+            await self._end()
+            raise
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._end()
+
+    @property
+    def records(self) -> int:
+        """Total number of records that the workers have reported so far."""
+        return sum(worker.records for worker in self._workers)
+
+    async def measure(
+        self,
+        warmup_s: float,
+        seconds: float,
+        servers: Sequence[Watched],
+        stop: asyncio.Event,
+        progress: Callable[[float, int], None],
+    ) -> Measured:
+        """Run all workers for one measurement window and collect their reports.
+
+        Args:
+            warmup_s: Duration of the warm-up, which is not measured.
+            seconds: Duration of the window. A worker that finishes its job exits sooner.
+            servers: Server processes whose resource usage is sampled.
+            stop: Ends the window early. The measurements so far are still returned.
+            progress: Called with the seconds since the window began and the records so far.
+
+        Raises:
+            CommandError: A worker failed.
+        """
+        span = WorkTime(time.monotonic_ns() + int(HEAD_START_S * 1e9), warmup_s, seconds)
+        for worker in self._workers:
+            worker.tell(span.encode())
+        begin_s = span.begin_ns / 1e9
+        await self._pass(begin_s, stop, lambda: progress(0.0, 0))
+        before, begun = uses(servers), time.monotonic()
+        await self._pass(
+            begin_s + seconds, stop, lambda: progress(time.monotonic() - begun, self.records)
+        )
+        after = uses(servers)
+        # On a busy machine a worker may start late, and then it also ends late.
+        await self._pass(begin_s + seconds + LATE_S_MAX, stop, lambda: None)
+        for worker in self._workers:
+            worker.tell("stop")
+        await self._all_ended()
+        reports = tuple(worker.report for worker in self._workers if worker.report is not None)
+        assert len(reports) == len(self._workers)
+        return Measured(reports, before, after)
+
+    async def _pass(self, until: float, stop: asyncio.Event, look: Callable[[], None]) -> None:
+        """Wait until the monotonic time `until`, `stop` is set or all workers exit."""
+        stopping = asyncio.create_task(stop.wait())
+        listening = {worker.listening for worker in self._workers}
+        try:
+            while (left := until - time.monotonic()) > 0 and not stop.is_set() and listening:
+                look()
+                waiting = {stopping, *listening}
+                done, _ = await asyncio.wait(
+                    waiting, timeout=min(left, 0.2), return_when="FIRST_COMPLETED"
+                )
+                for each in done & listening:
+                    each.result()
+                listening -= done
+        finally:
+            stopping.cancel()
+
+    async def _all_ready(self) -> None:
+        ready = [asyncio.create_task(worker.ready.wait()) for worker in self._workers]
+        listening = {worker.listening for worker in self._workers}
+        try:
+            async with asyncio.timeout(READY_S_MAX):
+                while not all(each.done() for each in ready):
+                    waiting = {*(each for each in ready if not each.done()), *listening}
+                    done, _ = await asyncio.wait(waiting, return_when="FIRST_COMPLETED")
+                    for each in done & listening:
+                        each.result()
+        except TimeoutError:
+            raise CommandError(
+                f"a client was not ready within {READY_S_MAX:.0f} s", Status.UNAVAILABLE
+            ) from None
+        finally:
+            for each in ready:
+                each.cancel()
+
+    async def _all_ended(self) -> None:
+        try:
+            async with asyncio.timeout(END_S_MAX):
+                await asyncio.gather(*(worker.listening for worker in self._workers))
+        except TimeoutError:
+            raise CommandError(
+                f"a client had not ended {END_S_MAX:.0f} s after the end of its work",
+                Status.UNKNOWN,
+            ) from None
+
+    async def _end(self) -> None:
+        for worker in self._workers:
+            await worker.end()
+
+
+async def _start(name: str, role: str, assignment: Assignment) -> Worker:
+    errors = tempfile.TemporaryFile()  # noqa: SIM115 - the worker closes it
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", "corfu.tools.lab.bench.worker", assignment.encode()),
+        stdin=asyncio.subprocess.PIPE,
+        stdout=asyncio.subprocess.PIPE,
+        stderr=errors,
+        limit=LINE_BYTES_MAX,
+        # Use a new session, so that Ctrl-C in the terminal reaches only the parent.
+        start_new_session=True,
+        preexec_fn=terminate_with_parent(),
+    )
+    return Worker(name, role, assignment, process, errors)
+
+
+def _figures(done: dict[str, object]) -> Figures:
+    """Decode the statistics in a worker's `done` message."""
+    told, histogram = done["figures"], done["histogram"]
+    assert isinstance(told, dict)
+    assert isinstance(histogram, dict)
+    figures = Figures(
+        what=told["what"],
+        records=told["records"],
+        bytes=told["bytes"],
+        seconds=told["seconds"],
+        errors=told["errors"],
+        rates=tuple((at, rate) for at, rate in told["rates"]),
+    )
+    return replace(figures, latency=Histogram.from_json(histogram))

@@ -1,0 +1,110 @@
+"""The demo's producer and follower, each of which runs in its own process.
+
+They report progress on stdout as JSON lines such as {"records": n, "bytes": n}, ending with
+{"done": true, ...}. They exit with status 0 only after that last line.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+import sysconfig
+import time
+from collections.abc import AsyncIterator, Iterator
+from contextlib import aclosing
+from pathlib import Path
+
+import corfu
+from corfu.tools.cli.appending import Totals, append_batches
+from corfu.tools.cli.splitting import Lines, groups
+
+from .demo_records import Stream, Tally, tagged
+
+APPEND_S_MAX = 30.0
+REPORT_S = 0.1
+
+
+def sources() -> list[Path]:
+    """Return every Python source of the standard library, sorted."""
+    folder = Path(sysconfig.get_paths()["stdlib"])
+    return [path for path in sorted(folder.rglob("*.py")) if "site-packages" not in path.parts]
+
+
+def lines_of(paths: list[Path]) -> Iterator[bytes]:
+    """Yield every line of the files, without newlines."""
+    for path in paths:
+        yield from path.read_bytes().splitlines()
+
+
+class _Gaps:
+    """Tracks the longest time without progress, which shows the cost of the leader's failure."""
+
+    def __init__(self) -> None:
+        self.longest_s = 0.0
+        self._records = 0
+        self._since = time.monotonic()
+
+    def see(self, records: int) -> None:
+        now = time.monotonic()
+        if records != self._records:
+            self.longest_s = max(self.longest_s, now - self._since)
+            self._records, self._since = records, now
+
+
+async def produce(cluster: str, number: int, producers: int) -> None:
+    """Append every line of this producer's subset of the source files, in order."""
+    stream, totals, gaps = Stream(), Totals(), _Gaps()
+
+    async def batches() -> AsyncIterator[Lines]:
+        for group in groups(tagged(number, lines_of(sources()[number::producers]), stream)):
+            yield group
+
+    async def report() -> None:
+        reported = 0.0
+        while True:
+            gaps.see(totals.records)
+            if time.monotonic() - reported > REPORT_S:
+                reported = time.monotonic()
+                _say(records=totals.records, bytes=totals.bytes)
+            await asyncio.sleep(0.01)
+
+    async with corfu.connect(cluster, ordered=True, timeout=APPEND_S_MAX) as log:
+        reporting = asyncio.create_task(report())
+        try:
+            await append_batches(log, batches(), totals)
+        finally:
+            reporting.cancel()
+    _say(
+        done=True,
+        records=stream.records,
+        bytes=stream.size,
+        digest=stream.digest,
+        longest_s=gaps.longest_s,
+    )
+
+
+async def follow(cluster: str, producers: int) -> None:
+    """Follow the log from the start, checking the order, until every producer has finished."""
+    tally = Tally(producers)
+    reported = 0.0
+    async with (
+        corfu.connect(cluster) as log,
+        aclosing(log.follow_batches(corfu.EARLIEST)) as batches,
+    ):
+        while not tally.complete:
+            for record in await anext(batches):
+                tally.add(record.data)
+            if time.monotonic() - reported > REPORT_S:
+                reported = time.monotonic()
+                _say(records=tally.records)
+    _say(
+        done=True,
+        records=tally.records,
+        streams=[{"records": s.records, "digest": s.digest} for s in tally.streams],
+    )
+
+
+def _say(**report: object) -> None:
+    sys.stdout.write(json.dumps(report) + "\n")
+    sys.stdout.flush()
