@@ -27,7 +27,7 @@ _MAJORITY = 2
 assert majority(len(REPLICAS)) == _MAJORITY
 
 
-class ProbeReply(NamedTuple):
+class Seen(NamedTuple):
     """All votes that were ever durable, and the highest promise that each replica has sent.
 
     What is chosen is a fact about the past: a vote that a later one has replaced still counts.
@@ -91,7 +91,7 @@ class Paxos:
             "duplicate": duplicates,
             "crash": crashes,
         }
-        self.ghost: Hashable = ProbeReply()
+        self.ghost: Hashable = Seen()
         self.prologue = prologue
 
     def observe(self, ghost: Hashable, told: Hashable) -> Hashable | str:
@@ -135,7 +135,7 @@ class Paxos:
         return ""
 
 
-def _voted(seen: ProbeReply, told: TellVote) -> ProbeReply | str:
+def _voted(seen: Seen, told: TellVote) -> Seen | str:
     number, slot, ballot, value = told
     if ballot < seen.promises[number - 1]:
         return f"r{number} voted at {ballot} after it had promised {seen.promises[number - 1]}"
@@ -149,7 +149,7 @@ def _voted(seen: ProbeReply, told: TellVote) -> ProbeReply | str:
     return after
 
 
-def _promised(seen: ProbeReply, told: TellPromise) -> ProbeReply | str:
+def _promised(seen: Seen, told: TellPromise) -> Seen | str:
     number, ballot, accepted = told
     by_slot = {vote.slot: vote for vote in accepted}
     for voter, slot, voted, _ in seen.votes:

@@ -138,7 +138,7 @@ class ReplicaNode:
         self._side = DiskSide(self._disk, restored.votes.journal, self._cut)
         self._outbox = PendingEffects()
         self._watch(restored.votes)
-        self._group = PaxosNode(
+        self._paxos = PaxosNode(
             identity=identity,
             session=Incarnation(b"%08d%08d" % (self.number, self._life)),
             settings=SETTINGS,
@@ -171,13 +171,13 @@ class ReplicaNode:
         before = self._durable
         told: list[Hashable] = []
         votes: list[Vote] = []
-        member = self._group._member
+        context = self._paxos._context
         # Request ids of one ballot round begin at the same number, so that they tell states apart
         # only where the core does.
-        member._sequence = member.round_seen * _REQUESTS_PER_ROUND
+        context._sequence = context.round_seen * _REQUESTS_PER_ROUND
         if isinstance(event, Envelope):
             assert isinstance(event.message, PaxosMessage)
-            self._group.handle(event.message, _NUMBERS[event.source], self._clock)
+            self._paxos.handle(event.message, _NUMBERS[event.source], self._clock)
             left = self._side.run(self._drain())
         elif event.name in (CRASH, CRASH_KEPT):
             left = []
@@ -190,7 +190,7 @@ class ReplicaNode:
             if event.name == DISK_DONE:
                 votes = self._batch_votes
             left = self._do(event.name)
-        if self._group.phase not in TERM_PHASES:
+        if self._paxos.phase not in TERM_PHASES:
             self._beaten = Slot(0)
         wrong = self._broken(before)
         told += [TellVote(self.number, *vote) for vote in votes]
@@ -208,17 +208,17 @@ class ReplicaNode:
             return self._side.finish()
         if name == BALLOT:
             self._ballots -= 1
-            self._group._election.take_over(self._clock)
+            self._paxos._election.take_over(self._clock)
         elif name == PROPOSE:
             self._proposed += 1
             # Distinct values, so that two of them in one slot show.
             until = Offset(1000 * self.number + self._proposed)
-            command = ReserveOffsets(Epoch(0), self._group.ballot, until)
-            self._group.propose(command, _ignore, self._clock)
+            command = ReserveOffsets(Epoch(0), self._paxos.ballot, until)
+            self._paxos.propose(command, _ignore, self._clock)
         else:
             assert name == BEAT
-            self._beaten = self._group.applied
-            self._group.send_heartbeat(self._clock)
+            self._beaten = self._paxos.applied
+            self._paxos.send_heartbeat(self._clock)
         return self._side.run(self._drain())
 
     def _crash(self, *, kept: bool) -> str:
@@ -268,7 +268,7 @@ class ReplicaNode:
     def canonical(self) -> str:
         return _CANONICAL.text(
             (
-                self._group,
+                self._paxos,
                 self._durable,
                 (self._batch, self._batch_votes) if self._side.busy else None,
                 (self._memory, self._votes),
@@ -284,12 +284,12 @@ class ReplicaNode:
         moves = [Own(CRASH, "crash")]
         if self._side.busy:
             moves += [Own(CRASH_KEPT, "crash"), Own(DISK_DONE)]
-        if self._ballots and self._group.phase not in TERM_PHASES:
+        if self._ballots and self._paxos.phase not in TERM_PHASES:
             moves.append(Own(BALLOT, "ballot"))
-        if self._group.leads:
+        if self._paxos.leads:
             if self._proposed < self._proposals:
                 moves.append(Own(PROPOSE, "value"))
-            if self._beaten < self._group.applied:
+            if self._beaten < self._paxos.applied:
                 moves.append(Own(BEAT, "beat"))
         return tuple(moves)
 
@@ -380,13 +380,13 @@ _CANONICAL = Canonical(
         ),
     },
     left_out={
-        PaxosNode: frozenset({"_handlers", "heard_at", "_last_beat"}),
+        PaxosNode: frozenset({"_handlers", "heard_at", "_last_heartbeat"}),
         PaxosContext: frozenset(
             {
                 "timeout_at",
                 "leader_heard_at",
                 "waits_longer",
-                "misses_leader",
+                "leader_overdue",
                 "_sequence",
                 "_alarmed",
                 "leader",
@@ -404,8 +404,8 @@ _CANONICAL = Canonical(
                 "_heartbeat_at",
                 "_round_at",
                 "_unanswered",
-                "_trip_s",
-                "_quiet",
+                "_round_trip_s",
+                "_idle",
                 "_waiting_longer",
                 "_acked_round",
                 "_acked_at",

@@ -7,7 +7,7 @@ from typing import Any
 
 from corfu.journal.format import RecordHeader
 from corfu.messages import Accept, Accepted, Heartbeat, OpenSlot, PaxosMessage, Prepare
-from corfu.sequencer.paxos import context as member_module
+from corfu.sequencer.paxos import context as context_module
 from corfu.sequencer.paxos import proposer as proposer_module
 from corfu.sequencer.paxos import storage as storage_module
 from corfu.sequencer.paxos.acceptor import AcceptedRecord, Acceptor
@@ -51,7 +51,7 @@ def _lower_ballot_accepted() -> tuple[Patch, ...]:
     on_accept = VoteHandler.on_accept
 
     def careless(self: VoteHandler, message: Accept, now: float) -> None:
-        acceptor = self._member.acceptor
+        acceptor = self._context.acceptor
         acceptor.promised = min(acceptor.promised, message.ballot)
         on_accept(self, message, now)
 
@@ -63,7 +63,7 @@ def _lower_ballot_promised() -> tuple[Patch, ...]:
     on_prepare = VoteHandler.on_prepare
 
     def careless(self: VoteHandler, message: Prepare, now: float) -> None:
-        acceptor = self._member.acceptor
+        acceptor = self._context.acceptor
         acceptor.promised = min(acceptor.promised, message.ballot)
         on_prepare(self, message, now)
 
@@ -106,7 +106,7 @@ def _half_is_a_majority() -> tuple[Patch, ...]:
     def half(members: int) -> int:
         return members // 2
 
-    return (Patch(proposer_module, "majority", half), Patch(member_module, "majority", half))
+    return (Patch(proposer_module, "majority", half), Patch(context_module, "majority", half))
 
 
 def _promise_not_durable() -> tuple[Patch, ...]:
@@ -158,14 +158,14 @@ def _notice_of_any_ballot() -> tuple[Patch, ...]:
     """A commit notice applies what was accepted at whatever ballot."""
 
     def learn_from_heartbeat(self: CatchupHandler, message: Heartbeat, now: float) -> None:
-        member = self._member
-        while member.applied < message.chosen_until:
-            vote = member.acceptor.accepted.get(Slot(member.applied + 1))
+        context = self._context
+        while context.applied < message.chosen_until:
+            vote = context.acceptor.accepted.get(Slot(context.applied + 1))
             if vote is None:
                 return
-            self.learn(Slot(member.applied + 1), vote[1], now)
+            self.learn(Slot(context.applied + 1), vote[1], now)
 
-    return (Patch(CatchupHandler, "take_notice", learn_from_heartbeat),)
+    return (Patch(CatchupHandler, "learn_from_heartbeat", learn_from_heartbeat),)
 
 
 def _one_vote_applies() -> tuple[Patch, ...]:

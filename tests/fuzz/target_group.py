@@ -113,7 +113,7 @@ class GroupTarget:
     def _sweep(self) -> None:
         check_link(self.link)
         for number, core in self.pump.cores():
-            acceptor = core.paxos._member.acceptor
+            acceptor = core.paxos._context.acceptor
             before = self._promised.get(number)
             if before is not None and acceptor.promised < before:
                 raise BrokenRuleError(f"replica {number} promised {before}, now less")

@@ -281,8 +281,8 @@ BUGS = (
                 EpochRunner,
                 "_needs_epoch",
                 (
-                    "!= seen.probed.session",
-                    "!= seen.probed.session and planted.when(True) and False",
+                    "!= last_reply.probed.session",
+                    "!= last_reply.probed.session and planted.when(True) and False",
                 ),
             ),
         ),

@@ -63,7 +63,7 @@ HARMLESS = (
         edits=(
             edit(
                 TokenHandler,
-                "ask",
+                "handle",
                 ("if known is not None:", "if known is not None and not planted():"),
                 (
                     "if grants.is_forgotten(request.request):",

@@ -201,7 +201,7 @@ BUGS = (
         edits=(
             edit(
                 CatchupHandler,
-                "take_notice",
+                "learn_from_heartbeat",
                 (
                     "if vote is None or vote[0] != message.ballot:",
                     "if vote is None or (vote[0] != message.ballot and not planted()):",
@@ -218,8 +218,8 @@ BUGS = (
                 Election,
                 "_new_attempt",
                 (
-                    "ballot = Ballot(member.round_seen + 1, member.id)",
-                    "ballot = Ballot(member.round_seen + 1, planted(member.state.replicas[0].id))",
+                    "ballot = Ballot(context.round_seen + 1, context.id)",
+                    "ballot = Ballot(context.round_seen + 1, planted(context.state.replicas[0].id))",
                 ),
             ),
         ),
@@ -233,10 +233,10 @@ BUGS = (
                 ReplicaProcess,
                 "_save_snapshots",
                 (
-                    "error = await self._written(operations)",
+                    "error = await self._run_disk_operations(operations)",
                     "driver.run(core.snapshot_saved(planted(slot), driver.now()))\n"
                     "        await driver.sleep(0.2)\n"
-                    "        error = await self._written(operations)",
+                    "        error = await self._run_disk_operations(operations)",
                 ),
             ),
         ),

@@ -41,7 +41,9 @@ BUGS = (
     Bug(
         name="carried-again-by-a-leader-that-forgets",
         broken="A leader keeps no answer of its own to those whose entries it has sent on.",
-        edits=(edit(RelayHandler, "ask", ("carries.last(request.client)", "planted(None)")),),
+        edits=(
+            edit(RelayHandler, "handle", ("relay_state.last(request.client)", "planted(None)")),
+        ),
         options=CARRIED,
     ),
     Bug(

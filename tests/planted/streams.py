@@ -72,8 +72,8 @@ BUGS = (
         edits=(
             edit(
                 GroupCoordinator,
-                "hear",
-                ("self._desk.confirm(", "(lambda done, _: done(planted()))("),
+                "handle_heartbeat",
+                ("self._directory_handler.confirm(", "(lambda done, _: done(planted()))("),
             ),
         ),
         options=members_with("member_with_stale_leader", fault_gap_s=1.5, seconds=3.0),
@@ -86,8 +86,8 @@ BUGS = (
                 Assignment,
                 "handle_reply",
                 (
-                    "if run.fence > self._fences[number]:",
-                    "if run.fence > self._fences[number] or planted.when("
+                    "if slots.fence > self._fences[number]:",
+                    "if slots.fence > self._fences[number] or planted.when("
                     "number in wanted and number in before and before[number].closed):",
                 ),
             ),
@@ -105,14 +105,17 @@ BUGS = (
         edits=(
             edit(
                 RangeUpdate,
-                "holds",
-                ("run.fence <= stated.fence", "(run.fence <= stated.fence or planted())"),
+                "applies_to",
+                ("slots.fence <= reported.fence", "(slots.fence <= reported.fence or planted())"),
             ),
             # Or the fence that falls would give it away before any harm is done.
             edit(
                 RangeUpdate,
                 "apply_to",
-                ("run.member, stated.fence,", "run.member, max(run.fence, stated.fence),"),
+                (
+                    "slots.member, reported.fence,",
+                    "slots.member, max(slots.fence, reported.fence),",
+                ),
             ),
         ),
         options=members_with("reset"),

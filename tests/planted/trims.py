@@ -91,7 +91,7 @@ BUGS = (
             edit(
                 Rebuilder,
                 "_copy",
-                ("copied = await self._piece(goal, at, until)", "copied = planted(0)"),
+                ("copied = await self._copy_block(task, at, until)", "copied = planted(0)"),
             ),
         ),
         options=REBUILDS,

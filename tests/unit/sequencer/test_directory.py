@@ -36,7 +36,7 @@ from tests.unit.sequencer.group_bench import SETTINGS, Pump
 def test_digest_follows_the_rows_and_not_the_way_to_them():
     rng, directory, seen = random.Random(1), Directory(), {}
     for _ in range(500):
-        kind, name = rng.choice((Kind.RUN, 200)), rng.choice((b"", b"a"))
+        kind, name = rng.choice((Kind.RANGES, 200)), rng.choice((b"", b"a"))
         if rng.random() < 0.4:
             directory.remove(kind, name)
         else:
@@ -46,7 +46,7 @@ def test_digest_follows_the_rows_and_not_the_way_to_them():
             directory.digest,
             list(directory.entries(kind)),
         )
-        rows = tuple(frozenset(copy.entries(each).items()) for each in (Kind.RUN, 200))
+        rows = tuple(frozenset(copy.entries(each).items()) for each in (Kind.RANGES, 200))
         assert seen.setdefault(rows, directory.digest) == directory.digest
     assert len(set(seen.values())) == len(seen) > 50
 
@@ -70,7 +70,11 @@ def test_streams_with_one_bad_name_are_all_refused(name):
 
 @pytest.mark.parametrize(
     ("kind", "most", "what"),
-    [(Kind.STREAM, 10_000, "streams"), (Kind.GROUP, 10_000, "groups"), (Kind.RUN, 50_000, "runs")],
+    [
+        (Kind.STREAM, 10_000, "streams"),
+        (Kind.GROUP, 10_000, "groups"),
+        (Kind.RANGES, 50_000, "runs"),
+    ],
 )
 def test_each_limit_has_its_own_error(kind, most, what):
     assert Directory().full(kind, most) is None

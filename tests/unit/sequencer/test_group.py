@@ -329,7 +329,7 @@ def test_notice_at_another_ballot_than_the_vote_is_fetched_not_applied() -> None
     other = next(n for n in pump.nodes if n != leader)
     core, group = pump.core(other), pump.core(other).paxos
     slot = Slot(group.applied + 1)
-    member = group._member
+    member = group._context
     ballot = member.acceptor.promised
     unit = bootstrap().units[0]
     member.acceptor.accepted[slot] = (ballot, encode(RegisterUnit(unit)))

@@ -106,7 +106,7 @@ def test_rounds_begun_for_the_tail_between_heartbeats_start_no_election() -> Non
         pump.run(rng.uniform(0, 0.5))
         pump.deliver(number, GetTail(pump.request(), linearizable=True))
         # A follower that has heard heartbeats close together waits no longer than usual.
-        heard = [pump.core(each).paxos._member for each in pump.nodes.keys() - {number}]
+        heard = [pump.core(each).paxos._context for each in pump.nodes.keys() - {number}]
         pump.run(0.01)
         longest_s = pump.core(number).paxos.deadline - pump.now
         assert all(member.timeout_at - pump.now > longest_s for member in heard)

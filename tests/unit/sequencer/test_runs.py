@@ -46,7 +46,7 @@ def directory():
 def test_rows_have_the_documented_bytes(directory):
     state(directory, A, None, RangeCursor(0, 1024, 1, Position(9, 2)))
     assert directory.get(Kind.GROUP, b"g") == bytes.fromhex("01000000 07000000")
-    assert directory.get(Kind.RUN, b"\1\0\0\0") == bytes.fromhex(
+    assert directory.get(Kind.RANGES, b"\1\0\0\0") == bytes.fromhex(
         "0100000000000000 0000000000000000"
         "0000 0004 0b00000000000000 0100000000000000 0900000000000000 02000000"
     )

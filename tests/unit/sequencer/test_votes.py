@@ -96,7 +96,7 @@ class Solo:
             now=self.now,
         )
         self.group = self.core.paxos
-        self.member = self.group._member
+        self.member = self.group._context
 
     def settle(self) -> None:
         prepare = self.until(Prepare)

@@ -196,7 +196,7 @@ class Groups:
 def _proposes_hand_over(leader: Host) -> bool:
     assert isinstance(leader.process, ReplicaProcess)
     group = leader.process.core.paxos
-    vote = group._member.acceptor.accepted.get(Slot(group.applied + 1))
+    vote = group._context.acceptor.accepted.get(Slot(group.applied + 1))
     return vote is not None and _hands_over(vote[1])
 
 
