@@ -28,7 +28,7 @@ from corfu.storage_units.settings import UnitSettings
 from corfu.tools.cli.goal_client import set_goal
 from corfu.tools.lab.sim.network import SimNetwork
 from corfu.tools.lab.sim.operator import newest_core
-from corfu.tools.lab.sim.options import CALM, Options
+from corfu.tools.lab.sim.options import RELIABLE_NETWORK, Options
 from corfu.tools.lab.sim.world import Host, World
 from corfu.types import Address, GoalId
 from tests.crash.promises import Knowledge, ReplicaNotes, UnitNotes
@@ -123,7 +123,7 @@ class _Network(SimNetwork):
     """Tells the world what is sent."""
 
     def __init__(self, world: RecordedWorld) -> None:
-        super().__init__(world.loop, random.Random(f"network-{world.seed}"), CALM)
+        super().__init__(world.loop, random.Random(f"network-{world.seed}"), RELIABLE_NETWORK)
         self._world = world
 
     def _send(self, source: Address, target: Address, data: bytes) -> None:

@@ -20,7 +20,7 @@ from corfu.goals import Goal, GoalKind
 from corfu.messages import STREAMS_MAX, FindStreams, GetDirectory
 from corfu.sequencer.state.directory import Kind
 from corfu.tools.cli.goal_client import set_goal
-from corfu.tools.lab.sim.options import CALM, Options
+from corfu.tools.lab.sim.options import RELIABLE_NETWORK, Options
 from corfu.tools.lab.sim.world import World
 from corfu.types import GoalId
 from tests.size import sized
@@ -136,7 +136,7 @@ def test_full_directory_refuses_more_and_reaches_a_lagging_replica_despite_loss(
             await client.stream_ids(["more"], world.within(), create=True)
         listed = await (await world.directory()).streams(world.within())
         assert listed == dict(zip(names, ids, strict=True))
-        world.network.settings = replace(CALM, loss=0.02)
+        world.network.settings = replace(RELIABLE_NETWORK, loss=0.02)
         away.start()
         await asyncio.sleep(10)
         assert len(world.agreed().entries(Kind.STREAM)) == STREAMS_MAX

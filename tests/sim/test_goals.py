@@ -11,10 +11,10 @@ import pytest
 
 from corfu.tools.lab.sim.draw import (
     GOALS,
-    draw_first,
+    draw_base,
     draw_without_streams,
     with_goals,
-    with_members,
+    with_replica_goals,
 )
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.seed import simulate
@@ -62,13 +62,13 @@ def test_simulate_goals_that_once_failed_break_no_rule(seed: int, kinds: tuple[s
     202, 221: an abandoned unit that was back, formatted, before its goal had ended was foreseen to
     be given up again, so that the abandon was refused.
     """
-    report = simulate(seed, with_goals(draw_first(seed), seed, kinds))
+    report = simulate(seed, with_goals(draw_base(seed), seed, kinds))
     assert report.problem is None
 
 
 def members(options: Options) -> Options:
     options = replace(options, replicas=max(3, options.replicas), goals=(), goal_gap_s=1.0)
-    return with_members(options)
+    return with_replica_goals(options)
 
 
 @pytest.mark.rule("change-ends-the-term")
@@ -94,4 +94,4 @@ def test_simulate_members_that_once_failed_break_no_rule(seed: int) -> None:
     143: a unit that was formatted anew asked only the replicas that it was started with, and of
     those one follower was left: nobody made it known, so its chain stayed short.
     """
-    assert simulate(seed, members(draw_first(seed))).problem is None
+    assert simulate(seed, members(draw_base(seed))).problem is None

@@ -13,10 +13,10 @@ from corfu.gateway.kafka.handlers import transactions as transaction_desk
 from corfu.gateway.state import transactions
 from corfu.gateway.state.errors import Code
 from corfu.labels import batch_labels, encode_batch_headers
-from corfu.tools.lab.sim.kafka_clients import Client, Told
+from corfu.tools.lab.sim.kafka_clients import Client, Observations
 from corfu.tools.lab.sim.kafka_transactions import (
     TOPIC,
-    Fenced,
+    FencedError,
     Producer,
     read_committed,
     stable_offset,
@@ -27,7 +27,7 @@ each_version = pytest.mark.parametrize("version", [1, 2])
 
 
 def client(scene):
-    return Client("test", scene.awake(), Told(scene))
+    return Client("test", scene.awake(), Observations(scene))
 
 
 async def started(scene, name="a", version=2, timeout_ms=60_000):
@@ -52,10 +52,10 @@ async def native(scene):
 async def test_open_transaction_holds_up_consumers_but_no_native_reader(scene, version):
     slow, quick = await started(scene, "slow", version), await started(scene, "quick", version)
     assert await slow.write(0, b"slow") == 0
-    await slow.hold(5)
+    await slow.commit_offset(5)
     for data in (b"aborted", b"quick"):
         await quick.write(0, data)
-        await quick.hold(len(data))
+        await quick.commit_offset(len(data))
         await quick.end(commits=data == b"quick")
     assert (await consumed(scene), await native(scene)) == ({}, [b"quick"])
     assert [await stable_offset(slow.client, each) for each in ("slow", "quick")] == [None, 5]
@@ -100,7 +100,7 @@ async def test_producer_that_announces_offsets_and_sends_none_is_disconnected(sc
     await line.ask(m.AddOffsetsToTxnRequest("a", *producer.by, "a"))
     await asyncio.sleep(3)
     if sends:
-        await producer.hold(1)
+        await producer.commit_offset(1)
     await asyncio.sleep(3)
     assert line.is_closing() != sends
     await producer.end(commits=True)
@@ -112,13 +112,13 @@ async def test_next_coordinator_aborts_on_time_and_forgets_the_idle_id(scene, mo
     monkeypatch.setattr(transaction_desk, "_LOOKS_PER_SWEEP", 2)
     producer = await started(scene, timeout_ms=3000)
     await producer.write(0, b"x")
-    await producer.hold(1)
+    await producer.commit_offset(1)
     (await scene.coordinator("a")).stop()
     await asyncio.sleep(2.5)
     assert await stable_offset(client(scene), "a") is None
     await asyncio.sleep(2)
     assert await stable_offset(client(scene), "a") == 0
-    with pytest.raises(Fenced):
+    with pytest.raises(FencedError):
         await producer.end(commits=True)
     await asyncio.sleep(6)
     assert not (await scene.ask(m.ListTransactionsRequest())).transaction_states
@@ -224,13 +224,15 @@ async def test_wrong_requests_get_the_codes_of_their_versions(scene):
         Code.OPERATION_NOT_ATTEMPTED,
         Code.UNKNOWN_TOPIC_OR_PARTITION,
     ]
-    hold = m.TxnOffsetCommitRequest
+    commit_offset = m.TxnOffsetCommitRequest
     asked = [
-        hold.Partition(0),
-        hold.Partition(1, committed_metadata="x" * 4097),
-        hold.Partition(-1),
+        commit_offset.Partition(0),
+        commit_offset.Partition(1, committed_metadata="x" * 4097),
+        commit_offset.Partition(-1),
     ]
-    (told,) = (await line.ask(hold("a", "a", *by, topics=[hold.Topic(TOPIC, asked)]))).topics
+    (told,) = (
+        await line.ask(commit_offset("a", "a", *by, topics=[commit_offset.Topic(TOPIC, asked)]))
+    ).topics
     assert [each.error_code for each in told.partitions] == [
         Code.NONE,
         Code.OFFSET_METADATA_TOO_LARGE,

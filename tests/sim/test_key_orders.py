@@ -27,7 +27,7 @@ from corfu.ports import UnansweredError
 from corfu.runtime.key_manager import OPEN, RULES_NAME, rules_operations
 from corfu.sequencer.state import credentials
 from corfu.tools.cli.goal_client import set_goal
-from corfu.tools.lab.sim.options import CALM
+from corfu.tools.lab.sim.options import RELIABLE_NETWORK
 from corfu.types import GoalId
 from tests.sim.test_directory import Scene
 from tests.size import sized
@@ -37,7 +37,9 @@ class Keyed(Scene):
     """A cluster with keys "on", or "open": each server has one, and none is required."""
 
     def __init__(self, keys="on", seed=1, **options):
-        super().__init__(seed, **{"keys": keys, "units_per_chain": 2, "network": CALM, **options})
+        super().__init__(
+            seed, **{"keys": keys, "units_per_chain": 2, "network": RELIABLE_NETWORK, **options}
+        )
         (self.first,) = self.cluster_keys
         self.second = ClusterKey.new(self.cluster, self.entropy)
 

@@ -20,7 +20,7 @@ from corfu.sequencer.leader import failure_detector
 from corfu.storage_units.healing import Scrubbing
 from corfu.timers import Timer
 from corfu.tools.lab.sim.disk_worker import DiskLatency
-from corfu.tools.lab.sim.draw import draw, draw_first, draw_without_streams
+from corfu.tools.lab.sim.draw import draw, draw_base, draw_without_streams
 from corfu.tools.lab.sim.loop import VirtualLoop
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.seed import simulate
@@ -109,7 +109,7 @@ def test_simulate_seeds_break_no_rule(first: int) -> None:
 @pytest.mark.more
 @pytest.mark.parametrize("seed", FAILED_ONCE)
 def test_simulate_seed_that_once_failed_breaks_no_rule(seed: int) -> None:
-    assert simulate(seed, draw_first(seed)).problem is None
+    assert simulate(seed, draw_base(seed)).problem is None
 
 
 @pytest.mark.more

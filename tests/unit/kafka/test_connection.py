@@ -11,7 +11,7 @@ from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.connection import PATIENCE_S, Connection, Connections
 from corfu.gateway.state.errors import Code, RefusedError
 from corfu.keys import Role
-from corfu.tools.lab.sim.gateways import Line
+from corfu.tools.lab.sim.gateways import SimConnection
 from corfu.tools.lab.sim.loop import VirtualLoop
 
 LARGE = 200_000
@@ -32,7 +32,7 @@ class Front:
 
     def connect(self, role=Role.ADMIN):
         async def opened():
-            return Line(Connection(self.all, role), self.loop.group("gateway"), "")
+            return SimConnection(Connection(self.all, role), self.loop.group("gateway"), "")
 
         self.lines.append(self.loop.run(opened()))
         return self.lines[-1]

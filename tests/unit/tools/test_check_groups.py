@@ -17,7 +17,7 @@ from corfu.tools.lab.history.files import (
     encode_history,
     encode_operation,
 )
-from corfu.tools.lab.sim.groups import wrong_change
+from corfu.tools.lab.sim.groups import check_range_change
 from corfu.tools.operations import Append, Cursors, FinalLog, Handling, Join, Reset, Scan, Trim
 from corfu.types import Position
 
@@ -151,5 +151,5 @@ def test_simulator_judges_what_one_command_did_to_the_runs(change, by_reset, rul
         OwnedRange(512, 1024, 2, 2, Position(5, 0)),
     )
     old, new = RangeTable(3, 0, [low, high]), RangeTable(4, 0, [low, high._replace(**change)])
-    found = wrong_change(old, new, by_reset=by_reset)
+    found = check_range_change(old, new, by_reset=by_reset)
     assert (found and found.split(":")[0]) == rule

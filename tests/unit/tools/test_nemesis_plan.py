@@ -9,7 +9,7 @@ from corfu.tools.lab.nemesis.plan import (
     STOP_S,
     FaultKind,
     draw_cycles,
-    possible,
+    survivable_kinds,
 )
 
 
@@ -49,19 +49,19 @@ def test_draw_cycles_overlaps_a_part_of_the_cycles() -> None:
 
 
 def test_possible_leaves_out_what_a_small_cluster_cannot_survive() -> None:
-    small = possible(tuple(FaultKind), sequencers=1, replicas=1, spares=0)
+    small = survivable_kinds(tuple(FaultKind), sequencers=1, replicas=1, spares=0)
     assert set(small) == {
         FaultKind.KILL_LEADER,
         FaultKind.KILL_CLUSTER,
         FaultKind.RESTART_REPLICA,
         FaultKind.RESTART_UNIT,
     }
-    pairs = possible(tuple(FaultKind), sequencers=3, replicas=2, spares=1, members=1)
+    pairs = survivable_kinds(tuple(FaultKind), sequencers=3, replicas=2, spares=1, members=1)
     assert set(FaultKind) - set(pairs) == {
         FaultKind.KILL_MIDDLE,
         FaultKind.STOP_MIDDLE,
         FaultKind.KILL_TWO,
     }
-    assert possible(tuple(FaultKind), sequencers=3, replicas=3, spares=2, members=3) == tuple(
-        FaultKind
-    )
+    assert survivable_kinds(
+        tuple(FaultKind), sequencers=3, replicas=3, spares=2, members=3
+    ) == tuple(FaultKind)

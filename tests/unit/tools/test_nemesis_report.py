@@ -6,18 +6,18 @@ import json
 
 from corfu.tools.cli.failure import Status
 from corfu.tools.lab.history.operations import Append, FinalLog, Operation, Outcome, Scan
-from corfu.tools.lab.nemesis.delays import Waits
+from corfu.tools.lab.nemesis.delays import AppendDelays
 from corfu.tools.lab.nemesis.injector import describe
 from corfu.tools.lab.nemesis.plan import Cycle, FaultKind
 from corfu.tools.lab.nemesis.report import (
-    Made,
+    FaultResult,
     NemesisReport,
     Totals,
     as_json,
+    check_history,
     count,
-    judge,
-    line_of,
-    too_slow,
+    cycle_line,
+    exceeded_limits,
 )
 from corfu.tools.lab.nemesis.victims import Victims
 from corfu.types import ReplicaId, UnitId
@@ -31,32 +31,37 @@ HISTORY: list[Operation] = [
 FINAL = FinalLog({0: ("a", "b"), 1: ("c",)}, tail=3, junk=frozenset({2}))
 
 
-def _made(
-    kind: FaultKind, resumed_s: float, *, number: int = 7, whole_s: float | None = 14.0
-) -> Made:
-    return Made(number, kind, "words", "12:03:11", Waits(0.31, resumed_s, resumed_s), whole_s)
+def _result(
+    kind: FaultKind, resumed_s: float, *, number: int = 7, redundancy_s: float | None = 14.0
+) -> FaultResult:
+    return FaultResult(
+        number, kind, "words", "12:03:11", AppendDelays(0.31, resumed_s, resumed_s), redundancy_s
+    )
 
 
 def _report(*violations: str) -> NemesisReport:
-    faults = (_made(FaultKind.KILL_LEADER, 0.6), _made(FaultKind.STOP_HEAD, 1.31, whole_s=None))
+    faults = (
+        _result(FaultKind.KILL_LEADER, 0.6),
+        _result(FaultKind.STOP_HEAD, 1.31, redundancy_s=None),
+    )
     return NemesisReport(3, 2, 61.0, faults, count(HISTORY, FINAL), violations, None)
 
 
 def test_judge_of_a_sound_history_finds_nothing() -> None:
-    assert judge(HISTORY, FINAL) == []
+    assert check_history(HISTORY, FINAL) == []
 
 
 def test_judge_of_a_lost_record_names_it() -> None:
     lost = FinalLog({0: ("a", "b")}, tail=3, junk=frozenset({1, 2}))
-    assert any("c at 1.0 has vanished" in each for each in judge(HISTORY, lost))
+    assert any("c at 1.0 has vanished" in each for each in check_history(HISTORY, lost))
     # A run's faults never take the last copy of anything, so LOST is no excuse.
     told = FinalLog({0: ("a", "b")}, tail=3, junk=frozenset({2}), lost=((1, 2),))
-    assert judge(HISTORY, told) != []
+    assert check_history(HISTORY, told) != []
 
 
 def test_judge_of_a_record_twice_names_it() -> None:
     twice = FinalLog({0: ("a", "b"), 1: ("c",), 2: ("c",)}, tail=3)
-    assert any(each.startswith("once") for each in judge(HISTORY, twice))
+    assert any(each.startswith("once") for each in check_history(HISTORY, twice))
 
 
 def test_status_of_a_report_follows_its_violations() -> None:
@@ -72,23 +77,23 @@ def test_count_tells_what_was_done() -> None:
 
 def test_too_slow_looks_at_the_bounds_that_were_asked_for() -> None:
     faults = [
-        _made(FaultKind.KILL_LEADER, 0.6),
-        _made(FaultKind.STOP_TAIL, 2.5),
-        _made(FaultKind.KILL_TWO, 9.0),
+        _result(FaultKind.KILL_LEADER, 0.6),
+        _result(FaultKind.STOP_TAIL, 2.5),
+        _result(FaultKind.KILL_TWO, 9.0),
     ]
-    assert list(too_slow(faults, leader_s=None, unit_s=None)) == []
-    assert list(too_slow(faults, leader_s=1.0, unit_s=3.0)) == []
-    (slow,) = too_slow(faults, leader_s=1.0, unit_s=2.0)
+    assert list(exceeded_limits(faults, leader_s=None, unit_s=None)) == []
+    assert list(exceeded_limits(faults, leader_s=1.0, unit_s=3.0)) == []
+    (slow,) = exceeded_limits(faults, leader_s=1.0, unit_s=2.0)
     assert slow == "appends resumed 2.50 s (p99) after the loss of a unit: more than 2 s"
 
 
 def test_line_of_a_cycle_tells_what_it_cost() -> None:
-    line = line_of(_made(FaultKind.STOP_HEAD, 1.31), 60)
+    line = cycle_line(_result(FaultKind.STOP_HEAD, 1.31), 60)
     assert line.startswith("cycle  7/60  12:03:11  words ")
     assert line.endswith(
         "next append after 0.31 s, all resumed after 1.31 s, redundancy after 14.0 s"
     )
-    overlapped = line_of(_made(FaultKind.STOP_HEAD, 1.31, whole_s=None), 60)
+    overlapped = cycle_line(_result(FaultKind.STOP_HEAD, 1.31, redundancy_s=None), 60)
     assert "redundancy" not in overlapped
 
 

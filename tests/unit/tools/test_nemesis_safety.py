@@ -8,13 +8,13 @@ from msgspec.structs import replace
 from corfu.health import assess
 from corfu.layout import Layout, Leader, Replica, Segment, Unit
 from corfu.messages import ReplicaRole, StatusIs, UnitStatus
-from corfu.tools.lab.nemesis.plan import FaultKind, possible
+from corfu.tools.lab.nemesis.plan import FaultKind, survivable_kinds
 from corfu.tools.lab.nemesis.victims import (
-    Situation,
+    ClusterSnapshot,
+    can_fail,
     conflicts,
-    lacking,
-    may_go,
-    sound_units,
+    healthy_units,
+    missing_redundancy,
     victims,
 )
 from corfu.types import (
@@ -108,18 +108,20 @@ STATUS = StatusIs(
 )
 
 
-def _situation(
+def _snapshot(
     status: StatusIs = STATUS,
     *,
     answering: tuple[int, ...] = (1, 2, 3),
-    unsure: frozenset[UnitId] = frozenset(),
-) -> Situation:
+    recently_hit: frozenset[UnitId] = frozenset(),
+) -> ClusterSnapshot:
     answers = [
         replace(status, replica=ReplicaId(number), granting=number == 1 and status.granting)
         for number in answering
     ]
     health = assess(ASKED, answers)
-    return Situation(health, unsure, not unsure and lacking(health, **SHAPE) is None)
+    return ClusterSnapshot(
+        health, recently_hit, not recently_hit and missing_redundancy(health, **SHAPE) is None
+    )
 
 
 def _with_unit(number: int, **changes: object) -> StatusIs:
@@ -133,17 +135,17 @@ def _with_chains(*segments: Segment) -> StatusIs:
     return replace(STATUS, layout=replace(LAYOUT, segments=segments))
 
 
-KINDS = possible(tuple(FaultKind), sequencers=3, replicas=3, spares=2)
+KINDS = survivable_kinds(tuple(FaultKind), sequencers=3, replicas=3, spares=2)
 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_victims_of_a_whole_cluster_are_found_for_every_kind(kind: FaultKind) -> None:
-    assert victims(kind, _situation()) != ()
-    assert victims(kind, _situation()) == victims(kind, _situation())
+    assert victims(kind, _snapshot()) != ()
+    assert victims(kind, _snapshot()) == victims(kind, _snapshot())
 
 
 def test_victims_stand_where_the_kind_says() -> None:
-    now = _situation()
+    now = _snapshot()
     assert [each.units for each in victims(FaultKind.KILL_HEAD, now)] == [(1,), (4,)]
     assert [each.units for each in victims(FaultKind.STOP_MIDDLE, now)] == [(2,), (5,)]
     assert [each.units for each in victims(FaultKind.KILL_TAIL, now)] == [(3,), (6,)]
@@ -156,12 +158,12 @@ def test_victims_stand_where_the_kind_says() -> None:
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_victims_without_a_leader_or_in_a_change_of_epoch_are_none(kind: FaultKind) -> None:
-    assert victims(kind, _situation(replace(STATUS, granting=False))) == ()
-    assert victims(kind, _situation(replace(STATUS, pending_epoch=Epoch(5)))) == ()
+    assert victims(kind, _snapshot(replace(STATUS, granting=False))) == ()
+    assert victims(kind, _snapshot(replace(STATUS, pending_epoch=Epoch(5)))) == ()
 
 
 def test_victims_among_replicas_leave_a_majority() -> None:
-    now = _situation(answering=(1, 2))
+    now = _snapshot(answering=(1, 2))
     for kind in (
         FaultKind.KILL_LEADER,
         FaultKind.STOP_REPLICA,
@@ -173,9 +175,9 @@ def test_victims_among_replicas_leave_a_majority() -> None:
 
 
 def test_victim_of_the_whole_cluster_wants_full_redundancy() -> None:
-    assert victims(FaultKind.KILL_CLUSTER, _situation(answering=(1, 2))) == ()
+    assert victims(FaultKind.KILL_CLUSTER, _snapshot(answering=(1, 2))) == ()
     short = _with_chains(Segment(Offset(0), None, (CHAINS[0], CHAINS[1][:2])))
-    assert victims(FaultKind.KILL_CLUSTER, _situation(short)) == ()
+    assert victims(FaultKind.KILL_CLUSTER, _snapshot(short)) == ()
 
 
 @pytest.mark.parametrize(
@@ -192,27 +194,27 @@ def test_victim_of_the_whole_cluster_wants_full_redundancy() -> None:
 )
 def test_units_beside_one_that_does_not_serve_are_left_alone(trouble: dict[str, object]) -> None:
     """Also if a third one is there: it may be needed to settle what the troubled one holds."""
-    now = _situation(_with_unit(2, **trouble))
-    assert sound_units(now) == {1, 3, 4, 5, 6}
-    assert not may_go(frozenset({UnitId(1)}), now)
-    assert not may_go(frozenset({UnitId(3)}), now)
-    assert may_go(frozenset({UnitId(4)}), now)
+    now = _snapshot(_with_unit(2, **trouble))
+    assert healthy_units(now) == {1, 3, 4, 5, 6}
+    assert not can_fail(frozenset({UnitId(1)}), now)
+    assert not can_fail(frozenset({UnitId(3)}), now)
+    assert can_fail(frozenset({UnitId(4)}), now)
     # The troubled one itself may be hit (again): the rest is sound.
-    assert may_go(frozenset({UnitId(2)}), now)
+    assert can_fail(frozenset({UnitId(2)}), now)
 
 
 def test_units_touched_lately_do_not_count_whatever_the_cluster_says() -> None:
-    now = _situation(unsure=frozenset({UnitId(5)}))
-    assert not may_go(frozenset({UnitId(4)}), now)
-    assert may_go(frozenset({UnitId(1)}), now)
+    now = _snapshot(recently_hit=frozenset({UnitId(5)}))
+    assert not can_fail(frozenset({UnitId(4)}), now)
+    assert can_fail(frozenset({UnitId(1)}), now)
 
 
 def test_all_units_of_a_chain_never_go_together() -> None:
-    now = _situation()
-    assert may_go(frozenset({UnitId(1), UnitId(2)}), now)
-    assert not may_go(frozenset(CHAINS[0]), now)
+    now = _snapshot()
+    assert can_fail(frozenset({UnitId(1), UnitId(2)}), now)
+    assert not can_fail(frozenset(CHAINS[0]), now)
     pair = _with_chains(Segment(Offset(0), None, ((UnitId(1), UnitId(2)), CHAINS[1])))
-    assert not may_go(frozenset({UnitId(1), UnitId(2)}), _situation(pair))
+    assert not can_fail(frozenset({UnitId(1), UnitId(2)}), _snapshot(pair))
 
 
 def test_old_entries_keep_their_last_unit() -> None:
@@ -221,14 +223,14 @@ def test_old_entries_keep_their_last_unit() -> None:
         Segment(Offset(0), Offset(50), ((UnitId(1),), CHAINS[1])),
         Segment(Offset(50), None, CHAINS),
     )
-    now = _situation(old)
-    assert not may_go(frozenset({UnitId(1)}), now)
-    assert may_go(frozenset({UnitId(2)}), now)
+    now = _snapshot(old)
+    assert not can_fail(frozenset({UnitId(1)}), now)
+    assert can_fail(frozenset({UnitId(2)}), now)
     assert [each.units for each in victims(FaultKind.KILL_HEAD, now)] == [(4,)]
 
 
 def test_lacking_of_a_whole_cluster_is_nothing() -> None:
-    assert lacking(_situation().health, **SHAPE) is None
+    assert missing_redundancy(_snapshot().health, **SHAPE) is None
 
 
 @pytest.mark.parametrize(
@@ -251,12 +253,12 @@ def test_lacking_says_what_is_not_there(status: StatusIs, said: str) -> None:
     if "only" in said:
         layout = replace(LAYOUT, segments=(Segment(Offset(0), None, CHAINS[:1]),))
         status = replace(status, layout=layout)
-    text = lacking(_situation(status).health, **SHAPE)
+    text = missing_redundancy(_snapshot(status).health, **SHAPE)
     assert text is not None
     assert said in text
 
 
 def test_conflicts_are_what_no_fault_explains() -> None:
-    assert conflicts(_situation().health) == []
+    assert conflicts(_snapshot().health) == []
     lost = replace(_with_unit(2, frozen=True), lost=(Range(Offset(3), Offset(5)),))
-    assert conflicts(_situation(lost).health) == ["unit 2 saw a conflict", "lost: [3, 5)"]
+    assert conflicts(_snapshot(lost).health) == ["unit 2 saw a conflict", "lost: [3, 5)"]

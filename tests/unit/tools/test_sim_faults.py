@@ -8,13 +8,13 @@ from dataclasses import replace
 
 import pytest
 
-from corfu.tools.lab.sim.bit_rot import Rotten
+from corfu.tools.lab.sim.bit_rot import BitRot
 from corfu.tools.lab.sim.machine_faults import MachineFaults
 from corfu.tools.lab.sim.nemesis import Nemesis
 from corfu.tools.lab.sim.network_faults import NetworkFaults
 from corfu.tools.lab.sim.options import (
-    FIRST_KINDS,
-    LATER_KINDS,
+    BASE_KINDS,
+    EXTRA_KINDS,
     OUTAGE_KINDS,
     RESTORE_KINDS,
     Options,
@@ -28,7 +28,7 @@ SMALL = Options(chains=1, units_per_chain=2, spares=0, clients=1)
 def test_every_kind_of_fault_has_its_step() -> None:
     world = World(1, SMALL)
     steps = {*MachineFaults(world).kinds(), *NetworkFaults(world).kinds(), "rot"}
-    assert steps == {*FIRST_KINDS, *LATER_KINDS, *RESTORE_KINDS, *OUTAGE_KINDS, "rot"}
+    assert steps == {*BASE_KINDS, *EXTRA_KINDS, *RESTORE_KINDS, *OUTAGE_KINDS, "rot"}
     assert set(Options().kinds) == steps - {"restore", "chain_away"}
     world.loop.close()
 
@@ -137,7 +137,7 @@ def test_fault_that_fails_by_a_mistake_of_its_own_fails_the_run(
     def flip(*_: object) -> bool:
         raise LookupError("a mistake")
 
-    monkeypatch.setattr(Rotten, "flip", flip)
+    monkeypatch.setattr(BitRot, "flip", flip)
     options = replace(SMALL, kinds=("rot",), fault_gap_s=0.1, alone_s=0.0, seconds=0.3)
     report = simulate(1, options)
     assert report.problem is not None

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from corfu.tools.lab.sim.invariants import RuleBroken, tells_of_broken_rule
+from corfu.tools.lab.sim.invariants import RuleBroken, reports_violation
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World
 
@@ -21,15 +21,15 @@ LOST = "ALARM: unit 1 was sealed for epoch 3 and now says 1: it has lost state"
     ],
 )
 def test_tells_of_broken_rule_when_a_disk_was_wiped_allows_lost_state(
-    text: str, *, disks_stay: bool, broken: bool
+    text: str, *, disks_intact: bool, broken: bool
 ) -> None:
-    assert tells_of_broken_rule(text, disks_stay=disks_stay) is broken
+    assert reports_violation(text, disks_intact=disks_intact) is broken
 
 
 def test_world_when_a_process_says_that_a_rule_was_broken_fails() -> None:
     world = World(1, Options())
     world.check()
-    world.units[0].say(CONFLICT)
+    world.units[0].on_log(CONFLICT)
     with pytest.raises(RuleBroken, match="alarm: unit1: ALARM: CONFLICT"):
         world.check()
     world.loop.close()
@@ -38,6 +38,6 @@ def test_world_when_a_process_says_that_a_rule_was_broken_fails() -> None:
 def test_world_after_a_wipe_bears_a_unit_that_has_lost_state() -> None:
     world = World(1, Options())
     world.count("wipe")
-    world.units[0].say(LOST)
+    world.units[0].on_log(LOST)
     world.check()
     world.loop.close()

@@ -227,7 +227,7 @@ def test_close_drops_and_the_next_owner_hears_late_datagrams(peers: _Peers) -> N
     peers.ends[B].close()
     peers.send(A, B, b"x")
     peers.run_for(1)
-    assert peers.network.counters.unheard == 1
+    assert peers.network.counters.no_listener == 1
 
 
 def test_listen_late_gets_what_waits(peers: _Peers) -> None:
@@ -278,7 +278,7 @@ def test_same_seed_same_trace_other_seed_another() -> None:
 
 def test_endpoint_that_is_spent_sends_nothing_more_and_tells_once(peers: _Peers) -> None:
     told: list[int] = []
-    peers.ends[A].spend(3, lambda: told.append(1))
+    peers.ends[A].limit_sends(3, lambda: told.append(1))
     peers.send(A, B, b"1", b"2")
     assert told == []
     peers.send(A, B, b"3", b"4", b"5")
@@ -286,7 +286,7 @@ def test_endpoint_that_is_spent_sends_nothing_more_and_tells_once(peers: _Peers)
     assert told == [1]
     peers.run_for(1)
     assert sorted(peers.got[B]) == [b"1", b"2", b"3"]
-    peers.ends[A].spend(None)
+    peers.ends[A].limit_sends(None)
     peers.send(A, B, b"7")
     peers.run_for(1)
     assert b"7" in peers.got[B]

@@ -8,7 +8,7 @@ import pytest
 
 from corfu.tools.lab.sim.draw import draw
 from corfu.tools.lab.sim.nemesis import Fault
-from corfu.tools.lab.sim.options import CALM, Options
+from corfu.tools.lab.sim.options import RELIABLE_NETWORK, Options
 from corfu.tools.lab.sim.overrides import (
     OverrideError,
     apply_overrides,
@@ -42,7 +42,12 @@ def test_shrink_leaves_only_what_the_failure_needs() -> None:
     assert shrunk is not None
     assert [fault.number for fault in shrunk.report.injected] == [3, 7]
     small = shrunk.options
-    assert (small.clients, small.appenders, small.goals, small.network) == (1, 1, (), CALM)
+    assert (small.clients, small.appenders, small.goals, small.network) == (
+        1,
+        1,
+        (),
+        RELIABLE_NETWORK,
+    )
     assert small.chains == 2, "without two chains it does not fail"
     assert _run(5, small).problem == shrunk.report.problem
 
@@ -88,7 +93,7 @@ def test_overrides_told_give_the_same_options_again(seed: int) -> None:
         seconds=1.25,
         goals=("replace", "drain"),
         only_faults=frozenset({3, 1}),
-        network=CALM,
+        network=RELIABLE_NETWORK,
         visits=not drawn.visits,
         client=Options().client,
     )

@@ -19,7 +19,7 @@ instead.
 
 
 @dataclass(frozen=True, slots=True)
-class Waits:
+class AppendDelays:
     """Append delays caused by one fault.
 
     Attributes:
@@ -35,7 +35,7 @@ class Waits:
     longest_s: float
 
 
-def waits(samples: Iterable[Sample], at: float, until: float) -> Waits:
+def measure_delays(samples: Iterable[Sample], at: float, until: float) -> AppendDelays:
     """Return the append delays caused by one fault.
 
     Args:
@@ -55,4 +55,4 @@ def waits(samples: Iterable[Sample], at: float, until: float) -> Waits:
         if sample.acknowledged and sample.invoked >= at:
             first = sample.completed - at
             next_s = first if next_s is None else min(next_s, first)
-    return Waits(next_s, resumed_s, longest_s)
+    return AppendDelays(next_s, resumed_s, longest_s)

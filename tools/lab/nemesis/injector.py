@@ -24,13 +24,13 @@ from corfu.types import UnitId
 from .plan import Cycle, FaultKind
 from .victims import Victims
 
-UNSURE_S = 1.5
+STALE_STATUS_S = 1.5
 """Time after a process resumes during which the cluster's status of it may be stale."""
 
 CLUSTER_DOWN_S_MAX = 1.0
 
 
-class Faults:
+class FaultInjector:
     """Injects the server faults of one run, one at a time."""
 
     def __init__(self, cluster: LocalCluster) -> None:
@@ -41,13 +41,13 @@ class Faults:
         """Time at which the latest fault hit its first process."""
 
     @property
-    def unsure(self) -> frozenset[UnitId]:
+    def recently_hit(self) -> frozenset[UnitId]:
         """Units that are down, or were hit so recently that the cluster may not have noticed."""
         now = time.monotonic()
-        lately = {id_ for id_, at in self._touched.items() if now - at < UNSURE_S}
-        return frozenset(self._down | lately)
+        recent = {id_ for id_, at in self._touched.items() if now - at < STALE_STATUS_S}
+        return frozenset(self._down | recent)
 
-    async def make(self, cycle: Cycle, victims: Victims) -> None:
+    async def inject(self, cycle: Cycle, victims: Victims) -> None:
         """Inject a fault and undo it. On return, every process is running.
 
         Raises:
@@ -56,7 +56,7 @@ class Faults:
         self._down.update(self._hit(victims, cycle.kind))
         self.at = time.monotonic()
         try:
-            await self._carry_out(cycle, victims)
+            await self._execute(cycle, victims)
         finally:
             now = time.monotonic()
             self._touched.update(dict.fromkeys(self._down, now))
@@ -67,7 +67,7 @@ class Faults:
             return map(UnitId, self._cluster.shape.unit_addresses())
         return victims.units if victims.spare is None else (*victims.units, victims.spare)
 
-    async def _carry_out(self, cycle: Cycle, victims: Victims) -> None:
+    async def _execute(self, cycle: Cycle, victims: Victims) -> None:
         match cycle.kind:
             case FaultKind.KILL_CLUSTER:
                 down_s = min(cycle.seconds, CLUSTER_DOWN_S_MAX)
@@ -82,7 +82,7 @@ class Faults:
             case FaultKind.WIPE_TWICE:
                 await self._wipe_twice(cycle, victims)
             case FaultKind.RESTART_REPLICA | FaultKind.RESTART_UNIT:
-                await self._restart_in_order(self._targets(victims), cycle.seconds)
+                await self._restart_gracefully(self._targets(victims), cycle.seconds)
             case FaultKind.REPLACE:
                 assert victims.spare is not None
                 await replace_unit(self._cluster.cluster, victims.units[0], victims.spare)
@@ -128,7 +128,7 @@ class Faults:
         await asyncio.sleep(cycle.seconds)
         await self._cluster.restart(leader)
 
-    async def _restart_in_order(self, processes: list[Process], down_s: float) -> None:
+    async def _restart_gracefully(self, processes: list[Process], down_s: float) -> None:
         for process in processes:
             status = await process.terminate()
             if status != 0:
@@ -141,7 +141,7 @@ class Faults:
         await asyncio.gather(*(self._cluster.restart(process) for process in processes))
 
 
-async def make_group_fault(cycle: Cycle, load: Load, overseer: Overseer) -> None:
+async def inject_group_fault(cycle: Cycle, load: Load, overseer: Overseer) -> None:
     """Inject a fault of `GROUP_KINDS` and undo it.
 
     Raises:
@@ -185,13 +185,13 @@ async def _command(cluster: str, *arguments: str) -> None:
         preexec_fn=terminate_with_parent(),
     )
     try:
-        _, said = await process.communicate()
+        _, stderr = await process.communicate()
     finally:
         if process.returncode is None:
             process.kill()
             await process.wait()
     if process.returncode != 0:
-        raise CommandError(f"corfu {' '.join(arguments)}: {last_line(said.decode())}", Status.NO)
+        raise CommandError(f"corfu {' '.join(arguments)}: {last_line(stderr.decode())}", Status.NO)
 
 
 _TEXTS = {

@@ -31,12 +31,12 @@ from corfu.tools.lab.history.files import encode_history
 from corfu.tools.lab.history.operations import FinalLog, Operation
 from corfu.types import SyncMode
 
-from .plan import Cycle, FaultKind, draw_cycles, possible
+from .plan import Cycle, FaultKind, draw_cycles, survivable_kinds
 from .report import (
     STRICT,
     NemesisReport,
     as_json,
-    table_of,
+    delay_table,
     totals_line,
 )
 from .run import NemesisRun
@@ -73,7 +73,7 @@ Exit status 1: a rule was broken, or the cluster did not heal; folder and histor
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NemesisWish:
+class NemesisOptions:
     """Command-line options of one nemesis run."""
 
     cycles: tuple[Cycle, ...]
@@ -212,7 +212,7 @@ def nemesis(
         # Fail now if the file is not writable, and not after a long run.
         history.open("w").close()
     seed = secrets.randbelow(1_000_000) if seed is None else seed
-    wish = NemesisWish(
+    options = NemesisOptions(
         cycles=draw_cycles(seed, cycles, _kinds(kinds, shape, members)),
         seed=seed,
         clients=clients,
@@ -223,14 +223,14 @@ def nemesis(
         output=output,
         settings=settings,
     )
-    report = _run_in(folder, shape, wish)
-    _show(report, wish)
+    report = _run_in(folder, shape, options)
+    _show(report, options)
     sys.exit(report.status)
 
 
 def _kinds(names: tuple[str, ...], shape: Shape, members: int) -> tuple[FaultKind, ...]:
     wanted = tuple(map(FaultKind, names)) or tuple(FaultKind)
-    found = possible(
+    found = survivable_kinds(
         wanted,
         sequencers=shape.sequencers,
         replicas=shape.replicas,
@@ -246,13 +246,13 @@ def _kinds(names: tuple[str, ...], shape: Shape, members: int) -> tuple[FaultKin
     return found
 
 
-def _run_in(folder: Path | None, shape: Shape, wish: NemesisWish) -> NemesisReport:
+def _run_in(folder: Path | None, shape: Shape, options: NemesisOptions) -> NemesisReport:
     """Run in `folder`, or in a temporary folder that is kept only after a violation."""
     if folder is not None:
-        return _run(folder.absolute(), shape, wish)
+        return _run(folder.absolute(), shape, options)
     temporary = Path(tempfile.mkdtemp(prefix="corfu-nemesis-"))
     try:
-        report = _run(temporary, shape, wish)
+        report = _run(temporary, shape, options)
     except (KeyboardInterrupt, SilentExit, CommandError):
         shutil.rmtree(temporary, ignore_errors=True)
         raise
@@ -262,35 +262,37 @@ def _run_in(folder: Path | None, shape: Shape, wish: NemesisWish) -> NemesisRepo
     return replace(report, kept=None)
 
 
-def _run(folder: Path, shape: Shape, wish: NemesisWish) -> NemesisReport:
+def _run(folder: Path, shape: Shape, options: NemesisOptions) -> NemesisReport:
     began = time.monotonic()
-    cluster = open_cluster(folder, lambda known: _new(folder, known, shape), wish.settings)
+    cluster = open_cluster(
+        folder, lambda known: _require_new_cluster(folder, known, shape), options.settings
+    )
     # Also for a cluster without keys: a key in the environment belongs to another cluster.
     use_key(cluster.key)
-    _say(wish, _announcement(cluster, wish))
-    tormented = NemesisRun(
+    _echo(options, _announcement(cluster, options))
+    nemesis_run = NemesisRun(
         cluster,
-        wish.cycles,
-        seed=wish.seed,
-        clients=wish.clients,
-        members=wish.members,
-        say=lambda text: _say(wish, text),
+        options.cycles,
+        seed=options.seed,
+        clients=options.clients,
+        members=options.members,
+        echo=lambda text: _echo(options, text),
     )
     try:
-        run(tormented.run())
+        run(nemesis_run.run())
     finally:
         cluster.close()
-    report = tormented.report(
-        seconds=time.monotonic() - began, leader_s=wish.leader_s, unit_s=wish.unit_s
+    report = nemesis_run.report(
+        seconds=time.monotonic() - began, leader_s=options.leader_s, unit_s=options.unit_s
     )
-    path = wish.history or (folder / "history.jsonl" if report.violations else None)
+    path = options.history or (folder / "history.jsonl" if report.violations else None)
     if path is not None:
-        write_history(path, tormented.history, tormented.final)
-        _say(wish, f"history: {path}")
+        write_history(path, nemesis_run.history, nemesis_run.final)
+        _echo(options, f"history: {path}")
     return replace(report, kept=str(folder))
 
 
-def _new(folder: Path, known: Shape | None, shape: Shape) -> Shape:
+def _require_new_cluster(folder: Path, known: Shape | None, shape: Shape) -> Shape:
     if known is not None:
         raise CommandError(
             f"{folder} holds a cluster already: its records would count as invented", Status.USAGE
@@ -298,28 +300,28 @@ def _new(folder: Path, known: Shape | None, shape: Shape) -> Shape:
     return shape
 
 
-def _announcement(cluster: LocalCluster, wish: NemesisWish) -> str:
+def _announcement(cluster: LocalCluster, options: NemesisOptions) -> str:
     shape = cluster.shape
     return (
-        f"seed {wish.seed}: {len(wish.cycles)} cycles, {shape.sequencers} replicas, "
+        f"seed {options.seed}: {len(options.cycles)} cycles, {shape.sequencers} replicas, "
         f"{shape.chains} chains of {shape.replicas} units, {shape.spares} spares, "
         f"{'keys required, ' if shape.keys else ''}"
-        f"sync {shape.sync}, {wish.clients} clients, {wish.members} members, in {cluster.folder}"
+        f"sync {shape.sync}, {options.clients} clients, {options.members} members, in {cluster.folder}"
     )
 
 
-def _say(wish: NemesisWish, text: str) -> None:
+def _echo(options: NemesisOptions, text: str) -> None:
     # With -o json, stdout carries only the report.
-    click.echo(text, err=wish.output == "json")
+    click.echo(text, err=options.output == "json")
 
 
-def _show(report: NemesisReport, wish: NemesisWish) -> None:
-    if wish.output == "json":
+def _show(report: NemesisReport, options: NemesisOptions) -> None:
+    if options.output == "json":
         click.echo(json.dumps(as_json(report), indent=2))
         return
     console = Console(highlight=False)
     if report.faults:
-        console.print(table_of(report.faults), soft_wrap=True)
+        console.print(delay_table(report.faults), soft_wrap=True)
     if report.totals is not None:
         console.print(totals_line(report.totals), soft_wrap=True)
     for violation in report.violations:

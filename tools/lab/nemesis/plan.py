@@ -105,7 +105,7 @@ class Cycle:
     overlap: bool
 
 
-def possible(
+def survivable_kinds(
     kinds: Sequence[FaultKind], *, sequencers: int, replicas: int, spares: int, members: int = 0
 ) -> tuple[FaultKind, ...]:
     """Return those of `kinds` that a cluster of this shape is guaranteed to survive."""

@@ -12,7 +12,7 @@ from corfu.tools.lab.history.check_command import percentile
 from corfu.tools.lab.history.checker import CheckOptions, check
 from corfu.tools.lab.history.operations import Append, FinalLog, Handling, Operation, Scan
 
-from .delays import Waits
+from .delays import AppendDelays
 from .plan import LEADER_KINDS, UNIT_KINDS, FaultKind
 
 PERCENTILE = 0.99
@@ -22,7 +22,7 @@ STRICT = CheckOptions()
 
 
 @dataclass(frozen=True, slots=True)
-class Made:
+class FaultResult:
     """An injected fault and its measured effect.
 
     Attributes:
@@ -38,8 +38,8 @@ class Made:
     kind: FaultKind
     text: str
     clock: str
-    waits: Waits
-    whole_s: float | None
+    delays: AppendDelays
+    redundancy_s: float | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +72,7 @@ class NemesisReport:
     seed: int
     cycles: int
     seconds: float
-    faults: tuple[Made, ...]
+    faults: tuple[FaultResult, ...]
     totals: Totals | None
     violations: tuple[str, ...]
     kept: str | None
@@ -84,7 +84,7 @@ class NemesisReport:
         return Status.NO if self.violations else Status.OK
 
 
-def judge(history: Sequence[Operation], final: FinalLog) -> list[str]:
+def check_history(history: Sequence[Operation], final: FinalLog) -> list[str]:
     """Check a history and return a message for each violation."""
     return [str(violation) for violation in check(history, final, options=STRICT)]
 
@@ -106,12 +106,12 @@ def count(history: Sequence[Operation], final: FinalLog) -> Totals:
     )
 
 
-def too_slow(
-    faults: Sequence[Made], *, leader_s: float | None, unit_s: float | None
+def exceeded_limits(
+    faults: Sequence[FaultResult], *, leader_s: float | None, unit_s: float | None
 ) -> Iterator[str]:
     """Yield a message for each limit on the resume time of appends that was exceeded."""
     for name, kinds, bound in (("leader", LEADER_KINDS, leader_s), ("unit", UNIT_KINDS, unit_s)):
-        resumed = [made.waits.resumed_s for made in faults if made.kind in kinds]
+        resumed = [result.delays.resumed_s for result in faults if result.kind in kinds]
         if bound is None or not resumed:
             continue
         worst = percentile(resumed, PERCENTILE)
@@ -122,17 +122,17 @@ def too_slow(
             )
 
 
-def line_of(made: Made, cycles: int) -> str:
+def cycle_line(result: FaultResult, cycles: int) -> str:
     """Return the line that is printed at the end of a cycle."""
-    head = f"cycle {made.number:>{len(str(cycles))}}/{cycles}  {made.clock}  {made.text:<50}"
+    head = f"cycle {result.number:>{len(str(cycles))}}/{cycles}  {result.clock}  {result.text:<50}"
     parts = [
         "no append since"
-        if made.waits.next_s is None
-        else f"next append after {made.waits.next_s:.2f} s",
-        f"all resumed after {made.waits.resumed_s:.2f} s",
+        if result.delays.next_s is None
+        else f"next append after {result.delays.next_s:.2f} s",
+        f"all resumed after {result.delays.resumed_s:.2f} s",
     ]
-    if made.whole_s is not None:
-        parts.append(f"redundancy after {made.whole_s:.1f} s")
+    if result.redundancy_s is not None:
+        parts.append(f"redundancy after {result.redundancy_s:.1f} s")
     return f"{head}  {', '.join(parts)}"
 
 
@@ -146,7 +146,7 @@ def totals_line(totals: Totals) -> str:
     )
 
 
-def table_of(faults: Sequence[Made]) -> Table:
+def delay_table(faults: Sequence[FaultResult]) -> Table:
     """Return a table of append delays by kind of fault.
 
     The columns "next", "resumed" and "longest" are the fields of `AppendDelays`.
@@ -156,9 +156,9 @@ def table_of(faults: Sequence[Made]) -> Table:
     for heading in ("count", "next p50", "max", "resumed p50", "p99", "max", "longest"):
         table.add_column(heading, justify="right", no_wrap=True)
     for name, group in _groups(faults).items():
-        following = [each.waits.next_s for each in group if each.waits.next_s is not None]
-        resumed = [each.waits.resumed_s for each in group]
-        longest = max(each.waits.longest_s for each in group)
+        following = [each.delays.next_s for each in group if each.delays.next_s is not None]
+        resumed = [each.delays.resumed_s for each in group]
+        longest = max(each.delays.longest_s for each in group)
         table.add_row(
             name,
             str(len(group)),
@@ -173,13 +173,13 @@ def table_of(faults: Sequence[Made]) -> Table:
     return table
 
 
-def _groups(faults: Sequence[Made]) -> Mapping[str, list[Made]]:
+def _groups(faults: Sequence[FaultResult]) -> Mapping[str, list[FaultResult]]:
     """Group the faults by kind, and add the groups of all leader and all unit faults."""
-    groups: dict[str, list[Made]] = {}
+    groups: dict[str, list[FaultResult]] = {}
     for kind in FaultKind:
-        groups[kind.value] = [made for made in faults if made.kind is kind]
-    groups["all of leaders"] = [made for made in faults if made.kind in LEADER_KINDS]
-    groups["all of units"] = [made for made in faults if made.kind in UNIT_KINDS]
+        groups[kind.value] = [result for result in faults if result.kind is kind]
+    groups["all of leaders"] = [result for result in faults if result.kind in LEADER_KINDS]
+    groups["all of units"] = [result for result in faults if result.kind in UNIT_KINDS]
     return {name: group for name, group in groups.items() if group}
 
 
@@ -195,23 +195,23 @@ def as_json(report: NemesisReport) -> dict[str, object]:
         "kept": report.kept,
         "faults": [
             {
-                "cycle": made.number,
-                "kind": made.kind.value,
-                "text": made.text,
-                "clock": made.clock,
-                "next_append_s": _rounded(made.waits.next_s),
-                "resumed_s": _rounded(made.waits.resumed_s),
-                "longest_s": _rounded(made.waits.longest_s),
-                "redundancy_s": _rounded(made.whole_s),
+                "cycle": result.number,
+                "kind": result.kind.value,
+                "text": result.text,
+                "clock": result.clock,
+                "next_append_s": _rounded(result.delays.next_s),
+                "resumed_s": _rounded(result.delays.resumed_s),
+                "longest_s": _rounded(result.delays.longest_s),
+                "redundancy_s": _rounded(result.redundancy_s),
             }
-            for made in report.faults
+            for result in report.faults
         ],
         "resumed_s": {
             name: {
                 "count": len(group),
-                "p50": _rounded(percentile([each.waits.resumed_s for each in group], 0.5)),
-                "p99": _rounded(percentile([each.waits.resumed_s for each in group], PERCENTILE)),
-                "max": _rounded(max(each.waits.resumed_s for each in group)),
+                "p50": _rounded(percentile([each.delays.resumed_s for each in group], 0.5)),
+                "p99": _rounded(percentile([each.delays.resumed_s for each in group], PERCENTILE)),
+                "max": _rounded(max(each.delays.resumed_s for each in group)),
             }
             for name, group in _groups(report.faults).items()
         },

@@ -23,25 +23,25 @@ from corfu.tools.lab.workload.clients import GROUP, Clients, Load
 from corfu.tools.lab.workload.members import Overseer
 from corfu.tools.lab.workload.workload import FinalLogError, Recorder, compare_units, read_whole
 
-from .delays import waits
-from .injector import Faults, describe, make_group_fault
+from .delays import delays
+from .injector import FaultInjector, describe, inject_group_fault
 from .plan import GROUP_KINDS, Cycle
 from .report import (
-    Made,
+    FaultResult,
     NemesisReport,
     Totals,
+    check_history,
     count,
-    judge,
-    line_of,
-    too_slow,
+    cycle_line,
+    exceeded_limits,
 )
-from .victims import Situation, Victims, conflicts, lacking, victims
+from .victims import ClusterSnapshot, Victims, conflicts, missing_redundancy, victims
 
 FIRST_APPENDS_S_MAX = 30.0
 APPENDS_S_MAX = 60.0
 """Time limit for appends to resume after a fault was undone."""
 
-WHOLE_S_MAX = 180.0
+REDUNDANCY_S_MAX = 180.0
 """Time limit for full redundancy. Segments merge at least 10 s after the last change."""
 
 END_S_MAX = 60.0
@@ -49,15 +49,15 @@ END_S_MAX = 60.0
 
 FINAL_READ_S_MAX = 300.0
 STATUS_S = 0.5
-LOOK_S = 0.25
+POLL_S = 0.25
 
 
-class Violated(Exception):  # noqa: N818 - a finding, not an error of the nemesis
+class ViolationError(Exception):  # noqa: N818 - a finding, not an error of the nemesis
     """The cluster violated a rule or did not recover, which ends the run."""
 
 
 @dataclass(slots=True)
-class _Hit:
+class _ActiveFault:
     """An injected fault whose effect is still being measured.
 
     Append samples before index `first_sample` completed before the fault.
@@ -68,7 +68,7 @@ class _Hit:
     clock: str
     at: float
     first_sample: int
-    whole_s: float | None = None
+    redundancy_s: float | None = None
 
 
 class NemesisRun:
@@ -81,10 +81,10 @@ class NemesisRun:
         *,
         seed: int,
         clients: int,
-        say: Callable[[str], None],
+        echo: Callable[[str], None],
         members: int = 0,
     ) -> None:
-        self.faults: list[Made] = []
+        self.faults: list[FaultResult] = []
         self.violations: list[str] = []
         self.totals: Totals | None = None
         self.history: list[Operation] = []
@@ -92,11 +92,11 @@ class NemesisRun:
         self._cluster = cluster
         self._cycles = cycles
         self._seed = seed
-        self._say = say
+        self._echo = echo
         self._load = Load(cluster.folder, cluster.cluster, seed, Clients(clients, members=members))
         self._overseer: Overseer | None = None
-        self._maker = Faults(cluster)
-        self._hits: list[_Hit] = []
+        self._injector = FaultInjector(cluster)
+        self._hits: list[_ActiveFault] = []
 
     async def run(self) -> None:
         """Execute the run and collect its `violations`. All processes are stopped on return."""
@@ -109,13 +109,13 @@ class NemesisRun:
                 log = await opened.enter_async_context(corfu.connect(self._cluster.cluster))
                 self._overseer = Overseer(log, Recorder(time.monotonic, self.history.append))
             try:
-                await self._torment()
-            except Violated as found:
+                await self._inject_all()
+            except ViolationError as found:
                 self.violations.append(str(found))
             self.violations += await self._load.end(END_S_MAX)
             self._measure()
             await self._end_group()
-            await self._conclude()
+            await self._check_final_log()
         finally:
             await self._load.kill()
             await self._cluster.stop()
@@ -139,104 +139,110 @@ class NemesisRun:
             totals=self.totals,
             violations=(
                 *self.violations,
-                *too_slow(self.faults, leader_s=leader_s, unit_s=unit_s),
+                *exceeded_limits(self.faults, leader_s=leader_s, unit_s=unit_s),
             ),
             kept=None,
         )
 
-    async def _torment(self) -> None:
+    async def _inject_all(self) -> None:
         """Inject every fault, then wait for full redundancy.
 
         Raises:
             ViolationError: Appends or redundancy did not recover, or a process exited unexpectedly.
         """
-        await self._appending(0.0, FIRST_APPENDS_S_MAX)
-        await self._caught_up()
+        await self._wait_for_appends(0.0, FIRST_APPENDS_S_MAX)
+        await self._wait_for_group()
         for cycle in self._cycles:
-            await self._go_through(cycle)
-        await self._whole()
+            await self._run_cycle(cycle)
+        await self._wait_for_redundancy()
 
-    async def _go_through(self, cycle: Cycle) -> None:
-        hit_whom = await self._victims(cycle)
-        hit = _Hit(
+    async def _run_cycle(self, cycle: Cycle) -> None:
+        chosen = await self._victims(cycle)
+        hit = _ActiveFault(
             cycle,
-            describe(cycle, hit_whom),
+            describe(cycle, chosen),
             time.strftime("%H:%M:%S"),
             time.monotonic(),
             len(self._load.samples),
         )
         self._hits.append(hit)
         try:
-            await self._make(hit, hit_whom)
+            await self._inject(hit, chosen)
         except (CommandError, UnavailableError) as error:
-            raise Violated(f"cycle {cycle.number}, {hit.text}: {error}") from error
-        await self._appending(hit.at, APPENDS_S_MAX)
+            raise ViolationError(f"cycle {cycle.number}, {hit.text}: {error}") from error
+        await self._wait_for_appends(hit.at, APPENDS_S_MAX)
         if not cycle.overlap:
-            await self._whole()
-            hit.whole_s = time.monotonic() - hit.at
-            await self._caught_up()
-        self._say(line_of(self._made(hit, time.monotonic()), len(self._cycles)))
+            await self._wait_for_redundancy()
+            hit.redundancy_s = time.monotonic() - hit.at
+            await self._wait_for_group()
+        self._echo(cycle_line(self._result(hit, time.monotonic()), len(self._cycles)))
 
-    async def _make(self, hit: _Hit, whom: Victims) -> None:
+    async def _inject(self, hit: _ActiveFault, chosen: Victims) -> None:
         if hit.cycle.kind in GROUP_KINDS:
             assert self._overseer is not None
-            await make_group_fault(hit.cycle, self._load, self._overseer)
+            await inject_group_fault(hit.cycle, self._load, self._overseer)
             return
         try:
-            await self._maker.make(hit.cycle, whom)
+            await self._injector.inject(hit.cycle, chosen)
         finally:
-            hit.at = self._maker.at
+            hit.at = self._injector.at
 
-    async def _caught_up(self) -> None:
+    async def _wait_for_group(self) -> None:
         """Wait until the consumer group, if any, has processed everything now in the log."""
         if self._overseer is None:
             return
         try:
-            await asyncio.wait_for(self._overseer.caught_up(GROUP), WHOLE_S_MAX)
+            await asyncio.wait_for(self._overseer.caught_up(GROUP), REDUNDANCY_S_MAX)
         except TimeoutError:
-            raise Violated(f"the group had not caught up after {WHOLE_S_MAX:.0f} s") from None
+            raise ViolationError(
+                f"the group had not caught up after {REDUNDANCY_S_MAX:.0f} s"
+            ) from None
 
     async def _end_group(self) -> None:
         try:
             if not self.violations:
-                await self._caught_up()
-        except Violated as found:
+                await self._wait_for_group()
+        except ViolationError as found:
             self.violations.append(str(found))
         self.violations += await self._load.end_members(END_S_MAX)
 
     async def _victims(self, cycle: Cycle) -> Victims:
         """Wait until the cycle's fault can be injected safely, and choose its victims."""
-        give_up = time.monotonic() + WHOLE_S_MAX
-        while time.monotonic() < give_up:
-            now = await self._situation()
+        deadline = time.monotonic() + REDUNDANCY_S_MAX
+        while time.monotonic() < deadline:
+            now = await self._snapshot()
             found = victims(cycle.kind, now) if now is not None else ()
             if found:
                 return found[int(cycle.draw * len(found))]
-            await asyncio.sleep(LOOK_S)
-        raise Violated(
-            f"no {cycle.kind} was possible for {WHOLE_S_MAX:.0f} s: {await self._lack()}"
+            await asyncio.sleep(POLL_S)
+        raise ViolationError(
+            f"no {cycle.kind} was possible for {REDUNDANCY_S_MAX:.0f} s: {await self._describe_missing()}"
         )
 
-    async def _appending(self, since: float, budget_s: float) -> None:
+    async def _wait_for_appends(self, since: float, budget_s: float) -> None:
         try:
             async with asyncio.timeout(budget_s):
                 await self._load.resumed(since)
         except TimeoutError:
-            raise Violated(f"a client's appends had not gone on after {budget_s:.0f} s") from None
+            raise ViolationError(
+                f"a client's appends had not gone on after {budget_s:.0f} s"
+            ) from None
         except CommandError as error:
-            raise Violated(str(error)) from error
+            raise ViolationError(str(error)) from error
 
-    async def _whole(self) -> None:
+    async def _wait_for_redundancy(self) -> None:
         """Wait for full redundancy."""
-        give_up = time.monotonic() + WHOLE_S_MAX
-        while time.monotonic() < give_up:
-            now = await self._situation()
-            if now is not None and now.whole:
+        deadline = time.monotonic() + REDUNDANCY_S_MAX
+        while time.monotonic() < deadline:
+            now = await self._snapshot()
+            if now is not None and now.fully_redundant:
                 return
-            await asyncio.sleep(LOOK_S)
-        raise Violated(f"redundancy was not full after {WHOLE_S_MAX:.0f} s: {await self._lack()}")
+            await asyncio.sleep(POLL_S)
+        raise ViolationError(
+            f"redundancy was not full after {REDUNDANCY_S_MAX:.0f} s: {await self._describe_missing()}"
+        )
 
-    async def _situation(self) -> Situation | None:
+    async def _snapshot(self) -> ClusterSnapshot | None:
         """Poll the cluster's status. Return None if no replica answers.
 
         Raises:
@@ -245,44 +251,54 @@ class NemesisRun:
         health = await self._health()
         for process in self._cluster.deaths():
             assert process.status is not None
-            raise Violated(
+            raise ViolationError(
                 f"{process.program.name} {exit_text(process.status)}: {last_line(process.output())}"
             )
         if health is None:
             return None
         for conflict in conflicts(health):
-            raise Violated(conflict)
-        unsure = self._maker.unsure
-        whole = not unsure and self._lacking(health) is None
-        return Situation(health, unsure, whole)
+            raise ViolationError(conflict)
+        recently_hit = self._injector.recently_hit
+        fully_redundant = not recently_hit and self._missing_redundancy(health) is None
+        return ClusterSnapshot(health, recently_hit, fully_redundant)
 
     async def _health(self) -> Health | None:
         asked = parse_addresses(self._cluster.cluster)
         answers = await ask_replicas(asked, STATUS_S)
         return assess(asked, answers) if answers else None
 
-    def _lacking(self, health: Health) -> str | None:
+    def _missing_redundancy(self, health: Health) -> str | None:
         shape = self._cluster.shape
-        return lacking(health, units=shape.units, chains=shape.chains, replicas=shape.replicas)
+        return missing_redundancy(
+            health, units=shape.units, chains=shape.chains, replicas=shape.replicas
+        )
 
-    async def _lack(self) -> str:
+    async def _describe_missing(self) -> str:
         health = await self._health()
-        return "no replica answers" if health is None else self._lacking(health) or "nothing lacks"
+        return (
+            "no replica answers"
+            if health is None
+            else self._missing_redundancy(health) or "nothing lacks"
+        )
 
-    def _made(self, hit: _Hit, until: float) -> Made:
+    def _result(self, hit: _ActiveFault, until: float) -> FaultResult:
         """Return a fault with the append delays that it caused up to `until`."""
         samples = self._load.samples[hit.first_sample :]
-        cost = waits(samples, hit.at, until)
-        return Made(hit.cycle.number, hit.cycle.kind, hit.text, hit.clock, cost, hit.whole_s)
+        measured = delays(samples, hit.at, until)
+        return FaultResult(
+            hit.cycle.number, hit.cycle.kind, hit.text, hit.clock, measured, hit.redundancy_s
+        )
 
     def _measure(self) -> None:
         """Measure every fault again, because appends that it delayed may have completed since."""
         nexts = [hit.at for hit in self._hits[1:]]
         ends = [*nexts, time.monotonic()]
         # If no fault was injected, `ends` has one element too many.
-        self.faults = [self._made(hit, until) for hit, until in zip(self._hits, ends, strict=False)]
+        self.faults = [
+            self._result(hit, until) for hit, until in zip(self._hits, ends, strict=False)
+        ]
 
-    async def _conclude(self) -> None:
+    async def _check_final_log(self) -> None:
         """Read the whole log, compare it with all units, and check the history."""
         self.history = sorted([*self.history, *self._load.history()], key=lambda each: each.invoked)
         try:
@@ -294,7 +310,7 @@ class NemesisRun:
             self.violations.append(f"reading the whole log: {error}")
         if self.final is not None:
             self.totals = count(self.history, self.final)
-            self.violations += await asyncio.to_thread(judge, self.history, self.final)
+            self.violations += await asyncio.to_thread(check_history, self.history, self.final)
 
     async def _read(self) -> FinalLog:
         async with corfu.connect(self._cluster.cluster) as log:

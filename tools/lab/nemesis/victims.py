@@ -20,7 +20,7 @@ from .plan import GROUP_KINDS, FaultKind
 HEARD_MS_MAX = 800
 """A unit that has not answered a probe (sent every 250 ms) for this long is not relied on."""
 
-_PLACES = {
+_CHAIN_POSITIONS = {
     FaultKind.KILL_HEAD: "head",
     FaultKind.STOP_HEAD: "head",
     FaultKind.KILL_MIDDLE: "middle",
@@ -31,7 +31,7 @@ _PLACES = {
 
 _UNIT_WANTED = frozenset(
     {
-        *_PLACES,
+        *_CHAIN_POSITIONS,
         FaultKind.WIPE,
         FaultKind.WIPE_TWICE,
         FaultKind.LEADER_AND_UNIT,
@@ -55,7 +55,7 @@ class Victims:
 
 
 @dataclass(frozen=True, slots=True)
-class Situation:
+class ClusterSnapshot:
     """Snapshot of what is known about the cluster.
 
     Attributes:
@@ -65,8 +65,8 @@ class Situation:
     """
 
     health: Health
-    unsure: frozenset[UnitId]
-    whole: bool
+    recently_hit: frozenset[UnitId]
+    fully_redundant: bool
 
     @property
     def layout(self) -> Layout:
@@ -74,7 +74,7 @@ class Situation:
         return self.health.best.layout
 
 
-def victims(kind: FaultKind, now: Situation) -> tuple[Victims, ...]:
+def victims(kind: FaultKind, now: ClusterSnapshot) -> tuple[Victims, ...]:
     """Return all valid choices of victims for this kind of fault now, in a fixed order."""
     health = now.health
     if health.leader is None or health.best.pending_epoch is not None:
@@ -82,9 +82,9 @@ def victims(kind: FaultKind, now: Situation) -> tuple[Victims, ...]:
     leader = health.leader.replica
     match kind:
         case FaultKind.KILL_LEADER | FaultKind.STOP_LEADER:
-            return (Victims(leader),) if _replica_may_go(health) else ()
+            return (Victims(leader),) if _replica_can_fail(health) else ()
         case FaultKind.KILL_REPLICA | FaultKind.STOP_REPLICA | FaultKind.RESTART_REPLICA:
-            if not _replica_may_go(health):
+            if not _replica_can_fail(health):
                 return ()
             ids = [each.id for each in health.replicas if each.id is not None]
             others = [id_ for id_ in ids if id_ != leader]
@@ -94,13 +94,13 @@ def victims(kind: FaultKind, now: Situation) -> tuple[Victims, ...]:
         case FaultKind.KILL_CLUSTER:
             # No disk is lost, but the units of a short chain could restart in doubt, with no other
             # unit left to resolve it.
-            return (Victims(leader),) if now.whole else ()
+            return (Victims(leader),) if now.fully_redundant else ()
         case FaultKind.KILL_SPARE:
             return tuple(Victims(spare=id_) for id_ in _spares(now))
         case FaultKind.KILL_TWO:
-            return tuple(_two(now))
+            return tuple(_unit_pairs(now))
         case FaultKind.LEADER_AND_UNIT | FaultKind.WIPE_TWICE:
-            if not _replica_may_go(health):
+            if not _replica_can_fail(health):
                 return ()
             return tuple(Victims(leader, each.units, each.place) for each in _units(kind, now))
         case FaultKind.REPLACE:
@@ -114,30 +114,30 @@ def victims(kind: FaultKind, now: Situation) -> tuple[Victims, ...]:
             return (Victims(),) if kind in GROUP_KINDS else tuple(_units(kind, now))
 
 
-def may_go(units: frozenset[UnitId], now: Situation) -> bool:
+def can_fail(units: frozenset[UnitId], now: ClusterSnapshot) -> bool:
     """Return True if `units` can all fail at once, with their disks, without data loss.
 
     Every chain that contains one of them, including those of closed segments, must keep a serving
     unit. All remaining units of those chains must be healthy, because a unit in doubt needs the
     others to resolve it.
     """
-    sound = sound_units(now)
+    healthy = healthy_units(now)
     return all(
-        sound.issuperset(set(chain) - units) and bool(set(chain) - units)
+        healthy.issuperset(set(chain) - units) and bool(set(chain) - units)
         for segment in now.layout.segments
         for chain in segment.chains
         if units & set(chain)
     )
 
 
-def sound_units(now: Situation) -> frozenset[UnitId]:
+def healthy_units(now: ClusterSnapshot) -> frozenset[UnitId]:
     """Return the layout's units that serve its epoch and are not in doubt or frozen."""
     best = now.health.best
     return frozenset(
         unit.unit
         for unit in best.units
         if _is_listed(best, unit)
-        and unit.unit not in now.unsure
+        and unit.unit not in now.recently_hit
         and unit.heard_ms is not None
         and unit.heard_ms <= HEARD_MS_MAX
         and unit.epoch == best.layout.epoch
@@ -145,7 +145,7 @@ def sound_units(now: Situation) -> frozenset[UnitId]:
     )
 
 
-def lacking(health: Health, *, units: int, chains: int, replicas: int) -> str | None:
+def missing_redundancy(health: Health, *, units: int, chains: int, replicas: int) -> str | None:
     """Describe why a cluster of this shape is not fully redundant, or return None if it is.
 
     Full redundancy means that every chain of every segment has its full length, no problem or
@@ -180,27 +180,27 @@ def _is_listed(best: StatusIs, unit: UnitStatus) -> bool:
     )
 
 
-def _replica_may_go(health: Health) -> bool:
+def _replica_can_fail(health: Health) -> bool:
     answering = sum(replica.answer is not None for replica in health.replicas)
     majority = len(health.replicas) // 2 + 1
     # A single replica may be hit too: the service is unavailable until it has restarted.
     return len(health.replicas) == 1 or answering - 1 >= majority
 
 
-def _units(kind: FaultKind, now: Situation) -> Iterator[Victims]:
-    wanted = _PLACES.get(kind)
+def _units(kind: FaultKind, now: ClusterSnapshot) -> Iterator[Victims]:
+    wanted = _CHAIN_POSITIONS.get(kind)
     for chain in now.layout.open_segment.chains:
         for index, id_ in enumerate(chain):
             place = _place(index, len(chain))
-            if wanted in (None, place) and may_go(frozenset({id_}), now):
+            if wanted in (None, place) and can_fail(frozenset({id_}), now):
                 yield Victims(None, (id_,), place)
 
 
-def _two(now: Situation) -> Iterator[Victims]:
+def _unit_pairs(now: ClusterSnapshot) -> Iterator[Victims]:
     for chain in now.layout.open_segment.chains:
         for index, id_ in enumerate(chain):
             other = chain[(index + 1) % len(chain)]
-            if other != id_ and may_go(frozenset({id_, other}), now):
+            if other != id_ and can_fail(frozenset({id_, other}), now):
                 yield Victims(None, (id_, other), _place(index, len(chain)))
 
 
@@ -210,14 +210,14 @@ def _place(index: int, length: int) -> str:
     return "tail" if index == length - 1 else "middle"
 
 
-def _spares(now: Situation) -> tuple[UnitId, ...]:
+def _spares(now: ClusterSnapshot) -> tuple[UnitId, ...]:
     best = now.health.best
     listed = {unit.id for unit in best.layout.units}
     return tuple(
         unit.unit
         for unit in best.units
         if unit.unit not in listed
-        and unit.unit not in now.unsure
+        and unit.unit not in now.recently_hit
         and unit.heard_ms is not None
         and unit.heard_ms <= HEARD_MS_MAX
     )

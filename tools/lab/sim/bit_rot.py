@@ -18,11 +18,11 @@ from .world import Host, World
 
 _RECORDS_MAX = 5
 _TRIES = 40
-_ASK_S = 2.0
+_REQUEST_TIMEOUT_S = 2.0
 
 
 @dataclass(frozen=True, slots=True)
-class _Flipped:
+class _CorruptRecord:
     """A record with a flipped bit. `cell` is its index cell at the time of the flip."""
 
     host: Host
@@ -30,12 +30,12 @@ class _Flipped:
     cell: int
 
 
-class Rotten:
+class BitRot:
     """Injects and tracks bit rot. At most one copy of an offset is corrupt at a time."""
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self._flipped: list[_Flipped] = []
+        self._flipped: list[_CorruptRecord] = []
         self._driver: Driver | None = None
 
     def flip(self, host: Host, rng: random.Random) -> bool:
@@ -53,7 +53,7 @@ class Rotten:
             # One junk record covers many offsets, and a second flip could undo the first.
             if cell in chosen.values() or len(chosen) == _RECORDS_MAX:
                 continue
-            if self._is_elsewhere(store, offset):
+            if self._is_replicated(store, offset):
                 chosen[offset] = cell
         for offset, cell in chosen.items():
             place = cell_place(cell)
@@ -62,17 +62,17 @@ class Rotten:
             length = record_bytes(store.parse(cell, memoryview(data))[0].body_bytes)
             position = place.position + rng.randrange(length)
             host.disk.flip(name, position, rng.randrange(8))
-            self._flipped.append(_Flipped(host, offset, cell))
+            self._flipped.append(_CorruptRecord(host, offset, cell))
             self._world.note(host.name, f"rots at offset {offset}, byte {position} of {name}")
         return bool(chosen)
 
-    def left(self) -> list[str]:
+    def unrepaired(self) -> list[str]:
         """Describe the unrepaired damage: corrupt records in use, and offsets marked suspect."""
-        self._flipped = [flipped for flipped in self._flipped if not _is_healed(flipped)]
+        self._flipped = [flipped for flipped in self._flipped if not _is_repaired(flipped)]
         found = [
             f"{flipped.host.name} at {flipped.offset}"
             for flipped in self._flipped
-            if _matters(flipped)
+            if _is_in_use(flipped)
         ]
         for host in self._world.units:
             store = _store(host)
@@ -90,16 +90,20 @@ class Rotten:
             if isinstance(host.process, UnitProcess):
                 await _scrub(self._driver, host)
 
-    def _is_elsewhere(self, store: Store, offset: Offset) -> bool:
+    def _is_replicated(self, store: Store, offset: Offset) -> bool:
         """Return True if an offset is durable on this unit and on all others of its chain."""
-        seat = store.standing.seat_of(offset)
-        if seat is None or len(seat.chain) < 2 or not _has(store, offset):
+        position_in_chain = store.standing.seat_of(offset)
+        if (
+            position_in_chain is None
+            or len(position_in_chain.chain) < 2
+            or not _has_durable(store, offset)
+        ):
             return False
-        for unit in seat.chain:
+        for unit in position_in_chain.chain:
             other = _store(self._world.units[unit.id - 1])
             if other is None or other.standing.incarnation != unit.incarnation:
                 return False
-            if not other.standing.serving or not _has(other, offset):
+            if not other.standing.serving or not _has_durable(other, offset):
                 return False
         return True
 
@@ -111,12 +115,12 @@ def _store(host: Host) -> Store | None:
     return process.core.store
 
 
-def _has(store: Store, offset: Offset) -> bool:
+def _has_durable(store: Store, offset: Offset) -> bool:
     sound = store.state(offset) in (State.DATA, State.JUNK)
     return sound and store.others_durable and not store.memory.pending(offset)
 
 
-def _matters(flipped: _Flipped) -> bool:
+def _is_in_use(flipped: _CorruptRecord) -> bool:
     """Return True if the unit is in the offset's chain, or is down and so might be.
 
     A unit that was removed from the chain may rejoin. The rebuild must then find the damage.
@@ -125,7 +129,7 @@ def _matters(flipped: _Flipped) -> bool:
     return store is None or store.standing.seat_of(flipped.offset) is not None
 
 
-def _is_healed(flipped: _Flipped) -> bool:
+def _is_repaired(flipped: _CorruptRecord) -> bool:
     """Return True if the record was replaced, trimmed or lost, or the flip hit only padding."""
     store = _store(flipped.host)
     if store is None:
@@ -133,10 +137,10 @@ def _is_healed(flipped: _Flipped) -> bool:
     offset, cell = flipped.offset, flipped.cell
     if store.state(offset) in (State.TRIMMED, State.LOST):
         return True
-    held = store.index.get(offset)
-    if held & ~STATE_MASK != cell & ~STATE_MASK:
+    current = store.index.get(offset)
+    if current & ~STATE_MASK != cell & ~STATE_MASK:
         return store.state(offset) is not State.DAMAGED
-    if held != cell:
+    if current != cell:
         return False
     place = cell_place(cell)
     data = flipped.host.disk.read(journal_name(place.serial), place.position, place.length)
@@ -150,16 +154,18 @@ def _is_healed(flipped: _Flipped) -> bool:
 async def _scrub(driver: Driver, host: Host) -> None:
     begun: ScrubIs | None = None
     while isinstance(process := host.process, UnitProcess):
-        own = process.identity
-        message = Scrub(driver.new_request(), own.unit, own.incarnation, start=begun is None)
+        identity = process.identity
+        message = Scrub(
+            driver.new_request(), identity.unit, identity.incarnation, start=begun is None
+        )
         try:
-            told = await driver.ask(host.address, message, _ASK_S)
+            reply = await driver.ask(host.address, message, _REQUEST_TIMEOUT_S)
         except UnansweredError:
             return
-        if not isinstance(told, ScrubIs):
+        if not isinstance(reply, ScrubIs):
             return
         if begun is None:
-            begun = told
-        if not told.running:
+            begun = reply
+        if not reply.running:
             return
         await driver.sleep(0.02)

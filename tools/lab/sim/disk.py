@@ -69,11 +69,11 @@ class _File:
     """
 
     content: bytearray = field(default_factory=bytearray)
-    platter_length: int = 0
+    durable_length: int = 0
     dirty: dict[int, bytes | None] = field(default_factory=dict)
     stuck: dict[int, bytes | None] = field(default_factory=dict)
 
-    def remember(self, position: int, length: int) -> None:
+    def mark_dirty(self, position: int, length: int) -> None:
         """Save the durable content of the sectors overlapping `[position, position + length)`."""
         for sector in range(position // SECTOR_BYTES, -(-(position + length) // SECTOR_BYTES)):
             if sector in self.dirty:
@@ -82,20 +82,20 @@ class _File:
                 self.dirty[sector] = self.stuck.pop(sector)
                 continue
             start = sector * SECTOR_BYTES
-            inside = start < self.platter_length
+            inside = start < self.durable_length
             self.dirty[sector] = (
                 bytes(self.content[start : start + SECTOR_BYTES]) if inside else None
             )
 
     def put(self, position: int, data: bytes) -> None:
-        self.remember(position, len(data))
+        self.mark_dirty(position, len(data))
         if position > len(self.content):
             self.content.extend(bytes(position - len(self.content)))
         self.content[position : position + len(data)] = data
 
     def synced(self) -> None:
         self.dirty.clear()
-        self.platter_length = len(self.content)
+        self.durable_length = len(self.content)
 
     def lose_power(self, rng: random.Random) -> int:
         """Revert a random subset of the unsynced sectors, and return how many were lost."""
@@ -107,14 +107,14 @@ class _File:
                 self._restore(sector, before)
                 lost += 1
         longest = len(self.content)
-        if longest > self.platter_length:
+        if longest > self.durable_length:
             length = rng.choice(
-                (self.platter_length, longest, rng.randint(self.platter_length, longest))
+                (self.durable_length, longest, rng.randint(self.durable_length, longest))
             )
             del self.content[length:]
         self.dirty.clear()
         self.stuck.clear()
-        self.platter_length = len(self.content)
+        self.durable_length = len(self.content)
         return lost
 
     def _restore(self, sector: int, before: bytes | None) -> None:
@@ -163,7 +163,7 @@ class SimDisk:
         self.before_operation: Callable[[str, str], None] | None = None
         self.counters = DiskCounters()
         self._files: dict[str, _File] = {}
-        self._platter_names: dict[str, _File] = {}
+        self._durable_names: dict[str, _File] = {}
         self._unsynced_names: list[_NameOperation] = []
         self._used_bytes = 0
         self._sync_errors: deque[int] = deque()
@@ -193,16 +193,16 @@ class SimDisk:
         file = self._files.get(name) or self._create(name)
         self.counters.writes += 1
         growth = position + len(data) - len(file.content)
-        room = self.free_bytes()
-        if growth > room:
+        free = self.free_bytes()
+        if growth > free:
             # Like pwrite, which writes what fits and fails only on the next call.
-            data = data[: max(0, len(data) - (growth - room))]
+            data = data[: max(0, len(data) - (growth - free))]
         if data:
             length = len(file.content)
             file.put(position, data)
             self._used_bytes += len(file.content) - length
             self.counters.bytes_written += len(data)
-        if growth > room:
+        if growth > free:
             raise self._no_space(name)
 
     def allocate(self, name: str, length: int, *, written: bool = True) -> None:
@@ -215,9 +215,9 @@ class SimDisk:
         file = old or self._create(name)
         self._used_bytes += length - len(file.content)
         # Sectors that were never written need no tracking: they read as zeros either way.
-        file.remember(0, min(len(file.content), length))
+        file.mark_dirty(0, min(len(file.content), length))
         file.content = bytearray(length)
-        file.platter_length = min(file.platter_length, length)
+        file.durable_length = min(file.durable_length, length)
 
     def sync(self, name: str) -> None:
         """Make the file's content durable, unless `fail_next_sync` has scheduled a failure."""
@@ -235,7 +235,7 @@ class SimDisk:
         """Make the folder's list of names durable."""
         self._begin("sync_folder", "")
         self.counters.folder_syncs += 1
-        self._platter_names = dict(self._files)
+        self._durable_names = dict(self._files)
         self._unsynced_names.clear()
 
     def rename(self, old: str, new: str) -> None:
@@ -279,13 +279,13 @@ class SimDisk:
         names = self._surviving_names(rng)
         for name in sorted(names):
             self.counters.sectors_lost += names[name].lose_power(rng)
-        self._settle(names)
+        self._replace_folder(names)
 
     def fail_next_sync(self, error: int = errno.EIO, times: int = 1) -> None:
         """Make the next `times` calls of `sync` raise OSError(error)."""
         self._sync_errors.extend([error] * times)
 
-    def mend(self) -> None:
+    def clear_sync_failures(self) -> None:
         """Cancel the failures scheduled by `fail_next_sync`."""
         self._sync_errors.clear()
 
@@ -301,11 +301,11 @@ class SimDisk:
     def restore(self, copy: FolderCopy) -> None:
         """Durably replace the folder's content with `copy`, as when restoring a backup."""
         restored = {name: _File(bytearray(data), len(data)) for name, data in copy.files.items()}
-        self._settle(restored)
+        self._replace_folder(restored)
 
     def wipe(self) -> None:
         """Durably remove all files, as when the disk is replaced."""
-        self._settle({})
+        self._replace_folder({})
 
     # Directory entries.
 
@@ -337,7 +337,7 @@ class SimDisk:
         Otherwise each creation and removal survives independently. The surviving renames are always
         a prefix of all renames, because file systems keep renames in order.
         """
-        names = dict(self._platter_names)
+        names = dict(self._durable_names)
         operations = self._unsynced_names
         kept = rng.randint(0, len(operations))
         in_order = rng.random() < 0.75
@@ -351,10 +351,10 @@ class SimDisk:
                 self.counters.names_lost += 1
         return names
 
-    def _settle(self, names: dict[str, _File]) -> None:
+    def _replace_folder(self, names: dict[str, _File]) -> None:
         """Make `names` the folder's content, in the page cache and on stable storage."""
         self._files = names
-        self._platter_names = dict(names)
+        self._durable_names = dict(names)
         self._unsynced_names.clear()
         self._sync_errors.clear()
         self._used_bytes = sum(len(file.content) for file in names.values())

@@ -61,22 +61,22 @@ class SimDiskWorker:
         self._rng = rng
         self.latency = latency
         self._on_fatal = on_fatal
-        self._lanes: tuple[deque[_Batch], deque[_Batch]] = (deque(), deque())
+        self._queues: tuple[deque[_Batch], deque[_Batch]] = (deque(), deque())
         self._stopped = False
         self._paused = False
-        self._held: list[Callable[[], None]] = []
+        self._deferred: list[Callable[[], None]] = []
         self._outside = contextvars.Context()
 
     def run(self, operations: Sequence[DiskOperation], done: Callable[[], None]) -> bool:
         """Execute `operations` in order, after those of earlier calls, then call `done`."""
-        self._submit(self._lanes[0], _Batch(operations, lambda _error: done()))
+        self._submit(self._queues[0], _Batch(operations, lambda _error: done()))
         return False
 
     def background(
         self, operations: Sequence[DiskOperation], done: Callable[[OSError | None], None]
     ) -> None:
         """Like `run`, but in a separate queue. An error ends the batch and is passed to `done`."""
-        self._submit(self._lanes[1], _Batch(operations, done))
+        self._submit(self._queues[1], _Batch(operations, done))
 
     def fetch(
         self,
@@ -105,9 +105,9 @@ class SimDiskWorker:
     def stop(self) -> None:
         """Stop immediately. No further operation runs and no callback is called."""
         self._stopped = True
-        for lane in self._lanes:
-            lane.clear()
-        self._held.clear()
+        for queue in self._queues:
+            queue.clear()
+        self._deferred.clear()
 
     def pause(self) -> None:
         """Defer every step that becomes due, like the threads of a process under SIGSTOP."""
@@ -116,50 +116,50 @@ class SimDiskWorker:
     def resume(self) -> None:
         """Resume after `pause`, and run the deferred steps in order."""
         self._paused = False
-        held, self._held = self._held, []
-        for step in held:
+        deferred, self._deferred = self._deferred, []
+        for step in deferred:
             self._after(0.0, step)
 
-    def _submit(self, lane: deque[_Batch], batch: _Batch) -> None:
+    def _submit(self, queue: deque[_Batch], batch: _Batch) -> None:
         if self._stopped:
             return
-        lane.append(batch)
-        if len(lane) == 1:
-            self._begin(lane)
+        queue.append(batch)
+        if len(queue) == 1:
+            self._begin(queue)
 
-    def _begin(self, lane: deque[_Batch]) -> None:
+    def _begin(self, queue: deque[_Batch]) -> None:
         """Schedule the queue's next operation, or the completion of an empty batch."""
-        batch = lane[0]
+        batch = queue[0]
         seconds = 0.0
         if batch.next < len(batch.operations):
             seconds = self._seconds(batch.operations[batch.next])
-        self._after(seconds, lambda: self._step(lane))
+        self._after(seconds, lambda: self._step(queue))
 
-    def _step(self, lane: deque[_Batch]) -> None:
-        batch = lane[0]
+    def _step(self, queue: deque[_Batch]) -> None:
+        batch = queue[0]
         error: OSError | None = None
         if batch.next < len(batch.operations):
             try:
                 execute(self._disk, batch.operations[batch.next])
             except Crashed as crash:
-                self._die(crash)
+                self._fail(crash)
                 return
             except OSError as failure:
-                if lane is self._lanes[0]:
-                    self._die(failure)
+                if queue is self._queues[0]:
+                    self._fail(failure)
                     return
                 error = failure
             batch.next += 1
         if error is None and batch.next < len(batch.operations):
-            self._begin(lane)
+            self._begin(queue)
             return
-        lane.popleft()
+        queue.popleft()
         # Schedule before calling `done`, which may submit more: a queue must have only one timer.
-        if lane:
-            self._begin(lane)
+        if queue:
+            self._begin(queue)
         batch.done(error)
 
-    def _die(self, cause: OSError | Crashed) -> None:
+    def _fail(self, cause: OSError | Crashed) -> None:
         self.stop()
         self._on_fatal(cause)
 
@@ -168,7 +168,7 @@ class SimDiskWorker:
             if self._stopped:
                 return
             if self._paused:
-                self._held.append(step)
+                self._deferred.append(step)
                 return
             step()
 

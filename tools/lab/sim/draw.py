@@ -22,12 +22,12 @@ from corfu.types import SyncMode
 from .disk_worker import DiskLatency
 from .network import NetworkSettings
 from .options import (
-    FIRST_KINDS,
+    BASE_KINDS,
+    EXTRA_KINDS,
     GATEWAY_KINDS,
     GROUP_KINDS,
     KEY_STEPS,
     KEYS,
-    LATER_KINDS,
     OUTAGE_KINDS,
     RESTORE_KINDS,
     Options,
@@ -38,13 +38,13 @@ ROT_SHARE = 0.35
 GOALS = ("drain", "replace", "add_chain", "abandon")
 """Operator goals that concern units and chains."""
 
-MEMBER_GOALS = ("replace_replica", "transfer")
+REPLICA_GOALS = ("replace_replica", "transfer")
 """Operator goals that concern sequencer replicas."""
 
 GOAL_SHARE = 0.12
 """Fraction of the seeds with operator goals."""
 
-MEMBER_SHARE = 0.08
+REPLICA_GOAL_SHARE = 0.08
 """Fraction of the seeds in which replicas are replaced."""
 
 LONG_SHARE = 0.005
@@ -60,7 +60,7 @@ LIVENESS_SHARE = 0.05
 """Fraction of the seeds in which clients must make progress with a minority stopped."""
 
 
-SPREAD_SHARE = 0.5
+FAN_OUT_SHARE = 0.5
 """Fraction of the seeds in which clients use fan-out writes."""
 
 SHARED_SHARE = 0.5
@@ -153,29 +153,29 @@ def with_groups(options: Options, seed: int) -> Options:
 
 def draw_without_streams(seed: int) -> Options:
     """Return the options of a seed without streams, groups or keys."""
-    options = _with_restores(seed, _with_knobs(seed, _with_length(seed, draw_first(seed))))
+    options = _with_restores(seed, _with_settings(seed, _with_length(seed, draw_base(seed))))
     options = _with_outages(seed, options)
     rng = random.Random(f"parallel-{seed}")  # noqa: S311
     options = replace(options, parallel_persist=rng.random() < PARALLEL_SHARE)
     shared = random.Random(f"hosts-{seed}").random() < SHARED_SHARE  # noqa: S311
-    return _with_spreads(seed, replace(options, shared_hosts=shared))
+    return _with_fan_out(seed, replace(options, shared_hosts=shared))
 
 
-def draw_first(seed: int) -> Options:
+def draw_base(seed: int) -> Options:
     """Return a seed's base options, before run length and process settings are drawn."""
     rng = random.Random(f"options-{seed}")  # noqa: S311 - a repeatable run is the point
-    stormy = rng.random() < 0.8
+    unreliable = rng.random() < 0.8
     network = NetworkSettings(
-        loss=rng.choice((0.0, 0.001, 0.02, 0.1)) if stormy else 0.0,
-        duplicate=rng.choice((0.0, 0.01, 0.1)) if stormy else 0.0,
+        loss=rng.choice((0.0, 0.001, 0.02, 0.1)) if unreliable else 0.0,
+        duplicate=rng.choice((0.0, 0.01, 0.1)) if unreliable else 0.0,
         delay_s_max=rng.choice((200e-6, 1e-3, 20e-3)),
-        long_delay=rng.choice((0.0, 0.001, 0.01)) if stormy else 0.0,
+        long_delay=rng.choice((0.0, 0.001, 0.01)) if unreliable else 0.0,
         long_delay_s_max=rng.choice((3.0, 20.0)),
         corrupt=rng.choice((0.0, 0.005)),
         truncate=rng.choice((0.0, 0.005)),
     )
-    trims_much = random.Random(f"trims-{seed}").random() < 0.2  # noqa: S311 - repeatable, too
-    every = FIRST_KINDS
+    trims_often = random.Random(f"trims-{seed}").random() < 0.2  # noqa: S311 - repeatable, too
+    every = BASE_KINDS
     kinds = every if rng.random() < 0.5 else tuple(rng.sample(every, rng.randint(1, 4)))
     options = Options(
         replicas=rng.choice((1, 3, 3, 3, 5)),
@@ -199,16 +199,16 @@ def draw_first(seed: int) -> Options:
         boot_grace_s=rng.choice((3.0, 30.0)),
         sync=rng.choice((SyncMode.ALWAYS,) * 5 + (SyncMode.OS,)),
         # With frequent trims, nearly every rebuild and failover overlaps with one.
-        trim_clients=1.0 if trims_much else 0.4,
-        trim_share=0.9 if trims_much else 0.2,
+        trim_clients=1.0 if trims_often else 0.4,
+        trim_share=0.9 if trims_often else 0.2,
     )
-    return _with_members(seed, _with_goals(seed, _with_rot(seed, options)))
+    return _with_replica_goals(seed, _with_goals(seed, _with_rot(seed, options)))
 
 
-def _with_spreads(seed: int, options: Options) -> Options:
+def _with_fan_out(seed: int, options: Options) -> Options:
     """Enable fan-out writes for some seeds."""
     rng = random.Random(f"spreads-{seed}")  # noqa: S311
-    if rng.random() >= SPREAD_SHARE:
+    if rng.random() >= FAN_OUT_SHARE:
         return options
     return replace(
         options, spread_share=rng.choice((0.5, 1.0)), older_share=rng.choice((0.0, 0.0, 0.2))
@@ -242,29 +242,29 @@ def _with_length(seed: int, options: Options) -> Options:
     )
 
 
-def _with_knobs(seed: int, options: Options) -> Options:
+def _with_settings(seed: int, options: Options) -> Options:
     """Draw the extra fault kinds and the settings of clients, units and replicas."""
     rng = random.Random(f"knobs-{seed}")  # noqa: S311
-    later: tuple[str, ...] = LATER_KINDS if set(FIRST_KINDS) <= set(options.kinds) else ()
-    if not later and rng.random() < 0.5:
-        later = tuple(rng.sample(LATER_KINDS, rng.randint(1, 3)))
+    extra: tuple[str, ...] = EXTRA_KINDS if set(BASE_KINDS) <= set(options.kinds) else ()
+    if not extra and rng.random() < 0.5:
+        extra = tuple(rng.sample(EXTRA_KINDS, rng.randint(1, 3)))
     return replace(
         options,
-        kinds=(*options.kinds, *later),
+        kinds=(*options.kinds, *extra),
         cancel_share=rng.choice((0.0, 0.05, 0.3)),
         visits=rng.random() < 0.3,
         minority_stops=rng.random() < LIVENESS_SHARE,
-        client=_client_knobs(rng) if rng.random() < 0.5 else ClientSettings(),
-        unit=_unit_knobs(rng) if rng.random() < 0.5 else UnitSettings(),
-        sequencer=_sequencer_knobs(rng) if rng.random() < 0.5 else SequencerSettings(),
+        client=_client_settings(rng) if rng.random() < 0.5 else ClientSettings(),
+        unit=_unit_settings(rng) if rng.random() < 0.5 else UnitSettings(),
+        sequencer=_sequencer_settings(rng) if rng.random() < 0.5 else SequencerSettings(),
     )
 
 
 def _with_restores(seed: int, options: Options) -> Options:
     """Let some seeds restore a unit's folder from backups."""
     rng = random.Random(f"restores-{seed}")  # noqa: S311
-    forbidden = options.goals or options.minority_stops or options.units_per_chain == 1
-    if forbidden or rng.random() >= RESTORE_SHARE:
+    ineligible = options.goals or options.minority_stops or options.units_per_chain == 1
+    if ineligible or rng.random() >= RESTORE_SHARE:
         return options
     # Avoid false failure detection: a few lost probes must not remove the only other copy.
     sequencer = structs.replace(options.sequencer, unit_dead_s=3.0)
@@ -283,7 +283,7 @@ def _with_outages(seed: int, options: Options) -> Options:
     )  # fmt: skip
 
 
-def _client_knobs(rng: random.Random) -> ClientSettings:
+def _client_settings(rng: random.Random) -> ClientSettings:
     return ClientSettings(
         linger_s=rng.choice((0.0, 0.01)),
         gather_s=rng.choice((0.0, 0.005, 0.05)),
@@ -305,7 +305,7 @@ def _client_knobs(rng: random.Random) -> ClientSettings:
     )
 
 
-def _unit_knobs(rng: random.Random) -> UnitSettings:
+def _unit_settings(rng: random.Random) -> UnitSettings:
     return UnitSettings(
         loads_max=rng.choice((1, 64)),
         names_loaded_max=rng.choice((HELD_MAX, 65536)),
@@ -319,7 +319,7 @@ def _unit_knobs(rng: random.Random) -> UnitSettings:
     )
 
 
-def _sequencer_knobs(rng: random.Random) -> SequencerSettings:
+def _sequencer_settings(rng: random.Random) -> SequencerSettings:
     return SequencerSettings(
         probe_s=rng.choice((0.2, 0.25)),
         unit_dead_s=rng.choice((0.5, 1.0, 3.0)),
@@ -357,17 +357,17 @@ def _with_goals(seed: int, options: Options) -> Options:
     return with_goals(options, seed, tuple(rng.sample(GOALS, rng.randint(1, len(GOALS)))))
 
 
-def _with_members(seed: int, options: Options) -> Options:
+def _with_replica_goals(seed: int, options: Options) -> Options:
     """Enable replica replacement for some seeds."""
     rng = random.Random(f"members-{seed}")  # noqa: S311
-    return options if rng.random() >= MEMBER_SHARE else with_members(options)
+    return options if rng.random() >= REPLICA_GOAL_SHARE else with_replica_goals(options)
 
 
-def with_members(options: Options) -> Options:
+def with_replica_goals(options: Options) -> Options:
     """Return the options with an operator who replaces replicas and transfers leadership."""
     if options.replicas == 1:
         return options
-    return replace(options, goals=(*options.goals, *MEMBER_GOALS), settle_s=2 * options.settle_s)
+    return replace(options, goals=(*options.goals, *REPLICA_GOALS), settle_s=2 * options.settle_s)
 
 
 def with_goals(options: Options, seed: int, goals: tuple[str, ...]) -> Options:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine
 
 from .world import Host, World
 
-Step = Callable[[random.Random], Coroutine[object, object, None]]
+FaultFunction = Callable[[random.Random], Coroutine[object, object, None]]
 """Coroutine function that injects one fault and undoes it, using the given random generator."""
 
 

@@ -26,7 +26,7 @@ from .loop import ProcessTasks
 from .world import World
 
 PORT = 9092
-TRIP_S = 0.0001
+DELAY_S = 0.0001
 """One-way delay from a client to its gateway."""
 
 
@@ -48,8 +48,8 @@ class GatewayHost:
         self.group: ProcessTasks | None = None
         self.address: Address | None = None
         """Address of the gateway's log client in the simulated network."""
-        self.lines: dict[Line, None] = {}
-        self.on_books: Callable[[Books], None] = lambda books: None
+        self.connections: dict[SimConnection, None] = {}
+        self.on_broker: Callable[[Books], None] = lambda broker: None
         """Hook called with the broker of each new process, before the broker runs."""
         self._starts = 0
 
@@ -72,7 +72,7 @@ class GatewayHost:
         log, _ = world.open_client(ordered=False)
         self.address = world.client_addresses[-1]
         await log.open()
-        books = Books(
+        broker = Books(
             log,
             self.name,
             PORT,
@@ -80,8 +80,8 @@ class GatewayHost:
             wall_ms=lambda: int(world.loop.now * 1000),
             settings=self.settings,
         )
-        self.on_books(books)
-        self.gateway = Gateway(books, self.defaults, SaslSettings(MECHANISMS, world.entropy))
+        self.on_broker(broker)
+        self.gateway = Gateway(broker, self.defaults, SaslSettings(MECHANISMS, world.entropy))
         await self.gateway.run()
 
     def _ended(self, task: asyncio.Task[None]) -> None:
@@ -107,8 +107,8 @@ class GatewayHost:
             self.resume()
             self.group.kill()
             self.group = self.gateway = None
-            for line in list(self.lines):
-                line.close()
+            for client in list(self.connections):
+                client.close()
 
     def pause(self) -> None:
         """Pause the process, as with SIGSTOP."""
@@ -124,16 +124,18 @@ class GatewayHost:
             self.group.resume()
             self.world.network.resume(self.address)
 
-    def connect(self, client_id: str = "client", role: Role | None = Role.ADMIN) -> Line:
+    def connect(self, client_id: str = "client", role: Role | None = Role.ADMIN) -> SimConnection:
         """Open a connection whose initial role is `role`, or raise ConnectionRefusedError."""
         if self.group is None or self.gateway is None or not self.serves:
             raise ConnectionRefusedError(self.name)
-        line = Line(self.group.run(self.gateway.connect, role), self.group, client_id)
-        self.lines = {each: None for each in (*self.lines, line) if not each.is_closing()}
-        return line
+        client = SimConnection(self.group.run(self.gateway.connect, role), self.group, client_id)
+        self.connections = {
+            each: None for each in (*self.connections, client) if not each.is_closing()
+        }
+        return client
 
 
-class Line(asyncio.Transport):
+class SimConnection(asyncio.Transport):
     """Simulated TCP connection from a Kafka client to a gateway.
 
     The client calls `ask`, `send` and `close`. The gateway uses the `asyncio.Transport` methods.
@@ -146,7 +148,7 @@ class Line(asyncio.Transport):
         self._client_id = client_id
         self._loop = asyncio.get_running_loop()
         self._sent = bytearray()
-        self._asked: deque[tuple[int, type[Request], int, asyncio.Future[Any]]] = deque()
+        self._pending: deque[tuple[int, type[Request], int, asyncio.Future[Any]]] = deque()
         self._count = 0
         self._reading = True
         self._closed = False
@@ -158,16 +160,16 @@ class Line(asyncio.Transport):
         The future yields the response (None for acks=0) or raises ConnectionResetError.
         """
         version = request.versions[1] if version is None else version
-        answer = self._loop.create_future()
+        response = self._loop.create_future()
         self._count += 1
         if self._closed:
-            answer.set_exception(ConnectionResetError())
+            response.set_exception(ConnectionResetError())
         elif isinstance(request, ProduceRequest) and request.acks == 0:
-            answer.set_result(None)
+            response.set_result(None)
         else:
-            self._asked.append((self._count, type(request), version, answer))
+            self._pending.append((self._count, type(request), version, response))
         self.send(wire.write_request(request, version, self._count, self._client_id))
-        return answer
+        return response
 
     def send(self, data: bytes) -> None:
         """Send raw bytes to the gateway."""
@@ -180,9 +182,9 @@ class Line(asyncio.Transport):
         if not self._closed:
             self._closed = True
             self._at_gateway(self._end)
-            for *_, answer in self._asked:
-                if not answer.done():
-                    answer.set_exception(ConnectionResetError())
+            for *_, response in self._pending:
+                if not response.done():
+                    response.set_exception(ConnectionResetError())
 
     abort = close
 
@@ -205,14 +207,14 @@ class Line(asyncio.Transport):
         while rest:
             end = 4 + int.from_bytes(rest[:4])
             frame, rest = rest[4:end], rest[end:]
-            number, kind, version, answer = self._asked.popleft()
+            number, kind, version, response = self._pending.popleft()
             if int.from_bytes(frame[:4]) != number:
                 raise RuleBroken(f"the answer to request {number} is another one's")
-            if not answer.done():
-                answer.set_result(wire.read_response(kind, version, frame))
+            if not response.done():
+                response.set_result(wire.read_response(kind, version, frame))
 
     def _at_gateway(self, call: Callable[[], None]) -> None:
-        self._loop.call_later(TRIP_S, call, context=self._process.context.copy())
+        self._loop.call_later(DELAY_S, call, context=self._process.context.copy())
 
     def _deliver(self) -> None:
         while self._sent and self._reading:

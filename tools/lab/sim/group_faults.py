@@ -8,19 +8,19 @@ from contextlib import suppress
 
 from corfu.errors import UnavailableError
 
-from .faults import Step
-from .groups import STAGES, Groups
+from .faults import FaultFunction
+from .groups import STAGES, SimulatedGroups
 
 
 class GroupFaults:
     """Faults of group members, and admin actions on groups. Method names are fault names."""
 
-    def __init__(self, groups: Groups) -> None:
+    def __init__(self, groups: SimulatedGroups) -> None:
         self._groups = groups
         self._world = groups.world
         self._dead_s = groups.world.options.member_dead_s
 
-    def kinds(self) -> dict[str, Step]:
+    def kinds(self) -> dict[str, FaultFunction]:
         """Return the fault functions by name."""
         steps = (
             self.member_stops,
@@ -39,13 +39,13 @@ class GroupFaults:
         """Stop a member gracefully, then start a replacement."""
         rng.choice(self._groups.members).stop()
         await asyncio.sleep(self._absence_s(rng))
-        self._groups.refill()
+        self._groups.replace_ended()
 
     async def member_killed(self, rng: random.Random) -> None:
         """Kill a member, then start a replacement."""
         rng.choice(self._groups.members).kill()
         await asyncio.sleep(self._absence_s(rng))
-        self._groups.refill()
+        self._groups.replace_ended()
 
     async def member_frozen(self, rng: random.Random) -> None:
         """Pause and resume a member, as with SIGSTOP and SIGCONT."""
@@ -85,14 +85,14 @@ class GroupFaults:
         member = rng.choice(groups.members)
         rng.choice((member.stop, member.stop, member.kill))()
         if rng.random() < 0.5:
-            groups.refill()
+            groups.replace_ended()
         try:
             async with asyncio.timeout(self._dead_s + 0.5):
                 await groups.reached(stage)
         except TimeoutError:
             return
         finally:
-            groups.refill()
+            groups.replace_ended()
         if not (leaders := world.leaders()):
             return
         leader, how = rng.choice(leaders), rng.choice(("kill", "pause", "isolate"))

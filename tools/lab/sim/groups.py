@@ -59,10 +59,10 @@ STAGES = ("heir waits", "owner asked", "let go", "proposed", "chosen", "heir tol
 A handover after a lease expiry starts at "proposed". The strings appear in traces and reports.
 """
 
-_PROPOSAL_LOOK_S = 0.0005
+_PROPOSAL_POLL_S = 0.0005
 
 
-def wrong_change(old: RangeTable, new: RangeTable, *, by_reset: bool) -> str | None:
+def check_range_change(old: RangeTable, new: RangeTable, *, by_reset: bool) -> str | None:
     """Return the rule violated by a command that changed `old` into `new`, or None."""
     edges = [(0, 0), *(run[:2] for run in new.ranges), (GROUP_SLOTS, math.inf)]
     if not all(left[1] == right[0] < right[1] for left, right in pairwise(edges)):
@@ -70,7 +70,7 @@ def wrong_change(old: RangeTable, new: RangeTable, *, by_reset: bool) -> str | N
     if new.fence < max(old.fence, *(run.fence for run in new.ranges)):
         return f"fence: the group's highest is only {new.fence}"
     for slot in sorted({run.first for run in (*old.ranges, *new.ranges)}):
-        was, now = _run_at(old, slot), _run_at(new, slot)
+        was, now = _range_at(old, slot), _range_at(new, slot)
         is_new = now.fence > old.fence
         if now.fence < was.fence or (now.member != was.member and not is_new):
             return f"fence: {was} has become {now}"
@@ -79,18 +79,18 @@ def wrong_change(old: RangeTable, new: RangeTable, *, by_reset: bool) -> str | N
     return None
 
 
-def _run_at(table: RangeTable, slot: int) -> OwnedRange:
+def _range_at(table: RangeTable, slot: int) -> OwnedRange:
     return next(run for run in table.ranges if slot < run.end)
 
 
-def _hands_over(value: bytes) -> bool:
+def _is_handover(value: bytes) -> bool:
     command = decode(value)
     return isinstance(command, ChangeRanges) and any(
         each.new_owner and each.member for each in command.updates
     )
 
 
-class Groups:
+class SimulatedGroups:
     """Runs the consumer group members of a simulation and checks each chosen ownership change.
 
     Attributes:
@@ -112,7 +112,7 @@ class Groups:
         self._all: dict[str, MemberHost] = {}
         self._stages = {stage: asyncio.Event() for stage in STAGES}
         self._overseer: Overseer | None = None
-        world.on_chosen = self._chosen
+        world.on_chosen = self._on_chosen
 
     @property
     def leases_hold(self) -> bool:
@@ -121,17 +121,17 @@ class Groups:
 
     def begin(self) -> None:
         """Start all members."""
-        self.members = [self._new(seat) for seat in range(self.world.options.members)]
+        self.members = [self._new_member(index) for index in range(self.world.options.members)]
 
-    def refill(self) -> None:
+    def replace_ended(self) -> None:
         """Replace every member that was killed or stopped."""
-        for seat, member in enumerate(self.members):
+        for index, member in enumerate(self.members):
             if member.ended:
-                self.members[seat] = self._new(seat)
+                self.members[index] = self._new_member(index)
 
     async def finish(self) -> None:
         """After healing, wait until the groups have processed every record, then stop members."""
-        self.refill()
+        self.replace_ended()
         for name in self.names:
             await (await self.overseer()).caught_up(name)
         for member in self.members:
@@ -155,8 +155,8 @@ class Groups:
     async def reached(self, stage: str) -> None:
         """Wait until the next handover reaches one of `STAGES`."""
         if stage == "proposed":
-            while not any(map(_proposes_hand_over, self.world.leaders())):  # noqa: ASYNC110
-                await asyncio.sleep(_PROPOSAL_LOOK_S)
+            while not any(map(_proposes_handover, self.world.leaders())):  # noqa: ASYNC110
+                await asyncio.sleep(_PROPOSAL_POLL_S)
             return
         self._stages[stage].clear()
         await self._stages[stage].wait()
@@ -167,25 +167,27 @@ class Groups:
             member = self._all[operation.client]
             self.done_by[operation.group, operation.place] = member, operation.fence
 
-    def _new(self, seat: int) -> MemberHost:
+    def _new_member(self, index: int) -> MemberHost:
         name = f"member{len(self._all) + 1}"
-        self._all[name] = MemberHost(self, name, self.names[seat % len(self.names)])
+        self._all[name] = MemberHost(self, name, self.names[index % len(self.names)])
         return self._all[name]
 
-    def _chosen(self, slot: Slot, value: bytes, directory: Directory) -> None:
+    def _on_chosen(self, slot: Slot, value: bytes, directory: Directory) -> None:
         for name in self.names:
             found = find_group(directory, name)
             table = found and RangeTable.load(directory, found[0])
             if not table or table == self.tables.get(name):
                 continue
             by_reset = isinstance(decode(value), ResetRanges)
-            if problem := wrong_change(self.tables.get(name, table), table, by_reset=by_reset):
+            if problem := check_range_change(
+                self.tables.get(name, table), table, by_reset=by_reset
+            ):
                 self.world.fail(RuleBroken(f"{problem}, at slot {slot} of the Paxos log"))
             self.tables[name] = table
             if by_reset:
                 self.reset_fences[name] = table.fence
                 self.world.note(name, f"is reset, fence {table.fence}")
-            elif _hands_over(value):
+            elif _is_handover(value):
                 self.reach("chosen")
                 self.world.note(name, f"slots change hands, fence {table.fence}")
             runs = tuple((run.first, run.fence, place_of(run.cursor)) for run in table.ranges)
@@ -193,11 +195,11 @@ class Groups:
             self.recorder.keep(Cursors(now, now, f"Paxos slot {slot}", name, runs))
 
 
-def _proposes_hand_over(leader: Host) -> bool:
+def _proposes_handover(leader: Host) -> bool:
     assert isinstance(leader.process, ReplicaProcess)
     group = leader.process.core.paxos
     vote = group._context.acceptor.accepted.get(Slot(group.applied + 1))
-    return vote is not None and _hands_over(vote[1])
+    return vote is not None and _is_handover(vote[1])
 
 
 class MemberHost(HeartbeatRunner):
@@ -207,7 +209,7 @@ class MemberHost(HeartbeatRunner):
     independently. Leases use true time. The timer clock stops while the machine is suspended.
     """
 
-    def __init__(self, groups: Groups, name: str, group: str) -> None:
+    def __init__(self, groups: SimulatedGroups, name: str, group: str) -> None:
         world = self._world = groups.world
         super().__init__(lambda: world.loop.now, name)
         self.ended = False
@@ -217,12 +219,18 @@ class MemberHost(HeartbeatRunner):
         self._groups = groups
         self._group = group
         self._id = NO_MEMBER
-        self._heard: GroupHeartbeatReply | None = None
+        self._last_reply: GroupHeartbeatReply | None = None
         self._lease_until = -math.inf
-        self._has_lapsed = self._has_left = False
-        self._let_go: dict[RangeCursor, None] = {}
+        self._lease_expired = self._has_left = False
+        self._released: dict[RangeCursor, None] = {}
         self._workload = MemberWorkload(
-            name, group, self._open, groups.recorder, world.options.member, world.seed, self._handed
+            name,
+            group,
+            self._open,
+            groups.recorder,
+            world.options.member,
+            world.seed,
+            self._check_delivery,
         )
         world.note(name, f"starts in group {group}")
         self.task = self.tasks.run(lambda: world.loop.create_task(self._workload.run(), name=name))
@@ -261,15 +269,15 @@ class MemberHost(HeartbeatRunner):
             for address in self.addresses:
                 world.network.resume(address)
 
-    async def run(self, talk: HeartbeatTask, cluster: Cluster) -> None:
+    async def run(self, heartbeat_loop: HeartbeatTask, cluster: Cluster) -> None:
         """Run the heartbeat loop over a separate, observed connection to the leader."""
         driver = self._world.open_driver(None, self._world.client_key(self._role()))
         self.addresses.append(self._world.client_addresses[-1])
         driver.link.cluster = self._world.cluster
-        own = _Overheard(driver, cluster, self)
+        own = _ObservedCluster(driver, cluster, self)
         try:
             await own.open(cluster.settings.timeout_s)
-            await talk(own)
+            await heartbeat_loop(own)
         finally:
             own.close()
             driver.stop()
@@ -287,62 +295,66 @@ class MemberHost(HeartbeatRunner):
             await log.close()
             raise
 
-    def says(self, word: GroupHeartbeat) -> None:
+    def on_heartbeat(self, heartbeat: GroupHeartbeat) -> None:
         """Record a heartbeat that is about to be sent."""
-        self._id = word.member
-        self._let_go |= dict.fromkeys(word.released)
-        if word.released:
+        self._id = heartbeat.member
+        self._released |= dict.fromkeys(heartbeat.released)
+        if heartbeat.released:
             self._groups.reach("let go")
 
-    def hears(self, word: GroupHeartbeat, sent: float, heard: GroupHeartbeatReply) -> None:
+    def on_reply(self, heartbeat: GroupHeartbeat, sent: float, reply: GroupHeartbeatReply) -> None:
         """Record the reply to a heartbeat that was sent at time `sent`."""
-        before, self._heard = self._heard, heard
-        self._has_lapsed |= before is not None and self._world.loop.now >= self._lease_until
-        self._has_left = word.leaving and not heard.ranges
+        before, self._last_reply = self._last_reply, reply
+        self._lease_expired |= before is not None and self._world.loop.now >= self._lease_until
+        self._has_left = heartbeat.leaving and not reply.ranges
         self._lease_until = sent + LEASE_SHARE * self._world.options.member_dead_s + 1e-3
-        first, end = heard.target
-        if any(run.first < first or end < run.end for run in heard.ranges):
+        first, end = reply.target
+        if any(run.first < first or end < run.end for run in reply.ranges):
             self._groups.reach("owner asked")
-        elif _slot_count(heard) < end - first:
+        elif _slot_count(reply) < end - first:
             self._groups.reach("heir waits")
-        if before is not None and _slot_count(heard) > _slot_count(before):
+        if before is not None and _slot_count(reply) > _slot_count(before):
             self._groups.reach("heir told")
 
     @property
-    def has_lapsed(self) -> bool:
+    def lease_expired(self) -> bool:
         """Whether a lease of this member ever expired. Only then may its records be redelivered."""
-        return self._has_lapsed or (
+        return self._lease_expired or (
             not self._has_left and self._world.loop.now >= self._lease_until
         )
 
-    def _handed(self, record: StreamRecord) -> None:
-        if broken := self._broken_by(record):
+    def _check_delivery(self, record: StreamRecord) -> None:
+        if violation := self._find_violation(record):
             what = f"{self.label} hands out {record.position} (slot {record.slot})"
             self._world.fail(
-                RuleBroken(f"{broken[0]}: {what} at {self._world.loop.now:.6f}, {broken[1]}")
+                RuleBroken(f"{violation[0]}: {what} at {self._world.loop.now:.6f}, {violation[1]}")
             )
 
-    def _broken_by(self, record: StreamRecord) -> tuple[str, str] | None:
+    def _find_violation(self, record: StreamRecord) -> tuple[str, str] | None:
         groups, slot, fence = self._groups, record.slot, record.fence or 0
         if self._world.loop.now >= self._lease_until:
             return "lease", f"but its lease ended at {self._lease_until:.6f}"
-        if any(run.first <= slot < run.end and fence <= run.fence for run in self._let_go):
+        if any(run.first <= slot < run.end and fence <= run.fence for run in self._released):
             return "fence", f"but has let go of it under fence {fence}"
         if not groups.leases_hold:
             return None
-        if (run := _run_at(groups.tables[self._group], slot)).member != self._id:
+        if (run := _range_at(groups.tables[self._group], slot)).member != self._id:
             return "lease", f"which is another's: {run}"
-        doer, old = groups.done_by.get((self._group, place_of(record.position)), (None, 0))
-        if doer is not None and not doer.has_lapsed and old >= groups.reset_fences[self._group]:
-            return "cursor", f"though {doer.label} has done it, and has never lost its lease"
+        processor, old = groups.done_by.get((self._group, place_of(record.position)), (None, 0))
+        if (
+            processor is not None
+            and not processor.lease_expired
+            and old >= groups.reset_fences[self._group]
+        ):
+            return "cursor", f"though {processor.label} has done it, and has never lost its lease"
         return None
 
 
-def _slot_count(heard: GroupHeartbeatReply) -> int:
-    return sum(run.end - run.first for run in heard.ranges)
+def _slot_count(reply: GroupHeartbeatReply) -> int:
+    return sum(run.end - run.first for run in reply.ranges)
 
 
-class _Overheard(Cluster):
+class _ObservedCluster(Cluster):
     """Cluster connection that reports heartbeats and their replies to a `MemberHost`."""
 
     def __init__(self, driver: Driver, like: Cluster, host: MemberHost) -> None:
@@ -360,8 +372,8 @@ class _Overheard(Cluster):
     ) -> Message:
         sent = self._host._world.loop.now
         if isinstance(message, GroupHeartbeat):
-            self._host.says(message)
+            self._host.on_heartbeat(message)
         answer = await super().ask_leader(message, deadline, doing, budget_s, ask=ask)
         if isinstance(message, GroupHeartbeat) and isinstance(answer, GroupHeartbeatReply):
-            self._host.hears(message, sent, answer)
+            self._host.on_reply(message, sent, answer)
         return answer

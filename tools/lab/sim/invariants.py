@@ -10,7 +10,7 @@ from corfu.types import (
     Offset,
 )
 
-NEVER_SAID = (
+VIOLATION_MESSAGES = (
     "ALARM: CONFLICT",
     "ALARM: a second, different layout",
     "another value is proposed than was chosen",
@@ -18,23 +18,23 @@ NEVER_SAID = (
 )
 """Log messages that a process emits only on a protocol violation, whatever the faults."""
 
-LOST_STATE = "it has lost state"
+LOST_STATE_MESSAGE = "it has lost state"
 """Log message about a unit that has lost data. Only a replaced disk can explain it."""
 
 
-def tells_of_broken_rule(text: str, *, disks_stay: bool) -> bool:
+def reports_violation(text: str, *, disks_intact: bool) -> bool:
     """Return True if a line of a process's log reports a protocol violation.
 
     Args:
         text: The log line.
         disks_intact: Whether acknowledged entries are synced and no disk was wiped so far.
     """
-    never = (*NEVER_SAID, LOST_STATE) if disks_stay else NEVER_SAID
-    return any(words in text for words in never)
+    forbidden = (*VIOLATION_MESSAGES, LOST_STATE_MESSAGE) if disks_intact else VIOLATION_MESSAGES
+    return any(message in text for message in forbidden)
 
 
 def unit_without_mark(
-    mark: Offset, epochs: Iterable[Epoch], standings: Sequence[tuple[str, Standing]]
+    mark: Offset, epochs: Iterable[Epoch], unit_states: Sequence[tuple[str, Standing]]
 ) -> str | None:
     """Describe a unit of the newest epoch that lacks an acknowledged trim mark, or return None.
 
@@ -45,11 +45,11 @@ def unit_without_mark(
         epochs: The active epochs known to the replicas.
         unit_states: Name and state of each unit.
     """
-    newest = max([*epochs, *(standing.sealed for _, standing in standings)])
-    for name, standing in standings:
-        serves = standing.sealed == newest and standing.serving and standing.seats
-        if serves and standing.trim_mark < mark:
-            return f"{name} has the mark {standing.trim_mark}, though a trim has returned {mark}"
+    newest = max([*epochs, *(state.sealed for _, state in unit_states)])
+    for name, state in unit_states:
+        serves = state.sealed == newest and state.serving and state.seats
+        if serves and state.trim_mark < mark:
+            return f"{name} has the mark {state.trim_mark}, though a trim has returned {mark}"
     return None
 
 

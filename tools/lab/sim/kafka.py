@@ -29,12 +29,12 @@ from corfu.gateway.state.partitions import ALL_PRODUCERS
 from corfu.labels import BATCH_COPY, batch_labels
 from corfu.tools.lab.history.operations import FinalLog
 
-from .faults import Step
+from .faults import FaultFunction
 from .gateways import GatewayHost
 from .groups import LEASE_SHARE
 from .invariants import RuleBroken
-from .kafka_clients import EARLIEST, KEYS, LATEST, PARTITIONS, TOPIC, Client, Told, at_last
-from .kafka_transactions import Counting
+from .kafka_clients import EARLIEST, KEYS, LATEST, PARTITIONS, TOPIC, Client, Observations, retry
+from .kafka_transactions import CounterWorkload
 from .world import Host, World
 
 RULES = {
@@ -58,7 +58,7 @@ RULES = {
 _RESTART_S = 0.5
 
 
-class Gateways:
+class SimulatedGateways:
     """Runs the gateways and Kafka clients of a simulation, and provides the gateway faults."""
 
     def __init__(self, world: World) -> None:
@@ -75,9 +75,9 @@ class Gateways:
         names = [f"gateway{n}" for n in range(1, world.options.gateways + 1)]
         self.hosts = [GatewayHost(world, name, settings) for name in names]
         for host in self.hosts:
-            host.on_books = self._watch
-        self.told = Told(world)
-        self._counting = Counting(self.hosts) if world.options.transactions else None
+            host.on_broker = self._watch
+        self.observed = Observations(world)
+        self._counting = CounterWorkload(self.hosts) if world.options.transactions else None
         self._digests: dict[tuple[int, int], int] = {}
         self._fences: dict[int, list[int]] = {}
         """Slot fences of each era, as of the highest offset that any gateway has applied."""
@@ -94,7 +94,7 @@ class Gateways:
         create = partial(self._client("admin").create, TOPIC, Code.TOPIC_ALREADY_EXISTS)
         try:
             async with asyncio.timeout(self._world.options.settle_s):
-                await at_last(create)
+                await retry(create)
         except TimeoutError:
             self._world.check()
             raise RuleBroken("liveness: no gateway made the topic") from None
@@ -102,7 +102,7 @@ class Gateways:
         programs = [*[Client.producing, Client.consuming] * 2, Client.watching, Client.remaking]
         for number, program in enumerate(programs):
             self.launch(f"{program.__name__}{number}", program)
-        self.launch("native", partial(_appending, log))
+        self.launch("native", partial(_append_natively, log))
         if self._counting is not None:
             await self._counting.begin(self._client("admin"), self.launch)
 
@@ -125,7 +125,7 @@ class Gateways:
         self._world.check()
         client = self._client("last")
         for partition in PARTITIONS:
-            self._fetched += await at_last(partial(_read_whole, client, partition))
+            self._fetched += await retry(partial(_read_partition, client, partition))
         async with await self._world.client()[0].open() as log:
             records = log.scan(streams=[TOPIC], on_lost="skip")
             self._scanned = [record.data or b"" async for record in records]
@@ -140,9 +140,9 @@ class Gateways:
 
     def check(self, final: FinalLog) -> None:
         """Compare the final reads with the responses that clients got, or raise RuleBroken."""
-        world, told = self._world, self.told
+        world, observed = self._world, self.observed
         fetched, scanned = Counter(self._fetched), Counter(self._scanned)
-        if told.has_jumped:
+        if observed.has_jumped:
             world.count("offsets jump")
         # Only the lease hides a fenced batch from native readers, and it needs accurate clocks.
         leases_held = (
@@ -152,15 +152,17 @@ class Gateways:
             self._counting.check(final, leases_held=leases_held)
         if final.lost:
             return
-        if not final.trimmed_below and (told.has_jumped or len(fetched) != told.ends.total()):
-            raise RuleBroken(f"dense: {len(fetched)} records, but the ends are {told.ends}")
-        missed, more = list(fetched - scanned), list(scanned - fetched)
-        told.expect(not missed, f"native: only Kafka's readers get {missed[:3]}")
+        if not final.trimmed_below and (
+            observed.has_jumped or len(fetched) != observed.ends.total()
+        ):
+            raise RuleBroken(f"dense: {len(fetched)} records, but the ends are {observed.ends}")
+        missed, extra = list(fetched - scanned), list(scanned - fetched)
+        observed.expect(not missed, f"native: only Kafka's readers get {missed[:3]}")
         if leases_held:
-            told.expect(not more, f"native: native readers get {more[:3]} once more")
+            observed.expect(not extra, f"native: native readers get {extra[:3]} once more")
 
     def _client(self, name: str) -> Client:
-        self._clients.append(Client(name, self.hosts, self.told))
+        self._clients.append(Client(name, self.hosts, self.observed))
         return self._clients[-1]
 
     async def _supervise(self) -> None:
@@ -173,41 +175,43 @@ class Gateways:
 
     # Checks of the gateway state.
 
-    def _watch(self, books: Books) -> None:
+    def _watch(self, broker: Books) -> None:
         def audit(applied: Applied) -> None:
-            see_jump()
-            if broken := self._broken_by(books.ledger, applied):
-                where = f"at offset {applied.value.offset} of {books.host}"
-                self._world.fail(RuleBroken(f"{broken}, {where}"))
+            detect_jump()
+            if violation := self._find_violation(broker.ledger, applied):
+                where = f"at offset {applied.value.offset} of {broker.host}"
+                self._world.fail(RuleBroken(f"{violation}, {where}"))
 
-        def see_jump(*_slots: object) -> None:
-            topic = books.ledger.topic(TOPIC)
-            self.told.has_jumped |= bool(topic and topic.partitions[0].forgotten == ALL_PRODUCERS)
+        def detect_jump(*_slots: object) -> None:
+            topic = broker.ledger.topic(TOPIC)
+            self.observed.has_jumped |= bool(
+                topic and topic.partitions[0].forgotten == ALL_PRODUCERS
+            )
 
-        books.on_applied.append(audit)
-        books.on_slots.append(see_jump)
+        broker.on_applied.append(audit)
+        broker.on_slots.append(detect_jump)
 
-    def _broken_by(self, ledger: Ledger, applied: Applied) -> str | None:
-        place, digest = (ledger.era, ledger.at), xxhash.xxh3_64_intdigest(ledger.pack())
+    def _find_violation(self, state: Ledger, applied: Applied) -> str | None:
+        place, digest = (state.era, state.at), xxhash.xxh3_64_intdigest(state.pack())
         if place in self._digests:
             return None if self._digests[place] == digest else "ledger: another gateway's differs"
         self._digests[place] = digest
-        before = self._fences.get(ledger.era, [0] * len(ledger.fences))
+        before = self._fences.get(state.era, [0] * len(state.fences))
         if any(isinstance(note, Claimed) for note in applied.notes):
-            self._fences[ledger.era] = list(ledger.fences)
-            if any(map(lt, ledger.fences, before)):
+            self._fences[state.era] = list(state.fences)
+            if any(map(lt, state.fences, before)):
                 return "claim: a fence has fallen"
-        for slot, fence in _counted_under(ledger, applied):
+        for slot, fence in _applied_fences(state, applied):
             if fence < before[slot]:
                 return f"claim: fence {fence} counts behind {before[slot]}"
-        for name, group in ledger.groups.named.items():
-            if not group.commits.keys() <= ledger.topics.keys():
+        for name, group in state.groups.named.items():
+            if not group.commits.keys() <= state.topics.keys():
                 return f"deleted: {name} has commits for a topic that is gone"
         return None
 
     # Faults.
 
-    def kinds(self) -> dict[str, Step]:
+    def kinds(self) -> dict[str, FaultFunction]:
         """Return the fault functions by name."""
         steps = (
             self.gateway_stops,
@@ -269,8 +273,8 @@ class Gateways:
 
     async def connections_reset(self, rng: random.Random) -> None:
         """Reset a gateway's connections, so that clients retry requests still in progress."""
-        for line in list((await self._busy_host(rng)).lines):
-            line.close()
+        for connection in list((await self._busy_host(rng)).connections):
+            connection.close()
 
     async def _block(self, rng: random.Random, others: list[Host]) -> None:
         if (address := (await self._busy_host(rng)).address) is not None:
@@ -302,19 +306,23 @@ def _absence_s(rng: random.Random) -> float:
     return rng.uniform(*rng.choice(((0, 0.5), (1.5, 3.2), (3.2, 5))))
 
 
-def _counted_under(ledger: Ledger, applied: Applied) -> list[tuple[int, int]]:
+def _applied_fences(state: Ledger, applied: Applied) -> list[tuple[int, int]]:
     """Return the hash slot and fence of each batch or command of an entry that took effect."""
     if applied.notes:
         notes = zip(map(decode_note, applied.value.records), applied.verdicts, strict=True)
-        return [(e.slot, e.fence) for e, said in notes if e.slot is not None and said is not FENCED]
+        return [
+            (e.slot, e.fence) for e, result in notes if e.slot is not None and result is not FENCED
+        ]
     return [
-        (ledger.topics[label.generation].slot(label.partition), label.fence)
-        for label, said in zip(batch_labels(applied.value.headers), applied.verdicts, strict=False)
-        if not isinstance(said, Code) and not label.flags & BATCH_COPY
+        (state.topics[label.generation].slot(label.partition), label.fence)
+        for label, result in zip(
+            batch_labels(applied.value.headers), applied.verdicts, strict=False
+        )
+        if not isinstance(result, Code) and not label.flags & BATCH_COPY
     ]
 
 
-async def _appending(log: LogClient, client: Client) -> None:
+async def _append_natively(log: LogClient, client: Client) -> None:
     """Append to the topic through the native API.
 
     Each record has its own producer name, because the outcome of an append may stay unknown.
@@ -329,17 +337,17 @@ async def _appending(log: LogClient, client: Client) -> None:
             await asyncio.sleep(client.rng.uniform(0, 0.3))
 
 
-async def _read_whole(client: Client, partition: int) -> list[bytes]:
+async def _read_partition(client: Client, partition: int) -> list[bytes]:
     """Read a partition to its end, check the order of each producer, and return the records."""
     await client.committed(partition)
     offset, end = await client.offset(partition, EARLIEST), await client.offset(partition, LATEST)
     names: list[bytes] = []
     while offset < end:
-        more, offset = await client.fetch(partition, offset)
+        extra, offset = await client.fetch(partition, offset)
         names += more
     last: dict[bytes, int] = {}
     for name in names:
         producer, number = name.split(b"-")
-        client.told.expect(int(number) > last.get(producer, -1), f"order: {name!r} comes late")
+        client.observed.expect(int(number) > last.get(producer, -1), f"order: {name!r} comes late")
         last[producer] = int(number)
     return names

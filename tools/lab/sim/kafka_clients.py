@@ -16,7 +16,7 @@ from corfu.batches import BATCH_HEAD_BYTES, make_batch, open_batch
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.state.errors import Code
 
-from .gateways import GatewayHost, Line
+from .gateways import GatewayHost, SimConnection
 from .invariants import RuleBroken
 from .world import World
 
@@ -30,8 +30,8 @@ KEYS = (b"f", b"a", b"b")
 PARTITIONS = range(len(KEYS))
 EARLIEST, LATEST = -2, -1
 
-_ANSWER_S = 1.5
-_PAUSE_S = 0.2
+_RESPONSE_TIMEOUT_S = 1.5
+_BACKOFF_S = 0.2
 _SESSION_MS, _REBALANCE_MS = 6000, 1000
 
 _RETRIED = (
@@ -49,7 +49,7 @@ Target = tuple[str, int] | str | None
 """Destination of a request: a partition's leader, a group's coordinator, or any gateway."""
 
 
-class Again(Exception):  # noqa: N818 - a turn of a client's loop
+class RetriableError(Exception):  # noqa: N818 - a turn of a client's loop
     """A request got no response or a retriable error. The client must look up the gateway again."""
 
 
@@ -59,7 +59,7 @@ class _Commit(NamedTuple):
 
 
 @dataclass(slots=True)
-class Told:
+class Observations:
     """Everything that clients have observed about `TOPIC` and `GROUP`.
 
     The data of each record is a unique name.
@@ -91,23 +91,23 @@ class Told:
         self.expect(before == place, f"once: {name!r} is at {before} and {place}")
         self.ends[partition] = max(self.ends[partition], offset + 1)
 
-    def expect(self, holds: bool, broken: str) -> None:
+    def expect(self, condition: bool, message: str) -> None:
         """Raise RuleBroken with `message` unless `condition` is true or offsets have jumped."""
-        if not (holds or self.has_jumped):
-            raise RuleBroken(broken)
+        if not (condition or self.has_jumped):
+            raise RuleBroken(message)
 
 
 class Client:
     """Simulated Kafka client, with a cached connection to each leader and coordinator."""
 
-    def __init__(self, name: str, hosts: Sequence[GatewayHost], told: Told) -> None:
+    def __init__(self, name: str, hosts: Sequence[GatewayHost], observed: Observations) -> None:
         self.name = name
-        self.told = told
-        self.rng = random.Random(f"{name}-{told.world.seed}")  # noqa: S311
+        self.observed = observed
+        self.rng = random.Random(f"{name}-{observed.world.seed}")  # noqa: S311
         self.ends = False
         """Set to make the client finish its work in progress and stop."""
         self._hosts = {host.name: host for host in hosts}
-        self._lines: dict[Target, Line] = {}
+        self._connections: dict[Target, SimConnection] = {}
         self._numbers = itertools.count()
 
     async def ask(
@@ -117,32 +117,32 @@ class Client:
         part: Callable[[Any], Any] = lambda response: response,
         *,
         allowed: Sequence[Code] = (),
-        wait_s: float = _ANSWER_S,
+        wait_s: float = _RESPONSE_TIMEOUT_S,
         version: int | None = None,
     ) -> list[Any]:
         """Pipeline the requests and return a `part` of each response, or raise RetriableError.
 
         An error code that is neither `allowed` nor retried by real clients is a rule violation.
         """
-        answers: list[asyncio.Future[Any]] = []
+        futures: list[asyncio.Future[Any]] = []
         try:
-            if target not in self._lines:
-                self._lines[target] = self._hosts[await self._find(target)].connect(self.name)
-            answers = [self._lines[target].ask(request, version) for request in requests]
+            if target not in self._connections:
+                self._connections[target] = self._hosts[await self._find(target)].connect(self.name)
+            futures = [self._connections[target].ask(request, version) for request in requests]
             async with asyncio.timeout(wait_s):
-                parts = [part(each) for each in await asyncio.gather(*answers)]
+                parts = [part(each) for each in await asyncio.gather(*futures)]
             codes = [e.error_code for e in parts if e.error_code not in (Code.NONE, *allowed)]
             if not codes:
                 return parts
             what = f"{type(requests[0]).__name__} of {self.name} gets {codes[0].name}"
-            self.told.expect(codes[0] in _RETRIED, f"answer: {what}")
+            self.observed.expect(codes[0] in _RETRIED, f"answer: {what}")
         except (ConnectionError, TimeoutError):
-            for answer in answers:
+            for answer in futures:
                 answer.cancel()
-        if (line := self._lines.pop(target, None)) is not None:
-            line.close()
-        await asyncio.sleep(_PAUSE_S)
-        raise Again
+        if (connection := self._connections.pop(target, None)) is not None:
+            connection.close()
+        await asyncio.sleep(_BACKOFF_S)
+        raise RetriableError
 
     async def _find(self, target: Target) -> str:
         if target is None:
@@ -173,14 +173,14 @@ class Client:
         kind = m.ProduceRequest
         parts = [kind.Partition(partition, memoryview(batch)) for batch in batches]
         requests = [kind(None, -1, 30_000, [kind.Topic(topic, [each])]) for each in parts]
-        answers = await self.ask(
+        futures = await self.ask(
             (topic, partition), requests, lambda r: r.responses[0].partition_responses[0]
         )
-        return [each.base_offset for each in answers]
+        return [each.base_offset for each in futures]
 
     async def offset(self, partition: int, which: int, topic: str = TOPIC) -> int:
         """Return a partition's `EARLIEST` or `LATEST` offset."""
-        kind, known = m.ListOffsetsRequest, self.told.ends[partition]
+        kind, known = m.ListOffsetsRequest, self.observed.ends[partition]
         request = kind(topics=[kind.Topic(topic, [kind.Partition(partition, timestamp=which)])])
         (found,) = await self.ask(
             (topic, partition), [request], lambda r: r.topics[0].partitions[0], wait_s=5
@@ -188,7 +188,7 @@ class Client:
         if (topic, which) == (TOPIC, LATEST):
             if found.offset < known:
                 raise RuleBroken(f"end: {partition} ends at {found.offset}, after {known} was told")
-            self.told.ends[partition] = max(self.told.ends[partition], found.offset)
+            self.observed.ends[partition] = max(self.observed.ends[partition], found.offset)
         return int(found.offset)
 
     async def fetch(self, partition: int, offset: int) -> tuple[list[bytes], int]:
@@ -213,7 +213,7 @@ class Client:
             if records and first > offset:
                 raise RuleBroken(f"dense: a fetch of {partition} goes from {offset} to {first}")
             for at, record in enumerate(records, first):
-                self.told.record(partition, at, record.data or b"")
+                self.observed.record(partition, at, record.data or b"")
                 if record.key != KEYS[partition]:
                     raise RuleBroken(f"key: {record.key!r} is in partition {partition}")
             names += [record.data or b"" for record in records[offset - first :]]
@@ -224,10 +224,10 @@ class Client:
         self, group: str, topic: str, partition: int, offset: int, member: tuple[int, str]
     ) -> Code:
         """Commit as `member` (generation, id). Return NONE, or the reason why it must rejoin."""
-        kind, told, mark = m.OffsetCommitRequest, self.told, self._new_name().decode()
-        asked = kind.Partition(partition, offset, committed_metadata=mark)
-        began, newest = told.world.loop.now, told.generation
-        told.commits[mark] = _Commit(began)
+        kind, observed, metadata = m.OffsetCommitRequest, self.observed, self._new_name().decode()
+        asked = kind.Partition(partition, offset, committed_metadata=metadata)
+        began, newest = observed.world.loop.now, observed.generation
+        observed.commits[metadata] = _Commit(began)
         (found,) = await self.ask(
             group,
             [kind(group, *member, topics=[kind.Topic(topic, [asked])])],
@@ -235,22 +235,22 @@ class Client:
             allowed=_REJOIN if group == GROUP else [Code.UNKNOWN_TOPIC_OR_PARTITION],
         )
         if found.error_code:
-            del told.commits[mark]
+            del observed.commits[metadata]
         elif group == GROUP:
-            told.expect(member[0] >= newest, f"commit: {member} commits in generation {newest}")
-            told.commits[mark] = _Commit(began, told.world.loop.now)
-            told.committed_at[partition] = max(began, told.committed_at.get(partition, 0))
+            observed.expect(member[0] >= newest, f"commit: {member} commits in generation {newest}")
+            observed.commits[metadata] = _Commit(began, observed.world.loop.now)
+            observed.committed_at[partition] = max(began, observed.committed_at.get(partition, 0))
         return Code(found.error_code)
 
     async def committed(self, partition: int, group: str = GROUP, topic: str = TOPIC) -> int:
         """Return a group's committed offset, or -1 if it has none."""
-        kind, newest = m.OffsetFetchRequest, self.told.committed_at.get(partition, 0)
+        kind, newest = m.OffsetFetchRequest, self.observed.committed_at.get(partition, 0)
         request = kind([kind.Group(group, topics=[kind.Topic(topic, [partition])])])
         (answer,) = await self.ask(group, [request], lambda r: r.groups[0], wait_s=5)
         found = answer.topics[0].partitions[0]
-        commit = self.told.commits.get(found.metadata or "")
+        commit = self.observed.commits.get(found.metadata or "")
         is_newest = group != GROUP or (commit is not None and commit.ended >= newest)
-        self.told.expect(is_newest, f"commit: {found} was refused, or replaced by a later one")
+        self.observed.expect(is_newest, f"commit: {found} was refused, or replaced by a later one")
         return int(found.committed_offset)
 
     # Workloads.
@@ -258,35 +258,35 @@ class Client:
     async def producing(self) -> None:
         """Run an idempotent producer with up to five batches in flight per partition."""
         while not self.ends:
-            with suppress(Again):
+            with suppress(RetriableError):
                 (own,) = await self.ask(None, [m.InitProducerIdRequest()])
-                await asyncio.gather(*(self._feed(n, own.producer_id) for n in PARTITIONS))
+                await asyncio.gather(*(self._produce_to(n, own.producer_id) for n in PARTITIONS))
 
-    async def _feed(self, partition: int, producer: int) -> None:
-        epoch, sequence, gap_s = 0, 0, self.told.world.options.produce_gap_s
-        flying: deque[tuple[list[bytes], bytes]] = deque()
-        while flying or not self.ends:
-            for _ in range(0 if flying else self.rng.choice((1, 1, 2, 5))):
+    async def _produce_to(self, partition: int, producer: int) -> None:
+        epoch, sequence, gap_s = 0, 0, self.observed.world.options.produce_gap_s
+        in_flight: deque[tuple[list[bytes], bytes]] = deque()
+        while in_flight or not self.ends:
+            for _ in range(0 if in_flight else self.rng.choice((1, 1, 2, 5))):
                 names = [self._new_name() for _ in range(self.rng.randint(1, 4))]
                 records = [(KEYS[partition], name, (), 0) for name in names]
                 batch = make_batch(records, producer=producer, epoch=epoch, sequence=sequence)
-                flying.append((names, batch))
+                in_flight.append((names, batch))
                 sequence += len(names)
-            with suppress(Again):
-                for first in await self.produce(TOPIC, partition, [each for _, each in flying]):
-                    for offset, name in enumerate(flying.popleft()[0], first):
-                        self.told.record(partition, offset, name)
+            with suppress(RetriableError):
+                for first in await self.produce(TOPIC, partition, [each for _, each in in_flight]):
+                    for offset, name in enumerate(in_flight.popleft()[0], first):
+                        self.observed.record(partition, offset, name)
                 await asyncio.sleep(self.rng.expovariate(1 / gap_s))
-            if self.told.has_jumped and flying:
+            if self.observed.has_jumped and in_flight:
                 # Like a real producer whose sequence state the broker has lost.
                 epoch, sequence = epoch + 1, 0
-                flying.clear()
+                in_flight.clear()
 
     async def consuming(self) -> None:
         """Run a member of `GROUP` that resumes from the committed offsets and commits."""
         member = ""
         while not self.ends:
-            with suppress(Again):
+            with suppress(RetriableError):
                 kind = m.JoinGroupRequest
                 join = kind(GROUP, _SESSION_MS, _REBALANCE_MS, member, None, "own")
                 join.protocols = [kind.Protocol("turns")]
@@ -299,20 +299,20 @@ class Client:
 
     async def _consume(self, joined: m.JoinGroupResponse) -> None:
         kind, member = m.SyncGroupRequest, (joined.generation_id, joined.member_id)
-        shares = [
+        assignments = [
             kind.Assignment(each.member_id, bytes(PARTITIONS[turn :: len(joined.members)]))
             for turn, each in enumerate(joined.members)
         ]
-        sync = kind(GROUP, *member, None, "own", "turns", shares)
+        sync = kind(GROUP, *member, None, "own", "turns", assignments)
         (synced,) = await self.ask(GROUP, [sync], allowed=_REJOIN)
         code, positions = synced.error_code, dict[int, int]()
         if not code:
-            self.told.generation = max(self.told.generation, joined.generation_id)
+            self.observed.generation = max(self.observed.generation, joined.generation_id)
         while not (code or self.ends):
-            await asyncio.sleep(self.rng.uniform(0, 2 * _PAUSE_S))
-            with suppress(Again):
-                beat = m.HeartbeatRequest(GROUP, *member)
-                code = (await self.ask(GROUP, [beat], allowed=_REJOIN))[0].error_code
+            await asyncio.sleep(self.rng.uniform(0, 2 * _BACKOFF_S))
+            with suppress(RetriableError):
+                heartbeat = m.HeartbeatRequest(GROUP, *member)
+                code = (await self.ask(GROUP, [heartbeat], allowed=_REJOIN))[0].error_code
                 if synced.assignment:
                     n = self.rng.choice(synced.assignment)
                     if n not in positions:
@@ -323,8 +323,8 @@ class Client:
     async def watching(self) -> None:
         """Query lag like a monitoring tool, and fetch from random offsets, also mid-batch."""
         while not self.ends:
-            await asyncio.sleep(self.rng.uniform(0, 3 * _PAUSE_S))
-            with suppress(Again):
+            await asyncio.sleep(self.rng.uniform(0, 3 * _BACKOFF_S))
+            with suppress(RetriableError):
                 partition = self.rng.choice(PARTITIONS)
                 await self.committed(partition)
                 end = await self.offset(partition, LATEST)
@@ -334,18 +334,20 @@ class Client:
         """Repeatedly delete a topic while an offset commit is in flight, then recreate it."""
         while not self.ends:
             # Use a new name each time: a request that got no response may still take effect.
-            topic, nobody = self._new_name().decode(), (-1, "")
-            with suppress(Again):
+            topic, no_member = self._new_name().decode(), (-1, "")
+            with suppress(RetriableError):
                 await self.create(topic)
                 await self.produce(topic, 0, [make_batch([(None, b"old", (), 0)])])
-                await self.commit(topic, topic, 0, 1, nobody)
+                await self.commit(topic, topic, 0, 1, no_member)
                 delete = m.DeleteTopicsRequest([m.DeleteTopicsRequest.Topic(topic)], 10_000)
                 await asyncio.gather(
                     self.ask(None, [delete], lambda r: r.responses[0]), self._commit_soon(topic)
                 )
                 await self.create(topic)
                 found = await self.offset(0, LATEST, topic), await self.committed(0, topic, topic)
-                self.told.expect(found == (0, -1), f"deleted: {topic} is made again with {found}")
+                self.observed.expect(
+                    found == (0, -1), f"deleted: {topic} is made again with {found}"
+                )
             await asyncio.sleep(self.rng.uniform(0, 2))
 
     async def _commit_soon(self, topic: str) -> None:
@@ -356,10 +358,10 @@ class Client:
         return f"{self.name}-{next(self._numbers)}".encode()
 
 
-async def at_last(work: Callable[[], Awaitable[T]]) -> T:
+async def retry(work: Callable[[], Awaitable[T]]) -> T:
     """Call `work` until it does not raise RetriableError, and return its result."""
     while True:
-        with suppress(Again):
+        with suppress(RetriableError):
             return await work()
 
 

@@ -24,20 +24,20 @@ from corfu.tools.lab.history.operations import FinalLog
 
 from .gateways import GatewayHost
 from .invariants import RuleBroken
-from .kafka_clients import EARLIEST, LATEST, PARTITIONS, Client, Target, at_last, batches_of
+from .kafka_clients import EARLIEST, LATEST, PARTITIONS, Client, Target, batches_of, retry
 
 TOPIC = "counts"
 NAMES = {1: "first", 2: "second"}
 """Transactional id, also used as group id, for each version of the transaction protocol."""
 
-_FIRST_VERSIONS = {m.ProduceRequest: 9, m.TxnOffsetCommitRequest: 3, m.EndTxnRequest: 3}
-_OVER = (Code.PRODUCER_FENCED, Code.INVALID_PRODUCER_EPOCH, Code.INVALID_TXN_STATE)
-_FORGOTTEN = (Code.INVALID_PRODUCER_ID_MAPPING, Code.OUT_OF_ORDER_SEQUENCE_NUMBER)
+_V1_REQUEST_VERSIONS = {m.ProduceRequest: 9, m.TxnOffsetCommitRequest: 3, m.EndTxnRequest: 3}
+_FENCED_CODES = (Code.PRODUCER_FENCED, Code.INVALID_PRODUCER_EPOCH, Code.INVALID_TXN_STATE)
+_STATE_LOST_CODES = (Code.INVALID_PRODUCER_ID_MAPPING, Code.OUT_OF_ORDER_SEQUENCE_NUMBER)
 _CONTROL = 0x20
 _READ_S = 20.0
 
 
-class Fenced(Exception):  # noqa: N818
+class FencedError(Exception):  # noqa: N818
     """Another producer has taken over the transactional id, or the transaction timed out."""
 
 
@@ -51,15 +51,15 @@ class Producer:
 
     async def start(self, timeout_ms: int = 60_000) -> None:
         """Take over the transactional id with InitProducerId."""
-        told = await self._ask(self.name, m.InitProducerIdRequest(self.name, timeout_ms))
-        self.by = told.producer_id, told.producer_epoch
+        response = await self._ask(self.name, m.InitProducerIdRequest(self.name, timeout_ms))
+        self.by = response.producer_id, response.producer_epoch
 
     async def write(self, partition: int, data: bytes) -> int:
         """Write a record and return its offset."""
         if self.version == 1:
             add = m.AddPartitionsToTxnRequest
             request = add(self.name, *self.by, [add.Topic(TOPIC, [partition])])
-            await self._ask(self.name, request, _announced)
+            await self._ask(self.name, request, _added_partition)
         kind, (producer, epoch) = m.ProduceRequest, self.by
         sequence = self._sequences[producer, epoch, partition]
         self._sequences[producer, epoch, partition] += 1
@@ -71,14 +71,14 @@ class Producer:
             is_transactional=True,
         )
         topics = [kind.Topic(TOPIC, [kind.Partition(partition, memoryview(batch))])]
-        told = await self._ask(
+        response = await self._ask(
             (TOPIC, partition),
             kind(self.name, -1, 30_000, topics),
             lambda r: r.responses[0].partition_responses[0],
         )
-        return int(told.base_offset)
+        return int(response.base_offset)
 
-    async def hold(self, offset: int) -> None:
+    async def commit_offset(self, offset: int) -> None:
         """Add an offset commit to the transaction, for the group named after the id."""
         if self.version == 1:
             await self._ask(self.name, m.AddOffsetsToTxnRequest(self.name, *self.by, self.name))
@@ -89,37 +89,39 @@ class Producer:
 
     async def end(self, *, commits: bool) -> None:
         """Commit or abort the transaction."""
-        told = await self._ask(self.name, m.EndTxnRequest(self.name, *self.by, commits))
+        response = await self._ask(self.name, m.EndTxnRequest(self.name, *self.by, commits))
         if self.version == 2:
-            self.by = told.producer_id, told.producer_epoch
+            self.by = response.producer_id, response.producer_epoch
 
     async def _ask(
         self, target: Target, request: m.Request, part: Callable[[Any], Any] = lambda r: r
     ) -> Any:
-        version = _FIRST_VERSIONS.get(type(request)) if self.version == 1 else None
-        ask = partial(self.client.ask, allowed=_OVER + _FORGOTTEN, version=version)
-        (told,) = await at_last(lambda: ask(target, [request], part))
-        if code := told.error_code:
-            self.client.told.expect(code in _OVER, f"answer: {self.client.name} gets {code.name}")
-            raise Fenced(code.name)
-        return told
+        version = _V1_REQUEST_VERSIONS.get(type(request)) if self.version == 1 else None
+        ask = partial(self.client.ask, allowed=_FENCED_CODES + _STATE_LOST_CODES, version=version)
+        (response,) = await retry(lambda: ask(target, [request], part))
+        if code := response.error_code:
+            self.client.told.expect(
+                code in _FENCED_CODES, f"answer: {self.client.name} gets {code.name}"
+            )
+            raise FencedError(code.name)
+        return response
 
 
-class _Verdict(NamedTuple):
+class _PartitionResult(NamedTuple):
     error_code: Code
 
 
-def _announced(response: m.AddPartitionsToTxnResponse) -> _Verdict:
+def _added_partition(response: m.AddPartitionsToTxnResponse) -> _PartitionResult:
     (topic,) = response.results_by_topic_v3_and_below
-    return _Verdict(topic.results_by_partition[0].partition_error_code)
+    return _PartitionResult(topic.results_by_partition[0].partition_error_code)
 
 
 async def stable_offset(client: Client, group: str) -> int | None:
     """Return a group's offset (0 at first), or None while a transaction has one pending."""
     kind = m.OffsetFetchRequest
     request = kind([kind.Group(group, topics=[kind.Topic(TOPIC, [0])])], require_stable=True)
-    (told,) = await at_last(lambda: client.ask(group, [request], lambda r: r.groups[0], wait_s=5))
-    found = told.topics[0].partitions[0]
+    (response,) = await retry(lambda: client.ask(group, [request], lambda r: r.groups[0], wait_s=5))
+    found = response.topics[0].partitions[0]
     return None if found.error_code else max(0, int(found.committed_offset))
 
 
@@ -131,19 +133,19 @@ async def read_committed(client: Client, partition: int, offset: int = 0) -> dic
         size = client.rng.choice((1, 500, 1 << 20))
         asked = kind.Partition(partition, fetch_offset=offset, partition_max_bytes=size)
         request = kind(isolation_level=1, topics=[kind.Topic(TOPIC, [asked])])
-        (told,) = await at_last(partial(ask, [request], lambda r: r.responses[0].partitions[0]))
-        if told.error_code:
-            offset = await at_last(partial(client.offset, partition, EARLIEST, TOPIC))
+        (response,) = await retry(partial(ask, [request], lambda r: r.responses[0].partitions[0]))
+        if response.error_code:
+            offset = await retry(partial(client.offset, partition, EARLIEST, TOPIC))
             continue
-        aborted = {(e.first_offset, e.producer_id) for e in told.aborted_transactions or ()}
-        for first, end, batch in batches_of(b"".join(told.records)):
+        aborted = {(e.first_offset, e.producer_id) for e in response.aborted_transactions or ()}
+        for first, end, batch in batches_of(b"".join(response.records)):
             offset, producer = end, int.from_bytes(batch[43:51])
             begun = {each for each in aborted if each[0] < end and each[1] == producer}
             if batch[22] & _CONTROL:
                 aborted -= begun
             elif not begun and len(batch) > BATCH_HEAD_BYTES:
                 found |= {at: each.data or b"" for at, each in enumerate(open_batch(batch), first)}
-        if offset >= told.last_stable_offset:
+        if offset >= response.last_stable_offset:
             return found
 
 
@@ -151,7 +153,7 @@ def _is_copying(host: GatewayHost) -> bool:
     return host.gateway is not None and bool(host.gateway.books.ledger.transactions.uncopied)
 
 
-class Counting:
+class CounterWorkload:
     """Runs the counter workload and checks its results.
 
     The data of each record is `<id> <count> <client>-<attempt>`.
@@ -159,7 +161,7 @@ class Counting:
 
     def __init__(self, hosts: Sequence[GatewayHost]) -> None:
         self._hosts = hosts
-        self._asked: set[bytes] = set()
+        self._commit_requested: set[bytes] = set()
         self._committed: set[bytes] = set()
         """Records whose commit was acknowledged, or that a consumer received."""
         self._counts: dict[str, int | None] = {}
@@ -170,7 +172,7 @@ class Counting:
         self, admin: Client, launch: Callable[[str, Callable[[Client], Awaitable[None]]], None]
     ) -> None:
         """Create the topic and `launch` the producers and a reader."""
-        await at_last(partial(admin.create, TOPIC, Code.TOPIC_ALREADY_EXISTS))
+        await retry(partial(admin.create, TOPIC, Code.TOPIC_ALREADY_EXISTS))
         for number, version in enumerate([*NAMES] * 2):
             launch(f"counting{number}", partial(self._counting, version))
         launch("reading", self._reading)
@@ -180,7 +182,7 @@ class Counting:
         producer = Producer(client, NAMES[version], version)
         rng, attempts = client.rng, itertools.count()
         while not client.ends:
-            with suppress(Fenced):
+            with suppress(FencedError):
                 await producer.start(rng.choice((300, 60_000)))
                 count = await stable_offset(client, producer.name)
                 while count is not None and not client.ends:
@@ -193,10 +195,10 @@ class Counting:
         for partition in PARTITIONS:
             await producer.write(partition, record)
             await asyncio.sleep(rng.expovariate(10))
-        await producer.hold(count + 1)
+        await producer.commit_offset(count + 1)
         commits = rng.random() < 0.7
         if commits:
-            self._asked.add(record)
+            self._commit_requested.add(record)
         await producer.end(commits=commits)
         if commits:
             self._committed.add(record)
@@ -209,7 +211,7 @@ class Counting:
             await self._read(client, client.rng.choice(PARTITIONS), client.rng.randint(1, 12))
 
     async def _read(self, client: Client, partition: int, newest: int | None) -> list[bytes]:
-        end = await at_last(partial(client.offset, partition, LATEST, TOPIC))
+        end = await retry(partial(client.offset, partition, LATEST, TOPIC))
         start = max(0, end - newest) if newest else 0
         found: dict[int, bytes] | None = None
         while found is None:
@@ -219,8 +221,8 @@ class Counting:
             except TimeoutError:
                 # A gateway that has lost the list of aborted transactions must refuse forever.
                 found = {} if "lost chain" in client.told.world.faults else None
-        if unasked := sorted({*found.values()} - self._asked):
-            raise RuleBroken(f"aborted: a consumer gets {unasked[:3]}")
+        if uncommitted := sorted({*found.values()} - self._commit_requested):
+            raise RuleBroken(f"aborted: a consumer gets {uncommitted[:3]}")
         self._committed.update(found.values())
         return list(found.values())
 
@@ -237,20 +239,20 @@ class Counting:
 
     def check(self, final: FinalLog, *, leases_held: bool) -> None:
         """Compare the final reads with the responses that producers got, or raise RuleBroken."""
-        if unasked := sorted(self._scanned.keys() - self._asked):
-            raise RuleBroken(f"aborted: native readers get {unasked[:3]}")
+        if uncommitted := sorted(self._scanned.keys() - self._commit_requested):
+            raise RuleBroken(f"aborted: native readers get {uncommitted[:3]}")
         if final.lost or final.trimmed_below:
             return
         for records in self._fetched:
-            if lacking := sorted(self._committed - {*records}):
-                raise RuleBroken(f"whole: a partition lacks {lacking[:3]}")
+            if missing := sorted(self._committed - {*records}):
+                raise RuleBroken(f"whole: a partition lacks {missing[:3]}")
             for name, count in self._counts.items():
                 counted = [int(e.split()[1]) for e in records if e.startswith(name.encode())]
                 if count is None or counted != list(range(count)):
                     raise RuleBroken(f"whole: {name} is at {count}, and has written {counted}")
         fetched = Counter(itertools.chain(*self._fetched))
-        if lacking := sorted(fetched - self._scanned):
-            raise RuleBroken(f"copy: native readers lack {lacking[:3]}")
+        if missing := sorted(fetched - self._scanned):
+            raise RuleBroken(f"copy: native readers lack {missing[:3]}")
         extra = self._scanned - fetched if leases_held else self._scanned.keys() - fetched.keys()
         if extra:
             raise RuleBroken(f"copy: native readers get {sorted(extra)[:3]} too often")

@@ -15,8 +15,8 @@ from corfu.messages.kinds import ROLES
 from corfu.runtime.driver import Driver
 from corfu.types import Address, Epoch, Offset
 
-from .faults import Step, any_host, restart_if_running
-from .link_auditor import PLAIN, Wiretap, key_name_of
+from .faults import FaultFunction, any_host, restart_if_running
+from .link_auditor import PLAINTEXT, LinkAuditor, key_name_of
 from .network import Captured
 from .world import World
 
@@ -30,11 +30,11 @@ class KeyFaults:
     The method names are the fault names in options and reports.
     """
 
-    def __init__(self, world: World, tap: Wiretap) -> None:
+    def __init__(self, world: World, tap: LinkAuditor) -> None:
         self._world = world
         self._tap = tap
 
-    def kinds(self) -> dict[str, Step]:
+    def kinds(self) -> dict[str, FaultFunction]:
         """Return the fault functions by name."""
         steps = (
             self.redirected,
@@ -57,7 +57,7 @@ class KeyFaults:
             ends = ((each.source, other), (other, each.target), (each.target, each.source))
             self._world.network.inject(*rng.choice(ends), each.data)
 
-        await self._listen(rng, _is_sealed, redirect)
+        await self._intercept(rng, _is_encrypted, redirect)
 
     async def rerouted(self, rng: random.Random) -> None:
         """Redirect traffic from server A to B so that it reaches C and appears to come from B.
@@ -70,23 +70,23 @@ class KeyFaults:
             return
         hosts = rng.sample(world.hosts, 3)
         first, second, third = (host.address for host in hosts)
-        ways = {(first, second): (second, third), (third, second): (second, first)}
+        routes = {(first, second): (second, third), (third, second): (second, first)}
         restart_if_running(hosts[0])
         network.block([first], [second])
-        await self._listen(
+        await self._intercept(
             rng,
-            lambda each: _is_sealed(each) and (each.source, each.target) in ways,
-            lambda each: network.inject(*ways[each.source, each.target], each.data),
+            lambda each: _is_encrypted(each) and (each.source, each.target) in routes,
+            lambda each: network.inject(*routes[each.source, each.target], each.data),
             share=1.0,
         )
         network.unblock([first], [second])
 
     async def from_nowhere(self, rng: random.Random) -> None:
         """Replay encrypted datagrams, and clients' plaintext ones, from unresponsive addresses."""
-        await self._listen(
+        await self._intercept(
             rng,
-            lambda each: _is_sealed(each) or each.source not in self._world.host_at,
-            lambda each: self._tap.send_from_nowhere(each, rng.choice((1, 1, 6))),
+            lambda each: _is_encrypted(each) or each.source not in self._world.host_at,
+            lambda each: self._tap.send_from_silent_address(each, rng.choice((1, 1, 6))),
         )
 
     async def tampered(self, rng: random.Random) -> None:
@@ -97,14 +97,14 @@ class KeyFaults:
             data[rng.randrange(rng.choice((36, 36, len(data))))] ^= 1 << rng.randrange(8)
             self._world.network.inject(each.source, each.target, bytes(data))
 
-        await self._listen(rng, _is_sealed, tamper)
+        await self._intercept(rng, _is_encrypted, tamper)
 
     async def copied_after_restart(self, rng: random.Random) -> None:
         """Record the datagrams sent to a server, restart it, and replay them."""
         host = any_host(self._world, rng)
         recorded = await self._record(rng, host.address)
         restart_if_running(host)
-        await self._play(rng, recorded)
+        await self._replay(rng, recorded)
 
     async def copied_much_later(self, rng: random.Random) -> None:
         """Replay a server's datagrams minutes or an hour later, by that server's clock."""
@@ -116,15 +116,15 @@ class KeyFaults:
             await asyncio.sleep(1e-3)
             host.set_clock(1.0)
             host.resume()
-            await self._play(rng, recorded)
+            await self._replay(rng, recorded)
 
     async def client_set_back(self, rng: random.Random) -> None:
         """Roll a client's sessions and counters back to an earlier moment, like a VM snapshot."""
         if (found := self._any_client(rng)) is not None:
-            _, sealer = found
-            earlier = _clone(sealer)
+            _, cipher = found
+            earlier = _clone(cipher)
             await asyncio.sleep(rng.uniform(0.02, 0.5))
-            vars(sealer).update(vars(earlier))
+            vars(cipher).update(vars(earlier))
 
     async def client_cloned(self, rng: random.Random) -> None:
         """Let a clone of a client reuse its counters and address for different requests."""
@@ -141,7 +141,7 @@ class KeyFaults:
         world, role = self._world, rng.choice((Role.READER, Role.WRITER, Role.ADMIN))
         driver = world.open_driver(None, world.cluster_keys[0].key(role))
         assert driver.guard is not None
-        self._tap.overreaching.add(driver.address)
+        self._tap.role_violators.add(driver.address)
         to = any_host(world, rng).address
         kinds = [number for number, message in KINDS.items() if ROLES[message] > role]
         frames = [(self._frame(driver, kind), to) for kind in kinds]
@@ -160,11 +160,11 @@ class KeyFaults:
         ]
         return rng.choice(found[-4:]) if found else None
 
-    async def _listen(
+    async def _intercept(
         self,
         rng: random.Random,
         wanted: Callable[[Captured], bool],
-        take: Callable[[Captured], None],
+        handle: Callable[[Captured], None],
         share: float = 0.5,
     ) -> None:
         """For a short time, pass a random share of the matching datagrams to `handle`."""
@@ -174,7 +174,7 @@ class KeyFaults:
             nonlocal left
             if left and wanted(each) and rng.random() < share:
                 left -= 1
-                take(each)
+                handle(each)
 
         self._tap.listeners.append(listener)
         try:
@@ -184,26 +184,26 @@ class KeyFaults:
 
     async def _record(self, rng: random.Random, to: Address) -> list[Captured]:
         recorded: list[Captured] = []
-        await self._listen(
-            rng, lambda each: each.target == to and _is_sealed(each), recorded.append
+        await self._intercept(
+            rng, lambda each: each.target == to and _is_encrypted(each), recorded.append
         )
         return recorded
 
-    async def _play(self, rng: random.Random, recorded: list[Captured]) -> None:
+    async def _replay(self, rng: random.Random, recorded: list[Captured]) -> None:
         await asyncio.sleep(rng.choice((0.0, 0.05)))
         for each in recorded:
             self._world.network.inject(each.source, each.target, each.data)
         await asyncio.sleep(0.02)
 
 
-def _is_sealed(each: Captured) -> bool:
-    return key_name_of(each.data) != PLAIN
+def _is_encrypted(each: Captured) -> bool:
+    return key_name_of(each.data) != PLAINTEXT
 
 
-def _clone(sealer: Sealer) -> Sealer:
+def _clone(cipher: Sealer) -> Sealer:
     """Return a cipher with the same sessions and counters. The entropy source is not cloned."""
-    clone = copy.copy(sealer)
+    clone = copy.copy(cipher)
     clone._news, clone.has_news = [], False
-    clone._ways = {to: copy.copy(way) for to, way in sealer._ways.items()}
-    clone._noting = {name: copy.copy(way) for name, way in sealer._noting.items()}
+    clone._ways = {to: copy.copy(way) for to, way in cipher._ways.items()}
+    clone._noting = {name: copy.copy(way) for name, way in cipher._noting.items()}
     return clone

@@ -15,7 +15,7 @@ from corfu.messages import GetServer, KeysChanged, Presence
 from corfu.types import Address
 
 from .faults import restart_if_running
-from .link_auditor import PLAIN, Wiretap
+from .link_auditor import PLAINTEXT, LinkAuditor
 from .world import World
 
 T = TypeVar("T")
@@ -26,16 +26,16 @@ _COMMAND_S = 4.0
 class KeyOperator:
     """Performs `Options.key_steps` during the faults, using the code of `corfu key`."""
 
-    def __init__(self, world: World, tap: Wiretap) -> None:
+    def __init__(self, world: World, tap: LinkAuditor) -> None:
         self._world = world
         self._tap = tap
         self._rng = random.Random(f"key-operator-{world.seed}")  # noqa: S311
         self._admin: KeyAdmin | None = None
         self._task: asyncio.Task[None] | None = None
-        self._guests: list[asyncio.Task[None]] = []
+        self._probes: list[asyncio.Task[None]] = []
         if world.options.keys == "on":
             for host in world.hosts:
-                tap.expect_refusal(host, PLAIN)
+                tap.expect_refusal(host, PLAINTEXT)
 
     def begin(self) -> None:
         """Start the steps that do not lock out any client of the run."""
@@ -52,11 +52,11 @@ class KeyOperator:
         if world.options.keys == "half-way" and "require" in world.options.key_steps:
             await self._require()
         for old in world.cluster_keys[:-1]:
-            self._invite(old.key(Role.READER))
-            await self._shut_out(old.id, partial(_revoke, old.id.hex()))
+            self._start_probe(old.key(Role.READER))
+            await self._ban(old.id, partial(_revoke, old.id.hex()))
             world.count("cluster key revoked")
-        for guest in self._guests:
-            guest.cancel()
+        for probe in self._probes:
+            probe.cancel()
 
     async def _run(self) -> None:
         world, options = self._world, self._world.options
@@ -67,7 +67,7 @@ class KeyOperator:
             "renew": self._renew,
         }
         if options.keys == "half-way" and options.key_steps:
-            await self._hand_out()
+            await self._distribute()
         for step in options.key_steps:
             await asyncio.sleep(self._rng.uniform(0, options.seconds / 3))
             if (options.keys, step) != ("half-way", "require"):
@@ -75,13 +75,13 @@ class KeyOperator:
                 await steps[step]()
 
     async def _require(self) -> None:
-        self._invite(None)
-        await self._shut_out(PLAIN, KeyAdmin.require)
+        self._start_probe(None)
+        await self._ban(PLAINTEXT, KeyAdmin.require)
         self._world.formats_required = True
         self._world.count("keys required")
 
     async def _reopen(self) -> None:
-        self._tap.allow(PLAIN)
+        self._tap.allow(PLAINTEXT)
         await self._command(partial(KeyAdmin.require, undo=True))
         self._world.count("keys no longer required")
 
@@ -92,29 +92,29 @@ class KeyOperator:
             return label, parse_key((await admin.create(Role.READER, label, deadline)).key)
 
         label, key = await self._command(create)
-        self._invite(key)
+        self._start_probe(key)
         await asyncio.sleep(0.1)
-        await self._shut_out(key.name, partial(_revoke, label))
+        await self._ban(key.name, partial(_revoke, label))
         self._world.count("key revoked")
 
     async def _renew(self) -> None:
         world = self._world
         world.cluster_keys += (ClusterKey.new(world.cluster, world.entropy),)
-        await self._hand_out()
+        await self._distribute()
 
-    async def _hand_out(self) -> None:
+    async def _distribute(self) -> None:
         """Install all cluster keys on the servers, with a rolling restart."""
         world = self._world
-        while lacking := [host for host in world.hosts if host.keys != world.cluster_keys]:
-            host = self._rng.choice(lacking)
+        while outdated := [host for host in world.hosts if host.keys != world.cluster_keys]:
+            host = self._rng.choice(outdated)
             host.keys = world.cluster_keys
             restart_if_running(host)
             await asyncio.sleep(self._rng.uniform(0, 0.2))
         world.clients_key, self._admin = world.cluster_keys[-1], None
         world.count("cluster key handed out")
 
-    async def _shut_out(
-        self, name: bytes, order: Callable[[KeyAdmin, float], Awaitable[KeysChanged]]
+    async def _ban(
+        self, name: bytes, command: Callable[[KeyAdmin, float], Awaitable[KeysChanged]]
     ) -> None:
         """Run a command that bans a key, and expect each server that confirmed it to refuse it."""
         disks = {host.address: host.disk for host in self._world.hosts}
@@ -122,7 +122,7 @@ class KeyOperator:
             # A unit restored from a backup legitimately knows only the older access rules.
             disks = {host.address: host.disk for host in self._world.replicas}
         before = await self._answering()
-        pending = (await self._command(order)).pending
+        pending = (await self._command(command)).pending
         for server, address in (await self._answering()).items():
             host = self._world.host_at[address]
             if server in before and server not in pending and disks.get(address) is host.disk:
@@ -148,19 +148,19 @@ class KeyOperator:
                 world.note("key operator", str(error))
                 await asyncio.sleep(0.25)
 
-    def _invite(self, key: AccessKey | None) -> None:
+    def _start_probe(self, key: AccessKey | None) -> None:
         """Start a client that keeps sending requests to all servers and ignores the replies."""
         world = self._world
         driver = world.open_driver(None, key)
         driver.link.cluster = world.cluster
 
-        async def visit() -> None:
+        async def probe_servers() -> None:
             while True:
                 for host in world.hosts:
                     driver.send(host.address, GetServer(driver.new_request()))
                 await asyncio.sleep(0.15)
 
-        self._guests.append(asyncio.create_task(visit(), name="guest"))
+        self._probes.append(asyncio.create_task(probe_servers(), name="guest"))
 
 
 async def _revoke(label: str, admin: KeyAdmin, deadline: float) -> KeysChanged:

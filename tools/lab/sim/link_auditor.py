@@ -22,21 +22,21 @@ from .world import Host, World
 RULES = ("nonce", "plain", "three-times", "tag", "role", "pass", "copy", "revoked")
 """Rule names. Each violation message starts with one."""
 
-PLAIN = b""
+PLAINTEXT = b""
 """Key name used for a datagram that is not encrypted."""
 
-COUNTS_S = 120.0
+AGE_S_MAX = 120.0
 """Maximum age at which an encrypted datagram may be accepted, by the receiver's clock."""
 
-_SEALED = b"\xc0\xf5"
-_TO_SERVER, _TO_PROGRAM, _NOTE = 0x10, 0x11, 0x12
-_QUESTION_AND_REFUSAL = ((241, b"\xfe"), (242, b""))
+_ENCRYPTED_MAGIC = b"\xc0\xf5"
+_TO_SERVER, _TO_CLIENT, _CONTROL = 0x10, 0x11, 0x12
+_PLAINTEXT_FRAMES = ((241, b"\xfe"), (242, b""))
 """The two frames that are never encrypted, as (kind, first byte of the payload)."""
 
 
 def key_name_of(datagram: bytes) -> bytes:
     """Return the key name in an encrypted datagram's header, or `PLAINTEXT`."""
-    return datagram[5:14] if datagram.startswith(_SEALED) else PLAIN
+    return datagram[5:14] if datagram.startswith(_ENCRYPTED_MAGIC) else PLAINTEXT
 
 
 def _key_and_nonce(datagram: bytes) -> bytes:
@@ -44,9 +44,9 @@ def _key_and_nonce(datagram: bytes) -> bytes:
     return datagram[2:3] + datagram[5:22] + datagram[26:36]
 
 
-def _may_be_plain(datagram: bytes) -> bool:
+def _may_be_plaintext(datagram: bytes) -> bool:
     return all(
-        (frame.kind, frame.payload[:1]) in _QUESTION_AND_REFUSAL and frame.cluster == NO_CLUSTER
+        (frame.kind, frame.payload[:1]) in _PLAINTEXT_FRAMES and frame.cluster == NO_CLUSTER
         for frame in decode_untrusted(datagram).frames
     )
 
@@ -63,10 +63,10 @@ class _Original:
     target: Address
     start: int
     clock: float
-    counted: bool = False
+    accepted: bool = False
 
 
-class Wiretap:
+class LinkAuditor:
     """Network tap that checks every sent and received datagram against `RULES`.
 
     Attributes:
@@ -76,7 +76,7 @@ class Wiretap:
 
     def __init__(self, world: World) -> None:
         self.listeners: list[Callable[[Captured], None]] = []
-        self.overreaching: set[Address] = set()
+        self.role_violators: set[Address] = set()
         self._world = world
         self._originals: dict[bytes, _Original] = {}
         self._refusing: dict[tuple[Address, bytes], SimDisk] = {}
@@ -92,7 +92,7 @@ class Wiretap:
         """Undo `expect_refusal` of `name` for all servers."""
         self._refusing = {key: disk for key, disk in self._refusing.items() if key[1] != name}
 
-    def send_from_nowhere(self, datagram: Captured, times: int) -> None:
+    def send_from_silent_address(self, datagram: Captured, times: int) -> None:
         """Send copies of a datagram, four per second, from a new address that never responds."""
         net, port = divmod(len(self._allowance), 60_000)
         silent = Address(f"10.9.0.{net + 1}", port + 1)
@@ -109,13 +109,13 @@ class Wiretap:
     def sent(self, source: Address, target: Address, data: bytes) -> None:
         """Check a sent datagram for nonce reuse, plaintext leaks and traffic amplification."""
         world = self._world
-        if key_name_of(data) != PLAIN:
+        if key_name_of(data) != PLAINTEXT:
             host = world.host_at.get(target)
             start, clock = (0, 0.0) if host is None else (host.starts, host.clock)
             original = _Original(data, source, target, start, clock)
             if self._originals.setdefault(_key_and_nonce(data), original).data != data:
                 self._fail(f"nonce: {source} sealed two texts under one key and nonce")
-        elif self._only_sealed(source) and not _may_be_plain(data):
+        elif self._requires_encryption(source) and not _may_be_plaintext(data):
             self._fail(f"plain: {source} sent a frame of kind {data[3]} to {target} unsealed")
         if target in self._allowance:
             self._allowance[target] -= len(data)
@@ -132,52 +132,59 @@ class Wiretap:
         name = key_name_of(data)
         original = self._originals.get(_key_and_nonce(data))
         frames = _frames_in(driver)
-        if name != PLAIN and (original is None or original.data != data):
-            rows = _rows(driver)
+        if name != PLAINTEXT and (original is None or original.data != data):
+            table_size = _table_size(driver)
             receive(data, source)
-            if _frames_in(driver) > frames or _rows(driver) > rows:
+            if _frames_in(driver) > frames or _table_size(driver) > table_size:
                 self._fail(f"tag: {target} kept something of a datagram that nobody had sealed")
             return
-        if original and data[2] == _NOTE and (source, target) != (original.source, original.target):
+        if (
+            original
+            and data[2] == _CONTROL
+            and (source, target) != (original.source, original.target)
+        ):
             self._translated.add((target, source))
         receive(data, source)
         if _frames_in(driver) == frames:
             return
-        if name != PLAIN:
+        if name != PLAINTEXT:
             assert original is not None
-            if (wrong := self._wrong_with(original, source, target)) is not None:
-                self._fail(f"{wrong}, from {source}, counted at {target}")
-            original.counted = True
-        elif self._only_sealed(target):
+            if (violation := self._find_violation(original, source, target)) is not None:
+                self._fail(f"{violation}, from {source}, counted at {target}")
+            original.accepted = True
+        elif self._requires_encryption(target):
             self._fail(f"plain: an unsealed datagram from {source} counted at {target}")
 
-    def _wrong_with(self, original: _Original, source: Address, target: Address) -> str | None:
+    def _find_violation(self, original: _Original, source: Address, target: Address) -> str | None:
         """Return the rule that forbids accepting an encrypted datagram, or None."""
         name, direction = key_name_of(original.data), original.data[2]
         host = self._world.host_at.get(target)
         if host is None:
             # Clients match replies by request id, so they may accept duplicates.
-            is_own = direction == _TO_PROGRAM and self._world.key_at.get(target) == name
+            is_own = direction == _TO_CLIENT and self._world.key_at.get(target) == name
             return None if is_own else "role: what was no answer under the program's key"
-        elsewhere, as_another = target != original.target, source != original.source
+        other_target, other_source = target != original.target, source != original.source
         is_direct = (original.source, original.target) not in self._translated
-        is_a_servers = original.source in self._world.host_at
-        is_old = host.starts != original.start or host.clock > original.clock + COUNTS_S
+        from_server = original.source in self._world.host_at
+        is_old = host.starts != original.start or host.clock > original.clock + AGE_S_MAX
         rules = (
             (direction != _TO_SERVER, "role: an answer under a program's key"),
-            (source in self.overreaching, "role: a frame beyond its sender's role"),
-            (elsewhere and is_direct, "pass: a datagram for another server"),
-            (as_another and is_direct, "pass: a datagram of another address"),
-            (elsewhere and as_another and is_a_servers, "pass: a datagram with both ends changed"),
-            (is_old and not elsewhere, "pass: a datagram for an earlier process or minute"),
-            (original.counted, "copy: the same datagram again"),
+            (source in self.role_violators, "role: a frame beyond its sender's role"),
+            (other_target and is_direct, "pass: a datagram for another server"),
+            (other_source and is_direct, "pass: a datagram of another address"),
+            (
+                other_target and other_source and from_server,
+                "pass: a datagram with both ends changed",
+            ),
+            (is_old and not other_target, "pass: a datagram for an earlier process or minute"),
+            (original.accepted, "copy: the same datagram again"),
             (self._refuses(target, name), "revoked: a datagram under a revoked key"),
             (self._refuses(target, name[:4]), "revoked: a datagram under a revoked cluster key"),
         )
         return next((text for is_broken, text in rules if is_broken), None)
 
-    def _only_sealed(self, address: Address) -> bool:
-        return address in self._world.key_at or self._refuses(address, PLAIN)
+    def _requires_encryption(self, address: Address) -> bool:
+        return address in self._world.key_at or self._refuses(address, PLAINTEXT)
 
     def _refuses(self, address: Address, name: bytes) -> bool:
         disk = self._refusing.get((address, name))
@@ -193,10 +200,10 @@ def _frames_in(driver: Driver) -> int:
     return driver.link.counters.frames_in + compiled
 
 
-def _rows(driver: Driver) -> int:
+def _table_size(driver: Driver) -> int:
     """Return the size of a cipher's tables, without counters. The Rust one exposes only one."""
     if driver.guard is None:
         return 0
-    sealer = driver.guard.sealer
-    tables = [each for name, each in getattr(sealer, "__dict__", {}).items() if name != "_drops"]
-    return sum(len(each) for each in (*tables, sealer.heard()) if isinstance(each, dict | list))
+    cipher = driver.guard.sealer
+    tables = [each for name, each in getattr(cipher, "__dict__", {}).items() if name != "_drops"]
+    return sum(len(each) for each in (*tables, cipher.heard()) if isinstance(each, dict | list))

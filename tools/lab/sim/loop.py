@@ -76,7 +76,7 @@ class ProcessTasks:
         self.paused = False
         self.killed = False
         self.clock: Clock | None = None
-        self.held: list[asyncio.Handle] = []
+        self.deferred: list[asyncio.Handle] = []
         self.frozen: list[Timer] = []
         self.context = contextvars.Context()
         self.context.run(GROUP.set, self)
@@ -92,8 +92,8 @@ class ProcessTasks:
     def resume(self) -> None:
         """Resume after `pause`, and run the deferred callbacks in order."""
         self.paused = False
-        held, self.held = self.held, []
-        self._loop.requeue(held)
+        deferred, self.deferred = self.deferred, []
+        self._loop.requeue(deferred)
 
     def set_clock(self, rate: float) -> None:
         """Make the process's monotonic clock run at speed `rate` from now on. 0 freezes it.
@@ -112,7 +112,7 @@ class ProcessTasks:
     def kill(self) -> None:
         """End the process between two of its callbacks."""
         self.killed = True
-        self.held.clear()
+        self.deferred.clear()
         self.frozen.clear()
         self._loop.abandon(self)
 
@@ -184,7 +184,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._failure: BaseException | None = None
         self._digest = xxhash.xxh3_64()
         self.set_debug(False)
-        self.set_exception_handler(_keep_failure)
+        self.set_exception_handler(_store_failure)
 
     def run(self, main: Coroutine[object, object, T]) -> T:
         """Run `main` to completion and return its result. Other tasks are left as they are.
@@ -369,7 +369,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
                 group = handle._context.get(GROUP)  # type: ignore[attr-defined]
                 if group is not None and (group.paused or group.killed):
                     if not group.killed:
-                        group.held.append(handle)
+                        group.deferred.append(handle)
                     continue
                 self.events += 1
                 # Avoid handle._run(), which would log an exception and continue.
@@ -435,9 +435,9 @@ class VirtualLoop(asyncio.BaseEventLoop):
             # grace period is long: code that gathers several tasks may retrieve the first failure
             # only after the last task has ended.
             self._failed[task] = group
-            self.call_later(FAILURE_GRACE_S, self._judge, task)
+            self.call_later(FAILURE_GRACE_S, self._raise_if_unretrieved, task)
 
-    def _judge(self, task: asyncio.Task[object]) -> None:
+    def _raise_if_unretrieved(self, task: asyncio.Task[object]) -> None:
         """Raise a failed task's exception, unless it has been retrieved by now."""
         group = self._failed.pop(task, None)
         if group is not None and group.killed:
@@ -452,7 +452,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
             failure, self._failure = self._failure, None
             raise failure
         for task in list(self._failed):
-            self._judge(task)
+            self._raise_if_unretrieved(task)
 
     def _require_open(self) -> None:
         if self.is_closed():
@@ -466,7 +466,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def _keep_failure(loop: asyncio.AbstractEventLoop, context: dict[str, object]) -> None:
+def _store_failure(loop: asyncio.AbstractEventLoop, context: dict[str, object]) -> None:
     """Exception handler: store the first error, which is raised at the end of the iteration."""
     if isinstance(loop, VirtualLoop) and loop._failure is None:
         failure = context.get("exception")

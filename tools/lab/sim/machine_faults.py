@@ -11,7 +11,7 @@ from corfu.storage_units.process import UnitProcess
 from corfu.types import SyncMode, UnitId
 
 from .disk import Crashed
-from .faults import Step, any_host
+from .faults import FaultFunction, any_host
 from .world import Host, World
 
 
@@ -21,7 +21,7 @@ class MachineFaults:
     def __init__(self, world: World) -> None:
         self._world = world
 
-    def kinds(self) -> dict[str, Step]:
+    def kinds(self) -> dict[str, FaultFunction]:
         """Return the fault functions by name."""
         steps = (
             self.kill,
@@ -61,7 +61,7 @@ class MachineFaults:
         """Crash a process at an upcoming disk operation, and possibly again during recovery."""
         host = any_host(self._world, rng)
         for _ in range(rng.randint(1, 3)):
-            _arm(host, rng)
+            _schedule_disk_crash(host, rng)
             await asyncio.sleep(rng.uniform(0, 0.5))
             if rng.random() < 0.5 and not host.running:
                 self._cut_power(host)
@@ -99,7 +99,7 @@ class MachineFaults:
     async def disk_full(self, rng: random.Random) -> None:
         """Make a disk full for a while."""
         host = any_host(self._world, rng)
-        host.excused = True
+        host.may_crash = True
         host.disk.capacity_bytes = host.disk.used_bytes
         await asyncio.sleep(rng.uniform(0.2, 3))
         host.disk.capacity_bytes = None
@@ -107,10 +107,10 @@ class MachineFaults:
     async def failed_sync(self, rng: random.Random) -> None:
         """Fail a sync. The process must exit, and its unsynced writes may be lost."""
         host = any_host(self._world, rng)
-        host.excused = True
+        host.may_crash = True
         host.disk.fail_next_sync()
         await asyncio.sleep(rng.uniform(0, 1))
-        host.disk.mend()
+        host.disk.clear_sync_failures()
         await self._restart(host, rng)
 
     async def long_absence(self, rng: random.Random) -> None:
@@ -142,7 +142,7 @@ class MachineFaults:
     async def wipe(self, rng: random.Random) -> None:
         """Replace a unit's disk with an empty one, if other units have copies of its data."""
         host = rng.choice(self._world.units)
-        if not replaceable(self._world, host):
+        if not is_redundant(self._world, host):
             return
         self._world.wipe(host)
         await self._restart(host, rng)
@@ -157,7 +157,7 @@ class MachineFaults:
         host = world.units[world.seed % len(world.units)]
         copy = host.disk.copy()
         await asyncio.sleep(rng.uniform(0.05, 1))
-        if not replaceable(world, host):
+        if not is_redundant(world, host):
             return
         host.kill()
         world.note(host.name, "gets an old copy of its folder back")
@@ -176,9 +176,9 @@ class MachineFaults:
         """Slow down every sync of one machine for a while (a gray failure)."""
         host = any_host(self._world, rng)
         slowest = rng.choice((0.05, 0.3, 1.5))
-        host.slow_down(dataclasses.replace(self._world.options.latency, sync_s_max=slowest))
+        host.set_disk_latency(dataclasses.replace(self._world.options.latency, sync_s_max=slowest))
         await asyncio.sleep(rng.uniform(0.5, 4))
-        host.slow_down(self._world.options.latency)
+        host.set_disk_latency(self._world.options.latency)
 
     async def skewed_clock(self, rng: random.Random) -> None:
         """Make a process's clock run fast or slow for the rest of its life."""
@@ -207,8 +207,8 @@ class MachineFaults:
         remain.
         """
         world = self._world
-        promised = world.options.sync is SyncMode.ALWAYS or host in world.replicas
-        if promised or replaceable(world, host):
+        is_safe = world.options.sync is SyncMode.ALWAYS or host in world.replicas
+        if is_safe or is_redundant(world, host):
             host.cut_power()
         else:
             host.kill()
@@ -219,7 +219,7 @@ def _downtime(rng: random.Random) -> float:
     return rng.choice((0.0, 0.01, rng.uniform(0, 0.5), rng.uniform(0, 3)))
 
 
-def _arm(host: Host, rng: random.Random) -> None:
+def _schedule_disk_crash(host: Host, rng: random.Random) -> None:
     left = rng.randint(1, 30)
 
     def before(_operation: str, _name: str) -> None:
@@ -228,11 +228,11 @@ def _arm(host: Host, rng: random.Random) -> None:
         if left == 0:
             raise Crashed
 
-    host.excused = True
+    host.may_crash = True
     host.disk.before_operation = before
 
 
-def replaceable(world: World, host: Host) -> bool:
+def is_redundant(world: World, host: Host) -> bool:
     """Return True if the layout is stable and each chain of the unit has another serving unit."""
     states = world.states()
     if len(states) < len(world.replicas) or any(state.intent for state in states):
@@ -242,17 +242,17 @@ def replaceable(world: World, host: Host) -> bool:
     layout = states[0].active
     number = world.units.index(host) + 1
     return all(
-        any(_holds(world, layout, id_) for id_ in chain if id_ != number)
+        any(_is_serving(world, layout, id_) for id_ in chain if id_ != number)
         for segment in layout.segments
         for chain in segment.chains
         if number in chain
     )
 
 
-def _holds(world: World, layout: Layout, id_: UnitId) -> bool:
+def _is_serving(world: World, layout: Layout, id_: UnitId) -> bool:
     host = world.units[id_ - 1]
     process = host.process
     if not isinstance(process, UnitProcess) or not process.serves or host.paused:
         return False
-    standing = process.core.store.standing
-    return standing.served and standing.incarnation == layout.unit(id_).incarnation
+    unit_state = process.core.store.standing
+    return unit_state.served and unit_state.incarnation == layout.unit(id_).incarnation

@@ -7,11 +7,11 @@ import random
 from collections.abc import Coroutine
 from dataclasses import dataclass
 
-from .bit_rot import Rotten
-from .faults import Step
+from .bit_rot import BitRot
+from .faults import FaultFunction
 from .machine_faults import MachineFaults
 from .network_faults import NetworkFaults
-from .options import CALM
+from .options import RELIABLE_NETWORK
 from .world import World
 
 CAPTURE_EACH_MAX = 8
@@ -40,27 +40,27 @@ class Nemesis:
     change the random choices of the others.
     """
 
-    def __init__(self, world: World, more: dict[str, Step] | None = None) -> None:
+    def __init__(self, world: World, extra_faults: dict[str, FaultFunction] | None = None) -> None:
         self._world = world
         self._rng = random.Random(f"faults-{world.seed}")  # noqa: S311
         self._tasks: list[asyncio.Task[None]] = []
-        self._driver: asyncio.Task[None] | None = None
-        self._free = asyncio.Event()
-        self._free.set()
+        self._scheduler: asyncio.Task[None] | None = None
+        self._no_rot = asyncio.Event()
+        self._no_rot.set()
         self.injected: list[Fault] = []
-        self.rotten = Rotten(world)
-        self._kinds: dict[str, Step] = {
+        self.bit_rot = BitRot(world)
+        self._kinds: dict[str, FaultFunction] = {
             **MachineFaults(world).kinds(),
             **NetworkFaults(world).kinds(),
             "rot": self._rot,
-            **(more or {}),
+            **(extra_faults or {}),
         }
 
     def begin(self) -> None:
         """Start injecting faults."""
         self._world.network.settings = self._world.options.network
         self._world.network.capture(kind_of_datagram, CAPTURE_EACH_MAX)
-        self._driver = self._spawn(self._drive())
+        self._scheduler = self._spawn(self._schedule())
 
     async def heal(self) -> None:
         """End all faults and restart all stopped processes. Damage to disks remains."""
@@ -68,12 +68,12 @@ class Nemesis:
             # Cancelling a failed task would mark its exception as retrieved.
             if not task.done():
                 task.cancel()
-        await _end_of(self._tasks)
+        await _wait_for(self._tasks)
         self._tasks.clear()
         world = self._world
         world.note("nemesis", "heals")
         world.network.heal()
-        world.network.settings = CALM
+        world.network.settings = RELIABLE_NETWORK
         for host in world.hosts:
             host.heal()
             host.start()
@@ -83,12 +83,12 @@ class Nemesis:
         self._tasks.append(task)
         return task
 
-    async def _drive(self) -> None:
+    async def _schedule(self) -> None:
         options, loop = self._world.options, self._world.loop
         number = 0
         while True:
             await asyncio.sleep(self._rng.expovariate(1 / options.fault_gap_s))
-            await self._free.wait()
+            await self._no_rot.wait()
             kind = self._rng.choice(options.kinds)
             if (
                 options.members
@@ -117,28 +117,28 @@ class Nemesis:
         No other fault runs until the damage is repaired: losing the other copies as well would
         legitimately lose data.
         """
-        if not self._free.is_set():
+        if not self._no_rot.is_set():
             return
-        self._free.clear()
+        self._no_rot.clear()
         try:
             me = asyncio.current_task()
-            others = [task for task in self._tasks if task not in (me, self._driver)]
-            await _end_of(others)
+            others = [task for task in self._tasks if task not in (me, self._scheduler)]
+            await _wait_for(others)
             host = rng.choice(self._world.units)
-            if not self.rotten.flip(host, rng):
+            if not self.bit_rot.flip(host, rng):
                 return
             if rng.random() < 0.5:
                 host.kill()
                 await asyncio.sleep(rng.uniform(0, 0.3))
                 host.start()
-            while self.rotten.left():
-                await self.rotten.scrub()
+            while self.bit_rot.unrepaired():
+                await self.bit_rot.scrub()
                 await asyncio.sleep(0.5)
         finally:
-            self._free.set()
+            self._no_rot.set()
 
 
-async def _end_of(tasks: list[asyncio.Task[None]]) -> None:
+async def _wait_for(tasks: list[asyncio.Task[None]]) -> None:
     """Wait for fault tasks. Unlike `gather`, this leaves exceptions for the loop to report."""
     if tasks:
         await asyncio.wait(tasks)

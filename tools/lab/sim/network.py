@@ -71,7 +71,7 @@ class NetworkCounters:
     blocked: int = 0
     oversize: int = 0
     overflowed: int = 0
-    unheard: int = 0
+    no_listener: int = 0
     late: int = 0
 
     def as_dict(self) -> dict[str, int]:
@@ -129,7 +129,7 @@ class SimDatagrams:
         self._backlog_at = 0.0
         self._context = contextvars.Context()
         self._sends_left: int | None = None
-        self._spent: Callable[[], None] | None = None
+        self._on_limit: Callable[[], None] | None = None
         self.closed = False
         self.paused = False
 
@@ -143,20 +143,20 @@ class SimDatagrams:
         if self.closed:
             return
         if self._sends_left is not None:
-            datagrams = self._spend_on(datagrams, self._sends_left)
+            datagrams = self._apply_send_limit(datagrams, self._sends_left)
         for data, target in datagrams:
             self._network._send(self._address, target, data)
 
-    def spend(self, count: int | None, spent: Callable[[], None] | None = None) -> None:
+    def limit_sends(self, count: int | None, on_limit: Callable[[], None] | None = None) -> None:
         """Send only `count` more datagrams, then call `on_limit`. None removes the limit."""
-        self._sends_left, self._spent = count, spent
+        self._sends_left, self._on_limit = count, on_limit
 
-    def _spend_on(
+    def _apply_send_limit(
         self, datagrams: Sequence[tuple[bytes, Address]], left: int
     ) -> Sequence[tuple[bytes, Address]]:
-        if len(datagrams) > left and self._spent is not None:
-            spent, self._spent = self._spent, None
-            spent()
+        if len(datagrams) > left and self._on_limit is not None:
+            on_limit, self._on_limit = self._on_limit, None
+            on_limit()
         self._sends_left = max(0, left - len(datagrams))
         return datagrams[:left]
 
@@ -356,7 +356,7 @@ class SimNetwork:
         if self.tap is not None:
             self.tap.sent(source, target, data)
         if self._classify is not None:
-            self._keep(self._classify(data), source, target, data)
+            self._sample(self._classify(data), source, target, data)
         if settings.loss and random_of() < settings.loss:
             counters.lost += 1
         else:
@@ -389,7 +389,7 @@ class SimNetwork:
             return
         endpoint = self._endpoints.get(target)
         if endpoint is None:
-            self.counters.unheard += 1
+            self.counters.no_listener += 1
             return
         loop = self.loop
         loop.note(source.port, target.port, data)
@@ -408,7 +408,7 @@ class SimNetwork:
         damaged[self._rng.randrange(len(data))] ^= 1 << self._rng.randrange(8)
         return bytes(damaged)
 
-    def _keep(self, kind: Hashable, source: Address, target: Address, data: bytes) -> None:
+    def _sample(self, kind: Hashable, source: Address, target: Address, data: bytes) -> None:
         """Reservoir sampling per kind: every datagram so far is kept with equal probability."""
         if kind is None:
             return

@@ -6,7 +6,7 @@ import asyncio
 import dataclasses
 import random
 
-from .faults import Step, any_host
+from .faults import FaultFunction, any_host
 from .network import NetworkSettings
 from .world import World
 
@@ -17,7 +17,7 @@ class NetworkFaults:
     def __init__(self, world: World) -> None:
         self._world = world
 
-    def kinds(self) -> dict[str, Step]:
+    def kinds(self) -> dict[str, FaultFunction]:
         """Return the fault functions by name."""
         steps = (
             self.one_way,
@@ -122,11 +122,11 @@ class NetworkFaults:
         """Leave only a bare majority of replicas reachable, drawing a new one each round."""
         network, replicas = self._world.network, list(self._world.replicas)
         for _ in range(rng.randint(1, 4)):
-            deaf = rng.sample(replicas, (len(replicas) - 1) // 2)
-            for host in deaf:
+            isolated = rng.sample(replicas, (len(replicas) - 1) // 2)
+            for host in isolated:
                 network.isolate(host.address)
             await asyncio.sleep(rng.uniform(0.05, 1.5))
-            for host in deaf:
+            for host in isolated:
                 network.rejoin(host.address)
 
     async def stale_side(self, rng: random.Random) -> None:

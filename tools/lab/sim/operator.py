@@ -29,7 +29,7 @@ from .invariants import RuleBroken
 from .world import World
 
 _COMMAND_S = 4.0
-_PATIENCE_S = 20.0
+_WATCH_TIMEOUT_S = 20.0
 _ABANDONS_MAX = 2
 _JOINING_MAX = 2
 
@@ -65,7 +65,7 @@ class Operator:
         self._task: asyncio.Task[None] | None = None
         self._ending = False
         self._abandons = 0
-        self._gone: list[tuple[float, frozenset[UnitId], Layout]] = []
+        self._abandoned: list[tuple[float, frozenset[UnitId], Layout]] = []
         self._seen: ReplicaState | None = None
 
     def begin(self) -> None:
@@ -77,13 +77,13 @@ class Operator:
         assert self._task is not None
         self._ending = True
         await self._task
-        await self._group.run(self._start, self._make_possible())
-        await self._end_joining()
+        await self._group.run(self._start, self._cancel_excess_drains())
+        await self._stop_unused_joiners()
         while any(record.status is GoalStatus.ACTIVE for record in self._state().goals):
             await asyncio.sleep(0.25)
             self._world.check()
 
-    async def _end_joining(self) -> None:
+    async def _stop_unused_joiners(self) -> None:
         """Shut down the replicas that were formatted to join but that no goal refers to."""
         for host in list(self._world.joining):
             await asyncio.sleep(1.0)
@@ -103,23 +103,27 @@ class Operator:
             for segment in self._state().active.segments
             for index, chain in enumerate(segment.chains)
             if not chain and segment.end is not None
-            for lost in self._given_up(segment.start, segment.end, len(segment.chains), index)
+            for lost in self._abandoned_ranges(
+                segment.start, segment.end, len(segment.chains), index
+            )
         )
 
-    def _given_up(self, start: Offset, end: Offset, chains: int, index: int) -> list[LostChain]:
+    def _abandoned_ranges(
+        self, start: Offset, end: Offset, chains: int, index: int
+    ) -> list[LostChain]:
         """Return the abandoned ranges of an empty chain, split as the layouts were at the time."""
         found: list[LostChain] = []
         while start < end:
-            given_up = [
+            abandoned = [
                 (since, layout.segment_of(start).end)
-                for since, units, layout in self._gone
+                for since, units, layout in self._abandoned
                 if len(layout.segment_of(start).chains) == chains
                 and {*layout.segment_of(start).chains[index]} <= units
                 and layout.segment_of(start).chains[index]
             ]
-            if not given_up:
+            if not abandoned:
                 raise RuleBroken(f"chain {index} of [{start}, {end}) is lost, given up by nobody")
-            since, until = given_up[0]
+            since, until = abandoned[0]
             until = end if until is None else min(until, end)
             found.append(LostChain(start, until, chains, index, since))
             start = until
@@ -147,7 +151,7 @@ class Operator:
         state = self._state()
         units = state.active.units if self._rng.random() < 0.9 else state.registered
         if units:
-            await self._ask(self._goal(GoalKind.DRAIN_UNIT, self._rng.choice(units).id))
+            await self._submit(self._goal(GoalKind.DRAIN_UNIT, self._rng.choice(units).id))
 
     async def _replace(self) -> None:
         state = self._state()
@@ -155,7 +159,7 @@ class Operator:
             old = self._rng.choice(state.active.units).id
             new = self._rng.choice(state.registered).id
             if old != new:
-                await self._ask(self._goal(GoalKind.REPLACE_UNIT, old, new))
+                await self._submit(self._goal(GoalKind.REPLACE_UNIT, old, new))
 
     async def _add_chain(self) -> None:
         state, width = self._state(), self._world.options.units_per_chain
@@ -164,7 +168,7 @@ class Operator:
         units = len(self._world.units) - len(state.drained)
         if len(spares) >= width and units >= (state.wanted_chains + 1) * width:
             chosen = self._rng.sample(spares, width)
-            await self._ask(self._goal(GoalKind.ADD_CHAIN, *chosen))
+            await self._submit(self._goal(GoalKind.ADD_CHAIN, *chosen))
 
     async def _abandon(self) -> None:
         world = self._world
@@ -174,10 +178,10 @@ class Operator:
         if layout is None or not layout.open_segment.chains:
             return
         units = self._rng.choice(layout.open_segment.chains)
-        if not self._only_whole_chains_go(layout, frozenset(units)):
+        if not self._loses_only_whole_chains(layout, frozenset(units)):
             return
         self._abandons += 1
-        self._gone.append((world.loop.now, frozenset(units), layout))
+        self._abandoned.append((world.loop.now, frozenset(units), layout))
         world.count("lost chain")
         for id_ in units:
             host = world.units[id_ - 1]
@@ -187,10 +191,10 @@ class Operator:
                 host.start()
         goal = self._goal(GoalKind.ABANDON_CHAIN, *units)
         while True:
-            await self._lift_goals_of(frozenset(units))
-            reply = await self._answer(goal)
+            await self._cancel_goals_of(frozenset(units))
+            reply = await self._set_goal(goal)
             if reply is not None and reply.accepted and reply.record is not None:
-                record = await self._end_of(reply.record.goal.id)
+                record = await self._wait_for_goal(reply.record.goal.id)
                 if record is GoalStatus.DONE:
                     return
             elif reply is not None and "stands in no chain" in reply.reason:
@@ -206,7 +210,7 @@ class Operator:
         old = self._rng.choice(state.replicas).id
         new = world.join_replica(source)
         goal = Goal(GoalId(world.entropy(16)), GoalKind.REPLACE_REPLICA, (), new, old)
-        await self._ask(goal)
+        await self._submit(goal)
 
     async def _transfer(self) -> None:
         to = self._rng.choice(self._state().replicas).id
@@ -217,39 +221,39 @@ class Operator:
             if isinstance(reply, Transferring):
                 self._world.count("transfer")
 
-    async def _lift_goals_of(self, units: frozenset[UnitId]) -> None:
+    async def _cancel_goals_of(self, units: frozenset[UnitId]) -> None:
         """Cancel the active goals that involve any of the given lost units."""
         for record in self._state().goals:
             goal = record.goal
             if record.status is not GoalStatus.ACTIVE or goal.kind is GoalKind.ABANDON_CHAIN:
                 continue
             if not units.isdisjoint(goal.units):
-                await self._answer(goal, undo=True)
+                await self._set_goal(goal, undo=True)
 
-    async def _ask(self, goal: Goal) -> None:
+    async def _submit(self, goal: Goal) -> None:
         """Submit a goal as a person might: as a dry run, interrupted, repeated or undone."""
         rng, world = self._rng, self._world
         if rng.random() < 0.2:
-            await self._answer(goal, dry_run=True)
+            await self._set_goal(goal, dry_run=True)
             return
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(rng.choice((0.01, 0.5, _COMMAND_S))):
-                reply = await self._answer(goal)
+                reply = await self._set_goal(goal)
                 if reply is not None and reply.accepted:
                     world.count(f"goal {goal.kind.name.lower()}")
                 if reply is not None and reply.record is not None and rng.random() < 0.5:
-                    await self._end_of(reply.record.goal.id)
+                    await self._wait_for_goal(reply.record.goal.id)
         if rng.random() < 0.3:
             # A repeated command has a new goal id. The leader must match it to the first one.
             again = replace(goal, id=GoalId(world.entropy(16)))
-            await self._answer(again)
+            await self._set_goal(again)
         if rng.random() < 0.25:
             await asyncio.sleep(rng.uniform(0, 2))
-            reply = await self._answer(goal, undo=True)
+            reply = await self._set_goal(goal, undo=True)
             if reply is not None and reply.accepted:
                 world.count("goal undone")
 
-    async def _answer(
+    async def _set_goal(
         self, goal: Goal, *, dry_run: bool = False, undo: bool = False
     ) -> GoalIs | None:
         try:
@@ -257,18 +261,18 @@ class Operator:
         except UnavailableError:
             return None
         what = "undo " if undo else "dry run of " if dry_run else ""
-        said = "accepted" if reply.accepted else f"refused: {reply.reason}"
-        self._world.note("operator", f"{what}{goal}", said)
+        result = "accepted" if reply.accepted else f"refused: {reply.reason}"
+        self._world.note("operator", f"{what}{goal}", result)
         return reply
 
-    async def _end_of(self, id_: GoalId) -> GoalStatus | None:
+    async def _wait_for_goal(self, id_: GoalId) -> GoalStatus | None:
         try:
-            record = await watch(self._cluster, id_, lambda status: None, _PATIENCE_S)
+            record = await watch(self._cluster, id_, lambda status: None, _WATCH_TIMEOUT_S)
         except UnavailableError:
             return None
         return record.status
 
-    async def _make_possible(self) -> None:
+    async def _cancel_excess_drains(self) -> None:
         """Cancel drains until there are enough units for all chains. All units are up by now."""
         world = self._world
         while True:
@@ -277,7 +281,7 @@ class Operator:
             if not state.drained or units >= state.wanted_chains * state.wanted_replicas:
                 return
             gone = self._rng.choice(state.drained)
-            await self._answer(self._goal(GoalKind.DRAIN_UNIT, gone), undo=True)
+            await self._set_goal(self._goal(GoalKind.DRAIN_UNIT, gone), undo=True)
             await asyncio.sleep(0.25)
 
     def _goal(self, kind: GoalKind, *units: UnitId) -> Goal:
@@ -300,7 +304,7 @@ class Operator:
             return None
         return states[0].active
 
-    def _only_whole_chains_go(self, layout: Layout, gone: frozenset[UnitId]) -> bool:
+    def _loses_only_whole_chains(self, layout: Layout, gone: frozenset[UnitId]) -> bool:
         """Return True if every chain either loses all of its units or keeps a serving one."""
         return all(
             {*chain} <= gone or any(self._serves(layout, id_) for id_ in chain if id_ not in gone)
@@ -313,5 +317,5 @@ class Operator:
         process = host.process
         if not isinstance(process, UnitProcess) or host.paused or not process.serves:
             return False
-        standing = process.core.store.standing
-        return standing.served and standing.incarnation == layout.unit(id_).incarnation
+        unit_state = process.core.store.standing
+        return unit_state.served and unit_state.incarnation == layout.unit(id_).incarnation

@@ -14,7 +14,7 @@ from corfu.types import SyncMode
 from .disk_worker import DiskLatency
 from .network import NetworkSettings
 
-FIRST_KINDS = (
+BASE_KINDS = (
     "kill",
     "crash_in_disk_operation",
     "power_cut",
@@ -33,7 +33,7 @@ FIRST_KINDS = (
     "wipe",
     "cut_between_units",
 )
-LATER_KINDS = (
+EXTRA_KINDS = (
     "crash_in_send",
     "slow_disk",
     "skewed_clock",
@@ -163,7 +163,7 @@ class Options:
     """Whether to check liveness: after healing, stop a minority and require client progress."""
 
     fault_gap_s: float = 0.7
-    kinds: tuple[str, ...] = (*FIRST_KINDS, "rot", *LATER_KINDS)
+    kinds: tuple[str, ...] = (*BASE_KINDS, "rot", *EXTRA_KINDS)
     only_faults: frozenset[int] | None = None
     """Sequence numbers of the faults to inject, or None for all."""
 
@@ -259,4 +259,4 @@ class Options:
         )
 
 
-CALM = NetworkSettings()
+RELIABLE_NETWORK = NetworkSettings()

@@ -26,14 +26,14 @@ from corfu.tools.lab.workload.workload import (
 )
 from corfu.types import Incarnation, Offset, UnitId
 
-from .bit_rot import Rotten
+from .bit_rot import BitRot
 from .draw import draw
 from .group_faults import GroupFaults
-from .groups import Groups
+from .groups import SimulatedGroups
 from .invariants import RuleBroken
 from .key_faults import KeyFaults
 from .key_operator import KeyOperator
-from .link_auditor import Wiretap
+from .link_auditor import LinkAuditor
 from .loop import SimulationError
 from .nemesis import Fault, Nemesis
 from .operator import Operator
@@ -41,19 +41,19 @@ from .options import Options
 from .world import Host, World
 
 if TYPE_CHECKING:
-    from .kafka import Gateways
+    from .kafka import SimulatedGateways
 
-GO_ON_S = 10.0
+PROGRESS_TIMEOUT_S = 10.0
 """Virtual seconds within which clients must make progress after a minority has stopped.
 
 The bound assumes that the cluster was healthy before. It would not hold right after a power cut of
 all machines, when a silent unit stays in the layout for `boot_grace_s` (30 s).
 """
 
-WORK_S = 0.25
+WORK_S_MIN = 0.25
 """Minimum duration of the workload after the first client operation has completed."""
 
-LATE_S = 0.75
+FIRST_OPERATION_S_MAX = 0.75
 """Maximum extra time to wait for the first operation. Some faults block all clients."""
 
 EVENTS_MAX = 5_000_000
@@ -92,19 +92,19 @@ def simulate(seed: int, options: Options | None = None) -> SeedReport:
             world.trimmed(Offset(operation.reached))
 
     recorder = Recorder(lambda: world.loop.now, keep)
-    groups = Groups(world, recorder)
+    groups = SimulatedGroups(world, recorder)
     kinds = GroupFaults(groups).kinds() if options.members else {}
     keys = None
     if options.keys != "off":
-        tap = world.network.tap = Wiretap(world)
+        tap = world.network.tap = LinkAuditor(world)
         kinds |= KeyFaults(world, tap).kinds()
         keys = KeyOperator(world, tap)
     gateways = None
     if options.gateways:
         # Imported here, because only these runs need the `kafka` extra.
-        from .kafka import Gateways
+        from .kafka import SimulatedGateways
 
-        gateways = Gateways(world)
+        gateways = SimulatedGateways(world)
         kinds |= gateways.kinds()
     nemesis = Nemesis(world, kinds)
     problem: str | None = None
@@ -130,7 +130,7 @@ def simulate(seed: int, options: Options | None = None) -> SeedReport:
         injected=tuple(nemesis.injected),
         event_list=tuple(world.events),
         handled=sum(isinstance(operation, Handling) for operation in history)
-        + (0 if gateways is None else len(gateways.told.places)),
+        + (0 if gateways is None else len(gateways.observed.places)),
     )
     world.loop.close()
     return report
@@ -139,14 +139,14 @@ def simulate(seed: int, options: Options | None = None) -> SeedReport:
 async def _run(
     world: World,
     nemesis: Nemesis,
-    groups: Groups,
+    groups: SimulatedGroups,
     keys: KeyOperator | None,
-    gateways: Gateways | None,
+    gateways: SimulatedGateways | None,
     history: list[Operation],
 ) -> None:
     options, recorder = world.options, groups.recorder
     world.start()
-    await _alone(world, world.rng.uniform(0, options.alone_s))
+    await _run_servers_alone(world, world.rng.uniform(0, options.alone_s))
     if options.streams and options.streams_first:
         await _create_streams(world)
     if gateways is not None:
@@ -169,18 +169,18 @@ async def _run(
             if gateways is not None:
                 await gateways.finish()
             await groups.finish()
-            await _redundancy(world)
-            await _healed(nemesis.rotten)
+            await _wait_for_redundancy(world)
+            await _wait_for_repair(nemesis.bit_rot)
             if keys is not None:
                 await keys.lock_out()
             if options.minority_stops:
-                await _go_on_without_minority(world, recorder, history)
+                await _check_progress_without_minority(world, recorder, history)
             final = await _final_log(world)
     except TimeoutError:
         # Prefer reporting a process failure, which is the likely cause of the timeout.
         world.check()
-        lacking = _lacking(world) or "all redundant"
-        pending = ", ".join([*world.loop.pending(), lacking, *nemesis.rotten.left()])
+        missing = _missing_redundancy(world) or "all redundant"
+        pending = ", ".join([*world.loop.pending(), missing, *nemesis.bit_rot.unrepaired()])
         raise RuleBroken(f"liveness: not settled in {options.settle_s} s: {pending}") from None
     _compare_replicas(world)
     _check_history(history, final, groups, operator)
@@ -205,7 +205,7 @@ async def _end_work(
 
 
 def _check_history(
-    history: list[Operation], final: FinalLog, groups: Groups, operator: Operator | None
+    history: list[Operation], final: FinalLog, groups: SimulatedGroups, operator: Operator | None
 ) -> None:
     options = groups.world.options
     known = CheckOptions(
@@ -226,12 +226,12 @@ def _begin_client(
     if world.options.keys != "off" and number > 1:
         work, role = replace(work, trim_clients=0.0), Role.WRITER
     ordered = world.rng.random() < world.options.ordered_share
-    opening = _opening(world, role, ordered=ordered)
-    workload = Workload(name, opening, recorder, work, world.seed, ordered=ordered)
+    open_log = _log_opener(world, role, ordered=ordered)
+    workload = Workload(name, open_log, recorder, work, world.seed, ordered=ordered)
     return workload, world.loop.group(name).run(_start, workload.run(), name)
 
 
-async def _alone(world: World, seconds: float) -> None:
+async def _run_servers_alone(world: World, seconds: float) -> None:
     """Let the servers run for a while before any client starts."""
     if not world.options.soon:
         await asyncio.sleep(seconds)
@@ -253,16 +253,16 @@ async def _work(world: World, history: list[Operation]) -> None:
     """Let clients work under faults for `seconds`, or longer if the cluster started late."""
     loop = asyncio.get_running_loop()
     ends = loop.time() + world.options.seconds
-    latest, begun = ends + LATE_S, None
+    latest, begun = ends + FIRST_OPERATION_S_MAX, None
     while loop.time() < (ends if begun is not None else latest):
         await asyncio.sleep(0.1)
         world.check()
         if history and begun is None:
             begun = loop.time()
-            ends = max(ends, begun + WORK_S)
+            ends = max(ends, begun + WORK_S_MIN)
 
 
-async def _go_on_without_minority(
+async def _check_progress_without_minority(
     world: World, recorder: Recorder, history: list[Operation]
 ) -> None:
     """Check liveness: stop a minority of a healthy cluster and require client progress.
@@ -277,7 +277,7 @@ async def _go_on_without_minority(
     workloads = [
         Workload(
             f"m{number}",
-            _opening(world, Role.WRITER, ordered=ordered),
+            _log_opener(world, Role.WRITER, ordered=ordered),
             recorder,
             options,
             world.seed,
@@ -300,8 +300,8 @@ async def _go_on_without_minority(
                 world.network.isolate(host.address)
     began = loop.time()
     try:
-        async with asyncio.timeout(GO_ON_S):
-            while not all(_went_on(history, name, began) for name in ("m1", "m2")):  # noqa: ASYNC110
+        async with asyncio.timeout(PROGRESS_TIMEOUT_S):
+            while not all(_made_progress(history, name, began) for name in ("m1", "m2")):  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
             for workload in workloads:
                 workload.end()
@@ -309,13 +309,13 @@ async def _go_on_without_minority(
     except TimeoutError:
         names = ", ".join(host.name for host in stopped)
         raise RuleBroken(
-            f"liveness: clients did not go on in {GO_ON_S} s without {names}"
+            f"liveness: clients did not go on in {PROGRESS_TIMEOUT_S} s without {names}"
         ) from None
     world.network.heal()
     for host in stopped:
         host.resume()
         host.start()
-    await _redundancy(world)
+    await _wait_for_redundancy(world)
 
 
 def _minority(world: World) -> list[Host]:
@@ -323,7 +323,7 @@ def _minority(world: World) -> list[Host]:
     replicas = list(world.replicas)
     stopped = world.rng.sample(replicas, (len(replicas) - 1) // 2)
     if world.options.units_per_chain > 1:
-        layout = _newest(world).active
+        layout = _newest_state(world).active
         chain = world.rng.choice(layout.open_segment.chains)
         # The chain must keep at least `min_replicas` units.
         if len(chain) > layout.min_replicas:
@@ -331,7 +331,7 @@ def _minority(world: World) -> list[Host]:
     return stopped
 
 
-def _went_on(history: list[Operation], client: str, began: float) -> bool:
+def _made_progress(history: list[Operation], client: str, began: float) -> bool:
     return any(
         isinstance(each, Append)
         and each.client == client
@@ -341,7 +341,7 @@ def _went_on(history: list[Operation], client: str, began: float) -> bool:
     )
 
 
-def _opening(world: World, role: Role, *, ordered: bool) -> Callable[[], Awaitable[LogClient]]:
+def _log_opener(world: World, role: Role, *, ordered: bool) -> Callable[[], Awaitable[LogClient]]:
     async def opened() -> LogClient:
         log, _driver, _group = world.client(ordered=ordered, role=role)
         try:
@@ -357,7 +357,7 @@ def _start(work: Coroutine[object, object, None], name: str) -> asyncio.Task[Non
     return asyncio.get_running_loop().create_task(work, name=name)
 
 
-def _newest(world: World) -> ReplicaState:
+def _newest_state(world: World) -> ReplicaState:
     """Return the applied state with the newest layout."""
     states = world.states()
     if not states:
@@ -366,24 +366,24 @@ def _newest(world: World) -> ReplicaState:
     return max(states, key=lambda state: state.active.epoch)
 
 
-async def _redundancy(world: World) -> None:
+async def _wait_for_redundancy(world: World) -> None:
     """Wait until every chain of every segment has its full width again."""
-    while (lacking := _lacking(world)) is not None:
+    while (missing := _missing_redundancy(world)) is not None:
         await asyncio.sleep(0.25)
         world.check()
-        world.loop.note("lacking", lacking)
+        world.loop.note("lacking", missing)
 
 
-async def _healed(rotten: Rotten) -> None:
+async def _wait_for_repair(bit_rot: BitRot) -> None:
     """Scrub repeatedly until no unit has damaged records."""
-    await rotten.scrub()
-    while rotten.left():
+    await bit_rot.scrub()
+    while bit_rot.unrepaired():
         await asyncio.sleep(0.5)
-        await rotten.scrub()
+        await bit_rot.scrub()
 
 
-def _lacking(world: World) -> str | None:
-    state = _newest(world)
+def _missing_redundancy(world: World) -> str | None:
+    state = _newest_state(world)
     width, layout = world.options.units_per_chain, state.active
     if state.intent is not None:
         return "an intent is pending"
@@ -395,7 +395,7 @@ def _lacking(world: World) -> str | None:
         return f"{len(layout.open_segment.chains)} open chains"
     if silent := _not_voting(world, state):
         return f"replicas {silent} do not vote"
-    if (waits := _waiting(world)) is not None:
+    if (waits := _waiting_unit(world)) is not None:
         return waits
     # A wiped unit is a new incarnation. The leader takes a while to miss the old one.
     if gone := sorted({(u.id, u.incarnation) for u in layout.units} - _serving(world)):
@@ -408,7 +408,7 @@ def _lacking(world: World) -> str | None:
     return None
 
 
-def _waiting(world: World) -> str | None:
+def _waiting_unit(world: World) -> str | None:
     """Describe a unit that is still waiting for a message from the cluster, or return None."""
     for host in world.units:
         if not isinstance(host.process, UnitProcess):
@@ -449,7 +449,7 @@ async def _final_log(world: World) -> FinalLog:
     await log.open()
     final = await read_whole(log)
     world.check()
-    await compare_units(driver, _newest(world).active, final)
+    await compare_units(driver, _newest_state(world).active, final)
     await log.close()
     return final
 

@@ -16,14 +16,14 @@ from corfu.sequencer.settings import SequencerSettings
 from corfu.storage_units.settings import UnitSettings
 
 from .disk_worker import DiskLatency
-from .options import CALM, Options
+from .options import RELIABLE_NETWORK, Options
 from .seed import SeedReport, simulate
 
 Run = Callable[[int, Options], SeedReport]
 
 
 @dataclass(frozen=True, slots=True)
-class Shrunk:
+class ShrinkResult:
     """The smallest options found that still fail in the same way, and the report of their run."""
 
     options: Options
@@ -38,7 +38,7 @@ def shrink(
     runs_max: int = 300,
     run: Run = simulate,
     progress: Callable[[int, int], None] = lambda runs, faults: None,
-) -> Shrunk | None:
+) -> ShrinkResult | None:
     """Return the smallest run that fails in the same way, or None if the seed does not fail.
 
     Args:
@@ -69,28 +69,28 @@ class _Shrinker:
         self._run = run
         self._progress = progress
 
-    def shrunk(self) -> Shrunk | None:
+    def shrunk(self) -> ShrinkResult | None:
         if not self._try(self._best):
             return None
         while True:
             before = self._best
-            self._leave_out_faults()
-            for simpler in _simpler(self._best):
-                if self._is_over():
+            self._remove_faults()
+            for simpler in _simplifications(self._best):
+                if self._out_of_runs():
                     break
                 changed = simpler(self._best)
                 if changed != self._best:
                     self._try(changed)
-            if self._best == before or self._is_over():
+            if self._best == before or self._out_of_runs():
                 break
         assert self._report is not None
-        return Shrunk(self._best, self._report, self._runs)
+        return ShrinkResult(self._best, self._report, self._runs)
 
-    def _leave_out_faults(self) -> None:
+    def _remove_faults(self) -> None:
         """Remove as many faults as possible: by halves, then quarters, down to single faults."""
         faults = self._faults()
         parts = 2
-        while faults and not self._is_over():
+        while faults and not self._out_of_runs():
             size = max(1, len(faults) // parts)
             for first in range(0, len(faults), size):
                 kept = faults[:first] + faults[first + size :]
@@ -98,7 +98,7 @@ class _Shrinker:
                     faults = self._faults()
                     parts = max(2, parts - 1)
                     break
-                if self._is_over():
+                if self._out_of_runs():
                     return
             else:
                 if size == 1:
@@ -114,27 +114,27 @@ class _Shrinker:
         self._runs += 1
         report = self._run(self._seed, options)
         same = report.problem is not None and (
-            self._report is None or _kind(report) == _kind(self._report)
+            self._report is None or _signature(report) == _signature(self._report)
         )
         if same:
             self._best, self._report = options, report
         self._progress(self._runs, 0 if self._report is None else len(self._report.injected))
         return same
 
-    def _is_over(self) -> bool:
+    def _out_of_runs(self) -> bool:
         return self._runs >= self._runs_max
 
 
-def _kind(report: SeedReport) -> str:
+def _signature(report: SeedReport) -> str:
     """Return a failure's signature: the first words of its message, with numbers masked."""
     assert report.problem is not None
     words = re.sub(r"[0-9.]+", "#", report.problem).split()
     return " ".join(words[:6])
 
 
-def _simpler(options: Options) -> Iterator[Callable[[Options], Options]]:
+def _simplifications(options: Options) -> Iterator[Callable[[Options], Options]]:
     """Yield functions that simplify options, the most effective first."""
-    plain: dict[str, tuple[object, ...]] = {
+    simple_values: dict[str, tuple[object, ...]] = {
         "goals": ((),),
         "keys": ("off",),
         "key_steps": ((),),
@@ -145,7 +145,7 @@ def _simpler(options: Options) -> Iterator[Callable[[Options], Options]]:
         "minority_stops": (False,),
         "visits": (False,),
         "cancel_share": (0.0,),
-        "network": (CALM,),
+        "network": (RELIABLE_NETWORK,),
         "clients": (1,),
         "appenders": (1,),
         "chains": (1,),
@@ -161,7 +161,7 @@ def _simpler(options: Options) -> Iterator[Callable[[Options], Options]]:
         "parallel_persist": (False,),
         "seconds": (options.seconds / 2, options.seconds * 0.8),
     }
-    for name, values in plain.items():
+    for name, values in simple_values.items():
         for value in values:
             yield lambda best, name=name, value=value: _set(best, name, value)  # type: ignore[misc]
 

@@ -29,7 +29,7 @@ from .options import Options
 from .overrides import OverrideError, apply_overrides, override_texts, parse_overrides
 from .seed import SeedReport
 from .seed import simulate as run_seed
-from .shrink import Shrunk, shrink
+from .shrink import ShrinkResult, shrink
 
 
 @dataclass(slots=True)
@@ -74,7 +74,7 @@ class Totals:
 
 
 @dataclass(frozen=True, slots=True)
-class Wishes:
+class SeedChoices:
     """Command-line choices (`--mode`, `--set`, `--kafka`) that adjust each seed's options."""
 
     mode: str
@@ -96,10 +96,10 @@ class Wishes:
         """Return the command-line arguments that reproduce these choices."""
         words = [] if self.mode == "both" else ["--mode", self.mode]
         words += ["--kafka"] * self.kafka
-        return "".join(f" {shlex.quote(word)}" for word in [*words, *_set_words(self.sets)])
+        return "".join(f" {shlex.quote(word)}" for word in [*words, *_set_arguments(self.sets)])
 
 
-def _set_words(sets: Iterable[str]) -> list[str]:
+def _set_arguments(sets: Iterable[str]) -> list[str]:
     return [word for text in sets for word in ("--set", text)]
 
 
@@ -167,13 +167,13 @@ def simulate(
         raise click.UsageError("--seeds and --hours exclude each other")
     if kafka:
         require_extra()
-    wishes = Wishes(mode, sets, kafka)
+    choices = SeedChoices(mode, sets, kafka)
     try:
-        wishes.options(start)
+        choices.options(start)
     except (OverrideError, ValueError) as error:
         raise click.UsageError(str(error)) from None
     if to_shrink is not None:
-        _shrink(to_shrink, wishes)
+        _shrink(to_shrink, choices)
         return
     began = time.monotonic()
     until = None if hours is None else began + hours * 3600
@@ -181,7 +181,7 @@ def simulate(
     totals = Totals()
     try:
         _run_all(
-            _seeds(start, count, until), count, jobs or os.cpu_count() or 1, wishes, totals, trace
+            _seeds(start, count, until), count, jobs or os.cpu_count() or 1, choices, totals, trace
         )
     except KeyboardInterrupt:
         _show(totals, time.monotonic() - began, output)
@@ -190,10 +190,10 @@ def simulate(
     if totals.failures:
         seed = min(report.seed for report in totals.failures)
         if not no_shrink:
-            _shrink(seed, wishes)
+            _shrink(seed, choices)
         raise CommandError(
             f"{len(totals.failures)} of {totals.seeds} seeds broke a rule; replay:"
-            f" corfu simulate --seeds 1 --start {seed}{wishes.arguments()} --trace",
+            f" corfu simulate --seeds 1 --start {seed}{choices.arguments()} --trace",
             Status.NO,
         )
 
@@ -202,7 +202,7 @@ def _run_all(
     seeds: Iterable[int],
     count: int | None,
     jobs: int,
-    wishes: Wishes,
+    choices: SeedChoices,
     totals: Totals,
     trace: bool,
 ) -> None:
@@ -210,7 +210,7 @@ def _run_all(
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn())
     with (
         Progress(*columns, TimeRemainingColumn(), console=console, transient=True) as progress,
-        closing(_reports(seeds, jobs, wishes)) as reports,
+        closing(_reports(seeds, jobs, choices)) as reports,
     ):
         bar = progress.add_task("seeds", total=count)
         for report in reports:
@@ -224,25 +224,25 @@ def _run_all(
                 console.print(f"seed {report.seed}: {report.problem}", markup=False)
 
 
-def _shrink(seed: int, wishes: Wishes) -> None:
+def _shrink(seed: int, choices: SeedChoices) -> None:
     """Shrink a failing seed and print the result. Raise CommandError if it does not fail."""
     console = Console(stderr=True)
     with console.status(f"shrinking seed {seed}") as status:
 
-        def tell(runs: int, faults: int) -> None:
+        def show_progress(runs: int, faults: int) -> None:
             status.update(f"shrinking seed {seed}: {runs} runs, {faults} faults left")
 
-        shrunk = shrink(seed, wishes.options(seed), progress=tell)
+        shrunk = shrink(seed, choices.options(seed), progress=show_progress)
     if shrunk is None:
         raise CommandError(f"seed {seed} breaks no rule", Status.NO)
-    for line in _told(seed, shrunk, wishes):
+    for line in _describe_shrunk(seed, shrunk, choices):
         click.echo(line)
 
 
-def _told(seed: int, shrunk: Shrunk, wishes: Wishes) -> Iterable[str]:
+def _describe_shrunk(seed: int, shrunk: ShrinkResult, choices: SeedChoices) -> Iterable[str]:
     report = shrunk.report
-    sets = override_texts(shrunk.options, wishes.drawn(seed))
-    words = shlex.join(["--kafka"] * wishes.kafka + _set_words(sets))
+    sets = override_texts(shrunk.options, choices.drawn(seed))
+    words = shlex.join(["--kafka"] * choices.kafka + _set_arguments(sets))
     yield f"seed {seed}, shrunk in {shrunk.runs} runs to {len(report.injected)} faults:"
     yield from report.event_list
     yield f"broken: {report.problem}"
@@ -256,13 +256,15 @@ def _seeds(start: int, count: int | None, until: float | None) -> Iterator[int]:
         seed += 1
 
 
-def _run_seed(wishes: Wishes, seed: int) -> SeedReport:
-    return run_seed(seed, wishes.options(seed))
+def _run_seed(choices: SeedChoices, seed: int) -> SeedReport:
+    return run_seed(seed, choices.options(seed))
 
 
-def _reports(seeds: Iterable[int], jobs: int, wishes: Wishes) -> Generator[SeedReport, None, None]:
+def _reports(
+    seeds: Iterable[int], jobs: int, choices: SeedChoices
+) -> Generator[SeedReport, None, None]:
     """Yield reports as runs complete, with at most two seeds per worker in flight."""
-    run = partial(_run_seed, wishes)
+    run = partial(_run_seed, choices)
     if jobs == 1:
         yield from map(run, seeds)
         return

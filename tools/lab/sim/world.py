@@ -48,10 +48,10 @@ from corfu.types import (
 
 from .disk import Crashed, SimDisk
 from .disk_worker import DiskLatency, SimDiskWorker
-from .invariants import RuleBroken, tells_of_broken_rule, unit_without_mark
+from .invariants import RuleBroken, reports_violation, unit_without_mark
 from .loop import ProcessTasks, VirtualLoop
 from .network import SimDatagrams, SimNetwork
-from .options import CALM, Options
+from .options import RELIABLE_NETWORK, Options
 
 
 class World:
@@ -67,9 +67,9 @@ class World:
         self.entropy: Callable[[int], bytes] = random.Random(f"entropy-{seed}").randbytes  # noqa: S311
         """Returns pseudo-random bytes derived from the seed. They never repeat within a run."""
         # Separate generators, so that a seed has the same faults with and without the fast path.
-        self._lanes = random.Random(f"lanes-{seed}")  # noqa: S311
-        self._ways = random.Random(f"ways-{seed}")  # noqa: S311
-        self.network = SimNetwork(self.loop, random.Random(f"network-{seed}"), CALM)  # noqa: S311
+        self._native_rng = random.Random(f"lanes-{seed}")  # noqa: S311
+        self._fan_out_rng = random.Random(f"ways-{seed}")  # noqa: S311
+        self.network = SimNetwork(self.loop, random.Random(f"network-{seed}"), RELIABLE_NETWORK)  # noqa: S311
         self.failure: BaseException | None = None
         self.faults: dict[str, int] = {}
         self.events: list[str] = []
@@ -110,9 +110,9 @@ class World:
 
     def native(self) -> ModuleType | None:
         """Return the Rust module or None at random, so that clusters mix both implementations."""
-        return native() if self._lanes.random() < self.options.native_share else None
+        return native() if self._native_rng.random() < self.options.native_share else None
 
-    def disks_stay(self) -> bool:
+    def disks_intact(self) -> bool:
         """Return True if acknowledged entries are synced and no disk was wiped or restored."""
         wiped = not self.faults.keys().isdisjoint(("wipe", "restore", "lost chain"))
         return self.options.sync is SyncMode.ALWAYS and not wiped
@@ -146,12 +146,12 @@ class World:
         """
         if not all(host.running for host in self.hosts):
             return
-        standings = [
+        unit_states = [
             (host.name, host.process.core.store.standing)
             for host in self.units
             if isinstance(host.process, UnitProcess) and host.process.serves
         ]
-        late = unit_without_mark(mark, (state.active.epoch for state in self.states()), standings)
+        late = unit_without_mark(mark, (state.active.epoch for state in self.states()), unit_states)
         if late is not None:
             self.fail(RuleBroken(f"trim: {late}"))
 
@@ -235,7 +235,9 @@ class World:
             ordered=ordered,
             entry_bytes_target=max(1024, self.options.entry_bytes_target),
             # Treat either all units or none as distant enough for fan-out writes.
-            spread_path_s=0.0 if self._ways.random() < self.options.spread_share else math.inf,
+            spread_path_s=0.0
+            if self._fan_out_rng.random() < self.options.spread_share
+            else math.inf,
         )
 
         def learn(cluster: ClusterId) -> None:
@@ -281,10 +283,10 @@ class World:
             entropy=self.entropy,
             settings=replace(
                 self._sequencer_settings(),
-                carries=self._ways.random() >= self.options.older_share,
+                carries=self._fan_out_rng.random() >= self.options.older_share,
             ),
-            log=host.say,
-            on_fatal=host.fatal,
+            log=host.on_log,
+            on_fatal=host.on_fatal,
             native=self.native(),
             keys=host.keys,
         )
@@ -300,13 +302,13 @@ class World:
             rng=self.rng,
             entropy=self.entropy,
             settings=replace(
-                self._unit_settings(), offers=self._ways.random() >= self.options.older_share
+                self._unit_settings(), offers=self._fan_out_rng.random() >= self.options.older_share
             ),
             boot_id=f"{host.name}-boot-{host.boot}",
-            log=host.say,
-            on_fatal=host.fatal,
+            log=host.on_log,
+            on_fatal=host.on_fatal,
             native=self.native(),
-            on_reborn=host.reborn,
+            on_reborn=host.on_reborn,
             keys=host.keys,
         )
 
@@ -465,7 +467,7 @@ class Host:
     group: ProcessTasks | None = None
     worker: SimDiskWorker | None = None
     datagrams: SimDatagrams | None = None
-    excused: bool = False
+    may_crash: bool = False
     """Whether an injected fault may legitimately make the process exit."""
 
     starts: int = 0
@@ -526,7 +528,7 @@ class Host:
             world.note(self.name, "crashed while it started")
             self.kill()
         except OSError as error:
-            if not self.excused:
+            if not self.may_crash:
                 raise
             world.note(self.name, f"could not start: {error}")
             self.kill()
@@ -573,14 +575,14 @@ class Host:
         self.resume()
         self.disk.before_operation = None
         self.disk.capacity_bytes = None
-        self.disk.mend()
-        self.excused = False
-        self.slow_down(self.world.options.latency)
+        self.disk.clear_sync_failures()
+        self.may_crash = False
+        self.set_disk_latency(self.world.options.latency)
         if self.group is not None and self.group.clock is not None:
             self.set_clock(1.0)
         self.crash_after_sends(None)
 
-    def slow_down(self, latency: DiskLatency) -> None:
+    def set_disk_latency(self, latency: DiskLatency) -> None:
         """Set the disk's latency until the process ends."""
         if self.worker is not None:
             self.worker.latency = latency
@@ -599,15 +601,15 @@ class Host:
         None cancels the crash.
         """
         if self.datagrams is not None:
-            self.datagrams.spend(count, self._spent)
+            self.datagrams.limit_sends(count, self._crash_in_send)
 
-    def _spent(self) -> None:
+    def _crash_in_send(self) -> None:
         self.world.note(self.name, "crashes while it sends")
         if self.worker is not None:
             self.worker.stop()
         self.world.loop.call_soon(self.kill, context=self.world.network.context)
 
-    def fatal(self, error: BaseException) -> None:
+    def on_fatal(self, error: BaseException) -> None:
         """Handle a fatal error of the process. It fails the run unless a fault explains it."""
         self._died(error)
 
@@ -615,12 +617,12 @@ class Host:
         self.world.note(self.name, f"dies of {error!r}")
         if isinstance(error, ExpelledError):
             self.world.retire(self)
-        elif not isinstance(error, Crashed | OSError) or not self.excused:
+        elif not isinstance(error, Crashed | OSError) or not self.may_crash:
             self.world.fail(error)
         # Kill it later, from outside the process's own context.
         self.world.loop.call_soon(self.kill, context=self.world.network.context)
 
-    def reborn(self) -> None:
+    def on_reborn(self) -> None:
         """Restart the process after the unit has taken a new incarnation."""
         self.world.note(self.name, "is reborn")
         self.world.loop.call_soon(self._start_again, context=self.world.network.context)
@@ -629,9 +631,9 @@ class Host:
         self.kill()
         self.start()
 
-    def say(self, text: str) -> None:
+    def on_log(self, text: str) -> None:
         """Record a line of the process's log, and check it for protocol violations."""
         self.log.append(f"{self.world.loop.now:.6f} {text}")
         self.world.note(self.name, "log", text)
-        if tells_of_broken_rule(text, disks_stay=self.world.disks_stay()):
+        if reports_violation(text, disks_intact=self.world.disks_intact()):
             self.world.fail(RuleBroken(f"alarm: {self.name}: {text}"))
