@@ -11,7 +11,7 @@ LOST = "ALARM: unit 1 was sealed for epoch 3 and now says 1: it has lost state"
 
 
 @pytest.mark.parametrize(
-    ("text", "disks_stay", "broken"),
+    ("text", "disks_intact", "broken"),
     [
         (CONFLICT, True, True),
         (CONFLICT, False, True),

@@ -100,7 +100,7 @@ class Producer:
         ask = partial(self.client.ask, allowed=_FENCED_CODES + _STATE_LOST_CODES, version=version)
         (response,) = await retry(lambda: ask(target, [request], part))
         if code := response.error_code:
-            self.client.told.expect(
+            self.client.observed.expect(
                 code in _FENCED_CODES, f"answer: {self.client.name} gets {code.name}"
             )
             raise FencedError(code.name)
@@ -220,7 +220,7 @@ class CounterWorkload:
                     found = await read_committed(client, partition, start)
             except TimeoutError:
                 # A gateway that has lost the list of aborted transactions must refuse forever.
-                found = {} if "lost chain" in client.told.world.faults else None
+                found = {} if "lost chain" in client.observed.world.faults else None
         if uncommitted := sorted({*found.values()} - self._commit_requested):
             raise RuleBroken(f"aborted: a consumer gets {uncommitted[:3]}")
         self._committed.update(found.values())

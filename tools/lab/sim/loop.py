@@ -68,7 +68,7 @@ class ProcessTasks:
     its code runs again, not even a `finally` block, as after SIGKILL.
     """
 
-    __slots__ = ("_loop", "clock", "context", "frozen", "held", "killed", "name", "paused")
+    __slots__ = ("_loop", "clock", "context", "deferred", "frozen", "killed", "name", "paused")
 
     def __init__(self, loop: VirtualLoop, name: str) -> None:
         self._loop = loop

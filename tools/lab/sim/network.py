@@ -112,9 +112,9 @@ class SimDatagrams:
         "_context",
         "_emptying",
         "_network",
+        "_on_limit",
         "_receive",
         "_sends_left",
-        "_spent",
         "closed",
         "paused",
     )
