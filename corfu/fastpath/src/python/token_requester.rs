@@ -1,4 +1,4 @@
-//! What `tools/lab/bench/token_clients.py` asks with.
+//! What `tools/lab/bench/jobs/tokens.py` asks with.
 
 use std::time::Instant;
 
