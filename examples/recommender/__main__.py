@@ -13,7 +13,7 @@ import corfu
 
 from .producer import produce
 from .shop import ACTIONS, Shop
-from .supervisor import NAMES, Crew
+from .supervisor import NAMES, Supervisor
 from .web import Site
 from .worker import work
 
@@ -32,7 +32,7 @@ def main(port: int, seed: int, history: int, rate: int, role: str | None) -> Non
     shop = Shop(seed)
     try:
         with suppress(KeyboardInterrupt, asyncio.CancelledError):
-            asyncio.run(play(role, shop, history, rate) if role else serve(shop, port))
+            asyncio.run(run_role(role, shop, history, rate) if role else serve(shop, port))
     except corfu.CorfuError as error:
         sys.exit(f"{role or 'recommender'}: {error}")
 
@@ -44,11 +44,11 @@ async def serve(shop: Shop, port: int) -> None:
     except OSError as error:
         raise click.ClickException(f"{error.strerror}: choose another --port") from None
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    with listener, closing(Crew()) as crew:
+    with listener, closing(Supervisor()) as supervisor:
         async with corfu.connect() as log:
             for name in (*ACTIONS, "model"):
                 await log.stream(name).create()  # so that it is readable while still empty
-            site = Site(log, shop, crew)
+            site = Site(log, shop, supervisor)
             server = uvicorn.Server(uvicorn.Config(site.app, log_level="warning", lifespan="off"))
 
             def stop(*_: object) -> None:
@@ -57,7 +57,7 @@ async def serve(shop: Shop, port: int) -> None:
             for number in (signal.SIGINT, signal.SIGTERM):
                 signal.signal(number, stop)
             for name in NAMES:
-                crew.start(name)
+                supervisor.start(name)
             following = asyncio.create_task(site.follow())
             following.add_done_callback(stop)
             click.echo(f"Open http://127.0.0.1:{listener.getsockname()[1]} (Ctrl-C stops the shop)")
@@ -66,7 +66,7 @@ async def serve(shop: Shop, port: int) -> None:
             await following  # re-raises its error, if that is what stopped the server
 
 
-async def play(role: str, shop: Shop, history: int, rate: int) -> None:
+async def run_role(role: str, shop: Shop, history: int, rate: int) -> None:
     """Run as one producer or worker process until stdin closes."""
     loop, task = asyncio.get_running_loop(), asyncio.current_task()
     assert task

@@ -66,7 +66,7 @@ class Shop:
         rng = Random(f"{self.seed} session {number}")
         department = rng.choice(departments)
 
-        def liking(item: Item) -> float:
+        def preference(item: Item) -> float:
             return (
                 item.appeal
                 * (15 if item.department == department else 1)
@@ -75,7 +75,7 @@ class Shop:
             )
 
         items = self.on_sale(number)
-        seen = rng.choices(items, [liking(item) for item in items], k=rng.randint(2, 8))
+        seen = rng.choices(items, [preference(item) for item in items], k=rng.randint(2, 8))
         events = []
         for item in dict.fromkeys(seen):
             # Some views lead to a click, and some clicks to a purchase.

@@ -12,7 +12,7 @@ NAMES = (
 )
 
 
-class Crew:
+class Supervisor:
     """Runs this program as a child process for each role.
 
     A child exits when its stdin closes, so none outlives the parent.

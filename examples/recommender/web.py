@@ -18,14 +18,14 @@ from .checks import quality, replay
 from .model import Model, Update
 from .producer import append
 from .shop import Event, Shop, is_new
-from .supervisor import NAMES, Crew
+from .supervisor import NAMES, Supervisor
 
 
 class Site:
     """HTTP endpoints of the page. The model is built only from the updates in the log."""
 
-    def __init__(self, log: corfu.Log, shop: Shop, crew: Crew) -> None:
-        self.log, self.shop, self.crew = log, shop, crew
+    def __init__(self, log: corfu.Log, shop: Shop, supervisor: Supervisor) -> None:
+        self.log, self.shop, self.supervisor = log, shop, supervisor
         self.model = Model()
         self.changed = asyncio.Condition()
         self.worker_of: dict[int, str] = {}  # by shopper
@@ -39,8 +39,8 @@ class Site:
             Mount("/", StaticFiles(directory=Path(__file__).with_name("page"), html=True)),
         ]
         self.app = Starlette(routes=routes)
-        self.app.add_exception_handler(DecodeError, lambda _, why: Response(str(why), 400))
-        self.app.add_exception_handler(corfu.CorfuError, lambda _, why: Response(str(why), 503))
+        self.app.add_exception_handler(DecodeError, lambda _, error: Response(str(error), 400))
+        self.app.add_exception_handler(corfu.CorfuError, lambda _, error: Response(str(error), 503))
 
     async def follow(self) -> None:
         """Apply updates from the log to the model, and wake the long-poll requests."""
@@ -60,7 +60,7 @@ class Site:
         if event.item not in range(len(self.shop.items)) or event.session != -1:
             return Response("an event of the page has an item of this shop, and session -1", 400)
         [position] = await append(self.log, [event])
-        return _answer(position)
+        return _json_response(position)
 
     async def _shopper(self, request: Request) -> Response:
         """Long poll: respond when the shopper's page is out of date, or after half a second."""
@@ -85,24 +85,24 @@ class Site:
             "new": [item.id for item in on_sale if is_new(item, model.newest_session)],
             "events": model.events,
             "repeats": model.repeats,
-            "pids": {name: self.crew.pid(name) for name in NAMES},
+            "pids": {name: self.supervisor.pid(name) for name in NAMES},
             "handled": self.handled,
         }
-        return _answer(page)
+        return _json_response(page)
 
     async def _start_or_kill(self, request: Request) -> Response:
         name = request.path_params["name"]
         if name not in NAMES:
             return Response(status_code=404)
-        (self.crew.start if request.method == "PUT" else self.crew.kill)(name)
-        return _answer(self.crew.pid(name))
+        (self.supervisor.start if request.method == "PUT" else self.supervisor.kill)(name)
+        return _json_response(self.supervisor.pid(name))
 
     async def _replay(self, _: Request) -> Response:
-        return _answer(await replay(self.log, self.model))
+        return _json_response(await replay(self.log, self.model))
 
     async def _quality(self, _: Request) -> Response:
-        return _answer(quality(self.shop, self.model))
+        return _json_response(quality(self.shop, self.model))
 
 
-def _answer(value: object) -> Response:
+def _json_response(value: object) -> Response:
     return Response(json.encode(value), media_type="application/json")

@@ -223,8 +223,8 @@ def test_disk_sums_up_its_processes(folder: Path) -> None:
 def test_disk_of_units_counts_the_entries_that_they_have_made_durable(
     folder: Path, more: tuple[str, ...]
 ) -> None:
-    given = ("--units", "--clients", "2", "--group", "4")
-    found = _measured(folder, "disk", *given, *more, *SHORT)
+    options = ("--units", "--clients", "2", "--group", "4")
+    found = _measured(folder, "disk", *options, *more, *SHORT)
     row = _row(found, "unit")
     assert row["bytes"] == 32768 * row["records"]
     assert 1 < found["ratios"]["entries of each commit"] <= 8
@@ -315,9 +315,9 @@ def test_sigterm_stops_its_own_cluster_and_removes_it(folder: Path) -> None:
         stdout=subprocess.PIPE, stderr=subprocess.PIPE, stdin=subprocess.DEVNULL,
         env={**environment(None), "TMPDIR": str(folder)},
     )  # fmt: skip
-    give_up = time.monotonic() + DEADLINE_S
+    deadline = time.monotonic() + DEADLINE_S
     while not list(folder.glob("*/cluster.json")):
-        assert time.monotonic() < give_up
+        assert time.monotonic() < deadline
         time.sleep(0.05)
     time.sleep(1)
     bench.send_signal(signal.SIGTERM)

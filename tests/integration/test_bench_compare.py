@@ -12,9 +12,16 @@ from typing import Literal
 
 import pytest
 
-from corfu.tools.lab.bench.peers.base import READ_RECORDS, Measured, PeerError, PeerJob, Setup, Work
+from corfu.tools.lab.bench.peers.base import (
+    READ_RECORDS,
+    ClientReport,
+    PeerError,
+    PeerJob,
+    Setup,
+    Workload,
+)
 from corfu.tools.lab.bench.peers.registry import CONTENDERS
-from corfu.tools.lab.bench.peers.runner import client_process
+from corfu.tools.lab.bench.peers.runner import run_client
 from corfu.types import SyncMode
 
 from .running import DEADLINE_S, command, complaint, corfu, environment, wait_until_gone
@@ -30,12 +37,12 @@ pytestmark = pytest.mark.processes
 
 def require(peer: str) -> None:
     """Skip the test if a peer cannot run here."""
-    reason = CONTENDERS[peer].missing()
+    reason = CONTENDERS[peer].unavailable_reason()
     if reason is not None:
         pytest.skip(reason)
 
 
-def job(peer: str, target: dict[str, object], work: Work | Literal["fill"]) -> PeerJob:
+def job(peer: str, target: dict[str, object], work: Workload | Literal["fill"]) -> PeerJob:
     return PeerJob(
         peer=peer,
         target=target,
@@ -60,7 +67,7 @@ def kafka() -> Iterator[str]:
     holder.flush(0)
 
 
-def under_way(measured: Measured) -> float:
+def in_flight(measured: ClientReport) -> float:
     """Return about how many records were outstanding."""
     return measured.rate * measured.latency.percentile(50) / 1e9
 
@@ -68,17 +75,17 @@ def under_way(measured: Measured) -> float:
 async def measures_all_works(peer: str, setup: Setup) -> str:
     """Run every work against a peer for a moment; return what it says of its durability."""
     async with CONTENDERS[peer].make(setup) as servers:
-        filled = await client_process(job(peer, servers.target(), "fill"))
-        read = await client_process(job(peer, servers.target(), "read"))
-        produced = await client_process(job(peer, servers.target(), "producer"))
-        serial = await client_process(job(peer, servers.target(), "serial"))
+        filled = await run_client(job(peer, servers.target(), "fill"))
+        read = await run_client(job(peer, servers.target(), "read"))
+        produced = await run_client(job(peer, servers.target(), "producer"))
+        serial = await run_client(job(peer, servers.target(), "serial"))
         durability, pids = servers.durability, servers.pids()
     wait_until_gone(pids)
     assert READ_RECORDS - REDIS_DEPTH <= filled.total <= READ_RECORDS + REDIS_DEPTH
     assert read.total >= read.records > 0
     # Little's law, however busy the machine is: many under way, or one.
-    assert under_way(produced) > 20
-    assert 0 < under_way(serial) < 3
+    assert in_flight(produced) > 20
+    assert 0 < in_flight(serial) < 3
     assert produced.total >= produced.records
     assert produced.cpu_s > 0
     return durability
@@ -87,7 +94,7 @@ async def measures_all_works(peer: str, setup: Setup) -> str:
 async def test_corfu_many_appends_whole_entries(tmp_path: Path) -> None:
     setup = Setup(folder=tmp_path, sync=SyncMode.OS)
     async with CONTENDERS["corfu-many"].make(setup) as servers:
-        measured = await client_process(job("corfu-many", servers.target(), "producer"))
+        measured = await run_client(job("corfu-many", servers.target(), "producer"))
     # Each call, timed once, appends 560 records of 100 bytes.
     assert measured.records == 560 * measured.latency.count > 0
 
@@ -135,7 +142,7 @@ async def test_kafka_peer_is_measured_on_a_topic_that_is_named(tmp_path: Path, k
 
 async def test_client_that_fails_says_why_in_one_line() -> None:
     with pytest.raises(PeerError, match=r"^its client exited with status 1: UsageError: [^\n]+$"):
-        await client_process(job("corfu", {"cluster": "nowhere"}, "serial"))
+        await run_client(job("corfu", {"cluster": "nowhere"}, "serial"))
 
 
 def test_compare_with_nats_prints_ratios_and_leaves_nothing(tmp_path: Path) -> None:
@@ -195,10 +202,10 @@ def test_compare_that_is_interrupted_reports_the_rounds_so_far(tmp_path: Path) -
 
 def _children(pid: int) -> list[int]:
     """Return the processes that `pid` has started, once there is one."""
-    give_up = time.monotonic() + DEADLINE_S
+    deadline = time.monotonic() + DEADLINE_S
     listed = Path(f"/proc/{pid}/task/{pid}/children")
     while not (found := listed.read_text().split()):
-        assert time.monotonic() < give_up
+        assert time.monotonic() < deadline
         time.sleep(0.01)
     return [int(each) for each in found]
 
@@ -226,9 +233,9 @@ def test_peer_that_is_named_and_missing_is_an_error(tmp_path: Path) -> None:
         (("--with", "nats", "--size", "0"), "--size must be 1 to 1,000,000"),
     ],
 )
-def test_wrong_usage_is_one_line(arguments: tuple[str, ...], said: str) -> None:
+def test_wrong_usage_is_one_line(arguments: tuple[str, ...], output: str) -> None:
     if "nats" in arguments:
         require("nats")
     result = corfu("bench", "compare", *arguments)
-    assert complaint(result) == f"corfu: {said}"
+    assert complaint(result) == f"corfu: {output}"
     assert result.returncode == 2

@@ -39,11 +39,11 @@ def test_every_work_gives_a_figure_and_nothing_is_left(tmp_path):
     ("words", "said"),
     [("--gateways 1", "2 or more"), ("--set acks", "NAME=VALUE"), ("--libs {}", "no kafka_*.jar")],
 )
-def test_what_cannot_be_measured_is_refused_in_one_line(tmp_path, words, said):
+def test_what_cannot_be_measured_is_refused_in_one_line(tmp_path, words, output):
     done = bench(tmp_path, words.format(tmp_path))
     assert done.returncode
     (line,) = done.stderr.splitlines()
-    assert said in line
+    assert output in line
 
 
 def test_ratios_are_of_the_rounds_that_both_sides_have_done():

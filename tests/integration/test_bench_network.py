@@ -7,14 +7,14 @@ import subprocess
 
 import pytest
 
-from corfu.tools.lab.bench.emulated_hosts import missing
+from corfu.tools.lab.bench.emulated_hosts import unavailable_reason
 from tests.integration.running import command, complaint, corfu, environment
 
 pytestmark = [
     pytest.mark.processes,
     # Each looks at the hosts that the whole machine has.
     pytest.mark.xdist_group("hosts"),
-    pytest.mark.skipif(missing() is not None, reason=str(missing())),
+    pytest.mark.skipif(unavailable_reason() is not None, reason=str(unavailable_reason())),
 ]
 
 

@@ -30,8 +30,8 @@ from corfu.tools.cli.tables import plain_table, table_console
 
 _SEED = 5
 _ENTRY_BYTES = 60_000
-_CALLS_AT_ONCE = 24
-_TRAINED_ON = 10_000
+_CONCURRENT_CALLS = 24
+_TRAINING_EVENTS = 10_000
 _DICTIONARY_BYTES = 16 << 10
 _AGENTS = (
     "Mozilla/5.0 (X11; Linux x86_64; rv:128.0) Gecko/20100101 Firefox/128.0",
@@ -89,16 +89,16 @@ class Cost:
     unpack_us: float
 
 
-def ways(dictionary: bytes) -> dict[str, EntryCodec]:
+def make_codecs(dictionary: bytes) -> dict[str, EntryCodec]:
     """Return the codecs to compare, by name, with no minimum entry size for compression."""
-    made = {
+    settings = {
         "none": Compression(),
         "lz4": Compression("lz4", bytes_min=0),
         "zstd": Compression("zstd", bytes_min=0),
         "zstd, level 3": Compression("zstd", level=3, bytes_min=0),
         "zstd, dictionary": Compression("zstd", bytes_min=0, dictionaries=(dictionary,)),
     }
-    return {name: EntryCodec(each) for name, each in made.items()}
+    return {name: EntryCodec(each) for name, each in settings.items()}
 
 
 def measure(
@@ -111,13 +111,13 @@ def measure(
     unpacking: dict[str, list[float]] = {name: [] for name in codecs}
     for _ in range(rounds):
         for name, codec in codecs.items():
-            begun = time.process_time()
+            started = time.process_time()
             for entry in entries:
                 codec.encode(entry, 0)
             half = time.process_time()
             for data in packed[name]:
                 codec.decode(data)
-            packing[name].append(half - begun)
+            packing[name].append(half - started)
             unpacking[name].append(time.process_time() - half)
     return {
         name: Cost(
@@ -131,12 +131,12 @@ def measure(
 
 async def _append_s(cluster: str, calls: Sequence[list[bytes]], codec: CodecName | None) -> float:
     async with corfu.connect(cluster, compression=codec) as log:
-        begun = time.monotonic()
-        for at in range(0, len(calls), _CALLS_AT_ONCE):
+        started = time.monotonic()
+        for at in range(0, len(calls), _CONCURRENT_CALLS):
             await asyncio.gather(
-                *(log.append_many(call) for call in calls[at : at + _CALLS_AT_ONCE])
+                *(log.append_many(call) for call in calls[at : at + _CONCURRENT_CALLS])
             )
-        return time.monotonic() - begun
+        return time.monotonic() - started
 
 
 async def _append(cluster: str, records: int, rounds: int) -> None:
@@ -177,15 +177,15 @@ def main(append: bool, cluster: str | None, records: int, rounds: int) -> None:
     )
     for make in (small_event, large_event):
         rng = random.Random(_SEED)  # noqa: S311 - the same events each time
-        events = [make(rng, number) for number in range(_TRAINED_ON + records)]
+        events = [make(rng, number) for number in range(_TRAINING_EVENTS + records)]
         # Training holds out its last fifth for validation. It never sees the measured events.
-        dictionary = train(events[:_TRAINED_ON], _DICTIONARY_BYTES, ZSTD_LEVEL).dictionary
-        measured = events[_TRAINED_ON:]
+        dictionary = train(events[:_TRAINING_EVENTS], _DICTIONARY_BYTES, ZSTD_LEVEL).dictionary
+        measured = events[_TRAINING_EVENTS:]
         size = sum(map(len, measured)) / len(measured)
         for entry_bytes in (0, _ENTRY_BYTES):
             entries = entries_of(measured, entry_bytes)
-            costs = measure(ways(dictionary), entries, rounds)
-            plain = sum(len(encode_entry(e, 0)) for e in entries) / len(measured)
+            costs = measure(make_codecs(dictionary), entries, rounds)
+            uncompressed = sum(len(encode_entry(e, 0)) for e in entries) / len(measured)
             base = costs["none"].pack_us + costs["none"].unpack_us
             for name, cost in costs.items():
                 table.add_row(
@@ -193,7 +193,7 @@ def main(append: bool, cluster: str | None, records: int, rounds: int) -> None:
                     f"{len(entries[0]):,}",
                     name,
                     f"{cost.bytes:,.1f}",
-                    f"{plain / cost.bytes:.2f}",
+                    f"{uncompressed / cost.bytes:.2f}",
                     f"{cost.pack_us:.2f}",
                     f"{cost.unpack_us:.2f}",
                     f"+{cost.pack_us + cost.unpack_us - base:.2f}",

@@ -47,7 +47,7 @@ SECONDS_MAX = 240.0
 """Timeout of the whole demo. On two cores it takes well under 90 s."""
 
 REFRESH_S = 0.2
-PLAIN_REFRESH_S = 3.0
+TEXT_REFRESH_S = 3.0
 """Interval between progress lines when the output is not a terminal."""
 
 
@@ -72,13 +72,13 @@ class DemoClient:
         """
         assert self.process.stdout is not None
         assert self.process.stderr is not None
-        complaint = asyncio.create_task(self.process.stderr.read())
+        stderr = asyncio.create_task(self.process.stderr.read())
         async for line in self.process.stdout:
             self.report = json.loads(line)
-        said = (await complaint).decode(errors="replace")
+        message = (await stderr).decode(errors="replace")
         status = await self.process.wait()
         if status != 0 or not self.report.get("done"):
-            raise CommandError(f"{self.name} failed ({status}): {last_line(said)}", Status.NO)
+            raise CommandError(f"{self.name} failed ({status}): {last_line(message)}", Status.NO)
 
 
 class Demo:
@@ -90,7 +90,7 @@ class Demo:
         self.lines = lines
         self.workers: list[DemoClient] = []
         self.killed: str | None = None
-        self.begun = time.monotonic()
+        self.started = time.monotonic()
 
     @property
     def producers(self) -> list[DemoClient]:
@@ -159,18 +159,18 @@ class Demo:
     async def _show(self) -> None:
         if not self.console.is_terminal:
             while True:
-                await asyncio.sleep(PLAIN_REFRESH_S)
+                await asyncio.sleep(TEXT_REFRESH_S)
                 self.console.print(
                     ", ".join(f"{worker.name} {worker.records:,}" for worker in self.workers)
                 )
         with Live(console=self.console, refresh_per_second=1 / REFRESH_S) as live:
             while True:
-                live.update(self._picture())
+                live.update(self._render())
                 await asyncio.sleep(REFRESH_S)
 
-    def _picture(self) -> Group:
+    def _render(self) -> Group:
         table = Table.grid(padding=(0, 2))
-        elapsed = time.monotonic() - self.begun
+        elapsed = time.monotonic() - self.started
         for worker in self.workers:
             total = self.lines if worker is self.follower else self.lines / PRODUCERS
             table.add_row(
@@ -182,7 +182,7 @@ class Demo:
         state = f"killed {self.killed}" if self.killed else "the leader is killed half-way"
         return Group(table, Text(state, style="dim"))
 
-    def verdict(self) -> list[str]:
+    def differences(self) -> list[str]:
         """Return every difference between the records appended and those read back."""
         found: list[str] = []
         for producer, read in zip(self.producers, self.follower.report["streams"], strict=True):
@@ -232,14 +232,14 @@ async def _demo(console: Console, cluster: LocalCluster) -> Status:
             console.print(f"appending {lines:,} lines from {PRODUCERS} producers")
             demo = Demo(console, cluster, lines)
             await demo.run()
-            seconds = time.monotonic() - demo.begun
+            seconds = time.monotonic() - demo.started
             await _print_chains(console, cluster)
     except TimeoutError as error:
         raise CommandError(f"not done after {SECONDS_MAX:.0f} s", Status.UNAVAILABLE) from error
     finally:
         await cluster.stop()
     console.print(demo.summary())
-    differences = demo.verdict()
+    differences = demo.differences()
     for difference in differences:
         console.print(f"MISMATCH: {difference}", style="bold red")
     if differences:
@@ -263,7 +263,7 @@ async def _print_chains(console: Console, cluster: LocalCluster) -> None:
     console.print(f"epoch {leader.layout.epoch}, tail {leader.tail:,} entries")
 
 
-def show() -> None:
+def run_demo() -> None:
     """Run the demo in a temporary folder, remove the folder and exit with the demo's status."""
     # Treat SIGTERM like Ctrl-C, so that the clean-up below runs.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -295,7 +295,7 @@ def main() -> None:
     """Run the demo, or one of its clients."""
     match sys.argv[1:]:
         case []:
-            show()
+            run_demo()
             return
         case ["produce", cluster, number, producers]:
             work = produce(cluster, int(number), int(producers))

@@ -19,7 +19,7 @@ import corfu
 from corfu.tools.cli.appending import Totals, append_batches
 from corfu.tools.cli.splitting import Lines, groups
 
-from .demo_records import Stream, Tally, tagged
+from .demo_records import OrderChecker, ProducerSummary, numbered_records
 
 APPEND_S_MAX = 30.0
 REPORT_S = 0.1
@@ -37,7 +37,7 @@ def lines_of(paths: list[Path]) -> Iterator[bytes]:
         yield from path.read_bytes().splitlines()
 
 
-class _Gaps:
+class _StallTimer:
     """Tracks the longest time without progress, which shows the cost of the leader's failure."""
 
     def __init__(self) -> None:
@@ -45,7 +45,7 @@ class _Gaps:
         self._records = 0
         self._since = time.monotonic()
 
-    def see(self, records: int) -> None:
+    def update(self, records: int) -> None:
         now = time.monotonic()
         if records != self._records:
             self.longest_s = max(self.longest_s, now - self._since)
@@ -54,19 +54,21 @@ class _Gaps:
 
 async def produce(cluster: str, number: int, producers: int) -> None:
     """Append every line of this producer's subset of the source files, in order."""
-    stream, totals, gaps = Stream(), Totals(), _Gaps()
+    summary, totals, stalls = ProducerSummary(), Totals(), _StallTimer()
 
     async def batches() -> AsyncIterator[Lines]:
-        for group in groups(tagged(number, lines_of(sources()[number::producers]), stream)):
+        for group in groups(
+            numbered_records(number, lines_of(sources()[number::producers]), summary)
+        ):
             yield group
 
     async def report() -> None:
         reported = 0.0
         while True:
-            gaps.see(totals.records)
+            stalls.update(totals.records)
             if time.monotonic() - reported > REPORT_S:
                 reported = time.monotonic()
-                _say(records=totals.records, bytes=totals.bytes)
+                _send_report(records=totals.records, bytes=totals.bytes)
             await asyncio.sleep(0.01)
 
     async with corfu.connect(cluster, ordered=True, timeout=APPEND_S_MAX) as log:
@@ -75,36 +77,36 @@ async def produce(cluster: str, number: int, producers: int) -> None:
             await append_batches(log, batches(), totals)
         finally:
             reporting.cancel()
-    _say(
+    _send_report(
         done=True,
-        records=stream.records,
-        bytes=stream.size,
-        digest=stream.digest,
-        longest_s=gaps.longest_s,
+        records=summary.records,
+        bytes=summary.size,
+        digest=summary.digest,
+        longest_s=stalls.longest_s,
     )
 
 
 async def follow(cluster: str, producers: int) -> None:
     """Follow the log from the start, checking the order, until every producer has finished."""
-    tally = Tally(producers)
+    checker = OrderChecker(producers)
     reported = 0.0
     async with (
         corfu.connect(cluster) as log,
         aclosing(log.follow_batches(corfu.EARLIEST)) as batches,
     ):
-        while not tally.complete:
+        while not checker.complete:
             for record in await anext(batches):
-                tally.add(record.data)
+                checker.add(record.data)
             if time.monotonic() - reported > REPORT_S:
                 reported = time.monotonic()
-                _say(records=tally.records)
-    _say(
+                _send_report(records=checker.records)
+    _send_report(
         done=True,
-        records=tally.records,
-        streams=[{"records": s.records, "digest": s.digest} for s in tally.streams],
+        records=checker.records,
+        streams=[{"records": s.records, "digest": s.digest} for s in checker.streams],
     )
 
 
-def _say(**report: object) -> None:
+def _send_report(**report: object) -> None:
     sys.stdout.write(json.dumps(report) + "\n")
     sys.stdout.flush()

@@ -16,7 +16,7 @@ class MismatchError(Exception):
 
 
 @dataclass(slots=True)
-class Stream:
+class ProducerSummary:
     """Count, total size and running digest of one producer's records, in order."""
 
     records: int = 0
@@ -36,30 +36,32 @@ class Stream:
         return self._digest.hexdigest()
 
 
-def tagged(producer: int, lines: Iterable[bytes], stream: Stream) -> Iterator[bytes]:
+def numbered_records(
+    producer: int, lines: Iterable[bytes], summary: ProducerSummary
+) -> Iterator[bytes]:
     """Yield a record for each line, adding it to `summary`, and then the end record."""
     for line in lines:
-        record = b"%d %d L %b" % (producer, stream.records, line)
-        stream.add(record)
+        record = b"%d %d L %b" % (producer, summary.records, line)
+        summary.add(record)
         yield record
-    yield b"%d %d E" % (producer, stream.records)
+    yield b"%d %d E" % (producer, summary.records)
 
 
-class Tally:
+class OrderChecker:
     """Checks that each producer's records appear in the log exactly once and in order."""
 
     def __init__(self, producers: int) -> None:
-        self.streams = [Stream() for _ in range(producers)]
+        self.streams = [ProducerSummary() for _ in range(producers)]
 
     @property
     def complete(self) -> bool:
         """True once every producer's end record has been seen."""
-        return all(stream.ended for stream in self.streams)
+        return all(summary.ended for summary in self.streams)
 
     @property
     def records(self) -> int:
         """Number of lines seen so far, over all producers."""
-        return sum(stream.records for stream in self.streams)
+        return sum(summary.records for summary in self.streams)
 
     def add(self, record: bytes) -> None:
         """Check and count the next record of the log.
@@ -68,13 +70,13 @@ class Tally:
             MismatchError: The record is not the next one expected from its producer.
         """
         producer, sequence, rest = record.split(b" ", 2)
-        stream = self.streams[int(producer)]
-        if stream.ended or int(sequence) != stream.records:
+        summary = self.streams[int(producer)]
+        if summary.ended or int(sequence) != summary.records:
             raise MismatchError(
                 f"producer {int(producer)}: record {int(sequence)} came where "
-                f"{'its stream had ended' if stream.ended else f'{stream.records} was due'}"
+                f"{'its stream had ended' if summary.ended else f'{stream.records} was due'}"
             )
         if rest[:1] == b"E":
-            stream.ended = True
+            summary.ended = True
         else:
-            stream.add(record)
+            summary.add(record)

@@ -64,19 +64,19 @@ def test_wrong_usage_is_one_line_and_status_2(
     monkeypatch.chdir(tmp_path)
     with pytest.raises(SystemExit) as ended:
         main(["bench", *arguments])
-    said = capsys.readouterr()
+    output = capsys.readouterr()
     assert ended.value.code == 2
-    assert text in said.err
-    assert len(said.err.splitlines()) == 1
-    assert said.out == ""
+    assert text in output.err
+    assert len(output.err.splitlines()) == 1
+    assert output.out == ""
     assert list(tmp_path.iterdir()) == [], "nothing is left behind"
 
 
 def test_settings_of_clients_are_taken_as_their_types() -> None:
     texts = ("entry_bytes_target=30000", "linger_s=1", "ordered=true")
-    chosen = parse_client_settings(texts)
-    assert chosen == {"entry_bytes_target": 30000, "linger_s": 1.0, "ordered": True}
-    settings = client_settings(chosen)
+    overrides = parse_client_settings(texts)
+    assert overrides == {"entry_bytes_target": 30000, "linger_s": 1.0, "ordered": True}
+    settings = client_settings(overrides)
     assert (settings.entry_bytes_target, settings.linger_s, settings.ordered) == (30000, 1.0, True)
     assert client_settings({}) == ClientSettings()
 
@@ -97,6 +97,6 @@ def test_every_command_has_help_with_examples(capsys: pytest.CaptureFixture[str]
         with pytest.raises(SystemExit) as ended:
             main(["bench", name, "--help"])
         assert ended.value.code == 0
-        said = capsys.readouterr().out
-        assert f"corfu bench {name}" in said
-        assert "Exit statuses" in said
+        output = capsys.readouterr().out
+        assert f"corfu bench {name}" in output
+        assert "Exit statuses" in output

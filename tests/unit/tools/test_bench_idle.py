@@ -5,18 +5,22 @@ from __future__ import annotations
 import pytest
 
 from corfu.tools.cli.failure import CommandError
-from corfu.tools.lab.bench.commands.idle import Share, Use, shares, total
+from corfu.tools.lab.bench.commands.idle import IdleUsage, ProcessCounters, idle_usage, total
 
-BEFORE = {"sequencer-1": Use(1.5, 100), "storage-1": Use(0.25, 8)}
+BEFORE = {"sequencer-1": ProcessCounters(1.5, 100), "storage-1": ProcessCounters(0.25, 8)}
 
 
 def test_shares_are_what_was_used_in_the_span_and_not_before() -> None:
-    after = {"sequencer-1": Use(1.75, 150), "storage-1": Use(0.25, 9), "late": Use(9.0, 9)}
-    rows = shares(BEFORE, after, 10.0)
-    assert rows == [Share("sequencer-1", 2.5, 5.0), Share("storage-1", 0.0, 0.1)]
-    assert total(rows) == Share("all", 2.5, 5.1)
+    after = {
+        "sequencer-1": ProcessCounters(1.75, 150),
+        "storage-1": ProcessCounters(0.25, 9),
+        "late": ProcessCounters(9.0, 9),
+    }
+    rows = idle_usage(BEFORE, after, 10.0)
+    assert rows == [IdleUsage("sequencer-1", 2.5, 5.0), IdleUsage("storage-1", 0.0, 0.1)]
+    assert total(rows) == IdleUsage("all", 2.5, 5.1)
 
 
 def test_process_that_ended_in_the_span_is_named_instead_of_figures() -> None:
     with pytest.raises(CommandError, match="storage-1 ended"):
-        shares(BEFORE, {"sequencer-1": Use(2.0, 101)}, 10.0)
+        idle_usage(BEFORE, {"sequencer-1": ProcessCounters(2.0, 101)}, 10.0)

@@ -18,10 +18,10 @@ from corfu.config import LinkSettings
 from corfu.errors import NotAppendedError
 from corfu.link import Link
 from corfu.messages import GetToken, Grant, Message, NotLeader, Rejected, Rejection
-from corfu.tools.lab.bench.commands.tokens import spread
-from corfu.tools.lab.bench.jobs.append import Producing
-from corfu.tools.lab.bench.jobs.base import Assignment, JobKind, WorkTime
-from corfu.tools.lab.bench.jobs.tokens import BUDGET_S, Aim, CompiledSession, TokenSession
+from corfu.tools.lab.bench.commands.tokens import distribute
+from corfu.tools.lab.bench.jobs.append import AppendJob
+from corfu.tools.lab.bench.jobs.base import JobKind, JobSpec, Schedule
+from corfu.tools.lab.bench.jobs.tokens import BUDGET_S, FastPathSession, LeaderInfo, TokenSession
 from corfu.tools.lab.bench.stats.meter import Meter
 from corfu.types import Address, ClusterId, Epoch, Incarnation, Offset, Position, RequestId
 
@@ -34,7 +34,7 @@ class FakeLog(LogClient):
 
     def __init__(self, stop: asyncio.Event, calls_max: int, *, fails: bool = False) -> None:
         self.calls: list[list[bytes]] = []
-        self.under_way = self.most_under_way = 0
+        self.in_flight = self.max_in_flight = 0
         self._stop = stop
         self._calls_max = calls_max
         self._fails = fails
@@ -46,34 +46,32 @@ class FakeLog(LogClient):
         self, records: list[bytes] | tuple[bytes, ...], *, timeout: float | None = None
     ) -> list[Position]:
         self.calls.append(list(records))
-        self.under_way += 1
-        self.most_under_way = max(self.most_under_way, self.under_way)
+        self.in_flight += 1
+        self.max_in_flight = max(self.max_in_flight, self.in_flight)
         if len(self.calls) >= self._calls_max:
             self._stop.set()
         await asyncio.sleep(0)
-        self.under_way -= 1
+        self.in_flight -= 1
         if self._fails:
             raise NotAppendedError("no")
         return [Position(Offset(0), index) for index in range(len(records))]
 
 
-class Producer(Producing):
+class Producer(AppendJob):
     """A producer over a fake log."""
 
-    def __init__(self, assignment: Assignment, log: FakeLog) -> None:
-        super().__init__(assignment)
+    def __init__(self, spec: JobSpec, log: FakeLog) -> None:
+        super().__init__(spec)
         self._log = log
         rng = random.Random(1)
-        size = assignment.size - (16 if assignment.tag else 0)
+        size = spec.size - (16 if spec.tag else 0)
         self._records = itertools.cycle([rng.randbytes(size) for _ in range(100)])
 
 
-async def _produce(
-    assignment: Assignment, calls_max: int, *, fails: bool = False
-) -> tuple[FakeLog, Meter]:
+async def _produce(spec: JobSpec, calls_max: int, *, fails: bool = False) -> tuple[FakeLog, Meter]:
     stop = asyncio.Event()
     log = FakeLog(stop, calls_max, fails=fails)
-    producer = Producer(assignment, log)
+    producer = Producer(spec, log)
     meter = producer.meter()
     meter.begin(time.monotonic_ns())
     await producer.work(meter, stop)
@@ -82,25 +80,25 @@ async def _produce(
 
 
 async def test_producer_keeps_so_many_calls_under_way() -> None:
-    told = Assignment(kind=JobKind.APPEND, size=100, inflight=7)
-    log, meter = await _produce(told, 50)
-    assert log.most_under_way == 7
-    assert meter.figures("append").records == len(log.calls)
-    assert meter.figures("append").bytes == 100 * len(log.calls)
+    spec = JobSpec(kind=JobKind.APPEND, size=100, inflight=7)
+    log, meter = await _produce(spec, 50)
+    assert log.max_in_flight == 7
+    assert meter.stats("append").records == len(log.calls)
+    assert meter.stats("append").bytes == 100 * len(log.calls)
 
 
 async def test_producer_of_batches_counts_records_and_ends_at_its_limit() -> None:
-    told = Assignment(kind=JobKind.APPEND, size=100, inflight=3, batch=10, limit=95)
-    log, _ = await _produce(told, 1000)
+    spec = JobSpec(kind=JobKind.APPEND, size=100, inflight=3, batch=10, limit=95)
+    log, _ = await _produce(spec, 1000)
     assert sorted(map(len, log.calls)) == [5] + [10] * 9
-    told = Assignment(kind=JobKind.APPEND, size=100, batch=10)
-    log, meter = await _produce(told, 4)
-    assert meter.figures("append").records == 40
+    spec = JobSpec(kind=JobKind.APPEND, size=100, batch=10)
+    log, meter = await _produce(spec, 4)
+    assert meter.stats("append").records == 40
 
 
 async def test_stamped_records_have_the_size_asked_for_and_tell_the_time() -> None:
     before = time.monotonic_ns()
-    log, _ = await _produce(Assignment(kind=JobKind.APPEND, size=100, tag=TAG), 5)
+    log, _ = await _produce(JobSpec(kind=JobKind.APPEND, size=100, tag=TAG), 5)
     for (record,) in log.calls:
         assert len(record) == 100
         assert record[:8].hex() == TAG
@@ -108,20 +106,18 @@ async def test_stamped_records_have_the_size_asked_for_and_tell_the_time() -> No
 
 
 async def test_rate_is_kept_and_being_late_counts_as_waiting() -> None:
-    begun = time.monotonic()
-    log, meter = await _produce(
-        Assignment(kind=JobKind.APPEND, size=20, rate=500.0, inflight=4), 20
-    )
-    passed = time.monotonic() - begun
+    started = time.monotonic()
+    log, meter = await _produce(JobSpec(kind=JobKind.APPEND, size=20, rate=500.0, inflight=4), 20)
+    passed = time.monotonic() - started
     assert passed >= (len(log.calls) - 4) / 500
-    assert meter.figures("append").latency.count == len(log.calls)
+    assert meter.stats("append").latency.count == len(log.calls)
 
 
 async def test_failed_append_is_an_error_and_no_record() -> None:
-    _, meter = await _produce(Assignment(kind=JobKind.APPEND, size=20), 2, fails=True)
-    figures = meter.figures("append")
-    assert figures.records == 0
-    assert figures.errors == {"NotAppendedError: no": 2}
+    _, meter = await _produce(JobSpec(kind=JobKind.APPEND, size=20), 2, fails=True)
+    stats = meter.stats("append")
+    assert stats.records == 0
+    assert stats.errors == {"NotAppendedError: no": 2}
 
 
 def _session(inflight: int) -> tuple[TokenSession, Link, Meter]:
@@ -131,7 +127,7 @@ def _session(inflight: int) -> tuple[TokenSession, Link, Meter]:
         settings=LinkSettings(),
         rng=random.Random(1),
     )
-    session = TokenSession(link, Aim(ClusterId(bytes(8)), LEADER, Epoch(3)), inflight)
+    session = TokenSession(link, LeaderInfo(ClusterId(bytes(8)), LEADER, Epoch(3)), inflight)
     meter = Meter(records=1)
     meter.begin(0)
     return session, link, meter
@@ -144,7 +140,7 @@ def _grant(sequence: int) -> Grant:
 
 def _records(meter: Meter) -> int:
     meter.end(1)
-    return meter.figures("tokens").records
+    return meter.stats("tokens").records
 
 
 def test_session_asks_again_for_each_grant() -> None:
@@ -186,7 +182,7 @@ def test_compiled_session_asks_again_for_each_grant_and_tells_python_of_refusals
     lane: ModuleType,
 ) -> None:
     _, link, meter = _session(3)
-    session = CompiledSession(lane, link, Aim(ClusterId(bytes(8)), LEADER, Epoch(3)), 3)
+    session = FastPathSession(lane, link, LeaderInfo(ClusterId(bytes(8)), LEADER, Epoch(3)), 3)
     endpoint = lane.Endpoint(
         bytes(8), datagram_bytes_max=1200, reassembly_bytes_max=1, reassembly_s_max=1.0
     )
@@ -206,7 +202,7 @@ def test_compiled_session_asks_again_for_each_grant_and_tells_python_of_refusals
     assert asked() == [1, 2, 3]
     answer(_grant(2))
     answer(_grant(2))
-    assert (asked(), len(session.asker.took_ns())) == ([4], 1)
+    assert (asked(), len(session.requester.took_ns())) == ([4], 1)
     of = RequestId(Incarnation(bytes(16)), 1)
     answer(Rejected(of, Epoch(4), Rejection.WRONG_EPOCH, ""))
     assert (session.is_stale, sum(meter.errors.values()), endpoint.outgoing()) == (True, 1, [])
@@ -263,11 +259,11 @@ def test_request_that_is_never_answered_fails_and_is_replaced(
     ("count", "processes", "shares"), [(64, 2, [32, 32]), (5, 3, [2, 2, 1]), (2, 8, [1, 1])]
 )
 def test_clients_are_spread_evenly(count: int, processes: int, shares: list[int]) -> None:
-    assert spread(count, processes) == shares
+    assert distribute(count, processes) == shares
 
 
 def test_assignment_and_span_cross_the_process_boundary() -> None:
-    told = Assignment(
+    spec = JobSpec(
         kind=JobKind.FOLLOW,
         cluster="127.0.0.1:9",
         tag=TAG,
@@ -275,7 +271,7 @@ def test_assignment_and_span_cross_the_process_boundary() -> None:
         sync=False,
         settings={"ordered": True},
     )
-    assert Assignment.decode(told.encode()) == told
-    span = WorkTime(123_456_789_012_345, 0.5, 2.0)
-    assert WorkTime.decode(span.encode()) == span
+    assert JobSpec.decode(spec.encode()) == spec
+    span = Schedule(123_456_789_012_345, 0.5, 2.0)
+    assert Schedule.decode(span.encode()) == span
     assert span.begin_ns == 123_456_789_012_345 + 500_000_000

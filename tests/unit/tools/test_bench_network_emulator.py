@@ -8,7 +8,7 @@ import struct
 
 import pytest
 
-from corfu.tools.lab.bench.network_emulator import Distance, Wire
+from corfu.tools.lab.bench.network_emulator import LinkProperties, NetworkEmulator
 
 
 def packet(to, data=b"data", kind=0, segment_bytes=0):
@@ -29,12 +29,12 @@ def ends():
             each.close()
 
 
-def wire(ends, **distance):
+def make_emulator(ends, **link):
     devices = {
         socket.inet_aton(f"198.18.66.{number}"): inner.fileno()
         for number, (inner, _) in enumerate(ends, 1)
     }
-    return Wire(devices, Distance(round_trip_s=0.01, **distance))
+    return NetworkEmulator(devices, LinkProperties(round_trip_s=0.01, **link))
 
 
 def arrived(end):
@@ -47,54 +47,54 @@ def arrived(end):
 
 
 def test_packet_comes_after_half_of_the_round_trip_and_to_its_host_alone(ends):
-    between, sent = wire(ends), packet("198.18.66.2")
+    emulator, sent = make_emulator(ends), packet("198.18.66.2")
     os.write(ends[0][1].fileno(), sent)
-    between.take(ends[0][0].fileno(), 1.0)
-    assert between.turn(1.0049) == pytest.approx(1.005)
+    emulator.receive(ends[0][0].fileno(), 1.0)
+    assert emulator.deliver(1.0049) == pytest.approx(1.005)
     assert arrived(ends[1][1]) == []
-    assert between.turn(1.0051) is None
+    assert emulator.deliver(1.0051) is None
     assert (arrived(ends[0][1]), arrived(ends[1][1])) == ([], [sent])
 
 
 def test_packets_come_no_faster_than_the_rate(ends):
     sent = packet("198.18.66.2", bytes(970))
-    between = wire(ends, bytes_s=100_000.0)
+    emulator = make_emulator(ends, bytes_s=100_000.0)
     for _ in range(3):
         os.write(ends[0][1].fileno(), sent)
-    between.take(ends[0][0].fileno(), 0.0)
+    emulator.receive(ends[0][0].fileno(), 0.0)
     seen = []
     for step in range(50):
-        between.turn(step / 1000)
+        emulator.deliver(step / 1000)
         seen += [step] * len(arrived(ends[1][1]))
     assert seen == [15, 25, 35]
 
 
 def test_share_of_the_packets_is_lost_and_what_was_one_piece_counts_as_many(ends):
-    between = wire(ends, loss=0.2)
+    emulator = make_emulator(ends, loss=0.2)
     for _ in range(1000):
         os.write(ends[0][1].fileno(), packet("198.18.66.2"))
-        between.take(ends[0][0].fileno(), 0.0)
-    assert between.packets == 1000
-    assert 150 < between.lost < 250
+        emulator.receive(ends[0][0].fileno(), 0.0)
+    assert emulator.packets == 1000
+    assert 150 < emulator.lost < 250
     os.write(ends[0][1].fileno(), packet("198.18.66.2", bytes(2500), 5, 1000))
-    between.take(ends[0][0].fileno(), 0.0)
-    assert between.packets == 1003
+    emulator.receive(ends[0][0].fileno(), 0.0)
+    assert emulator.packets == 1003
 
 
 def test_host_that_is_cut_off_neither_gets_nor_sends_anything(ends):
-    between = wire(ends)
+    emulator = make_emulator(ends)
     os.write(ends[0][1].fileno(), packet("198.18.66.2"))
-    between.take(ends[0][0].fileno(), 0.0)
-    between.cut(socket.inet_aton("198.18.66.2"))
+    emulator.receive(ends[0][0].fileno(), 0.0)
+    emulator.disconnect(socket.inet_aton("198.18.66.2"))
     os.write(ends[1][1].fileno(), packet("198.18.66.1"))
-    between.take(ends[1][0].fileno(), 0.0)
-    assert between.turn(1.0) is None
+    emulator.receive(ends[1][0].fileno(), 0.0)
+    assert emulator.deliver(1.0) is None
     assert (arrived(ends[0][1]), arrived(ends[1][1])) == ([], [])
 
 
 def test_what_is_for_nobody_is_dropped(ends):
-    between = wire(ends)
+    emulator = make_emulator(ends)
     os.write(ends[0][1].fileno(), packet("10.0.0.1"))
-    between.take(ends[0][0].fileno(), 0.0)
-    assert between.turn(1.0) is None
-    assert between.packets == 0
+    emulator.receive(ends[0][0].fileno(), 0.0)
+    assert emulator.deliver(1.0) is None
+    assert emulator.packets == 0

@@ -12,16 +12,16 @@ import pytest
 from corfu.histogram import Histogram
 from corfu.tools.lab.bench.stats.plot import svg, write_plot
 from corfu.tools.lab.bench.stats.result import BenchResult
-from corfu.tools.lab.bench.stats.workload import Figures
+from corfu.tools.lab.bench.stats.workload import WorkloadStats
 
 SVG = "{http://www.w3.org/2000/svg}"
 
 
-def _row(what: str, latencies: int = 5000, rates: int = 20) -> Figures:
+def _row(what: str, latencies: int = 5000, rates: int = 20) -> WorkloadStats:
     rng = random.Random(what)
     latency = Histogram()
     latency.record_all(int(rng.lognormvariate(13, 1)) for _ in range(latencies))
-    return Figures(
+    return WorkloadStats(
         what=what,
         records=1000,
         bytes=1,
@@ -66,20 +66,20 @@ def test_what_was_not_measured_has_no_panel(latencies: int, rates: int, lines: i
 
 
 def test_rates_of_zero_are_drawn() -> None:
-    idle = Figures(what="append", records=0, bytes=0, seconds=1.0, rates=((0.0, 0.0),))
+    idle = WorkloadStats(what="append", records=0, bytes=0, seconds=1.0, rates=((0.0, 0.0),))
     assert len(ET.fromstring(svg("t", "s", [idle])).findall(f"{SVG}polyline")) == 1
 
 
 def test_file_has_the_command_and_escapes_what_it_quotes(tmp_path: Path) -> None:
     path = tmp_path / "plot.svg"
-    outcome = BenchResult(
+    result = BenchResult(
         command="append",
         settings={},
         target={"folder": "a<b&c"},
         machine={},
-        figures=(_row("append"),),
+        stats=(_row("append"),),
     )
-    write_plot(path, outcome)
+    write_plot(path, result)
     texts = [text.text for text in ET.parse(path).getroot().iter(f"{SVG}text")]
     assert "corfu bench append" in texts
     assert "folder a<b&c" in texts

@@ -15,16 +15,16 @@ from corfu.client.log_client import LogClient
 from corfu.errors import JunkError, LostError
 from corfu.read_batch import EntrySlice
 from corfu.tools.cli.failure import CommandError, Status
-from corfu.tools.lab.bench.jobs.base import Assignment, JobKind
-from corfu.tools.lab.bench.jobs.follow import Following
-from corfu.tools.lab.bench.jobs.read import PointReading, Scanning
+from corfu.tools.lab.bench.jobs.base import JobKind, JobSpec
+from corfu.tools.lab.bench.jobs.follow import FollowJob
+from corfu.tools.lab.bench.jobs.read import RandomReadJob, ScanJob
 from corfu.tools.lab.bench.stats.meter import Meter
 from corfu.types import Offset, Position, Record
 
 TAG = "0011223344556677"
-FOLLOWING = Assignment(kind=JobKind.FOLLOW, tag=TAG)
-SCANNING = Assignment(kind=JobKind.SCAN)
-READING = Assignment(kind=JobKind.READ)
+FOLLOWING = JobSpec(kind=JobKind.FOLLOW, tag=TAG)
+SCANNING = JobSpec(kind=JobKind.SCAN)
+READING = JobSpec(kind=JobKind.READ)
 
 
 def _batch(offset: int, *data: bytes) -> tuple[Record, ...]:
@@ -68,24 +68,24 @@ class FakeLog(LogClient):
         return self._all_and_wait()
 
 
-class OpenScanning(Scanning):
+class OpenScanJob(ScanJob):
     """A scanner over a fake log."""
 
-    def __init__(self, assignment: Assignment, log: FakeLog) -> None:
-        super().__init__(assignment)
+    def __init__(self, spec: JobSpec, log: FakeLog) -> None:
+        super().__init__(spec)
         self._log = log
 
 
-class OpenReading(PointReading):
+class OpenRandomReadJob(RandomReadJob):
     """A reader over a fake log, of which the first offset was trimmed."""
 
-    def __init__(self, assignment: Assignment, log: FakeLog) -> None:
-        super().__init__(assignment)
+    def __init__(self, spec: JobSpec, log: FakeLog) -> None:
+        super().__init__(spec)
         self._log = log
         self._trim_mark, self._tail = Offset(1), Offset(len(log.entries))
 
 
-class OpenFollowing(Following):
+class OpenFollowJob(FollowJob):
     """A follower over a fake log."""
 
     def __init__(self, log: FakeLog) -> None:
@@ -93,7 +93,7 @@ class OpenFollowing(Following):
         self._log = log
 
 
-def _begun(meter: Meter) -> Meter:
+def _started(meter: Meter) -> Meter:
     meter.begin(time.monotonic_ns())
     return meter
 
@@ -104,8 +104,8 @@ async def _counted(meter: Meter, records: int) -> None:
 
 
 async def test_scanner_goes_round_until_it_is_stopped() -> None:
-    job = OpenScanning(SCANNING, FakeLog(_batch(0, b"one", b"two"), None, _batch(2, b"three")))
-    meter, stop = _begun(job.meter()), asyncio.Event()
+    job = OpenScanJob(SCANNING, FakeLog(_batch(0, b"one", b"two"), None, _batch(2, b"three")))
+    meter, stop = _started(job.meter()), asyncio.Event()
     work = asyncio.create_task(job.work(meter, stop))
     await _counted(meter, 30)
     stop.set()
@@ -114,18 +114,18 @@ async def test_scanner_goes_round_until_it_is_stopped() -> None:
 
 
 async def test_scanner_that_reads_once_ends_by_itself() -> None:
-    job = OpenScanning(
-        Assignment(kind=JobKind.SCAN, once=True), FakeLog(_batch(0, b"one"), _batch(1, b"two"))
+    job = OpenScanJob(
+        JobSpec(kind=JobKind.SCAN, once=True), FakeLog(_batch(0, b"one"), _batch(1, b"two"))
     )
-    meter = _begun(job.meter())
+    meter = _started(job.meter())
     await job.work(meter, asyncio.Event())
     assert (meter.records, meter.bytes, len(meter.samples)) == (2, 6, 2)
 
 
 async def test_reader_lets_others_have_their_turn_though_no_read_waits() -> None:
     log = FakeLog(None, None, _batch(2, b"one", b"two"))
-    job = OpenReading(READING, log)
-    meter, stop = _begun(job.meter()), asyncio.Event()
+    job = OpenRandomReadJob(READING, log)
+    meter, stop = _started(job.meter()), asyncio.Event()
     work = asyncio.create_task(job.work(meter, stop))
     await _counted(meter, 1)
     stop.set()
@@ -133,17 +133,17 @@ async def test_reader_lets_others_have_their_turn_though_no_read_waits() -> None
 
 
 async def test_reader_counts_records_of_what_it_finds_and_no_junk() -> None:
-    job = OpenReading(READING, FakeLog(None, None, _batch(2, b"one", b"two")))
-    meter, stop = _begun(job.meter()), asyncio.Event()
+    job = OpenRandomReadJob(READING, FakeLog(None, None, _batch(2, b"one", b"two")))
+    meter, stop = _started(job.meter()), asyncio.Event()
     work = asyncio.create_task(job.work(meter, stop))
     await _counted(meter, 100)
     stop.set()
     await work
     meter.end(time.monotonic_ns())
-    figures = meter.figures("read")
-    assert figures.errors == {}
-    assert figures.bytes == 3 * figures.records
-    assert figures.latency.count >= figures.records // 2
+    stats = meter.stats("read")
+    assert stats.errors == {}
+    assert stats.bytes == 3 * stats.records
+    assert stats.latency.count >= stats.records // 2
 
 
 async def test_failed_read_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -155,16 +155,16 @@ async def test_failed_read_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
         raise LostError(Offset(1))
 
     monkeypatch.setattr(log, "read", lost)
-    job = OpenReading(READING, log)
-    meter = _begun(job.meter())
+    job = OpenRandomReadJob(READING, log)
+    meter = _started(job.meter())
     await job.work(meter, stop)
     assert list(meter.errors.values()) == [1]
     assert meter.records == 0
 
 
-@pytest.mark.parametrize("job_type", [Scanning, PointReading])
+@pytest.mark.parametrize("job_type", [ScanJob, RandomReadJob])
 async def test_log_with_nothing_to_read_is_refused(
-    job_type: type[Scanning | PointReading], monkeypatch: pytest.MonkeyPatch
+    job_type: type[ScanJob | RandomReadJob], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def connect(*_: object, **__: object) -> FakeLog:
         return FakeLog(None)
@@ -176,11 +176,11 @@ async def test_log_with_nothing_to_read_is_refused(
 
 
 async def test_follower_counts_tagged_records_only_and_ends_where_it_waits() -> None:
-    begun = time.monotonic_ns() - 5_000_000
-    tagged = bytes.fromhex(TAG) + begun.to_bytes(8, "little") + b"rest"
+    started = time.monotonic_ns() - 5_000_000
+    tagged = bytes.fromhex(TAG) + started.to_bytes(8, "little") + b"rest"
     other = bytes.fromhex(TAG)[::-1] + tagged[8:]
-    job = OpenFollowing(FakeLog(_batch(0, tagged, other), _batch(1, b"short", tagged[:15], tagged)))
-    meter, stop = _begun(job.meter()), asyncio.Event()
+    job = OpenFollowJob(FakeLog(_batch(0, tagged, other), _batch(1, b"short", tagged[:15], tagged)))
+    meter, stop = _started(job.meter()), asyncio.Event()
     work = asyncio.create_task(job.work(meter, stop))
     await _counted(meter, 2)
     await asyncio.sleep(0)

@@ -10,9 +10,9 @@ from rich.console import Console
 
 from corfu.errors import NotAppendedError
 from corfu.histogram import Histogram
-from corfu.tools.lab.bench.stats.formatting import count_text, duration_text, figures_table
-from corfu.tools.lab.bench.stats.meter import ERRORS_KEPT, Meter
-from corfu.tools.lab.bench.stats.workload import Figures, figures_json, together
+from corfu.tools.lab.bench.stats.formatting import count_text, duration_text, stats_table
+from corfu.tools.lab.bench.stats.meter import ERROR_MESSAGES_MAX, Meter
+from corfu.tools.lab.bench.stats.workload import WorkloadStats, merge_stats, stats_json
 
 
 def test_empty_histogram_has_percentiles_of_zero() -> None:
@@ -33,10 +33,10 @@ def test_warm_up_is_forgotten() -> None:
     meter.begin(10 * S)
     meter.samples.append(7)
     meter.end(12 * S)
-    figures = meter.figures("append")
-    assert (figures.records, figures.bytes, figures.seconds) == (2, 200, 2.0)
-    assert (figures.latency.count, figures.latency.highest) == (1, 7)
-    assert figures.errors == {}
+    stats = meter.stats("append")
+    assert (stats.records, stats.bytes, stats.seconds) == (2, 200, 2.0)
+    assert (stats.latency.count, stats.latency.highest) == (1, 7)
+    assert stats.errors == {}
 
 
 def test_what_ends_after_the_span_counts_only_for_the_latency() -> None:
@@ -46,10 +46,10 @@ def test_what_ends_after_the_span_counts_only_for_the_latency() -> None:
     meter.samples.append(3)
     meter.end(S)
     meter.samples.append(9 * S)
-    figures = meter.figures("append")
-    assert figures.records == 1
-    assert figures.latency.count == 2
-    assert figures.latency.highest == 9 * S
+    stats = meter.stats("append")
+    assert stats.records == 1
+    assert stats.latency.count == 2
+    assert stats.latency.highest == 9 * S
 
 
 def test_rates_are_those_of_the_ticks() -> None:
@@ -60,9 +60,9 @@ def test_rates_are_those_of_the_ticks() -> None:
     meter.add(50, 0)
     meter.tick(S // 2)
     meter.end(S // 2 + 1_000_000)
-    figures = meter.figures("append")
-    assert [at for at, _ in figures.rates] == [0.25, 0.5], "named by the planned time"
-    assert [round(rate) for _, rate in figures.rates] == [395, 202]
+    stats = meter.stats("append")
+    assert [at for at, _ in stats.rates] == [0.25, 0.5], "named by the planned time"
+    assert [round(rate) for _, rate in stats.rates] == [395, 202]
 
 
 def test_span_without_a_tick_has_one_rate() -> None:
@@ -70,7 +70,7 @@ def test_span_without_a_tick_has_one_rate() -> None:
     meter.begin(0)
     meter.samples += [1] * 10
     meter.end(S // 10)
-    assert [round(rate) for _, rate in meter.figures("append").rates] == [100]
+    assert [round(rate) for _, rate in meter.stats("append").rates] == [100]
 
 
 def test_hot_path_keeps_its_list() -> None:
@@ -81,7 +81,7 @@ def test_hot_path_keeps_its_list() -> None:
         note(moment)
         meter.tick(moment * S)
     meter.end(4 * S)
-    assert meter.figures("append").records == 3
+    assert meter.stats("append").records == 3
 
 
 def test_errors_are_counted_by_text_but_not_without_bound() -> None:
@@ -91,19 +91,19 @@ def test_errors_are_counted_by_text_but_not_without_bound() -> None:
         meter.error(NotAppendedError(f"offset {number}"))
         meter.error(NotAppendedError("offset 0"))
     meter.end(S)
-    errors = meter.figures("append").errors
+    errors = meter.stats("append").errors
     assert errors["NotAppendedError: offset 0"] == 101
-    assert len(errors) == ERRORS_KEPT + 1
+    assert len(errors) == ERROR_MESSAGES_MAX + 1
     assert sum(errors.values()) == 200
 
 
 # Figures: put together, in JSON, in tables.
 
 
-def _figures(what: str, records: int, latencies: list[int]) -> Figures:
+def _stats(what: str, records: int, latencies: list[int]) -> WorkloadStats:
     latency = Histogram()
     latency.record_all(latencies)
-    return Figures(
+    return WorkloadStats(
         what=what,
         records=records,
         bytes=records * 1000,
@@ -140,7 +140,7 @@ def test_count_is_whole_where_it_is_large(value: float, text: str) -> None:
 
 
 def test_together_adds_counts_and_rates_and_keeps_the_span() -> None:
-    both = together("append", [_figures("a", 100, [1000]), _figures("b", 50, [3000])])
+    both = merge_stats("append", [_stats("a", 100, [1000]), _stats("b", 50, [3000])])
     assert (both.records, both.bytes, both.seconds) == (150, 150_000, 2.0)
     assert both.records_per_s == 75
     assert both.mb_per_s == pytest.approx(0.075)
@@ -150,12 +150,12 @@ def test_together_adds_counts_and_rates_and_keeps_the_span() -> None:
 
 
 def test_figures_of_no_time_have_no_rate() -> None:
-    none = Figures(what="append", records=0, bytes=0, seconds=0.0)
+    none = WorkloadStats(what="append", records=0, bytes=0, seconds=0.0)
     assert (none.records_per_s, none.mb_per_s) == (0, 0)
 
 
 def test_json_gives_rates_and_percentiles_in_microseconds() -> None:
-    stored = json.loads(json.dumps(figures_json(_figures("append", 100, [400_000] * 99 + [10**7]))))
+    stored = json.loads(json.dumps(stats_json(_stats("append", 100, [400_000] * 99 + [10**7]))))
     assert stored["records_per_s"] == 50
     assert stored["latency_us"]["p50"] == pytest.approx(400, rel=0.004)
     assert stored["latency_us"]["max"] == 10_000
@@ -165,13 +165,13 @@ def test_json_gives_rates_and_percentiles_in_microseconds() -> None:
 
 
 def test_json_without_latencies_says_null() -> None:
-    assert figures_json(_figures("disk", 1, []))["latency_us"] is None
+    assert stats_json(_stats("disk", 1, []))["latency_us"] is None
 
 
 def test_table_has_a_line_for_each_kind_of_work() -> None:
     out = io.StringIO()
-    rows = [_figures("append", 123_456, [1_430_000]), _figures("disk", 5, [])]
-    Console(file=out, width=120).print(figures_table(rows, "work"))
+    rows = [_stats("append", 123_456, [1_430_000]), _stats("disk", 5, [])]
+    Console(file=out, width=120).print(stats_table(rows, "work"))
     heading, first, second = out.getvalue().splitlines()
     assert heading.split() == [
         *("work", "records", "records/s", "MB/s"),

@@ -11,13 +11,13 @@ from pathlib import Path
 import pytest
 
 from corfu.tools.lab.bench.stats.usage import (
-    Use,
-    Watched,
-    by_role,
+    ServerProcess,
+    Usage,
     cpu_s,
     local_processes,
     udp_drops,
     udp_sockets,
+    usage_by_role,
 )
 from corfu.types import Address
 
@@ -57,7 +57,7 @@ def test_own_socket_is_found_with_its_process_and_its_drops() -> None:
         own.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)
         address = Address(*own.getsockname())
         assert local_processes([("units", "storage-1", address)]) == [
-            Watched("units", "storage-1", os.getpid(), address)
+            ServerProcess("units", "storage-1", os.getpid(), address)
         ]
         assert udp_drops([address]) == 0
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as other:
@@ -93,11 +93,11 @@ def test_cpu_of_a_process_is_about_what_it_says_itself() -> None:
 
 def test_roles_are_summed_and_who_is_gone_is_left_out() -> None:
     head, tail, leader = (
-        Watched(role, name, pid, Address("127.0.0.1", pid))
+        ServerProcess(role, name, pid, Address("127.0.0.1", pid))
         for role, name, pid in (("units", "a", 1), ("units", "b", 2), ("leader", "c", 3))
     )
-    before = {head: Use(1.0, 5), tail: Use(2.0, 0), leader: Use(1.0, 0)}
-    rows = by_role(before, {head: Use(1.5, 7), tail: Use(2.25, 1)})
+    before = {head: Usage(1.0, 5), tail: Usage(2.0, 0), leader: Usage(1.0, 0)}
+    rows = usage_by_role(before, {head: Usage(1.5, 7), tail: Usage(2.25, 1)})
     assert [(row.role, row.processes, row.cpu_s, row.drops) for row in rows] == [
         ("units", 2, 0.75, 3)
     ]

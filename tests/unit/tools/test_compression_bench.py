@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from corfu.tools.cli.dictionary_training import entries_of, train
-from corfu.tools.lab.compression_bench import large_event, main, measure, small_event, ways
+from corfu.tools.lab.compression_bench import large_event, main, make_codecs, measure, small_event
 
 
 @pytest.mark.parametrize(("make", "size"), [(small_event, 150), (large_event, 1000)])
@@ -23,7 +23,7 @@ def test_events_have_the_size_that_is_said(make: object, size: int) -> None:
 def test_measured_bytes_are_those_of_the_entries() -> None:
     rng = random.Random(2)
     events = [small_event(rng, number) for number in range(400)]
-    codecs = ways(train(events[:200], 2048, 1).dictionary)
+    codecs = make_codecs(train(events[:200], 2048, 1).dictionary)
     costs = measure(codecs, entries_of(events[200:], 0), 1)
     assert costs["none"].bytes == 24 + sum(map(len, events[200:])) / 200
     assert costs["zstd, dictionary"].bytes < 0.8 * costs["none"].bytes

@@ -21,10 +21,10 @@ from corfu.tools.cli.runner import run
 from corfu.tools.cli.tables import table_console
 from corfu.types import SyncMode
 
-from .benchmark import Say
+from .benchmark import StatusCallback
 from .stats.plot import write_plot
 from .stats.result import BenchResult
-from .target import Target, Wanted, target
+from .target import ClusterSpec, Target, target
 
 COMMANDS: dict[str, str] = {
     "append": "corfu.tools.lab.bench.commands.append:append",
@@ -66,14 +66,14 @@ def bench() -> None:
 
 Command = TypeVar("Command", bound=Callable[..., object])
 
-Work = Callable[[Target, Say], Coroutine[Any, Any, BenchResult]]
+BenchmarkBody = Callable[[Target, StatusCallback], Coroutine[Any, Any, BenchResult]]
 """Function that runs one benchmark against a cluster and returns its result."""
 
 SIZE_MAX = 1_000_000
 """Maximum record size in bytes. An entry is limited to 1 MiB, including its header."""
 
 
-def _all(*options: Callable[[Command], Command]) -> Callable[[Command], Command]:
+def _combine(*options: Callable[[Command], Command]) -> Callable[[Command], Command]:
     def add(command: Command) -> Command:
         for option in reversed(options):
             command = option(command)
@@ -84,7 +84,7 @@ def _all(*options: Callable[[Command], Command]) -> Callable[[Command], Command]
 
 def target_options(command: Command) -> Command:
     """Add the options that select an existing cluster or describe a temporary one."""
-    return _all(
+    return _combine(
         click.option(
             "--cluster",
             metavar="HOST:PORT,...",
@@ -125,9 +125,9 @@ def compared_sync_option(command: Command) -> Command:
     )(command)
 
 
-def span_options(command: Command) -> Command:
+def duration_options(command: Command) -> Command:
     """Add `--seconds`, `--warmup` and the options of `result_options`."""
-    return _all(
+    return _combine(
         click.option(
             "--seconds",
             type=click.FloatRange(min=0.1),
@@ -150,7 +150,7 @@ def span_options(command: Command) -> Command:
 
 def result_options(command: Command) -> Command:
     """Add `--output` and `--plot`."""
-    return _all(
+    return _combine(
         click.option(
             "-o",
             "--output",
@@ -168,11 +168,11 @@ def result_options(command: Command) -> Command:
     )(command)
 
 
-def size_option(default: int = 1024, least: int = 1) -> Callable[[Command], Command]:
+def size_option(default: int = 1024, minimum: int = 1) -> Callable[[Command], Command]:
     """Return a decorator that adds `--size`."""
     return click.option(
         "--size",
-        type=click.IntRange(least, SIZE_MAX),
+        type=click.IntRange(minimum, SIZE_MAX),
         default=default,
         show_default=True,
         metavar="BYTES",
@@ -180,9 +180,9 @@ def size_option(default: int = 1024, least: int = 1) -> Callable[[Command], Comm
     )
 
 
-def number_option(name: str, most: int, default: int, text: str) -> Callable[[Command], Command]:
+def number_option(name: str, maximum: int, default: int, text: str) -> Callable[[Command], Command]:
     """Return a decorator that adds an integer option with a minimum of 1."""
-    kind = click.IntRange(1, most)
+    kind = click.IntRange(1, maximum)
     return click.option(name, type=kind, default=default, show_default=True, metavar="N", help=text)
 
 
@@ -234,60 +234,64 @@ def set_option(command: Command) -> Command:
     )(command)
 
 
-def wanted_of(given: dict[str, Any]) -> Wanted:
+def pop_cluster_spec(values: dict[str, Any]) -> ClusterSpec:
     """Remove the values of `target_options` from `options` and return them as a spec.
 
     Raises:
         CommandError: `--cluster` was combined with an option for a temporary cluster.
     """
     names = ("sequencers", "chains", "replicas", "sync", "data")
-    described = {name: value for name in names if (value := given.pop(name)) is not None}
-    if given.pop("sealed"):
-        described["sealed"] = True
-    cluster = given.pop("cluster")
-    if cluster is not None and described:
-        option = "--" + next(iter(described))
+    shape = {name: value for name in names if (value := values.pop(name)) is not None}
+    if values.pop("sealed"):
+        shape["sealed"] = True
+    cluster = values.pop("cluster")
+    if cluster is not None and shape:
+        option = "--" + next(iter(shape))
         raise CommandError(f"{option} says how to make a cluster: not with --cluster", Status.USAGE)
-    if "sync" in described:
-        described["sync"] = SyncMode(described["sync"])
-    parent = described.pop("data", None)
-    return Wanted(cluster=cluster, parent=parent, **described)
+    if "sync" in shape:
+        shape["sync"] = SyncMode(shape["sync"])
+    parent = shape.pop("data", None)
+    return ClusterSpec(cluster=cluster, parent=parent, **shape)
 
 
-def finish(wanted: Wanted, work: Work, output: str, plot: Path | None) -> None:
+def run_on_cluster(
+    cluster_spec: ClusterSpec, work: BenchmarkBody, output: str, plot: Path | None
+) -> None:
     """Start or connect to the cluster, run a benchmark on it, print the result and exit.
 
     The exit status is 1 if any operation failed, and 130 if Ctrl-C ended the run early.
     """
 
-    async def measuring(say: Say) -> BenchResult:
-        async with target(wanted, say) as found:
-            return await work(found, say)
+    async def run_benchmark(show_status: StatusCallback) -> BenchResult:
+        async with target(cluster_spec, show_status) as running:
+            return await work(running, show_status)
 
-    conclude(measuring, output, plot)
+    run_and_exit(run_benchmark, output, plot)
 
 
-def conclude(
-    measuring: Callable[[Say], Coroutine[Any, Any, BenchResult]], output: str, plot: Path | None
+def run_and_exit(
+    run_benchmark: Callable[[StatusCallback], Coroutine[Any, Any, BenchResult]],
+    output: str,
+    plot: Path | None,
 ) -> None:
     """Run a benchmark, print the result and exit with the statuses of `run_on_cluster`."""
     if plot is not None:
         # # Fail on an unwritable path now, not after a long run.
         plot.open("w").close()
     with Console(stderr=True).status("", refresh_per_second=4) as status:
-        outcome = run(measuring(status.update))
+        result = run(run_benchmark(status.update))
     if output == "json":
-        click.echo(json.dumps(outcome.as_json(), indent=2))
+        click.echo(json.dumps(result.as_json(), indent=2))
     else:
-        outcome.show(table_console())
+        result.show(table_console())
     if plot is not None:
-        write_plot(plot, outcome)
-    if outcome.errors:
+        write_plot(plot, result)
+    if result.errors:
         sys.exit(Status.NO)
-    sys.exit(Status.INTERRUPTED if outcome.interrupted else Status.OK)
+    sys.exit(Status.INTERRUPTED if result.interrupted else Status.OK)
 
 
-def listed(option: str, text: str, known: tuple[str, ...]) -> list[str]:
+def parse_names(option: str, text: str, known: tuple[str, ...]) -> list[str]:
     """Parse a comma-separated list of known names, keeping order and dropping duplicates."""
     names = list(dict.fromkeys(part.strip() for part in text.split(",")))
     for name in names:
@@ -296,7 +300,7 @@ def listed(option: str, text: str, known: tuple[str, ...]) -> list[str]:
     return names
 
 
-def record_sizes(text: str) -> tuple[int, ...]:
+def parse_record_sizes(text: str) -> tuple[int, ...]:
     """Parse a comma-separated list of record sizes, keeping order and dropping duplicates."""
     try:
         sizes = tuple(dict.fromkeys(int(part) for part in text.split(",")))
@@ -328,13 +332,13 @@ keys_option = click.option(
 )
 
 
-def stream_of(given: dict[str, Any]) -> tuple[str, int]:
+def parse_stream_options(values: dict[str, Any]) -> tuple[str, int]:
     """Return `--stream` and `--keys`, and drop unset ones so that the result omits them."""
     for name in ("stream", "keys"):
-        if given[name] is None:
-            del given[name]
-    if "stream" in given:
-        return checked_name(given["stream"]), given.get("keys", 0)
-    if "keys" in given:
+        if values[name] is None:
+            del values[name]
+    if "stream" in values:
+        return checked_name(values["stream"]), values.get("keys", 0)
+    if "keys" in values:
         raise click.UsageError("only the records of a stream have keys: add --stream")
     return "", 0

@@ -10,18 +10,18 @@ from dataclasses import dataclass
 
 from corfu.tools.cli.failure import CommandError, Status
 
-from .jobs.base import Assignment
+from .jobs.base import JobSpec
 from .stats.machine import machine
 from .stats.result import BenchResult
-from .stats.usage import RoleUse, by_role
-from .stats.workload import Figures, together
-from .target import Target, look_at
-from .worker_pool import Crew, Measured, WorkerReport
+from .stats.usage import RoleUsage, usage_by_role
+from .stats.workload import WorkloadStats, merge_stats
+from .target import Target, inspect_cluster
+from .worker_pool import PoolReport, WorkerPool, WorkerReport
 
-Clients = Sequence[tuple[str, Assignment]]
+Clients = Sequence[tuple[str, JobSpec]]
 """The role name and the job of each worker process."""
 
-Say = Callable[[str], None]
+StatusCallback = Callable[[str], None]
 
 PREPARE_S_MAX = 600.0
 
@@ -43,7 +43,7 @@ class BenchmarkPlan:
     seconds: float
 
 
-def plan_of(command: str, settings: Mapping[str, object]) -> BenchmarkPlan:
+def make_plan(command: str, settings: Mapping[str, object]) -> BenchmarkPlan:
     """Return the plan of a command whose settings include `--warmup` and `--seconds`."""
     warmup_s, seconds = settings["warmup"], settings["seconds"]
     assert isinstance(warmup_s, float)
@@ -51,14 +51,14 @@ def plan_of(command: str, settings: Mapping[str, object]) -> BenchmarkPlan:
     return BenchmarkPlan(command=command, settings=settings, warmup_s=warmup_s, seconds=seconds)
 
 
-class Interrupts:
+class InterruptHandler:
     """Ctrl-C handler. The first Ctrl-C sets `stop`; a second one aborts the program."""
 
     def __init__(self) -> None:
         self.stop = asyncio.Event()
 
     @contextlib.contextmanager
-    def heard(self) -> Iterator[asyncio.Event]:
+    def installed(self) -> Iterator[asyncio.Event]:
         """Install the handler for the duration of the context, and yield the `stop` event."""
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGINT, self._interrupt)
@@ -72,89 +72,97 @@ class Interrupts:
         asyncio.get_running_loop().remove_signal_handler(signal.SIGINT)
 
 
-async def measure(plan: BenchmarkPlan, target: Target, clients: Clients, say: Say) -> BenchResult:
+async def measure(
+    plan: BenchmarkPlan, target: Target, clients: Clients, show_status: StatusCallback
+) -> BenchResult:
     """Run the clients against a cluster, and return a result with one row per workload.
 
     Raises:
         CommandError: A worker process failed or timed out.
     """
     before = machine()
-    say("starting clients")
-    async with Crew(clients) as crew:
-        servers = await look_at(target.cluster)
-        interrupts = Interrupts()
-        with interrupts.heard() as stop:
-            measured = await crew.measure(
-                plan.warmup_s, plan.seconds, servers.watched, stop, progress_of(plan, say)
+    show_status("starting clients")
+    async with WorkerPool(clients) as pool:
+        servers = await inspect_cluster(target.cluster)
+        interrupts = InterruptHandler()
+        with interrupts.installed() as stop:
+            measured = await pool.measure(
+                plan.warmup_s,
+                plan.seconds,
+                servers.processes,
+                stop,
+                progress_callback(plan, show_status),
             )
     return BenchResult(
         command=plan.command,
         settings=plan.settings,
         target=servers.shape,
         machine=before,
-        figures=rows_of(measured.reports),
-        uses=(*client_uses(measured.reports), *by_role(measured.before, measured.after)),
-        counters=counters_of(measured),
+        stats=merge_reports(measured.reports),
+        usage=(*client_usage(measured.reports), *usage_by_role(measured.before, measured.after)),
+        counters=sum_counters(measured),
         interrupted=interrupts.stop.is_set(),
     )
 
 
-async def prepare(target: Target, clients: Clients, say: Say) -> None:
+async def prepare(target: Target, clients: Clients, show_status: StatusCallback) -> None:
     """Run jobs that have a record limit, such as filling the log, without measuring them.
 
     Raises:
         CommandError: A worker process failed, or the jobs took longer than `PREPARE_S_MAX`.
     """
-    say("starting clients")
+    show_status("starting clients")
     stop = asyncio.Event()
 
-    def progress(passed: float, records: int) -> None:
-        say(f"preparing: {records:,} records after {passed:.0f} s")
+    def progress(elapsed_s: float, records: int) -> None:
+        show_status(f"preparing: {records:,} records after {elapsed_s:.0f} s")
 
-    async with Crew(clients) as crew:
-        measured = await crew.measure(0.0, PREPARE_S_MAX, (), stop, progress)
+    async with WorkerPool(clients) as pool:
+        measured = await pool.measure(0.0, PREPARE_S_MAX, (), stop, progress)
     for report in measured.reports:
-        if report.figures.errors:
-            text = next(iter(report.figures.errors))
+        if report.stats.errors:
+            text = next(iter(report.stats.errors))
             raise CommandError(f"preparing {target.cluster}: {text}", Status.NO)
-        if report.figures.records < report.assignment.limit:
+        if report.stats.records < report.spec.limit:
             raise CommandError(
                 f"preparing took longer than {PREPARE_S_MAX:.0f} s", Status.UNAVAILABLE
             )
 
 
-def rows_of(reports: Sequence[WorkerReport]) -> tuple[Figures, ...]:
+def merge_reports(reports: Sequence[WorkerReport]) -> tuple[WorkloadStats, ...]:
     """Merge the reports into one row per workload, in order of first appearance."""
-    kinds = dict.fromkeys(report.figures.what for report in reports)
+    kinds = dict.fromkeys(report.stats.what for report in reports)
     return tuple(
-        together(kind, (each.figures for each in reports if each.figures.what == kind))
+        merge_stats(kind, (each.stats for each in reports if each.stats.what == kind))
         for kind in kinds
     )
 
 
-def client_uses(reports: Sequence[WorkerReport]) -> tuple[RoleUse, ...]:
+def client_usage(reports: Sequence[WorkerReport]) -> tuple[RoleUsage, ...]:
     """Return the resource usage of the worker processes, summed by role."""
-    rows: dict[str, RoleUse] = {}
+    rows: dict[str, RoleUsage] = {}
     for report in reports:
-        row = rows.get(report.role, RoleUse(report.role))
+        row = rows.get(report.role, RoleUsage(report.role))
         rows[report.role] = row.plus(report.cpu_s, report.counters.get("kernel_drops"))
     return tuple(rows.values())
 
 
-def progress_of(plan: BenchmarkPlan, say: Say) -> Callable[[float, int], None]:
+def progress_callback(
+    plan: BenchmarkPlan, show_status: StatusCallback
+) -> Callable[[float, int], None]:
     """Return a callback that shows the elapsed time and the throughput so far."""
 
-    def progress(passed: float, records: int) -> None:
-        if not passed:
-            say(f"{plan.command}: warming up")
+    def progress(elapsed_s: float, records: int) -> None:
+        if not elapsed_s:
+            show_status(f"{plan.command}: warming up")
             return
-        rate = records / passed
-        say(f"{plan.command}: {passed:.0f} of {plan.seconds:g} s, {rate:,.0f} records/s")
+        rate = records / elapsed_s
+        show_status(f"{plan.command}: {elapsed_s:.0f} of {plan.seconds:g} s, {rate:,.0f} records/s")
 
     return progress
 
 
-def counters_of(measured: Measured) -> dict[str, int]:
+def sum_counters(measured: PoolReport) -> dict[str, int]:
     """Return the counters of all workers for the measurement window, summed by name."""
     total: dict[str, int] = {}
     for report in measured.reports:

@@ -15,10 +15,18 @@ from pathlib import Path
 
 from corfu.types import SyncMode
 
-from .peers.base import Measured, Missing, PeerError, PeerJob, PeerServers, Setup, Work
+from .peers.base import (
+    ClientReport,
+    PeerError,
+    PeerJob,
+    PeerServers,
+    PeerUnavailableError,
+    Setup,
+    Workload,
+)
 from .peers.processes import keep_logs
 from .peers.registry import CONTENDERS, Contender
-from .peers.runner import client_process
+from .peers.runner import run_client
 from .stats.usage import cpu_s
 
 
@@ -27,7 +35,7 @@ class ComparisonPlan:
     """Systems, workloads and settings of one comparison."""
 
     contenders: tuple[str, ...]
-    works: tuple[Work, ...]
+    works: tuple[Workload, ...]
     sizes: tuple[int, ...]
     sync: SyncMode
     chains: int
@@ -47,15 +55,15 @@ class Trial:
 
     round: int
     contender: str
-    work: Work
+    work: Workload
     size: int
-    measured: Measured
+    measured: ClientReport
     servers_cpu_s: float | None
     """CPU time of the servers during the trial, or None if this command did not start them."""
 
 
 @dataclass(slots=True)
-class Findings:
+class ComparisonResults:
     """Results of a comparison so far. They are always consistent, so a run can end early."""
 
     trials: list[Trial] = field(default_factory=list)
@@ -67,19 +75,21 @@ class Findings:
     """Contenders that failed, with the error. They are skipped in later rounds."""
 
 
-async def compare(plan: ComparisonPlan, findings: Findings, say: Callable[[str], None]) -> None:
+async def compare(
+    plan: ComparisonPlan, results: ComparisonResults, show_status: Callable[[str], None]
+) -> None:
     """Run all rounds, adding to `results` and reporting progress to `show_status`."""
     for number in range(1, plan.rounds + 1):
         for size, name in itertools.product(plan.sizes, plan.contenders):
-            if name not in findings.failed:
-                say(f"round {number} of {plan.rounds}: {size:,} B, {name}")
-                await _turn(plan, number, size, CONTENDERS[name], findings)
-                if name in findings.failed:
-                    say(f"{name} failed: {findings.failed[name]}")
+            if name not in results.failed:
+                show_status(f"round {number} of {plan.rounds}: {size:,} B, {name}")
+                await _turn(plan, number, size, CONTENDERS[name], results)
+                if name in results.failed:
+                    show_status(f"{name} failed: {results.failed[name]}")
 
 
 async def _turn(
-    plan: ComparisonPlan, number: int, size: int, contender: Contender, findings: Findings
+    plan: ComparisonPlan, number: int, size: int, contender: Contender, results: ComparisonResults
 ) -> None:
     """Start a contender's servers, measure and stop them. Record a failure in `results`."""
     folder = Path(tempfile.mkdtemp(prefix=f"corfu-bench-{contender.name}-", dir=plan.folder))
@@ -92,19 +102,19 @@ async def _turn(
     )
     try:
         async with contender.make(setup) as servers:
-            findings.durability[contender.name] = servers.durability
-            for work in works_of(plan, contender):
+            results.durability[contender.name] = servers.durability
+            for work in workloads_of(plan, contender):
                 trial = await _measure(plan, servers, contender, work, size, number)
-                findings.trials.append(trial)
-    except (PeerError, Missing) as error:
+                results.trials.append(trial)
+    except (PeerError, PeerUnavailableError) as error:
         kept = keep_logs(folder)
-        findings.failed[contender.name] = f"{error} (logs: {folder})" if kept else str(error)
+        results.failed[contender.name] = f"{error} (logs: {folder})" if kept else str(error)
     finally:
-        if contender.name not in findings.failed:
+        if contender.name not in results.failed:
             shutil.rmtree(folder)
 
 
-def works_of(plan: ComparisonPlan, contender: Contender) -> list[Work]:
+def workloads_of(plan: ComparisonPlan, contender: Contender) -> list[Workload]:
     """Return the contender's workloads, with `read` first, while its stream is still empty."""
     works = [work for work in plan.works if work in contender.works]
     return sorted(works, key=lambda work: work != "read")
@@ -114,7 +124,7 @@ async def _measure(
     plan: ComparisonPlan,
     servers: PeerServers,
     contender: Contender,
-    work: Work,
+    work: Workload,
     size: int,
     number: int,
 ) -> Trial:
@@ -128,10 +138,10 @@ async def _measure(
         inflight=plan.inflight,
     )
     if work == "read":
-        await client_process(replace(job, work="fill"))
+        await run_client(replace(job, work="fill"))
     pids = servers.pids()
     before = total_cpu_s(pids)
-    measured = await client_process(job)
+    measured = await run_client(job)
     spent = total_cpu_s(pids) - before if pids else None
     return Trial(number, contender.name, work, size, measured, spent)
 
@@ -150,5 +160,5 @@ def total_cpu_s(pids: Sequence[int]) -> float:
 
 def left_out(peers: Sequence[str]) -> dict[str, str]:
     """Return the peers that cannot run on this machine, with the reason for each."""
-    reasons = {name: CONTENDERS[name].missing() for name in peers}
+    reasons = {name: CONTENDERS[name].unavailable_reason() for name in peers}
     return {name: reason for name, reason in reasons.items() if reason is not None}

@@ -11,9 +11,9 @@ from rich.table import Table
 
 from corfu.tools.cli.tables import counted, plain_table
 
-from .comparison import ComparisonPlan, Findings, Trial
-from .peers.base import Work
-from .peers.registry import CONTENDERS, OURS
+from .comparison import ComparisonPlan, ComparisonResults, Trial
+from .peers.base import Workload
+from .peers.registry import CONTENDERS, CORFU_CONTENDERS
 from .stats.formatting import count_text, duration_text
 from .stats.workload import latency_json
 
@@ -45,7 +45,7 @@ class Ratio:
     are JSON keys.
     """
 
-    work: Work
+    work: Workload
     size: int
     ours: str
     peer: str
@@ -59,7 +59,7 @@ def spread(values: Sequence[float]) -> Spread:
     return Spread(min(values), statistics.median(values), max(values))
 
 
-def trials_of(trials: Sequence[Trial], work: Work, size: int) -> dict[str, dict[int, Trial]]:
+def trials_of(trials: Sequence[Trial], work: Workload, size: int) -> dict[str, dict[int, Trial]]:
     """Return the trials of one workload and record size, by contender and round."""
     found: dict[str, dict[int, Trial]] = {}
     for trial in trials:
@@ -87,11 +87,11 @@ def ratios(plan: ComparisonPlan, trials: Sequence[Trial]) -> list[Ratio]:
 
 
 def _pairs(
-    plan: ComparisonPlan, trials: Sequence[Trial], work: Work, size: int
+    plan: ComparisonPlan, trials: Sequence[Trial], work: Workload, size: int
 ) -> Iterator[tuple[str, str, list[float]]]:
     found = trials_of(trials, work, size)
-    for ours in (name for name in plan.contenders if name in OURS):
-        for peer in (name for name in plan.contenders if name not in OURS):
+    for ours in (name for name in plan.contenders if name in CORFU_CONTENDERS):
+        for peer in (name for name in plan.contenders if name not in CORFU_CONTENDERS):
             mine, theirs = found.get(ours, {}), found.get(peer, {})
             values = [_value(mine[n]) / _value(theirs[n]) for n in sorted(mine.keys() & theirs)]
             if values:
@@ -105,22 +105,22 @@ def _value(trial: Trial) -> float:
     return trial.measured.rate
 
 
-def durability_table(plan: ComparisonPlan, findings: Findings) -> Table:
+def durability_table(plan: ComparisonPlan, results: ComparisonResults) -> Table:
     """Return a table of each contender's servers, durability settings and producer call."""
     table = plain_table("", "servers and durability", "producer's call")
     for name in plan.contenders:
-        if name in findings.durability:
-            table.add_row(name, findings.durability[name], CONTENDERS[name].call)
+        if name in results.durability:
+            table.add_row(name, results.durability[name], CONTENDERS[name].call)
     return table
 
 
-def heading(plan: ComparisonPlan, work: Work, size: int) -> str:
+def heading(plan: ComparisonPlan, work: Workload, size: int) -> str:
     """Return the heading of the table for one workload and record size."""
     return f"{size:,} B records, {HEADINGS[work]}, --sync {plan.sync}"
 
 
 def work_table(
-    plan: ComparisonPlan, trials: Sequence[Trial], work: Work, size: int
+    plan: ComparisonPlan, trials: Sequence[Trial], work: Workload, size: int
 ) -> Table | None:
     """Return the table of one workload and record size, or None if it has no trials."""
     found = trials_of(trials, work, size)
@@ -178,11 +178,11 @@ def ratio_table(found: Sequence[Ratio]) -> Table:
     return table
 
 
-def complaints(findings: Findings) -> list[str]:
+def problem_lines(results: ComparisonResults) -> list[str]:
     """Return one line for each contender that was skipped or failed."""
     return [
-        *(f"{name}: left out: {reason}" for name, reason in findings.left_out.items()),
-        *(f"{name}: failed: {reason}" for name, reason in findings.failed.items()),
+        *(f"{name}: left out: {reason}" for name, reason in results.left_out.items()),
+        *(f"{name}: failed: {reason}" for name, reason in results.failed.items()),
     ]
 
 
@@ -194,7 +194,9 @@ def load_text(before: float, after: float, processors: int) -> str:
     )
 
 
-def as_json(plan: ComparisonPlan, findings: Findings, load: tuple[float, float]) -> dict[str, Any]:
+def as_json(
+    plan: ComparisonPlan, results: ComparisonResults, load: tuple[float, float]
+) -> dict[str, Any]:
     """Return the object that `-o json` prints."""
     return {
         "sync": plan.sync.value,
@@ -205,12 +207,12 @@ def as_json(plan: ComparisonPlan, findings: Findings, load: tuple[float, float])
         "load": list(load),
         "contenders": [
             {"name": name, "durability": text, "call": CONTENDERS[name].call}
-            for name, text in findings.durability.items()
+            for name, text in results.durability.items()
         ],
-        "left_out": dict(findings.left_out),
-        "failed": dict(findings.failed),
-        "trials": [_trial_json(trial) for trial in findings.trials],
-        "ratios": [asdict(ratio) for ratio in ratios(plan, findings.trials)],
+        "left_out": dict(results.left_out),
+        "failed": dict(results.failed),
+        "trials": [_trial_json(trial) for trial in results.trials],
+        "ratios": [asdict(ratio) for ratio in ratios(plan, results.trials)],
     }
 
 

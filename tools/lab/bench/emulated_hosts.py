@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.cli.processes import terminate_with_parent
 
-from .network_emulator import TUN, Distance
+from .network_emulator import TUN, LinkProperties
 from .peers.base import Host
 
 _NETWORK = f"198.18.{os.getpid() % 256}."
@@ -27,7 +27,7 @@ _PREFIX = "corfu-bench-"
 _MTU = 1500
 
 
-def missing() -> str | None:
+def unavailable_reason() -> str | None:
     """Return why hosts cannot be emulated on this machine, or None if they can."""
     if sys.platform != "linux" or os.geteuid() != 0:
         return "it needs Linux and root: sudo corfu bench network"
@@ -41,40 +41,40 @@ def missing() -> str | None:
 
 
 @dataclass(frozen=True, slots=True)
-class Hosts:
+class EmulatedHosts:
     """The emulated hosts, and the emulator process that forwards packets between them."""
 
     hosts: tuple[Host, ...]
-    wire: asyncio.subprocess.Process
+    emulator: asyncio.subprocess.Process
 
     async def packets(self) -> int:
         """Return the number of packets that the hosts have sent so far."""
-        return await self._order("")
+        return await self._command("")
 
-    async def cut_off(self, host: Host) -> None:
+    async def disconnect(self, host: Host) -> None:
         """Drop all further packets to and from a host."""
-        await self._order(host.address)
+        await self._command(host.address)
 
-    async def _order(self, text: str) -> int:
-        assert self.wire.stdin is not None
-        assert self.wire.stdout is not None
-        self.wire.stdin.write(f"{text}\n".encode())
-        counted = json.loads(await self.wire.stdout.readline())
+    async def _command(self, text: str) -> int:
+        assert self.emulator.stdin is not None
+        assert self.emulator.stdout is not None
+        self.emulator.stdin.write(f"{text}\n".encode())
+        counted = json.loads(await self.emulator.stdout.readline())
         return int(counted["packets"])
 
 
 @contextlib.asynccontextmanager
-async def hosts_apart(count: int, distance: Distance) -> AsyncIterator[Hosts]:
+async def emulated_hosts(count: int, link: LinkProperties) -> AsyncIterator[EmulatedHosts]:
     """Create `count` hosts with the same link properties to each other and to this process.
 
     Raises:
         CommandError: The system refused to create a namespace or a device.
     """
-    await _remove_left_behind()
+    await _remove_stale_namespaces()
     names = [f"{_PREFIX}{os.getpid()}-{number}" for number in range(1, count + 1)]
     addresses = [f"{_NETWORK}{number}" for number in range(1, count + 2)]
     devices = {address: f"cb{os.getpid()}n{at}" for at, address in enumerate(addresses)}
-    wire = await _start_wire(devices, distance)
+    emulator = await _start_emulator(devices, link)
     try:
         for name in names:
             await _ip("netns", "add", name)
@@ -86,37 +86,39 @@ async def hosts_apart(count: int, distance: Distance) -> AsyncIterator[Hosts]:
             await _ip(*inside, "addr", "add", f"{address}/24", "dev", device)
             await _ip(*inside, "link", "set", device, "mtu", str(_MTU), "up")
             await _ip(*inside, "link", "set", "lo", "up")
-        places = (
+        hosts = (
             Host(address, ("ip", "netns", "exec", name))
             for name, address in zip(names, addresses, strict=False)
         )
-        yield Hosts(tuple(places), wire)
+        yield EmulatedHosts(tuple(hosts), emulator)
     finally:
-        assert wire.stdin is not None
+        assert emulator.stdin is not None
         # The emulator exits when its stdin closes, which removes its devices.
-        wire.stdin.close()
-        await wire.wait()
+        emulator.stdin.close()
+        await emulator.wait()
         for name in names:
             with contextlib.suppress(CommandError):  # it was never created
                 await _ip("netns", "del", name)
 
 
-async def _start_wire(devices: dict[str, str], distance: Distance) -> asyncio.subprocess.Process:
-    wanted = json.dumps({"devices": devices, "distance": asdict(distance)})
-    wire = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "corfu.tools.lab.bench.network_emulator", wanted),
+async def _start_emulator(
+    devices: dict[str, str], link: LinkProperties
+) -> asyncio.subprocess.Process:
+    config = json.dumps({"devices": devices, "distance": asdict(link)})
+    emulator = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", "corfu.tools.lab.bench.network_emulator", config),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         start_new_session=True,
         preexec_fn=terminate_with_parent(),
     )
-    assert wire.stdout is not None
-    if not await wire.stdout.readline():
+    assert emulator.stdout is not None
+    if not await emulator.stdout.readline():
         raise CommandError("no TUN device could be made, see above", Status.LOCAL)
-    return wire
+    return emulator
 
 
-async def _remove_left_behind() -> None:
+async def _remove_stale_namespaces() -> None:
     """Remove the network namespaces left behind by runs that were killed."""
     listed = json.loads(await _ip("-j", "netns", "list") or "[]")
     running = set(os.listdir("/proc"))
@@ -126,17 +128,17 @@ async def _remove_left_behind() -> None:
             await _ip("netns", "del", name)
 
 
-async def _ip(*words: str) -> str:
+async def _ip(*arguments: str) -> str:
     """Run `ip` and return its output.
 
     Raises:
         CommandError: The command failed. The message includes its stderr.
     """
     process = await asyncio.create_subprocess_exec(
-        "ip", *words, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
+        "ip", *arguments, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
     )
-    output, complaint = await process.communicate()
+    output, stderr = await process.communicate()
     if process.returncode:
-        said = complaint.decode(errors="replace").strip()
-        raise CommandError(f"ip {' '.join(words)}: {said}", Status.LOCAL)
+        message = stderr.decode(errors="replace").strip()
+        raise CommandError(f"ip {' '.join(arguments)}: {message}", Status.LOCAL)
     return output.decode()

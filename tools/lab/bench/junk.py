@@ -26,7 +26,7 @@ GAP_S = 0.0005
 BURST_MAX = 1000
 
 
-def junk_of(kind: str, name: bytes) -> bytes:
+def make_junk(kind: str, name: bytes) -> bytes:
     """Return a datagram that anyone could forge who knows the key's name but not the key."""
     if kind in ("random", "plain"):
         begin, size = (PLAINTEXT_MAGIC if kind == "plain" else b""), JUNK_BYTES
@@ -36,8 +36,8 @@ def junk_of(kind: str, name: bytes) -> bytes:
             if kind == "greeting"
             else (TO_SERVER, JUNK_BYTES)
         )
-        pass_ = int.from_bytes(os.urandom(4))
-        begin = HEAD.pack(MAGIC, direction, size, name + os.urandom(8), pass_, os.urandom(6), 0)
+        cookie = int.from_bytes(os.urandom(4))
+        begin = HEAD.pack(MAGIC, direction, size, name + os.urandom(8), cookie, os.urandom(6), 0)
     return begin + os.urandom(size - len(begin))
 
 
@@ -78,15 +78,15 @@ class JunkSender:
         return answer
 
 
-def _flood(own: socket.socket, junk: Iterator[bytes], rate: int) -> float:
+def _flood(sock: socket.socket, junk: Iterator[bytes], rate: int) -> float:
     """Send junk until the parent writes a line, and return the datagrams sent per second."""
-    begun, sent, send, wait_s = time.monotonic(), 0, own.send, 0.0
+    started, sent, send, wait_s = time.monotonic(), 0, sock.send, 0.0
     while not select.select([sys.stdin], [], [], wait_s)[0]:
-        due = min(int((time.monotonic() - begun) * rate) - sent, BURST_MAX)
+        due = min(int((time.monotonic() - started) * rate) - sent, BURST_MAX)
         for datagram in itertools.islice(junk, due):
             send(datagram)
         sent, wait_s = sent + due, GAP_S if due < BURST_MAX else 0.0
-    return sent / (time.monotonic() - begun)
+    return sent / (time.monotonic() - started)
 
 
 def main() -> None:
@@ -94,13 +94,13 @@ def main() -> None:
     name, rate = bytes.fromhex(sys.argv[1]), int(sys.argv[2])
     for line in sys.stdin:
         kind, port = line.split()
-        junk = itertools.cycle([junk_of(kind, name) for _ in range(2000)])
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as own:
-            own.connect((HOST, int(port)))
+        junk = itertools.cycle([make_junk(kind, name) for _ in range(2000)])
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+            sock.connect((HOST, int(port)))
             os.write(1, b"begun\n")
-            reached = _flood(own, junk, rate)
+            achieved = _flood(sock, junk, rate)
         sys.stdin.readline()
-        os.write(1, b"%f\n" % reached)
+        os.write(1, b"%f\n" % achieved)
 
 
 if __name__ == "__main__":

@@ -32,13 +32,13 @@ _CSUM, _TSO4, _TSO6, _USO4, _USO6 = 0x01, 0x02, 0x04, 0x20, 0x40
 _VNET = struct.Struct("=BBHHHH")
 """The virtio-net header before each packet: flags, GSO type, header and segment sizes, ..."""
 
-_PIECE_BYTES_MAX = 65_600 + _VNET.size
-_IN_A_ROW = 64
+_BUFFER_BYTES_MAX = 65_600 + _VNET.size
+_READS_PER_HOST_MAX = 64
 """Maximum number of packets read from one host before serving the others."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Distance:
+class LinkProperties:
     """Properties of the emulated link between any two hosts.
 
     Attributes:
@@ -54,76 +54,76 @@ class Distance:
     seed: int = 1
 
 
-class Wire:
+class NetworkEmulator:
     """Queues packets between hosts. `devices` maps each address to its TUN file descriptor."""
 
-    def __init__(self, devices: Mapping[bytes, int], distance: Distance) -> None:
+    def __init__(self, devices: Mapping[bytes, int], link: LinkProperties) -> None:
         self._devices = devices
-        self._distance = distance
-        self._rng = random.Random(distance.seed)  # noqa: S311 - which packets are lost
-        self._under_way: dict[int, deque[tuple[float, bytes]]] = {
+        self._link = link
+        self._rng = random.Random(link.seed)  # noqa: S311 - which packets are lost
+        self._in_flight: dict[int, deque[tuple[float, bytes]]] = {
             device: deque() for device in devices.values()
         }
         self._free_at = dict.fromkeys(devices.values(), 0.0)
-        self._cut: set[int] = set()
+        self._disconnected: set[int] = set()
         self.packets = 0
         self.lost = 0
 
-    def turn(self, now: float) -> float | None:
+    def deliver(self, now: float) -> float | None:
         """Deliver the packets that are due, and return the next due time, or None if idle.
 
         A packet that the host cannot accept right now is dropped, as it would be by a full queue.
         """
         first: float | None = None
-        for device, packets in self._under_way.items():
+        for device, packets in self._in_flight.items():
             while packets and packets[0][0] <= now:
-                _, piece = packets.popleft()
-                if device not in self._cut:
+                _, buffer = packets.popleft()
+                if device not in self._disconnected:
                     with contextlib.suppress(OSError):
-                        os.write(device, piece)
+                        os.write(device, buffer)
             if packets and (first is None or packets[0][0] < first):
                 first = packets[0][0]
         return first
 
-    def cut(self, address: bytes) -> None:
+    def disconnect(self, address: bytes) -> None:
         """Drop all further packets to and from a host, including those in flight to it."""
-        self._cut.add(self._devices[address])
+        self._disconnected.add(self._devices[address])
 
-    def take(self, device: int, now: float) -> None:
+    def receive(self, device: int, now: float) -> None:
         """Read the packets that a host has sent, and queue them for delivery."""
-        for _ in range(_IN_A_ROW):
+        for _ in range(_READS_PER_HOST_MAX):
             try:
-                piece = os.read(device, _PIECE_BYTES_MAX)
+                buffer = os.read(device, _BUFFER_BYTES_MAX)
             except BlockingIOError:
                 return
-            if device not in self._cut:
-                self._send(piece, now)
+            if device not in self._disconnected:
+                self._send(buffer, now)
 
-    def _send(self, piece: bytes, now: float) -> None:
+    def _send(self, buffer: bytes, now: float) -> None:
         packet = _VNET.size
-        to = self._devices.get(piece[packet + 16 : packet + 20])
-        if to is None or piece[packet] >> 4 != 4:
+        to = self._devices.get(buffer[packet + 16 : packet + 20])
+        if to is None or buffer[packet] >> 4 != 4:
             # The destination is unknown, or this is IPv6 router discovery.
             return
-        _, kind, header_bytes, segment_bytes, _, _ = _VNET.unpack_from(piece)
-        body_bytes = len(piece) - packet - header_bytes
+        _, kind, header_bytes, segment_bytes, _, _ = _VNET.unpack_from(buffer)
+        body_bytes = len(buffer) - packet - header_bytes
         self.packets += -(-body_bytes // segment_bytes) if kind else 1
-        if self._distance.loss and self._rng.random() < self._distance.loss:
+        if self._link.loss and self._rng.random() < self._link.loss:
             self.lost += 1
             return
         due = max(now, self._free_at[to])
-        if self._distance.bytes_s:
-            due += len(piece) / self._distance.bytes_s
+        if self._link.bytes_s:
+            due += len(buffer) / self._link.bytes_s
         self._free_at[to] = due
-        self._under_way[to].append((due + self._distance.round_trip_s / 2, piece))
+        self._in_flight[to].append((due + self._link.round_trip_s / 2, buffer))
 
 
-def open_device(name: str, *, whole: bool) -> int:
+def open_device(name: str, *, use_offload: bool) -> int:
     """Create a TUN device and return its descriptor. `use_offload` enables segmentation offload."""
     device = os.open(TUN, os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
     request = struct.pack("16sH22x", name.encode(), _IFF_TUN_NO_PI_VNET_HDR)
     fcntl.ioctl(device, _TUNSETIFF, request)
-    if whole:
+    if use_offload:
         for offload in (_CSUM | _TSO4 | _TSO6 | _USO4 | _USO6, _CSUM | _TSO4 | _TSO6):
             # Older kernels do not support UDP segmentation offload.
             with contextlib.suppress(OSError):
@@ -137,30 +137,30 @@ def main() -> None:
 
     A non-empty line is the address of a host to disconnect.
     """
-    wanted = json.loads(sys.argv[1])
-    distance = Distance(**wanted["distance"])
+    config = json.loads(sys.argv[1])
+    link = LinkProperties(**config["distance"])
     devices = {
-        socket.inet_aton(address): open_device(name, whole=not distance.loss)
-        for address, name in wanted["devices"].items()
+        socket.inet_aton(address): open_device(name, use_offload=not link.loss)
+        for address, name in config["devices"].items()
     }
     # Use real-time priority, because time spent waiting for a CPU would look like extra network
     # delay.
     with contextlib.suppress(OSError):
         os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
     print("ready", flush=True)  # noqa: T201 - who started us waits for it
-    wire = Wire(devices, distance)
-    orders, inputs = sys.stdin.fileno(), [sys.stdin.fileno(), *devices.values()]
+    emulator = NetworkEmulator(devices, link)
+    stdin, inputs = sys.stdin.fileno(), [sys.stdin.fileno(), *devices.values()]
     while True:
-        due = wire.turn(time.monotonic())
+        due = emulator.deliver(time.monotonic())
         wait_s = None if due is None else max(0.0, due - time.monotonic())
         for ready in select.select(inputs, (), (), wait_s)[0]:
-            if ready != orders:
-                wire.take(ready, time.monotonic())
-            elif order := os.read(orders, 64).decode():
-                if address := order.strip():
-                    wire.cut(socket.inet_aton(address))
-                told = {"packets": wire.packets, "lost": wire.lost}
-                print(json.dumps(told), flush=True)  # noqa: T201 - the answer
+            if ready != stdin:
+                emulator.receive(ready, time.monotonic())
+            elif line := os.read(stdin, 64).decode():
+                if address := line.strip():
+                    emulator.disconnect(socket.inet_aton(address))
+                counts = {"packets": emulator.packets, "lost": emulator.lost}
+                print(json.dumps(counts), flush=True)  # noqa: T201 - the answer
             else:
                 return
 

@@ -17,13 +17,13 @@ from corfu.tools.cli.local_cluster import LocalCluster, Shape, free_base_port, o
 from corfu.tools.cli.options import own_key, use_key
 from corfu.types import Address, SyncMode
 
-from .stats.usage import Watched, local_processes
+from .stats.usage import ServerProcess, local_processes
 
 ANSWER_S = 2.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Wanted:
+class ClusterSpec:
     """The cluster to benchmark: an existing one, or the shape of a temporary one.
 
     Attributes:
@@ -56,38 +56,42 @@ class Target:
 
 
 @dataclass(frozen=True, slots=True)
-class Servers:
+class ClusterInfo:
     """A cluster's shape, and those of its server processes that run on this machine."""
 
     shape: dict[str, object]
-    watched: list[Watched]
+    processes: list[ServerProcess]
 
 
 @contextlib.asynccontextmanager
-async def target(wanted: Wanted, say: Callable[[str], None]) -> AsyncIterator[Target]:
+async def target(
+    cluster_spec: ClusterSpec, show_status: Callable[[str], None]
+) -> AsyncIterator[Target]:
     """Yield the cluster to benchmark. A temporary one is stopped and removed afterwards.
 
     Raises:
         CommandError: The cluster could not be started, or does not respond.
     """
-    if wanted.cluster is not None:
+    if cluster_spec.cluster is not None:
         # Fail early if the cluster is down. The clients would take much longer to time out.
-        await look_at(wanted.cluster)
-        yield Target(wanted.cluster, None)
+        await inspect_cluster(cluster_spec.cluster)
+        yield Target(cluster_spec.cluster, None)
         return
     shape = Shape(
-        base_port=free_base_port(wanted.sequencers + wanted.chains * wanted.replicas),
-        sequencers=wanted.sequencers,
-        chains=wanted.chains,
-        replicas=wanted.replicas,
-        sync=wanted.sync,
+        base_port=free_base_port(
+            cluster_spec.sequencers + cluster_spec.chains * cluster_spec.replicas
+        ),
+        sequencers=cluster_spec.sequencers,
+        chains=cluster_spec.chains,
+        replicas=cluster_spec.replicas,
+        sync=cluster_spec.sync,
         journal_mb=JOURNAL_MB_DEFAULT,
-        keys=wanted.sealed,
+        keys=cluster_spec.sealed,
     )
-    folder = Path(tempfile.mkdtemp(prefix="corfu-bench-", dir=wanted.parent))
+    folder = Path(tempfile.mkdtemp(prefix="corfu-bench-", dir=cluster_spec.parent))
     try:
-        say("starting a cluster")
-        local = open_cluster(folder, lambda _known: shape, wanted.settings)
+        show_status("starting a cluster")
+        local = open_cluster(folder, lambda _known: shape, cluster_spec.settings)
         use_key(local.key)
         try:
             await local.start()
@@ -100,7 +104,7 @@ async def target(wanted: Wanted, say: Callable[[str], None]) -> AsyncIterator[Ta
         shutil.rmtree(folder, ignore_errors=True)
 
 
-async def look_at(cluster: str) -> Servers:
+async def inspect_cluster(cluster: str) -> ClusterInfo:
     """Query the cluster for its layout and leader, and find its local processes.
 
     Raises:
@@ -118,7 +122,7 @@ async def look_at(cluster: str) -> Servers:
     }
     if own_key() is not None:
         shape["sealed"] = True
-    return Servers(shape, local_processes(_peers(health)))
+    return ClusterInfo(shape, local_processes(_peers(health)))
 
 
 def _peers(health: Health) -> list[tuple[str, str, Address]]:

@@ -29,10 +29,10 @@ from corfu.types import (
     Offset,
 )
 
-from .jobs.standalone_unit import LoneUnit
+from .jobs.standalone_unit import StandaloneUnit
 
 _ANSWER_S_MAX = 30.0
-_AT_ONCE = 50
+_WRITES_PER_TURN = 50
 """Number of consecutive writes to one unit before switching to the next unit."""
 
 _NEXT_EPOCH = Epoch(2)
@@ -40,8 +40,8 @@ _NEXT_EPOCH = Epoch(2)
 _Reply = TypeVar("_Reply", Probed, Sealed, Installed, Written)
 
 
-def median_delays(
-    units: Sequence[tuple[Address, LoneUnit]], entry_bytes: int, writes: int
+def median_write_latencies(
+    units: Sequence[tuple[Address, StandaloneUnit]], entry_bytes: int, writes: int
 ) -> list[float]:
     """Return the median write latency of each unit, in microseconds.
 
@@ -55,58 +55,58 @@ def median_delays(
     Raises:
         CommandError: A unit refused a request or did not respond.
     """
-    return asyncio.run(_median_delays(units, entry_bytes, writes))
+    return asyncio.run(_median_write_latencies(units, entry_bytes, writes))
 
 
-async def _median_delays(
-    units: Sequence[tuple[Address, LoneUnit]], entry_bytes: int, writes: int
+async def _median_write_latencies(
+    units: Sequence[tuple[Address, StandaloneUnit]], entry_bytes: int, writes: int
 ) -> list[float]:
     entry = os.urandom(entry_bytes)
     async with contextlib.AsyncExitStack() as stack:
         writers: list[_Writer] = []
-        for address, lone in units:
+        for address, standalone in units:
             driver = await stack.enter_async_context(
-                asking_driver((address,), lone.identity.cluster)
+                asking_driver((address,), standalone.identity.cluster)
             )
-            writers.append(_Writer(driver, address, lone))
+            writers.append(_Writer(driver, address, standalone))
         for writer in writers:
             await writer.begin()
         # The first round is a warm-up.
-        for turn in range(1 + -(-writes // _AT_ONCE)):
+        for turn in range(1 + -(-writes // _WRITES_PER_TURN)):
             for writer in writers:
-                taken = [await writer.write(entry) for _ in range(_AT_ONCE)]
+                taken = [await writer.write(entry) for _ in range(_WRITES_PER_TURN)]
                 if turn:
-                    writer.delays += taken
-        return [median(writer.delays) * 1e6 for writer in writers]
+                    writer.latencies += taken
+        return [median(writer.latencies) * 1e6 for writer in writers]
 
 
 class _Writer:
     """Acts as both the sequencer and the only client of one unit's server process."""
 
-    def __init__(self, driver: Driver, address: Address, lone: LoneUnit) -> None:
+    def __init__(self, driver: Driver, address: Address, standalone: StandaloneUnit) -> None:
         self._driver = driver
         self._address = address
-        self._lone = lone
-        self._places = self._offsets()
-        self.delays: list[float] = []
+        self._standalone = standalone
+        self._next_offsets = self._offsets()
+        self.latencies: list[float] = []
 
     async def begin(self) -> None:
         """Move the unit to the epoch after the one in which its folder was filled."""
-        driver, lone = self._driver, self._lone
-        probed = await self._ask(lone.probe(driver.new_request()), Probed)
-        seal, install = lone.orders(_NEXT_EPOCH, probed.session, driver.new_request)
+        driver, standalone = self._driver, self._standalone
+        probed = await self._ask(standalone.probe(driver.new_request()), Probed)
+        seal, install = standalone.epoch_messages(_NEXT_EPOCH, probed.session, driver.new_request)
         await self._ask(seal, Sealed)
         await self._ask(install, Installed)
 
     async def write(self, entry: bytes) -> float:
         """Write one entry, and return the seconds until it was acknowledged as durable."""
-        offset = next(self._places)
+        offset = next(self._next_offsets)
         entry_id = EntryId((offset + 1).to_bytes(16, "big"))
-        window_end = self._lone.window_after(offset)
+        window_end = self._standalone.window_after(offset)
         request = self._driver.new_request()
-        begun = time.perf_counter()
+        started = time.perf_counter()
         await self._ask(Write(request, _NEXT_EPOCH, offset, entry_id, window_end, entry), Written)
-        return time.perf_counter() - begun
+        return time.perf_counter() - started
 
     async def _ask(self, message: Message, wanted: type[_Reply]) -> _Reply:
         try:
@@ -118,7 +118,7 @@ class _Writer:
         return reply
 
     def _offsets(self) -> Iterator[Offset]:
-        offset = self._lone.next_offset
+        offset = self._standalone.next_offset
         while True:
             yield offset
-            offset = Offset(offset + self._lone.chains)
+            offset = Offset(offset + self._standalone.chains)

@@ -21,53 +21,53 @@ from corfu.errors import CorfuError
 from corfu.runtime.serving import new_loop
 from corfu.tools.cli.failure import CommandError, status_of, text_of
 
-from .jobs.append import Producing
-from .jobs.base import Assignment, Counters, Job, JobKind, WorkTime
-from .jobs.follow import Following
-from .jobs.read import PointReading, Scanning
+from .jobs.append import AppendJob
+from .jobs.base import Counters, Job, JobKind, JobSpec, Schedule
+from .jobs.follow import FollowJob
+from .jobs.read import RandomReadJob, ScanJob
 from .stats.meter import TICK_S, Meter
-from .stats.workload import figures_json
+from .stats.workload import stats_json
 
 TICK_NS = int(TICK_S * 1e9)
 FOLD_NS = 25_000_000
 """Interval for moving samples into the histogram. A whole tick's worth would stall the job."""
 
-FEW_RECORDS = 25
+FOLD_RECORDS_MIN = 25
 """With fewer records between folds, wait for the next tick: waking the job would cost more."""
 
 
-def job_of(assignment: Assignment) -> Job:
+def make_job(spec: JobSpec) -> Job:
     """Create the job for a spec. Modules that only some jobs need are imported on demand."""
-    match assignment.kind:
+    match spec.kind:
         case JobKind.APPEND:
-            return Producing(assignment)
+            return AppendJob(spec)
         case JobKind.SCAN:
-            return Scanning(assignment)
+            return ScanJob(spec)
         case JobKind.READ:
-            return PointReading(assignment)
+            return RandomReadJob(spec)
         case JobKind.FOLLOW:
-            return Following(assignment)
+            return FollowJob(spec)
         case JobKind.TOKENS:
-            from .jobs.tokens import TokenClients
+            from .jobs.tokens import TokenJob
 
-            return TokenClients(assignment)
+            return TokenJob(spec)
         case JobKind.CURSORS:
-            from .jobs.cursors import StatingCursors
+            from .jobs.cursors import CursorJob
 
-            return StatingCursors(assignment)
+            return CursorJob(spec)
         case JobKind.DISK:
-            from .jobs.disk import DiskWriting
+            from .jobs.disk import DiskWriteJob
 
-            return DiskWriting(assignment)
+            return DiskWriteJob(spec)
         case JobKind.UNIT:
-            from .jobs.disk import UnitWriting
+            from .jobs.disk import UnitWriteJob
 
-            return UnitWriting(assignment)
+            return UnitWriteJob(spec)
         case _:
-            assert_never(assignment.kind)
+            assert_never(spec.kind)
 
 
-class Orders:
+class ParentCommands:
     """Reads the parent's commands from stdin."""
 
     def __init__(self) -> None:
@@ -81,10 +81,10 @@ class Orders:
             lambda: asyncio.StreamReaderProtocol(self._reader), sys.stdin.buffer
         )
 
-    async def span(self) -> WorkTime | None:
+    async def schedule(self) -> Schedule | None:
         """Wait for the schedule. Return None if the parent cancels the run or exits."""
         line = (await self._reader.readline()).decode().strip()
-        return None if line in ("", "stop") else WorkTime.decode(line)
+        return None if line in ("", "stop") else Schedule.decode(line)
 
     async def watch(self) -> None:
         """Set `stop` when the parent sends another line or exits."""
@@ -94,100 +94,100 @@ class Orders:
 
 async def serve(job: Job, kind: JobKind) -> None:
     """Prepare a job, run it on the parent's schedule, and send the report."""
-    orders = Orders()
-    await orders.open()
+    commands = ParentCommands()
+    await commands.open()
     await job.open()
     try:
-        say(ready=True)
-        span = await orders.span()
-        if span is None:
+        send_to_parent(ready=True)
+        schedule = await commands.schedule()
+        if schedule is None:
             return
-        watching = asyncio.create_task(orders.watch())
-        say(done=await measure(job, kind, span, orders.stop))
+        watching = asyncio.create_task(commands.watch())
+        send_to_parent(done=await measure(job, kind, schedule, commands.stop))
         watching.cancel()
     finally:
         await job.close()
 
 
 async def measure(
-    job: Job, kind: JobKind, span: WorkTime, stop: asyncio.Event
+    job: Job, kind: JobKind, schedule: Schedule, stop: asyncio.Event
 ) -> dict[str, object]:
     """Run a job for the warm-up and the measurement window, and return its report."""
     meter = job.meter()
-    await _until(span.start_ns)
+    await _sleep_until(schedule.start_ns)
     work = asyncio.create_task(job.work(meter, stop))
-    before, after, cpu_s = await _count(meter, job, span, work, stop)
+    before, after, cpu_s = await _run_meter(meter, job, schedule, work, stop)
     stop.set()
     try:
         await work
     except ExceptionGroup as failures:
         raise failures.exceptions[0] from failures
-    figures = meter.figures(kind.value)
+    stats = meter.stats(kind.value)
     counters = {name: after[name] - before.get(name, 0) for name in after}
     return {
-        "figures": figures_json(figures),
-        "histogram": figures.latency.as_json(),
+        "figures": stats_json(stats),
+        "histogram": stats.latency.as_json(),
         "counters": counters,
         "cpu_s": cpu_s,
     }
 
 
-async def _count(
-    meter: Meter, job: Job, span: WorkTime, work: asyncio.Task[None], stop: asyncio.Event
+async def _run_meter(
+    meter: Meter, job: Job, schedule: Schedule, work: asyncio.Task[None], stop: asyncio.Event
 ) -> tuple[Counters, Counters, float]:
     """Drive the meter from the end of the warm-up to the end of the window.
 
     Returns the job's counters at both times, and the CPU time used between them.
     """
     stopping = asyncio.create_task(stop.wait())
-    enders = (stopping, work)
-    await _until(span.begin_ns, enders)
-    begun = time.monotonic_ns()
-    meter.begin(begun)
+    wake_tasks = (stopping, work)
+    await _sleep_until(schedule.begin_ns, wake_tasks)
+    started = time.monotonic_ns()
+    meter.begin(started)
     before, used_s = job.counters(), time.process_time()
-    end_ns = begun + int(span.seconds * 1e9)
-    now = begun
-    next_tick_ns, fold_ns = begun + TICK_NS, FOLD_NS
+    end_ns = started + int(schedule.seconds * 1e9)
+    now = started
+    next_tick_ns, fold_ns = started + TICK_NS, FOLD_NS
     while now < end_ns and not (stop.is_set() or work.done()):
-        await _until(min(now + fold_ns, next_tick_ns, end_ns), enders)
+        await _sleep_until(min(now + fold_ns, next_tick_ns, end_ns), wake_tasks)
         now, folded = time.monotonic_ns(), meter.records
         meter.fold()
-        fold_ns = TICK_NS if meter.records - folded < FEW_RECORDS else FOLD_NS
+        fold_ns = TICK_NS if meter.records - folded < FOLD_RECORDS_MIN else FOLD_NS
         if now >= next_tick_ns and now < end_ns:
             meter.tick(now)
-            say(at=round((now - begun) / 1e9, 3), records=meter.records)
+            send_to_parent(at=round((now - started) / 1e9, 3), records=meter.records)
             next_tick_ns += TICK_NS
     meter.end(time.monotonic_ns())
     stopping.cancel()
     return before, job.counters(), time.process_time() - used_s
 
 
-async def _until(at_ns: int, enders: Collection[asyncio.Task[object]] = ()) -> None:
+async def _sleep_until(at_ns: int, wake_tasks: Collection[asyncio.Task[object]] = ()) -> None:
     """Sleep until `at_ns`, or until one of `wake_tasks` finishes."""
     while (left := (at_ns - time.monotonic_ns()) / 1e9) > 0:
-        if not enders:
+        if not wake_tasks:
             await asyncio.sleep(left)
-        elif (await asyncio.wait(enders, timeout=left, return_when="FIRST_COMPLETED"))[0]:
+        elif (await asyncio.wait(wake_tasks, timeout=left, return_when="FIRST_COMPLETED"))[0]:
             return
 
 
-def say(**what: object) -> None:
+def send_to_parent(**fields: object) -> None:
     """Send a message to the parent as one line of JSON."""
-    sys.stdout.write(json.dumps(what) + "\n")
+    sys.stdout.write(json.dumps(fields) + "\n")
     sys.stdout.flush()
 
 
 def main() -> None:
     """Run the job given on the command line."""
-    assignment = Assignment.decode(sys.argv[1])
+    spec = JobSpec.decode(sys.argv[1])
     try:
         with asyncio.Runner(loop_factory=new_loop) as runner:
-            runner.run(serve(job_of(assignment), assignment.kind))
+            runner.run(serve(make_job(spec), spec.kind))
     except CommandError as error:
-        say(failed=str(error), status=error.status)
+        send_to_parent(failed=str(error), status=error.status)
         sys.exit(1)
     except (CorfuError, OSError) as error:
-        say(failed=text_of(error), status=status_of(error))
+        send_to_parent(failed=text_of(error), status=status_of(error))
         sys.exit(1)
 
 

@@ -16,9 +16,9 @@ from corfu.histogram import Histogram
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.cli.processes import exit_text, last_line, terminate_with_parent
 
-from .jobs.base import Assignment, WorkTime
-from .stats.usage import Use, Watched, uses
-from .stats.workload import Figures
+from .jobs.base import JobSpec, Schedule
+from .stats.usage import ServerProcess, Usage, sample_usage
+from .stats.workload import WorkloadStats
 
 READY_S_MAX = 60.0
 """Timeout for a worker to connect and generate its records."""
@@ -29,7 +29,7 @@ END_S_MAX = 45.0
 LATE_S_MAX = 30.0
 """Allowance for a worker that starts after its scheduled time, and so also ends late."""
 
-HEAD_START_S = 0.1
+START_DELAY_S = 0.1
 """Delay between sending the schedule and the start, so that all workers start together."""
 
 LINE_BYTES_MAX = 4 << 20
@@ -41,35 +41,35 @@ class WorkerReport:
     """Final report of one worker process."""
 
     role: str
-    assignment: Assignment
-    figures: Figures
+    spec: JobSpec
+    stats: WorkloadStats
     counters: dict[str, int]
     cpu_s: float
 
 
 @dataclass(frozen=True, slots=True)
-class Measured:
+class PoolReport:
     """Reports of all workers, and the servers' resource usage before and after the window."""
 
     reports: tuple[WorkerReport, ...]
-    before: dict[Watched, Use]
-    after: dict[Watched, Use]
+    before: dict[ServerProcess, Usage]
+    after: dict[ServerProcess, Usage]
 
 
-class Worker:
+class WorkerProcess:
     """The parent's handle on one worker process; `worker.py` describes the protocol."""
 
     def __init__(
         self,
         name: str,
         role: str,
-        assignment: Assignment,
+        spec: JobSpec,
         process: asyncio.subprocess.Process,
         errors: IO[bytes],
     ) -> None:
         self.name = name
         self.role = role
-        self.assignment = assignment
+        self.spec = spec
         self.process = process
         self.records = 0
         """Number of records that the worker has reported so far."""
@@ -77,24 +77,24 @@ class Worker:
         self.report: WorkerReport | None = None
         self.ready = asyncio.Event()
         self._errors = errors
-        self.listening = asyncio.create_task(self._listen())
+        self.reading = asyncio.create_task(self._read_messages())
 
-    def tell(self, line: str) -> None:
+    def send(self, line: str) -> None:
         """Write a line to the worker's stdin. Does nothing if the worker has exited."""
         assert self.process.stdin is not None
         with contextlib.suppress(ConnectionError):
             self.process.stdin.write(line.encode() + b"\n")
 
-    async def end(self) -> None:
+    async def kill(self) -> None:
         """Kill the process if it is still running, and release its resources."""
         if self.process.returncode is None:
             self.process.kill()
         await self.process.wait()
-        self.listening.cancel()
-        await asyncio.gather(self.listening, return_exceptions=True)
+        self.reading.cancel()
+        await asyncio.gather(self.reading, return_exceptions=True)
         self._errors.close()
 
-    async def _listen(self) -> None:
+    async def _read_messages(self) -> None:
         """Read the worker's messages until it exits.
 
         Raises:
@@ -102,58 +102,58 @@ class Worker:
         """
         assert self.process.stdout is not None
         async for line in self.process.stdout:
-            self._take(json.loads(line))
+            self._handle_message(json.loads(line))
         status = await self.process.wait()
         if status != 0 or (self.report is None and self.ready.is_set()):
             self._errors.seek(0)
-            said = last_line(self._errors.read().decode(errors="replace"))
-            raise CommandError(f"client {self.name} {exit_text(status)}: {said}", Status.NO)
+            message = last_line(self._errors.read().decode(errors="replace"))
+            raise CommandError(f"client {self.name} {exit_text(status)}: {message}", Status.NO)
 
-    def _take(self, said: dict[str, object]) -> None:
-        match said:
+    def _handle_message(self, message: dict[str, object]) -> None:
+        match message:
             case {"ready": True}:
                 self.ready.set()
             case {"at": float() | int(), "records": int(records)}:
                 self.records = records
             case {"done": dict(done)}:
-                figures = _figures(done)
-                figures = replace(figures, what=self.assignment.row or figures.what)
+                stats = _decode_stats(done)
+                stats = replace(stats, what=self.spec.row or stats.what)
                 self.report = WorkerReport(
-                    self.role, self.assignment, figures, done["counters"], done["cpu_s"]
+                    self.role, self.spec, stats, done["counters"], done["cpu_s"]
                 )
             case {"failed": str(text), "status": int(status)}:
                 raise CommandError(f"client {self.name}: {text}", Status(status))
             case _:
-                raise AssertionError(f"client {self.name} said {said}")
+                raise AssertionError(f"client {self.name} said {message}")
 
 
-class Crew:
+class WorkerPool:
     """The worker processes of one benchmark.
 
     Entering the `async with` block starts them, and leaving it kills any that remain.
     """
 
-    def __init__(self, assignments: Sequence[tuple[str, Assignment]]) -> None:
+    def __init__(self, specs: Sequence[tuple[str, JobSpec]]) -> None:
         """Create the pool without starting any process.
 
         Args:
             specs: The role name and the job of each worker.
         """
-        self._assignments = assignments
-        self._workers: list[Worker] = []
+        self._specs = specs
+        self._workers: list[WorkerProcess] = []
 
-    async def __aenter__(self) -> Crew:
+    async def __aenter__(self) -> WorkerPool:
         try:
-            for number, (role, assignment) in enumerate(self._assignments, 1):
-                self._workers.append(await _start(str(number), role, assignment))
-            await self._all_ready()
+            for number, (role, spec) in enumerate(self._specs, 1):
+                self._workers.append(await _start(str(number), role, spec))
+            await self._wait_until_ready()
         except BaseException:
-            await self._end()
+            await self._kill_all()
             raise
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await self._end()
+        await self._kill_all()
 
     @property
     def records(self) -> int:
@@ -164,10 +164,10 @@ class Crew:
         self,
         warmup_s: float,
         seconds: float,
-        servers: Sequence[Watched],
+        servers: Sequence[ServerProcess],
         stop: asyncio.Event,
         progress: Callable[[float, int], None],
-    ) -> Measured:
+    ) -> PoolReport:
         """Run all workers for one measurement window and collect their reports.
 
         Args:
@@ -180,51 +180,53 @@ class Crew:
         Raises:
             CommandError: A worker failed.
         """
-        span = WorkTime(time.monotonic_ns() + int(HEAD_START_S * 1e9), warmup_s, seconds)
+        schedule = Schedule(time.monotonic_ns() + int(START_DELAY_S * 1e9), warmup_s, seconds)
         for worker in self._workers:
-            worker.tell(span.encode())
-        begin_s = span.begin_ns / 1e9
-        await self._pass(begin_s, stop, lambda: progress(0.0, 0))
-        before, begun = uses(servers), time.monotonic()
-        await self._pass(
-            begin_s + seconds, stop, lambda: progress(time.monotonic() - begun, self.records)
+            worker.send(schedule.encode())
+        begin_s = schedule.begin_ns / 1e9
+        await self._wait_until(begin_s, stop, lambda: progress(0.0, 0))
+        before, started = sample_usage(servers), time.monotonic()
+        await self._wait_until(
+            begin_s + seconds, stop, lambda: progress(time.monotonic() - started, self.records)
         )
-        after = uses(servers)
+        after = sample_usage(servers)
         # On a busy machine a worker may start late, and then it also ends late.
-        await self._pass(begin_s + seconds + LATE_S_MAX, stop, lambda: None)
+        await self._wait_until(begin_s + seconds + LATE_S_MAX, stop, lambda: None)
         for worker in self._workers:
-            worker.tell("stop")
-        await self._all_ended()
+            worker.send("stop")
+        await self._wait_until_exited()
         reports = tuple(worker.report for worker in self._workers if worker.report is not None)
         assert len(reports) == len(self._workers)
-        return Measured(reports, before, after)
+        return PoolReport(reports, before, after)
 
-    async def _pass(self, until: float, stop: asyncio.Event, look: Callable[[], None]) -> None:
+    async def _wait_until(
+        self, until: float, stop: asyncio.Event, on_poll: Callable[[], None]
+    ) -> None:
         """Wait until the monotonic time `until`, `stop` is set or all workers exit."""
         stopping = asyncio.create_task(stop.wait())
-        listening = {worker.listening for worker in self._workers}
+        reading = {worker.reading for worker in self._workers}
         try:
-            while (left := until - time.monotonic()) > 0 and not stop.is_set() and listening:
-                look()
-                waiting = {stopping, *listening}
+            while (left := until - time.monotonic()) > 0 and not stop.is_set() and reading:
+                on_poll()
+                waiting = {stopping, *reading}
                 done, _ = await asyncio.wait(
                     waiting, timeout=min(left, 0.2), return_when="FIRST_COMPLETED"
                 )
-                for each in done & listening:
+                for each in done & reading:
                     each.result()
-                listening -= done
+                reading -= done
         finally:
             stopping.cancel()
 
-    async def _all_ready(self) -> None:
+    async def _wait_until_ready(self) -> None:
         ready = [asyncio.create_task(worker.ready.wait()) for worker in self._workers]
-        listening = {worker.listening for worker in self._workers}
+        reading = {worker.reading for worker in self._workers}
         try:
             async with asyncio.timeout(READY_S_MAX):
                 while not all(each.done() for each in ready):
-                    waiting = {*(each for each in ready if not each.done()), *listening}
+                    waiting = {*(each for each in ready if not each.done()), *reading}
                     done, _ = await asyncio.wait(waiting, return_when="FIRST_COMPLETED")
-                    for each in done & listening:
+                    for each in done & reading:
                         each.result()
         except TimeoutError:
             raise CommandError(
@@ -234,25 +236,25 @@ class Crew:
             for each in ready:
                 each.cancel()
 
-    async def _all_ended(self) -> None:
+    async def _wait_until_exited(self) -> None:
         try:
             async with asyncio.timeout(END_S_MAX):
-                await asyncio.gather(*(worker.listening for worker in self._workers))
+                await asyncio.gather(*(worker.reading for worker in self._workers))
         except TimeoutError:
             raise CommandError(
                 f"a client had not ended {END_S_MAX:.0f} s after the end of its work",
                 Status.UNKNOWN,
             ) from None
 
-    async def _end(self) -> None:
+    async def _kill_all(self) -> None:
         for worker in self._workers:
-            await worker.end()
+            await worker.kill()
 
 
-async def _start(name: str, role: str, assignment: Assignment) -> Worker:
+async def _start(name: str, role: str, spec: JobSpec) -> WorkerProcess:
     errors = tempfile.TemporaryFile()  # noqa: SIM115 - the worker closes it
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "corfu.tools.lab.bench.worker", assignment.encode()),
+        *(sys.executable, "-m", "corfu.tools.lab.bench.worker", spec.encode()),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         stderr=errors,
@@ -261,20 +263,20 @@ async def _start(name: str, role: str, assignment: Assignment) -> Worker:
         start_new_session=True,
         preexec_fn=terminate_with_parent(),
     )
-    return Worker(name, role, assignment, process, errors)
+    return WorkerProcess(name, role, spec, process, errors)
 
 
-def _figures(done: dict[str, object]) -> Figures:
+def _decode_stats(done: dict[str, object]) -> WorkloadStats:
     """Decode the statistics in a worker's `done` message."""
-    told, histogram = done["figures"], done["histogram"]
-    assert isinstance(told, dict)
+    encoded, histogram = done["figures"], done["histogram"]
+    assert isinstance(encoded, dict)
     assert isinstance(histogram, dict)
-    figures = Figures(
-        what=told["what"],
-        records=told["records"],
-        bytes=told["bytes"],
-        seconds=told["seconds"],
-        errors=told["errors"],
-        rates=tuple((at, rate) for at, rate in told["rates"]),
+    stats = WorkloadStats(
+        what=encoded["what"],
+        records=encoded["records"],
+        bytes=encoded["bytes"],
+        seconds=encoded["seconds"],
+        errors=encoded["errors"],
+        rates=tuple((at, rate) for at, rate in encoded["rates"]),
     )
-    return replace(figures, latency=Histogram.from_json(histogram))
+    return replace(stats, latency=Histogram.from_json(histogram))

@@ -10,21 +10,21 @@ import click
 from corfu.tools.cli.failure import STATUS_HELP
 from corfu.tools.lab.bench.bench_command import (
     clients_option,
-    finish,
+    duration_options,
     inflight_option,
     keys_option,
     parse_client_settings,
+    parse_stream_options,
+    pop_cluster_spec,
     rate_option,
+    run_on_cluster,
     set_option,
     size_option,
-    span_options,
-    stream_of,
     stream_option,
     target_options,
-    wanted_of,
 )
-from corfu.tools.lab.bench.benchmark import Say, measure, plan_of
-from corfu.tools.lab.bench.jobs.base import Assignment, JobKind
+from corfu.tools.lab.bench.benchmark import StatusCallback, make_plan, measure
+from corfu.tools.lab.bench.jobs.base import JobKind, JobSpec
 from corfu.tools.lab.bench.stats.result import BenchResult
 from corfu.tools.lab.bench.target import Target
 
@@ -72,7 +72,7 @@ within the span counts; CPU is that of all processes of a role in the span, for 
 @stream_option
 @keys_option
 @set_option
-@span_options
+@duration_options
 @target_options
 def append(
     serial: bool,
@@ -80,31 +80,31 @@ def append(
     awaited: bool,
     output: str,
     plot: Path | None,
-    **given: Any,
+    **options: Any,
 ) -> None:
     """Measure append throughput and latency."""
-    wanted = wanted_of(given)
-    chosen = given["set"] = parse_client_settings(given.pop("chosen"))
-    stream, keys = stream_of(given)
+    cluster_spec = pop_cluster_spec(options)
+    overrides = options["set"] = parse_client_settings(options.pop("chosen"))
+    stream, keys = parse_stream_options(options)
     if serial:
-        given["inflight"] = 1
-    submit = batch == 1 and given["inflight"] > 1 and not given["rate"] and not awaited
-    plan = plan_of("append", {**given, "batch": batch, "submit": submit})
+        options["inflight"] = 1
+    submit = batch == 1 and options["inflight"] > 1 and not options["rate"] and not awaited
+    plan = make_plan("append", {**options, "batch": batch, "submit": submit})
 
-    async def work(found: Target, say: Say) -> BenchResult:
-        assignment = Assignment(
+    async def work(target: Target, show_status: StatusCallback) -> BenchResult:
+        spec = JobSpec(
             kind=JobKind.APPEND,
-            cluster=found.cluster,
-            size=given["size"],
-            inflight=given["inflight"],
+            cluster=target.cluster,
+            size=options["size"],
+            inflight=options["inflight"],
             batch=batch,
             submit=submit,
             stream=stream,
             keys=keys,
-            rate=given["rate"],
-            settings=chosen,
+            rate=options["rate"],
+            settings=overrides,
         )
-        clients = [("client", assignment)] * given["clients"]
-        return await measure(plan, found, clients, say)
+        clients = [("client", spec)] * options["clients"]
+        return await measure(plan, target, clients, show_status)
 
-    finish(wanted, work, output, plot)
+    run_on_cluster(cluster_spec, work, output, plot)

@@ -13,25 +13,29 @@ from corfu.tools.cli.failure import STATUS_HELP, CommandError, SilentExit, Statu
 from corfu.tools.cli.options import output_option
 from corfu.tools.cli.runner import run
 from corfu.tools.cli.tables import table_console
-from corfu.tools.lab.bench.bench_command import compared_sync_option, listed, record_sizes
-from corfu.tools.lab.bench.comparison import ComparisonPlan, Findings, compare, left_out
+from corfu.tools.lab.bench.bench_command import (
+    compared_sync_option,
+    parse_names,
+    parse_record_sizes,
+)
+from corfu.tools.lab.bench.comparison import ComparisonPlan, ComparisonResults, compare, left_out
 from corfu.tools.lab.bench.comparison_report import (
     as_json,
-    complaints,
     durability_table,
     heading,
     load_text,
+    problem_lines,
     ratio_table,
     ratios,
     work_table,
 )
 from corfu.tools.lab.bench.peers.base import (
-    Work,
+    Workload,
 )
-from corfu.tools.lab.bench.peers.registry import CONTENDERS, OURS, PEERS
+from corfu.tools.lab.bench.peers.registry import CONTENDERS, CORFU_CONTENDERS, PEERS
 from corfu.types import SyncMode
 
-WORKS: tuple[Work, ...] = get_args(Work)
+WORKLOADS: tuple[Workload, ...] = get_args(Workload)
 
 EPILOG = f"""\
 \b
@@ -155,15 +159,17 @@ def compare_command(
     output: str,
 ) -> None:
     """Run the same workloads on this log and on other systems, and print ratios."""
-    names, findings = _takers(peers, kafka), Findings()
-    findings.left_out.update(left_out(names))
-    _require_peers(names, findings.left_out, named=peers is not None)
-    wanted = cast("tuple[Work, ...]", tuple(listed("--work", works, WORKS)))
-    takers = [*OURS, *(name for name in names if name not in findings.left_out)]
+    names, results = _select_contenders(peers, kafka), ComparisonResults()
+    results.left_out.update(left_out(names))
+    _require_peers(names, results.left_out, named=peers is not None)
+    workloads = cast("tuple[Work, ...]", tuple(parse_names("--work", works, WORKLOADS)))
+    contenders = [*CORFU_CONTENDERS, *(name for name in names if name not in results.left_out)]
     plan = ComparisonPlan(
-        contenders=tuple(name for name in takers if set(CONTENDERS[name].works) & set(wanted)),
-        works=wanted,
-        sizes=record_sizes(sizes),
+        contenders=tuple(
+            name for name in contenders if set(CONTENDERS[name].works) & set(workloads)
+        ),
+        works=workloads,
+        sizes=parse_record_sizes(sizes),
         sync=SyncMode(sync),
         chains=chains,
         rounds=rounds,
@@ -174,57 +180,57 @@ def compare_command(
         kafka_topic=kafka_topic,
         folder=folder,
     )
-    _run(plan, findings, output)
-    if findings.failed:
+    _run(plan, results, output)
+    if results.failed:
         raise SilentExit(Status.NO)
 
 
-def _run(plan: ComparisonPlan, findings: Findings, output: str) -> None:
+def _run(plan: ComparisonPlan, results: ComparisonResults, output: str) -> None:
     """Run all rounds, and print the results even if the run fails or is interrupted."""
     before = os.getloadavg()[0]
     try:
-        run(compare(plan, findings, lambda text: click.echo(text, err=True)))
+        run(compare(plan, results, lambda text: click.echo(text, err=True)))
     finally:
         load = (before, os.getloadavg()[0])
         if output == "json":
-            click.echo(json.dumps(as_json(plan, findings, load)))
+            click.echo(json.dumps(as_json(plan, results, load)))
         else:
-            _print(plan, findings, load)
+            _print(plan, results, load)
 
 
-def _print(plan: ComparisonPlan, findings: Findings, load: tuple[float, float]) -> None:
+def _print(plan: ComparisonPlan, results: ComparisonResults, load: tuple[float, float]) -> None:
     console = table_console()
     for size in plan.sizes:
         for work in plan.works:
-            table = work_table(plan, findings.trials, work, size)
+            table = work_table(plan, results.trials, work, size)
             if table is not None:
                 click.echo(heading(plan, work, size))
                 console.print(table)
                 console.print()
-    if findings.durability:
-        console.print(durability_table(plan, findings))
+    if results.durability:
+        console.print(durability_table(plan, results))
         console.print()
-    found = ratios(plan, findings.trials)
+    found = ratios(plan, results.trials)
     if found:
         console.print(ratio_table(found))
         console.print()
-    for line in complaints(findings):
+    for line in problem_lines(results):
         click.echo(line)
     click.echo(load_text(*load, os.cpu_count() or 1))
 
 
-def _takers(peers: str | None, kafka: str | None) -> list[str]:
+def _select_contenders(peers: str | None, kafka: str | None) -> list[str]:
     """Return the peers named by `--with`. The default is all, but Kafka needs `--kafka`."""
     if peers is not None:
-        names = listed("--with", peers, PEERS)
+        names = parse_names("--with", peers, PEERS)
         if "kafka" in names and kafka is None:
             raise CommandError("--with kafka needs --kafka HOST:PORT", Status.USAGE)
         return names
     return [name for name in PEERS if name != "kafka" or kafka is not None]
 
 
-def _require_peers(names: list[str], lacking: dict[str, str], *, named: bool) -> None:
+def _require_peers(names: list[str], unavailable: dict[str, str], *, named: bool) -> None:
     """Raise CommandError if a peer named by `--with` is unavailable, or if all peers are."""
-    if lacking and (named or len(lacking) == len(names)):
-        text = "; ".join(f"{name}: {reason}" for name, reason in lacking.items())
+    if unavailable and (named or len(unavailable) == len(names)):
+        text = "; ".join(f"{name}: {reason}" for name, reason in unavailable.items())
         raise CommandError(f"cannot compare with {text}", Status.LOCAL)

@@ -14,19 +14,19 @@ from corfu.messages import (
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.lab.bench.bench_command import (
     clients_option,
-    finish,
+    duration_options,
     number_option,
-    span_options,
+    pop_cluster_spec,
+    run_on_cluster,
     target_options,
-    wanted_of,
 )
-from corfu.tools.lab.bench.benchmark import Say, measure, plan_of
-from corfu.tools.lab.bench.jobs.base import Assignment, JobKind
+from corfu.tools.lab.bench.benchmark import StatusCallback, make_plan, measure
+from corfu.tools.lab.bench.jobs.base import JobKind, JobSpec
 from corfu.tools.lab.bench.jobs.cursors import CURSORS_STREAM
 from corfu.tools.lab.bench.stats.result import BenchResult
 from corfu.tools.lab.bench.target import Target
 
-from .tokens import HOLES_STAY
+from .tokens import NO_HOLE_FILLING
 
 EPILOG = f"""\
 \b
@@ -46,28 +46,30 @@ groups are removed afterwards; the stream {CURSORS_STREAM} stays. Not for a clus
 @number_option("--members", 500, 100, "Members that state them.")
 @number_option("--rounds", 100, 3, "How often both are measured; the middle round is shown.")
 @clients_option("Clients that ask for tokens, one request each at a time.")
-@span_options
+@duration_options
 @target_options
-def cursors(output: str, plot: Path | None, **given: Any) -> None:
+def cursors(output: str, plot: Path | None, **options: Any) -> None:
     """Measure token latency with and without concurrent cursor commits."""
-    wanted = replace(wanted_of(given), settings=(HOLES_STAY,))
-    plan, runs = plan_of("cursors", given), -(-given["cursors"] // given["members"])
-    if runs > GROUP_SLOTS:
+    cluster_spec = replace(pop_cluster_spec(options), settings=(NO_HOLE_FILLING,))
+    plan, ranges = make_plan("cursors", options), -(-options["cursors"] // options["members"])
+    if ranges > GROUP_SLOTS:
         text = f"a member has at most {GROUP_SLOTS:,} cursors: take more --members"
         raise CommandError(text, Status.USAGE)
 
-    async def work(found: Target, say: Say) -> BenchResult:
-        tokens = Assignment(kind=JobKind.TOKENS, cluster=found.cluster, sessions=given["clients"])
-        members = replace(tokens, kind=JobKind.CURSORS, sessions=given["members"], batch=runs)
+    async def work(target: Target, show_status: StatusCallback) -> BenchResult:
+        tokens = JobSpec(kind=JobKind.TOKENS, cluster=target.cluster, sessions=options["clients"])
+        members = replace(tokens, kind=JobKind.CURSORS, sessions=options["members"], batch=ranges)
         rounds: list[BenchResult] = []
-        for _ in range(given["rounds"]):
-            last = alone = await measure(plan, found, [("client", tokens)], say)
+        for _ in range(options["rounds"]):
+            last = alone = await measure(plan, target, [("client", tokens)], show_status)
             if not alone.interrupted and not alone.errors:
-                last = await measure(plan, found, [("client", tokens), ("members", members)], say)
+                last = await measure(
+                    plan, target, [("client", tokens), ("members", members)], show_status
+                )
             if last.interrupted or last.errors:
                 return last
-            rows = (*last.figures, replace(alone.figures[0], what="tokens alone"))
-            rounds.append(replace(last, figures=rows))
+            rows = (*last.stats, replace(alone.stats[0], what="tokens alone"))
+            rounds.append(replace(last, stats=rows))
         rounds.sort(key=_ratio)
         middle = rounds[len(rounds) // 2]
         ratios = {
@@ -77,9 +79,9 @@ def cursors(output: str, plot: Path | None, **given: Any) -> None:
         }
         return replace(middle, ratios=ratios)
 
-    finish(wanted, work, output, plot)
+    run_on_cluster(cluster_spec, work, output, plot)
 
 
 def _ratio(round_: BenchResult) -> float:
-    beside, _, alone = round_.figures
-    return beside.latency.percentile(50) / max(1, alone.latency.percentile(50))
+    with_commits, _, alone = round_.stats
+    return with_commits.latency.percentile(50) / max(1, alone.latency.percentile(50))

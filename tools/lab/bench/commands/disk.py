@@ -11,22 +11,27 @@ import click
 
 from corfu.storage_units.settings import UnitSettings
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
-from corfu.tools.lab.bench.bench_command import clients_option, conclude, size_option, span_options
+from corfu.tools.lab.bench.bench_command import (
+    clients_option,
+    duration_options,
+    run_and_exit,
+    size_option,
+)
 from corfu.tools.lab.bench.benchmark import (
     BenchmarkPlan,
-    Interrupts,
-    Say,
-    client_uses,
-    counters_of,
-    plan_of,
-    progress_of,
-    rows_of,
+    InterruptHandler,
+    StatusCallback,
+    client_usage,
+    make_plan,
+    merge_reports,
+    progress_callback,
+    sum_counters,
 )
-from corfu.tools.lab.bench.jobs.base import Assignment, JobKind
+from corfu.tools.lab.bench.jobs.base import JobKind, JobSpec
 from corfu.tools.lab.bench.jobs.disk import FILES
 from corfu.tools.lab.bench.stats.machine import machine
 from corfu.tools.lab.bench.stats.result import BenchResult
-from corfu.tools.lab.bench.worker_pool import Crew
+from corfu.tools.lab.bench.worker_pool import WorkerPool
 from corfu.types import SyncMode
 
 EPILOG = f"""\
@@ -81,71 +86,73 @@ file, zeroed, for each one that is full, so the disk writes every byte twice.
     metavar="DIR",
     help="Where a folder for the files is made, and removed.  [that of temporary files]",
 )
-@span_options
-def disk(parent: Path | None, output: str, plot: Path | None, **given: Any) -> None:
+@duration_options
+def disk(parent: Path | None, output: str, plot: Path | None, **options: Any) -> None:
     """Measure raw disk writes without a cluster, as a baseline for `append`."""
     file_bytes = UnitSettings().journal_file_bytes
-    if given["size"] * given["group"] > file_bytes:
+    if options["size"] * options["group"] > file_bytes:
         raise CommandError(
             f"--size times --group must fit a journal file of {file_bytes:,} bytes", Status.USAGE
         )
-    if given["trimmed"] and not given["units"]:
+    if options["trimmed"] and not options["units"]:
         raise CommandError("--trimmed is for --units", Status.USAGE)
     folder = Path(tempfile.mkdtemp(prefix="corfu-bench-disk-", dir=parent))
     try:
-        _require_room(folder, given["clients"] * FILES * file_bytes)
-        conclude(lambda say: write(plan_of("disk", given), folder, say), output, plot)
+        _require_free_space(folder, options["clients"] * FILES * file_bytes)
+        run_and_exit(
+            lambda show_status: write(make_plan("disk", options), folder, show_status), output, plot
+        )
     finally:
         shutil.rmtree(folder, ignore_errors=True)
 
 
-async def write(plan: BenchmarkPlan, folder: Path, say: Say) -> BenchResult:
+async def write(plan: BenchmarkPlan, folder: Path, show_status: StatusCallback) -> BenchResult:
     """Run the disk-writing workers in `folder` and return the result.
 
     Raises:
         CommandError: A worker failed.
     """
     before = machine()
-    say("allocating files")
-    given: dict[str, Any] = dict(plan.settings)
-    writers: list[tuple[str, Assignment]] = []
-    for number in range(given["clients"]):
+    show_status("allocating files")
+    options: dict[str, Any] = dict(plan.settings)
+    writers: list[tuple[str, JobSpec]] = []
+    for number in range(options["clients"]):
         own = folder / f"writer-{number}"
         own.mkdir()
-        writer = Assignment(
-            kind=JobKind.UNIT if given["units"] else JobKind.DISK,
-            trimmed=given["trimmed"],
+        writer = JobSpec(
+            kind=JobKind.UNIT if options["units"] else JobKind.DISK,
+            trimmed=options["trimmed"],
             folder=str(own),
-            size=given["size"],
-            batch=given["group"],
-            sync=given["sync"] == SyncMode.ALWAYS.value,
+            size=options["size"],
+            batch=options["group"],
+            sync=options["sync"] == SyncMode.ALWAYS.value,
         )
         writers.append(("writer", writer))
-    interrupts = Interrupts()
-    async with Crew(writers) as crew:
-        with interrupts.heard() as stop:
-            measured = await crew.measure(
-                plan.warmup_s, plan.seconds, (), stop, progress_of(plan, say)
+    interrupts = InterruptHandler()
+    async with WorkerPool(writers) as pool:
+        with interrupts.installed() as stop:
+            measured = await pool.measure(
+                plan.warmup_s, plan.seconds, (), stop, progress_callback(plan, show_status)
             )
-    rows = rows_of(measured.reports)
+    rows = merge_reports(measured.reports)
     ratios = {"MB/s of each process": rows[0].mb_per_s / len(writers)}
-    if given["units"]:
+    if options["units"]:
         ratios["entries of each commit"] = rows[0].records / max(
-            1, counters_of(measured)["commits"]
+            1, sum_counters(measured)["commits"]
         )
     return BenchResult(
         command=plan.command,
         settings=plan.settings,
         target={"folder": str(folder.parent)},
         machine=before,
-        figures=rows,
-        uses=client_uses(measured.reports),
+        stats=rows,
+        usage=client_usage(measured.reports),
         ratios=ratios,
         interrupted=interrupts.stop.is_set(),
     )
 
 
-def _require_room(folder: Path, wanted: int) -> None:
+def _require_free_space(folder: Path, wanted: int) -> None:
     free = shutil.disk_usage(folder).free
     if free < wanted:
         raise CommandError(

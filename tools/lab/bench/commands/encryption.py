@@ -25,103 +25,110 @@ from corfu.tools.cli.options import own_key, use_key
 from corfu.tools.lab.bench.bench_command import (
     Command,
     compared_sync_option,
-    conclude,
-    listed,
     number_option,
+    parse_names,
     result_options,
+    run_and_exit,
     size_option,
 )
-from corfu.tools.lab.bench.benchmark import Interrupts, Say
-from corfu.tools.lab.bench.jobs.append import Producing
-from corfu.tools.lab.bench.jobs.base import Assignment, JobKind
+from corfu.tools.lab.bench.benchmark import InterruptHandler, StatusCallback
+from corfu.tools.lab.bench.jobs.append import AppendJob
+from corfu.tools.lab.bench.jobs.base import JobKind, JobSpec
 from corfu.tools.lab.bench.junk import HOST, JunkSender
 from corfu.tools.lab.bench.stats.machine import machine
 from corfu.tools.lab.bench.stats.result import BenchResult
-from corfu.tools.lab.bench.stats.workload import Figures, together
-from corfu.tools.lab.bench.target import Target, Wanted, look_at, target
+from corfu.tools.lab.bench.stats.workload import WorkloadStats, merge_stats
+from corfu.tools.lab.bench.target import ClusterSpec, Target, inspect_cluster, target
 from corfu.types import SyncMode
 
 from .append import APPEND_INFLIGHT
 
 
 @dataclass(frozen=True, slots=True)
-class Contender:
+class Variant:
     """One configuration under comparison: its cluster, its background load and its results."""
 
     name: str
     cluster: Target
-    meanwhile: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
-    turns: list[Figures] = field(default_factory=list)
+    background: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
+    turns: list[WorkloadStats] = field(default_factory=list)
 
-    def row(self) -> Figures:
+    def row(self) -> WorkloadStats:
         """Return the statistics of all turns, concatenated into one window."""
         seconds, rates = 0.0, []
         for turn in self.turns:
             seconds += turn.seconds
             rates.append((seconds, turn.records_per_s))
-        return replace(together(self.name, self.turns), seconds=seconds, rates=tuple(rates))
+        return replace(merge_stats(self.name, self.turns), seconds=seconds, rates=tuple(rates))
 
-    def against(self, other: Contender, figure: Callable[[Figures], float]) -> list[float]:
+    def ratios_to(self, other: Variant, metric: Callable[[WorkloadStats], float]) -> list[float]:
         """Return a metric's ratio to `other` for each round in which `other` has records."""
         rounds = zip(self.turns, other.turns, strict=False)
-        return [figure(own) / figure(theirs) for own, theirs in rounds if theirs.records]
+        return [metric(own) / metric(theirs) for own, theirs in rounds if theirs.records]
 
 
-def _rate(turn: Figures) -> float:
+def _rate(turn: WorkloadStats) -> float:
     return turn.records_per_s
 
 
-def _p50(turn: Figures) -> float:
+def _p50(turn: WorkloadStats) -> float:
     return turn.latency.percentile(50) if turn.latency.count else turn.seconds * 1e9
 
 
-async def _turn(job: Producing, seconds: float) -> Figures:
+async def _turn(job: AppendJob, seconds: float) -> WorkloadStats:
     """Append for `seconds`. Calls still in flight then count, as does the time they take."""
     meter, stop = job.meter(), asyncio.Event()
     asyncio.get_running_loop().call_later(seconds, stop.set)
     meter.begin(time.monotonic_ns())
     await job.work(meter, stop)
     meter.end(time.monotonic_ns())
-    return meter.figures("append")
+    return meter.stats("append")
 
 
 async def _rounds(
-    sides: Sequence[Contender], given: Mapping[str, Any], stopped: Callable[[], bool], say: Say
+    variants: Sequence[Variant],
+    options: Mapping[str, Any],
+    stopped: Callable[[], bool],
+    show_status: StatusCallback,
 ) -> None:
-    work = Assignment(kind=JobKind.APPEND, size=given["size"])
-    if not given["serial"]:
+    work = JobSpec(kind=JobKind.APPEND, size=options["size"])
+    if not options["serial"]:
         work = replace(work, inflight=APPEND_INFLIGHT, submit=True)
     async with contextlib.AsyncExitStack() as stack:
         jobs = {
-            side.cluster: Producing(replace(work, cluster=side.cluster.cluster)) for side in sides
+            variant.cluster: AppendJob(replace(work, cluster=variant.cluster.cluster))
+            for variant in variants
         }
-        for found, job in jobs.items():
-            assert found.local is not None
-            use_key(found.local.key)
+        for running, job in jobs.items():
+            assert running.local is not None
+            use_key(running.local.key)
             await job.open()
             stack.push_async_callback(job.close)
-            await _turn(job, given["seconds"])
-        for number in range(given["rounds"]):
-            say(f"round {number + 1} of {given['rounds']}")
+            await _turn(job, options["seconds"])
+        for number in range(options["rounds"]):
+            show_status(f"round {number + 1} of {options['rounds']}")
             # Reverse the order every other round, so that no variant always follows the same one.
-            for side in sides[:: -1 if number % 2 else 1]:
+            for variant in variants[:: -1 if number % 2 else 1]:
                 if stopped():
                     return
-                with side.meanwhile():
-                    side.turns.append(await _turn(jobs[side.cluster], given["seconds"]))
+                with variant.background():
+                    variant.turns.append(await _turn(jobs[variant.cluster], options["seconds"]))
 
 
-async def _in_turns(
-    command: str, sides: Sequence[Contender], given: Mapping[str, Any], say: Say
+async def _run_alternately(
+    command: str,
+    variants: Sequence[Variant],
+    options: Mapping[str, Any],
+    show_status: StatusCallback,
 ) -> BenchResult:
     """Run the variants in alternating turns, on the event loop type that workers use."""
-    before, shape = machine(), (await look_at(sides[-1].cluster.cluster)).shape
+    before, shape = machine(), (await inspect_cluster(variants[-1].cluster.cluster)).shape
 
     def work() -> None:
         with asyncio.Runner(loop_factory=new_loop) as runner:
-            runner.run(_rounds(sides, given, stop.is_set, say))
+            runner.run(_rounds(variants, options, stop.is_set, show_status))
 
-    with Interrupts().heard() as stop:
+    with InterruptHandler().installed() as stop:
         working = asyncio.get_running_loop().run_in_executor(None, work)
         try:
             await asyncio.shield(working)
@@ -130,21 +137,21 @@ async def _in_turns(
             interrupted = stop.is_set()
             stop.set()
             await asyncio.wait([working])
-    rows = tuple(side.row() for side in sides)
+    rows = tuple(variant.row() for variant in variants)
     return BenchResult(
         command=command,
-        settings=given,
+        settings=options,
         target={name: shape[name] for name in ("sequencers", "chains")},
         machine=before,
-        figures=rows,
+        stats=rows,
         interrupted=interrupted,
     )
 
 
 def _turn_options(rounds: int, seconds: float) -> Callable[[Command], Command]:
     serial = click.option("--serial", is_flag=True, help="One append at a time.")
-    often = number_option("--rounds", 10_000, rounds, "How many turns each side has.")
-    long = click.option(
+    rounds_option = number_option("--rounds", 10_000, rounds, "How many turns each side has.")
+    seconds_option = click.option(
         "--seconds",
         type=click.FloatRange(0.01, 10),
         default=seconds,
@@ -154,16 +161,18 @@ def _turn_options(rounds: int, seconds: float) -> Callable[[Command], Command]:
     )
     replicas = number_option("--replicas", 5, 3, "Units in the one chain.")
     return lambda command: size_option()(
-        serial(often(long(replicas(compared_sync_option(result_options(command))))))
+        serial(
+            rounds_option(seconds_option(replicas(compared_sync_option(result_options(command)))))
+        )
     )
 
 
-def _wanted(given: Mapping[str, Any], *, sealed: bool) -> Wanted:
-    return Wanted(
+def _cluster_spec(options: Mapping[str, Any], *, sealed: bool) -> ClusterSpec:
+    return ClusterSpec(
         cluster=None,
         chains=1,
-        replicas=given["replicas"],
-        sync=SyncMode(given["sync"]),
+        replicas=options["replicas"],
+        sync=SyncMode(options["sync"]),
         sealed=sealed,
     )
 
@@ -184,25 +193,25 @@ median of the rounds; half of all rounds lie between its quartiles. For the keys
 
 @click.command(epilog=KEYS_EPILOG)
 @_turn_options(rounds=40, seconds=0.1)
-def keys(output: str, plot: Path | None, **given: Any) -> None:
+def keys(output: str, plot: Path | None, **options: Any) -> None:
     """Compare appends to clusters with and without keys."""
 
-    async def measuring(say: Say) -> BenchResult:
+    async def run_benchmark(show_status: StatusCallback) -> BenchResult:
         async with (
-            target(_wanted(given, sealed=False), say) as open_,
-            target(_wanted(given, sealed=True), say) as locked,
+            target(_cluster_spec(options, sealed=False), show_status) as open_,
+            target(_cluster_spec(options, sealed=True), show_status) as keyed,
         ):
-            plain, sealed = Contender("without keys", open_), Contender("with keys", locked)
-            outcome = await _in_turns("keys", (plain, sealed), given, say)
-        name, figure = ("p50", _p50) if given["serial"] else ("records/s", _rate)
-        found, ratios = sealed.against(plain, figure), {}
-        if found:
-            ratios[f"{name} with keys against without"] = statistics.median(found)
-        if len(found) > 3:
-            ratios["lower quartile"], _, ratios["upper quartile"] = statistics.quantiles(found)
-        return replace(outcome, ratios=ratios)
+            without_keys, sealed = Variant("without keys", open_), Variant("with keys", keyed)
+            result = await _run_alternately("keys", (without_keys, sealed), options, show_status)
+        name, metric = ("p50", _p50) if options["serial"] else ("records/s", _rate)
+        running, ratios = sealed.ratios_to(without_keys, metric), {}
+        if running:
+            ratios[f"{name} with keys against without"] = statistics.median(running)
+        if len(running) > 3:
+            ratios["lower quartile"], _, ratios["upper quartile"] = statistics.quantiles(running)
+        return replace(result, ratios=ratios)
 
-    conclude(measuring, output, plot)
+    run_and_exit(run_benchmark, output, plot)
 
 
 JUNK_KINDS = ("random", "sealed", "greeting", "plain")
@@ -233,46 +242,46 @@ appends are compared both with no junk at all and with junk `aside`, to a socket
     help="Which kinds are sent, one after the other.",
 )
 @_turn_options(rounds=3, seconds=1.0)
-def flood(output: str, plot: Path | None, **given: Any) -> None:
+def flood(output: str, plot: Path | None, **options: Any) -> None:
     """Measure appends while the leader or a unit is flooded with junk."""
-    kinds = listed("--junk", given["junk"], JUNK_KINDS)
+    kinds = parse_names("--junk", options["junk"], JUNK_KINDS)
 
-    async def measuring(say: Say) -> BenchResult:
-        async with target(_wanted(given, sealed=True), say) as found:
-            return await _flooded(found, kinds, given, say)
+    async def run_benchmark(show_status: StatusCallback) -> BenchResult:
+        async with target(_cluster_spec(options, sealed=True), show_status) as running:
+            return await _flooded(running, kinds, options, show_status)
 
-    conclude(measuring, output, plot)
+    run_and_exit(run_benchmark, output, plot)
 
 
 async def _flooded(
-    found: Target, kinds: Sequence[str], given: Mapping[str, Any], say: Say
+    running: Target, kinds: Sequence[str], options: Mapping[str, Any], show_status: StatusCallback
 ) -> BenchResult:
-    key, watched = own_key(), (await look_at(found.cluster)).watched
+    key, processes = own_key(), (await inspect_cluster(running.cluster)).processes
     assert key is not None
-    ports = {each.role: each.address.port for each in reversed(watched)}
+    ports = {each.role: each.address.port for each in reversed(processes)}
     if not {"leader", "units"} <= ports.keys():
         raise CommandError("the leader or the units were not found: try again", Status.UNAVAILABLE)
     with (
         socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as unread,
-        contextlib.closing(JunkSender(key.name, given["rate"])) as sender,
+        contextlib.closing(JunkSender(key.name, options["rate"])) as sender,
     ):
         unread.bind((HOST, 0))
-        calm = Contender("no junk", found)
-        aside = Contender(
-            "aside", found, partial(sender.flooding, "random", unread.getsockname()[1])
+        no_junk = Variant("no junk", running)
+        aside = Variant(
+            "aside", running, partial(sender.flooding, "random", unread.getsockname()[1])
         )
         flooded = [
-            Contender(f"{kind}, {name}", found, partial(sender.flooding, kind, ports[role]))
+            Variant(f"{kind}, {name}", running, partial(sender.flooding, kind, ports[role]))
             for kind in kinds
             for name, role in (("leader", "leader"), ("unit", "units"))
         ]
-        outcome = await _in_turns("flood", (calm, aside, *flooded), given, say)
+        result = await _run_alternately("flood", (no_junk, aside, *flooded), options, show_status)
     ratios = {
-        f"records/s of {side.name} against {usual.name}": statistics.median(rounds)
-        for usual in (calm, aside)
-        for side in (aside, *flooded)
-        if side is not usual and (rounds := side.against(usual, _rate))
+        f"records/s of {variant.name} against {baseline.name}": statistics.median(rounds)
+        for baseline in (no_junk, aside)
+        for variant in (aside, *flooded)
+        if variant is not baseline and (rounds := variant.ratios_to(baseline, _rate))
     }
     if sender.rates:
-        ratios["junk sent against --rate, at least"] = min(sender.rates) / given["rate"]
-    return replace(outcome, ratios=ratios)
+        ratios["junk sent against --rate, at least"] = min(sender.rates) / options["rate"]
+    return replace(result, ratios=ratios)

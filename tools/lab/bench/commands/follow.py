@@ -12,18 +12,18 @@ import click
 from corfu.tools.cli.failure import STATUS_HELP
 from corfu.tools.lab.bench.bench_command import (
     clients_option,
-    finish,
+    duration_options,
     inflight_option,
     parse_client_settings,
+    pop_cluster_spec,
     rate_option,
+    run_on_cluster,
     set_option,
     size_option,
-    span_options,
     target_options,
-    wanted_of,
 )
-from corfu.tools.lab.bench.benchmark import Say, measure, plan_of
-from corfu.tools.lab.bench.jobs.base import STAMPED_BYTES_MIN, TAG_BYTES, Assignment, JobKind
+from corfu.tools.lab.bench.benchmark import StatusCallback, make_plan, measure
+from corfu.tools.lab.bench.jobs.base import STAMPED_BYTES_MIN, TAG_BYTES, JobKind, JobSpec
 from corfu.tools.lab.bench.stats.result import BenchResult
 from corfu.tools.lab.bench.target import Target
 
@@ -51,40 +51,40 @@ producer waited for its acknowledgement; the ratio compares the two medians.
     "With --rate: appends under way at most; what waits for that is late.", FOLLOW_INFLIGHT
 )
 @set_option
-@span_options
+@duration_options
 @target_options
-def follow(output: str, plot: Path | None, **given: Any) -> None:
+def follow(output: str, plot: Path | None, **options: Any) -> None:
     """Measure the delay from an append to its delivery to a follower."""
-    wanted = wanted_of(given)
-    chosen = given["set"] = parse_client_settings(given.pop("chosen"))
-    if not given["rate"]:
-        given["inflight"] = 1
-    plan = plan_of("follow", given)
+    cluster_spec = pop_cluster_spec(options)
+    overrides = options["set"] = parse_client_settings(options.pop("chosen"))
+    if not options["rate"]:
+        options["inflight"] = 1
+    plan = make_plan("follow", options)
 
-    async def work(found: Target, say: Say) -> BenchResult:
+    async def work(target: Target, show_status: StatusCallback) -> BenchResult:
         tag = secrets.token_hex(TAG_BYTES)
-        appending = Assignment(
+        producer = JobSpec(
             kind=JobKind.APPEND,
-            cluster=found.cluster,
-            size=given["size"],
-            inflight=given["inflight"],
-            rate=given["rate"],
-            settings=chosen,
+            cluster=target.cluster,
+            size=options["size"],
+            inflight=options["inflight"],
+            rate=options["rate"],
+            settings=overrides,
             tag=tag,
         )
-        following = Assignment(kind=JobKind.FOLLOW, cluster=found.cluster, tag=tag, settings=chosen)
-        followers = [("follower", following)] * given["clients"]
-        outcome = await measure(plan, found, [("producer", appending), *followers], say)
-        return with_delay_ratio(outcome)
+        follower = JobSpec(kind=JobKind.FOLLOW, cluster=target.cluster, tag=tag, settings=overrides)
+        followers = [("follower", follower)] * options["clients"]
+        result = await measure(plan, target, [("producer", producer), *followers], show_status)
+        return with_delay_ratio(result)
 
-    finish(wanted, work, output, plot)
+    run_on_cluster(cluster_spec, work, output, plot)
 
 
-def with_delay_ratio(outcome: BenchResult) -> BenchResult:
+def with_delay_ratio(result: BenchResult) -> BenchResult:
     """Return the result with the ratio of median delivery delay to median append latency."""
-    rows = {row.what: row.latency for row in outcome.figures}
+    rows = {row.what: row.latency for row in result.stats}
     append, delivered = rows["append"], rows["follow"]
     if not (append.count and delivered.count):
-        return outcome
+        return result
     ratio = delivered.percentile(50) / append.percentile(50)
-    return replace(outcome, ratios={"follow p50 / append p50": ratio})
+    return replace(result, ratios={"follow p50 / append p50": ratio})

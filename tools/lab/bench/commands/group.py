@@ -24,7 +24,12 @@ from corfu.tools.cli.options import output_option
 from corfu.tools.cli.processes import terminate_with_parent
 from corfu.tools.cli.runner import run
 from corfu.tools.cli.tables import plain_table, table_console
-from corfu.tools.lab.bench.bench_command import Command, listed, target_options, wanted_of
+from corfu.tools.lab.bench.bench_command import (
+    Command,
+    parse_names,
+    pop_cluster_spec,
+    target_options,
+)
 from corfu.tools.lab.bench.stats.machine import machine
 from corfu.tools.lab.bench.target import target
 
@@ -32,11 +37,11 @@ CASES = ("speed", "grow", "kill")
 KEYS = 1000
 RECORD_BYTES = 100
 
-_NOTE = struct.Struct("<Qd")
+_DELIVERY = struct.Struct("<Qd")
 """Entry that a worker writes to its file per record: record number and delivery time."""
 
-_CALM_S = 3.0
-_PATIENCE_S = 40.0
+_SETTLE_S = 3.0
+_TIMEOUT_S = 40.0
 
 EPILOG = f"""\
 \b
@@ -56,10 +61,10 @@ though its worker lived. With --cluster, streams and groups named bench-... stay
 
 {STATUS_HELP}"""
 
-Figures = dict[str, float]
+CaseStats = dict[str, float]
 
 
-class Handled(NamedTuple):
+class Delivery(NamedTuple):
     """One delivery of a record to a worker. The record's key is `number % KEYS`."""
 
     at: float
@@ -67,26 +72,26 @@ class Handled(NamedTuple):
     worker: int
 
 
-def faults(handled: Iterable[Handled], count: int, killed: int | None) -> Figures:
+def count_faults(deliveries: Iterable[Delivery], count: int, killed: int | None) -> CaseStats:
     """Count the records, out of `count`, that were missing, out of order or duplicated.
 
     A redelivery is not a duplicate if the previous delivery went to the worker `killed`.
     """
     last_worker: dict[int, int] = {}
     newest: dict[int, int] = {}
-    twice = disorder = 0
-    for _, number, worker in sorted(handled):
+    twice = out_of_order = 0
+    for _, number, worker in sorted(deliveries):
         if number in last_worker:
             twice += last_worker[number] != killed
         else:
-            disorder += number < newest.get(number % KEYS, 0)
+            out_of_order += number < newest.get(number % KEYS, 0)
             newest[number % KEYS] = number
         last_worker[number] = worker
-    return {"missing": count - len(last_worker), "out_of_order": disorder, "twice": twice}
+    return {"missing": count - len(last_worker), "out_of_order": out_of_order, "twice": twice}
 
 
 @dataclass(slots=True)
-class Trial:
+class GroupTrial:
     """A stream, a consumer group of the same name, and the group's worker processes."""
 
     stream: corfu.Stream
@@ -107,7 +112,7 @@ class Trial:
             start_new_session=True,
         )
         self.workers.append(worker)
-        await _heard(worker)
+        await _read_line(worker)
 
     async def join(self, which: slice) -> None:
         """Make the selected workers join the group at the same time."""
@@ -115,38 +120,38 @@ class Trial:
             assert worker.stdin is not None
             worker.stdin.write(b"\n")
         for worker in self.workers[which]:
-            await _heard(worker)
+            await _read_line(worker)
 
     async def produce(self, rate: int) -> None:
         """Append `rate` records per second, in one batch every 10 ms."""
-        begun = time.monotonic()
+        started = time.monotonic()
         while self.producing:
             await asyncio.sleep(0.01)
-            due = range(len(self.acknowledged), int((time.monotonic() - begun) * rate))[:KEYS]
+            due = range(len(self.acknowledged), int((time.monotonic() - started) * rate))[:KEYS]
             await _append(self.stream, due)
             self.acknowledged += [time.monotonic()] * len(due)
 
-    def handled(self) -> list[Handled]:
+    def deliveries(self) -> list[Delivery]:
         """Return the deliveries that the workers have recorded so far."""
-        found: list[Handled] = []
+        found: list[Delivery] = []
         for worker in range(len(self.workers)):
-            notes = (self.folder / str(worker)).read_bytes()
-            whole = notes[: len(notes) - len(notes) % _NOTE.size]
-            found += [Handled(at, number, worker) for number, at in _NOTE.iter_unpack(whole)]
+            entries = (self.folder / str(worker)).read_bytes()
+            whole = entries[: len(entries) - len(entries) % _DELIVERY.size]
+            found += [Delivery(at, number, worker) for number, at in _DELIVERY.iter_unpack(whole)]
         return found
 
-    async def all_handled(self) -> list[Handled]:
+    async def wait_for_deliveries(self) -> list[Delivery]:
         """Return the deliveries once every record has been delivered, or after a timeout."""
-        until = time.monotonic() + _PATIENCE_S
+        until = time.monotonic() + _TIMEOUT_S
         while True:
             await asyncio.sleep(0.5)
-            found = self.handled()
+            found = self.deliveries()
             whole = len({each.number for each in found}) == len(self.acknowledged)
             if whole or time.monotonic() > until:
                 return found
 
 
-async def _heard(worker: asyncio.subprocess.Process) -> None:
+async def _read_line(worker: asyncio.subprocess.Process) -> None:
     assert worker.stdout is not None
     if not await worker.stdout.readline():
         raise CommandError("a worker ended by itself", Status.LOCAL)
@@ -159,9 +164,9 @@ async def _append(stream: corfu.Stream, numbers: range) -> None:
 
 
 @contextlib.asynccontextmanager
-async def _trial(log: corfu.Log) -> AsyncIterator[Trial]:
+async def _trial(log: corfu.Log) -> AsyncIterator[GroupTrial]:
     with tempfile.TemporaryDirectory(prefix="corfu-bench-group-") as folder:
-        trial = Trial(log.stream(f"bench-{os.urandom(4).hex()}"), Path(folder))
+        trial = GroupTrial(log.stream(f"bench-{os.urandom(4).hex()}"), Path(folder))
         await trial.stream.create()
         try:
             yield trial
@@ -172,7 +177,7 @@ async def _trial(log: corfu.Log) -> AsyncIterator[Trial]:
                 await worker.wait()
 
 
-async def _speed(log: corfu.Log, stream: corfu.Stream, count: int) -> Figures:
+async def _speed(log: corfu.Log, stream: corfu.Stream, count: int) -> CaseStats:
     start = await log.tail()
     for first in range(0, count, 500):
         await _append(stream, range(first, min(count, first + 500)))
@@ -188,51 +193,51 @@ async def _speed(log: corfu.Log, stream: corfu.Stream, count: int) -> Figures:
                 member.stop()
 
         async with member:
-            begun = time.monotonic()
+            started = time.monotonic()
             if parallel is None:
                 async for record in member:
                     await handle(record)
             else:
                 await member.run(handle, parallel=parallel)
-            return round(count / (time.monotonic() - begun))
+            return round(count / (time.monotonic() - started))
 
     return {"loop_records_per_s": await rate(None), "run_32_records_per_s": await rate(32)}
 
 
-async def _change(trial: Trial, rate: int, *, kill: bool) -> Figures:
+async def _rebalance(trial: GroupTrial, rate: int, *, kill: bool) -> CaseStats:
     """Kill a worker or add the second half under load, and return delivery delays and faults."""
     half = len(trial.workers) // 2
     await trial.join(slice(None if kill else half))
-    await asyncio.sleep(_CALM_S)
+    await asyncio.sleep(_SETTLE_S)
     producer = asyncio.create_task(trial.produce(rate))
     try:
-        await asyncio.sleep(_CALM_S)
+        await asyncio.sleep(_SETTLE_S)
         changed = time.monotonic()
         if kill:
             trial.workers[half].kill()
         else:
             await trial.join(slice(half, None))
-        await asyncio.sleep(15 if kill else _CALM_S)
+        await asyncio.sleep(15 if kill else _SETTLE_S)
         trial.producing = False
         await producer
     finally:
         producer.cancel()
-    handled = await trial.all_handled()
-    concerned = (half,) if kill else range(half, len(trial.workers))
-    moved = {each.number % KEYS for each in handled if each.worker in concerned}
+    deliveries = await trial.wait_for_deliveries()
+    affected = (half,) if kill else range(half, len(trial.workers))
+    moved = {each.number % KEYS for each in deliveries if each.worker in affected}
     waits: dict[str, list[float]] = {"before": [], "moved_keys": [], "other_keys": []}
-    for number, at in {each.number: each.at for each in sorted(handled, reverse=True)}.items():
+    for number, at in {each.number: each.at for each in sorted(deliveries, reverse=True)}.items():
         kind = "moved_keys" if number % KEYS in moved else "other_keys"
         waits["before" if at < changed else kind].append(max(0, at - trial.acknowledged[number]))
-    figures: Figures = {"records": len(trial.acknowledged), "moved_keys": len(moved)}
+    stats: CaseStats = {"records": len(trial.acknowledged), "moved_keys": len(moved)}
     for kind, each in waits.items():
         if each:
-            figures[f"{kind}_wait_ms_p99"] = round(1e3 * sorted(each)[len(each) * 99 // 100], 1)
-            figures[f"{kind}_wait_ms_max"] = round(1e3 * max(each), 1)
-    return figures | faults(handled, len(trial.acknowledged), half if kill else None)
+            stats[f"{kind}_wait_ms_p99"] = round(1e3 * sorted(each)[len(each) * 99 // 100], 1)
+            stats[f"{kind}_wait_ms_max"] = round(1e3 * max(each), 1)
+    return stats | count_faults(deliveries, len(trial.acknowledged), half if kill else None)
 
 
-def _number(
+def _number_option(
     name: str, default: int, bounds: click.IntRange, text: str
 ) -> Callable[[Command], Command]:
     return click.option(
@@ -242,58 +247,60 @@ def _number(
 
 @click.command(epilog=EPILOG)
 @click.option("--case", default=",".join(CASES), show_default=True, metavar="LIST", help="Which.")
-@_number("--records", 500_000, click.IntRange(1), "The backlog of `speed`.")
-@_number("--rate", 2000, click.IntRange(KEYS), "Records a second in `grow` and `kill`.")
-@_number("--parallel", 1, click.IntRange(1, 1024), "Records that each worker may have in hand.")
-@_number("--work-ms", 0, click.IntRange(0), "How long a worker keeps each record in hand.")
+@_number_option("--records", 500_000, click.IntRange(1), "The backlog of `speed`.")
+@_number_option("--rate", 2000, click.IntRange(KEYS), "Records a second in `grow` and `kill`.")
+@_number_option(
+    "--parallel", 1, click.IntRange(1, 1024), "Records that each worker may have in hand."
+)
+@_number_option("--work-ms", 0, click.IntRange(0), "How long a worker keeps each record in hand.")
 @target_options
 @output_option
-def group(case: str, output: str, **given: Any) -> None:
+def group(case: str, output: str, **options: Any) -> None:
     """Measure consumer group throughput and the delays caused by rebalancing."""
-    cases, wanted = listed("--case", case, CASES), wanted_of(given)
-    results: dict[str, Figures] = {}
+    cases, cluster_spec = parse_names("--case", case, CASES), pop_cluster_spec(options)
+    results: dict[str, CaseStats] = {}
 
-    async def measure(name: str, cluster: str) -> Figures:
+    async def measure(name: str, cluster: str) -> CaseStats:
         async with corfu.connect(cluster, cache_bytes=0) as log, _trial(log) as trial:
             if name == "speed":
-                return await _speed(log, trial.stream, given["records"])
+                return await _speed(log, trial.stream, options["records"])
             for _ in range(16 if name == "kill" else 8):
-                await trial.start(cluster, given["parallel"], given["work_ms"])
-            return await _change(trial, given["rate"], kill=name == "kill")
+                await trial.start(cluster, options["parallel"], options["work_ms"])
+            return await _rebalance(trial, options["rate"], kill=name == "kill")
 
     async def measure_all() -> None:
         with Console(stderr=True).status("", refresh_per_second=4) as status:
-            async with target(wanted, status.update) as found:
+            async with target(cluster_spec, status.update) as found:
                 for name in cases:
                     status.update(name)
                     results[name] = await measure(name, found.cluster)
 
     run(measure_all())
     if output == "json":
-        told = {"command": "group", "settings": given, "machine": machine(), "results": results}
-        click.echo(json.dumps(told, indent=2))
+        report = {"command": "group", "settings": options, "machine": machine(), "results": results}
+        click.echo(json.dumps(report, indent=2))
     else:
         console, table = table_console(), plain_table("case", "figure", "value")
-        for facts in (given, machine()):
-            console.print(", ".join(f"{name} {value}" for name, value in facts.items()))
-        for name, figures in results.items():
-            for figure, value in figures.items():
+        for section in (options, machine()):
+            console.print(", ".join(f"{name} {value}" for name, value in section.items()))
+        for name, stats in results.items():
+            for figure, value in stats.items():
                 table.add_row(name, figure.replace("_", " "), f"{value:,}")
         console.print(table)
-    if any(figures.get(fault) for figures in results.values() for fault in faults((), 0, None)):
+    if any(stats.get(fault) for stats in results.values() for fault in count_faults((), 0, None)):
         sys.exit(Status.NO)
 
 
-async def _work(name: str, path: str, cluster: str, parallel: str, work_ms: str) -> None:
+async def _run_worker(name: str, path: str, cluster: str, parallel: str, work_ms: str) -> None:
     """Run a worker process.
 
     It prints a line once connected, joins the group when the parent sends a line, and prints
     another line once it has joined.
     """
-    notes = os.open(path, os.O_WRONLY | os.O_CREAT, 0o600)
+    entries = os.open(path, os.O_WRONLY | os.O_CREAT, 0o600)
 
     async def handle(record: corfu.StreamRecord) -> None:
-        os.write(notes, _NOTE.pack(int.from_bytes(record.data or b""), time.monotonic()))
+        os.write(entries, _DELIVERY.pack(int.from_bytes(record.data or b""), time.monotonic()))
         if int(work_ms):
             await asyncio.sleep(int(work_ms) / 1e3)
 
@@ -306,4 +313,4 @@ async def _work(name: str, path: str, cluster: str, parallel: str, work_ms: str)
 
 
 if __name__ == "__main__":
-    asyncio.run(_work(*sys.argv[1:]))
+    asyncio.run(_run_worker(*sys.argv[1:]))

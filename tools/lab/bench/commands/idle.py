@@ -41,7 +41,7 @@ of one processor it took, and how often a second it began to run.
 
 
 @dataclass(frozen=True, slots=True)
-class Use:
+class ProcessCounters:
     """A process's CPU time and voluntary context switches since it started."""
 
     cpu_s: float
@@ -49,7 +49,7 @@ class Use:
 
 
 @dataclass(frozen=True, slots=True)
-class Share:
+class IdleUsage:
     """A process's CPU usage and wake-up rate in the window. The field names are JSON keys."""
 
     process: str
@@ -57,7 +57,9 @@ class Share:
     wakeups_per_s: float
 
 
-def shares(before: Mapping[str, Use], after: Mapping[str, Use], seconds: float) -> list[Share]:
+def idle_usage(
+    before: Mapping[str, ProcessCounters], after: Mapping[str, ProcessCounters], seconds: float
+) -> list[IdleUsage]:
     """Return each process's usage between two samples that are `seconds` apart.
 
     Raises:
@@ -67,7 +69,7 @@ def shares(before: Mapping[str, Use], after: Mapping[str, Use], seconds: float) 
     if gone:
         raise CommandError(f"{', '.join(gone)} ended by itself", Status.LOCAL)
     return [
-        Share(
+        IdleUsage(
             name,
             100 * (after[name].cpu_s - first.cpu_s) / seconds,
             (after[name].sleeps - first.sleeps) / seconds,
@@ -76,9 +78,9 @@ def shares(before: Mapping[str, Use], after: Mapping[str, Use], seconds: float) 
     ]
 
 
-def total(rows: list[Share]) -> Share:
+def total(rows: list[IdleUsage]) -> IdleUsage:
     """Return the usage summed over all processes."""
-    return Share(
+    return IdleUsage(
         "all",
         sum(each.processor_percent for each in rows),
         sum(each.wakeups_per_s for each in rows),
@@ -122,10 +124,10 @@ def idle(
     )
     with _running(shape) as pids:
         time.sleep(warmup)
-        before, begun = _uses(pids), time.perf_counter()
+        before, started = _sample_counters(pids), time.perf_counter()
         time.sleep(seconds)
-        after, ended = _uses(pids), time.perf_counter()
-    rows = shares(before, after, ended - begun)
+        after, ended = _sample_counters(pids), time.perf_counter()
+    rows = idle_usage(before, after, ended - started)
     settings = {
         "sequencers": sequencers,
         "chains": chains,
@@ -134,14 +136,14 @@ def idle(
         "warmup": warmup,
     }
     if output == "json":
-        told = {
+        report = {
             "command": "idle",
             "settings": settings,
             "machine": machine(),
             "processes": [asdict(each) for each in rows],
             "all": asdict(total(rows)),
         }
-        click.echo(json.dumps(told, indent=2))
+        click.echo(json.dumps(report, indent=2))
         return
     console = table_console()
     console.print(", ".join(f"{name} {value}" for name, value in settings.items()))
@@ -161,9 +163,9 @@ def _running(shape: Shape) -> Iterator[dict[str, int]]:
         argv += ["--" + name.replace("_", "-"), str(getattr(shape, name))]
     try:
         with (
-            (folder / "said").open("w+b") as said,
+            (folder / "said").open("w+b") as stderr,
             subprocess.Popen(  # noqa: S603 - our own command line
-                argv, stdout=subprocess.PIPE, stderr=said, preexec_fn=terminate_with_parent()
+                argv, stdout=subprocess.PIPE, stderr=stderr, preexec_fn=terminate_with_parent()
             ) as parent,
         ):
             try:
@@ -182,14 +184,14 @@ def _running(shape: Shape) -> Iterator[dict[str, int]]:
         shutil.rmtree(folder, ignore_errors=True)
 
 
-def _uses(pids: Mapping[str, int]) -> dict[str, Use]:
+def _sample_counters(pids: Mapping[str, int]) -> dict[str, ProcessCounters]:
     """Return each process's counters so far, omitting processes that have exited."""
-    found: dict[str, Use] = {}
+    found: dict[str, ProcessCounters] = {}
     for name, pid in pids.items():
         used = cpu_s(pid)
         if used is not None:
             with contextlib.suppress(OSError):  # it has just exited
-                found[name] = Use(used, _sleeps(pid))
+                found[name] = ProcessCounters(used, _sleeps(pid))
     return found
 
 

@@ -25,13 +25,17 @@ from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.options import output_option
 from corfu.tools.cli.runner import run
 from corfu.tools.cli.tables import plain_table, table_console
-from corfu.tools.lab.bench.bench_command import compared_sync_option, listed, record_sizes
+from corfu.tools.lab.bench.bench_command import (
+    compared_sync_option,
+    parse_names,
+    parse_record_sizes,
+)
 from corfu.tools.lab.bench.comparison import total_cpu_s
 from corfu.tools.lab.bench.comparison_report import load_text, spread
 from corfu.tools.lab.bench.peers import brokers
-from corfu.tools.lab.bench.peers.base import Missing, PeerError
+from corfu.tools.lab.bench.peers.base import PeerError, PeerUnavailableError
 from corfu.tools.lab.bench.peers.brokers import Brokers
-from corfu.tools.lab.bench.peers.kafka import missing
+from corfu.tools.lab.bench.peers.kafka import unavailable_reason
 from corfu.tools.lab.bench.peers.processes import keep_logs
 from corfu.types import SyncMode
 
@@ -47,7 +51,7 @@ UNITS = {
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Plan:
+class KafkaPlan:
     """The command's option values. The field names are JSON keys."""
 
     works: tuple[str, ...]
@@ -73,14 +77,14 @@ class Trial:
 
 
 @dataclass(slots=True)
-class Findings:
+class KafkaResults:
     """The trials so far, and a description of each side's servers."""
 
     trials: list[Trial] = field(default_factory=list)
     sides: dict[str, str] = field(default_factory=dict)
 
 
-def turns(plan: Plan) -> Iterator[tuple[str, int, bool]]:
+def turns(plan: KafkaPlan) -> Iterator[tuple[str, int, bool]]:
     """Yield (workload, record size, is measured) for each trial, in running order."""
     last = [work for work in ("idle", "kill") if work in plan.works]
     # Run all warm-up rounds first and `kill` last, because a restarted JVM is slow again.
@@ -92,36 +96,38 @@ def turns(plan: Plan) -> Iterator[tuple[str, int, bool]]:
         yield from [(work, plan.sizes[0], True)] * plan.rounds
 
 
-async def _compare(plan: Plan, folder: Path, java: list[str] | None, findings: Findings) -> None:
+async def _compare(
+    plan: KafkaPlan, folder: Path, java: list[str] | None, results: KafkaResults
+) -> None:
     async with AsyncExitStack() as stack:
         starts = [brokers.gateways(folder, plan.sync, plan.gateways)]
         if java is not None:
             starts.append(brokers.kafka(folder, plan.sync, java))
         sides = [await stack.enter_async_context(start) for start in starts]
-        findings.sides = {side.name: side.durability for side in sides}
+        results.sides = {side.name: side.durability for side in sides}
         for work, size, counts in turns(plan):
             for side in sides:
                 try:
                     trial = await (_idle if work == "idle" else _measure)(plan, side, work, size)
                 except PeerError as error:
                     raise PeerError(f"{side.name}, {work}: {error}") from error
-                text = f"{work}, {size:,} B, {side.name}: {_number(trial.value)} ({UNITS[work]})"
+                text = f"{work}, {size:,} B, {side.name}: {_format_number(trial.value)} ({UNITS[work]})"
                 click.echo(text if counts else f"{text}, warming up", err=True)
                 if counts:
-                    findings.trials.append(trial)
+                    results.trials.append(trial)
 
 
-async def _idle(plan: Plan, side: Brokers, work: str, size: int) -> Trial:
+async def _idle(plan: KafkaPlan, side: Brokers, work: str, size: int) -> Trial:
     before = {pid: total_cpu_s([pid]) for pid in side.pids()}
     await asyncio.sleep(plan.seconds)
     most = max(total_cpu_s([pid]) - used for pid, used in before.items())
     return Trial(side.name, work, size, 100 * most / plan.seconds)
 
 
-async def _measure(plan: Plan, side: Brokers, work: str, size: int) -> Trial:
+async def _measure(plan: KafkaPlan, side: Brokers, work: str, size: int) -> Trial:
     from confluent_kafka import KafkaException
 
-    from corfu.tools.lab.bench.peers.librdkafka import Clients, Task
+    from corfu.tools.lab.bench.peers.librdkafka import TrialSpec, WorkloadRunner
 
     spent: dict[str, float] = {}
     killed: list[int] = []
@@ -130,7 +136,7 @@ async def _measure(plan: Plan, side: Brokers, work: str, size: int) -> Trial:
         killed.append(port)
         side.processes[port].kill()
 
-    task = Task(
+    spec = TrialSpec(
         bootstrap=side.bootstrap,
         partitions=plan.partitions,
         size=size,
@@ -141,18 +147,20 @@ async def _measure(plan: Plan, side: Brokers, work: str, size: int) -> Trial:
         stopped=threading.Event(),
     )
     try:
-        value, records = await asyncio.to_thread(lambda: Clients(task).measure(work))
+        value, records = await asyncio.to_thread(lambda: WorkloadRunner(spec).measure(work))
     except KafkaException as error:
         raise PeerError(error.args[0].str()) from error
     finally:
-        task.stopped.set()
+        spec.stopped.set()
     for port in killed:
-        await side.processes[port].ended(0)
+        await side.processes[port].wait_for_exit(0)
         await side.start(port)
     await side.free_space()
     # The topic's files are being deleted. Keep that cost out of the next trial.
     await asyncio.sleep(plan.seconds / 3)
-    return Trial(side.name, work, size, value, {who: s * 1e6 / records for who, s in spent.items()})
+    return Trial(
+        side.name, work, size, value, {role: s * 1e6 / records for role, s in spent.items()}
+    )
 
 
 @contextmanager
@@ -160,12 +168,12 @@ def _timed(side: Brokers, spent: dict[str, float]) -> Iterator[None]:
     pids = {"client": [os.getpid()], "brokers": side.pids()}
     if side.cluster is not None:
         pids["log"] = side.cluster.pids()
-    before = {who: total_cpu_s(own) for who, own in pids.items()}
+    before = {role: total_cpu_s(own) for role, own in pids.items()}
     yield
-    spent.update({who: total_cpu_s(own) - before[who] for who, own in pids.items()})
+    spent.update({role: total_cpu_s(own) - before[role] for role, own in pids.items()})
 
 
-def _number(value: float) -> str:
+def _format_number(value: float) -> str:
     return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
 
 
@@ -177,14 +185,14 @@ def rows(trials: Sequence[Trial]) -> Iterator[tuple[str, ...]]:
     for (work, size, side), own in groups.items():
         theirs = groups.get((work, size, "kafka"), []) if side != "kafka" else []
         ratios = [a.value / b.value for a, b in zip(own, theirs, strict=False) if b.value]
-        cpu = [statistics.median(each.cpu_us[who] for each in own) for who in own[0].cpu_us]
+        cpu = [statistics.median(each.cpu_us[role] for each in own) for role in own[0].cpu_us]
         yield (
             work if work == "idle" else f"{work}, {size:,} B",
             side,
-            _number(statistics.median(each.value for each in own)),
+            _format_number(statistics.median(each.value for each in own)),
             UNITS[work],
             spread(ratios).text() if ratios else "",
-            " + ".join(map(_number, cpu)),
+            " + ".join(map(_format_number, cpu)),
         )
 
 
@@ -195,13 +203,13 @@ def _table(trials: Sequence[Trial]) -> Table:
     return table
 
 
-def _print(plan: Plan, findings: Findings, load: tuple[float, float], output: str) -> None:
+def _print(plan: KafkaPlan, results: KafkaResults, load: tuple[float, float], output: str) -> None:
     if output == "json":
-        click.echo(json.dumps({**asdict(plan), **asdict(findings), "load": load}))
-    elif findings.trials:
-        table_console().print(_table(findings.trials))
+        click.echo(json.dumps({**asdict(plan), **asdict(results), "load": load}))
+    elif results.trials:
+        table_console().print(_table(results.trials))
         click.echo("\nCPU: of the client + the brokers + the log behind them")
-        for name, durability in findings.sides.items():
+        for name, durability in results.sides.items():
             click.echo(f"{name}: {durability}")
         click.echo(load_text(*load, os.cpu_count() or 1))
 
@@ -272,25 +280,25 @@ def kafka(
     **counts: int,
 ) -> None:
     """Compare gateways with Apache Kafka, using the same Kafka clients."""
-    works, sizes = tuple(listed("--work", work, tuple(UNITS))), record_sizes(size)
+    works, sizes = tuple(parse_names("--work", work, tuple(UNITS))), parse_record_sizes(size)
     if not all("=" in text for text in texts):
         raise CommandError("--set takes NAME=VALUE, such as linger.ms=20", Status.USAGE)
     settings = dict(text.split("=", 1) for text in texts)
-    plan = Plan(
+    plan = KafkaPlan(
         works=works, sizes=sizes, seconds=seconds, sync=SyncMode(sync), settings=settings, **counts
     )
     if "kill" in works and plan.gateways < 2:
         raise CommandError("the work kill needs --gateways 2 or more", Status.USAGE)
-    if (reason := missing()) is not None:
+    if (reason := unavailable_reason()) is not None:
         raise CommandError(reason, Status.LOCAL)
     try:
         java = None if libs is None else brokers.java_for(libs)
-    except Missing as error:
+    except PeerUnavailableError as error:
         raise CommandError(str(error), Status.LOCAL) from None
     folder = Path(tempfile.mkdtemp(prefix="corfu-bench-kafka-", dir=data)).resolve()
-    findings, load, has_failed = Findings(), os.getloadavg()[0], False
+    results, load, has_failed = KafkaResults(), os.getloadavg()[0], False
     try:
-        run(_compare(plan, folder, java, findings))
+        run(_compare(plan, folder, java, results))
     except PeerError as error:
         has_failed = True
         logs = f" (logs: {folder})" if keep_logs(folder) else ""
@@ -298,4 +306,4 @@ def kafka(
     finally:
         if not has_failed:
             shutil.rmtree(folder)
-        _print(plan, findings, (load, os.getloadavg()[0]), output)
+        _print(plan, results, (load, os.getloadavg()[0]), output)

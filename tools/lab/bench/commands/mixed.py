@@ -12,21 +12,21 @@ import click
 from corfu.tools.cli.failure import STATUS_HELP
 from corfu.tools.lab.bench.bench_command import (
     clients_option,
-    finish,
+    duration_options,
     inflight_option,
     parse_client_settings,
+    pop_cluster_spec,
+    run_on_cluster,
     set_option,
     size_option,
-    span_options,
     target_options,
-    wanted_of,
 )
-from corfu.tools.lab.bench.benchmark import Clients, Say, measure, plan_of, prepare
-from corfu.tools.lab.bench.jobs.base import STAMPED_BYTES_MIN, TAG_BYTES, Assignment, JobKind
+from corfu.tools.lab.bench.benchmark import Clients, StatusCallback, make_plan, measure, prepare
+from corfu.tools.lab.bench.jobs.base import STAMPED_BYTES_MIN, TAG_BYTES, JobKind, JobSpec
 from corfu.tools.lab.bench.stats.result import BenchResult
 from corfu.tools.lab.bench.target import Target
 
-from .read import filling
+from .read import fill_spec
 
 MIXED_INFLIGHT = 256
 PREPARED_MEGABYTES = 4
@@ -67,34 +67,34 @@ one record appended.
     help="Processes that read single entries.",
 )
 @set_option
-@span_options
+@duration_options
 @target_options
-def mixed(followers: int, readers: int, output: str, plot: Path | None, **given: Any) -> None:
+def mixed(followers: int, readers: int, output: str, plot: Path | None, **options: Any) -> None:
     """Measure concurrent appends, followers and random reads."""
-    wanted = wanted_of(given)
-    chosen = given["set"] = parse_client_settings(given.pop("chosen"))
-    settings = {**given, "followers": followers, "readers": readers}
-    plan = plan_of("mixed", settings)
+    cluster_spec = pop_cluster_spec(options)
+    overrides = options["set"] = parse_client_settings(options.pop("chosen"))
+    settings = {**options, "followers": followers, "readers": readers}
+    plan = make_plan("mixed", settings)
 
-    async def work(found: Target, say: Say) -> BenchResult:
-        first = filling(found, given["size"], PREPARED_MEGABYTES)
-        await prepare(found, [("producer", first)], say)
+    async def work(target: Target, show_status: StatusCallback) -> BenchResult:
+        first = fill_spec(target, options["size"], PREPARED_MEGABYTES)
+        await prepare(target, [("producer", first)], show_status)
         tag = secrets.token_hex(TAG_BYTES)
-        producer = Assignment(
+        producer = JobSpec(
             kind=JobKind.APPEND,
-            cluster=found.cluster,
-            size=given["size"],
-            inflight=given["inflight"],
+            cluster=target.cluster,
+            size=options["size"],
+            inflight=options["inflight"],
             tag=tag,
-            settings=chosen,
+            settings=overrides,
         )
         follower = replace(producer, kind=JobKind.FOLLOW)
         reader = replace(producer, kind=JobKind.READ, inflight=1)
         clients: Clients = [
-            *[("producer", producer)] * given["clients"],
+            *[("producer", producer)] * options["clients"],
             *[("follower", follower)] * followers,
             *[("reader", reader)] * readers,
         ]
-        return await measure(plan, found, clients, say)
+        return await measure(plan, target, clients, show_status)
 
-    finish(wanted, work, output, plot)
+    run_on_cluster(cluster_spec, work, output, plot)

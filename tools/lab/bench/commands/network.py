@@ -17,35 +17,39 @@ from corfu.tools.cli.failure import STATUS_HELP, CommandError, SilentExit, Statu
 from corfu.tools.cli.options import output_option
 from corfu.tools.cli.runner import run
 from corfu.tools.cli.tables import plain_table, table_console
-from corfu.tools.lab.bench.bench_command import compared_sync_option, listed, record_sizes
-from corfu.tools.lab.bench.emulated_hosts import Hosts, hosts_apart, missing
-from corfu.tools.lab.bench.network_emulator import Distance
+from corfu.tools.lab.bench.bench_command import (
+    compared_sync_option,
+    parse_names,
+    parse_record_sizes,
+)
+from corfu.tools.lab.bench.emulated_hosts import EmulatedHosts, emulated_hosts, unavailable_reason
+from corfu.tools.lab.bench.network_emulator import LinkProperties
 from corfu.tools.lab.bench.peers.base import (
-    Missing,
     PeerError,
     PeerJob,
     PeerServers,
+    PeerUnavailableError,
     Setup,
-    Work,
+    Workload,
 )
 from corfu.tools.lab.bench.peers.processes import keep_logs
 from corfu.tools.lab.bench.peers.registry import CONTENDERS
-from corfu.tools.lab.bench.peers.runner import client_process
+from corfu.tools.lab.bench.peers.runner import run_client
 from corfu.tools.lab.bench.stats.formatting import count_text, duration_text
 from corfu.tools.lab.bench.stats.machine import machine
 from corfu.types import SyncMode
 
 HOSTS = 3
-TAKERS = ("corfu", "nats")
+NETWORK_CONTENDERS = ("corfu", "nats")
 
-_QUIET_S = 3.0
+_SETTLE_S = 3.0
 """Wait after a cluster starts, so that its startup traffic is not measured."""
 
-_CUT_WITHIN_S = 6.0
+_DISCONNECT_RUN_S = 6.0
 """Duration of the append run during which a host is disconnected."""
 
-_LOOK_S = 0.5
-_USED_PACKETS = 35
+_POLL_S = 0.5
+_IDLE_PACKETS_MAX = 35
 """Idle hosts send fewer packets than this in `_POLL_S`."""
 
 EPILOG = f"""\
@@ -88,7 +92,7 @@ class Row:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class DistancePlan:
+class NetworkPlan:
     """Measurements to take for each set of link properties. The field names are JSON keys."""
 
     sizes: tuple[int, ...]
@@ -123,7 +127,7 @@ class DistancePlan:
     "--with",
     "takers",
     metavar="NAME,...",
-    help=f"Of {', '.join(TAKERS)}.  [default: those that can run here]",
+    help=f"Of {', '.join(NETWORK_CONTENDERS)}.  [default: those that can run here]",
 )
 @click.option(
     "--size",
@@ -157,7 +161,7 @@ def network(
     round_trips: str,
     losses: str,
     rate: float,
-    takers: str | None,
+    contenders: str | None,
     sizes: str,
     serial: bool,
     sync: str,
@@ -166,18 +170,18 @@ def network(
     output: str,
 ) -> None:
     """Measure appends over an emulated wide-area network."""
-    distances = [
-        Distance(round_trip_s=trip / 1000, loss=loss / 100, bytes_s=rate * 125_000)
-        for trip in _numbers("--round-trip", round_trips)
-        for loss in _numbers("--loss", losses)
+    links = [
+        LinkProperties(round_trip_s=trip / 1000, loss=loss / 100, bytes_s=rate * 125_000)
+        for trip in _parse_numbers("--round-trip", round_trips)
+        for loss in _parse_numbers("--loss", losses)
     ]
-    if any(distance.loss >= 1 or not distance.round_trip_s for distance in distances):
+    if any(link.loss >= 1 or not link.round_trip_s for link in links):
         raise CommandError("--loss must be below 100, --round-trip above 0", Status.USAGE)
-    if (reason := missing()) is not None:
+    if (reason := unavailable_reason()) is not None:
         raise CommandError(reason, Status.LOCAL)
-    names = _takers(takers)
-    plan = DistancePlan(
-        sizes=record_sizes(sizes),
+    names = _select_contenders(contenders)
+    plan = NetworkPlan(
+        sizes=parse_record_sizes(sizes),
         serial=serial,
         sync=SyncMode(sync),
         seconds=seconds,
@@ -187,16 +191,16 @@ def network(
     rows: list[Row] = []
     failed: list[str] = []
 
-    async def measuring() -> None:
-        for distance in distances:
+    async def measure_all() -> None:
+        for link in links:
             for name in names:
                 try:
-                    rows.extend(await _look(name, distance, plan, _say))
-                except (PeerError, Missing) as error:
-                    failed.append(f"{name} at {1000 * distance.round_trip_s:g} ms: {error}")
+                    rows.extend(await _measure_contender(name, link, plan, _print_status))
+                except (PeerError, PeerUnavailableError) as error:
+                    failed.append(f"{name} at {1000 * link.round_trip_s:g} ms: {error}")
 
     try:
-        run(measuring())
+        run(measure_all())
     finally:
         _print(rows, plan, output)
     for text in failed:
@@ -205,46 +209,49 @@ def network(
         raise SilentExit(Status.NO)
 
 
-def _say(text: str) -> None:
+def _print_status(text: str) -> None:
     click.echo(text, err=True)
 
 
-async def _look(
-    name: str, distance: Distance, plan: DistancePlan, say: Callable[[str], None]
+async def _measure_contender(
+    name: str, link: LinkProperties, plan: NetworkPlan, show_status: Callable[[str], None]
 ) -> list[Row]:
     """Measure one contender with the given link properties, for each record size."""
-    say(f"{name}, {1000 * distance.round_trip_s:g} ms, {100 * distance.loss:g} % lost")
-    async with _serving(name, distance, plan) as (hosts, servers):
-        idle = None if plan.serial else await _idle(hosts, plan.seconds)
-        rows = [await _measured(name, servers, distance, plan, size, idle) for size in plan.sizes]
+    show_status(f"{name}, {1000 * link.round_trip_s:g} ms, {100 * link.loss:g} % lost")
+    async with _serving(name, link, plan) as (hosts, servers):
+        idle = None if plan.serial else await _idle_packet_rate(hosts, plan.seconds)
+        rows = [await _measure_size(name, servers, link, plan, size, idle) for size in plan.sizes]
     # Other systems' clients connect to one server, which might be the one disconnected.
     cuts = plan.cuts if name == "corfu" else 0
-    pauses = [await _pause(name, distance, plan, number % HOSTS, say) for number in range(cuts)]
+    pauses = [
+        await _measure_pause(name, link, plan, number % HOSTS, show_status)
+        for number in range(cuts)
+    ]
     rows[0].pauses_ms.extend(1000 * pause_s for pause_s in pauses)
     return rows
 
 
-async def _measured(
+async def _measure_size(
     name: str,
     servers: PeerServers,
-    distance: Distance,
-    plan: DistancePlan,
+    link: LinkProperties,
+    plan: NetworkPlan,
     size: int,
     idle: float | None,
 ) -> Row:
     """Measure a running contender with one record size."""
-    serial = await client_process(_job(name, servers, "serial", distance, plan, size))
+    serial = await run_client(_job(name, servers, "serial", link, plan, size))
     producer = None
     if not plan.serial:
-        producer = await client_process(_job(name, servers, "producer", distance, plan, size))
+        producer = await run_client(_job(name, servers, "producer", link, plan, size))
     p50_s, p99_s = (serial.latency.percentile(share) / 1e9 for share in (50, 99))
     return Row(
         contender=name,
         size=size,
-        round_trip_ms=1000 * distance.round_trip_s,
-        loss_percent=100 * distance.loss,
+        round_trip_ms=1000 * link.round_trip_s,
+        loss_percent=100 * link.loss,
         serial_p50_ms=1000 * p50_s,
-        trips=p50_s / distance.round_trip_s,
+        trips=p50_s / link.round_trip_s,
         serial_p99_ms=1000 * p99_s,
         producer_records_s=None if producer is None else producer.rate,
         idle_packets_s=idle,
@@ -254,12 +261,12 @@ async def _measured(
 
 @contextlib.asynccontextmanager
 async def _serving(
-    name: str, distance: Distance, plan: DistancePlan
-) -> AsyncIterator[tuple[Hosts, PeerServers]]:
+    name: str, link: LinkProperties, plan: NetworkPlan
+) -> AsyncIterator[tuple[EmulatedHosts, PeerServers]]:
     """Run a contender's servers on new emulated hosts, and remove their data afterwards."""
     folder = Path(tempfile.mkdtemp(prefix=f"corfu-bench-{name}-"))
     try:
-        async with hosts_apart(HOSTS, distance) as hosts:
+        async with emulated_hosts(HOSTS, link) as hosts:
             setup = Setup(folder=folder, sync=plan.sync, hosts=hosts.hosts)
             async with CONTENDERS[name].make(setup) as servers:
                 yield hosts, servers
@@ -269,7 +276,12 @@ async def _serving(
 
 
 def _job(
-    name: str, servers: PeerServers, work: Work, distance: Distance, plan: DistancePlan, size: int
+    name: str,
+    servers: PeerServers,
+    work: Workload,
+    link: LinkProperties,
+    plan: NetworkPlan,
+    size: int,
 ) -> PeerJob:
     return PeerJob(
         peer=name,
@@ -277,54 +289,58 @@ def _job(
         work=work,
         size=size,
         seconds=plan.seconds,
-        warm_s=plan.warm_s + 4 * distance.round_trip_s,
+        warm_s=plan.warm_s + 4 * link.round_trip_s,
         inflight=None,
     )
 
 
-async def _pause(
-    name: str, distance: Distance, plan: DistancePlan, number: int, say: Callable[[str], None]
+async def _measure_pause(
+    name: str,
+    link: LinkProperties,
+    plan: NetworkPlan,
+    number: int,
+    show_status: Callable[[str], None],
 ) -> float:
     """Disconnect a host during serial appends, and return the longest latency in seconds."""
-    plan = replace(plan, seconds=_CUT_WITHIN_S)
-    async with _serving(name, distance, plan) as (hosts, servers):
-        await asyncio.sleep(_QUIET_S)
-        job = _job(name, servers, "serial", distance, plan, plan.sizes[0])
+    plan = replace(plan, seconds=_DISCONNECT_RUN_S)
+    async with _serving(name, link, plan) as (hosts, servers):
+        await asyncio.sleep(_SETTLE_S)
+        job = _job(name, servers, "serial", link, plan, plan.sizes[0])
         async with asyncio.TaskGroup() as group:
-            appending = group.create_task(client_process(job))
-            await _used(hosts)
+            appending = group.create_task(run_client(job))
+            await _wait_for_traffic(hosts)
             await asyncio.sleep(job.warm_s + 1.0)
-            await hosts.cut_off(hosts.hosts[number])
+            await hosts.disconnect(hosts.hosts[number])
         pause_s = appending.result().latency.percentile(100) / 1e9
-    say(f"  host {number + 1} cut off: {duration_text(pause_s * 1e9)}")
+    show_status(f"  host {number + 1} cut off: {duration_text(pause_s * 1e9)}")
     return pause_s
 
 
-async def _used(hosts: Hosts) -> None:
+async def _wait_for_traffic(hosts: EmulatedHosts) -> None:
     """Wait until the client is appending, since its process takes a while to start."""
     packets, more = await hosts.packets(), 0
-    while more < _USED_PACKETS:
-        await asyncio.sleep(_LOOK_S)
+    while more < _IDLE_PACKETS_MAX:
+        await asyncio.sleep(_POLL_S)
         before, packets = packets, await hosts.packets()
         more = packets - before
 
 
-async def _idle(hosts: Hosts, seconds: float) -> float:
-    await asyncio.sleep(_QUIET_S)
+async def _idle_packet_rate(hosts: EmulatedHosts, seconds: float) -> float:
+    await asyncio.sleep(_SETTLE_S)
     before = await hosts.packets()
     await asyncio.sleep(seconds)
     return (await hosts.packets() - before) / seconds
 
 
-def _print(rows: list[Row], plan: DistancePlan, output: str) -> None:
+def _print(rows: list[Row], plan: NetworkPlan, output: str) -> None:
     settings = {**asdict(plan), "sync": plan.sync.value}
     if output == "json":
-        told = {"command": "network", "settings": settings, "machine": machine()}
-        click.echo(json.dumps({**told, "rows": [asdict(row) for row in rows]}, indent=2))
+        header = {"command": "network", "settings": settings, "machine": machine()}
+        click.echo(json.dumps({**header, "rows": [asdict(row) for row in rows]}, indent=2))
         return
     console = table_console()
-    for facts in (settings, machine()):
-        console.print(", ".join(f"{name} {value}" for name, value in facts.items()))
+    for section in (settings, machine()):
+        console.print(", ".join(f"{name} {value}" for name, value in section.items()))
     heads = ["", "bytes", "round trip", "lost", "one append: p50", "trips", "p99"]
     table = plain_table(*heads, *([] if plan.serial else ["records/s", "idle: packets/s"]), "pause")
     for row in rows:
@@ -343,18 +359,20 @@ def _print(rows: list[Row], plan: DistancePlan, output: str) -> None:
     console.print(table)
 
 
-def _takers(text: str | None) -> list[str]:
+def _select_contenders(text: str | None) -> list[str]:
     """Return the contenders named by `--with`, or by default all that are available."""
     if text is None:
-        return [name for name in TAKERS if CONTENDERS[name].missing() is None]
-    names = listed("--with", text, TAKERS)
+        return [
+            name for name in NETWORK_CONTENDERS if CONTENDERS[name].unavailable_reason() is None
+        ]
+    names = parse_names("--with", text, NETWORK_CONTENDERS)
     for name in names:
-        if (reason := CONTENDERS[name].missing()) is not None:
+        if (reason := CONTENDERS[name].unavailable_reason()) is not None:
             raise CommandError(f"cannot measure {name}: {reason}", Status.LOCAL)
     return names
 
 
-def _numbers(option: str, text: str) -> list[float]:
+def _parse_numbers(option: str, text: str) -> list[float]:
     try:
         numbers = [float(part) for part in text.split(",")]
     except ValueError:

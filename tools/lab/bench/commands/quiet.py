@@ -11,16 +11,16 @@ import click
 
 from corfu.tools.cli.failure import STATUS_HELP
 from corfu.tools.lab.bench.bench_command import (
-    finish,
+    duration_options,
     parse_client_settings,
+    pop_cluster_spec,
+    run_on_cluster,
     set_option,
     size_option,
-    span_options,
     target_options,
-    wanted_of,
 )
-from corfu.tools.lab.bench.benchmark import Say, measure, plan_of
-from corfu.tools.lab.bench.jobs.base import STAMPED_BYTES_MIN, TAG_BYTES, Assignment, JobKind
+from corfu.tools.lab.bench.benchmark import StatusCallback, make_plan, measure
+from corfu.tools.lab.bench.jobs.base import STAMPED_BYTES_MIN, TAG_BYTES, JobKind, JobSpec
 from corfu.tools.lab.bench.stats.result import BenchResult
 from corfu.tools.lab.bench.target import Target
 
@@ -56,49 +56,49 @@ in two spans: first with a follower of the quiet stream, then with one of the wh
     help="Records a second of the busy stream.",
 )
 @set_option
-@span_options
+@duration_options
 @target_options
-def quiet(output: str, plot: Path | None, **given: Any) -> None:
+def quiet(output: str, plot: Path | None, **options: Any) -> None:
     """Measure a follower of a quiet stream while another stream is busy."""
-    wanted = wanted_of(given)
-    chosen = given["set"] = parse_client_settings(given.pop("chosen"))
-    plan = plan_of("quiet", given)
-    batch = max(1, given["busy"] // BUSY_CALLS_PER_S)
+    cluster_spec = pop_cluster_spec(options)
+    overrides = options["set"] = parse_client_settings(options.pop("chosen"))
+    plan = make_plan("quiet", options)
+    batch = max(1, options["busy"] // BUSY_CALLS_PER_S)
 
-    async def work(found: Target, say: Say) -> BenchResult:
-        appending = Assignment(
+    async def work(target: Target, show_status: StatusCallback) -> BenchResult:
+        producer = JobSpec(
             kind=JobKind.APPEND,
-            cluster=found.cluster,
-            size=given["size"],
+            cluster=target.cluster,
+            size=options["size"],
             inflight=FOLLOW_INFLIGHT,
-            settings=chosen,
+            settings=overrides,
         )
-        tag, rate = secrets.token_hex(TAG_BYTES), given["busy"] / batch
-        busy = replace(appending, row="busy", stream="bench.busy", batch=batch, rate=rate)
-        seldom = replace(appending, stream="bench.quiet", rate=QUIET_RECORDS_PER_S, tag=tag)
-        producers = [("producer", each) for each in (busy, seldom) if each.rate]
-        following = replace(seldom, kind=JobKind.FOLLOW)
-        outcome = await measure(plan, found, [*producers, ("follower", following)], say)
-        if outcome.interrupted:
-            return outcome
-        following = replace(following, row="follow all", stream="")
-        return beside(
-            outcome, await measure(plan, found, [*producers, ("follower", following)], say)
+        tag, rate = secrets.token_hex(TAG_BYTES), options["busy"] / batch
+        busy = replace(producer, row="busy", stream="bench.busy", batch=batch, rate=rate)
+        quiet_producer = replace(producer, stream="bench.quiet", rate=QUIET_RECORDS_PER_S, tag=tag)
+        producers = [("producer", each) for each in (busy, quiet_producer) if each.rate]
+        follower = replace(quiet_producer, kind=JobKind.FOLLOW)
+        result = await measure(plan, target, [*producers, ("follower", follower)], show_status)
+        if result.interrupted:
+            return result
+        follower = replace(follower, row="follow all", stream="")
+        return combine_results(
+            result, await measure(plan, target, [*producers, ("follower", follower)], show_status)
         )
 
-    finish(wanted, work, output, plot)
+    run_on_cluster(cluster_spec, work, output, plot)
 
 
-def beside(outcome: BenchResult, usual: BenchResult) -> BenchResult:
+def combine_results(result: BenchResult, whole_log: BenchResult) -> BenchResult:
     """Combine the results of the stream follower and the whole-log follower, with ratios."""
-    ratios = dict(with_delay_ratio(outcome).ratios or {})
-    own, whole = outcome.figures[-1], usual.figures[-1]
+    ratios = dict(with_delay_ratio(result).ratios or {})
+    own, whole = result.stats[-1], whole_log.stats[-1]
     if own.latency.count and whole.latency.count:
         ratio = own.latency.percentile(50) / whole.latency.percentile(50)
         ratios["follow p50 / follow all p50"] = ratio
-    for row, uses in ((own, outcome.uses), (whole, usual.uses)):
+    for row, usage in ((own, result.usage), (whole, whole_log.usage)):
         if row.seconds:
-            cpu_s = sum(use.cpu_s for use in uses if use.role == "follower")
+            cpu_s = sum(role_usage.cpu_s for role_usage in usage if role_usage.role == "follower")
             ratios[f"{row.what}, % of a processor"] = 100 * cpu_s / row.seconds
-    figures = (*outcome.figures, replace(whole, errors=usual.errors))
-    return replace(outcome, figures=figures, ratios=ratios, interrupted=usual.interrupted)
+    stats = (*result.stats, replace(whole, errors=whole_log.errors))
+    return replace(result, stats=stats, ratios=ratios, interrupted=whole_log.interrupted)

@@ -14,20 +14,20 @@ from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.local_cluster import LocalCluster
 from corfu.tools.lab.bench.bench_command import (
     clients_option,
-    finish,
+    duration_options,
     inflight_option,
     keys_option,
     parse_client_settings,
+    parse_stream_options,
+    pop_cluster_spec,
+    run_on_cluster,
     set_option,
     size_option,
-    span_options,
-    stream_of,
     stream_option,
     target_options,
-    wanted_of,
 )
-from corfu.tools.lab.bench.benchmark import Say, measure, plan_of, prepare
-from corfu.tools.lab.bench.jobs.base import Assignment, JobKind
+from corfu.tools.lab.bench.benchmark import StatusCallback, make_plan, measure, prepare
+from corfu.tools.lab.bench.jobs.base import JobKind, JobSpec
 from corfu.tools.lab.bench.stats.result import BenchResult
 from corfu.tools.lab.bench.target import Target
 
@@ -72,7 +72,7 @@ again; each client then reads the log once.
 @stream_option
 @keys_option
 @set_option
-@span_options
+@duration_options
 @target_options
 def read(
     random: bool,
@@ -80,50 +80,50 @@ def read(
     cold: bool,
     output: str,
     plot: Path | None,
-    **given: Any,
+    **options: Any,
 ) -> None:
     """Measure read throughput and latency."""
-    wanted = wanted_of(given)
-    chosen = given["set"] = parse_client_settings(given.pop("chosen"))
-    stream, keys = stream_of(given)
+    cluster_spec = pop_cluster_spec(options)
+    overrides = options["set"] = parse_client_settings(options.pop("chosen"))
+    stream, keys = parse_stream_options(options)
     if stream and random:
         raise click.UsageError("--random reads whole entries, of any stream: leave out --stream")
-    if cold and wanted.cluster is not None:
+    if cold and cluster_spec.cluster is not None:
         raise CommandError("--cold stops and starts the cluster: not with --cluster", Status.USAGE)
-    if megabytes is None and wanted.cluster is None:
+    if megabytes is None and cluster_spec.cluster is None:
         megabytes = COLD_MEGABYTES if cold else MEGABYTES
     if cold and not random:
         # Skip the warm-up, since each entry is read from disk only once.
-        given["warmup"] = 0.0
-    settings = {**given, "random": random, "cold": cold, "megabytes": megabytes}
-    plan = plan_of("read", settings)
+        options["warmup"] = 0.0
+    settings = {**options, "random": random, "cold": cold, "megabytes": megabytes}
+    plan = make_plan("read", settings)
 
-    async def work(found: Target, say: Say) -> BenchResult:
+    async def work(target: Target, show_status: StatusCallback) -> BenchResult:
         if megabytes is not None:
-            fill = replace(filling(found, given["size"], megabytes), stream=stream, keys=keys)
-            await prepare(found, [("producer", fill)], say)
+            fill = replace(fill_spec(target, options["size"], megabytes), stream=stream, keys=keys)
+            await prepare(target, [("producer", fill)], show_status)
         if cold:
-            assert found.local is not None
-            say("starting the cluster again, cold")
-            await restart_cold(found.local)
-        assignment = Assignment(
+            assert target.local is not None
+            show_status("starting the cluster again, cold")
+            await restart_cold(target.local)
+        spec = JobSpec(
             kind=JobKind.READ if random else JobKind.SCAN,
-            cluster=found.cluster,
-            inflight=given["inflight"],
+            cluster=target.cluster,
+            inflight=options["inflight"],
             once=cold,
             stream=stream,
-            settings=chosen,
+            settings=overrides,
         )
-        return await measure(plan, found, [("client", assignment)] * given["clients"], say)
+        return await measure(plan, target, [("client", spec)] * options["clients"], show_status)
 
-    finish(wanted, work, output, plot)
+    run_on_cluster(cluster_spec, work, output, plot)
 
 
-def filling(found: Target, size: int, megabytes: int) -> Assignment:
+def fill_spec(target: Target, size: int, megabytes: int) -> JobSpec:
     """Return the spec of a producer that appends `megabytes` of records and exits."""
-    return Assignment(
+    return JobSpec(
         kind=JobKind.APPEND,
-        cluster=found.cluster,
+        cluster=target.cluster,
         size=size,
         batch=max(1, FILL_CALL_BYTES // (size + 4)),
         inflight=FILL_INFLIGHT,
@@ -136,12 +136,12 @@ async def restart_cold(local: LocalCluster) -> None:
     await local.stop()
     for path in sorted(local.folder.rglob("*")):
         if path.is_file():
-            await asyncio.to_thread(forget, path)
+            await asyncio.to_thread(evict_from_page_cache, path)
     await local.start()
     await local.serving()
 
 
-def forget(path: Path) -> None:
+def evict_from_page_cache(path: Path) -> None:
     """Sync a file and evict it from the page cache."""
     descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
     try:

@@ -23,15 +23,15 @@ from corfu.addresses import parse_addresses
 from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.options import use_key
 from corfu.tools.cli.tables import table_console
-from corfu.tools.lab.bench.jobs.standalone_unit import LoneUnit
+from corfu.tools.lab.bench.jobs.standalone_unit import StandaloneUnit
 from corfu.tools.lab.bench.stats.machine import machine
 from corfu.tools.lab.bench.stats.usage import PROC
-from corfu.tools.lab.bench.unit_latency import median_delays
+from corfu.tools.lab.bench.unit_latency import median_write_latencies
 from corfu.types import Address
 
 _READY_S_MAX = 120.0
 _PER_COMMIT = 256
-_PART = 20
+_FILL_PARTS = 20
 """The folder is filled in this many parts, to compare the cost per entry early and late."""
 
 EPILOG = f"""\
@@ -51,7 +51,7 @@ at a time, each synced: what an append takes at a unit that holds many, and at o
 
 
 @dataclass(frozen=True, slots=True)
-class Start:
+class Startup:
     """Time, CPU time and memory of a unit's process when ready. The field names are JSON keys."""
 
     seconds: float
@@ -60,7 +60,7 @@ class Start:
 
 
 @dataclass(frozen=True, slots=True)
-class Filling:
+class FillCost:
     """CPU microseconds per entry early and late in the fill, and the folder's final size."""
 
     first_us: float
@@ -71,7 +71,7 @@ class Filling:
 @click.command(epilog=EPILOG)
 @click.option(
     "--entries",
-    type=click.IntRange(_PART * _PER_COMMIT, 10**9),
+    type=click.IntRange(_FILL_PARTS * _PER_COMMIT, 10**9),
     default=1_000_000,
     show_default=True,
     metavar="N",
@@ -136,21 +136,23 @@ def restart(
     """Measure the startup of a storage unit that holds many entries."""
     folder = Path(tempfile.mkdtemp(prefix="corfu-bench-restart-", dir=parent))
     try:
-        _require_room(folder, entries * (size + 100) + (200 << 20))
+        _require_free_space(folder, entries * (size + 100) + (200 << 20))
         filled, empty = folder / "filled", folder / "empty"
-        filler, filling = _fill(filled, entries, size, chains)
-        nothing = LoneUnit.make(_made(empty), chains=chains)
-        nothing.close()
+        filled_unit, fill_cost = _fill(filled, entries, size, chains)
+        empty_unit = StandaloneUnit.make(_make_folder(empty), chains=chains)
+        empty_unit.close()
         started = [(_start(filled), _start(empty)) for _ in range(rounds)]
         with _running(filled) as one, _running(empty) as other:
-            delays = median_delays(
-                ((one.address, filler), (other.address, nothing)), entry_bytes=size, writes=writes
+            latencies = median_write_latencies(
+                ((one.address, filled_unit), (other.address, empty_unit)),
+                entry_bytes=size,
+                writes=writes,
             )
     finally:
         shutil.rmtree(folder, ignore_errors=True)
-    found = _summed_up(entries, filling, started) | {
-        "write_p50_us": delays[0],
-        "write_p50_us_empty_folder": delays[1],
+    found = _summarise(entries, fill_cost, started) | {
+        "write_p50_us": latencies[0],
+        "write_p50_us_empty_folder": latencies[1],
     }
     settings = {
         "entries": entries,
@@ -160,14 +162,14 @@ def restart(
         "writes": writes,
     }
     if output == "json":
-        told = {
+        report = {
             "command": "restart",
             "settings": settings,
             "machine": machine(),
             **found,
             "starts": [asdict(with_entries) for with_entries, _ in started],
         }
-        click.echo(json.dumps(told, indent=2))
+        click.echo(json.dumps(report, indent=2))
         return
     console = table_console()
     console.print(", ".join(f"{name} {value:,}" for name, value in settings.items()))
@@ -176,8 +178,8 @@ def restart(
         console.print(f"{name.replace('_', ' '):<42}{value:>12,.3f}")
 
 
-def _summed_up(
-    entries: int, filling: Filling, started: list[tuple[Start, Start]]
+def _summarise(
+    entries: int, fill_cost: FillCost, started: list[tuple[Startup, Startup]]
 ) -> dict[str, float]:
     full, empty = [each for each, _ in started], [each for _, each in started]
     more = median(each.resident_bytes for each in full) - median(
@@ -190,41 +192,41 @@ def _summed_up(
         "processor_s": median(each.cpu_s for each in full),
         "processor_s_empty_folder": median(each.cpu_s for each in empty),
         "memory_bytes_an_entry": more / entries,
-        "disk_bytes_an_entry": filling.disk_bytes / entries,
-        "processor_us_an_entry_first": filling.first_us,
-        "processor_us_an_entry_last": filling.last_us,
+        "disk_bytes_an_entry": fill_cost.disk_bytes / entries,
+        "processor_us_an_entry_first": fill_cost.first_us,
+        "processor_us_an_entry_last": fill_cost.last_us,
     }
 
 
-def _fill(folder: Path, entries: int, size: int, chains: int) -> tuple[LoneUnit, Filling]:
+def _fill(folder: Path, entries: int, size: int, chains: int) -> tuple[StandaloneUnit, FillCost]:
     """Fill a folder and leave it as a crash would. Return the unit and the fill's cost."""
-    lone = LoneUnit.make(_made(folder), chains=chains)
-    lone.synced = False
-    entry, part = os.urandom(size), entries // _PART
-    took = [_timed_fill(lone, entry, part) for _ in range(_PART)]
-    lone.write_many(entry, entries - part * _PART, _PER_COMMIT)
-    lone.disk.close()
+    standalone = StandaloneUnit.make(_make_folder(folder), chains=chains)
+    standalone.synced = False
+    entry, part = os.urandom(size), entries // _FILL_PARTS
+    took = [_timed_fill(standalone, entry, part) for _ in range(_FILL_PARTS)]
+    standalone.write_many(entry, entries - part * _FILL_PARTS, _PER_COMMIT)
+    standalone.disk.close()
     used = sum(each.stat().st_size for each in folder.iterdir())
     # Skip the first part, in which caches are warming up and nothing is indexed yet.
-    return lone, Filling(took[1], took[-1], used)
+    return standalone, FillCost(took[1], took[-1], used)
 
 
-def _timed_fill(lone: LoneUnit, entry: bytes, count: int) -> float:
+def _timed_fill(standalone: StandaloneUnit, entry: bytes, count: int) -> float:
     """Write `count` entries and return the CPU microseconds per entry."""
-    begun = time.process_time()
-    lone.write_many(entry, count, _PER_COMMIT)
-    return (time.process_time() - begun) / count * 1e6
+    started = time.process_time()
+    standalone.write_many(entry, count, _PER_COMMIT)
+    return (time.process_time() - started) / count * 1e6
 
 
-def _made(folder: Path) -> Path:
+def _make_folder(folder: Path) -> Path:
     folder.mkdir()
     return folder
 
 
-def _start(folder: Path) -> Start:
+def _start(folder: Path) -> Startup:
     """Start a unit's server process on a folder, wait until it is ready, and kill it."""
     with _running(folder) as running:
-        return Start(running.ready_s, _cpu_s(running.pid), _resident_bytes(running.pid))
+        return Startup(running.ready_s, _cpu_s(running.pid), _resident_bytes(running.pid))
 
 
 class _Running(NamedTuple):
@@ -244,7 +246,7 @@ def _running(folder: Path) -> Iterator[_Running]:
     """
     argv = [sys.executable, "-m", "corfu.storage_units", "start", str(folder)]
     use_key(None)
-    begun = time.perf_counter()
+    started = time.perf_counter()
     with subprocess.Popen(  # noqa: S603 - our own command line
         [*argv, "--listen", "127.0.0.1:0"], stdout=subprocess.PIPE, stderr=subprocess.PIPE
     ) as process:
@@ -253,11 +255,11 @@ def _running(folder: Path) -> Iterator[_Running]:
         try:
             assert process.stdout is not None
             line = process.stdout.readline()
-            seconds = time.perf_counter() - begun
+            seconds = time.perf_counter() - started
             if not line.startswith(b"ready"):
                 assert process.stderr is not None
-                said = process.stderr.read().decode(errors="replace").strip()
-                raise CommandError(f"the unit did not start: {said}", Status.LOCAL)
+                message = process.stderr.read().decode(errors="replace").strip()
+                raise CommandError(f"the unit did not start: {message}", Status.LOCAL)
             overdue.cancel()
             (address,) = parse_addresses(line.split()[-1].decode())
             yield _Running(process.pid, seconds, address)
@@ -278,7 +280,7 @@ def _cpu_s(pid: int) -> float:
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
-def _require_room(folder: Path, wanted: int) -> None:
+def _require_free_space(folder: Path, wanted: int) -> None:
     free = shutil.disk_usage(folder).free
     if free < wanted:
         raise CommandError(

@@ -11,14 +11,14 @@ import click
 from corfu.tools.cli.failure import STATUS_HELP
 from corfu.tools.lab.bench.bench_command import (
     clients_option,
-    finish,
+    duration_options,
     inflight_option,
-    span_options,
+    pop_cluster_spec,
+    run_on_cluster,
     target_options,
-    wanted_of,
 )
-from corfu.tools.lab.bench.benchmark import Say, measure, plan_of
-from corfu.tools.lab.bench.jobs.base import Assignment, JobKind
+from corfu.tools.lab.bench.benchmark import StatusCallback, make_plan, measure
+from corfu.tools.lab.bench.jobs.base import JobKind, JobSpec
 from corfu.tools.lab.bench.stats.result import BenchResult
 from corfu.tools.lab.bench.target import Target
 
@@ -36,7 +36,7 @@ die, and the units' work is measured with the leader's: on a cluster in service,
 
 {STATUS_HELP}"""
 
-HOLES_STAY = "hole_sweep_s=86400"
+NO_HOLE_FILLING = "hole_sweep_s=86400"
 """Sequencer setting that disables hole filling.
 
 Filling an unwritten offset costs the units several times what a grant costs the leader.
@@ -54,33 +54,33 @@ Filling an unwritten offset costs the units several times what a grant costs the
     help="Processes over which they are spread.",
 )
 @inflight_option("Requests that each client keeps under way.", 1)
-@span_options
+@duration_options
 @target_options
-def tokens(processes: int, output: str, plot: Path | None, **given: Any) -> None:
+def tokens(processes: int, output: str, plot: Path | None, **options: Any) -> None:
     """Measure how many tokens per second the leader grants."""
-    wanted = replace(wanted_of(given), settings=(HOLES_STAY,))
-    settings = {**given, "processes": processes}
-    plan = plan_of("tokens", settings)
+    cluster_spec = replace(pop_cluster_spec(options), settings=(NO_HOLE_FILLING,))
+    settings = {**options, "processes": processes}
+    plan = make_plan("tokens", settings)
 
-    async def work(found: Target, say: Say) -> BenchResult:
+    async def work(target: Target, show_status: StatusCallback) -> BenchResult:
         clients = [
             (
                 "client",
-                Assignment(
+                JobSpec(
                     kind=JobKind.TOKENS,
-                    cluster=found.cluster,
-                    inflight=given["inflight"],
+                    cluster=target.cluster,
+                    inflight=options["inflight"],
                     sessions=sessions,
                 ),
             )
-            for sessions in spread(given["clients"], processes)
+            for sessions in distribute(options["clients"], processes)
         ]
-        return await measure(plan, found, clients, say)
+        return await measure(plan, target, clients, show_status)
 
-    finish(wanted, work, output, plot)
+    run_on_cluster(cluster_spec, work, output, plot)
 
 
-def spread(count: int, processes: int) -> list[int]:
+def distribute(count: int, processes: int) -> list[int]:
     """Divide `count` clients evenly among at most `processes` processes, at least one each."""
     processes = min(processes, count)
     return [count // processes + (number < count % processes) for number in range(processes)]

@@ -16,7 +16,7 @@ from corfu.client.packing import Submitted
 from corfu.errors import AppendError
 from corfu.tools.lab.bench.stats.meter import Meter
 
-from .base import TAG_BYTES, Assignment, LogJob
+from .base import TAG_BYTES, JobSpec, LogJob
 
 POOL_BYTES = 16 << 20
 POOL_RECORDS = (64, 65_536)
@@ -32,53 +32,53 @@ PAUSE_S = 0.05
 """Pause after a failed append, which could otherwise fail thousands of times per second."""
 
 
-class Producing(LogJob):
+class AppendJob(LogJob):
     """Appends records until it is stopped or reaches its record limit.
 
     Each in-flight call has one long-lived task, because a task per record would cost more than the
     append itself.
     """
 
-    def __init__(self, assignment: Assignment) -> None:
-        super().__init__(assignment)
+    def __init__(self, spec: JobSpec) -> None:
+        super().__init__(spec)
         self._records: Iterator[bytes] = iter(())
         self._stream: corfu.Stream | None = None
         self._keys: Iterator[bytes | None] = itertools.repeat(None)
-        self._left = assignment.limit or None
-        self._group = min(_GROUP_MAX, assignment.inflight)
+        self._remaining = spec.limit or None
+        self._group_size = min(_GROUP_MAX, spec.inflight)
         self._next_at = 0.0
 
     async def open(self) -> None:
         """Connect and pregenerate all records, since generating them takes time."""
         await super().open()
-        told = self._assignment
-        self._records = cycle(_pool(told))
-        if told.stream:
-            self._stream = self.log.stream(told.stream)
+        spec = self._spec
+        self._records = cycle(_random_records(spec))
+        if spec.stream:
+            self._stream = self.log.stream(spec.stream)
             await self._stream.create()
-        if told.keys:
-            self._keys = cycle([b"%08d" % number for number in range(told.keys)])
+        if spec.keys:
+            self._keys = cycle([b"%08d" % number for number in range(spec.keys)])
 
     def meter(self) -> Meter:
         """Return a meter that counts one batch or submit group per latency sample."""
-        told = self._assignment
-        return Meter(self._group if told.submit else told.batch, told.size)
+        spec = self._spec
+        return Meter(self._group_size if spec.submit else spec.batch, spec.size)
 
     async def work(self, meter: Meter, stop: asyncio.Event) -> None:
         """Run the append loop that matches the spec until `stop` is set."""
-        told = self._assignment
+        spec = self._spec
         self._next_at = time.monotonic()
-        if told.submit:
+        if spec.submit:
             await self._submit(meter, stop)
             return
-        if told.tag or told.rate:
+        if spec.tag or spec.rate:
             step = self._append_paced
-        elif told.batch > 1 or told.limit:
+        elif spec.batch > 1 or spec.limit:
             step = self._append_batches
         else:
             step = self._append
         # Each task waits for its scheduled call even after `stop`, so schedule at most 1 s ahead.
-        tasks = min(told.inflight, math.ceil(told.rate)) if told.rate else told.inflight
+        tasks = min(spec.inflight, math.ceil(spec.rate)) if spec.rate else spec.inflight
         async with asyncio.TaskGroup() as group:
             for _ in range(tasks):
                 group.create_task(step(meter, stop))
@@ -86,17 +86,17 @@ class Producing(LogJob):
     async def _append(self, meter: Meter, stop: asyncio.Event) -> None:
         """Append one record per call. This is a hot path, so lookups are cached in locals."""
         append, records, stopped = self.log.append, self._records, stop.is_set
-        clock, note = time.monotonic_ns, meter.samples.append
+        clock, add_sample = time.monotonic_ns, meter.samples.append
         stream, keys = self._stream, self._keys
         while not stopped():
             record = next(records)
-            begun = clock()
+            started = clock()
             try:
                 await (append(record) if stream is None else stream.append(record, key=next(keys)))
             except AppendError as error:
-                await _failed(meter, error)
+                await _count_failure(meter, error)
             else:
-                note(clock() - begun)
+                add_sample(clock() - started)
 
     async def _submit(self, meter: Meter, stop: asyncio.Event) -> None:
         """Submit one record per call, with a window in flight, and await results in order.
@@ -105,55 +105,60 @@ class Producing(LogJob):
         for each record would be a significant part of the cost being measured.
         """
         submit, drain = self.log.submit, self.log.drain
-        stopped, clock, records, count = stop.is_set, time.monotonic_ns, self._records, self._group
+        stopped, clock, records, count = (
+            stop.is_set,
+            time.monotonic_ns,
+            self._records,
+            self._group_size,
+        )
         to_stream = None if self._stream is None else self._stream.submit
         pairs = zip(records, self._keys, strict=True)
         window: deque[tuple[int, list[Submitted]]] = deque()
-        groups = self._assignment.inflight // count
+        groups = self._spec.inflight // count
         while window or not stopped():
             while len(window) < groups and not stopped():
-                begun = clock()
+                started = clock()
                 if to_stream is None:
                     group = [submit(each) for each in islice(records, count)]
                 else:
                     group = [to_stream(each, key=key) for each, key in islice(pairs, count)]
-                window.append((begun, group))
+                window.append((started, group))
                 await drain()
-            begun, group = window.popleft()
+            started, group = window.popleft()
             failed = 0
             for submitted in group:
                 try:
                     await submitted
                 except AppendError as error:
                     failed += 1
-                    await _failed(meter, error)
+                    await _count_failure(meter, error)
             if failed:
-                meter.add(count - failed, (count - failed) * self._assignment.size)
+                meter.add(count - failed, (count - failed) * self._spec.size)
             else:
-                meter.samples.append(clock() - begun)
+                meter.samples.append(clock() - started)
 
     async def _append_batches(self, meter: Meter, stop: asyncio.Event) -> None:
-        told = self._assignment
-        while not stop.is_set() and self._left != 0:
-            count = told.batch if self._left is None else min(told.batch, self._left)
-            if self._left is not None:
-                self._left -= count
+        spec = self._spec
+        while not stop.is_set() and self._remaining != 0:
+            count = spec.batch if self._remaining is None else min(spec.batch, self._remaining)
+            if self._remaining is not None:
+                self._remaining -= count
             batch = list(islice(self._records, count))
-            begun = time.monotonic_ns()
+            started = time.monotonic_ns()
             try:
                 await self._append_many(batch)
             except AppendError as error:
-                await _failed(meter, error)
+                await _count_failure(meter, error)
             else:
-                meter.samples.append(time.monotonic_ns() - begun)
+                meter.samples.append(time.monotonic_ns() - started)
 
     async def _append_paced(self, meter: Meter, stop: asyncio.Event) -> None:
         """Append at no more than the spec's rate, stamping tagged records with call times."""
-        told = self._assignment
-        tag, batch = bytes.fromhex(told.tag), told.batch
+        spec = self._spec
+        tag, batch = bytes.fromhex(spec.tag), spec.batch
         while not stop.is_set():
-            begun = await self._turn()
-            stamp = tag + begun.to_bytes(8, "little") if tag else b""
+            started = await self._wait_for_schedule()
+            stamp = tag + started.to_bytes(8, "little") if tag else b""
             records = [stamp + next(self._records) for _ in range(batch)]
             try:
                 if batch > 1:
@@ -163,21 +168,21 @@ class Producing(LogJob):
                 else:
                     await self._stream.append(records[0], key=next(self._keys))
             except AppendError as error:
-                await _failed(meter, error)
+                await _count_failure(meter, error)
             else:
-                meter.samples.append(time.monotonic_ns() - begun)
+                meter.samples.append(time.monotonic_ns() - started)
 
     def _append_many(self, records: list[bytes]) -> Awaitable[object]:
         if (stream := self._stream) is None:
             return self.log.append_many(records)
         return stream.append_many([stream.record(each, key=next(self._keys)) for each in records])
 
-    async def _turn(self) -> int:
+    async def _wait_for_schedule(self) -> int:
         """Wait for the next scheduled call, and return the time its latency counts from."""
-        if not self._assignment.rate:
+        if not self._spec.rate:
             return time.monotonic_ns()
         at = self._next_at
-        self._next_at += 1 / self._assignment.rate
+        self._next_at += 1 / self._spec.rate
         wait = at - time.monotonic()
         if wait > 0:
             await asyncio.sleep(wait)
@@ -187,14 +192,14 @@ class Producing(LogJob):
         return int(at * 1e9)
 
 
-def _pool(told: Assignment) -> list[bytes]:
+def _random_records(spec: JobSpec) -> list[bytes]:
     """Return random records, shortened to leave room for the tag and timestamp if any."""
-    size = told.size - (TAG_BYTES + 8 if told.tag else 0)
-    least, most = POOL_RECORDS
-    count = min(max(POOL_BYTES // max(size, 1), least), most)
+    size = spec.size - (TAG_BYTES + 8 if spec.tag else 0)
+    minimum, maximum = POOL_RECORDS
+    count = min(max(POOL_BYTES // max(size, 1), minimum), maximum)
     return [os.urandom(size) for _ in range(count)]
 
 
-async def _failed(meter: Meter, error: AppendError) -> None:
+async def _count_failure(meter: Meter, error: AppendError) -> None:
     meter.error(error)
     await asyncio.sleep(PAUSE_S)

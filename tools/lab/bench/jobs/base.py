@@ -38,7 +38,7 @@ class JobKind(enum.StrEnum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Assignment:
+class JobSpec:
     """Parameters of one worker process's job, passed to the process as JSON.
 
     Attributes:
@@ -89,14 +89,14 @@ class Assignment:
         return json.dumps(asdict(self))
 
     @classmethod
-    def decode(cls, text: str) -> Assignment:
+    def decode(cls, text: str) -> JobSpec:
         """Decode the output of `encode`."""
         known = cls(**json.loads(text))
         return replace(known, kind=JobKind(known.kind))
 
 
 @dataclass(frozen=True, slots=True)
-class WorkTime:
+class Schedule:
     """Timing of a run: a warm-up from `start_ns` on the monotonic clock, then the window."""
 
     start_ns: int
@@ -108,7 +108,7 @@ class WorkTime:
         return json.dumps(asdict(self))
 
     @classmethod
-    def decode(cls, text: str) -> WorkTime:
+    def decode(cls, text: str) -> Schedule:
         """Decode the output of `encode`."""
         return cls(**json.loads(text))
 
@@ -118,9 +118,9 @@ class WorkTime:
         return self.start_ns + int(self.warmup_s * 1e9)
 
 
-def client_settings(chosen: Mapping[str, Scalar]) -> ClientSettings:
+def client_settings(overrides: Mapping[str, Scalar]) -> ClientSettings:
     """Return the default client settings with overrides. Raises ValueError for a bad value."""
-    return structs.replace(ClientSettings(), **chosen)
+    return structs.replace(ClientSettings(), **overrides)
 
 
 Counters = dict[str, int]
@@ -153,8 +153,8 @@ class Job(Protocol):
 class LogJob:
     """Base class of jobs that connect to the log through the public client API."""
 
-    def __init__(self, assignment: Assignment) -> None:
-        self._assignment = assignment
+    def __init__(self, spec: JobSpec) -> None:
+        self._spec = spec
         self._log: LogClient | None = None
 
     @property
@@ -165,9 +165,9 @@ class LogJob:
 
     async def open(self) -> None:
         """Connect to the cluster."""
-        told = self._assignment
+        spec = self._spec
         self._log = await corfu.connect(
-            told.cluster, timeout=told.timeout_s, settings=client_settings(told.settings)
+            spec.cluster, timeout=spec.timeout_s, settings=client_settings(spec.settings)
         )
 
     def counters(self) -> Counters:

@@ -24,7 +24,7 @@ from corfu.tools.cli.group_client import GroupClient, expected
 from corfu.tools.lab.bench.stats.meter import Meter
 from corfu.types import Offset, Position
 
-from .base import Assignment, LogJob
+from .base import JobSpec, LogJob
 
 CURSORS_STREAM = "bench.cursors"
 
@@ -32,88 +32,88 @@ CURSORS_STREAM = "bench.cursors"
 class _Member:
     """Sole member of its own consumer group. It reads nothing but advances all its cursors."""
 
-    def __init__(self, groups: GroupClient, runs: int) -> None:
+    def __init__(self, groups: GroupClient, ranges: int) -> None:
         self._groups = groups
         self._request = groups.log.endpoint.new_request
         self._name = f"bench.{secrets.token_hex(6)}"
-        self._slots = list(pairwise(GROUP_SLOTS * each // runs for each in range(runs + 1)))
+        self._slots = list(pairwise(GROUP_SLOTS * each // ranges for each in range(ranges + 1)))
         self._numbers = count(1)
 
     async def join(self) -> None:
         message = OpenGroup(self._request(), self._name, (CURSORS_STREAM,), Position(Offset(0), 0))
         self._group = expected(await self._groups.ask(message, "open a group"), GroupDone).group
-        while not (runs := (await self._say(next(self._numbers))).ranges):
+        while not (ranges := (await self._send_heartbeat(next(self._numbers))).ranges):
             pass
-        (self._whole,) = runs
+        (self._assigned,) = ranges
 
-    async def state_cursors(self) -> None:
-        number, fence = next(self._numbers), self._whole.fence
+    async def commit_cursors(self) -> None:
+        number, fence = next(self._numbers), self._assigned.fence
         # Give adjacent ranges different cursors, or the leader would merge them.
-        runs = (
+        ranges = (
             RangeCursor(*ends, fence, Position(Offset(number), ends[0])) for ends in self._slots
         )
-        await self._say(number, cursors=tuple(runs))
+        await self._send_heartbeat(number, cursors=tuple(ranges))
 
     async def leave(self) -> None:
-        await self._say(next(self._numbers), released=(self._whole,))
+        await self._send_heartbeat(next(self._numbers), released=(self._assigned,))
         message = RemoveGroup(self._request(), self._name, self._group)
         expected(await self._groups.ask(message, "remove a group"), GroupDone)
 
-    async def _say(
+    async def _send_heartbeat(
         self,
         number: int,
         cursors: tuple[RangeCursor, ...] = (),
         released: tuple[RangeCursor, ...] = (),
     ) -> GroupHeartbeatReply:
-        word = GroupHeartbeat(
+        heartbeat = GroupHeartbeat(
             self._request(), self._name, self._group, MemberId(1), number, "corfu bench",
             cursors, released, (), leaving=bool(released),
         )  # fmt: skip
-        return expected(await self._groups.ask(word, "state cursors"), GroupHeartbeatReply)
+        return expected(await self._groups.ask(heartbeat, "state cursors"), GroupHeartbeatReply)
 
 
-class StatingCursors(LogJob):
+class CursorJob(LogJob):
     """Runs `sessions` members that each commit `batch` cursors in one heartbeat per second.
 
     The members' heartbeats are evenly staggered.
     """
 
-    def __init__(self, assignment: Assignment) -> None:
-        super().__init__(assignment)
+    def __init__(self, spec: JobSpec) -> None:
+        super().__init__(spec)
         self._members: list[_Member] = []
 
     async def open(self) -> None:
         """Connect, create the stream, and create and join one group per member."""
         await super().open()
         await self.log.stream(CURSORS_STREAM).create()
-        for _ in range(self._assignment.sessions):
-            member = _Member(GroupClient(self.log), self._assignment.batch)
+        for _ in range(self._spec.sessions):
+            member = _Member(GroupClient(self.log), self._spec.batch)
             await member.join()
             self._members.append(member)
 
     def meter(self) -> Meter:
         """Return a meter that counts each cursor of a heartbeat as a record."""
-        return Meter(records=self._assignment.batch)
+        return Meter(records=self._spec.batch)
 
     async def work(self, meter: Meter, stop: asyncio.Event) -> None:
         """Send each member's heartbeats until `stop` is set."""
 
-        async def speak(member: _Member, due: float) -> None:
+        async def send_heartbeats(member: _Member, due: float) -> None:
             while True:
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(stop.wait(), due - time.monotonic())
                 if stop.is_set():
                     return
-                due, begun = due + 1, time.monotonic_ns()
+                due, started = due + 1, time.monotonic_ns()
                 try:
-                    await member.state_cursors()
-                    meter.samples.append(time.monotonic_ns() - begun)
+                    await member.commit_cursors()
+                    meter.samples.append(time.monotonic_ns() - started)
                 except (CorfuError, CommandError) as error:
                     meter.error(error)
 
-        now, apart_s = time.monotonic(), 1 / len(self._members)
+        now, stagger_s = time.monotonic(), 1 / len(self._members)
         await asyncio.gather(
-            *(speak(one, now + n * apart_s) for n, one in enumerate(self._members))
+            *(send_heartbeats(one, now + n * stagger_s) for n, one in enumerate(self._members))
         )
 
     async def close(self) -> None:

@@ -12,26 +12,26 @@ from corfu.tools.cli.reading import Batches
 from corfu.tools.lab.bench.stats.meter import Meter
 from corfu.types import Offset
 
-from .base import STAMP_BYTES, STAMPED_BYTES_MIN, TAG_BYTES, Assignment, LogJob
+from .base import STAMP_BYTES, STAMPED_BYTES_MIN, TAG_BYTES, JobSpec, LogJob
 
 
-class Following(LogJob):
+class FollowJob(LogJob):
     """Follows the log from its tail, and measures the delay of records with this run's tag.
 
     Each record carries the time of its append call. All processes on a machine share the clock.
     """
 
-    def __init__(self, assignment: Assignment) -> None:
-        super().__init__(assignment)
+    def __init__(self, spec: JobSpec) -> None:
+        super().__init__(spec)
         self._from = Offset(0)
-        self._tag = bytes.fromhex(assignment.tag)
+        self._tag = bytes.fromhex(spec.tag)
         assert len(self._tag) == TAG_BYTES
 
     async def open(self) -> None:
         """Connect and record the tail, where following will start."""
         await super().open()
-        if self._assignment.stream:
-            await self.log.stream(self._assignment.stream).create()
+        if self._spec.stream:
+            await self.log.stream(self._spec.stream).create()
         # The producers start later, so none of their records is missed.
         self._from = await self.log.tail()
 
@@ -54,7 +54,7 @@ class Following(LogJob):
 
     async def _follow(self, meter: Meter, stop: asyncio.Event) -> None:
         tag, samples, clock = self._tag, meter.samples, time.monotonic_ns
-        name = self._assignment.stream
+        name = self._spec.stream
         batches: Batches = (self.log.stream(name) if name else self.log).follow_batches(self._from)
         try:
             async with aclosing(batches):
@@ -65,8 +65,8 @@ class Following(LogJob):
                     for record in batch:
                         data = record.data or b""
                         if data[:TAG_BYTES] == tag and len(data) >= STAMPED_BYTES_MIN:
-                            begun = data[TAG_BYTES : TAG_BYTES + STAMP_BYTES]
-                            samples.append(now - int.from_bytes(begun, "little"))
+                            started = data[TAG_BYTES : TAG_BYTES + STAMP_BYTES]
+                            samples.append(now - int.from_bytes(started, "little"))
                             meter.add(1, len(data))
         except CorfuError as error:
             meter.error(error)

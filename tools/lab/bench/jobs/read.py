@@ -15,20 +15,20 @@ from corfu.tools.cli.reading import Batches
 from corfu.tools.lab.bench.stats.meter import Meter
 from corfu.types import Offset
 
-from .base import Assignment, LogJob
+from .base import JobSpec, LogJob
 
 READ_PAUSE_S = 0.05
 """Pause after a failed read, which could otherwise fail thousands of times per second."""
 
-LOOK_S = 0.5
-FAIR_EVERY = 16
+TAIL_POLL_S = 0.5
+READS_PER_YIELD = 16
 
 
-class _Reading(LogJob):
+class _ReadJob(LogJob):
     """Base class of read jobs. It tracks the range of readable offsets."""
 
-    def __init__(self, assignment: Assignment) -> None:
-        super().__init__(assignment)
+    def __init__(self, spec: JobSpec) -> None:
+        super().__init__(spec)
         self._trim_mark = self._tail = Offset(0)
 
     async def open(self) -> None:
@@ -39,18 +39,18 @@ class _Reading(LogJob):
         """
         await super().open()
         self._tail = await self.log.tail()
-        self._trim_mark = await self._first()
+        self._trim_mark = await self._first_offset()
         if self._trim_mark >= self._tail:
             raise CommandError("there is nothing to read in this log", Status.NO)
 
-    async def _first(self) -> Offset:
+    async def _first_offset(self) -> Offset:
         async with aclosing(self.log.scan_batches(corfu.EARLIEST)) as batches:
             async for batch in batches:
                 return batch[0].position.offset
         return self._tail
 
 
-class Scanning(_Reading):
+class ScanJob(_ReadJob):
     """Repeatedly scans the log from its first entry to its tail.
 
     Latency is the wait for the next batch, as seen by a program that does nothing else.
@@ -68,25 +68,25 @@ class Scanning(_Reading):
             except CorfuError as error:
                 meter.error(error)
                 await asyncio.sleep(READ_PAUSE_S)
-            if self._assignment.once:
+            if self._spec.once:
                 return
 
     async def _scan(self, meter: Meter, stop: asyncio.Event) -> None:
-        name = self._assignment.stream
+        name = self._spec.stream
         batches: Batches = (self.log.stream(name) if name else self.log).scan_batches()
         async with aclosing(batches):
-            begun = time.monotonic_ns()
+            started = time.monotonic_ns()
             async for batch in batches:
-                meter.samples.append(time.monotonic_ns() - begun)
+                meter.samples.append(time.monotonic_ns() - started)
                 if stop.is_set():
                     return
                 meter.add(len(batch), sum([len(record.data or b"") for record in batch]))
                 # Prefetched batches arrive without suspending, so yield to other tasks.
                 await asyncio.sleep(0)
-                begun = time.monotonic_ns()
+                started = time.monotonic_ns()
 
 
-class PointReading(_Reading):
+class RandomReadJob(_ReadJob):
     """Reads entries at random offsets, with `inflight` concurrent reads."""
 
     def meter(self) -> Meter:
@@ -95,18 +95,18 @@ class PointReading(_Reading):
 
     async def work(self, meter: Meter, stop: asyncio.Event) -> None:
         """Read random entries until `stop` is set."""
-        looking = asyncio.create_task(self._look())
+        polling = asyncio.create_task(self._poll_tail())
         try:
             async with asyncio.TaskGroup() as group:
-                for _ in range(self._assignment.inflight):
+                for _ in range(self._spec.inflight):
                     group.create_task(self._read(meter, stop))
         finally:
-            looking.cancel()
+            polling.cancel()
 
-    async def _look(self) -> None:
+    async def _poll_tail(self) -> None:
         """Poll the tail, so that entries appended during the run are read too."""
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(TAIL_POLL_S)
             try:
                 self._tail = max(self._tail, await self.log.tail(linearizable=False))
             except CorfuError:
@@ -115,14 +115,14 @@ class PointReading(_Reading):
 
     async def _read(self, meter: Meter, stop: asyncio.Event) -> None:
         rng = random.Random()  # noqa: S311 - which offset, nothing more
-        for turn in itertools.count():
+        for number in itertools.count():
             if stop.is_set():
                 return
-            if turn % FAIR_EVERY == 0:
+            if number % READS_PER_YIELD == 0:
                 # Cached entries are returned without suspending, so yield to other tasks.
                 await asyncio.sleep(0)
             offset = rng.randrange(self._trim_mark, self._tail)
-            begun = time.monotonic_ns()
+            started = time.monotonic_ns()
             try:
                 records = await self.log.read(offset)
             except JunkError:
@@ -132,6 +132,6 @@ class PointReading(_Reading):
                 meter.error(error)
                 await asyncio.sleep(READ_PAUSE_S)
             else:
-                meter.samples.append(time.monotonic_ns() - begun)
+                meter.samples.append(time.monotonic_ns() - started)
                 if not stop.is_set():
                     meter.add(len(records), sum([len(record.data) for record in records]))

@@ -46,7 +46,7 @@ from corfu.types import (
     UnitId,
 )
 
-_NOBODY = Address("127.0.0.1", 1)
+_UNUSED_ADDRESS = Address("127.0.0.1", 1)
 _UNIT = UnitId(1)
 _REPLICA = ReplicaId(1)
 _START = Offset(0)
@@ -56,7 +56,7 @@ _ENTRY_ID_BYTES = 16
 
 
 @dataclass(slots=True)
-class LoneUnit:
+class StandaloneUnit:
     """An in-process unit that is both head and tail unit of the first of `chains` chains.
 
     Attributes:
@@ -81,7 +81,7 @@ class LoneUnit:
     @classmethod
     def make(
         cls, folder: Path, *, chains: int = 1, settings: UnitSettings | None = None
-    ) -> LoneUnit:
+    ) -> StandaloneUnit:
         """Format the empty `folder` and start a unit on it, ready for writes.
 
         Raises:
@@ -105,18 +105,18 @@ class LoneUnit:
             recover_store(disk, identity, own), own, session=session, log=alarms.append
         )
         unit.free_bytes = disk.free_bytes()
-        lone = cls(disk, unit, identity, chains, alarms=alarms)
-        for order in lone.orders(lone.epoch, session, lone._request):
-            lone.give(order)
-        lone.commit()
-        return lone
+        standalone = cls(disk, unit, identity, chains, alarms=alarms)
+        for message in standalone.epoch_messages(standalone.epoch, session, standalone._request):
+            standalone.handle(message)
+        standalone.commit()
+        return standalone
 
     def probe(self, request: RequestId) -> Probe:
         """Return a Probe for this unit or a server on its folder. The reply has the session."""
         own = self.identity
         return Probe(request, own.unit, own.incarnation, _START, _START, _START)
 
-    def orders(
+    def epoch_messages(
         self, epoch: Epoch, session: Incarnation, new_request: Callable[[], RequestId]
     ) -> tuple[Seal, Install]:
         """Return the Seal and Install that start a new epoch at `next_offset`.
@@ -148,7 +148,7 @@ class LoneUnit:
         self.next_offset = Offset(offset + self.chains)
         entry_id = EntryId((offset + 1).to_bytes(_ENTRY_ID_BYTES, "little"))
         window_end = self.window_after(offset)
-        return self.give(Write(self._request(), self.epoch, offset, entry_id, window_end, entry))
+        return self.handle(Write(self._request(), self.epoch, offset, entry_id, window_end, entry))
 
     def write_many(self, entry: bytes, count: int, per_commit: int) -> None:
         """Write `entry` `count` times, with `per_commit` entries per commit, and index them."""
@@ -162,7 +162,7 @@ class LoneUnit:
     def commit(self) -> None:
         """Make all writes durable, and allocate spare journal files."""
         journal = self.unit.journal
-        self._carry_out(journal.cut())
+        self._execute(journal.cut())
         allocate_spares(self.disk, journal)
 
     def maintain(self) -> None:
@@ -176,35 +176,35 @@ class LoneUnit:
     def close_until(self, offset: Offset) -> None:
         """Send a Probe that marks every offset below `offset` as decided."""
         trim_mark = self.unit.store.standing.trim_mark
-        self.give(Probe(*self._order(), trim_mark, offset, self.window_after(offset)))
+        self.handle(Probe(*self._message_header(), trim_mark, offset, self.window_after(offset)))
 
     def trim_to(self, mark: Offset) -> None:
         """Trim below `mark`."""
-        self.give(TrimTo(*self._order(), mark, mark))
+        self.handle(TrimTo(*self._message_header(), mark, mark))
 
     def mark(self) -> None:
         """Write a journal mark, as an idle server does."""
-        self._carry_out(self.unit.journal.mark())
+        self._execute(self.unit.journal.mark())
 
     def close(self) -> None:
         """Commit and close the folder, as a clean shutdown does."""
         self.commit()
-        self._carry_out(self.unit.journal.mark(clean=True))
+        self._execute(self.unit.journal.mark(clean=True))
         self.disk.close()
 
-    def give(self, message: Message) -> list[Effect]:
+    def handle(self, message: Message) -> list[Effect]:
         """Pass a message to the unit and return the resulting effects.
 
         Raises:
             CommandError: The unit refused the message.
         """
-        effects = self.unit.handle(message, _NOBODY, 0.0)
+        effects = self.unit.handle(message, _UNUSED_ADDRESS, 0.0)
         for effect in effects:
             if isinstance(effect, Send) and isinstance(effect.message, Refused | WrongEpoch):
                 raise CommandError(f"the unit refused: {effect.message}", Status.LOCAL)
         return effects
 
-    def _carry_out(self, operations: tuple[DiskOperation, ...]) -> None:
+    def _execute(self, operations: tuple[DiskOperation, ...]) -> None:
         if not self.synced:
             operations = tuple(each for each in operations if not isinstance(each, Sync))
         if operations:
@@ -215,14 +215,15 @@ class LoneUnit:
         self._requests += 1
         return RequestId(self._session, self._requests)
 
-    def _order(self) -> tuple[RequestId, UnitId, Incarnation]:
+    def _message_header(self) -> tuple[RequestId, UnitId, Incarnation]:
         return self._request(), self.identity.unit, self.identity.incarnation
 
     def _layout(self, epoch: Epoch) -> Layout:
         ids = [UnitId(number) for number in range(1, self.chains + 1)]
         own = self.identity.incarnation
         units = [
-            Unit(id_, own if id_ == _UNIT else Incarnation(os.urandom(16)), _NOBODY) for id_ in ids
+            Unit(id_, own if id_ == _UNIT else Incarnation(os.urandom(16)), _UNUSED_ADDRESS)
+            for id_ in ids
         ]
         segment = Segment(Offset(0), None, tuple((id_,) for id_ in ids))
         return Layout(
@@ -230,7 +231,7 @@ class LoneUnit:
             epoch,
             self.next_offset,
             Leader(_REPLICA, Ballot(1, _REPLICA)),
-            (Replica(_REPLICA, Incarnation(os.urandom(16)), _NOBODY),),
+            (Replica(_REPLICA, Incarnation(os.urandom(16)), _UNUSED_ADDRESS),),
             tuple(units),
             SyncMode.ALWAYS,
             1,

@@ -28,7 +28,7 @@ from corfu.tools.cli.options import own_key
 from corfu.tools.lab.bench.stats.meter import Meter
 from corfu.types import Address, ClusterId, Epoch
 
-from .base import Assignment, Counters, driver_counters
+from .base import Counters, JobSpec, driver_counters
 
 if TYPE_CHECKING:
     from corfu.fastpath._native import PlainRole, TokenAsker
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 BUDGET_S = 2.0
 """Time for which a request is retransmitted before it counts as failed."""
 
-LOOK_S = 0.1
+POLL_S = 0.1
 """Interval between checks for failed requests, and for a new leader after a refusal."""
 
 ANSWER_S = 2.0
@@ -44,7 +44,7 @@ END_S = 3.0
 
 
 @dataclass(frozen=True, slots=True)
-class Aim:
+class LeaderInfo:
     """The leader that grants tokens, with its cluster id and epoch."""
 
     cluster: ClusterId
@@ -55,7 +55,7 @@ class Aim:
 class TokenSession:
     """A token client written as a driver core: each reply triggers a request, with no task."""
 
-    def __init__(self, link: Link, aim: Aim, inflight: int) -> None:
+    def __init__(self, link: Link, leader_info: LeaderInfo, inflight: int) -> None:
         """Create a session, which is idle until `start`.
 
         Args:
@@ -63,13 +63,13 @@ class TokenSession:
             leader_info: The leader to ask. The caller may replace it later.
             inflight: Number of requests to keep in flight.
         """
-        self.aim = aim
+        self.leader_info = leader_info
         self.is_stale = False
         """True if `leader_info` names a former leader or an old epoch."""
 
         self._link = link
         self._inflight = inflight
-        self._asked: dict[int, int] = {}
+        self._pending: dict[int, int] = {}
         """Start time of each pending request, by sequence number in ascending order."""
 
         self._meter = Meter()
@@ -88,12 +88,12 @@ class TokenSession:
     @property
     def waits(self) -> bool:
         """True if any request is awaiting its reply."""
-        return bool(self._asked)
+        return bool(self._pending)
 
     def start(self, meter: Meter, now: float) -> None:
         """Start sending requests."""
         self._meter = meter
-        self._fill_up(now)
+        self._refill(now)
 
     def stop(self) -> None:
         """Stop sending requests. Those in flight may still be answered."""
@@ -101,14 +101,14 @@ class TokenSession:
 
     def handle(self, message: Message, sender: Address, now: float) -> list[Effect]:
         """Handle a reply. After a grant, send the next request immediately."""
-        begun = self._asked.pop(message.request.sequence, None)
-        if begun is None:
+        started = self._pending.pop(message.request.sequence, None)
+        if started is None:
             # The request has already timed out.
             return []
         self._link.complete(message.request, now)
         match message:
             case Grant():
-                self._meter.samples.append(time.monotonic_ns() - begun)
+                self._meter.samples.append(time.monotonic_ns() - started)
                 if self._deadline is not None:
                     self._ask(now)
             case _:
@@ -117,26 +117,26 @@ class TokenSession:
 
     def tick(self, now: float) -> list[Effect]:
         """Count the requests that timed out, and replace all failed requests."""
-        overdue = time.monotonic_ns() - int((BUDGET_S + LOOK_S) * 1e9)
-        for sequence in [each for each, begun in self._asked.items() if begun < overdue]:
-            del self._asked[sequence]
+        overdue = time.monotonic_ns() - int((BUDGET_S + POLL_S) * 1e9)
+        for sequence in [each for each, started in self._pending.items() if started < overdue]:
+            del self._pending[sequence]
             self._fail_unanswered()
-        self._fill_up(now)
+        self._refill(now)
         return []
 
-    def _fill_up(self, now: float) -> None:
-        while len(self._asked) < self._inflight and self._ask(now):
+    def _refill(self, now: float) -> None:
+        while len(self._pending) < self._inflight and self._ask(now):
             pass
-        self._deadline = now + LOOK_S
+        self._deadline = now + POLL_S
 
     def _ask(self, now: float) -> bool:
         request = self._link.new_request()
-        oldest = next(iter(self._asked), request.sequence)
-        message = GetToken(request, self.aim.epoch, 1, oldest, 0, 0, 0)
-        if not self._link.ask(self.aim.leader, message, now, BUDGET_S):
+        oldest = next(iter(self._pending), request.sequence)
+        message = GetToken(request, self.leader_info.epoch, 1, oldest, 0, 0, 0)
+        if not self._link.ask(self.leader_info.leader, message, now, BUDGET_S):
             self._fail("too many requests wait")
             return False
-        self._asked[request.sequence] = time.monotonic_ns()
+        self._pending[request.sequence] = time.monotonic_ns()
         return True
 
     def _fail_unanswered(self) -> None:
@@ -157,23 +157,25 @@ class TokenSession:
         self._meter.error(UnavailableError(f"token: {text}"))
 
 
-class CompiledSession(TokenSession):
+class FastPathSession(TokenSession):
     """A token session whose grants are handled in Rust. Python handles only failures."""
 
-    def __init__(self, native: ModuleType, link: Link, aim: Aim, inflight: int) -> None:
+    def __init__(
+        self, native: ModuleType, link: Link, leader_info: LeaderInfo, inflight: int
+    ) -> None:
         """Create a session. The caller must set `release` before `start`."""
-        super().__init__(link, aim, inflight)
-        self.asker: TokenAsker = native.TokenAsker(
-            link.new_request().client, inflight, int(LOOK_S * 1e9)
+        super().__init__(link, leader_info, inflight)
+        self.requester: TokenAsker = native.TokenAsker(
+            link.new_request().client, inflight, int(POLL_S * 1e9)
         )
-        self._role: PlainRole = self.asker.role()
+        self._role: PlainRole = self.requester.role()
         self.release: Callable[[PlainRole], None]
         """Sends the datagrams that the fast-path handler has queued."""
 
     @property
     def waits(self) -> bool:
         """True if any request is awaiting its reply."""
-        return self.asker.waits > 0
+        return self.requester.waits > 0
 
     def plain(self) -> PlainRole:
         """Return the fast-path handler, which sends a new request for each grant."""
@@ -182,20 +184,20 @@ class CompiledSession(TokenSession):
     def stop(self) -> None:
         """Stop sending requests. Those in flight may still be answered."""
         super().stop()
-        self.asker.stop()
+        self.requester.stop()
 
     def handle(self, message: Message, sender: Address, now: float) -> list[Effect]:
         """Handle a reply other than a grant."""
-        if self.asker.forget(message.request.sequence):
+        if self.requester.forget(message.request.sequence):
             self._refused(message, sender)
         return []
 
-    def _fill_up(self, now: float) -> None:
-        for _ in range(self.asker.give_up(int(BUDGET_S * 1e9))):
+    def _refill(self, now: float) -> None:
+        for _ in range(self.requester.give_up(int(BUDGET_S * 1e9))):
             self._fail_unanswered()
-        self.asker.aim(self.aim.leader, self.aim.epoch)
+        self.requester.leader_info(self.leader_info.leader, self.leader_info.epoch)
         self.release(self._role)
-        self._deadline = now + LOOK_S
+        self._deadline = now + POLL_S
 
 
 @dataclass(frozen=True, slots=True)
@@ -204,11 +206,11 @@ class _Client:
     session: TokenSession
 
 
-class TokenClients:
+class TokenJob:
     """Runs all token sessions of one worker process."""
 
-    def __init__(self, assignment: Assignment) -> None:
-        self._assignment = assignment
+    def __init__(self, spec: JobSpec) -> None:
+        self._spec = spec
         self._clients: list[_Client] = []
 
     async def open(self) -> None:
@@ -217,9 +219,9 @@ class TokenClients:
         Raises:
             CommandError: The cluster has no leader.
         """
-        aim = await self._aim()
-        for _ in range(self._assignment.sessions):
-            self._clients.append(await _connect(aim, self._assignment.inflight))
+        leader_info = await self._find_leader()
+        for _ in range(self._spec.sessions):
+            self._clients.append(await _connect(leader_info, self._spec.inflight))
 
     def meter(self) -> Meter:
         """Return a meter that also collects the latencies recorded by the fast path."""
@@ -229,11 +231,11 @@ class TokenClients:
 
     def _took_ns(self) -> list[int]:
         """Return the latency samples that the fast-path sessions have recorded."""
-        return [each for asker in self._askers() for each in asker.took_ns()]
+        return [each for requester in self._requesters() for each in requester.took_ns()]
 
-    def _askers(self) -> list[TokenAsker]:
+    def _requesters(self) -> list[TokenAsker]:
         sessions = [client.session for client in self._clients]
-        return [each.asker for each in sessions if isinstance(each, CompiledSession)]
+        return [each.requester for each in sessions if isinstance(each, FastPathSession)]
 
     async def work(self, meter: Meter, stop: asyncio.Event) -> None:
         """Request tokens until `stop` is set, then wait up to `END_S` for pending replies."""
@@ -243,22 +245,22 @@ class TokenClients:
             driver.run(())
         while not stop.is_set():
             try:
-                async with asyncio.timeout(LOOK_S):
+                async with asyncio.timeout(POLL_S):
                     await stop.wait()
             except TimeoutError:
-                await self._aim_anew()
+                await self._refresh_leader()
         for client in self._clients:
             client.session.stop()
-        give_up = time.monotonic() + END_S
+        deadline = time.monotonic() + END_S
         while any(client.session.waits for client in self._clients):
-            if time.monotonic() > give_up:
+            if time.monotonic() > deadline:
                 break
-            await asyncio.sleep(LOOK_S / 10)  # there is no event for replies
+            await asyncio.sleep(POLL_S / 10)  # there is no event for replies
 
     def counters(self) -> Counters:
         """Return the link counters of all sessions, including fast-path retransmits."""
         total = driver_counters([client.endpoint.driver for client in self._clients])
-        total["retransmits"] += sum(asker.repeats for asker in self._askers())
+        total["retransmits"] += sum(requester.repeats for requester in self._requesters())
         return total
 
     async def close(self) -> None:
@@ -266,40 +268,42 @@ class TokenClients:
         for client in self._clients:
             await client.endpoint.close()
 
-    async def _aim_anew(self) -> None:
+    async def _refresh_leader(self) -> None:
         stale = [client.session for client in self._clients if client.session.is_stale]
         if not stale:
             return
         try:
-            aim = await self._aim()
+            leader_info = await self._find_leader()
         except CommandError:
             # An election is in progress. Requests that fail until it ends are counted.
             return
         for session in stale:
-            session.aim, session.is_stale = aim, False
+            session.leader_info, session.is_stale = leader_info, False
 
-    async def _aim(self) -> Aim:
-        health = await ask_health(self._assignment.cluster, ANSWER_S)
+    async def _find_leader(self) -> LeaderInfo:
+        health = await ask_health(self._spec.cluster, ANSWER_S)
         if health.leader is None:
             raise CommandError("no replica leads: there are no tokens", Status.UNAVAILABLE)
         layout = health.leader.layout
         leader = layout.replica(health.leader.replica)
-        return Aim(layout.cluster, leader.address, layout.epoch)
+        return LeaderInfo(layout.cluster, leader.address, layout.epoch)
 
 
-async def _connect(aim: Aim, inflight: int) -> _Client:
+async def _connect(leader_info: LeaderInfo, inflight: int) -> _Client:
     sessions: list[TokenSession] = []
     module = native()
 
     def begin(link: Link) -> TokenSession:
         if module is None:
-            sessions.append(TokenSession(link, aim, inflight))
+            sessions.append(TokenSession(link, leader_info, inflight))
         else:
-            sessions.append(CompiledSession(module, link, aim, inflight))
+            sessions.append(FastPathSession(module, link, leader_info, inflight))
         return sessions[0]
 
-    endpoint = await open_asking((aim.leader,), aim.cluster, core=begin, key=own_key())
+    endpoint = await open_asking(
+        (leader_info.leader,), leader_info.cluster, core=begin, key=own_key()
+    )
     (session,) = sessions
-    if isinstance(session, CompiledSession):
+    if isinstance(session, FastPathSession):
         session.release = endpoint.driver.release
     return _Client(endpoint, session)

@@ -14,12 +14,12 @@ from typing import Any, Literal, Protocol
 from corfu.histogram import Histogram
 from corfu.types import SyncMode
 
-Work = Literal["producer", "serial", "read"]
+Workload = Literal["producer", "serial", "read"]
 
 READ_RECORDS = 20_000
 """Number of records in the stream that the `read` workload reads."""
 
-EXTRA = "pip install 'corfu-log[bench]'"
+INSTALL_HINT = "pip install 'corfu-log[bench]'"
 """Command that installs the peers' client libraries and servers."""
 
 TIMEOUT_S = 30.0
@@ -34,7 +34,7 @@ class Host:
     enter: tuple[str, ...] = ()
 
 
-HERE = Host("127.0.0.1")
+LOCAL_HOST = Host("127.0.0.1")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,7 +45,7 @@ class Setup:
     """An empty folder, for data and logs."""
 
     sync: SyncMode
-    hosts: tuple[Host, ...] = (HERE, HERE, HERE)
+    hosts: tuple[Host, ...] = (LOCAL_HOST, LOCAL_HOST, LOCAL_HOST)
     """One host per server, for peers that have several servers."""
 
     chains: int = 1
@@ -58,7 +58,7 @@ class Setup:
     """An existing topic, or None to create a temporary one."""
 
 
-class Missing(Exception):  # noqa: N818 - a fact about this machine, which may be asked for
+class PeerUnavailableError(Exception):  # noqa: N818 - a fact about this machine, which may be asked for
     """A peer cannot run on this machine. The message names what is missing."""
 
 
@@ -89,7 +89,7 @@ class PeerClient(Protocol):
     async def append(self, record: bytes) -> None:
         """Append one record and return when it is acknowledged."""
 
-    async def produce(self, records: Records, meter: PeerMeter) -> None:
+    async def produce(self, records: RecordPool, meter: PeerMeter) -> None:
         """Append with many records in flight until `meter` is done, then wait for them.
 
         The meter is checked before taking each record, or each call's batch of records.
@@ -108,7 +108,7 @@ class PeerJob:
 
     peer: str
     target: dict[str, object]
-    work: Work | Literal["fill"]
+    work: Workload | Literal["fill"]
     size: int
     seconds: float
     warm_s: float
@@ -117,7 +117,7 @@ class PeerJob:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Measured:
+class ClientReport:
     """Measurements of one client process for the `seconds` after the warm-up."""
 
     records: int
@@ -147,39 +147,39 @@ class Measured:
         }
 
     @classmethod
-    def from_json(cls, stored: Mapping[str, Any]) -> Measured:
+    def from_json(cls, stored: Mapping[str, Any]) -> ClientReport:
         """Decode the output of `as_json`."""
         return cls(**{**stored, "latency": Histogram.from_json(stored["latency"])})
 
 
-class Records:
+class RecordPool:
     """Cycle of random records, generated in advance so that generating them is not measured."""
 
     COUNT = 1024
     """Number of records, unless they would exceed `RANDOM_BYTES_MAX` in total."""
 
-    NOISE_BYTES_MAX = 512 << 20
+    RANDOM_BYTES_MAX = 512 << 20
 
-    def __init__(self, noise: bytes, size: int) -> None:
+    def __init__(self, random_bytes: bytes, size: int) -> None:
         """Split `random_bytes` into records of `size` bytes. There must be at least one."""
-        count = len(noise) // size
+        count = len(random_bytes) // size
         assert count
-        self._records = cycle([noise[i * size : (i + 1) * size] for i in range(count)])
-        self.given = 0
+        self._records = cycle([random_bytes[i * size : (i + 1) * size] for i in range(count)])
+        self.taken = 0
 
     @classmethod
-    def random(cls, size: int) -> Records:
+    def random(cls, size: int) -> RecordPool:
         """Return a pool of random records of `size` bytes each."""
-        return cls(os.urandom(min(cls.COUNT, cls.NOISE_BYTES_MAX // size) * size), size)
+        return cls(os.urandom(min(cls.COUNT, cls.RANDOM_BYTES_MAX // size) * size), size)
 
     def one(self) -> bytes:
         """Return the next record, wrapping around after the last one."""
-        self.given += 1
+        self.taken += 1
         return next(self._records)
 
     def many(self, count: int) -> list[bytes]:
         """Return the next `count` records."""
-        self.given += count
+        self.taken += count
         return list(islice(self._records, count))
 
 
@@ -196,21 +196,21 @@ class PeerMeter:
         self.records = 0
         self.total = 0
         self._latencies: list[int] = []
-        self._span = round(warm_s * 1e9), round(seconds * 1e9)
+        self._durations_ns = round(warm_s * 1e9), round(seconds * 1e9)
         self._begin = self._end = 0
         self.start()
 
     def start(self) -> None:
         """Restart the warm-up from the current time."""
-        warm, span = self._span
+        warm, window = self._durations_ns
         self._begin = self.now() + warm
-        self._end = self._begin + span
+        self._end = self._begin + window
 
-    def over(self) -> bool:
+    def is_done(self) -> bool:
         """Return True if the measurement window has ended."""
         return self.now() >= self._end
 
-    def saw(self, count: int, called: int) -> None:
+    def count_acknowledged(self, count: int, called: int) -> None:
         """Count `count` records just acknowledged, whose append call began at `called`."""
         now = self.now()
         self.total += count
@@ -231,14 +231,14 @@ class PeerMeter:
         return latency
 
 
-class Filling(PeerMeter):
+class FillMeter(PeerMeter):
     """Meter for filling a stream. It ends after a number of records rather than a duration."""
 
-    def __init__(self, records: Records, count: int) -> None:
+    def __init__(self, records: RecordPool, count: int) -> None:
         super().__init__(0.0, 0.0)
-        self._taken = records
+        self._pool = records
         self._count = count
 
-    def over(self) -> bool:
+    def is_done(self) -> bool:
         """Return True once `count` records have been taken from the pool."""
-        return self._taken.given >= self._count
+        return self._pool.taken >= self._count

@@ -12,9 +12,9 @@ import corfu
 from corfu.tools.cli.tables import counted
 from corfu.types import SyncMode
 
-from .base import Missing, Setup
+from .base import PeerUnavailableError, Setup
 from .corfu import CorfuServers
-from .processes import HOST, PeerProcess, free_ports, program, stop, until
+from .processes import HOST, PeerProcess, find_program, free_ports, stop, wait_until
 
 _KAFKA_SERVERS = 3
 _KAFKA_CLUSTER = "Y29yZnUtYmVuY2gtMDAwMQ"
@@ -73,7 +73,7 @@ class Brokers:
             return True
 
         what = f"{self.name} does not listen"
-        await until(listen, list(self.processes.values()), what, _START_S_MAX)
+        await wait_until(listen, list(self.processes.values()), what, _START_S_MAX)
 
     async def free_space(self) -> None:
         """Reclaim the disk space of deleted topics. Kafka does this by itself."""
@@ -98,10 +98,12 @@ async def gateways(folder: Path, sync: SyncMode, count: int) -> AsyncIterator[Br
 def java_for(libs: Path) -> list[str]:
     """Return the java command with Kafka's class path. Raises PeerUnavailableError."""
     if not any(libs.glob("kafka_*.jar")):
-        raise Missing(f"{libs} has no kafka_*.jar: name the folder libs of a release of Kafka 4")
-    java = program("java")
+        raise PeerUnavailableError(
+            f"{libs} has no kafka_*.jar: name the folder libs of a release of Kafka 4"
+        )
+    java = find_program("java")
     if java is None:
-        raise Missing("Kafka needs Java 17 or later, and there is no java in PATH")
+        raise PeerUnavailableError("Kafka needs Java 17 or later, and there is no java in PATH")
     return [java, "-Xmx384m", "-Xms256m", "-XX:+UseG1GC", "-cp", f"{libs.resolve()}/*"]
 
 
@@ -112,8 +114,10 @@ async def kafka(folder: Path, sync: SyncMode, java: list[str]) -> AsyncIterator[
     controllers = dict(zip(free[::2], free[1::2], strict=True))
     files = {port: _configure(folder, sync, port, controllers) for port in controllers}
     for file in files.values():
-        words = ["kafka.tools.StorageTool", "format", "-t", _KAFKA_CLUSTER, "-c", file]
-        await PeerProcess("Kafka's format", [*java, *words], folder / "format.log").succeeded()
+        arguments = ["kafka.tools.StorageTool", "format", "-t", _KAFKA_CLUSTER, "-c", file]
+        await PeerProcess(
+            "Kafka's format", [*java, *arguments], folder / "format.log"
+        ).require_success()
     flushed = "flush.messages=1" if sync is SyncMode.ALWAYS else "no fsync"
     brokers = Brokers("kafka", f"3 servers, 3 replicas, min.insync.replicas=2, {flushed}", folder)
     async with brokers.running(list(files), lambda port: [*java, "kafka.Kafka", files[port]]):

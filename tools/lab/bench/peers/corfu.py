@@ -28,25 +28,25 @@ from corfu.tools.cli.options import use_key
 from corfu.tools.cli.processes import Process, Program, Role, stop_all
 from corfu.types import Address, SyncMode
 
-from .base import HERE, TIMEOUT_S, Host, PeerClient, PeerError, PeerMeter, Records, Setup
+from .base import LOCAL_HOST, TIMEOUT_S, Host, PeerClient, PeerError, PeerMeter, RecordPool, Setup
 
 SEQUENCERS = 3
 REPLICAS = 3
 
-RECORDS_BEST = 8192
+INFLIGHT_DEFAULT = 8192
 """Default number of records in flight. `queue_bytes_max` also limits their total size."""
 
 _GROUP = 32
 """Number of records submitted in a row before `drain`. It divides `READ_RECORDS` exactly."""
 
-MANY_CALLS_BEST = 16
+MANY_CALLS_INFLIGHT = 16
 """Number of `append_many` calls in flight."""
 
 MANY_BYTES = 56_000
 """Record bytes per `append_many` call: about the largest entry that is sent in one burst."""
 
 
-def missing() -> str | None:
+def unavailable_reason() -> str | None:
     """Return None, since corfu can always run."""
     return None
 
@@ -56,7 +56,7 @@ class CorfuServers:
 
     def __init__(self, setup: Setup) -> None:
         self._setup = setup
-        self._cluster: LocalCluster | SpreadCluster | None = None
+        self._cluster: LocalCluster | MultiHostCluster | None = None
 
     @property
     def durability(self) -> str:
@@ -86,11 +86,11 @@ class CorfuServers:
             raise
         return self
 
-    def _make(self) -> LocalCluster | SpreadCluster:
+    def _make(self) -> LocalCluster | MultiHostCluster:
         setup = self._setup
         use_key(None)
-        if any(host != HERE for host in setup.hosts):
-            return SpreadCluster(setup.folder, setup.hosts, setup.sync)
+        if any(host != LOCAL_HOST for host in setup.hosts):
+            return MultiHostCluster(setup.folder, setup.hosts, setup.sync)
         shape = Shape(
             base_port=free_base_port(SEQUENCERS + setup.chains * REPLICAS),
             sequencers=SEQUENCERS,
@@ -110,7 +110,7 @@ class CorfuServers:
         assert self._cluster is not None
         await self._stop(self._cluster)
 
-    async def _stop(self, cluster: LocalCluster | SpreadCluster) -> None:
+    async def _stop(self, cluster: LocalCluster | MultiHostCluster) -> None:
         try:
             await cluster.stop()
         finally:
@@ -129,7 +129,7 @@ class CorfuClient:
         """Append one record."""
         await self._log.append(record, timeout=TIMEOUT_S)
 
-    async def produce(self, records: Records, meter: PeerMeter) -> None:
+    async def produce(self, records: RecordPool, meter: PeerMeter) -> None:
         """Submit one record per call, and await the results in order.
 
         The clock is read once per group. At several hundred thousand records per second, reading it
@@ -138,8 +138,8 @@ class CorfuClient:
         submit, drain, now = self._log.submit, self._log.drain, meter.now
         window: deque[tuple[int, list[Submitted]]] = deque()
         groups = max(1, self._outstanding // _GROUP)
-        while window or not meter.over():
-            while len(window) < groups and not meter.over():
+        while window or not meter.is_done():
+            while len(window) < groups and not meter.is_done():
                 called = now()
                 group = [submit(each, timeout=TIMEOUT_S) for each in records.many(_GROUP)]
                 window.append((called, group))
@@ -147,34 +147,34 @@ class CorfuClient:
             called, group = window.popleft()
             for submitted in group:
                 await submitted
-            meter.saw(_GROUP, called)
+            meter.count_acknowledged(_GROUP, called)
 
     async def read(self, meter: PeerMeter) -> None:
         """Scan the log in batches, with a new client each time."""
-        while not meter.over():
+        while not meter.is_done():
             async with (
                 corfu.connect(self._cluster) as log,
                 aclosing(log.scan_batches(corfu.EARLIEST, timeout=TIMEOUT_S)) as batches,
             ):
                 async for batch in batches:
                     meter.read(len(batch))
-                    if meter.over():
+                    if meter.is_done():
                         break
 
 
 class CorfuManyClient(CorfuClient):
     """Client that appends a whole entry per call, as a program with batches of records would."""
 
-    async def produce(self, records: Records, meter: PeerMeter) -> None:
+    async def produce(self, records: RecordPool, meter: PeerMeter) -> None:
         """Append batches of one entry each, with one task per call in flight."""
         append, now = self._log.append_many, meter.now
         count = max(1, MANY_BYTES // len(records.one()))
 
         async def loop() -> None:
-            while not meter.over():
+            while not meter.is_done():
                 called = now()
                 await append(records.many(count), timeout=TIMEOUT_S)
-                meter.saw(count, called)
+                meter.count_acknowledged(count, called)
 
         async with asyncio.TaskGroup() as group:
             for _ in range(self._outstanding):
@@ -186,7 +186,7 @@ async def client(target: Mapping[str, object], inflight: int | None) -> AsyncIte
     """Connect with the default client settings."""
     cluster = str(target["cluster"])
     async with corfu.connect(cluster) as log:
-        yield CorfuClient(log, cluster, inflight or RECORDS_BEST)
+        yield CorfuClient(log, cluster, inflight or INFLIGHT_DEFAULT)
 
 
 @asynccontextmanager
@@ -196,13 +196,13 @@ async def many_client(
     """Connect for `append_many`. `inflight` is ignored, since it counts records, not calls."""
     cluster = str(target["cluster"])
     async with corfu.connect(cluster) as log:
-        yield CorfuManyClient(log, cluster, MANY_CALLS_BEST)
+        yield CorfuManyClient(log, cluster, MANY_CALLS_INFLIGHT)
 
 
 _SEQUENCER_PORT, _STORAGE_PORT = 9700, 9710
 
 
-class SpreadCluster:
+class MultiHostCluster:
     """A cluster with one replica and one unit on each host. The units form one chain.
 
     The constructor formats the folders. Then call `start`, `serving` and `stop`.

@@ -15,7 +15,16 @@ from typing import TYPE_CHECKING, Self
 from corfu.tools.cli.tables import counted
 from corfu.types import SyncMode
 
-from .base import EXTRA, TIMEOUT_S, Missing, PeerClient, PeerError, PeerMeter, Records, Setup
+from .base import (
+    INSTALL_HINT,
+    TIMEOUT_S,
+    PeerClient,
+    PeerError,
+    PeerMeter,
+    PeerUnavailableError,
+    RecordPool,
+    Setup,
+)
 
 if TYPE_CHECKING:
     from confluent_kafka import Consumer, KafkaError, Message, Producer
@@ -31,14 +40,14 @@ ADMIN_S = 10.0
 PARTITION = 0
 """Partition for all records. An existing topic may have several, with no order across them."""
 
-QUEUED_BEST = 100_000
+INFLIGHT_DEFAULT = 100_000
 """Default number of records in flight: librdkafka's default `queue.buffering.max.messages`."""
 
 
-def missing() -> str | None:
+def unavailable_reason() -> str | None:
     """Return why the Kafka client cannot run on this machine, or None if it can."""
     if importlib.util.find_spec("confluent_kafka") is None:
-        return f"the package confluent-kafka is missing: {EXTRA}"
+        return f"the package confluent-kafka is missing: {INSTALL_HINT}"
     return None
 
 
@@ -70,8 +79,8 @@ class KafkaServers:
         return []
 
     async def __aenter__(self) -> Self:
-        if (reason := missing()) is not None:
-            raise Missing(reason)
+        if (reason := unavailable_reason()) is not None:
+            raise PeerUnavailableError(reason)
         if self._setup.kafka_topic is None:
             await self._administer(self._make_topic)
         return self
@@ -94,8 +103,8 @@ class KafkaServers:
         try:
             await asyncio.to_thread(change, AdminClient(settings))
         except KafkaException as error:
-            said = error.args[0].str()
-            raise PeerError(f"{self._setup.kafka}, topic {self._topic}: {said}") from error
+            message = error.args[0].str()
+            raise PeerError(f"{self._setup.kafka}, topic {self._topic}: {message}") from error
 
     def _make_topic(self, admin: AdminClient) -> None:
         from confluent_kafka.cimpl import NewTopic
@@ -139,19 +148,19 @@ class KafkaClient:
         self._producer.produce(self._topic, record, partition=PARTITION, on_delivery=report)
         while not delivered:
             self._producer.poll(0.1)
-        self._require()
+        self._raise_if_failed()
 
-    async def produce(self, records: Records, meter: PeerMeter) -> None:
+    async def produce(self, records: RecordPool, meter: PeerMeter) -> None:
         """Produce as fast as librdkafka's queue accepts records."""
         produce, poll, now = self._producer.produce, self._producer.poll, meter.now
 
         def report(called: int, error: KafkaError | None, _message: Message) -> None:
             if error is None:
-                meter.saw(1, called)
+                meter.count_acknowledged(1, called)
             else:
                 self._error = error
 
-        while not meter.over() and self._error is None:
+        while not meter.is_done() and self._error is None:
             record, delivered = records.one(), partial(report, now())
             while True:
                 try:
@@ -163,7 +172,7 @@ class KafkaClient:
                     break
             poll(0)
         left = self._producer.flush(TIMEOUT_S)
-        self._require()
+        self._raise_if_failed()
         if left:
             raise PeerError(f"{left} records were not delivered in {TIMEOUT_S:.0f} s")
 
@@ -187,7 +196,7 @@ class KafkaClient:
             # A consumer takes a second or more to receive its first records.
             _await_records(consumer)
             meter.start()
-            while not meter.over():
+            while not meter.is_done():
                 # `consume` waits for the full count, so use a short timeout.
                 messages = consumer.consume(READ_COUNT, timeout=0.05)
                 for error in (message.error() for message in messages):
@@ -200,16 +209,16 @@ class KafkaClient:
         finally:
             consumer.close()
 
-    def _require(self) -> None:
+    def _raise_if_failed(self) -> None:
         if self._error is not None:
             raise PeerError(self._error.str())
 
 
 def _await_records(consumer: Consumer) -> None:
     """Wait until the consumer receives its first record."""
-    give_up = time.monotonic() + TIMEOUT_S
+    deadline = time.monotonic() + TIMEOUT_S
     while not consumer.consume(1, timeout=0.1):
-        if time.monotonic() > give_up:
+        if time.monotonic() > deadline:
             raise PeerError(f"its consumer has no record after {TIMEOUT_S:.0f} s")
 
 
@@ -221,7 +230,7 @@ async def client(target: Mapping[str, object], inflight: int | None) -> AsyncIte
     settings: dict[str, str | int | float | bool] = {
         "bootstrap.servers": str(target["brokers"]),
         "acks": "all",
-        "queue.buffering.max.messages": inflight or QUEUED_BEST,
+        "queue.buffering.max.messages": inflight or INFLIGHT_DEFAULT,
         **QUIET,
     }
     if inflight == 1:

@@ -48,12 +48,12 @@ class PeerProcess:
         """The process id."""
         return self._popen.pid
 
-    def require(self) -> None:
+    def require_running(self) -> None:
         """Raise PeerError if the process has exited."""
         status = self._popen.poll()
         if status is not None:
-            said = last_line(self.log.read_text(errors="replace"))
-            raise PeerError(f"{self.name} {exit_text(status)}: {said}")
+            message = last_line(self.log.read_text(errors="replace"))
+            raise PeerError(f"{self.name} {exit_text(status)}: {message}")
 
     def terminate(self) -> None:
         """Send SIGTERM if the process is still running."""
@@ -64,18 +64,18 @@ class PeerProcess:
         """Send SIGKILL."""
         self._popen.kill()
 
-    async def succeeded(self) -> None:
+    async def require_success(self) -> None:
         """Wait for a one-off command to exit, and raise PeerError if it failed."""
-        await self.ended(START_S_MAX)
+        await self.wait_for_exit(START_S_MAX)
         if self._popen.returncode:
-            self.require()
+            self.require_running()
 
-    async def ended(self, budget_s: float) -> None:
+    async def wait_for_exit(self, budget_s: float) -> None:
         """Wait for the process to exit, and kill it if it still runs after `budget_s`."""
         loop = asyncio.get_running_loop()
-        give_up = loop.time() + budget_s
+        deadline = loop.time() + budget_s
         while self._popen.poll() is None:
-            if loop.time() > give_up:
+            if loop.time() > deadline:
                 self._popen.send_signal(signal.SIGKILL)
             await asyncio.sleep(POLL_S)
 
@@ -86,14 +86,14 @@ async def stop(processes: Sequence[PeerProcess]) -> None:
         process.terminate()
     try:
         for process in processes:
-            await process.ended(STOP_S_MAX)
+            await process.wait_for_exit(STOP_S_MAX)
     except asyncio.CancelledError:
         for process in processes:
-            await process.ended(0)
+            await process.wait_for_exit(0)
         raise
 
 
-async def until(
+async def wait_until(
     ready: Callable[[], Awaitable[bool]],
     processes: Sequence[PeerProcess],
     what: str,
@@ -106,27 +106,27 @@ async def until(
             with `what`.
     """
     loop = asyncio.get_running_loop()
-    give_up = loop.time() + budget_s
+    deadline = loop.time() + budget_s
     while not await ready():
         for process in processes:
-            process.require()
-        if loop.time() > give_up:
+            process.require_running()
+        if loop.time() > deadline:
             raise PeerError(f"{what} after {budget_s:.0f} s")
         await asyncio.sleep(POLL_S)
 
 
 def free_ports(count: int) -> list[int]:
     """Return TCP ports that are currently free on the loopback interface."""
-    with ExitStack() as held:
+    with ExitStack() as stack:
         ports = []
         for _ in range(count):
-            probe = held.enter_context(socket.socket(socket.AF_INET, socket.SOCK_STREAM))
+            probe = stack.enter_context(socket.socket(socket.AF_INET, socket.SOCK_STREAM))
             probe.bind((HOST, 0))
             ports.append(int(probe.getsockname()[1]))
         return ports
 
 
-def program(name: str) -> str | None:
+def find_program(name: str) -> str | None:
     """Return a program's path, searching next to this Python interpreter and then PATH."""
     beside = Path(sys.executable).parent
     return shutil.which(name, path=os.pathsep.join([str(beside), os.environ.get("PATH", "")]))

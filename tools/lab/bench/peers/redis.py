@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Self
 
 from corfu.types import SyncMode
 
-from .base import EXTRA, Missing, PeerClient, PeerMeter, Records, Setup
-from .processes import PeerProcess, program, stop, until
+from .base import INSTALL_HINT, PeerClient, PeerMeter, PeerUnavailableError, RecordPool, Setup
+from .processes import PeerProcess, find_program, stop, wait_until
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
@@ -26,16 +26,16 @@ READ_COUNT = 1000
 PIPELINES = 4
 """Number of producer connections, each with one pipeline in flight."""
 
-OUTSTANDING_BEST = 1000
+INFLIGHT_DEFAULT = 1000
 """Default number of records in flight, over all pipelines."""
 
 
-def missing() -> str | None:
+def unavailable_reason() -> str | None:
     """Return why Redis cannot run on this machine, or None if it can."""
-    if program("redis-server") is None:
+    if find_program("redis-server") is None:
         return "no redis-server in PATH"
     if importlib.util.find_spec("redis") is None:
-        return f"the package redis is missing: {EXTRA}"
+        return f"the package redis is missing: {INSTALL_HINT}"
     return None
 
 
@@ -66,9 +66,9 @@ class RedisServers:
         return [process.pid for process in self._processes]
 
     async def __aenter__(self) -> Self:
-        if (reason := missing()) is not None:
-            raise Missing(reason)
-        binary = program("redis-server")
+        if (reason := unavailable_reason()) is not None:
+            raise PeerUnavailableError(reason)
+        binary = find_program("redis-server")
         assert binary is not None
         settings = {
             "port": "0",
@@ -85,7 +85,7 @@ class RedisServers:
         log = self._setup.folder / "redis.log"
         self._processes = [PeerProcess("redis-server", [binary, *options], log)]
         try:
-            await until(self._answers, self._processes, "Redis does not answer")
+            await wait_until(self._answers, self._processes, "Redis does not answer")
         except BaseException:
             await stop(self._processes)
             raise
@@ -132,17 +132,17 @@ class RedisClient:
         """Add one record."""
         await self._connection.xadd(STREAM, {FIELD: record})
 
-    async def produce(self, records: Records, meter: PeerMeter) -> None:
+    async def produce(self, records: RecordPool, meter: PeerMeter) -> None:
         """Send pipelines of XADD commands. A pipeline's replies arrive together."""
 
         async def loop() -> None:
-            while not meter.over():
+            while not meter.is_done():
                 pipeline = self._connection.pipeline(transaction=False)
                 called = meter.now()
                 for _ in range(self._depth):
                     pipeline.xadd(STREAM, {FIELD: records.one()})
                 await pipeline.execute()
-                meter.saw(self._depth, called)
+                meter.count_acknowledged(self._depth, called)
 
         async with asyncio.TaskGroup() as group:
             for _ in range(self._pipelines):
@@ -151,7 +151,7 @@ class RedisClient:
     async def read(self, meter: PeerMeter) -> None:
         """Read consecutive ranges with XRANGE."""
         start = b"-"
-        while not meter.over():
+        while not meter.is_done():
             found = await self._connection.xrange(STREAM, min=start, count=READ_COUNT) or []
             meter.read(len(found))
             last = found[-1][0] if found else None
@@ -163,4 +163,4 @@ class RedisClient:
 async def client(target: Mapping[str, object], inflight: int | None) -> AsyncIterator[PeerClient]:
     """Connect to the server."""
     async with _connected(str(target["socket"])) as connection:
-        yield RedisClient(connection, inflight or OUTSTANDING_BEST)
+        yield RedisClient(connection, inflight or INFLIGHT_DEFAULT)

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from importlib import import_module
 from typing import get_args
 
-from .base import PeerServers, Setup, Work
+from .base import PeerServers, Setup, Workload
 
-OURS = ("corfu", "corfu-many")
+CORFU_CONTENDERS = ("corfu", "corfu-many")
 PEERS = ("nats", "redis", "kafka")
 
 
@@ -24,11 +24,11 @@ class Contender:
     call: str
     """Name of the client method that the producer calls, shown in the results."""
 
-    works: tuple[Work, ...] = get_args(Work)
+    works: tuple[Workload, ...] = get_args(Workload)
 
-    def missing(self) -> str | None:
+    def unavailable_reason(self) -> str | None:
         """Return why the contender cannot run on this machine, or None if it can."""
-        reason: str | None = import_module(self.module, __package__).missing()
+        reason: str | None = import_module(self.module, __package__).unavailable_reason()
         return reason
 
     def make(self, setup: Setup) -> PeerServers:

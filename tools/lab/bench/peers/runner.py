@@ -21,22 +21,22 @@ from corfu.tools.cli.processes import exit_text, last_line, terminate_with_paren
 from .base import (
     READ_RECORDS,
     TIMEOUT_S,
-    Filling,
-    Measured,
+    ClientReport,
+    FillMeter,
     PeerClient,
     PeerError,
     PeerJob,
     PeerMeter,
-    Records,
+    RecordPool,
 )
 from .registry import CONTENDERS
 
 
-async def work(job: PeerJob) -> Measured:
+async def work(job: PeerJob) -> ClientReport:
     """Connect to the peer, run the job and return the measurements."""
     contender = CONTENDERS[job.peer]
     connect = getattr(import_module(contender.module, __package__), contender.client)
-    records = Records.random(job.size)
+    records = RecordPool.random(job.size)
     outstanding = 1 if job.work == "serial" else job.inflight
     async with connect(job.target, outstanding) as client:
         if job.work != "read":
@@ -45,24 +45,24 @@ async def work(job: PeerJob) -> Measured:
         return await _measure(client, records, job)
 
 
-async def _measure(client: PeerClient, records: Records, job: PeerJob) -> Measured:
+async def _measure(client: PeerClient, records: RecordPool, job: PeerJob) -> ClientReport:
     cpu_s = time.process_time()
     meter = PeerMeter(job.warm_s, job.seconds)
     match job.work:
         case "producer":
             await client.produce(records, meter)
         case "serial":
-            while not meter.over():
+            while not meter.is_done():
                 called = meter.now()
                 await client.append(records.one())
-                meter.saw(1, called)
+                meter.count_acknowledged(1, called)
         case "read":
             await client.read(meter)
         case "fill":
-            meter = Filling(records, READ_RECORDS)
+            meter = FillMeter(records, READ_RECORDS)
             await client.produce(records, meter)
     cpu_s = time.process_time() - cpu_s
-    return Measured(
+    return ClientReport(
         records=meter.records,
         seconds=job.seconds,
         latency=meter.latency(),
@@ -71,7 +71,7 @@ async def _measure(client: PeerClient, records: Records, job: PeerJob) -> Measur
     )
 
 
-async def client_process(job: PeerJob) -> Measured:
+async def run_client(job: PeerJob) -> ClientReport:
     """Run a job in a new client process and return its report.
 
     Raises:
@@ -89,7 +89,7 @@ async def client_process(job: PeerJob) -> Measured:
     budget_s = job.warm_s + job.seconds + 2 * TIMEOUT_S
     try:
         async with asyncio.timeout(budget_s):
-            output, complaint = await process.communicate()
+            output, stderr = await process.communicate()
     except TimeoutError:
         raise PeerError(f"its client had not ended after {budget_s:.0f} s") from None
     finally:
@@ -98,9 +98,9 @@ async def client_process(job: PeerJob) -> Measured:
             await process.wait()
     status = await process.wait()
     if status != 0:
-        said = last_line(complaint.decode(errors="replace"))
-        raise PeerError(f"its client {exit_text(status)}: {said}")
-    measured = Measured.from_json(json.loads(output))
+        message = last_line(stderr.decode(errors="replace"))
+        raise PeerError(f"its client {exit_text(status)}: {message}")
+    measured = ClientReport.from_json(json.loads(output))
     if not measured.records and job.work != "fill":
         raise PeerError(f"{job.work}: not one record in {job.seconds:g} s")
     return measured

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from rich.table import Table
 
-from .workload import PERCENTS, Figures, label_of
+from .workload import PERCENTS, WorkloadStats, percentile_label
 
 _UNITS = ((1e9, "s"), (1e6, "ms"), (1e3, "us"))
 
@@ -25,7 +25,7 @@ def count_text(value: float) -> str:
     return f"{value:,.0f}" if value >= 100 or value == int(value) else _digits(value)
 
 
-def figures_table(rows: Sequence[Figures], first: str = "") -> Table:
+def stats_table(rows: Sequence[WorkloadStats], first: str = "") -> Table:
     """Return a table with one row per workload.
 
     Args:
@@ -34,21 +34,21 @@ def figures_table(rows: Sequence[Figures], first: str = "") -> Table:
     """
     table = Table(box=None, pad_edge=False)
     table.add_column(first)
-    for heading in ("records", "records/s", "MB/s", *map(label_of, PERCENTS)):
+    for heading in ("records", "records/s", "MB/s", *map(percentile_label, PERCENTS)):
         table.add_column(heading, justify="right")
     for row in rows:
-        table.add_row(row.what, *figures_cells(row))
+        table.add_row(row.what, *stats_cells(row))
     return table
 
 
-def figures_cells(figures: Figures) -> tuple[str, ...]:
+def stats_cells(stats: WorkloadStats) -> tuple[str, ...]:
     """Return a row's cells: records, records/s, MB/s and percentiles ("-" if unmeasured)."""
-    latency = figures.latency
+    latency = stats.latency
     times = [duration_text(latency.percentile(each)) for each in PERCENTS] if latency.count else []
     return (
-        f"{figures.records:,}",
-        count_text(figures.records_per_s),
-        f"{figures.mb_per_s:,.1f}",
+        f"{stats.records:,}",
+        count_text(stats.records_per_s),
+        f"{stats.mb_per_s:,.1f}",
         *(times or ["-"] * len(PERCENTS)),
     )
 

@@ -6,12 +6,12 @@ from collections.abc import Callable
 
 from corfu.histogram import Histogram
 
-from .workload import Figures
+from .workload import WorkloadStats
 
 TICK_S = 0.25
 """Interval at which throughput is sampled and progress is reported."""
 
-ERRORS_KEPT = 16
+ERROR_MESSAGES_MAX = 16
 """Maximum number of distinct error messages. They include offsets, so thousands can differ."""
 
 
@@ -49,7 +49,7 @@ class Meter:
     def error(self, error: Exception) -> None:
         """Count a failed call."""
         text = f"{type(error).__name__}: {error}"
-        if text not in self.errors and len(self.errors) >= ERRORS_KEPT:
+        if text not in self.errors and len(self.errors) >= ERROR_MESSAGES_MAX:
             text = type(error).__name__
         self.errors[text] = self.errors.get(text, 0) + 1
 
@@ -65,11 +65,11 @@ class Meter:
     def tick(self, now_ns: int) -> None:
         """Record the throughput since the previous tick."""
         self.fold()
-        passed = now_ns - self._last_ns
-        if passed > 0:
+        elapsed_ns = now_ns - self._last_ns
+        if elapsed_ns > 0:
             # Round to the scheduled tick time, so that several workers' rates can be summed.
             at = round((now_ns - self._begin_ns) / 1e9 / TICK_S) * TICK_S
-            self._rates.append((at, (self.records - self._last_records) / (passed / 1e9)))
+            self._rates.append((at, (self.records - self._last_records) / (elapsed_ns / 1e9)))
         self._last_records, self._last_ns = self.records, now_ns
 
     def end(self, now_ns: int) -> None:
@@ -82,11 +82,11 @@ class Meter:
         self._end_ns = now_ns
         self._weight = (0, 0)
 
-    def figures(self, what: str) -> Figures:
+    def stats(self, what: str) -> WorkloadStats:
         """Return the statistics. Call this after all calls have finished."""
         records, size = self.records, self.bytes
         self.fold()
-        return Figures(
+        return WorkloadStats(
             what=what,
             records=records,
             bytes=size,

@@ -11,23 +11,23 @@ from corfu.histogram import Histogram
 
 from .formatting import count_text, duration_text
 from .result import BenchResult
-from .workload import Figures
+from .workload import WorkloadStats
 
 WIDTH, PANEL, GAP, LEFT, RIGHT, TOP = 900, 260, 90, 90, 20, 96
 COLOURS = ("#1f77b4", "#d62728", "#2ca02c", "#9467bd", "#ff7f0e", "#8c564b")
 DRAWN_PERCENTS = (1, 10, 25, 50, 75, 90, 95, 99, 99.5, 99.9, 99.95, 99.99, 99.999)
-NAMED_PERCENTS = (0, 50, 90, 99, 99.9, 99.99)
+LABELLED_PERCENTS = (0, 50, 90, 99, 99.9, 99.99)
 
 Point = tuple[float, float]
 
 
-def write_plot(path: Path, outcome: BenchResult) -> None:
+def write_plot(path: Path, result: BenchResult) -> None:
     """Write the plot of a result to an SVG file."""
-    target = ", ".join(f"{name} {value}" for name, value in outcome.target.items())
-    path.write_text(svg(f"corfu bench {outcome.command}", target, outcome.figures))
+    target = ", ".join(f"{name} {value}" for name, value in result.target.items())
+    path.write_text(svg(f"corfu bench {result.command}", target, result.stats))
 
 
-def svg(title: str, subtitle: str, rows: Sequence[Figures]) -> str:
+def svg(title: str, subtitle: str, rows: Sequence[WorkloadStats]) -> str:
     """Return an SVG image with a throughput and a latency panel, omitting any without data."""
     panels: list[str] = []
     top = TOP
@@ -56,26 +56,26 @@ def svg(title: str, subtitle: str, rows: Sequence[Figures]) -> str:
     )
 
 
-def _rates(rows: Sequence[Figures], top: int) -> str:
+def _rates(rows: Sequence[WorkloadStats], top: int) -> str:
     """Return the panel of throughput over time, with a linear axis from 0."""
-    across = max(at for row in rows for at, _ in row.rates)
-    up = _round_up(max(rate for row in rows for _, rate in row.rates))
+    x_value = max(at for row in rows for at, _ in row.rates)
+    y_value = _round_up(max(rate for row in rows for _, rate in row.rates))
     lines = [
-        _line([(at / (across or 1), rate / up) for at, rate in row.rates], top, i)
+        _line([(at / (x_value or 1), rate / y_value) for at, rate in row.rates], top, i)
         for i, row in enumerate(rows)
         if row.rates
     ]
     return "\n".join(
         (
             _frame(top, "records/s", "seconds"),
-            *(_level(top, i / 4, count_text(up * i / 4)) for i in range(5)),
-            *(_mark(top, i / 5, f"{across * i / 5:.3g}") for i in range(6)),
+            *(_grid_line(top, i / 4, count_text(y_value * i / 4)) for i in range(5)),
+            *(_tick_label(top, i / 5, f"{x_value * i / 5:.3g}") for i in range(6)),
             *lines,
         )
     )
 
 
-def _latencies(rows: Sequence[Figures], top: int) -> str:
+def _latencies(rows: Sequence[WorkloadStats], top: int) -> str:
     """Return the panel of latency by percentile, with both axes logarithmic."""
     measured = [(i, row.latency) for i, row in enumerate(rows) if row.latency.count]
     low = min(max(latency.lowest, 1) for _, latency in measured)
@@ -91,12 +91,12 @@ def _latencies(rows: Sequence[Figures], top: int) -> str:
         (
             _frame(top, "latency", "percentile"),
             *(
-                _level(top, (power - first) / (last - first), duration_text(10**power))
+                _grid_line(top, (power - first) / (last - first), duration_text(10**power))
                 for power in range(first, last + 1)
             ),
             *(
-                _mark(top, _nines(percent) / nines, f"{percent:g} %")
-                for percent in NAMED_PERCENTS
+                _tick_label(top, _nines(percent) / nines, f"{percent:g} %")
+                for percent in LABELLED_PERCENTS
                 if _nines(percent) <= nines
             ),
             *(
@@ -117,8 +117,8 @@ def _latencies(rows: Sequence[Figures], top: int) -> str:
 
 def _last_percent(latency: Histogram) -> float:
     """Return the highest percentile for which the histogram has enough samples."""
-    told = [percent for percent in DRAWN_PERCENTS if latency.count * (1 - percent / 100) >= 1]
-    return max(told, default=50)
+    supported = [percent for percent in DRAWN_PERCENTS if latency.count * (1 - percent / 100) >= 1]
+    return max(supported, default=50)
 
 
 def _nines(percent: float) -> float:
@@ -132,40 +132,40 @@ def _round_up(value: float) -> float:
     return next(power * step for step in (1, 2, 4, 8, 10) if power * step >= value)
 
 
-def _x(across: float) -> float:
-    return round(LEFT + across * (WIDTH - LEFT - RIGHT), 1)
+def _x(x_value: float) -> float:
+    return round(LEFT + x_value * (WIDTH - LEFT - RIGHT), 1)
 
 
-def _y(top: int, up: float) -> float:
-    return round(top + PANEL * (1 - up), 1)
+def _y(top: int, y_value: float) -> float:
+    return round(top + PANEL * (1 - y_value), 1)
 
 
-def _frame(top: int, up: str, across: str) -> str:
+def _frame(top: int, y_value: str, x_value: str) -> str:
     return "\n".join(
         (
             f'<rect x="{LEFT}" y="{top}" width="{WIDTH - LEFT - RIGHT}" height="{PANEL}" '
             'fill="none" stroke="#888"/>',
-            _text(LEFT, top - 10, up),
-            _text(WIDTH - RIGHT, top + PANEL + 34, across, anchor="end"),
+            _text(LEFT, top - 10, y_value),
+            _text(WIDTH - RIGHT, top + PANEL + 34, x_value, anchor="end"),
         )
     )
 
 
-def _level(top: int, up: float, label: str) -> str:
-    y = _y(top, up)
+def _grid_line(top: int, y_value: float, label: str) -> str:
+    y = _y(top, y_value)
     return f'<line x1="{LEFT}" y1="{y}" x2="{WIDTH - RIGHT}" y2="{y}" stroke="#ddd"/>' + _text(
         LEFT - 6, y + 4, label, anchor="end"
     )
 
 
-def _mark(top: int, across: float, label: str) -> str:
-    return _text(_x(across), top + PANEL + 18, label, anchor="middle")
+def _tick_label(top: int, x_value: float, label: str) -> str:
+    return _text(_x(x_value), top + PANEL + 18, label, anchor="middle")
 
 
 def _line(points: Sequence[Point], top: int, number: int) -> str:
-    places = " ".join(f"{_x(across)},{_y(top, up)}" for across, up in points)
+    coordinates = " ".join(f"{_x(x_value)},{_y(top, y_value)}" for x_value, y_value in points)
     colour = COLOURS[number % len(COLOURS)]
-    return f'<polyline points="{places}" fill="none" stroke="{colour}" stroke-width="2"/>'
+    return f'<polyline points="{coordinates}" fill="none" stroke="{colour}" stroke-width="2"/>'
 
 
 def _text(

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from rich.console import Console
 from rich.table import Table
 
-from .formatting import count_text, figures_table
-from .usage import RoleUse
-from .workload import Figures, figures_json
+from .formatting import count_text, stats_table
+from .usage import RoleUsage
+from .workload import WorkloadStats, stats_json
 
 SHOWN_COUNTERS = ("retransmits", "probes", "deferred", "expired", "unusable", "kernel_drops")
 """Counters of the clients' links that indicate packet loss or overload."""
@@ -39,8 +39,8 @@ class BenchResult:
     settings: Mapping[str, object]
     target: Mapping[str, object]
     machine: Mapping[str, object]
-    figures: tuple[Figures, ...]
-    uses: tuple[RoleUse, ...] = ()
+    stats: tuple[WorkloadStats, ...]
+    usage: tuple[RoleUsage, ...] = ()
     counters: Mapping[str, int] | None = None
     ratios: Mapping[str, float] | None = None
     interrupted: bool = False
@@ -49,7 +49,7 @@ class BenchResult:
     def errors(self) -> dict[str, int]:
         """Number of failures in all workloads, by error message."""
         found: dict[str, int] = {}
-        for each in self.figures:
+        for each in self.stats:
             for text, times in each.errors.items():
                 found[text] = found.get(text, 0) + times
         return found
@@ -62,25 +62,25 @@ class BenchResult:
             "target": dict(self.target),
             "machine": dict(self.machine),
             "interrupted": self.interrupted,
-            "results": [figures_json(each) for each in self.figures],
-            "cpu": [_use_json(use, self.figures[0]) for use in self.uses],
-            "cpu_all": _use_json(all_of(self.uses), self.figures[0]) if self.uses else None,
+            "results": [stats_json(each) for each in self.stats],
+            "cpu": [_usage_json(role_usage, self.stats[0]) for role_usage in self.usage],
+            "cpu_all": _usage_json(total_usage(self.usage), self.stats[0]) if self.usage else None,
             "counters": None if self.counters is None else dict(self.counters),
             "ratios": dict(self.ratios or {}),
         }
 
     def show(self, console: Console) -> None:
         """Print the result as text and tables."""
-        for facts in (self.settings, self.target, self.machine):
-            told = ", ".join(f"{name} {value}" for name, value in facts.items() if value != {})
-            console.print(told, soft_wrap=True, markup=False)
+        for section in (self.settings, self.target, self.machine):
+            parts = ", ".join(f"{name} {value}" for name, value in section.items() if value != {})
+            console.print(parts, soft_wrap=True, markup=False)
         if self.interrupted:
-            console.print(f"interrupted after {self.figures[0].seconds:.1f} s")
-        console.print(figures_table(self.figures))
-        if self.uses:
-            console.print(_uses_table(self.uses, self.figures[0]))
+            console.print(f"interrupted after {self.stats[0].seconds:.1f} s")
+        console.print(stats_table(self.stats))
+        if self.usage:
+            console.print(_usage_table(self.usage, self.stats[0]))
         if self.counters is not None:
-            links = _counters_text(self.counters, self.figures[0])
+            links = _counters_text(self.counters, self.stats[0])
             console.print(f"links of the clients: {links}", soft_wrap=True)
         for name, value in (self.ratios or {}).items():
             console.print(f"{name}: {value:.2f}", markup=False)
@@ -88,60 +88,62 @@ class BenchResult:
             console.print(f"ERROR ({times:,} times): {text}", markup=False, soft_wrap=True)
 
 
-def all_of(uses: Sequence[RoleUse]) -> RoleUse:
+def total_usage(usage: Sequence[RoleUsage]) -> RoleUsage:
     """Return the resource usage summed over all roles."""
-    drops = [use.drops for use in uses if use.drops is not None]
-    return RoleUse(
+    drops = [role_usage.drops for role_usage in usage if role_usage.drops is not None]
+    return RoleUsage(
         ALL,
-        sum(use.processes for use in uses),
-        sum(use.cpu_s for use in uses),
+        sum(role_usage.processes for role_usage in usage),
+        sum(role_usage.cpu_s for role_usage in usage),
         sum(drops) if drops else None,
     )
 
 
-def _use_json(use: RoleUse, figures: Figures) -> dict[str, object]:
+def _usage_json(role_usage: RoleUsage, stats: WorkloadStats) -> dict[str, object]:
     return {
-        "role": use.role,
-        "processes": use.processes,
-        "seconds": round(use.cpu_s, 3),
-        "us_per_record": _us_per_record(use, figures),
-        "cores": _cores(use, figures),
-        "kernel_drops": use.drops,
+        "role": role_usage.role,
+        "processes": role_usage.processes,
+        "seconds": round(role_usage.cpu_s, 3),
+        "us_per_record": _us_per_record(role_usage, stats),
+        "cores": _cores(role_usage, stats),
+        "kernel_drops": role_usage.drops,
     }
 
 
-def _us_per_record(use: RoleUse, figures: Figures) -> float | None:
-    return round(use.cpu_s * 1e6 / figures.records, 3) if figures.records else None
+def _us_per_record(role_usage: RoleUsage, stats: WorkloadStats) -> float | None:
+    return round(role_usage.cpu_s * 1e6 / stats.records, 3) if stats.records else None
 
 
-def _cores(use: RoleUse, figures: Figures) -> float:
-    return round(use.cpu_s / figures.seconds, 3) if figures.seconds else 0.0
+def _cores(role_usage: RoleUsage, stats: WorkloadStats) -> float:
+    return round(role_usage.cpu_s / stats.seconds, 3) if stats.seconds else 0.0
 
 
-def _uses_table(uses: Sequence[RoleUse], figures: Figures) -> Table:
+def _usage_table(usage: Sequence[RoleUsage], stats: WorkloadStats) -> Table:
     table = Table(box=None, pad_edge=False)
     table.add_column("CPU")
     for heading in ("processes", "us/record", "cores", "kernel drops"):
         table.add_column(heading, justify="right")
-    for use in (*uses, *([all_of(uses)] if len(uses) > 1 else [])):
-        cost = _us_per_record(use, figures)
+    for role_usage in (*usage, *([total_usage(usage)] if len(usage) > 1 else [])):
+        cost = _us_per_record(role_usage, stats)
         table.add_row(
-            use.role,
-            str(use.processes),
+            role_usage.role,
+            str(role_usage.processes),
             "-" if cost is None else count_text(cost),
-            f"{_cores(use, figures):.2f}",
-            "-" if use.drops is None else f"{use.drops:,}",
+            f"{_cores(role_usage, stats):.2f}",
+            "-" if role_usage.drops is None else f"{role_usage.drops:,}",
         )
     return table
 
 
-def _counters_text(counters: Mapping[str, int], figures: Figures) -> str:
-    told = [f"{counters[name]:,} {_noun(name)}" for name in SHOWN_COUNTERS if name in counters]
-    if figures.records:
+def _counters_text(counters: Mapping[str, int], stats: WorkloadStats) -> str:
+    parts = [
+        f"{counters[name]:,} {_counter_label(name)}" for name in SHOWN_COUNTERS if name in counters
+    ]
+    if stats.records:
         for name, noun in (("datagrams_out", "sent"), ("datagrams_in", "received")):
-            told.append(f"{counters.get(name, 0) / figures.records:.3f} datagrams {noun} a record")
-    return ", ".join(told)
+            parts.append(f"{counters.get(name, 0) / stats.records:.3f} datagrams {noun} a record")
+    return ", ".join(parts)
 
 
-def _noun(name: str) -> str:
+def _counter_label(name: str) -> str:
     return name.replace("_", " ")

@@ -29,7 +29,7 @@ class UdpSocket:
 
 
 @dataclass(frozen=True, slots=True)
-class Watched:
+class ServerProcess:
     """A server process on this machine, and its socket address."""
 
     role: str
@@ -39,7 +39,7 @@ class Watched:
 
 
 @dataclass(frozen=True, slots=True)
-class Use:
+class Usage:
     """Cumulative CPU time and dropped datagrams of one process."""
 
     cpu_s: float
@@ -47,7 +47,7 @@ class Use:
 
 
 @dataclass(frozen=True, slots=True)
-class RoleUse:
+class RoleUsage:
     """Resource usage of one role's processes in a window. `drops` is None if unknown."""
 
     role: str
@@ -55,11 +55,11 @@ class RoleUse:
     cpu_s: float = 0.0
     drops: int | None = None
 
-    def plus(self, cpu_s: float, drops: int | None) -> RoleUse:
+    def plus(self, cpu_s: float, drops: int | None) -> RoleUsage:
         """Return a copy with one more process's usage added."""
         if drops is not None:
             drops += self.drops or 0
-        return RoleUse(self.role, self.processes + 1, self.cpu_s + cpu_s, drops)
+        return RoleUsage(self.role, self.processes + 1, self.cpu_s + cpu_s, drops)
 
 
 def cpu_s(pid: int) -> float | None:
@@ -98,12 +98,12 @@ def udp_drops(addresses: Sequence[Address]) -> int | None:
     return sum(table[address] for address in addresses)
 
 
-def local_processes(peers: Iterable[tuple[str, str, Address]]) -> list[Watched]:
+def local_processes(peers: Iterable[tuple[str, str, Address]]) -> list[ServerProcess]:
     """Find the local process that serves each (role, name, address), omitting the others.
 
     Processes of other users are omitted too, because their file descriptors cannot be inspected.
     """
-    wanted = {address: (role, name) for role, name, address in peers if _is_here(address)}
+    wanted = {address: (role, name) for role, name, address in peers if _is_local(address)}
     sockets = {each.address: each for each in udp_sockets()}
     by_inode: dict[int, Address] = {}
     for address in wanted:
@@ -112,33 +112,35 @@ def local_processes(peers: Iterable[tuple[str, str, Address]]) -> list[Watched]:
             if candidate in sockets:
                 by_inode[sockets[candidate].inode] = address
                 break
-    pids = _owners(set(by_inode))
+    pids = _socket_owners(set(by_inode))
     return [
-        Watched(*wanted[address], pids[inode], address)
+        ServerProcess(*wanted[address], pids[inode], address)
         for inode, address in by_inode.items()
         if inode in pids
     ]
 
 
-def uses(watched: Iterable[Watched]) -> dict[Watched, Use]:
+def sample_usage(servers: Iterable[ServerProcess]) -> dict[ServerProcess, Usage]:
     """Return each process's usage so far, omitting processes that have exited."""
     # Match by port, because a server bound to a wildcard address is listed under that address.
     drops = {each.address.port: each.drops for each in udp_sockets()}
-    found: dict[Watched, Use] = {}
-    for each in watched:
+    found: dict[ServerProcess, Usage] = {}
+    for each in servers:
         used = cpu_s(each.pid)
         if used is not None:
-            found[each] = Use(used, drops.get(each.address.port, 0))
+            found[each] = Usage(used, drops.get(each.address.port, 0))
     return found
 
 
-def by_role(before: dict[Watched, Use], after: dict[Watched, Use]) -> list[RoleUse]:
+def usage_by_role(
+    before: dict[ServerProcess, Usage], after: dict[ServerProcess, Usage]
+) -> list[RoleUsage]:
     """Return the usage between two samples, summed by role, in the order of `before`."""
-    rows: dict[str, RoleUse] = {}
+    rows: dict[str, RoleUsage] = {}
     for each, first in before.items():
         last = after.get(each)
         if last is not None:
-            row = rows.get(each.role, RoleUse(each.role))
+            row = rows.get(each.role, RoleUsage(each.role))
             rows[each.role] = row.plus(last.cpu_s - first.cpu_s, last.drops - first.drops)
     return list(rows.values())
 
@@ -151,7 +153,7 @@ def _address(text: str) -> Address:
     return Address(socket.inet_ntop(family, raw), int(port, 16))
 
 
-def _is_here(address: Address) -> bool:
+def _is_local(address: Address) -> bool:
     """Return True if the address belongs to this machine, by trying to bind to it."""
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
@@ -162,7 +164,7 @@ def _is_here(address: Address) -> bool:
     return True
 
 
-def _owners(inodes: set[int]) -> dict[int, int]:
+def _socket_owners(inodes: set[int]) -> dict[int, int]:
     """Return the process id that owns each socket inode."""
     names = {f"socket:[{inode}]": inode for inode in inodes}
     found: dict[int, int] = {}

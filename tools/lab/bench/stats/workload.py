@@ -12,7 +12,7 @@ PERCENTS = (50.0, 99.0, 99.9, 100.0)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Figures:
+class WorkloadStats:
     """Throughput, latency and errors of one workload in one measurement window.
 
     Attributes:
@@ -44,7 +44,7 @@ class Figures:
         return self.bytes / 1e6 / self.seconds if self.seconds > 0 else 0.0
 
 
-def together(what: str, parts: Iterable[Figures]) -> Figures:
+def merge_stats(what: str, parts: Iterable[WorkloadStats]) -> WorkloadStats:
     """Combine the statistics of processes that ran concurrently in the same window."""
     latency, errors = Histogram(), dict[str, int]()
     rates: dict[float, float] = {}
@@ -59,7 +59,7 @@ def together(what: str, parts: Iterable[Figures]) -> Figures:
             errors[text] = errors.get(text, 0) + times
         for at, rate in part.rates:
             rates[at] = rates.get(at, 0.0) + rate
-    return Figures(
+    return WorkloadStats(
         what=what,
         records=records,
         bytes=size,
@@ -70,7 +70,7 @@ def together(what: str, parts: Iterable[Figures]) -> Figures:
     )
 
 
-def label_of(percent: float) -> str:
+def percentile_label(percent: float) -> str:
     """Return the label of a percentile, such as p50, p99.9 or max."""
     return "max" if percent == PERCENTS[-1] else f"p{percent:g}"
 
@@ -80,22 +80,22 @@ def latency_json(latency: Histogram) -> dict[str, float | int] | None:
     if not latency.count:
         return None
     return {
-        **{label_of(each): round(latency.percentile(each) / 1e3, 3) for each in PERCENTS},
+        **{percentile_label(each): round(latency.percentile(each) / 1e3, 3) for each in PERCENTS},
         "mean": round(latency.mean / 1e3, 3),
         "count": latency.count,
     }
 
 
-def figures_json(figures: Figures) -> dict[str, object]:
+def stats_json(stats: WorkloadStats) -> dict[str, object]:
     """Return one workload's statistics as `-o json` prints them."""
     return {
-        "what": figures.what,
-        "records": figures.records,
-        "bytes": figures.bytes,
-        "seconds": round(figures.seconds, 6),
-        "records_per_s": round(figures.records_per_s, 3),
-        "mb_per_s": round(figures.mb_per_s, 3),
-        "latency_us": latency_json(figures.latency),
-        "errors": dict(figures.errors),
-        "rates": [[round(at, 3), round(rate, 1)] for at, rate in figures.rates],
+        "what": stats.what,
+        "records": stats.records,
+        "bytes": stats.bytes,
+        "seconds": round(stats.seconds, 6),
+        "records_per_s": round(stats.records_per_s, 3),
+        "mb_per_s": round(stats.mb_per_s, 3),
+        "latency_us": latency_json(stats.latency),
+        "errors": dict(stats.errors),
+        "rates": [[round(at, 3), round(rate, 1)] for at, rate in stats.rates],
     }
