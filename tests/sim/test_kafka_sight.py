@@ -103,7 +103,7 @@ def test_very_many_partitions_are_told_as_sums():
 
 
 async def test_cluster_without_gateways_is_asked_and_told_nothing():
-    assert await GatewayPoller("no address").look(LOOK, None, 1) is None
+    assert await GatewayPoller("no address").poll(LOOK, None, 1) is None
     assert "kafka" not in (shown(None) + exposition(LOOK)).lower()
 
 

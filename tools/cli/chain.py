@@ -257,13 +257,15 @@ def check(
     budget_s = min(timeout, STATUS_TIMEOUT_S)
     span, found, silent = run(_check(cluster, budget_s, number, start, end))
     if output == "json":
-        rows = [{"offset": each.offset, "chain": each.chain, "units": each.told} for each in found]
+        rows = [
+            {"offset": each.offset, "chain": each.chain, "units": each.by_unit} for each in found
+        ]
         click.echo(
             json.dumps({"looked_at": list(span), "silent_units": silent, "differences": rows})
         )
     else:
         for each in found:
-            units = ", ".join(f"unit {id_}: {text}" for id_, text in each.told.items())
+            units = ", ".join(f"unit {id_}: {text}" for id_, text in each.by_unit.items())
             click.echo(f"offset {each.offset} (chain {each.chain}): {units}")
         compared = offsets_text(*span) if span.start < span.end else "none"
         click.echo(f"compared offsets {compared}: {counted(len(found), 'difference')}")

@@ -81,10 +81,10 @@ def train(records: Sequence[bytes], dictionary_bytes: int, level: int) -> Traine
             Status.NO,
         ) from error
     without = EntryCodec(Compression("zstd", level=level, bytes_min=0))
-    with_dictionary_codec = EntryCodec(
+    dictionary_codec = EntryCodec(
         Compression("zstd", level=level, bytes_min=0, dictionaries=(dictionary,))
     )
-    gains = tuple(_measure(held_out, size, without, with_dictionary_codec) for size in ENTRY_BYTES)
+    gains = tuple(_measure(held_out, size, without, dictionary_codec) for size in ENTRY_BYTES)
     return TrainedDictionary(
         dictionary, len(training), sum(map(len, training)), len(held_out), gains
     )
@@ -104,13 +104,13 @@ def _measure(
     records: Sequence[bytes],
     entry_bytes: int,
     without: EntryCodec,
-    with_dictionary_codec: EntryCodec,
+    dictionary_codec: EntryCodec,
 ) -> CompressionSizes:
     plain = compressed = with_dictionary = 0
     for entry in entries_of(records, entry_bytes):
         plain += len(encode_entry(entry, 0))
         compressed += len(without.encode(entry, 0))
-        with_dictionary += len(with_dictionary_codec.encode(entry, 0))
+        with_dictionary += len(dictionary_codec.encode(entry, 0))
     count = len(records)
     return CompressionSizes(entry_bytes, plain / count, compressed / count, with_dictionary / count)
 

@@ -112,7 +112,7 @@ class ClusterPoller:
         """The last looks, ascending, of one cluster and without a long gap."""
         self._open: tuple[AdminClient, contextlib.AsyncExitStack] | None = None
 
-    async def look(self) -> ClusterSnapshot:
+    async def poll(self) -> ClusterSnapshot:
         """Look once more.
 
         Raises:
@@ -165,7 +165,7 @@ class GatewayPoller:
         self._dictionaries = dictionaries
         self._open: tuple[tuple[ClusterId, AccessKey | None], LogClient, Lookout] | None = None
 
-    async def look(
+    async def poll(
         self, at: ClusterSnapshot, key: AccessKey | None, timeout_s: float
     ) -> Sight | None:
         """Look at the cluster that `at` has seen; None if it has no gateways. One at a time."""

@@ -98,7 +98,7 @@ def template(text: str, *, of_streams: bool = False) -> RecordEncoder:
         elif part[1:] in _STREAM_FIELDS:
             if not of_streams:
                 raise UsageError(f"only the records of a stream have {part}: add --stream")
-            parts.append(cast("Write", _STREAM_FIELDS[part[1:]]))
+            parts.append(cast("RecordEncoder", _STREAM_FIELDS[part[1:]]))
         else:
             names = " ".join(f"%{name}" for name in (*_FIELDS, *_STREAM_FIELDS))
             raise UsageError(f"{part} is no field: {names} are")

@@ -63,7 +63,7 @@ class ScrubProgress:
         repaired = self.intact or now - self.progress_at >= _REPAIR_TIMEOUT_S
         return self.silent or (self.checked and repaired)
 
-    async def look(self, client: AdminClient) -> None:
+    async def poll(self, client: AdminClient) -> None:
         """Ask the unit once; begin its pass if none was begun, or the unit has restarted since."""
         reply = self.reply
         start = reply is None or (not reply.running and reply.passes <= self.passes_before)
@@ -122,7 +122,7 @@ async def _scrub(
     replicas: tuple[Address, ...], wanted: Sequence[int], timeout_s: float, *, wait: bool
 ) -> tuple[list[ScrubProgress], tuple[Range, ...]]:
     async with connect_admin(replicas) as client:
-        trackers = await begin(client, replicas, wanted, timeout_s)
+        trackers = await start_scrub(client, replicas, wanted, timeout_s)
         if wait:
             await _watch(client, trackers)
         else:
@@ -131,7 +131,7 @@ async def _scrub(
         return trackers, (await _best_status(client, replicas)).lost
 
 
-async def begin(
+async def start_scrub(
     client: AdminClient, replicas: tuple[Address, ...], wanted: Sequence[int], timeout_s: float
 ) -> list[ScrubProgress]:
     """Have units begin (without any in `wanted`: all), and return what follows each.
@@ -146,7 +146,7 @@ async def begin(
     chosen = [unit for id_, unit in sorted(known.items()) if not wanted or id_ in wanted]
     begun = time.monotonic()
     trackers = [ScrubProgress(unit, timeout_s, heard_at=begun) for unit in chosen]
-    await asyncio.gather(*(tracker.look(client) for tracker in trackers))
+    await asyncio.gather(*(tracker.poll(client) for tracker in trackers))
     return trackers
 
 
@@ -167,7 +167,7 @@ async def _watch(client: AdminClient, trackers: list[ScrubProgress]) -> None:
         while left := [
             tracker for tracker in trackers if not tracker.is_finished(time.monotonic())
         ]:
-            await asyncio.gather(*(tracker.look(client) for tracker in left))
+            await asyncio.gather(*(tracker.poll(client) for tracker in left))
             if console.is_terminal:
                 live.update(_progress_table(trackers), refresh=True)
             elif time.monotonic() >= line_at:

@@ -17,7 +17,7 @@ from .holes import hole_text
 from .polling import DROPPED, ClusterSnapshot, entries_rate, rate, response_latency
 from .sequencer import lines_of
 from .unit import places_of
-from .unit import snapshot_json as doing
+from .unit import state_of as unit_state
 
 State = dict[str, Any]
 

@@ -45,7 +45,7 @@ from .polling import (
     response_latency,
 )
 from .runner import run
-from .snapshot_json import snapshot_json as values_of
+from .snapshot_json import snapshot_json
 from .tables import chain_text, counted, gigabytes, plain_table, table_console
 from .unit import snapshot_json
 
@@ -325,7 +325,7 @@ def top(
 
 
 async def _poll(poller: ClusterPoller, gateways: GatewayPoller, timeout_s: float) -> Sight | None:
-    return await gateways.look(await poller.look(), (await poller.client()).key, timeout_s)
+    return await gateways.poll(await poller.poll(), (await poller.client()).key, timeout_s)
 
 
 async def _watch(
@@ -347,7 +347,7 @@ async def _watch(
             await asyncio.sleep(every_s)
             kafka = await _poll(poller, gateways, KAFKA_TIMEOUT_S)
             if as_json:
-                state = {**values_of(poller.snapshots), "kafka": kafka and kafka.as_json()}
+                state = {**snapshot_json(poller.snapshots), "kafka": kafka and kafka.as_json()}
                 click.echo(json.dumps(state))
             else:
                 view = View({"chains", "servers", "kafka", "problems"})

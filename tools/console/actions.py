@@ -29,7 +29,7 @@ from corfu.tools.cli.goal_client import set_goal, watch
 from corfu.tools.cli.goal_text import outcome_text, progress
 from corfu.tools.cli.goals import WATCH_TIMEOUT_S, GoalOptions, new_goal, open_leader_client
 from corfu.tools.cli.options import TIMEOUT_S
-from corfu.tools.cli.scrub import begin, scrub_text
+from corfu.tools.cli.scrub import scrub_text, start_scrub
 from corfu.tools.cli.sequencer import transfer_leadership, transfer_plan
 from corfu.tools.cli.trim import plan_sentence, prefix_sentence, reached_sentence, trim_warnings
 from corfu.types import OFFSET_MAX, Offset, ReplicaId
@@ -102,11 +102,11 @@ class Action:
     """One wish that is carried out, and how far it is."""
 
     number: int
-    what: str
+    description: str
     at: float
     """When it was asked for, in seconds since 1970."""
-    said: str = "begins"
-    ended: str = ""
+    message: str = "starting"
+    outcome: str = ""
     """`done` or `failed`; "" as long as it is under way."""
 
 
@@ -124,7 +124,13 @@ class ActionRunner:
     def as_json(self) -> list[dict[str, Any]]:
         """Return the last deeds, newest first."""
         return [
-            {name: getattr(each, name) for name in Action.__slots__}
+            {
+                "number": each.number,
+                "what": each.description,
+                "at": each.at,
+                "said": each.message,
+                "ended": each.outcome,
+            }
             for each in reversed(self._actions)
         ]
 
@@ -180,7 +186,7 @@ class ActionRunner:
         """Carry a wish out, without waiting for its end."""
         action = Action(next(self._numbers), _name(request), time.time())
         self._actions.append(action)
-        self._log(f"{who} asks for: {action.what}")
+        self._log(f"{who} asks for: {action.description}")
         task = asyncio.create_task(self._run(request, action))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -197,14 +203,15 @@ class ActionRunner:
 
     async def _run(self, request: ActionRequest, action: Action) -> None:
         try:
-            action.said = await self._execute(request, action)
-            action.ended = "done"
+            action.message = await self._execute(request, action)
+            action.outcome = "done"
         except (CorfuError, CommandError) as error:
-            action.said, action.ended = str(error), "failed"
+            action.message, action.outcome = str(error), "failed"
         except asyncio.CancelledError:
-            self._log(f"{action.what}: the console ends, the cluster goes on with it")
+            self._log(f"{action.description}: the console ends, the cluster goes on with it")
             raise
-        self._log(f"{action.what}: {'failed: ' if action.ended == 'failed' else ''}{action.said}")
+        prefix = "failed: " if action.outcome == "failed" else ""
+        self._log(f"{action.description}: {prefix}{action.message}")
 
     async def _execute(self, request: ActionRequest, action: Action) -> str:
         """Do it; return how it ended."""
@@ -228,7 +235,7 @@ class ActionRunner:
 
     async def _pursue_goal(self, goal: Goal, undo: bool, action: Action) -> str:
         def report(status: StatusIs) -> None:
-            action.said = progress(status)
+            action.message = progress(status)
 
         async with open_leader_client(self._goal_options(undo=undo)) as cluster:
             reply = await set_goal(cluster, goal, TIMEOUT_S, undo=undo)
@@ -244,11 +251,11 @@ class ActionRunner:
     async def _scrub(self, units: list[int], action: Action) -> str:
         replicas = parse_addresses(self._monitor.cluster)
         async with connect_admin(replicas) as client:
-            trackers = await begin(client, replicas, units, TIMEOUT_S)
+            trackers = await start_scrub(client, replicas, units, TIMEOUT_S)
             while left := [each for each in trackers if not each.is_finished(time.monotonic())]:
-                action.said = ", ".join(map(scrub_text, trackers))
+                action.message = ", ".join(map(scrub_text, trackers))
                 await asyncio.sleep(_SCRUB_POLL_S)
-                await asyncio.gather(*(each.look(client) for each in left))
+                await asyncio.gather(*(each.poll(client) for each in left))
         damaged = [scrub_text(each) for each in trackers if each.silent or not each.intact]
         if damaged:
             raise CommandError(f"damage is left: {', '.join(damaged)}", Status.NO)

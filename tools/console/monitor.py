@@ -78,7 +78,7 @@ class ClusterMonitor:
         async with self._lock:
             snapshots = self._poller.snapshots
             if not snapshots or time.monotonic() - snapshots[-1].at > _FRESH_S:
-                await self._poller.look()
+                await self._poller.poll()
             return tuple(snapshots)
 
     async def state(self) -> dict[str, Any]:
@@ -131,7 +131,7 @@ class ClusterMonitor:
             if time.monotonic() >= self._kafka_until:
                 async with self._lock:
                     snapshot, key = self._poller.snapshots[-1], (await self._poller.client()).key
-                self._kafka = await self._gateways.look(snapshot, key, KAFKA_TIMEOUT_S)
+                self._kafka = await self._gateways.poll(snapshot, key, KAFKA_TIMEOUT_S)
                 self._kafka_until = time.monotonic() + _FRESH_S
             return self._kafka
 

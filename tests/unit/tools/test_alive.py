@@ -27,8 +27,8 @@ def frame(kind, payload):
 
 def test_greeting_and_answer_are_those_of_the_link():
     probe = encode_probe(FragmentProbe(GREETING, 1))
-    assert frame(FRAGMENT_PROBE, probe) == alive.GREETING
-    assert frame(FRAGMENT_ACK, b"").startswith(alive.ANSWER)
+    assert frame(FRAGMENT_PROBE, probe) == alive.HANDSHAKE
+    assert frame(FRAGMENT_ACK, b"").startswith(alive.ACK_PREFIX)
     assert frame(REFUSAL, b"").startswith(alive.REFUSAL)
 
 
@@ -39,4 +39,4 @@ def test_who_does_not_answer_is_not_alive(listens):
         port = silent.getsockname()[1]
         if not listens:
             silent.close()
-        assert not alive.greet(Address("127.0.0.1", port), 0.05)
+        assert not alive.probe(Address("127.0.0.1", port), 0.05)

@@ -379,7 +379,8 @@ class Load:
             status = client.process.returncode
             if status is not None:
                 raise CommandError(
-                    f"client {client.name} {exit_text(status)}: {last_line(client.log.read_text())}",
+                    f"client {client.name} {exit_text(status)}: "
+                    f"{last_line(client.log.read_text())}",
                     Status.NO,
                 )
 
