@@ -104,7 +104,7 @@ from .units.planner import NO_OUTAGE, Outage, find_outage
 from .units.tracker import Prober, RegistrationProber, UnitLocator, UnitTracker, known_units
 
 if TYPE_CHECKING:
-    from corfu.fastpath._native import PlainRole
+    from corfu.fastpath._native import FastPathHandler
 
 
 _IDLE_PROBE_EVERY = 40
@@ -251,7 +251,7 @@ class ReplicaCore:
         """When `tick` is wanted."""
         return self.timers.deadline
 
-    def plain(self) -> PlainRole | None:
+    def active_handler(self) -> FastPathHandler | None:
         """Return what answers plain token requests by itself; None: no request is plain now."""
         handler, state = self._token_handler, self.state
         if handler is not self._checked_for[0] or state is not self._checked_for[1]:
@@ -259,7 +259,7 @@ class ReplicaCore:
             self._grants = bool(
                 handler is not None and not self._paused and state.active.open_segment.chains
             )
-        return handler.plain() if self._grants and handler is not None else None
+        return handler.active_handler() if self._grants and handler is not None else None
 
     # The procedures' side.
 
@@ -321,7 +321,7 @@ class ReplicaCore:
         assert self._token_handler is None or self._token_handler.epoch < active.epoch
         old = self._token_handler
         # What the window before left unused was never granted: it is as old as this epoch.
-        self._times.note(active.first_offset if old is None else old.next, now)
+        self._times.record(active.first_offset if old is None else old.next, now)
         granted = self._implementation.Grants(
             active.epoch, active.first_offset, self.state.reserved_until, self._settings,
             self._reports, self._times,
@@ -330,7 +330,7 @@ class ReplicaCore:
         self._relay_handler = None
         if self._settings.carries:
             self._relay_handler = RelayHandler(
-                self._token_handler, active, self._implementation.Carries(now)
+                self._token_handler, active, self._implementation.RelayState(now)
             )
         self._update_outage(now)
         if old is not None:

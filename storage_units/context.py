@@ -33,7 +33,15 @@ from corfu.ports import Effect, Fetch, Send
 from corfu.timers import Timers
 from corfu.types import Address, Digest, EntryId, Epoch, Incarnation, Offset, RequestId, State
 
-from .index import JUNK_NAME, SERIAL_AT, STATE_MASK, EntryName, HeldEntry, cell_place, entry_digest
+from .index import (
+    JUNK_NAME,
+    SERIAL_AT,
+    STATE_MASK,
+    EntryName,
+    StoredEntry,
+    cell_place,
+    entry_digest,
+)
 from .settings import UnitSettings
 from .standing import RecordKind, Standing, frozen_record
 from .store import Store
@@ -170,7 +178,7 @@ class UnitContext(Struct):
 # A load is a set of offsets whose records are all read, and checked, before the request goes on.
 # Neighbours on disk are read together.
 
-ThenValues = Callable[[Mapping[Offset, HeldEntry], float], list[Effect]]
+ThenValues = Callable[[Mapping[Offset, StoredEntry], float], list[Effect]]
 """Goes on with a request: takes the entries read (those that are sound) and the time."""
 
 ThenFile = Callable[[bytes | None, float], list[Effect]]
@@ -192,7 +200,7 @@ class _Load(Struct):
     then: ThenValues
     keep_names: bool
     waiting: int = 0
-    values: dict[Offset, HeldEntry] = field(default_factory=dict)
+    values: dict[Offset, StoredEntry] = field(default_factory=dict)
 
 
 class _Piece(Struct):
@@ -291,7 +299,7 @@ class Loads:
             return
         if is_junk:
             if header.kind == RecordKind.JUNK:
-                load.values[offset] = HeldEntry(JUNK_NAME, b"")
+                load.values[offset] = StoredEntry(JUNK_NAME, b"")
             return
         if header.offset != offset:
             self._store.mark_damaged(offset, cell, None)
@@ -299,7 +307,7 @@ class Loads:
         # The digest was checked just now; it is not computed once more. And the body is copied
         # once, out of what was read for many.
         name = EntryName(EntryId(header.entry_id), Digest(header.body_digest), header.body_bytes)
-        load.values[offset] = HeldEntry(name, bytes(body))
+        load.values[offset] = StoredEntry(name, bytes(body))
         if load.keep_names:
             self._store.memory.remember(offset, name)
 

@@ -50,7 +50,7 @@ from corfu.types import (
 )
 
 from .context import Copies, UnitContext, Wanted
-from .index import JUNK_NAME, HeldEntry
+from .index import JUNK_NAME, StoredEntry
 from .standing import Standing, layout_record, seal_record
 
 _BLOCKS_MAX = 6000
@@ -325,7 +325,7 @@ class Repair:
         if self._context.loads.full:
             return self._refuse_inspect(message, Reason.BUSY, sender)
 
-        def then(_: Mapping[Offset, HeldEntry], __: float) -> list[Effect]:
+        def then(_: Mapping[Offset, StoredEntry], __: float) -> list[Effect]:
             return self.inspect(message, sender)
 
         return self._context.loads.start(offsets, then)
@@ -502,7 +502,7 @@ class Rebuilds:
         if self._context.loads.full:
             return self._refuse(message, Reason.BUSY, sender)
 
-        def then(_: Mapping[Offset, HeldEntry], later: float) -> list[Effect]:
+        def then(_: Mapping[Offset, StoredEntry], later: float) -> list[Effect]:
             return self.rebuild(message, sender, later, copied)
 
         return self._context.loads.start(offsets, then)

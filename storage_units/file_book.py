@@ -21,7 +21,7 @@ from .index import (
     OffsetIndex,
 )
 from .memory import Memory, Tentatives
-from .standing import Seat, Standing
+from .standing import ChainPosition, Standing
 
 # What a unit may have held and cannot read.
 
@@ -206,7 +206,7 @@ class FileBook:
         return min((s for s in due if not self._holds_back(s)), default=None)
 
     def _holds_back(self, serial: int) -> bool:
-        return self._suspicion.holds_back(serial) or self._tentative.lies_in(serial)
+        return self._suspicion.holds_back(serial) or self._tentative.has_entries_in(serial)
 
     def file_index(self, serial: int, closed_until: Offset) -> FileIndex:
         """Return what of one finished journal file still counts."""
@@ -315,7 +315,7 @@ class GapSearch:
         self._index = index
         self._suspicion = suspicion
         self._tentative = tentative
-        self._searched: dict[Seat, Offset] = {}
+        self._searched: dict[ChainPosition, Offset] = {}
         self._until = Offset(0)
         self._ended = True
 
@@ -361,7 +361,9 @@ class GapSearch:
                 return
         self._ended = True
 
-    def _name(self, seat: Seat, start: Offset, end: Offset, gaps: int) -> tuple[Offset, int]:
+    def _name(
+        self, seat: ChainPosition, start: Offset, end: Offset, gaps: int
+    ) -> tuple[Offset, int]:
         """Name up to `gaps` gaps, up to a lost range; returns where to go on, and how many more."""
         named = self._suspicion.named
         for offset in self._index.without_cell(seat.offsets(start, end)):

@@ -12,9 +12,9 @@ from corfu.ports import Effect, Send
 from corfu.types import JUNK_ID, OFFSET_MAX, Address, Digest, Epoch, Offset, Range, State
 
 from .context import Copies, UnitContext, Wanted
-from .index import HeldEntry
+from .index import StoredEntry
 from .memory import TentativeEntry
-from .standing import Seat
+from .standing import ChainPosition
 from .store import Store
 from .writes import Notices
 
@@ -71,7 +71,7 @@ class HeadPlan(Struct, frozen=True):
 
 
 def plan_at_head(
-    store: Store, seat: Seat, start: Offset, end: Offset, offsets_max: int
+    store: Store, seat: ChainPosition, start: Offset, end: Offset, offsets_max: int
 ) -> HeadPlan:
     """Decide a fill of `[start, end)`.
 
@@ -142,7 +142,7 @@ class ListWork(Struct):
     conflict: str | None = None
 
 
-def work_of_list(store: Store, seat: Seat, message: FillList) -> ListWork:
+def work_of_list(store: Store, seat: ChainPosition, message: FillList) -> ListWork:
     """Compare a list with what is held here."""
     work = ListWork()
     for held in message.held:
@@ -204,7 +204,7 @@ def _compare_held(store: Store, held: HeldOffset, epoch: Epoch, work: ListWork) 
                 work.conflict = f"{held.offset} holds another entry than the head"
 
 
-def list_is_sane(seat: Seat, message: FillList) -> bool:
+def list_is_sane(seat: ChainPosition, message: FillList) -> bool:
     """Tell whether a list is well formed: within the range and the chain, ascending, disjoint."""
     if len(message.held) > HELD_MAX or not message.offset < message.end <= OFFSET_MAX:
         return False
@@ -256,7 +256,7 @@ class Fills:
             return context.refuse(message, Reason.WRONG_UNIT, sender)
         return self._fill_at(message, seat, sender, now)
 
-    def _seat(self, message: Fill) -> Seat | Reason:
+    def _seat(self, message: Fill) -> ChainPosition | Reason:
         """Return the head's seat for the range, or why there is none."""
         standing = self._context.standing
         seat = standing.seat_of_range(message.offset, message.end)
@@ -267,7 +267,9 @@ class Fills:
         one_segment = segment.end is None or message.end <= segment.end
         return Reason.WRONG_UNIT if one_segment else Reason.MALFORMED
 
-    def _fill_at(self, message: Fill, seat: Seat, sender: Address, now: float) -> list[Effect]:
+    def _fill_at(
+        self, message: Fill, seat: ChainPosition, sender: Address, now: float
+    ) -> list[Effect]:
         context = self._context
         store = context.store
         if message.only_if_written and store.state_at_head(message.offset) is State.EMPTY:
@@ -318,7 +320,7 @@ class Fills:
         return [*confirmed, *self._apply(message, work, seat, sender, now)]
 
     def _apply(
-        self, message: FillList, work: ListWork, seat: Seat, sender: Address, now: float
+        self, message: FillList, work: ListWork, seat: ChainPosition, sender: Address, now: float
     ) -> list[Effect]:
         context, client = self._context, message.client
         if work.lacking or work.empty or work.lost:
@@ -353,7 +355,7 @@ class Fills:
             return context.no_room()
         return None
 
-    def _store_junk(self, runs: Sequence[Range], seat: Seat, epoch: Epoch) -> None:
+    def _store_junk(self, runs: Sequence[Range], seat: ChainPosition, epoch: Epoch) -> None:
         for run in runs:
             self._context.store.put_junk(run, seat.step, epoch)
 
@@ -369,7 +371,7 @@ class Fills:
         if context.loads.full:
             return context.refuse(message, Reason.BUSY, client)
 
-        def then(_: Mapping[Offset, HeldEntry], later: float) -> list[Effect]:
+        def then(_: Mapping[Offset, StoredEntry], later: float) -> list[Effect]:
             if isinstance(message, Fill):
                 return self.fill(message, sender, later)
             return self.fill_list(message, sender, later)
@@ -378,7 +380,7 @@ class Fills:
 
 
 def _pass_list_on(
-    message: Fill | FillList, seat: Seat, decided: HeadPlan | FillList, client: Address
+    message: Fill | FillList, seat: ChainPosition, decided: HeadPlan | FillList, client: Address
 ) -> list[Effect]:
     """Send the list to the next unit, or the answer to the asker; ordered, in its own epoch."""
     request, epoch, offset = message.request, message.epoch, message.offset

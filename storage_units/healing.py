@@ -26,15 +26,15 @@ from .index import (
     INDEX_BLOCK_OFFSETS,
     SERIAL_AT,
     STATE_MASK,
-    HeldEntry,
     JunkRun,
+    StoredEntry,
     cell_length,
     cell_place,
     entry_digest,
     index_name,
     is_sound,
 )
-from .standing import Seat
+from .standing import ChainPosition
 
 _FIRST_AFTER_S = 60.0
 """A process that just started has other things to do; and one that crash-loops, too."""
@@ -235,7 +235,7 @@ class Scrubbing:
         index = self._context.store.index
         cells = {offset: index.get(offset) for offset in offsets}
 
-        def then(values: Mapping[Offset, HeldEntry], now: float) -> list[Effect]:
+        def then(values: Mapping[Offset, StoredEntry], now: float) -> list[Effect]:
             self._pause(sum(map(cell_length, cells.values())), len(cells), now)
             for offset in sorted(cells.keys() - values.keys()):
                 self._take_damage(offset, cells[offset])
@@ -269,7 +269,7 @@ class Scrubbing:
         Safe in any role and epoch: it is what this unit stored here, nothing is decided anew.
         """
         store = self._context.store
-        held = store.memory.held(offset)
+        held = store.memory.entry(offset)
         if held is None or store.state(offset) is not State.DAMAGED or store.standing.frozen:
             return
         name = held.name
@@ -447,7 +447,7 @@ class Mending:
             origin, source, epoch, wanted, lambda _: [], now, reserve=False
         )  # fmt: skip
 
-    def _ask_head(self, offset: Offset, seat: Seat, now: float) -> list[Effect]:
+    def _ask_head(self, offset: Offset, seat: ChainPosition, now: float) -> list[Effect]:
         request = self._copies.new_request()
         self._asked[offset] = (request, now + _ANSWER_S)
         epoch, end = self._context.standing.sealed, Offset(offset + 1)

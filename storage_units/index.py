@@ -167,7 +167,7 @@ class OffsetIndex:
             self._less(before >> SERIAL_AT, 1)
         return before
 
-    def held_until(self, start: int, end: int, step: int) -> Offset:
+    def stored_until(self, start: int, end: int, step: int) -> Offset:
         """Return the first offset of a range that has neither an entry nor junk, or `end`."""
         held = (State.DATA, State.JUNK)
         others = (at for at in range(start, end, step) if self.get(at) & STATE_MASK not in held)
@@ -345,7 +345,7 @@ class EntryName(NamedTuple):
     length: int
 
 
-class HeldEntry(NamedTuple):
+class StoredEntry(NamedTuple):
     """An entry and its name."""
 
     name: EntryName

@@ -14,7 +14,7 @@ from corfu.filters import Filter, streams_in
 from corfu.messages import Read
 from corfu.types import Address, EntryId, Epoch, Offset, Range, RequestId
 
-from .index import EntryName, HeldEntry, OffsetIndex
+from .index import EntryName, OffsetIndex, StoredEntry
 
 _CACHED_OVERHEAD_BYTES = 400
 """What one entry in the cache costs beside its bytes: objects and dictionary slots."""
@@ -36,13 +36,13 @@ class Memory:
         # Ordered: the oldest key of a plain dict is found behind all that were deleted before it.
         self._loaded: OrderedDict[Offset, EntryName] = OrderedDict()
         self._loaded_max = names_loaded_max
-        self._cache: OrderedDict[Offset, HeldEntry] = OrderedDict()
+        self._cache: OrderedDict[Offset, StoredEntry] = OrderedDict()
         self._cache_bytes = 0
         self._cache_bytes_max = cache_bytes_max
         self._pending: dict[Offset, int] = {}
         self._commits: deque[tuple[int, Offset, int]] = deque()
 
-    def put(self, offset: Offset, held: HeldEntry, commit: int, *, closed: bool) -> None:
+    def put(self, offset: Offset, held: StoredEntry, commit: int, *, closed: bool) -> None:
         """Take an entry that goes to disk with the commit after number `commit`.
 
         Args:
@@ -83,7 +83,7 @@ class Memory:
         """Tell whether the entry here waits for its commit."""
         return offset in self._pending
 
-    def held(self, offset: Offset) -> HeldEntry | None:
+    def entry(self, offset: Offset) -> StoredEntry | None:
         """Return the entry if it is here."""
         return self._cache.get(offset)
 
@@ -126,7 +126,7 @@ class Memory:
             self._cache_bytes -= _cached_bytes(self._cache.pop(oldest))
 
 
-def _cached_bytes(held: HeldEntry) -> int:
+def _cached_bytes(held: StoredEntry) -> int:
     return len(held.entry) + _CACHED_OVERHEAD_BYTES
 
 
@@ -199,7 +199,7 @@ class Tentatives:
         """Return what is tentative at an offset."""
         return self.entries.get(offset)
 
-    def lies_in(self, serial: int) -> bool:
+    def has_entries_in(self, serial: int) -> bool:
         """Tell whether a journal file holds the record of one of them."""
         return self._serials[serial] > 0
 
@@ -374,7 +374,7 @@ class ParkedReads:
         """Return one that is here."""
         return self._reads[request]
 
-    def among(self, start: Offset, end: Offset) -> list[ParkedRead]:
+    def overlapping(self, start: Offset, end: Offset) -> list[ParkedRead]:
         """Return those that wait for offsets in `[start, end)`."""
         found = self._reads.values()
         return [one for one in found if one.message.offset < end and start < one.message.end]
@@ -447,7 +447,7 @@ class RecentStreams:
         while self._room < 0:
             self._forget_oldest()
 
-    def wanted(self, only: Filter, start: Offset, end: Offset, most: int) -> list[Offset]:
+    def matching(self, only: Filter, start: Offset, end: Offset, most: int) -> list[Offset]:
         """Return the first `most` offsets in `[start, end)` whose entries pass a filter."""
         found: set[Offset] = set()
         for key in _reader_keys(only):

@@ -26,9 +26,9 @@ from corfu.timers import Timers
 from corfu.types import JUNK_ID, OFFSET_MAX, Address, Digest, Epoch, Offset, State
 
 from .context import UnitContext
-from .index import JUNK_NAME, HeldEntry
+from .index import JUNK_NAME, StoredEntry
 from .memory import ParkedRead, ParkedReads
-from .standing import Seat
+from .standing import ChainPosition
 
 _ENTRY_OVERHEAD_BYTES = 64
 """What one listed offset takes in a reply beside its entry, and a little more."""
@@ -50,7 +50,7 @@ class _Found(Struct, frozen=True):
     offsets: tuple[Offset, ...]
     size: int
     end: Offset
-    hot: dict[Offset, HeldEntry]
+    hot: dict[Offset, StoredEntry]
     cold: tuple[Offset, ...]
     durable: bool
     tentative: frozenset[Offset] = frozenset()
@@ -93,7 +93,7 @@ class Answering:
         self._context = context
         self._loading: set[tuple[Read | Copy, Address]] = set()
 
-    def _admit(self, message: Read, sender: Address) -> Seat | list[Effect]:
+    def _admit(self, message: Read, sender: Address) -> ChainPosition | list[Effect]:
         """Return the seat for a Read, or its refusal: only the tail unit shows values.
 
         What the tail unit holds, the whole chain holds durably, so it can never be unread.
@@ -114,7 +114,7 @@ class Answering:
             return context.refuse(message, Reason.WRONG_UNIT, sender)
         return seat
 
-    def _seat(self, parked: ParkedRead) -> Seat:
+    def _seat(self, parked: ParkedRead) -> ChainPosition:
         """Return the seat that admitted a held Read: none outlives its epoch."""
         seat = self._context.standing.seat_of_range(parked.message.offset, parked.message.end)
         assert seat is not None
@@ -133,7 +133,7 @@ class Answering:
         store = self._context.store
         state_of = store.state_at_head if is_head else store.state
         listed: list[Offset] = []
-        hot: dict[Offset, HeldEntry] = {}
+        hot: dict[Offset, StoredEntry] = {}
         cold: list[Offset] = []
         durable = store.others_durable
         total = 0
@@ -143,7 +143,7 @@ class Answering:
             if state in (State.EMPTY, State.TRIMMED):
                 continue
             size = _ENTRY_OVERHEAD_BYTES
-            held = store.memory.held(offset) if state is State.DATA else None
+            held = store.memory.entry(offset) if state is State.DATA else None
             if held is not None and only is not None:
                 size += len(only.strip_if_unneeded(held.entry))
             elif state is State.DATA:
@@ -171,7 +171,7 @@ class Answering:
         if context.loads.full:
             return context.refuse(message, Reason.BUSY, sender)
 
-        def then(values: Mapping[Offset, HeldEntry], _: float) -> list[Effect]:
+        def then(values: Mapping[Offset, StoredEntry], _: float) -> list[Effect]:
             self._loading.discard((message, sender))
             # In the epoch that admitted it, whatever was sealed meanwhile: values are final, and
             # what was EMPTY then is only a hint.
@@ -184,7 +184,7 @@ class Answering:
         self,
         message: Read | Copy,
         found: _Found,
-        values: Mapping[Offset, HeldEntry],
+        values: Mapping[Offset, StoredEntry],
         sender: Address,
     ) -> list[Effect]:
         """Return the answer, in one message or in parts.
@@ -230,7 +230,7 @@ class Answering:
     def _entry(
         self,
         offset: Offset,
-        values: Mapping[Offset, HeldEntry],
+        values: Mapping[Offset, StoredEntry],
         tentative: frozenset[Offset],
     ) -> Entry | None:
         """Return how the reply lists an offset now; None if it was trimmed meanwhile."""
@@ -302,7 +302,7 @@ class Reads(Answering):
         if self.parked.deadline is not None:
             low = min(run.start for run in fresh)
             high = max(run.end for run in fresh)
-            for parked in self.parked.among(low, high):
+            for parked in self.parked.overlapping(low, high):
                 asked = parked.message
                 if _follows(asked):
                     start, end = max(asked.offset, low), min(asked.end, high)
@@ -397,7 +397,7 @@ class Reads(Answering):
                 found.add(offset)
         return frozenset(found)
 
-    def _find(self, seat: Seat, message: Read) -> _Found:
+    def _find(self, seat: ChainPosition, message: Read) -> _Found:
         """Choose what a reply lists: as much as fits, from the start of the range.
 
         A tail unit that is the head, too, is the one whose EMPTY is acted upon.
@@ -495,7 +495,9 @@ class FilteredReads(Answering):
             and len(self.parked) < context.settings.parked_max
         )
 
-    def _look(self, seat: Seat, message: Read, only: Filter) -> tuple[list[Offset], Offset]:
+    def _look(
+        self, seat: ChainPosition, message: Read, only: Filter
+    ) -> tuple[list[Offset], Offset]:
         """Return the offsets that may have to be listed, and how far that is all of them.
 
         Rule `filter-stops-at-empty`: the reader takes what is not listed for unwanted, for ever.
@@ -508,8 +510,8 @@ class FilteredReads(Answering):
         if start < self._streams.start or (standing.lost and start < standing.lost[-1].end):
             return self._look_at_each(seat, message, start)
         reach = seat.step * context.settings.read_offsets_max * _RECENT_REACH
-        end = context.store.index.held_until(start, min(message.end, start + reach), seat.step)
-        offsets = self._streams.wanted(only, start, end, _LISTED_MAX)
+        end = context.store.index.stored_until(start, min(message.end, start + reach), seat.step)
+        offsets = self._streams.matching(only, start, end, _LISTED_MAX)
         if len(offsets) == _LISTED_MAX:
             end = Offset(offsets[-1] + 1)
         elif end < message.end and self._state(seat, end) is State.DAMAGED:
@@ -518,7 +520,7 @@ class FilteredReads(Answering):
         return list(filter(seat.holds, offsets)), end
 
     def _look_at_each(
-        self, seat: Seat, message: Read, start: Offset
+        self, seat: ChainPosition, message: Read, start: Offset
     ) -> tuple[list[Offset], Offset]:
         """Do that among older entries, each of which must be read to tell its streams."""
         context = self._context
@@ -535,12 +537,12 @@ class FilteredReads(Answering):
                 offsets.append(offset)
         return offsets, message.end
 
-    def _wanted_behind(self, seat: Seat, only: Filter, empty: Offset) -> Offset | None:
+    def _wanted_behind(self, seat: ChainPosition, only: Filter, empty: Offset) -> Offset | None:
         """Return where a wanted entry is held behind an EMPTY offset, which is a hole then."""
         store = self._context.store
-        wanted = self._streams.wanted(only, empty, OFFSET_MAX, _LISTED_MAX)
+        wanted = self._streams.matching(only, empty, OFFSET_MAX, _LISTED_MAX)
         return next((o for o in wanted if seat.holds(o) and store.state(o) is State.DATA), None)
 
-    def _state(self, seat: Seat, offset: Offset) -> State:
+    def _state(self, seat: ChainPosition, offset: Offset) -> State:
         store = self._context.store
         return store.state_at_head(offset) if seat.previous is None else store.state(offset)

@@ -148,7 +148,7 @@ def frozen_record(epoch: Epoch) -> JournalRecord:
     return JournalRecord(RecordKind.FROZEN, 0, 0, epoch, _ZERO_ID, b"")
 
 
-class Seat(Struct, frozen=True):
+class ChainPosition(Struct, frozen=True):
     """The unit's place in one chain of one segment of one layout.
 
     A request keeps the seat that admitted it to its end: forwards and replies follow it,
@@ -183,7 +183,7 @@ class Seat(Struct, frozen=True):
         return range(self.first(start), end, self.step)
 
 
-def seats_of(layout: Layout, id_: UnitId, incarnation: Incarnation) -> tuple[Seat, ...]:
+def seats_of(layout: Layout, id_: UnitId, incarnation: Incarnation) -> tuple[ChainPosition, ...]:
     """Return the unit's seats, ascending; () if the layout knows another incarnation of it."""
     units = {unit.id: unit for unit in layout.units}
     own = units.get(id_)
@@ -203,10 +203,10 @@ def _seat(
     chain: tuple[UnitId, ...],
     units: dict[UnitId, Unit],
     own: UnitId,
-) -> Seat:
+) -> ChainPosition:
     members = tuple(units[id_] for id_ in chain)
     index = chain.index(own)
-    return Seat(
+    return ChainPosition(
         segment.start,
         segment.end,
         len(segment.chains),
@@ -258,7 +258,7 @@ class Standing(Struct):
     """The epoch this process was sealed for when it started; 0 in a fresh folder."""
     served: bool = False
     """An epoch newer than `recovered_epoch` was sealed and installed since the start."""
-    seats: tuple[Seat, ...] = ()
+    seats: tuple[ChainPosition, ...] = ()
 
     @property
     def serving(self) -> bool:
@@ -298,14 +298,14 @@ class Standing(Struct):
         open_segment = None if self.layout is None else self.layout.segments[-1]
         return max(1, len(open_segment.chains)) if open_segment is not None else 1
 
-    def seat_of(self, offset: Offset) -> Seat | None:
+    def seat_of(self, offset: Offset) -> ChainPosition | None:
         """Return the seat for one offset in the installed layout, None if it has none."""
         for seat in reversed(self.seats):
             if seat.start <= offset:
                 return seat if seat.holds(offset) else None
         return None
 
-    def seat_of_range(self, start: Offset, end: Offset) -> Seat | None:
+    def seat_of_range(self, start: Offset, end: Offset) -> ChainPosition | None:
         """Return the seat in the one segment that holds `[start, end)`, None if it has none.
 
         A unit stands in at most one chain of a segment, so the asked unit tells which chain's

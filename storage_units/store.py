@@ -29,9 +29,9 @@ from .index import (
     STATE_MASK,
     TENTATIVE,
     EntryName,
-    HeldEntry,
     JunkRun,
     OffsetIndex,
+    StoredEntry,
     cell_length,
     cell_place,
     encode_index,
@@ -231,7 +231,7 @@ class Store:
         self.streams.put(offset, entry)
         self.memory.put(
             offset,
-            HeldEntry(EntryName(entry_id, digest, len(entry)), entry),
+            StoredEntry(EntryName(entry_id, digest, len(entry)), entry),
             self.journal.commits_begun,
             closed=offset < self.standing.closed_until,
         )
@@ -256,7 +256,7 @@ class Store:
         self.streams.put(offset, entry)
         commit = self.journal.commits_begun
         closed = offset < self.standing.closed_until
-        self.memory.put(offset, HeldEntry(name, entry), commit, closed=closed)
+        self.memory.put(offset, StoredEntry(name, entry), commit, closed=closed)
         tentative = TentativeEntry(name, epoch, place.serial, commit, confirm_to, offered)
         self.tentative.add(offset, tentative)
         self._record_lazily()

@@ -67,7 +67,7 @@ from .store import Store
 from .writes import Notices, Writes
 
 if TYPE_CHECKING:
-    from corfu.fastpath._native import DiskThread, PlainRole, Unit
+    from corfu.fastpath._native import DiskThread, FastPathHandler, Unit
 
 _STEP_PAUSE_S = 0.1
 """Between two steps of forgetting what was trimmed, or of a search: requests get their turn."""
@@ -119,10 +119,10 @@ class StorageUnit:
         self._fills = Fills(context, self._copies, self._notices)
         self._reads = Reads(context, parts.ParkedReads(), timers)
         self._filtered = FilteredReads(context, parts.ParkedReads(), timers)
-        self._plain = (
+        self._fast_path = (
             None
             if native is None
-            else PlainCase(
+            else UnitFastPath(
                 native, context, self._notices, self._reads, self._filtered, session=session
             )
         )
@@ -176,9 +176,9 @@ class StorageUnit:
         return self.timers.deadline
 
     @property
-    def role(self) -> PlainRole | None:
+    def fast_handler(self) -> FastPathHandler | None:
         """What takes plain messages by itself; None without the compiled module."""
-        return None if self._plain is None else self._plain.role
+        return None if self._fast_path is None else self._fast_path.fast_handler
 
     def counts(self, _now: float) -> dict[str, int]:
         """Return what `GetCounts` asks for: how full the disk is, and how much of it is the log."""
@@ -189,9 +189,9 @@ class StorageUnit:
             "journal_bytes": files * self._context.settings.journal_file_bytes,
         }
 
-    def plain(self) -> PlainRole | None:
-        """Return `role` if anything is plain just now."""
-        return None if self._plain is None else self._plain.now()
+    def active_handler(self) -> FastPathHandler | None:
+        """Return `fast_handler` if anything is plain just now."""
+        return None if self._fast_path is None else self._fast_path.now()
 
     def commit_directly(
         self, descriptor: Callable[[str], int] | None, thread: DiskThread | None = None
@@ -202,8 +202,8 @@ class StorageUnit:
             descriptor: Opens a journal file for it; None: `begun` has what is to be carried out.
             thread: Writes and syncs; None: what is written counts as durable.
         """
-        if self._plain is not None:
-            self._plain.commit_directly(descriptor, thread)
+        if self._fast_path is not None:
+            self._fast_path.commit_directly(descriptor, thread)
 
     def wait_for_rules(self, *, waits: bool) -> None:
         """Take only what a leader begins an epoch with, or all again: rule `rules-come-first`."""
@@ -213,12 +213,12 @@ class StorageUnit:
         }
 
     def begun(self) -> tuple[DiskOperation, ...]:
-        """Return what carries out a commit that `plain` has begun; () if nobody is to."""
-        return () if self._plain is None else self._plain.begun()
+        """Return what carries out a commit that `active_handler` has begun; () if nobody is to."""
+        return () if self._fast_path is None else self._fast_path.begun()
 
-    def looked(self, now: float) -> list[Effect]:
-        """Wake who waits for what `plain` has stored and could not tell by itself."""
-        if self._plain is None or not self._plain.has_fresh:
+    def after_fast_path(self, now: float) -> list[Effect]:
+        """Wake who waits for what `active_handler` has stored and could not tell by itself."""
+        if self._fast_path is None or not self._fast_path.has_fresh:
             return []
         self._begin()
         return self._finish([], now)
@@ -247,7 +247,7 @@ class StorageUnit:
         """Do what waits for a commit; to be called after each one."""
         if self.resting and self._store.journal.commits_done != self._commits_at_rest:
             self._neighbours.rest(False)
-        if self._plain is None and not self._notices.confirmations.waiting:
+        if self._fast_path is None and not self._notices.confirmations.waiting:
             # Always so where units forward only what they hold.
             return []
         self._begin()
@@ -291,8 +291,8 @@ class StorageUnit:
 
     def _begin(self) -> None:
         """Note what has happened since the last event."""
-        if self._plain is not None:
-            self._plain.catch_up()
+        if self._fast_path is not None:
+            self._fast_path.catch_up()
         self._store.settle()
 
     def _finish(self, effects: list[Effect], now: float) -> list[Effect]:
@@ -432,7 +432,7 @@ def _trim_mark_in(order: ControlRequest) -> Offset:
 # the handlers' own books want to know.
 
 
-class PlainCase:
+class UnitFastPath:
     """Decides what is plain, anew after each event that a handler has taken."""
 
     def __init__(
@@ -461,7 +461,7 @@ class PlainCase:
             context.settings,
             session,
         )
-        self.role = self._unit.role
+        self.fast_handler = self._unit.handler
         """What does the plain case; it may hold back answers until their commit."""
         self._commits = False
         self._descriptor: Callable[[str], int] | None = None
@@ -470,13 +470,13 @@ class PlainCase:
         self._looked = False
         self._open = False
 
-    def now(self) -> PlainRole | None:
+    def now(self) -> FastPathHandler | None:
         """Return the role; None if nothing is plain now."""
         if not self._looked:
             self._looked = True
             self._open = self._look()
         # The last one is the reserve, and a spare comes and goes with no event of the unit's.
-        return self.role if self._open and self._spares else None
+        return self.fast_handler if self._open and self._spares else None
 
     def commit_directly(
         self, descriptor: Callable[[str], int] | None, thread: DiskThread | None
@@ -486,7 +486,7 @@ class PlainCase:
 
     def begun(self) -> tuple[DiskOperation, ...]:
         """Return what carries out a commit that the role has begun and left to others."""
-        left = self._unit.take_left()
+        left = self._unit.take_batch()
         if left is None:
             return ()
         serial, position, data = left
@@ -502,7 +502,7 @@ class PlainCase:
         """Note what was done without the handlers; to be called before each of them."""
         standing, store = self._context.standing, self._context.store
         self._looked = False
-        window_end, fresh, blocks = self._unit.take_done()
+        window_end, fresh, blocks = self._unit.take_changes()
         standing.window_end = max(standing.window_end, Offset(window_end))
         if fresh is not None:
             low, high = fresh
@@ -521,18 +521,18 @@ class PlainCase:
             or seat is None
             or seat.end is not None
         ):
-            self._unit.shut()
+            self._unit.close()
             return False
         # About what is newer no mark and no verdict says anything.
         lost = standing.lost[-1].end if standing.lost else Offset(0)
-        shown_from = max(seat.start, standing.trim_mark, lost)
+        readable_from = max(seat.start, standing.trim_mark, lost)
         # A unit that takes no entries, or has more to record with the next one, still answers.
         stores = not (standing.frozen or store.closed_due)
         self._unit.open(
             standing,
             seat,
-            start=max(shown_from, standing.closed_until) if stores else OFFSET_MAX,
-            shown_from=shown_from,
+            start=max(readable_from, standing.closed_until) if stores else OFFSET_MAX,
+            readable_from=readable_from,
             other_commit=store.other_commit,
         )
         self._share_file()

@@ -25,9 +25,9 @@ from corfu.ports import Effect, Send
 from corfu.types import JUNK_ID, OFFSET_MAX, Address, EntryId, Epoch, Offset, State
 
 from .context import Copies, UnitContext
-from .index import EntryName, HeldEntry, entry_digest
+from .index import EntryName, StoredEntry, entry_digest
 from .memory import Confirmation, Confirmations, ConfirmTo, EarlyNotices, TentativeEntry
-from .standing import Seat
+from .standing import ChainPosition
 
 
 class Writes:
@@ -40,9 +40,13 @@ class Writes:
     def write(self, message: Write | FanOutWrite, sender: Address, now: float) -> list[Effect]:
         """Handle a Write or a Spread: the head decides."""
         seat = self._admit(message, sender)
-        return self._write_at(message, seat, sender, now) if isinstance(seat, Seat) else seat
+        return (
+            self._write_at(message, seat, sender, now) if isinstance(seat, ChainPosition) else seat
+        )
 
-    def _admit(self, message: Write | FanOutWrite | Offer, sender: Address) -> Seat | list[Effect]:
+    def _admit(
+        self, message: Write | FanOutWrite | Offer, sender: Address
+    ) -> ChainPosition | list[Effect]:
         """Return the seat for what a client sends, or the refusal."""
         context = self._context
         refused = context.not_served(message, sender)
@@ -68,7 +72,7 @@ class Writes:
         return seat
 
     def _write_at(
-        self, message: Write | FanOutWrite, seat: Seat, sender: Address, now: float
+        self, message: Write | FanOutWrite, seat: ChainPosition, sender: Address, now: float
     ) -> list[Effect]:
         context, offset = self._context, message.offset
         store = context.store
@@ -113,7 +117,7 @@ class Writes:
         changed, and nothing said: the head tells what it is.
         """
         seat = self._admit(message, sender)
-        if not isinstance(seat, Seat):
+        if not isinstance(seat, ChainPosition):
             return seat
         context, offset = self._context, message.offset
         store = context.store
@@ -154,7 +158,7 @@ class Writes:
             return self.write(sent, message.client, now)
         return self.offer(sent, message.client, now)
 
-    def _take_offered(self, message: Offer, seat: Seat, client: Address) -> list[Effect]:
+    def _take_offered(self, message: Offer, seat: ChainPosition, client: Address) -> list[Effect]:
         """Store an entry that its client has sent: held, if the word from above came before it."""
         store, offset, entry_id = self._context.store, message.offset, message.entry_id
         digest = entry_digest(message.entry)
@@ -168,7 +172,7 @@ class Writes:
         return [_stored(message, seat, client)]
 
     def _pass_word_on(
-        self, message: FanOutWrite | Offer, seat: Seat, client: Address
+        self, message: FanOutWrite | Offer, seat: ChainPosition, client: Address
     ) -> list[Effect]:
         """Say that an entry held here is durable: to its client, and to the next unit.
 
@@ -205,7 +209,7 @@ class Writes:
         return self._forward_at(message, seat, sender, now)
 
     def _forward_at(
-        self, message: Forward, seat: Seat, sender: Address, now: float
+        self, message: Forward, seat: ChainPosition, sender: Address, now: float
     ) -> list[Effect]:
         context, offset, client = self._context, message.offset, message.client
         store = context.store
@@ -246,7 +250,7 @@ class Writes:
                 # Decided since the head sent it: for the client its fate is no longer told.
                 return context.already(message, client, JUNK_ID, state)
 
-    def _take_tentative(self, message: Forward, seat: Seat) -> list[Effect]:
+    def _take_tentative(self, message: Forward, seat: ChainPosition) -> list[Effect]:
         """Store an entry that a unit above may still lose; pass it on as such.
 
         Rule `tentative-hidden`: it shows nowhere and answers nobody before the notice has come.
@@ -266,7 +270,7 @@ class Writes:
         return [] if seat.next is None else [self._notices.forward_at_once(message, seat, client)]
 
     def _forward_again(
-        self, message: Forward, tentative: TentativeEntry, seat: Seat
+        self, message: Forward, tentative: TentativeEntry, seat: ChainPosition
     ) -> list[Effect]:
         """Take the Forward of what is tentative here: sent again, and perhaps certain by now."""
         context, offset, client = self._context, message.offset, message.client
@@ -282,7 +286,9 @@ class Writes:
             return effects if seat.next is None else [*effects, *_pass_on(message, seat, client)]
         return [] if seat.next is None else [self._notices.forward_at_once(message, seat, client)]
 
-    def _pass_fresh(self, message: Write | Forward, seat: Seat, client: Address) -> list[Effect]:
+    def _pass_fresh(
+        self, message: Write | Forward, seat: ChainPosition, client: Address
+    ) -> list[Effect]:
         """Pass on what was stored just now and is durable above, at once if that is wanted."""
         if seat.next is None or not self._context.settings.parallel_persist:
             return _pass_on(message, seat, client)
@@ -318,7 +324,7 @@ class Writes:
             to = message.client if isinstance(message, Forward) else sender
             return context.refuse(message, Reason.BUSY, to)
 
-        def then(_: Mapping[Offset, HeldEntry], later: float) -> list[Effect]:
+        def then(_: Mapping[Offset, StoredEntry], later: float) -> list[Effect]:
             match message:
                 case Forward():
                     return self.forward(message, sender, later)
@@ -338,7 +344,7 @@ def _same(name: EntryName, message: Forward | Offer) -> bool:
     return name.entry_id == message.entry_id and name.digest == entry_digest(message.entry)
 
 
-def _stored(message: FanOutWrite | Offer, seat: Seat, client: Address) -> Send:
+def _stored(message: FanOutWrite | Offer, seat: ChainPosition, client: Address) -> Send:
     """Tell a client that its entry is here.
 
     Rule `stored-is-durable`: ordered, so it leaves when exactly this entry is durable here.
@@ -348,7 +354,7 @@ def _stored(message: FanOutWrite | Offer, seat: Seat, client: Address) -> Send:
     return Send(client, stored)
 
 
-def _pass_on(message: Write | Forward, seat: Seat, client: Address) -> list[Effect]:
+def _pass_on(message: Write | Forward, seat: ChainPosition, client: Address) -> list[Effect]:
     """Send the entry to the next unit, or the answer to the client.
 
     Rule `request-keeps-epoch`: both carry the message's epoch and follow the seat of that epoch's
@@ -389,7 +395,9 @@ class Notices:
         self._context = context
         self._copies = copies
 
-    def forward_at_once(self, message: Write | Forward, seat: Seat, client: Address) -> Send:
+    def forward_at_once(
+        self, message: Write | Forward, seat: ChainPosition, client: Address
+    ) -> Send:
         """Return the Forward of an entry that is not known to be durable here and above."""
         assert seat.next is not None
         forward = Forward(
@@ -404,7 +412,7 @@ class Notices:
         # It says nothing that a crash could take back: the receiver counts on it for nothing.
         return Send(seat.next, forward, ordered=False)
 
-    def confirm_later(self, message: Write | Forward, seat: Seat) -> None:
+    def confirm_later(self, message: Write | Forward, seat: ChainPosition) -> None:
         """Tell the next unit when the entry stored just now, durable above, is durable here."""
         assert seat.next is not None
         commit = self._context.store.journal.commits_begun

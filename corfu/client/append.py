@@ -160,7 +160,7 @@ class Appender:
         """What was appended so far, and what is under way."""
         done = self._completed
         if self._fast_path is not None:
-            done = done.plus(*self._fast_path.client.tally())
+            done = done.plus(*self._fast_path.client.stats())
         return AppendStats(
             done=done,
             entries_in_flight=len(self._entries) + self._load.entries,
@@ -176,7 +176,7 @@ class Appender:
         The compiled path does not know how, only how to have the leader do it.
         """
         if not self._features.fan_out_pays or (
-            self._fast_path is not None and self._fast_path.client.carries
+            self._fast_path is not None and self._fast_path.client.relays
         ):
             return False
         return self.is_idle
@@ -279,7 +279,7 @@ class Appender:
         fast_path, self._fast_path = self._fast_path, None
         self._closing = True
         if fast_path is not None:
-            self._completed = self._completed.plus(*fast_path.client.tally())
+            self._completed = self._completed.plus(*fast_path.client.stats())
             fast_path.close()
             for future in fast_path.client.abandon():
                 if not future.done():
@@ -388,8 +388,8 @@ class Appender:
         if fast_path is not None:
             busy = self._queue or (self._settings.ordered and self._entries)
             fast_path.client.open = fast_path.known and not busy and not self._closing
-            fast_path.client.set_elsewhere(*self._active_load, bool(self._awaiting_token))
-            fast_path.client.saw(self._cluster.tail)
+            fast_path.client.set_python_load(*self._active_load, bool(self._awaiting_token))
+            fast_path.client.observe_tail(self._cluster.tail)
 
     @property
     def _active_load(self) -> tuple[int, int]:
@@ -452,11 +452,11 @@ class Appender:
         if self._fast_path is None:
             return
         if not self._features.fan_out_pays:
-            self._fast_path.client.stop_carrying()
+            self._fast_path.client.stop_relaying()
         elif self._features.can_relay:
             layout = self._cluster.layout
             chains = layout.open_segment.chains
-            self._fast_path.client.carry(layout.epoch, chains, self._features.max_rtt_s)
+            self._fast_path.client.start_relaying(layout.epoch, chains, self._features.max_rtt_s)
 
     def _on_fast_path_completed(self, offset: Offset, queued: bool) -> None:
         """Entries of the compiled path have their verdict, the last one at `offset`.

@@ -24,7 +24,7 @@ from corfu.layout import Layout
 from corfu.types import EntryId, Epoch, Offset, Position, RequestId, Token
 
 if TYPE_CHECKING:
-    from corfu.fastpath._native import Client, PlainRole, _Call
+    from corfu.fastpath._native import Client, FastPathHandler, _Call
 
 _WRITE_BYTES = 24
 """What a Write has beside its entry."""
@@ -43,7 +43,7 @@ _TIMER_SLACK_S = 0.0005
 class FastPathEndpoint(Endpoint, Protocol):
     """An endpoint that has the compiled path."""
 
-    def attach(self, role: PlainRole, after_poll: Callable[[], None]) -> None:
+    def attach(self, handler: FastPathHandler, after_poll: Callable[[], None]) -> None:
         """Let a role take what arrives and is plain; `after_poll` is called after each look."""
         ...
 
@@ -51,7 +51,7 @@ class FastPathEndpoint(Endpoint, Protocol):
         """Return the first of so many request ids in a row."""
         ...
 
-    def release(self, role: PlainRole) -> None:
+    def release(self, handler: FastPathHandler) -> None:
         """Let leave what a role holds back."""
         ...
 
@@ -189,18 +189,18 @@ class FastPathAppender:
                 link.window_bytes_max,
             ),
             self._session,
-            patience_s=settings.timeout_s,
+            timeout_s=settings.timeout_s,
             streams=directory.known,
             shapes=directory.shapes,
-            here=here,
+            in_loop=here,
             create_future=self._create_future,
             clock=compiled.endpoint.now,
             pump=self.pump,
             wake=self._wake,
-            otherwise=otherwise,
+            fallback=otherwise,
             failed=failed,
         )
-        self._role = self.client.role()
+        self._fast_handler = self.client.handler()
         self._loop: asyncio.AbstractEventLoop | None = None
         """That of the log, known once anything can be plain."""
         self._layouts: dict[int, Layout] = {}
@@ -210,7 +210,7 @@ class FastPathAppender:
         self._bursts = LongBursts()
         self.known = False
         """Whether so much is known of the cluster that something can be plain."""
-        compiled.endpoint.attach(self._role, self._after_poll)
+        compiled.endpoint.attach(self._fast_handler, self._after_poll)
         tokens.oldest_fast_path_request = self.client.oldest
 
     def accepts(self, bulk: EntrySize) -> bool:
@@ -249,7 +249,7 @@ class FastPathAppender:
         if not self.load.entries:
             self._layouts.clear()
         self._layouts[layout.epoch] = layout
-        self.known = self.client.look(layout.epoch, leader, segment.start, heads)
+        self.known = self.client.update_cluster(layout.epoch, leader, segment.start, heads)
         self._hand_over()
 
     def pump(self) -> None:
@@ -260,8 +260,8 @@ class FastPathAppender:
             first = self._endpoint.new_request(2 * _IDS)
             client.refill(self._new_ids(_IDS), first.sequence)
         if asked:
-            self._endpoint.release(self._role)
-        if client.stirs(self._timer_at):
+            self._endpoint.release(self._fast_handler)
+        if client.needs_attention(self._timer_at):
             self._service()
 
     def _create_future(self) -> asyncio.Future[Position]:
@@ -282,7 +282,7 @@ class FastPathAppender:
 
     def end(self) -> None:
         """Give up everything."""
-        self.client.end()
+        self.client.hand_over_all()
         self._hand_over()
 
     def close(self) -> None:
@@ -296,15 +296,15 @@ class FastPathAppender:
         return PendingLoad(*self.client.load())
 
     def _after_poll(self) -> None:
-        completed = self.client.tell()
+        completed = self.client.resolve_completed()
         if completed is not None:
             offset, p99_us, lost_permille, queued = completed
             self._cluster.saw(Offset(offset))
             self._cluster.learn_write_times(p99_us, lost_permille)
             if not self._cluster.latency_report_pending:
-                self._cluster.schedule_latency_report(lambda: self.client.usual_s)
+                self._cluster.schedule_latency_report(lambda: self.client.median_s)
             self._on_completed(Offset(offset), queued)
-        if self.client.stirs(self._timer_at):
+        if self.client.needs_attention(self._timer_at):
             self._service()
 
     def _service(self) -> None:
@@ -318,7 +318,7 @@ class FastPathAppender:
         if not given and not calls:
             return
         # How long to wait for the answers that it did not get.
-        self._tokens.statistics.usual_s = self.client.usual_s
+        self._tokens.statistics.usual_s = self.client.median_s
         handed_over = []
         for epoch, sequence, token, relayed, entries in given:
             granted = None
@@ -363,6 +363,6 @@ class FastPathAppender:
     def _tick(self) -> None:
         self._timer, self._timer_at = None, math.inf
         if self.client.tick(self._endpoint.now()):
-            self._endpoint.release(self._role)
+            self._endpoint.release(self._fast_handler)
         self._hand_over()
         self._arm()

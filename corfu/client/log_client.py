@@ -434,7 +434,7 @@ class LogClient(Log):
 
     async def drain(self) -> None:
         """See `Log`."""
-        if self._client is None or not self._client.takes_more():
+        if self._client is None or not self._client.accepts_more():
             await super().drain()
 
     async def append_entry(self, entry: bytes, *, timeout: float | None = None) -> Offset:

@@ -1,6 +1,6 @@
 """The seal: the one way in and out of an endpoint that has a key.
 
-`Sealer` does what every datagram needs, and has a compiled twin. What is unusual it only notes as
+`DatagramCipher` does what every datagram needs, and has a compiled twin. What is unusual it only notes as
 news, for `corfu.link.handshake`. The bytes are in docs/formats.md. After OSCORE (RFC 8613): derived
 keys, counters, a window against copies, and a greeting in place of a handshake.
 """
@@ -122,8 +122,8 @@ def _frames(plaintext: bytes) -> Iterator[tuple[int, bytes, bytes]]:
         yield kind, name, plaintext[at : (at := at + HEADER_BYTES + length)]
 
 
-class Sealer:
-    """Seals what leaves and opens what arrives, once `hold` or `serve` has given it keys."""
+class DatagramCipher:
+    """Seals what leaves and opens what arrives, once `set_client_key` or `set_server_keys` has given it keys."""
 
     def __init__(self, roles: bytes, answers: bytes, entropy: Callable[[int], bytes]) -> None:
         """Make one without keys.
@@ -133,7 +133,7 @@ class Sealer:
             answers: For each kind 1 if it answers a request.
             entropy: Gives sessions, salts and secrets.
         """
-        self.has_news = False
+        self.has_events = False
         self._roles, self._answers, self._entropy = roles, answers, entropy
         self._name = self._key = b""
         self._cluster_keys: dict[bytes, ClusterKey] = {}
@@ -156,11 +156,11 @@ class Sealer:
 
     # What the guard says and asks.
 
-    def hold(self, name: bytes, key: bytes) -> None:
+    def set_client_key(self, name: bytes, key: bytes) -> None:
         """Be a program with this key."""
         self._name, self._key = name, key
 
-    def serve(
+    def set_server_keys(
         self, cluster: bytes, secrets: list[bytes], revoked: list[bytes], required: bool
     ) -> None:
         """Be a server with these cluster keys. `revoked`: key names, and ids of cluster keys."""
@@ -168,7 +168,7 @@ class Sealer:
         self._cluster_keys = {key.id: key for key in keys}
         self._revoked, self._required = frozenset(revoked), required
         self._routes = {
-            to: way for to, way in self._routes.items() if self.counts(way.session_id[:9])
+            to: way for to, way in self._routes.items() if self.is_valid_key(way.session_id[:9])
         }
         for session in self._sessions.values():
             # Its key is checked again with its next datagram.
@@ -178,22 +178,22 @@ class Sealer:
         """Seal nothing from now on: this is a forked child."""
         self._closed = True
 
-    def knows(self, name: bytes) -> bool:
+    def knows_key(self, name: bytes) -> bool:
         """Tell whether these 9 bytes name a key that can be computed here."""
         if self._name:
             return name == self._name
         return name[:4] in self._cluster_keys and 0 < name[4] <= _SERVER
 
-    def counts(self, name: bytes) -> bool:
+    def is_valid_key(self, name: bytes) -> bool:
         """Tell whether a key is known and not revoked."""
-        return self.knows(name) and name not in self._revoked and name[:4] not in self._revoked
+        return self.knows_key(name) and name not in self._revoked and name[:4] not in self._revoked
 
-    def pass_for(self, peer: Address, now: float) -> int:
+    def cookie_for(self, peer: Address, now: float) -> int:
         """Return the pass that this process gives to an address."""
         self._rotate_if_due(now)
         return self._cookie(peer, self._newest)
 
-    def set_way(self, to: Address, name: bytes, cookie: int, asked_at: float) -> None:
+    def set_route(self, to: Address, name: bytes, cookie: int, asked_at: float) -> None:
         """Speak to a server under this key, with the pass that it gave when it was asked."""
         way = self._routes.get(to)
         if way is None or way.session_id[:9] != name:
@@ -206,7 +206,7 @@ class Sealer:
         evict_for(self._routes, to)
         self._routes[to] = way
 
-    def way(self, to: Address) -> tuple[bytes, int]:
+    def route(self, to: Address) -> tuple[bytes, int]:
         """Return the session with a server and its pass; (b"", 0) if there is none."""
         way = self._routes.get(to)
         return (b"", 0) if way is None else (way.session_id[9:], way.cookie)
@@ -216,29 +216,29 @@ class Sealer:
         if to in self._routes:
             self._routes[to].counter = SESSION_DATAGRAMS
 
-    def forget_way(self, to: Address | None) -> None:
+    def forget_route(self, to: Address | None) -> None:
         """Forget the session with a server and its pass; None: those of all."""
         if to is None:
             self._routes.clear()
         else:
             self._routes.pop(to, None)
 
-    def take_news(self) -> list[CipherEvent]:
+    def take_events(self) -> list[CipherEvent]:
         """Return and forget what was unusual."""
-        events, self._events, self.has_news = self._events, [], False
+        events, self._events, self.has_events = self._events, [], False
         return events
 
     def drops(self) -> dict[str, int]:
         """Return how many datagrams or frames were dropped, by reason."""
         return dict(self._drops)
 
-    def heard(self) -> list[tuple[bytes, Address, float]]:
+    def last_seen(self) -> list[tuple[bytes, Address, float]]:
         """Return which key (b"": none) was last heard from where and when, to about a second."""
         return [(name, sender, at) for (name, sender), at in self._last_seen.items()]
 
     # The way out.
 
-    def seal(
+    def encrypt(
         self, datagrams: Iterable[tuple[bytes, Address]], now: float
     ) -> list[tuple[bytes, Address]]:
         """Return what may leave of these datagrams of frames, each under the key that is due."""
@@ -253,7 +253,7 @@ class Sealer:
                 ((b"", datagram),) if self._name else self._split_by_key(datagram)
             ):
                 if name:
-                    if self._revoked and not self.counts(name):
+                    if self._revoked and not self.is_valid_key(name):
                         self._drop("revoked")
                         continue
                     way = self._reply_sessions.get(name) or self._cache_session(
@@ -273,9 +273,9 @@ class Sealer:
                 outgoing.append((self._encrypt(way, salt, plaintext), to))
         return outgoing
 
-    def seal_note(self, name: bytes, cookie: int, control: bytes) -> bytes | None:
+    def encrypt_control(self, name: bytes, cookie: int, control: bytes) -> bytes | None:
         """Return a note under a key, revoked or not; None if that is unknown, or after `close`."""
-        if self._closed or not self.knows(name):
+        if self._closed or not self.knows_key(name):
             return None
         way = self._control_sessions.get(name) or self._cache_session(
             self._control_sessions, CONTROL, name
@@ -341,7 +341,7 @@ class Sealer:
 
     # The way in.
 
-    def open(self, data: bytes, sender: Address, now: float) -> list[bytes]:
+    def decrypt(self, data: bytes, sender: Address, now: float) -> list[bytes]:
         """Return the frames that count, for each of the datagrams that the kernel has joined."""
         if now >= self._rotate_at:
             self._rotate_if_due(now)
@@ -384,9 +384,9 @@ class Sealer:
         name = session_id[:9]
         session = self._sessions.get(session_id)
         unchanged = session is not None and session.cookie == cookie and session.sender == sender
-        if not (unchanged or (self.counts(name) and self._is_valid_cookie(sender, cookie))):
+        if not (unchanged or (self.is_valid_key(name) and self._is_valid_cookie(sender, cookie))):
             if self._decrypt(self._try_key(TO_SERVER, session_id, False, now), datagram):
-                self._drop("pass" if self.counts(name) else "revoked")
+                self._drop("pass" if self.is_valid_key(name) else "revoked")
                 self._emit(WRONG_COOKIE, sender, name, session_id[9:])
             return b""
         if session is None and (session := self._previous_sessions.get(session_id)) is None:
@@ -458,7 +458,7 @@ class Sealer:
         self, direction: int, session_id: bytes, has_cookie: bool, now: float
     ) -> AESGCM | None:
         """Derive the key of an unknown session, unless too many were tried lately."""
-        if not self.knows(session_id[:9]):
+        if not self.knows_key(session_id[:9]):
             self._drop("key")
             return None
         if now >= self._tries_at:
@@ -515,7 +515,7 @@ class Sealer:
         for kind, requester, frame in _frames(data):
             if self._roles[kind] < _SERVER:
                 # Cores believe the key name in a program's request.
-                if kind < LINK_KINDS_MIN and self.knows(requester):
+                if kind < LINK_KINDS_MIN and self.knows_key(requester):
                     self._drop("name")
                     continue
                 if frame[20:28] != NO_CLUSTER:
@@ -556,7 +556,7 @@ class Sealer:
     def _emit(self, event: int, peer: Address, name: bytes, data: bytes) -> None:
         if len(self._events) < EVENTS_MAX:
             self._events.append((event, peer, name, data))
-            self.has_news = True
+            self.has_events = True
 
     def _drop(self, reason: str) -> None:
         self._drops[reason] = self._drops.get(reason, 0) + 1

@@ -22,7 +22,7 @@ from corfu.errors import AccessError
 from corfu.keys import AccessKey, KeyName, Role, cluster_key_of, role_of
 from corfu.link import cipher
 from corfu.link.access import Denial, DenialReason, KeyPolicy, denial, role_needed, role_text
-from corfu.link.cipher import Sealer, evict_for
+from corfu.link.cipher import DatagramCipher, evict_for
 from corfu.link.transfer import (
     FRAGMENT_ACK,
     FRAGMENT_PROBE,
@@ -110,17 +110,17 @@ def _address_digest(address: Address) -> bytes:
 
 
 class Handshaker:
-    """Stands between a link and its socket. What arrives goes to `sealer.open` directly."""
+    """Stands between a link and its socket. What arrives goes to `datagram_cipher.decrypt` directly."""
 
     def __init__(
         self,
         key: AccessKey | KeyPolicy,
         link: Link,
         entropy: Callable[[int], bytes],
-        sealer: type[Sealer] = Sealer,
+        datagram_cipher: type[DatagramCipher] = DatagramCipher,
     ) -> None:
         """Make one for a program's key, or a server's policy. Denials go to `link.denials`."""
-        self.sealer = sealer(ROLE_BY_KIND, ANSWER_BY_KIND, entropy)
+        self.cipher = datagram_cipher(ROLE_BY_KIND, ANSWER_BY_KIND, entropy)
         self.policy: KeyPolicy | None = None
         """None in a program."""
         self.on_cookie_issued: Callable[[Address, float], None] | None = None
@@ -138,7 +138,7 @@ class Handshaker:
         link.tell_askers(self._key_of_request)
         if isinstance(key, AccessKey):
             self._names = [key.name]
-            self.sealer.hold(key.name, key.secret)
+            self.cipher.set_client_key(key.name, key.secret)
         else:
             self.set_policy(key)
 
@@ -147,12 +147,14 @@ class Handshaker:
         before, self.policy = self.policy, policy
         keys = policy.cluster_keys
         secrets = [key.secret for key in keys]
-        self.sealer.serve(keys[0].cluster, secrets, sorted(policy.revoked), policy.required)
+        self.cipher.set_server_keys(
+            keys[0].cluster, secrets, sorted(policy.revoked), policy.required
+        )
         self._names = policy.outgoing_keys
         if before is not None and (
             before.outgoing_keys[:1] != self._names[:1] or before.required > policy.required
         ):
-            self.sealer.forget_way(None)
+            self.cipher.forget_route(None)
             self._handshakes.clear()
 
     def set_address(self, own: Address) -> None:
@@ -161,25 +163,25 @@ class Handshaker:
 
     def heard(self) -> list[tuple[bytes, Address, float]]:
         """Return which key (b"": none) was last heard from where and when; servers, too."""
-        return self.sealer.heard()
+        return self.cipher.last_seen()
 
     def outgoing(
         self, datagrams: list[tuple[bytes, Address]], now: float
     ) -> list[tuple[bytes, Address]]:
         """Return what leaves now: of these datagrams, of those that waited, and its own."""
-        sealer = self.sealer
-        if sealer.has_news:
+        datagram_cipher = self.cipher
+        if datagram_cipher.has_events:
             self._handle_events(now)
         if datagrams:
-            self._outgoing += sealer.seal(datagrams, now)
-        while sealer.has_news:
+            self._outgoing += datagram_cipher.encrypt(datagrams, now)
+        while datagram_cipher.has_events:
             self._handle_events(now)
         outgoing_now, self._outgoing = self._outgoing, []
         return outgoing_now
 
     def unanswered(self, to: Address, now: float) -> None:
         """Begin anew with a server that let a request expire: it may have lost the key."""
-        if self.sealer.way(to)[0] and self._end_session(to, now):
+        if self.cipher.route(to)[0] and self._end_session(to, now):
             self._send_hello(to, now)
             self._send_plaintext_probe(to, now)
 
@@ -208,13 +210,13 @@ class Handshaker:
 
     def _key_of_request(self, request: RequestId) -> KeyName | None:
         name = KeyName(request.client[:9])
-        return name if self.sealer.knows(name) else None
+        return name if self.cipher.knows_key(name) else None
 
     # News.
 
     def _handle_events(self, now: float) -> None:
         # A burst brings the same news for each of its datagrams.
-        for event, peer, name, data in dict.fromkeys(self.sealer.take_news()):
+        for event, peer, name, data in dict.fromkeys(self.cipher.take_events()):
             match event:
                 case cipher.NO_COOKIE:
                     self._hold(peer, data, now)
@@ -264,9 +266,9 @@ class Handshaker:
             ):
                 handshake.diagnose_at, handshake.asked_at = now, now
                 self._deny(denial(peer, DenialReason(number), name))
-        elif subject[:8] == self.sealer.way(peer)[0]:
+        elif subject[:8] == self.cipher.route(peer)[0]:
             if control_type == ControlType.HELLO_AGAIN:
-                self.sealer.forget_way(peer)
+                self.cipher.forget_route(peer)
                 self._send_hello(peer, now)
             elif control_type == ControlType.REPLAYED:
                 self._end_session(peer, now)
@@ -291,8 +293,8 @@ class Handshaker:
     ) -> None:
         """Let a note leave. It needs no pass, but with one it gets through a flood."""
         if cookie is None:
-            cookie = self.sealer.way(to)[1]
-        datagram = self.sealer.seal_note(
+            cookie = self.cipher.route(to)[1]
+        datagram = self.cipher.encrypt_control(
             name, cookie, CONTROL_BODY.pack(control_type, subject, number)
         )
         if datagram is not None:
@@ -350,7 +352,7 @@ class Handshaker:
     def _issue_cookie(self, to: Address, now: float) -> int:
         if self.on_cookie_issued is not None:
             self.on_cookie_issued(to, now)
-        return self.sealer.pass_for(to, now)
+        return self.cipher.cookie_for(to, now)
 
     def _pending_handshake(self, peer: Address, nonce: bytes, now: float) -> _Handshake | None:
         """Return the greeting that an answer with this nonce is for, unless it is too late."""
@@ -381,13 +383,13 @@ class Handshaker:
         if misdirected and self._own_digest not in (None, seen_as):
             return True
         # This much can be told without knowing any own address. A server may greet itself.
-        return seen_as == _address_digest(peer) and cookie != self.sealer.pass_for(peer, now)
+        return seen_as == _address_digest(peer) and cookie != self.cipher.cookie_for(peer, now)
 
     def _complete_handshake(self, peer: Address, name: KeyName, cookie: int, now: float) -> None:
-        self.sealer.set_way(peer, name, cookie, self._handshakes.pop(peer).drawn_at)
+        self.cipher.set_route(peer, name, cookie, self._handshakes.pop(peer).drawn_at)
         waiting = self._waiting.pop(peer, None)
         if waiting is not None and now < waiting.since + WAIT_S:
-            self._outgoing += self.sealer.seal([(each, peer) for each in waiting.datagrams], now)
+            self._outgoing += self.cipher.encrypt([(each, peer) for each in waiting.datagrams], now)
 
     def _hold(self, to: Address, datagram: bytes, now: float) -> None:
         self._waiting = {at: w for at, w in self._waiting.items() if now < w.since + WAIT_S}
@@ -405,7 +407,7 @@ class Handshaker:
             return False
         evict_for(self._ended_at, peer)
         self._ended_at[peer] = now
-        self.sealer.end_session(peer)
+        self.cipher.end_session(peer)
         return True
 
     # Refusals.
@@ -414,7 +416,7 @@ class Handshaker:
         assert self.policy is not None
         if cluster_key_of(name) in self.policy.revoked:
             return DenialReason.OLD_CLUSTER_KEY
-        if not self.sealer.knows(name):
+        if not self.cipher.knows_key(name):
             return DenialReason.UNKNOWN_CLUSTER_KEY
         return DenialReason.REVOKED if name in self.policy.revoked else None
 
@@ -458,7 +460,7 @@ class Handshaker:
     def _deny(self, denied: Denial) -> None:
         if self.policy is None:
             # So each later request greets, and hears the reason, too.
-            self.sealer.forget_way(denied.server)
+            self.cipher.forget_route(denied.server)
             self._waiting.pop(denied.server, None)
         self._link.denials.append(denied)
 

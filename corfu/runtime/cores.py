@@ -11,7 +11,7 @@ from corfu.runtime.committer import CommitLog
 from corfu.types import Address
 
 if TYPE_CHECKING:
-    from corfu.fastpath._native import PlainRole
+    from corfu.fastpath._native import FastPathHandler
 
 
 class Core(Protocol):
@@ -64,24 +64,24 @@ class CountingCore(Core, Protocol):
 
 
 @runtime_checkable
-class PlainCore(Core, Protocol):
+class FastPathCore(Core, Protocol):
     """A core of which the compiled path does the plain case."""
 
-    def plain(self) -> PlainRole | None:
+    def active_handler(self) -> FastPathHandler | None:
         """Return what may be done without it just now; None: nothing."""
         ...
 
 
 @runtime_checkable
-class WatchedCore(PlainCore, Protocol):
+class WatchedCore(FastPathCore, Protocol):
     """A core whose role appends to its journal and changes what its handlers look at."""
 
     @property
-    def role(self) -> PlainRole | None:
+    def fast_handler(self) -> FastPathHandler | None:
         """What may hold back answers until their commit, also when nothing is plain any more."""
         ...
 
-    def looked(self, now: float) -> list[Effect]:
+    def after_fast_path(self, now: float) -> list[Effect]:
         """Do what follows from what the role has done."""
         ...
 

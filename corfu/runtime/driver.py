@@ -52,15 +52,15 @@ from corfu.runtime.cores import (
     CommittedCore,
     Core,
     CountingCore,
+    FastPathCore,
     FetchingCore,
-    PlainCore,
     WatchedCore,
 )
 from corfu.runtime.udp import DirectDatagrams, LookUp, family_of, system_look_up
 from corfu.types import Address, RequestId
 
 if TYPE_CHECKING:
-    from corfu.fastpath._native import DiskThread, Endpoint, PlainRole
+    from corfu.fastpath._native import DiskThread, Endpoint, FastPathHandler
     from corfu.link.handshake import Handshaker
     from corfu.runtime.socket_filter import SocketFilter
 
@@ -126,7 +126,7 @@ class Driver:
         worker: DiskWorker | None,
         loop: asyncio.AbstractEventLoop,
         on_fatal: Callable[[Exception], None] | None = None,
-        lane: Endpoint | None = None,
+        fast_path: Endpoint | None = None,
         disk_thread: DiskThread | None = None,
         look_up: LookUp | None = None,
         log: Callable[[str], None] | None = None,
@@ -144,7 +144,7 @@ class Driver:
             loop: Where everything runs; its `time()` is the clock.
             on_fatal: Called, once and after `stop()`, with what the core or the link raised.
                 None: it is raised out of the loop's callback.
-            lane: The compiled way in and out, for all that arrives; None: the link's alone.
+            fast_path: The compiled way in and out, for all that arrives; None: the link's alone.
             disk_thread: Carries out the commits that the core's role begins; the caller closes it.
             look_up: Looks up the names of hosts; None: the system does.
             log: Takes a line for an operator; None: nobody looks after this process.
@@ -171,12 +171,12 @@ class Driver:
         """Returns the loop's time in seconds."""
         self.new_request = link.new_request
         """Returns a request id never used before, by this process or any other."""
-        self._lane = lane
-        if lane is not None and isinstance(core, PlainCore):
-            lane.plain = core.plain
-            link.watch_proofs(lane.proven)
-        if lane is not None and guard is not None:
-            lane.seal, lane.on_news = guard.sealer, self._wake
+        self._fast_path = fast_path
+        if fast_path is not None and isinstance(core, FastPathCore):
+            fast_path.handler = core.active_handler
+            link.watch_proofs(fast_path.proven)
+        if fast_path is not None and guard is not None:
+            fast_path.cipher, fast_path.on_events = guard.cipher, self._wake
         # Until the link has learned its cluster nothing is plain.
         self._strange = link.cluster is None
         self._core = core
@@ -196,7 +196,7 @@ class Driver:
                 durable=None if self._committed is None else self._durable,
                 flush=self._flush,
                 guarded=self._guarded,
-                begun=None if lane is None or self._watched is None else self._begun,
+                begun=None if fast_path is None or self._watched is None else self._begun,
             )
         self._datagrams = datagrams
         self._disk_thread = disk_thread
@@ -227,11 +227,11 @@ class Driver:
         """Return what the link has counted, and with it the compiled path."""
         counted = self.link.counters
         if self.guard is not None:
-            drops = {f"seal_{why}": count for why, count in self.guard.sealer.drops().items()}
+            drops = {f"seal_{why}": count for why, count in self.guard.cipher.drops().items()}
             counted = structs.replace(counted, drops=counted.drops + Counter(drops))
-        if self._lane is None:
+        if self._fast_path is None:
             return counted
-        datagrams_in, bytes_in, frames_in, messages_in, lost, *sent = self._lane.counts()
+        datagrams_in, bytes_in, frames_in, messages_in, lost, *sent = self._fast_path.counts()
         return structs.replace(
             counted,
             # All that arrives passes there; the link has only seen what was left to it.
@@ -257,15 +257,15 @@ class Driver:
         """Listen, and do what the core and its journal want done."""
         assert not self._started
         self._started = True
-        if self._lane is None:
+        if self._fast_path is None:
             self._datagrams.listen(self._received)
         elif isinstance(self._datagrams, DirectDatagrams):
-            self._datagrams.feed(self._lane, self._take_rest, self._arrivals_done, self._fail)
+            self._datagrams.feed(self._fast_path, self._take_rest, self._arrivals_done, self._fail)
             self._send_waiting = self._datagrams.leaving()
-            role = None if self._watched is None else self._watched.role
-            if self._disk_thread is not None and role is not None:
+            handler = None if self._watched is None else self._watched.fast_handler
+            if self._disk_thread is not None and handler is not None:
                 self._datagrams.watch_commits(
-                    role, self._disk_thread, self._committed_directly, self._fail
+                    handler, self._disk_thread, self._committed_directly, self._fail
                 )
         else:
             self._datagrams.listen(self._offered)
@@ -287,8 +287,8 @@ class Driver:
             return
         assert self._drained is None
         self._drained = self._loop.create_future()
-        if self._lane is not None:
-            self._lane.plain = None
+        if self._fast_path is not None:
+            self._fast_path.handler = None
         if self._committer is not None:
             self._committer.finish()
         self._wake()
@@ -330,20 +330,20 @@ class Driver:
                 if not roused.done():
                     roused.set_result(None)
 
-    def attach(self, role: PlainRole, looked: Callable[[], None]) -> None:
+    def attach(self, handler: FastPathHandler, on_processed: Callable[[], None]) -> None:
         """Let a role take what arrives and is plain, for an endpoint without a core.
 
-        `looked` is called after each look at what has arrived, before anything leaves.
+        `on_processed` is called after each look at what has arrived, before anything leaves.
         """
-        assert self._lane is not None
-        self._lane.plain = role
-        self._after_arrivals = looked
+        assert self._fast_path is not None
+        self._fast_path.handler = handler
+        self._after_arrivals = on_processed
 
-    def release(self, role: PlainRole) -> None:
+    def release(self, handler: FastPathHandler) -> None:
         """Let leave, at once, what a role holds back."""
         if not self._stopped:
-            assert self._lane is not None
-            self._lane.release(role, self._loop.time())
+            assert self._fast_path is not None
+            self._fast_path.release(handler, self._loop.time())
             self._send_waiting()
 
     def place(self, to: Address) -> Address | None:
@@ -488,22 +488,22 @@ class Driver:
     def _durable(self) -> None:
         assert self._committed is not None
         now = self._loop.time()
-        if self._lane is not None and self._watched is not None:
-            role = self._watched.role
-            if role is not None:
-                self._lane.release(role, now)
+        if self._fast_path is not None and self._watched is not None:
+            handler = self._watched.fast_handler
+            if handler is not None:
+                self._fast_path.release(handler, now)
         effects = self._committed.durable(now)
         if effects:
             self.run(effects)
 
     def _begun(self) -> tuple[DiskOperation, ...]:
         """Let the role begin a commit, if it may; return what it leaves to the worker."""
-        watched, lane = self._watched, self._lane
+        watched, fast_path = self._watched, self._fast_path
         assert watched is not None
-        assert lane is not None
-        role = None if self._drained is not None else watched.plain()
-        if role is not None:
-            lane.commit(role, self._loop.time())
+        assert fast_path is not None
+        handler = None if self._drained is not None else watched.active_handler()
+        if handler is not None:
+            fast_path.commit(handler, self._loop.time())
         return watched.begun()
 
     def _committed_directly(self) -> None:
@@ -515,8 +515,8 @@ class Driver:
         at = self._names.numeric.get(send.to) or self.place(send.to)
         # Else it is lost, as a datagram may be: who sent it sends it again.
         if at is not None:
-            lane, now = self._lane if send.burst else None, self._loop.time()
-            if lane is not None and lane.answer(at, encode(send.message), now):
+            fast_path, now = self._fast_path if send.burst else None, self._loop.time()
+            if fast_path is not None and fast_path.send_reply(at, encode(send.message), now):
                 self._send_waiting()
             else:
                 self.link.send(at, send.message, now)
@@ -540,10 +540,10 @@ class Driver:
             now = self._loop.time()
             if self.guard is None:
                 self._take(datagram, sender, now)
-            elif opened := self.guard.sealer.open(datagram, sender, now):
+            elif opened := self.guard.cipher.decrypt(datagram, sender, now):
                 for frames in opened:
                     self._take(frames, sender, now)
-            elif not self.guard.sealer.has_news:
+            elif not self.guard.cipher.has_events:
                 if self._filter is not None:
                     self._filter.look(now)
                 return
@@ -552,12 +552,12 @@ class Driver:
             self._fail(error)
 
     def _offered(self, datagram: bytes, sender: Address) -> None:
-        """Do what `Readable` does, for datagrams that come one by one."""
-        lane = self._lane
-        assert lane is not None
-        lane.arrived(datagram, sender)
+        """Do what `ReadCallback` does, for datagrams that come one by one."""
+        fast_path = self._fast_path
+        assert fast_path is not None
+        fast_path.receive(datagram, sender)
         try:
-            more = lane.turn(self._loop.time(), self._take_rest)
+            more = fast_path.process(self._loop.time(), self._take_rest)
             if more is not None:
                 self._send_waiting()
             if more:
@@ -577,8 +577,8 @@ class Driver:
             self._has_more = True
             self._take(rest, sender, now)
             if self._strange and self.link.cluster is not None:
-                assert self._lane is not None
-                self._lane.cluster = self.link.cluster
+                assert self._fast_path is not None
+                self._fast_path.cluster = self.link.cluster
                 self._strange = False
         return not self._stopped
 
@@ -625,14 +625,14 @@ class Driver:
             # At once, not at the end of the turn: nothing more is there to leave with it.
             self._has_more = False
             self._flush()
-        elif self._has_more or self.link.denials or (self.guard and self.guard.sealer.has_news):
+        elif self._has_more or self.link.denials or (self.guard and self.guard.cipher.has_events):
             # Those who were answered now have their turn, and may have more to send.
             self._has_more = False
             self._wake()
 
     def _tell_core(self) -> None:
         assert self._watched is not None
-        effects = self._watched.looked(self._loop.time())
+        effects = self._watched.after_fast_path(self._loop.time())
         if effects:
             self.run(effects)
 
@@ -662,7 +662,7 @@ class Driver:
 
     def _answer_or_admit(self, core: Core, message: Message, sender: Address, now: float) -> None:
         if type(message) is GetServer:
-            answer = ServerIs(message.request, compiled=self._lane is not None)
+            answer = ServerIs(message.request, compiled=self._fast_path is not None)
             self.link.send(sender, answer, now)
         elif type(message) is GetCounts:
             since_ms = round((now - self._started_at) * 1000)
@@ -679,7 +679,7 @@ class Driver:
         counted |= {f"dropped_{reason}": count for reason, count in sorted(drops.items())}
         counted["sends_dropped"] = self.sends_dropped
         counted[f"version_{self._version}"] = 1
-        counted["compiled"] = int(self._lane is not None)
+        counted["compiled"] = int(self._fast_path is not None)
         if self._core is not None and self._core.journal is not None:
             counted["commits"] = self._core.journal.commits_done
             counted["commit_us"] = self._commit_us()
@@ -764,7 +764,7 @@ class Driver:
         ):
             self._drained.set_result(None)
         datagrams = self.link.outgoing()
-        if self._lane is not None:
+        if self._fast_path is not None:
             self._send_out(datagrams)
         else:
             if self.guard is not None:
@@ -781,16 +781,16 @@ class Driver:
 
     def _send_out(self, datagrams: list[tuple[bytes, Address]]) -> None:
         """Send what the compiled path has to send, then these."""
-        assert self._lane is not None
+        assert self._fast_path is not None
         # A direct socket takes the former by itself.
         direct = isinstance(self._datagrams, DirectDatagrams)
         if not direct:
-            datagrams = self._lane.outgoing() + datagrams
+            datagrams = self._fast_path.outgoing() + datagrams
         if self.guard is not None:
             datagrams = self.guard.outgoing(datagrams, self._loop.time())
         if datagrams or direct:
             self._datagrams.send(datagrams)
-        if self.guard is not None and self.guard.sealer.has_news:
+        if self.guard is not None and self.guard.cipher.has_events:
             # Of what the direct socket has just sealed.
             self._send_out([])
 

@@ -42,7 +42,7 @@ _guards: weakref.WeakSet[Handshaker] = weakref.WeakSet()
 def _forked() -> None:
     """A child would seal with the sessions and counters of its parent."""
     for guard in _guards:
-        guard.sealer.close()
+        guard.cipher.close()
 
 
 os.register_at_fork(after_in_child=_forked)
@@ -100,7 +100,7 @@ def open_endpoint(
         worker=worker,
         loop=loop,
         on_fatal=on_fatal,
-        lane=lane_of(native, cluster, settings),
+        fast_path=fast_path_endpoint(native, cluster, settings),
         disk_thread=disk_thread,
         look_up=look_up,
         log=log,
@@ -119,10 +119,12 @@ def _guard_of(
     native: ModuleType | None,
 ) -> Handshaker:
     # Here: only those who use keys load the cipher.
-    from corfu.link.cipher import Sealer
+    from corfu.link.cipher import DatagramCipher
     from corfu.link.handshake import Handshaker
 
-    guard = Handshaker(key, link, entropy, Sealer if native is None else native.Sealer)
+    guard = Handshaker(
+        key, link, entropy, DatagramCipher if native is None else native.DatagramCipher
+    )
     _guards.add(guard)
     return guard
 
@@ -135,12 +137,12 @@ def _filter_of(
         return None
     from corfu.runtime.socket_filter import SocketFilter
 
-    attached = SocketFilter(datagrams.own, guard.policy, guard.sealer.drops, log)
+    attached = SocketFilter(datagrams.own, guard.policy, guard.cipher.drops, log)
     guard.on_cookie_issued = attached.on_cookie_issued
     return attached
 
 
-def lane_of(
+def fast_path_endpoint(
     native: ModuleType | None, cluster: ClusterId | None, settings: LinkSettings
 ) -> Endpoint | None:
     """Return the compiled way in and out of an endpoint; None: there is none."""

@@ -31,7 +31,7 @@ from corfu.runtime.event_loop import background_task
 from corfu.types import Address
 
 if TYPE_CHECKING:
-    from corfu.fastpath._native import DiskThread, Endpoint, Left, PlainRole
+    from corfu.fastpath._native import DiskThread, Endpoint, Fallback, FastPathHandler
 
 # Datagrams that may leave in one system call: runs of equal length to one address.
 #
@@ -360,56 +360,56 @@ class DirectDatagrams:
     def feed(
         self,
         endpoint: Endpoint,
-        left: Left,
-        looked: Callable[[], None],
+        fallback: Fallback,
+        on_processed: Callable[[], None],
         failed: Callable[[Exception], None],
     ) -> None:
         """Hand what arrives to an endpoint, from now on.
 
         Args:
             endpoint: Does what is plain.
-            left: Takes the rest and returns whether to go on; see `Endpoint.turn`.
-            looked: Called if there is more to do than to let answers leave.
+            fallback: Takes the rest and returns whether to go on; see `Endpoint.process`.
+            on_processed: Called if there is more to do than to let answers leave.
             failed: Called with what any of these raised.
         """
         self._endpoint = endpoint
         endpoint.clock = self._loop.time
-        readable = self._native.Readable(
-            self._socket, endpoint, self._loop.time, left, looked, failed
+        readable = self._native.ReadCallback(
+            self._socket, endpoint, self._loop.time, fallback, on_processed, failed
         )
         self._loop.add_reader(self.own, readable)
 
     def watch_commits(
         self,
-        role: PlainRole,
+        handler: FastPathHandler,
         thread: DiskThread,
-        looked: Callable[[], None],
+        on_processed: Callable[[], None],
         failed: Callable[[Exception], None],
     ) -> None:
         """Let the answers of a role leave when their commits are durable; after `feed`.
 
         Args:
-            role: Gives its commits to the thread.
+            handler: Gives its commits to the thread.
             thread: Carries them out.
-            looked: Called after each.
+            on_processed: Called after each.
             failed: Called with what went wrong.
         """
         self._disk_thread = thread
-        durable = self._native.Durable(
-            thread, role, self._socket, self._endpoint, self._loop.time, looked, failed
+        durable = self._native.CommitCallback(
+            thread, handler, self._socket, self._endpoint, self._loop.time, on_processed, failed
         )
         self._loop.add_reader(thread.fileno(), durable)
 
     def listen(self, receive: Callable[[bytes, Address], None]) -> None:
         """Hand every received buffer to `receive`, from now on."""
 
-        def left(datagram: bytes | Entries, sender: Address, _now: float) -> bool:
+        def fallback(datagram: bytes | Entries, sender: Address, _now: float) -> bool:
             # An endpoint that knows no cluster decodes nothing.
             assert isinstance(datagram, bytes)
             receive(datagram, sender)
             return self.own.fileno() >= 0
 
-        self.feed(self._endpoint, left, _nothing, self._failed)
+        self.feed(self._endpoint, fallback, _nothing, self._failed)
 
     def close(self) -> None:
         """Stop receiving and free the address. May be called twice."""

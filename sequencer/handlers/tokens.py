@@ -32,7 +32,7 @@ from corfu.sequencer.units.planner import NO_OUTAGE
 from corfu.types import Address, Epoch, Incarnation, Offset, RequestId
 
 if TYPE_CHECKING:
-    from corfu.fastpath._native import PlainRole
+    from corfu.fastpath._native import FastPathHandler
 
 
 # When offsets were granted, roughly: samples of the tail, from which the age of a hole follows.
@@ -54,7 +54,7 @@ class GrantTimes:
         self._samples: list[tuple[float, Offset]] = []
         self._apart_s = _APART_S
 
-    def note(self, tail: Offset, now: float) -> None:
+    def record(self, tail: Offset, now: float) -> None:
         """Note the tail before a grant: what lies at or above it is granted from now on."""
         samples = self._samples
         if samples:
@@ -232,14 +232,14 @@ class Grants:
         self._clients: OrderedDict[Incarnation, _Client] = OrderedDict()
         self._rate = _Rate()
 
-    def role(self) -> PlainRole | None:
+    def handler(self) -> FastPathHandler | None:
         """Always None: only the compiled twin has a role."""
         return None
 
-    def carry(self, relay_state: Carries, chains: list[list[Address]]) -> None:
+    def enable_relay(self, relay_state: RelayState, chains: list[list[Address]]) -> None:
         """Do nothing: only the role of the compiled twin sends entries on."""
 
-    def known(self, request: RequestId) -> GrantFields | None:
+    def cached_grant(self, request: RequestId) -> GrantFields | None:
         """Return what a request was answered, as long as that is kept."""
         return self._client(request.client).answers.get(request.sequence)
 
@@ -247,7 +247,7 @@ class Grants:
         """Tell whether a request is so old that its answer, if there was one, is not kept."""
         return request.sequence < self._client(request.client).floor
 
-    def hear(self, request: GetToken, now: float) -> None:
+    def record_request(self, request: GetToken, now: float) -> None:
         """Take what a new request says of its client's writes and of the answers it still needs."""
         self._reports.add(request.write_p99_us, request.tokens_lost, request.tokens_used, now)
         client, sequence = request.request
@@ -261,7 +261,7 @@ class Grants:
         """Grant the next offsets, for which there must be room."""
         assert self.has_room(count)
         first = self.next
-        self._times.note(first, now)
+        self._times.record(first, now)
         self.next = Offset(first + count)
         self._rate.count(count, now)
         reports = self._reports
@@ -269,10 +269,10 @@ class Grants:
         self._keep(request, granted)
         return granted
 
-    def pass_over(self, count: int, now: float) -> None:
+    def skip(self, count: int, now: float) -> None:
         """Grant the next offsets to nobody, ever; there must be room for them."""
         assert self.has_room(count)
-        self._times.note(self.next, now)
+        self._times.record(self.next, now)
         self.next = Offset(self.next + count)
         self._rate.count(count, now)
 
@@ -303,7 +303,7 @@ class Grants:
         return client
 
 
-__all__ = ["Carries", "GrantFields", "GrantTimes", "Grants", "WriteReports"]
+__all__ = ["GrantFields", "GrantTimes", "Grants", "RelayState", "WriteReports"]
 
 
 class TokenReply(Struct, frozen=True):
@@ -327,7 +327,7 @@ class TokenHandler:
         """The epoch it grants in."""
         self._first = grants.next
         self._passed_over = 0
-        self._role = grants.role()
+        self._fast_handler = grants.handler()
         self._settings = settings
         self._waiting: OrderedDict[RequestId, tuple[GetToken, Address, float]] = OrderedDict()
         self._wanted = 0
@@ -350,9 +350,9 @@ class TokenHandler:
         """Nothing at or above it is granted."""
         return self.grants.window_end
 
-    def plain(self) -> PlainRole | None:
+    def active_handler(self) -> FastPathHandler | None:
         """Return what answers plain requests by itself; None: all have to be asked here."""
-        return None if self._waiting or self.outage.chains else self._role
+        return None if self._waiting or self.outage.chains else self._fast_handler
 
     def handle(
         self, request: GetToken, sender: Address, now: float, *, paused: bool
@@ -371,7 +371,7 @@ class TokenHandler:
         if request.epoch != self.epoch:
             return [self._reject(request, sender, Rejection.WRONG_EPOCH, "")]
         grants = self.grants
-        known = grants.known(request.request)
+        known = grants.cached_grant(request.request)
         if known is not None:
             return [self._answer(request, sender, known)]
         if grants.is_forgotten(request.request):
@@ -385,7 +385,7 @@ class TokenHandler:
             return []
         if self.outage.is_total and not paused:
             return [self._reject_for_outage(request, sender)]
-        grants.hear(request, now)
+        grants.record_request(request, now)
         if not self._waiting and not paused and self._has_room(request.count):
             return [self._grant(request, sender, now)]
         if len(self._waiting) >= self._settings.waiting_max:
@@ -476,7 +476,7 @@ class TokenHandler:
         offsets = self.outage.next_range(self.next, request.count)
         if offsets.start > self.next:
             self._passed_over += offsets.start - self.next
-            self.grants.pass_over(offsets.start - self.next, now)
+            self.grants.skip(offsets.start - self.next, now)
         # Fewer than were asked for, if a chain that takes none comes between: who gets them asks
         # again for the others.
         granted = self.grants.grant(request.request, offsets.end - offsets.start, now)
@@ -609,7 +609,7 @@ RelayedFields = tuple[Offset, Offset, int, int]
 """What a Carried says, but for whom and in which epoch: offset, window end, p99, permille."""
 
 
-class Carries:
+class RelayState:
     """What was sent on for whom, and how much more may be, in one epoch.
 
     The twin of `corfu/fastpath/src/sequencer/relay.rs`.
@@ -631,11 +631,11 @@ class Carries:
         """Tell whether a client's newest request can be noted."""
         return len(self._last) < _CLIENTS_MAX or client in self._last
 
-    def note(self, request: RequestId, relayed: RelayedFields | None) -> None:
+    def record(self, request: RequestId, relayed: RelayedFields | None) -> None:
         """Note a client's newest request."""
         self._last[request.client] = request.sequence, relayed
 
-    def has_time(self, size: int, now: float) -> bool:
+    def try_consume(self, size: int, now: float) -> bool:
         """Tell whether so many bytes may leave now, and count them."""
         earned = (now - self._counted_at) * _BYTES_S
         self._bytes_left = min(_BURST_BYTES, self._bytes_left + earned)
@@ -656,7 +656,9 @@ unit, at most. All of that is no more than three times what came in the client's
 class RelayHandler:
     """Takes entries with the question for their offset. One serves one epoch, beside its desk."""
 
-    def __init__(self, token_handler: TokenHandler, layout: Layout, relay_state: Carries) -> None:
+    def __init__(
+        self, token_handler: TokenHandler, layout: Layout, relay_state: RelayState
+    ) -> None:
         """Make one that grants what `token_handler` does, in the epoch of `layout`."""
         self._token_handler = token_handler
         self._layout = layout
@@ -664,7 +666,7 @@ class RelayHandler:
         chains = [
             [layout.unit(id_).address for id_ in chain] for chain in layout.open_segment.chains
         ]
-        token_handler.grants.carry(relay_state, chains)
+        token_handler.grants.enable_relay(relay_state, chains)
 
     def handle(
         self, message: RelayAppend, sender: Address, now: float, *, paused: bool
@@ -688,7 +690,7 @@ class RelayHandler:
         may_relay = is_first and relay_state.has_room(request.client)
         if may_relay:
             # From now on it leaves with this very answer, or never.
-            relay_state.note(request, None)
+            relay_state.record(request, None)
         reports = (message.oldest, message.write_p99_us, message.tokens_lost, message.tokens_used)
         asked = GetToken(request, message.epoch, 1, *reports)
         answers = self._token_handler.handle(asked, sender, now, paused=paused)
@@ -699,11 +701,11 @@ class RelayHandler:
         if not (
             message.offset <= grant.offset < message.offset + RELAY_OFFSETS_MAX
             and (1 + len(chain)) * _ANSWER_BYTES <= 3 * (_REQUEST_BYTES + len(message.entry))
-            and relay_state.has_time(len(chain) * len(message.entry), now)
+            and relay_state.try_consume(len(chain) * len(message.entry), now)
         ):
             return answers
         relayed = grant.offset, grant.window_end, grant.write_p99_us, grant.lost_permille
-        relay_state.note(request, relayed)
+        relay_state.record(request, relayed)
         entry = Deliver(
             request,
             grant.epoch,

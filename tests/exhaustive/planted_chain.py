@@ -33,7 +33,7 @@ from corfu.storage_units.context import UnitContext
 from corfu.storage_units.control import Control
 from corfu.storage_units.fills import Fills, HeadPlan, work_of_list
 from corfu.storage_units.reads import Answering
-from corfu.storage_units.standing import RecordKind, Seat
+from corfu.storage_units.standing import ChainPosition, RecordKind
 from corfu.storage_units.store import Store
 from corfu.storage_units.writes import Notices, Writes, _confirmation
 from corfu.types import Address, Offset, Range, State
@@ -62,7 +62,7 @@ def _fill_begins_at_tail() -> tuple[Patch, ...]:
             return held
         return reply if isinstance(reply, NotWritten) else Inconclusive("refused")
 
-    def seat_of(self: Fills, message: Fill) -> Seat | None:
+    def seat_of(self: Fills, message: Fill) -> ChainPosition | None:
         return self._context.standing.seat_of_range(message.offset, message.end)
 
     return (
@@ -75,7 +75,9 @@ def _fill_begins_at_tail() -> tuple[Patch, ...]:
 def _fill_junks_data() -> tuple[Patch, ...]:
     """A head fills with junk what it holds."""
 
-    def plan(store: Store, seat: Seat, start: Offset, end: Offset, offsets_max: int) -> HeadPlan:
+    def plan(
+        store: Store, seat: ChainPosition, start: Offset, end: Offset, offsets_max: int
+    ) -> HeadPlan:
         run = (Range(start, end),)
         return HeadPlan(end, run, run, (), ())
 
@@ -86,7 +88,7 @@ def _head_acknowledges() -> tuple[Patch, ...]:
     """The head acknowledges a write that the tail unit has not got."""
     pass_on = writes_module._pass_on
 
-    def hasty(message: Write | Forward, seat: Seat, client: Address) -> list[Effect]:
+    def hasty(message: Write | Forward, seat: ChainPosition, client: Address) -> list[Effect]:
         done = Written(message.request, message.epoch, message.offset, message.entry_id)
         return [*pass_on(message, seat, client), Send(client, done)]
 
@@ -97,7 +99,7 @@ def _forward_before_durable() -> tuple[Patch, ...]:
     """A unit forwards a write that its own disk has not got."""
     pass_on = writes_module._pass_on
 
-    def hasty(message: Write | Forward, seat: Seat, client: Address) -> list[Effect]:
+    def hasty(message: Write | Forward, seat: ChainPosition, client: Address) -> list[Effect]:
         return _unordered(pass_on(message, seat, client))
 
     return (Patch(writes_module, "_pass_on", hasty),)
@@ -108,7 +110,7 @@ def _fill_list_before_durable() -> tuple[Patch, ...]:
     pass_on = fills_module._pass_list_on
 
     def hasty(
-        message: Fill | FillList, seat: Seat, decided: HeadPlan | FillList, client: Address
+        message: Fill | FillList, seat: ChainPosition, decided: HeadPlan | FillList, client: Address
     ) -> list[Effect]:
         return _unordered(pass_on(message, seat, decided, client))
 
@@ -120,7 +122,7 @@ def _fill_list_without_values() -> tuple[Patch, ...]:
     apply = Fills._apply
 
     def careless(
-        self: Fills, message: FillList, work: Any, seat: Seat, sender: Address, now: float
+        self: Fills, message: FillList, work: Any, seat: ChainPosition, sender: Address, now: float
     ) -> list[Effect]:
         work.lacking.clear()
         return apply(self, message, work, seat, sender, now)
@@ -131,7 +133,7 @@ def _fill_list_without_values() -> tuple[Patch, ...]:
 def _fill_list_junks_what_lacks() -> tuple[Patch, ...]:
     """A later unit makes junk of every offset of a list that is EMPTY there."""
 
-    def careless(store: Store, seat: Seat, message: FillList) -> Any:
+    def careless(store: Store, seat: ChainPosition, message: FillList) -> Any:
         work = work_of_list(store, seat, message)
         lacking = tuple(Range(held.offset, Offset(held.offset + 1)) for held in work.lacking)
         work.empty += lacking
@@ -197,7 +199,7 @@ def _second_value_stored() -> tuple[Patch, ...]:
     write_at = Writes._write_at
 
     def careless(
-        self: Writes, message: Write, seat: Seat, sender: Address, now: float
+        self: Writes, message: Write, seat: ChainPosition, sender: Address, now: float
     ) -> list[Effect]:
         store = self._context.store
         if store.state_at_head(message.offset) is State.JUNK:
@@ -256,7 +258,7 @@ def _flag_of_the_sender_alone() -> tuple[Patch, ...]:
     """A unit says that an entry is durable above when it is durable at itself."""
     take = Writes._take_tentative
 
-    def careless(self: Writes, message: Forward, seat: Seat) -> list[Effect]:
+    def careless(self: Writes, message: Forward, seat: ChainPosition) -> list[Effect]:
         if seat.next is not None:
             self._notices.confirm_later(message, seat)
         return take(self, message, seat)
@@ -299,7 +301,7 @@ def _stored_before_durable() -> tuple[Patch, ...]:
     """Stored leaves before the entry is durable."""
     stored = writes_module._stored
 
-    def hasty(message: Offer | FanOutWrite, seat: Seat, client: Address) -> Send:
+    def hasty(message: Offer | FanOutWrite, seat: ChainPosition, client: Address) -> Send:
         return replace(stored(message, seat, client), ordered=False)
 
     return (Patch(writes_module, "_stored", hasty),)

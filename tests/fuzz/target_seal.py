@@ -62,7 +62,7 @@ class SealTarget:
         rng, compiled = self._rng, self.stages.datagrams // _RENEWED_EVERY % 2 and native()
         link = Link(cluster=UNIT_NAMES.cluster, session=bytes(16), settings=LINK, rng=rng)
         return Handshaker(
-            key, link, rng.randbytes, compiled.Sealer if compiled else cipher.Sealer
+            key, link, rng.randbytes, compiled.DatagramCipher if compiled else cipher.DatagramCipher
         ), link
 
     def take(self, datagram, kind):
@@ -80,9 +80,9 @@ class SealTarget:
         direction = cipher.TO_CLIENT if to_program else cipher.TO_SERVER
         sealed = self._sealed(guard, key, direction, peer, datagram)
         for what, data in self._worthless(guard, key, peer, datagram, sealed):
-            if guard.sealer.open(data, peer, self._now):
+            if guard.cipher.decrypt(data, peer, self._now):
                 raise BrokenRuleError(f"{what} was handed on")
-        opened = b"".join(guard.sealer.open(sealed, peer, self._now))
+        opened = b"".join(guard.cipher.decrypt(sealed, peer, self._now))
         for message, _ in self.stages.receive(link, opened, kind, peer, self._now):
             self.stages.count(message)
             may = type(message) in REPLIES if to_program else ROLES[type(message)] <= role
@@ -104,14 +104,14 @@ class SealTarget:
         if rng.random() < 0.2:
             # About what the guard waits for, or it would not look at the rest.
             greeting = guard._handshakes.get(peer)
-            about = rng.choice((plain, guard.sealer.way(peer)[0], greeting and greeting.nonce))
+            about = rng.choice((plain, guard.cipher.route(peer)[0], greeting and greeting.nonce))
             number = rng.choice((rng.choice(EDGES) % 2**32, rng.randrange(1500), rng.randrange(8)))
             note = CONTROL_BODY.pack(rng.randrange(max(ControlType) + 2), about or b"", number)
             yield "a note", self._sealed(guard, key, cipher.CONTROL, peer, note)
 
     def _sealed(self, guard, key, direction, peer, plain):
         self._counter += self._rng.choice((1, 1, 1, 2, cipher.WINDOW))
-        pass_, size = guard.sealer.pass_for(peer, self._now), len(plain) + CIPHER_OVERHEAD_BYTES
+        pass_, size = guard.cipher.cookie_for(peer, self._now), len(plain) + CIPHER_OVERHEAD_BYTES
         who = key.name + _SESSION
         head = cipher.HEAD.pack(cipher.MAGIC, direction, size, who, pass_, bytes(6), self._counter)
         return head + _cipher(key, direction).encrypt(head[26:] + bytes(2), plain, head)

@@ -36,7 +36,7 @@ from corfu.messages import (
 )
 from corfu.ports import Send
 from corfu.types import Address, EntryId, Epoch, Incarnation, Offset, Range, State
-from tests.unit.storage_units.role_bench import Lane
+from tests.unit.storage_units.role_bench import FastPathBench
 from tests.unit.storage_units.unit_bench import (
     CLIENT,
     CLUSTER,
@@ -137,8 +137,8 @@ class UnitTarget:
         sender = SENDERS[int(self._draw() * len(SENDERS))]
         stages, link = self.stages, self.link
         deliveries = stages.receive(link, datagram, kind, sender, self._now)
-        if bench.lane is not None and not deliveries:
-            self._refuse(bench.lane, datagram, sender)
+        if bench.fast_path is not None and not deliveries:
+            self._refuse(bench.fast_path, datagram, sender)
         for message, origin in deliveries:
             stages.count(message)
             before = self._look()
@@ -168,13 +168,13 @@ class UnitTarget:
         check_link(self.link)
         self.stages.take_drops(self.link)
 
-    def _refuse(self, lane: Lane, datagram: bytes, sender: Address) -> None:
+    def _refuse(self, fast_path: FastPathBench, datagram: bytes, sender: Address) -> None:
         """Hand the compiled path what is no message to the link: it has to leave it, too."""
         frames, _ = codec.decode_untrusted(datagram)
         if not datagram or any(frame.fragments > 1 for frame in frames):
             # Nothing leaves nothing; and a set that the link has given up may be whole there.
             return
-        if not lane.arrive(self.bench.unit, datagram, sender, self._now):
+        if not fast_path.arrive(self.bench.unit, datagram, sender, self._now):
             raise BrokenRuleError("the compiled path took what is no message")
 
     # The rules.

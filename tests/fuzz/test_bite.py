@@ -11,7 +11,7 @@ from corfu import codec
 from corfu.client import cluster
 from corfu.codec import OPEN_KINDS
 from corfu.link import core
-from corfu.link.cipher import Sealer
+from corfu.link.cipher import DatagramCipher
 from corfu.link.transfer import FRAGMENT_ACK, FRAGMENT_PROBE, Reassembly
 from corfu.messages import KINDS, Grant
 from corfu.sequencer.handlers.tokens import Grants
@@ -181,6 +181,6 @@ def test_crash_is_found_again_by_its_replay(monkeypatch: pytest.MonkeyPatch) -> 
 
 @pytest.mark.parametrize("words", [("takes <= role", "True"), ("asker != name", "False")])
 def test_seal_that_overlooks_role_or_name_is_found_behind_the_tag(words):
-    broken = planting.plant([planting.edit(Sealer, "_filter_frames", words)])
+    broken = planting.plant([planting.edit(DatagramCipher, "_filter_frames", words)])
     with broken, pytest.raises(CrashError, match="was taken under"):
         run("seal", 1, 5000)

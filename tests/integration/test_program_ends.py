@@ -33,11 +33,11 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dev]:
         yield running
 
 
-def _program(text: str, cluster: str, lane: str = "on") -> tuple[int, str]:
+def _program(text: str, cluster: str, fast_path: str = "on") -> tuple[int, str]:
     """Run a program to its end; return its status and what it said on stderr."""
     done = subprocess.run(
         [sys.executable, "-c", text],
-        env={**environment(cluster), "CORFU_FAST_PATH": lane},
+        env={**environment(cluster), "CORFU_FAST_PATH": fast_path},
         capture_output=True,
         timeout=DEADLINE_S,
         check=False,
@@ -89,7 +89,7 @@ async def main():
 """
 
 
-@pytest.mark.parametrize("lane", ["on", "off"])
+@pytest.mark.parametrize("fast_path", ["on", "off"])
 @pytest.mark.parametrize(
     "text",
     [
@@ -100,10 +100,10 @@ async def main():
     ids=["follow", "scan", "submit"],
 )
 def test_program_with_an_unclosed_async_log_ends_in_silence_and_loses_nothing(
-    running: Dev, text: str, lane: str
+    running: Dev, text: str, fast_path: str
 ) -> None:
     before = corfu("read", cluster=running.cluster).stdout.count(b"\n")
-    assert _program(f"{ASYNC}{text}\nasyncio.run(main())", running.cluster, lane) == (0, "")
+    assert _program(f"{ASYNC}{text}\nasyncio.run(main())", running.cluster, fast_path) == (0, "")
     after = corfu("read", cluster=running.cluster).stdout.count(b"\n")
     assert after - before == (RECORDS if "submit" in text else 0)
 
@@ -119,11 +119,11 @@ loop = asyncio.new_event_loop()
 """
 
 
-@pytest.mark.parametrize("lane", ["on", "off"])
-def test_log_whose_loop_just_stops_is_closed_with_the_program(running: Dev, lane: str) -> None:
+@pytest.mark.parametrize("fast_path", ["on", "off"])
+def test_log_whose_loop_just_stops_is_closed_with_the_program(running: Dev, fast_path: str) -> None:
     before = corfu("read", cluster=running.cluster).stdout.count(b"\n")
     text = LOOP_OF_ITS_OWN + "log = loop.run_until_complete(main(9))"
-    assert _program(text, running.cluster, lane) == (0, "")
+    assert _program(text, running.cluster, fast_path) == (0, "")
     after = corfu("read", cluster=running.cluster).stdout.count(b"\n")
     assert after - before == 10
 

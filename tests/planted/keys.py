@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corfu.link.cipher import Sealer
+from corfu.link.cipher import DatagramCipher
 from corfu.link.handshake import Handshaker
 from corfu.link.peers import Gate
 from corfu.messages import KIND_OF, Trim
@@ -20,7 +20,10 @@ def keys_with(*kinds, **changes):
 
 def _in_seal(name, broken, function, old, new, options):
     return Bug(
-        name=name, broken=broken, edits=(edit(Sealer, function, (old, new)),), options=options
+        name=name,
+        broken=broken,
+        edits=(edit(DatagramCipher, function, (old, new)),),
+        options=options,
     )
 
 

@@ -31,11 +31,11 @@ BUGS = (
                 FilteredReads,
                 "_look",
                 (
-                    "offsets = self._streams.wanted(",
+                    "offsets = self._streams.matching(",
                     "after = end + seat.step\n"
                     "    if after < message.end and self._state(seat, after) is State.DATA:\n"
                     "        end = planted(after)\n"
-                    "    offsets = self._streams.wanted(",
+                    "    offsets = self._streams.matching(",
                 ),
             ),
         ),

@@ -10,7 +10,7 @@ from corfu.fastpath import native
 
 
 @pytest.fixture(scope="session")
-def lane() -> ModuleType:
+def fast_path() -> ModuleType:
     module = native()
     if module is None:
         pytest.skip("the compiled path was not built, or is turned off")

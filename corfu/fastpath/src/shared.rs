@@ -4,7 +4,7 @@ use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::link::frame::Request;
-use crate::link::handler::{Message, PlainRole};
+use crate::link::handler::{FastPathHandler, Message};
 use crate::link::outbox::Outbox;
 
 /// One part, held by the object that Python sees and by each role that works on it.
@@ -47,7 +47,7 @@ impl<T> Clone for Shared<T> {
     }
 }
 
-impl<T: PlainRole> PlainRole for Shared<T> {
+impl<T: FastPathHandler> FastPathHandler for Shared<T> {
     fn take(&mut self, message: &Message<'_>, now: f64, out: &mut Outbox) -> bool {
         self.with(|part| part.take(message, now, out))
     }
@@ -60,8 +60,8 @@ impl<T: PlainRole> PlainRole for Shared<T> {
         self.with(|part| part.committed(now, out));
     }
 
-    fn has_news(&self) -> bool {
-        self.with(|part| part.has_news())
+    fn needs_python(&self) -> bool {
+        self.with(|part| part.needs_python())
     }
 
     fn lost(&mut self, request: &Request, size: usize, now: f64) {

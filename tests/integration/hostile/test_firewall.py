@@ -13,11 +13,11 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
 
 
 @pytest.mark.rule("greet-through-firewalls")
-@pytest.mark.parametrize("lane", ["on", "off"])
+@pytest.mark.parametrize("fast_path", ["on", "off"])
 async def test_append_through_a_stateful_firewall_is_acknowledged(
-    tmp_path: Path, network: OwnNetwork, monkeypatch: pytest.MonkeyPatch, lane: str
+    tmp_path: Path, network: OwnNetwork, monkeypatch: pytest.MonkeyPatch, fast_path: str
 ) -> None:
-    monkeypatch.setenv("CORFU_FAST_PATH", lane)
+    monkeypatch.setenv("CORFU_FAST_PATH", fast_path)
     async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=2) as cluster:
         shape = cluster.shape
         servers = (*shape.sequencer_addresses().values(), *shape.unit_addresses().values())

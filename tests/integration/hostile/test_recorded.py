@@ -122,11 +122,11 @@ def small_cluster(folder, *, keys):
 
 
 @pytest.mark.rule("three-times-at-most")
-@pytest.mark.parametrize("lane", ["on", "off"])
+@pytest.mark.parametrize("fast_path", ["on", "off"])
 async def test_traffic_shows_everything_without_keys_and_nothing_with_them(
-    tmp_path, recorded, monkeypatch, figures, lane
+    tmp_path, recorded, monkeypatch, figures, fast_path
 ):
-    monkeypatch.setenv("CORFU_FAST_PATH", lane)
+    monkeypatch.setenv("CORFU_FAST_PATH", fast_path)
     for keys in (False, True):
         recorded()
         async with small_cluster(tmp_path / f"keys-{keys}", keys=keys) as cluster:

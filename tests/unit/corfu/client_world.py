@@ -65,7 +65,7 @@ from corfu.messages import (
     WrongEpoch,
 )
 from corfu.ports import OtherClusterError, Take, UnansweredError
-from corfu.runtime.endpoint import lane_of
+from corfu.runtime.endpoint import fast_path_endpoint
 from corfu.runtime.program import process_id
 from corfu.tools.lab.sim.loop import VirtualLoop
 from corfu.types import (
@@ -87,7 +87,7 @@ from corfu.types import (
 )
 
 if TYPE_CHECKING:
-    from corfu.fastpath._native import Endpoint, PlainRole
+    from corfu.fastpath._native import Endpoint, FastPathHandler
 
 T = TypeVar("T")
 
@@ -155,8 +155,8 @@ class FakeCluster:
     script: Script = no_faults
     part_bytes: int = 60_000
     lose: Callable[[Message], bool] = lambda _: False
-    lane: Endpoint | None = None
-    attached: tuple[PlainRole, Callable[[], None]] | None = None
+    fast_path: Endpoint | None = None
+    attached: tuple[FastPathHandler, Callable[[], None]] | None = None
     carried: set[asyncio.Task[None]] = field(default_factory=set)
     greeted: tuple[Address, ...] = ()
     offers: bool = True
@@ -253,20 +253,20 @@ class FakeCluster:
 
     # The compiled path, whose messages leave and arrive as bytes.
 
-    def attach(self, role: PlainRole, looked: Callable[[], None]) -> None:
-        self.attached = (role, looked)
+    def attach(self, handler: FastPathHandler, on_processed: Callable[[], None]) -> None:
+        self.attached = (handler, on_processed)
 
     def place(self, to: Address) -> Address | None:
         return to
 
-    def release(self, role: PlainRole) -> None:
-        assert self.lane is not None
-        self.lane.release(role, self.now())
+    def release(self, handler: FastPathHandler) -> None:
+        assert self.fast_path is not None
+        self.fast_path.release(handler, self.now())
         self._carry()
 
     def _carry(self) -> None:
-        assert self.lane is not None
-        for datagram, to in self.lane.outgoing():
+        assert self.fast_path is not None
+        for datagram, to in self.fast_path.outgoing():
             for each in codec.decode_untrusted(datagram).frames:
                 head = (each.kind, each.request, each.epoch, each.offset)
                 message = codec.decode_body(*head, each.payload)
@@ -282,16 +282,18 @@ class FakeCluster:
             return
         if isinstance(reply, Drop):
             return
-        assert self.lane is not None
+        assert self.fast_path is not None
         assert self.attached is not None
-        role, looked = self.attached
+        handler, on_processed = self.attached
         parts = self.parts(message, reply) if isinstance(message, RelayAppend) else [reply]
         for part in parts:
             if not self.lose(part):
-                self.lane.arrived(codec.encode_whole(codec.encode(part), self.layout.cluster), to)
-        while self.lane.next(role, self.now()) is not None:
+                self.fast_path.receive(
+                    codec.encode_whole(codec.encode(part), self.layout.cluster), to
+                )
+        while self.fast_path.next(handler, self.now()) is not None:
             pass
-        looked()
+        on_processed()
         self._carry()
 
     # The servers.
@@ -502,7 +504,7 @@ def run(
     cluster = cluster or FakeCluster()
     compiled = None
     if (native := NATIVE.get()) is not None:
-        cluster.lane = lane_of(native, cluster.layout.cluster, LINK)
+        cluster.fast_path = fast_path_endpoint(native, cluster.layout.cluster, LINK)
         compiled = FastPathBinding(native, cluster, LINK)
     rng = random.Random(1)
     loop = VirtualLoop(events_max=2_000_000)

@@ -161,14 +161,14 @@ def test_bomb_is_refused_before_it_is_expanded(kind, monkeypatch):
 
 @pytest.mark.skipif(native() is None, reason="the compiled module is not there")
 def test_twins_make_the_same_bytes_and_refuse_the_same_damage():
-    rng, lane, refused = random.Random(1), native(), 0
+    rng, fast_path, refused = random.Random(1), native(), 0
     values = [None, b"", b"v", b"value"]
     for _ in range(200):
         pairs = [(rng.choice(["", "naïve €"]), rng.choice(values)) for _ in range(2)]
         times = [rng.choice([-1, 0, 63, 64, 2**62 + 1]) for _ in range(rng.randint(1, 3))]
         rows = [(*rng.choices(values, k=2), tuple(pairs[rng.randrange(3) :]), t) for t in times]
         sound, newest_ms = batches.encode_records(rows)
-        assert lane.encode_records(rows) == (sound, newest_ms)
+        assert fast_path.encode_records(rows) == (sound, newest_ms)
         for _ in range(25):
             damaged = bytearray(sound)
             damaged[rng.randrange(len(sound))] = rng.choice([0, 1, 2, 3, 0x7F, 0x80, 0xFF])
@@ -177,7 +177,9 @@ def test_twins_make_the_same_bytes_and_refuse_the_same_damage():
                 wanted = batches.record_fields(*given), batches.survey_records(*given)
             except BadBatchError:
                 wanted, refused = (None, None), refused + 1
-            assert (lane.record_fields(*given), lane.survey_records(*given)) == wanted, given
+            assert (fast_path.record_fields(*given), fast_path.survey_records(*given)) == wanted, (
+                given
+            )
     assert 1000 < refused < 4000
 
 

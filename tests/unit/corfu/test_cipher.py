@@ -39,33 +39,33 @@ QUESTION, ANSWER = frame(), frame(KIND_OF[TailIs])
 class Ends:
     """Makes sealers of one twin."""
 
-    def __init__(self, sealer):
-        self.sealer, self.entropy = sealer, random.Random(1).randbytes
+    def __init__(self, datagram_cipher):
+        self.cipher, self.entropy = datagram_cipher, random.Random(1).randbytes
 
     def server(self, required=True):
-        made = self.sealer(ROLE_BY_KIND, ANSWER_BY_KIND, self.entropy)
-        made.serve(CLUSTER, [ROOT_KEY.secret], [], required)
+        made = self.cipher(ROLE_BY_KIND, ANSWER_BY_KIND, self.entropy)
+        made.set_server_keys(CLUSTER, [ROOT_KEY.secret], [], required)
         return made
 
     def pair(self, key=KEY):
         """Return a server, and a program that has its pass."""
-        server, client = self.server(), self.sealer(ROLE_BY_KIND, ANSWER_BY_KIND, self.entropy)
-        client.hold(key.name, key.secret)
-        client.set_way(SERVER, key.name, server.pass_for(CLIENT, 0), 0)
+        server, client = self.server(), self.cipher(ROLE_BY_KIND, ANSWER_BY_KIND, self.entropy)
+        client.set_client_key(key.name, key.secret)
+        client.set_route(SERVER, key.name, server.cookie_for(CLIENT, 0), 0)
         return server, client
 
 
 @pytest.fixture(params=["python", "compiled"])
 def ends(request):
     if request.param == "python":
-        return Ends(cipher.Sealer)
+        return Ends(cipher.DatagramCipher)
     if native() is None:
         pytest.skip("the compiled module is not built")
-    return Ends(native().Sealer)
+    return Ends(native().DatagramCipher)
 
 
-def sealed(sealer, plain=QUESTION, to=SERVER, now=0):
-    [(datagram, _)] = sealer.seal([(plain, to)], now)
+def sealed(datagram_cipher, plain=QUESTION, to=SERVER, now=0):
+    [(datagram, _)] = datagram_cipher.encrypt([(plain, to)], now)
     return datagram
 
 
@@ -79,10 +79,10 @@ def examples(ends):
     """Return what the golden datagrams hold, and how they are sealed."""
     ends.entropy = lambda count: {6: b"pepper", 8: b"session1", 32: bytes(32)}[count]
     server, client = ends.pair()
-    note = CONTROL_BODY.pack(ControlType.HELLO, b"greeting", client.pass_for(SERVER, 0))
+    note = CONTROL_BODY.pack(ControlType.HELLO, b"greeting", client.cookie_for(SERVER, 0))
     written = frame(3, payload=b"entry-id-0000001")
     return {
-        "greeting": (note, client.seal_note(KEY.name, 0, note)),
+        "greeting": (note, client.encrypt_control(KEY.name, 0, note)),
         "request": (QUESTION, sealed(client)),
         "answer": (written, sealed(server, written, CLIENT)),
     }
@@ -119,41 +119,41 @@ def test_every_number_passes_under_the_documented_roles_and_no_other(ends):
         for kind in range(256):
             plain = frame(kind, key.name)
             may = kind in roles and roles[kind] <= role
-            assert server.open(sealed(client, plain), CLIENT, 0) == [plain] * may, (role, kind)
-            told = [what for what, *_ in server.take_news()]
+            assert server.decrypt(sealed(client, plain), CLIENT, 0) == [plain] * may, (role, kind)
+            told = [what for what, *_ in server.take_events()]
             assert told == [cipher.LACKS_ROLE] * (kind in roles and not may)
     required, opened = ends.server(), ends.server(required=False)
     for kind in roles:
         plain = frame(kind, b"nobody's ")
-        assert required.open(plain, CLIENT, 0) == []
-        assert opened.open(plain, CLIENT, 0) == [plain]
+        assert required.decrypt(plain, CLIENT, 0) == []
+        assert opened.decrypt(plain, CLIENT, 0) == [plain]
 
 
 @pytest.mark.rule("own-name-only")
 def test_request_under_another_name_is_dropped_alone(ends):
     server, client = ends.pair()
     admins = frame(name=ROOT_KEY.key(Role.ADMIN).name)
-    assert server.open(sealed(client, QUESTION + admins + QUESTION), CLIENT, 0) == [QUESTION * 2]
+    assert server.decrypt(sealed(client, QUESTION + admins + QUESTION), CLIENT, 0) == [QUESTION * 2]
     forward = frame(KIND_OF[Forward])
-    assert ends.server(required=False).open(forward + admins, CLIENT, 0) == [forward]
+    assert ends.server(required=False).decrypt(forward + admins, CLIENT, 0) == [forward]
 
 
 @pytest.mark.rule("own-name-only")
 def test_each_side_opens_only_its_direction_and_a_program_nothing_plain(ends):
     server, client = ends.pair()
     answer = sealed(server, ANSWER, CLIENT)
-    assert client.open(answer, SERVER, 0) == [ANSWER]
-    assert server.open(answer, CLIENT, 0) == []
-    assert client.open(sealed(client, ANSWER), SERVER, 0) == []
-    assert client.open(ANSWER, SERVER, 0) == []
-    assert ends.pair(ROOT_KEY.key(Role.WRITER, 8))[1].open(answer, SERVER, 0) == []
+    assert client.decrypt(answer, SERVER, 0) == [ANSWER]
+    assert server.decrypt(answer, CLIENT, 0) == []
+    assert client.decrypt(sealed(client, ANSWER), SERVER, 0) == []
+    assert client.decrypt(ANSWER, SERVER, 0) == []
+    assert ends.pair(ROOT_KEY.key(Role.WRITER, 8))[1].decrypt(answer, SERVER, 0) == []
 
 
 def test_frames_for_several_keys_leave_apart(ends):
     other = ROOT_KEY.key(Role.READER, 1).name
     plain = frame(KIND_OF[TailIs], b"nobody's ")
     mixed = ANSWER + ANSWER + plain + frame(KIND_OF[TailIs], other)
-    first, second, third = (each for each, _ in ends.server(False).seal([(mixed, CLIENT)], 0))
+    first, second, third = (each for each, _ in ends.server(False).encrypt([(mixed, CLIENT)], 0))
     assert (first[5:14], len(first), second, third[5:14]) == (KEY.name, 206, plain, other)
 
 
@@ -163,16 +163,16 @@ def test_changed_or_cut_datagram_is_counted_and_nothing_else(ends):
     datagram = sealed(client)
     for at in range(len(datagram)):
         changed = datagram[:at] + bytes([datagram[at] ^ 1]) + datagram[at + 1 :]
-        assert server.open(changed, CLIENT, 0) == server.open(datagram[:at], CLIENT, 0) == []
-    assert (server.has_news, server.heard()) == (False, [])
+        assert server.decrypt(changed, CLIENT, 0) == server.decrypt(datagram[:at], CLIENT, 0) == []
+    assert (server.has_events, server.last_seen()) == (False, [])
     assert sum(server.drops().values()) >= 2 * len(datagram) - 1
-    assert server.open(datagram, CLIENT, 0) == [QUESTION]
+    assert server.decrypt(datagram, CLIENT, 0) == [QUESTION]
 
 
 def test_datagrams_that_the_kernel_joined_are_opened_one_by_one(ends):
     server, client = ends.pair()
     first, second = sealed(client), sealed(client)
-    assert server.open(first + first + second + b"rest", CLIENT, 0) == [QUESTION] * 2
+    assert server.decrypt(first + first + second + b"rest", CLIENT, 0) == [QUESTION] * 2
 
 
 @pytest.mark.rule("counts-once")
@@ -180,11 +180,11 @@ def test_datagram_counts_at_one_process_from_one_address_once(ends):
     server, client = ends.pair()
     for _ in range(2):
         datagram = sealed(client)
-        assert ends.server().open(datagram, CLIENT, 0) == []
-        assert server.open(datagram, OTHER, 0) == []
-        assert server.open(datagram, CLIENT._replace(port=1), 0) == []
-        assert server.open(datagram, CLIENT, 0) == [QUESTION]
-    assert not any(server.open(datagram, CLIENT, now) for now in range(0, 400, 10))
+        assert ends.server().decrypt(datagram, CLIENT, 0) == []
+        assert server.decrypt(datagram, OTHER, 0) == []
+        assert server.decrypt(datagram, CLIENT._replace(port=1), 0) == []
+        assert server.decrypt(datagram, CLIENT, 0) == [QUESTION]
+    assert not any(server.decrypt(datagram, CLIENT, now) for now in range(0, 400, 10))
 
 
 @pytest.mark.rule("counts-once")
@@ -192,17 +192,17 @@ def test_datagram_counts_at_one_process_from_one_address_once(ends):
 def test_pass_counts_for_two_minutes_also_if_the_server_stood_still(ends, times):
     server, client = ends.pair()
     for now in times:
-        assert bool(server.open(sealed(client), CLIENT, now)) == (now < 120)
+        assert bool(server.decrypt(sealed(client), CLIENT, now)) == (now < 120)
 
 
 def test_window_takes_each_counter_once_in_any_order(ends):
     server, client = ends.pair()
-    datagrams = [each for each, _ in client.seal([(QUESTION, SERVER)] * 8400, 0)]
+    datagrams = [each for each, _ in client.encrypt([(QUESTION, SERVER)] * 8400, 0)]
     rng, seen = random.Random(2), set()
     near = [*range(220), *range(8300, 8400)]
     for counter in [*rng.choices(range(99), k=150), 8300, 108, 109, *rng.choices(near, k=600)]:
         fresh = counter not in seen and counter > max(seen, default=0) - 8192
-        assert bool(server.open(datagrams[counter], CLIENT, 0)) == fresh
+        assert bool(server.decrypt(datagrams[counter], CLIENT, 0)) == fresh
         seen.add(counter)
 
 
@@ -215,7 +215,7 @@ def test_salt_is_drawn_for_each_leaving_and_a_spent_session_ends(ends):
     _, _, _, who, _, salts, counters = zip(*map(cipher.HEAD.unpack_from, datagrams), strict=True)
     assert (len(set(salts)), counters) == (3, (0, 1, 0))
     assert who[0] == who[1] != who[2]
-    assert server.open(b"".join(datagrams), CLIENT, 0) == [QUESTION] * 3
+    assert server.decrypt(b"".join(datagrams), CLIENT, 0) == [QUESTION] * 3
 
 
 @pytest.mark.rule("tag-first")
@@ -223,9 +223,9 @@ def test_flood_without_a_pass_is_hardly_tried_and_keeps_nobody_out_who_has_one(e
     server, client = ends.pair()
     junk = sealed(client)[:-16] + bytes(16)
     for _ in range(1500):
-        server.open(junk, OTHER, 0)
+        server.decrypt(junk, OTHER, 0)
     assert server.drops() == {"tag": 1000, "flood": 500}
-    assert server.open(sealed(client), CLIENT, 0) == [QUESTION]
+    assert server.decrypt(sealed(client), CLIENT, 0) == [QUESTION]
 
 
 def test_full_table_of_sessions_makes_room_and_lets_no_copy_in(ends):
@@ -234,14 +234,14 @@ def test_full_table_of_sessions_makes_room_and_lets_no_copy_in(ends):
 
     def begin(now):
         client.end_session(SERVER)
-        client.set_way(SERVER, KEY.name, server.pass_for(CLIENT, now), now)
-        return bool(server.open(sealed(client, now=now), CLIENT, now))
+        client.set_route(SERVER, KEY.name, server.cookie_for(CLIENT, now), now)
+        return bool(server.decrypt(sealed(client, now=now), CLIENT, now))
 
-    assert server.open(first, CLIENT, 0)
+    assert server.decrypt(first, CLIENT, 0)
     assert all(begin(number / 5000) for number in range(cipher.SESSIONS_MAX - 1))
     for now, taken in [(4, False), (5, False), (5, True)]:
         assert begin(now) == taken
-        assert server.open(first, CLIENT, now) == []
+        assert server.decrypt(first, CLIENT, now) == []
 
 
 def test_cipher_is_not_loaded_without_a_key():

@@ -27,7 +27,7 @@ from corfu.messages import (
 from corfu.ports import Effect, Fetch, Persist, Send, UnansweredError
 from corfu.runtime.committer import MARK_IDLE_S, SPARE_RETRY_S
 from corfu.runtime.driver import Driver
-from corfu.runtime.endpoint import lane_of
+from corfu.runtime.endpoint import fast_path_endpoint
 from corfu.tools.lab.sim.loop import VirtualLoop
 from corfu.types import (
     Address,
@@ -144,7 +144,7 @@ class Bench:
             worker=self.worker if core else None,
             loop=self.loop,
             on_fatal=self.failures.append,
-            lane=lane_of(self.native, CLUSTER, LinkSettings()),
+            fast_path=fast_path_endpoint(self.native, CLUSTER, LinkSettings()),
         )
 
     def ping(self, *units: int) -> None:

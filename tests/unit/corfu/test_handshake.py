@@ -225,12 +225,14 @@ def test_pass_is_believed_only_from_the_server_greeted_and_for_that_greeting(net
         (server, name, nonce, TAIL, True),
     ]:
         net.deliver(
-            by.guard.sealer.seal_note(key, 0, CONTROL_BODY.pack(ControlType.COOKIE, about, 5)),
+            by.guard.cipher.encrypt_control(
+                key, 0, CONTROL_BODY.pack(ControlType.COOKIE, about, 5)
+            ),
             sender,
             HEAD,
         )
         net.wait(0.01)
-        assert (head.guard.sealer.way(TAIL)[1] == 5) == believed
+        assert (head.guard.cipher.route(TAIL)[1] == 5) == believed
 
 
 @pytest.mark.rule("greeting-not-diverted")
@@ -433,11 +435,13 @@ def test_fill_of_a_reader_counts_as_only_if_written(net, key, taken):
 def test_forked_child_seals_nothing(net):
     *_, client = net.chain()
     net.append(client)
-    sealer = client.guard.sealer
+    datagram_cipher = client.guard.cipher
 
     def sealed():
-        note = sealer.seal_note(WRITER.name, 0, bytes(CONTROL_BODY.size))
-        return len(sealer.seal([(bytes(76), HEAD)], net.loop.time())) + (note is not None)
+        note = datagram_cipher.encrypt_control(WRITER.name, 0, bytes(CONTROL_BODY.size))
+        return len(datagram_cipher.encrypt([(bytes(76), HEAD)], net.loop.time())) + (
+            note is not None
+        )
 
     if (child := os.fork()) == 0:
         status = 9

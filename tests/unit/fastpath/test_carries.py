@@ -56,7 +56,7 @@ class Leader:
             twins.WriteReports(), twins.GrantTimes(),
         )  # fmt: skip
         self.tokens = TokenHandler(self.grants, SETTINGS)
-        self.book = twins.Carries(0.0)
+        self.book = twins.RelayState(0.0)
         self.carries = RelayHandler(self.tokens, LAYOUT, self.book)
 
     def ask(self, message, now):
@@ -73,24 +73,24 @@ class Leader:
         max_size=40,
     )
 )
-def test_what_leaves_is_the_same_with_the_compiled_path(lane, steps):
-    one, other = Leader(tokens), Leader(lane)
-    front, now = Front(lane), 0.0
+def test_what_leaves_is_the_same_with_the_compiled_path(fast_path, steps):
+    one, other = Leader(tokens), Leader(fast_path)
+    front, now = Front(fast_path), 0.0
     for message, passed in steps:
         now += passed
         if isinstance(message, int):
-            assert one.book.has_time(message, now) == other.book.has_time(message, now)
+            assert one.book.try_consume(message, now) == other.book.try_consume(message, now)
             continue
         wanted = one.ask(message, now)
-        sent = front.sent(other.tokens.plain(), message, SENDER, now)
+        sent = front.sent(other.tokens.active_handler(), message, SENDER, now)
         assert (other.ask(message, now) if sent is None else (sent, None)) == wanted
         assert one.grants.next == other.grants.next
 
 
-def test_small_entry_never_reaches_python(lane):
-    leader, front = Leader(lane), Front(lane)
+def test_small_entry_never_reaches_python(fast_path):
+    leader, front = Leader(fast_path), Front(fast_path)
     for sequence in range(20):
         message = carry(RequestId(Incarnation(bytes(16)), sequence))
         for _ in range(2):
-            assert front.sent(leader.tokens.plain(), message, SENDER, 0.0)
+            assert front.sent(leader.tokens.active_handler(), message, SENDER, 0.0)
     assert (leader.tokens.next, front.plain) == (30, 40)

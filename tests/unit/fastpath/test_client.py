@@ -29,38 +29,38 @@ LINK = (0.1, 0.03, 2.0, 100_000, 10_000, 200_000)
 class World:
     """A client that is open, and an endpoint; the time is 0."""
 
-    def __init__(self, lane: ModuleType, settings: tuple = SETTINGS) -> None:
+    def __init__(self, fast_path: ModuleType, settings: tuple = SETTINGS) -> None:
         self.here = True
         self.loop: asyncio.AbstractEventLoop | None = None
         self.woken: list[float] = []
         self.failed: list[Exception] = []
         self.otherwise: list[tuple[object, object]] = []
-        self.client: Client = lane.Client(
+        self.client: Client = fast_path.Client(
             settings,
             LINK,
             SESSION,
-            patience_s=30.0,
+            timeout_s=30.0,
             streams=STREAMS,
             shapes=SHAPES,
-            here=lambda: self.here,
+            in_loop=lambda: self.here,
             create_future=lambda: (self.loop or asyncio.get_running_loop()).create_future(),
             clock=lambda: 0.0,
             pump=lambda: self.woken.append(-1.0),
             wake=self.woken.append,
-            otherwise=lambda data, *, timeout: self.otherwise.append((data, timeout)),
+            fallback=lambda data, *, timeout: self.otherwise.append((data, timeout)),
             failed=self.failed.append,
         )
-        self.client.open = self.client.look(1, LEADER, 0, [HEAD])
+        self.client.open = self.client.update_cluster(1, LEADER, 0, [HEAD])
         self.client.refill(bytes(range(160)), 1)
-        self.endpoint: Endpoint = lane.Endpoint(
+        self.endpoint: Endpoint = fast_path.Endpoint(
             CLUSTER, datagram_bytes_max=60_000, reassembly_bytes_max=0, reassembly_s_max=1.0
         )
-        self.role = self.client.role()
+        self.handler = self.client.handler()
 
     def pump(self) -> list[tuple[Address, Message]]:
         """Let leave what may; return it."""
         assert self.client.pump(0.0, 5, None)
-        self.endpoint.release(self.role, 0.0)
+        self.endpoint.release(self.handler, 0.0)
         return self.outgoing()
 
     def outgoing(self) -> list[tuple[Address, Message]]:
@@ -72,8 +72,8 @@ class World:
 
     def answer(self, message: Message) -> bool:
         """Let an answer arrive; return whether the plain path took it."""
-        self.endpoint.arrived(codec.encode_whole(codec.encode(message), CLUSTER), HEAD)
-        return self.endpoint.next(self.role, 0.0) is None
+        self.endpoint.receive(codec.encode_whole(codec.encode(message), CLUSTER), HEAD)
+        return self.endpoint.next(self.handler, 0.0) is None
 
     def append(self, offset: int) -> Write:
         """Bring what is queued into the log."""
@@ -90,8 +90,8 @@ class World:
 
 
 @pytest.fixture
-def world(lane: ModuleType) -> World:
-    return World(lane)
+def world(fast_path: ModuleType) -> World:
+    return World(fast_path)
 
 
 async def test_submitted_records_stand_where_they_say(world: World) -> None:
@@ -105,18 +105,18 @@ async def test_submitted_records_stand_where_they_say(world: World) -> None:
     assert decode_entry(write.entry).records == (b"0", b"1", b"2", b"own", b"call")
     assert (write.offset, write.window_end, write.entry_id) == (7, 999, bytes(range(144, 160)))
     assert not submitted[0].done()
-    assert world.client.tell() == (7, 12, 3, False)
+    assert world.client.resolve_completed() == (7, 12, 3, False)
     assert submitted[0].done()
     assert await submitted[2] == await submitted[2] == Position(Offset(7), 2)
     assert await waiting == Position(Offset(7), 1)
     assert await future == Position(Offset(7), 3)
-    assert world.client.tell() is None
+    assert world.client.resolve_completed() is None
 
 
 async def test_position_that_is_there_is_what_every_iterator_ends_with(world: World) -> None:
     submitted = world.client.submit(b"1")
     world.append(7)
-    world.client.tell()
+    world.client.resolve_completed()
     with pytest.raises(StopIteration) as ended:
         # So `await` takes it while a program is traced.
         next(iter(submitted.__await__()))
@@ -220,11 +220,11 @@ async def test_client_that_breaks_says_so_once_and_gives_its_calls_back(world: W
         await submitted
 
 
-async def test_forked_client_refuses(lane: ModuleType, world: World) -> None:
-    lane.forked()
+async def test_forked_client_refuses(fast_path: ModuleType, world: World) -> None:
+    fast_path.forked()
     world.client.submit(b"1")
     assert world.otherwise == [(b"1", None)]
     with pytest.raises(RuntimeError, match="fork"):
         world.client.pump(0.0, 0, None)
     # What is made in the child is good.
-    assert World(lane).client.submit(b"1") is not None
+    assert World(fast_path).client.submit(b"1") is not None

@@ -23,9 +23,9 @@ SAID = st.builds(
 
 @given(calls=st.lists(st.tuples(st.integers(-1, 6), st.none() | SAID), max_size=40))
 def test_what_is_owed_is_the_same_in_both(
-    lane: ModuleType, calls: list[tuple[int, Confirmation | None]]
+    fast_path: ModuleType, calls: list[tuple[int, Confirmation | None]]
 ) -> None:
-    one, other = Confirmations(), lane.Confirmations()
+    one, other = Confirmations(), fast_path.Confirmations()
     for commit, said in [*calls, (9, None)]:
         if said is not None:
             one.put(commit, said)

@@ -18,7 +18,7 @@ from corfu.types import Address
 from tests.unit.storage_units.unit_bench import CLIENT, CLUSTER, Bench, layout, write
 
 if TYPE_CHECKING:
-    from corfu.fastpath._native import DiskThread, Durable, Endpoint
+    from corfu.fastpath._native import CommitCallback, DiskThread, Endpoint
 
 DEADLINE_S = 30.0
 
@@ -34,9 +34,9 @@ class Pair(NamedTuple):
     other: Bench
 
     @classmethod
-    def make(cls, lane: ModuleType) -> Pair:
+    def make(cls, fast_path: ModuleType) -> Pair:
         class FastPathBinding(Bench):
-            native = lane
+            native = fast_path
 
         pair = cls(Bench.fresh(1), FastPathBinding.fresh(1))
         for bench in pair:
@@ -50,26 +50,28 @@ class Pair(NamedTuple):
         (folder / name).write_bytes(self.other.disk.read(name, 0, self.other.disk.size(name)))
         return os.open(folder / name, os.O_RDWR)
 
-    def endpoint(self, lane: ModuleType) -> Endpoint:
-        endpoint: Endpoint = lane.Endpoint(
+    def endpoint(self, fast_path: ModuleType) -> Endpoint:
+        endpoint: Endpoint = fast_path.Endpoint(
             CLUSTER, datagram_bytes_max=1200, reassembly_bytes_max=1 << 20, reassembly_s_max=1.0
         )
-        endpoint.plain = self.other.unit.plain
+        endpoint.handler = self.other.unit.active_handler
         return endpoint
 
     def durable(
         self,
-        lane: ModuleType,
+        fast_path: ModuleType,
         thread: DiskThread,
         own: socket.socket,
         endpoint: Endpoint,
         looked: Callable[..., object],
         failed: Callable[..., None],
-    ) -> Durable:
+    ) -> CommitCallback:
         """Return what an event loop would call when the thread has done something."""
-        sends = lane.Socket(own.fileno(), False, False)
-        role = self.other.unit.role
-        made: Durable = lane.Durable(thread, role, sends, endpoint, lambda: 0.0, looked, failed)
+        sends = fast_path.Socket(own.fileno(), False, False)
+        role = self.other.unit.fast_handler
+        made: CommitCallback = fast_path.CommitCallback(
+            thread, role, sends, endpoint, lambda: 0.0, looked, failed
+        )
         return made
 
 
@@ -83,17 +85,17 @@ def decoded(datagram: bytes) -> Message:
 
 
 def test_role_without_a_sync_writes_what_the_journal_would(
-    lane: ModuleType, tmp_path: Path
+    fast_path: ModuleType, tmp_path: Path
 ) -> None:
-    pair = Pair.make(lane)
+    pair = Pair.make(fast_path)
     one, other = pair
     other.unit.commit_directly(lambda name: pair.copied(tmp_path, name))
-    endpoint = pair.endpoint(lane)
+    endpoint = pair.endpoint(fast_path)
     for offset in range(1, 6):
         message = write(offset, 1, 1, bytes([offset]) * 100 * offset)
         (answer,) = one.give(message)
-        endpoint.arrived(encoded(message), CLIENT)
-        assert endpoint.turn(0.0, nothing_is_left) is False
+        endpoint.receive(encoded(message), CLIENT)
+        assert endpoint.process(0.0, nothing_is_left) is False
         ((datagram, to),) = endpoint.outgoing()
         assert (decoded(datagram), to) == (answer.message, answer.to)
     (written,) = tmp_path.iterdir()
@@ -101,23 +103,23 @@ def test_role_without_a_sync_writes_what_the_journal_would(
     assert one.unit.journal.commits_done == other.unit.journal.commits_done
 
 
-def test_answer_waits_for_the_thread_that_syncs(lane: ModuleType, tmp_path: Path) -> None:
-    pair = Pair.make(lane)
-    thread = lane.DiskThread()
+def test_answer_waits_for_the_thread_that_syncs(fast_path: ModuleType, tmp_path: Path) -> None:
+    pair = Pair.make(fast_path)
+    thread = fast_path.DiskThread()
     pair.other.unit.commit_directly(lambda name: pair.copied(tmp_path, name), thread)
-    endpoint = pair.endpoint(lane)
+    endpoint = pair.endpoint(fast_path)
     looked: list[None] = []
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as own:
         own.bind(("127.0.0.1", 0))
         own.settimeout(DEADLINE_S)
         durable = pair.durable(
-            lane, thread, own, endpoint, lambda: looked.append(None), looked.append
+            fast_path, thread, own, endpoint, lambda: looked.append(None), looked.append
         )
         for offset in (1, 2):
             message = write(offset, 1, 1, bytes([offset]) * 900)
             (answer,) = pair.one.give(message)
-            endpoint.arrived(encoded(message), Address(*own.getsockname()))
-            assert endpoint.turn(0.0, nothing_is_left) is False
+            endpoint.receive(encoded(message), Address(*own.getsockname()))
+            assert endpoint.process(0.0, nothing_is_left) is False
             assert endpoint.outgoing() == []
             assert pair.other.unit.journal.committing
             assert select.select([thread], [], [], DEADLINE_S)[0]
@@ -133,17 +135,19 @@ def test_answer_waits_for_the_thread_that_syncs(lane: ModuleType, tmp_path: Path
     assert written.read_bytes() == disk.read(written.name, 0, disk.size(written.name))
 
 
-def test_disk_that_fails_is_told_and_nothing_is_answered(lane: ModuleType, tmp_path: Path) -> None:
-    pair = Pair.make(lane)
-    thread = lane.DiskThread()
+def test_disk_that_fails_is_told_and_nothing_is_answered(
+    fast_path: ModuleType, tmp_path: Path
+) -> None:
+    pair = Pair.make(fast_path)
+    thread = fast_path.DiskThread()
     (tmp_path / "read-only").touch()
     pair.other.unit.commit_directly(lambda _: os.open(tmp_path / "read-only", os.O_RDONLY), thread)
-    endpoint = pair.endpoint(lane)
+    endpoint = pair.endpoint(fast_path)
     failures: list[Exception] = []
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as own:
-        durable = pair.durable(lane, thread, own, endpoint, nothing_is_left, failures.append)
-        endpoint.arrived(encoded(write(1, 1, 1, b"lost")), CLIENT)
-        assert endpoint.turn(0.0, nothing_is_left) is False
+        durable = pair.durable(fast_path, thread, own, endpoint, nothing_is_left, failures.append)
+        endpoint.receive(encoded(write(1, 1, 1, b"lost")), CLIENT)
+        assert endpoint.process(0.0, nothing_is_left) is False
         assert select.select([thread], [], [], DEADLINE_S)[0]
         durable()
     thread.close()
@@ -153,21 +157,21 @@ def test_disk_that_fails_is_told_and_nothing_is_answered(lane: ModuleType, tmp_p
     assert pair.other.unit.journal.committing
 
 
-def test_commit_is_left_to_others_where_files_have_no_descriptors(lane: ModuleType) -> None:
-    pair = Pair.make(lane)
+def test_commit_is_left_to_others_where_files_have_no_descriptors(fast_path: ModuleType) -> None:
+    pair = Pair.make(fast_path)
     one, other = pair
     other.unit.commit_directly(None)
-    endpoint = pair.endpoint(lane)
+    endpoint = pair.endpoint(fast_path)
     message = write(1, 1, 1, b"second")
     (answer,) = one.give(message)
-    endpoint.arrived(encoded(message), CLIENT)
-    assert endpoint.turn(0.0, nothing_is_left) is True
+    endpoint.receive(encoded(message), CLIENT)
+    assert endpoint.process(0.0, nothing_is_left) is True
     operations = other.unit.begun()
     assert other.unit.begun() == ()
     assert endpoint.outgoing() == []
     execute_all(other.disk, operations)
     other.unit.journal.committed()
-    role = other.unit.role
+    role = other.unit.fast_handler
     assert role is not None
     endpoint.release(role, 0.0)
     ((datagram, to),) = endpoint.outgoing()

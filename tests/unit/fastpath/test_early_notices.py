@@ -19,9 +19,9 @@ NOTICES = st.tuples(
 
 @given(calls=st.lists(NOTICES, max_size=40), many=st.booleans())
 def test_announced_is_the_same_in_both(
-    lane: ModuleType, calls: list[tuple[str, Offset, EntryId]], *, many: bool
+    fast_path: ModuleType, calls: list[tuple[str, Offset, EntryId]], *, many: bool
 ) -> None:
-    books = EarlyNotices(), lane.EarlyNotices()
+    books = EarlyNotices(), fast_path.EarlyNotices()
     for offset in range(4, 4100 if many else 4):
         for book in books:
             book.put(Offset(offset), EntryId(bytes(16)))

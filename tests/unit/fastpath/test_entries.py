@@ -48,9 +48,9 @@ ANSWERS = st.builds(
 )
 
 
-def taken(lane: ModuleType, datagram: bytes) -> bytes | Entries:
+def taken(fast_path: ModuleType, datagram: bytes) -> bytes | Entries:
     """Return what the compiled path leaves of a datagram."""
-    endpoint = lane.Endpoint(
+    endpoint = fast_path.Endpoint(
         CLUSTER, datagram_bytes_max=1200, reassembly_bytes_max=1 << 20, reassembly_s_max=1.0
     )
     left: list[bytes | Entries] = []
@@ -60,22 +60,24 @@ def taken(lane: ModuleType, datagram: bytes) -> bytes | Entries:
         left.append(rest)
         return True
 
-    endpoint.arrived(datagram, UNIT)
-    assert endpoint.turn(0.0, take) is True
+    endpoint.receive(datagram, UNIT)
+    assert endpoint.process(0.0, take) is True
     (only,) = left
     return only
 
 
 @given(answer=ANSWERS)
-def test_answer_is_decoded_as_it_was_sent(lane: ModuleType, answer: Entries) -> None:
-    found = taken(lane, codec.encode_whole(codec.encode(answer), CLUSTER))
+def test_answer_is_decoded_as_it_was_sent(fast_path: ModuleType, answer: Entries) -> None:
+    found = taken(fast_path, codec.encode_whole(codec.encode(answer), CLUSTER))
     assert found == answer
     assert isinstance(found, Entries)
     assert all(type(each) is Entry and type(each.state) is State for each in found.entries)
 
 
 @given(answer=ANSWERS, seed=st.integers(0, 1 << 32))
-def test_what_the_codec_refuses_is_left_to_it(lane: ModuleType, answer: Entries, seed: int) -> None:
+def test_what_the_codec_refuses_is_left_to_it(
+    fast_path: ModuleType, answer: Entries, seed: int
+) -> None:
     rng = random.Random(seed)
     wire = codec.encode(answer)
     body = bytearray(wire.body)
@@ -92,4 +94,4 @@ def test_what_the_codec_refuses_is_left_to_it(lane: ModuleType, answer: Entries,
         )
     except WireError:
         expected = datagram
-    assert taken(lane, datagram) == expected
+    assert taken(fast_path, datagram) == expected

@@ -32,7 +32,7 @@ def frames(draw: st.DrawFn) -> bytes:
     flip=st.none() | st.tuples(st.integers(0, 400), st.integers(1, 255)),
 )
 def test_frames_are_the_same_in_both(
-    lane: ModuleType, sent: list[bytes], cut: int, flip: tuple[int, int] | None
+    fast_path: ModuleType, sent: list[bytes], cut: int, flip: tuple[int, int] | None
 ) -> None:
     datagram = bytearray(b"".join(sent))
     if flip is not None and flip[0] < len(datagram):
@@ -40,7 +40,7 @@ def test_frames_are_the_same_in_both(
     elif cut > 50:
         del datagram[cut:]
     expected, fault = decode_untrusted(bytes(datagram))
-    found = lane.decode_untrusted(bytes(datagram))
+    found = fast_path.decode_untrusted(bytes(datagram))
     assert found == (
         [(*each[:6], *each.request, *each[7:9], bytes(each.payload)) for each in expected],
         fault,

@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 DATAGRAM_BYTES_MAX = 300
 
 
-def endpoint(lane: ModuleType) -> Endpoint:
-    found: Endpoint = lane.Endpoint(
+def endpoint(fast_path: ModuleType) -> Endpoint:
+    found: Endpoint = fast_path.Endpoint(
         CLUSTER,
         datagram_bytes_max=DATAGRAM_BYTES_MAX,
         reassembly_bytes_max=1 << 20,
@@ -39,14 +39,14 @@ def link() -> Link:
 
 @pytest.mark.parametrize("lost", [{0}, {1, 3}])
 def test_compiled_receiver_gets_from_the_link_what_it_lacks(
-    lane: ModuleType, link: Link, lost: set[int]
+    fast_path: ModuleType, link: Link, lost: set[int]
 ) -> None:
-    receiver = endpoint(lane)
+    receiver = endpoint(fast_path)
     write = Write(link.new_request(), Epoch(1), Offset(7), bytes(16), Offset(9), bytes(1000))
     link.ask(HEAD, write, 0.0, 5.0)
     for number, (datagram, _) in enumerate(link.outgoing()):
         if number not in lost:
-            receiver.arrived(datagram, LEADER)
+            receiver.receive(datagram, LEADER)
     assert receiver.next(None, 0.0) is None
     ((ack, to),) = receiver.outgoing()
     assert to == LEADER
@@ -54,16 +54,18 @@ def test_compiled_receiver_gets_from_the_link_what_it_lacks(
     again = link.outgoing()
     assert link.counters.retransmits == len(lost)
     for datagram, _ in again:
-        receiver.arrived(datagram, LEADER)
+        receiver.receive(datagram, LEADER)
     found = receiver.next(None, 0.02)
     assert found is not None
     (frame,) = codec.decode_untrusted(found[0]).frames
     assert frame.payload == codec.encode(write).body
 
 
-def test_link_gets_from_the_compiled_client_what_it_lacks(lane: ModuleType, link: Link) -> None:
-    world = World(lane)
-    world.endpoint = endpoint(lane)
+def test_link_gets_from_the_compiled_client_what_it_lacks(
+    fast_path: ModuleType, link: Link
+) -> None:
+    world = World(fast_path)
+    world.endpoint = endpoint(fast_path)
     world.client.submit(bytes(900))
     ((_, asked),) = world.pump()
     world.answer(Grant(asked.request, Epoch(1), Offset(7), 1, Offset(99), 1, 1))
@@ -71,8 +73,8 @@ def test_link_gets_from_the_compiled_client_what_it_lacks(lane: ModuleType, link
     for datagram, _ in sent[:2] + sent[3:]:
         assert link.receive(datagram, LEADER, 0.0) == []
     ((ack, _),) = link.outgoing()
-    world.endpoint.arrived(ack, HEAD)
-    assert world.endpoint.next(world.role, 0.01) is None
+    world.endpoint.receive(ack, HEAD)
+    assert world.endpoint.next(world.handler, 0.01) is None
     assert world.endpoint.outgoing() == sent[2:3]
     ((message, _),) = link.receive(sent[2][0], LEADER, 0.02)
     assert isinstance(message, Write)

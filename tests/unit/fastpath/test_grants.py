@@ -65,7 +65,7 @@ class Leader:
             ),
             self.desk.waiting(),
             (self.reports.p99_us(now), self.reports.lost_permille(), self.times.samples(now)),
-            [(granted.is_forgotten(each), granted.known(each)) for each in requests],
+            [(granted.is_forgotten(each), granted.cached_grant(each)) for each in requests],
         )
 
 
@@ -81,10 +81,10 @@ class Leader:
     window_end=st.integers(0, 99),
 )
 def test_answers_and_state_are_the_same_in_both(
-    lane: ModuleType, steps: list[tuple[GetToken | str | Outage, float]], window_end: int
+    fast_path: ModuleType, steps: list[tuple[GetToken | str | Outage, float]], window_end: int
 ) -> None:
-    one, other = Leader(tokens, window_end), Leader(lane, window_end)
-    front, now = Front(lane), 0.0
+    one, other = Leader(tokens, window_end), Leader(fast_path, window_end)
+    front, now = Front(fast_path), 0.0
     until: Offset | None = None
     for step, passed in steps:
         now += passed
@@ -98,7 +98,7 @@ def test_answers_and_state_are_the_same_in_both(
             continue
         answers = one.desk.handle(step, SENDER, now, paused=False)
         wanted = one.desk.reserve(now)
-        data = front.answer(other.desk.plain(), step, SENDER, now)
+        data = front.answer(other.desk.active_handler(), step, SENDER, now)
         if data:
             assert ([data], None) == ([as_bytes(each.message) for each in answers], wanted)
         else:
@@ -113,8 +113,8 @@ def get(sequence: int, count: int = 1) -> GetToken:
     return GetToken(RequestId(Incarnation(bytes(16)), sequence), EPOCH, count, 0, 0, 0, 0)
 
 
-def test_desk_sees_only_what_is_not_plain(lane: ModuleType) -> None:
-    desk, front = Leader(lane, 40).desk, Front(lane)
+def test_desk_sees_only_what_is_not_plain(fast_path: ModuleType) -> None:
+    desk, front = Leader(fast_path, 40).desk, Front(fast_path)
     for sequence in range(30):
         front.ask(desk, get(sequence), SENDER, 0.0)
     assert (desk.next, front.plain) == (30, 30)
@@ -129,23 +129,25 @@ def test_desk_sees_only_what_is_not_plain(lane: ModuleType) -> None:
     assert (desk.next, front.plain, len(desk.waiting())) == (37, 31, 2)
 
 
-def test_messages_that_are_no_request_for_tokens_are_left_as_they_are(lane: ModuleType) -> None:
-    desk, front = Leader(lane, 40).desk, Front(lane)
+def test_messages_that_are_no_request_for_tokens_are_left_as_they_are(
+    fast_path: ModuleType,
+) -> None:
+    desk, front = Leader(fast_path, 40).desk, Front(fast_path)
     tail = GetTail(get(1).request, linearizable=False)
-    assert front.answer(desk.plain(), tail, SENDER, 0.0) == b""
+    assert front.answer(desk.active_handler(), tail, SENDER, 0.0) == b""
 
 
 @given(seed=st.integers(0, 99), spread=st.sampled_from([0.001, 0.02, 3.0]))
-def test_grant_times_are_the_same_in_both(lane: ModuleType, seed: int, spread: float) -> None:
+def test_grant_times_are_the_same_in_both(fast_path: ModuleType, seed: int, spread: float) -> None:
     rng = random.Random(seed)
-    one, other = tokens.GrantTimes(), lane.GrantTimes()
+    one, other = tokens.GrantTimes(), fast_path.GrantTimes()
     now, tail = 0.0, 0
     for _ in range(2000):
         now += rng.expovariate(1 / spread)
         tail += rng.randrange(3)
         closed = Offset(tail - rng.randrange(1000))
         for times in (one, other):
-            times.note(Offset(tail), now)
+            times.record(Offset(tail), now)
             if tail % 700 == 0 and closed > 0:
                 times.forget_below(closed)
     assert one.samples(now) == other.samples(now)

@@ -40,9 +40,9 @@ CALLS = st.one_of(
 
 @given(calls=st.lists(CALLS, max_size=30), start=OFFSETS)
 def test_index_is_the_same_in_both(
-    lane: ModuleType, calls: list[tuple[str, tuple[Any, ...]]], start: int
+    fast_path: ModuleType, calls: list[tuple[str, tuple[Any, ...]]], start: int
 ) -> None:
-    one, other = OffsetIndex(), lane.OffsetIndex()
+    one, other = OffsetIndex(), fast_path.OffsetIndex()
     for name, arguments in calls:
         assert answer(one, name, arguments) == answer(other, name, arguments)
     assert held(one) == held(other)

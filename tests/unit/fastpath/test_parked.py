@@ -24,9 +24,9 @@ def parked(number: int, length: int) -> ParkedRead:
 
 @given(calls=st.lists(CALLS, max_size=40))
 def test_what_is_held_is_the_same_in_both(
-    lane: ModuleType, calls: list[tuple[str, int, int]]
+    fast_path: ModuleType, calls: list[tuple[str, int, int]]
 ) -> None:
-    books = ParkedReads(), lane.ParkedReads()
+    books = ParkedReads(), fast_path.ParkedReads()
     for call, number, length in calls:
         found = []
         for book in books:
@@ -36,7 +36,7 @@ def test_what_is_held_is_the_same_in_both(
             if call == "put":
                 book.put(parked(number, length))
             elif call == "among":
-                found.append(book.among(Offset(number), Offset(number + length)))
+                found.append(book.overlapping(Offset(number), Offset(number + length)))
             elif call == "due":
                 found.append(book.take_due(length / 8))
             elif call == "all":

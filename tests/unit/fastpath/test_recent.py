@@ -8,7 +8,7 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corfu.storage_units.index import EntryName, HeldEntry
+from corfu.storage_units.index import EntryName, StoredEntry
 from corfu.storage_units.memory import Memory
 from corfu.types import Digest, EntryId, Offset
 
@@ -16,10 +16,10 @@ OFFSETS = st.integers(0, 30).map(Offset)
 
 
 @st.composite
-def entries(draw: st.DrawFn) -> HeldEntry:
+def entries(draw: st.DrawFn) -> StoredEntry:
     entry = bytes(draw(st.integers(0, 900)))
     entry_id = EntryId(draw(st.integers(1, 9)).to_bytes(16, "big"))
-    return HeldEntry(
+    return StoredEntry(
         EntryName(entry_id, Digest(draw(st.integers(0, 2**64 - 1))), len(entry)), entry
     )
 
@@ -40,13 +40,13 @@ CALLS = st.one_of(
     room=st.sampled_from([0, 1500, 5000]),
 )
 def test_recent_entries_are_the_same_in_both(
-    lane: ModuleType,
+    fast_path: ModuleType,
     names: dict[Offset, EntryName],
     calls: list[tuple[str, tuple[Any, ...]]],
     room: int,
 ) -> None:
     one = Memory(dict(names), cache_bytes_max=room, names_loaded_max=3)
-    other = lane.Memory(names, cache_bytes_max=room, names_loaded_max=3)
+    other = fast_path.Memory(names, cache_bytes_max=room, names_loaded_max=3)
     commit = closed_until = 0
     for name, arguments in calls:
         for memory in (one, other):
@@ -67,9 +67,9 @@ def test_recent_entries_are_the_same_in_both(
 
 def found(memory: Any) -> list[object]:
     """Tell all that there is, and that it has the right classes."""
-    held = [memory.held(Offset(offset)) for offset in range(31)]
+    held = [memory.entry(Offset(offset)) for offset in range(31)]
     names = [memory.name(Offset(offset)) for offset in range(31)]
-    assert all(type(each) is HeldEntry for each in held if each)
+    assert all(type(each) is StoredEntry for each in held if each)
     assert all(type(each) is EntryName for each in names if each)
     others = [
         (memory.length(Offset(offset)), memory.pending(Offset(offset))) for offset in range(31)

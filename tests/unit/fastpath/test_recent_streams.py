@@ -24,9 +24,9 @@ def any_entry(rng):
 
 
 @pytest.mark.parametrize("seed", range(some(60)))
-def test_twins_agree_with_a_look_at_each_entry(lane, seed):
+def test_twins_agree_with_a_look_at_each_entry(fast_path, seed):
     rng, room = random.Random(seed), (3, 200, 9999)[seed % 3]
-    twins = RecentStreams(5, room), lane.RecentStreams(5, room)
+    twins = RecentStreams(5, room), fast_path.RecentStreams(5, room)
     entries, watches = {}, {}
     for offset in sorted(range(300), key=lambda at: at + rng.randrange(8)):
         entry, request = any_entry(rng), RequestId(bytes(16), rng.randrange(6))
@@ -50,14 +50,14 @@ def test_twins_agree_with_a_look_at_each_entry(lane, seed):
         for twin in twins:
             twin.wake(span.start, span.stop)
             assert (twin.start, twin.take_woken()) == (twins[0].start, woken)
-            assert twin.wanted(wanted, span.start, span.stop, 4) == passing[:4]
+            assert twin.matching(wanted, span.start, span.stop, 4) == passing[:4]
     assert (twins[0].start > 100) == (room < 9999)
 
 
-def test_entry_in_the_place_of_another_is_found(lane):
-    for twin in (RecentStreams(0, 3), lane.RecentStreams(0, 3)):
+def test_entry_in_the_place_of_another_is_found(fast_path):
+    for twin in (RecentStreams(0, 3), fast_path.RecentStreams(0, 3)):
         twin.put(0, entry_of(1))
         twin.put(0, entry_of(2, slot=16))
-        assert twin.wanted(only(2, slots=[16]), 0, 9, 9) == [0]
+        assert twin.matching(only(2, slots=[16]), 0, 9, 9) == [0]
         twin.put(1, entry_of(1, 2))
-        assert (twin.start, twin.wanted(only(1, 2), 0, 9, 9)) == (1, [1])
+        assert (twin.start, twin.matching(only(1, 2), 0, 9, 9)) == (1, [1])

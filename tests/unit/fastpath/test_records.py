@@ -20,12 +20,12 @@ RECORDS = st.lists(st.binary(max_size=9), min_size=1, max_size=6)
 
 @given(records=RECORDS, timestamp_us=st.integers(0, 2**64 - 1))
 def test_records_are_like_a_tuple_of_them(
-    lane: ModuleType, records: list[bytes], timestamp_us: int
+    fast_path: ModuleType, records: list[bytes], timestamp_us: int
 ) -> None:
-    body: EntryBody = lane.decode_entry(encode_entry(records, timestamp_us))
+    body: EntryBody = fast_path.decode_entry(encode_entry(records, timestamp_us))
     found, expected = body.records, tuple(records)
     assert body == EntryBody(timestamp_us, expected)
-    assert found == lane.decode_entry(encode_entry(records, 0)).records
+    assert found == fast_path.decode_entry(encode_entry(records, 0)).records
     assert found != (*expected, b"")
     assert (len(found), tuple(found)) == (len(expected), expected)
     for start in range(-len(expected), len(expected)):
@@ -47,21 +47,21 @@ def outcome(decode: Callable[[bytes], EntryBody], data: bytes) -> EntryBody | st
 
 @given(records=RECORDS, seed=st.integers(0, 1 << 32))
 def test_entry_of_any_bytes_is_the_same_in_both(
-    lane: ModuleType, records: list[bytes], seed: int
+    fast_path: ModuleType, records: list[bytes], seed: int
 ) -> None:
     rng = random.Random(seed)
     entry = bytearray(encode_entry(records, 5))
     for _ in range(rng.randrange(3)):
         entry[rng.randrange(len(entry))] = rng.choice((0, 1, 2, 3, 255))
     data = bytes(entry[: rng.choice((len(entry), rng.randrange(len(entry) + 1)))])
-    assert outcome(lane.decode_entry, data) == outcome(decode_entry, data)
+    assert outcome(fast_path.decode_entry, data) == outcome(decode_entry, data)
 
 
 @given(records=RECORDS, first=st.integers(0, 1000), kept=st.lists(st.integers(0, 2), min_size=6))
 def test_record_that_is_kept_stays_as_it_was(
-    lane: ModuleType, records: list[bytes], first: int, kept: list[int]
+    fast_path: ModuleType, records: list[bytes], first: int, kept: list[int]
 ) -> None:
-    body = lane.decode_entry(encode_entry(records, 5))
+    body = fast_path.decode_entry(encode_entry(records, 5))
     offset = Offset(2**40)
     expected = [Record(Position(offset, first + n), data) for n, data in enumerate(records)]
     own: list[tuple[int, Record | Position]] = []

@@ -32,21 +32,24 @@ KINDS = [KIND_OF[each] for each in (Read, Write, Written, Trim, Forward)]
 class Twins:
     """Makes each call of both, and returns what they agree on."""
 
-    def __init__(self, lane, key, seed=0):
+    def __init__(self, fast_path, key, seed=0):
         self.seed = seed
         self.both = [
-            each.Sealer(ROLE_BY_KIND, ANSWER_BY_KIND, random.Random(f"{key} {seed}").randbytes)
-            for each in (cipher, lane)
+            each.DatagramCipher(
+                ROLE_BY_KIND, ANSWER_BY_KIND, random.Random(f"{key} {seed}").randbytes
+            )
+            for each in (cipher, fast_path)
         ]
         if key.role is Role.SERVER:
-            self.serve(CLUSTER, [OLD.secret, NEW.secret], [], True)
+            self.set_server_keys(CLUSTER, [OLD.secret, NEW.secret], [], True)
         else:
-            self.hold(key.name, key.secret)
+            self.set_client_key(key.name, key.secret)
 
     def __getattr__(self, name):
         def call(*arguments):
             python, compiled = (
-                (getattr(each, name)(*arguments), each.has_news, each.drops()) for each in self.both
+                (getattr(each, name)(*arguments), each.has_events, each.drops())
+                for each in self.both
             )
             assert python == compiled, f"{name}, seed {self.seed}"
             return python[0]
@@ -80,10 +83,10 @@ def damaged(rng, data):
     return rng.choice([flipped, flipped, data[: at + 1], data + rng.randbytes(at)])
 
 
-def run_calls(lane, seed):
+def run_calls(fast_path, seed):
     """Two programs and two servers on a bad network; returns what has happened how often."""
     rng, now, wire, seen = random.Random(seed), 0.0, [], Counter()
-    ends = [Twins(lane, key, seed) for key in KEYS]
+    ends = [Twins(fast_path, key, seed) for key in KEYS]
     for _ in range(500):
         now += rng.choices([0, 0.25, 20, 130], [200, 50, 3, 0.3])[0]
         a, b = rng.sample(range(4), 2)
@@ -92,72 +95,74 @@ def run_calls(lane, seed):
             plain = [any_frames(rng, name) for _ in range(rng.randint(0, 3))]
             if a < 2 and draw < 5:
                 plain = [damaged(rng, each) for each in plain]
-            sent = [data for data, _ in own.seal([(each, PLACES[b]) for each in plain], now)]
+            sent = [data for data, _ in own.encrypt([(each, PLACES[b]) for each in plain], now)]
             wire += [(each, a, b) for each in rng.choice([sent, sent, [b"".join(sent)], plain])]
         elif draw < 30:
-            pass_ = rng.choice([0, ends[b].pass_for(PLACES[a], now)])
-            note = own.seal_note(rng.choice(KEYS).name, pass_, rng.randbytes(cipher.CONTROL_BYTES))
+            pass_ = rng.choice([0, ends[b].cookie_for(PLACES[a], now)])
+            note = own.encrypt_control(
+                rng.choice(KEYS).name, pass_, rng.randbytes(cipher.CONTROL_BYTES)
+            )
             wire.append((note or b"", a, b))
-        elif draw < 42 and own.knows(name):
-            own.set_way(PLACES[b], name, ends[b].pass_for(PLACES[a], now), now)
+        elif draw < 42 and own.knows_key(name):
+            own.set_route(PLACES[b], name, ends[b].cookie_for(PLACES[a], now), now)
         elif draw == 42:
-            rng.choice([own.end_session, own.forget_way])(PLACES[b])
+            rng.choice([own.end_session, own.forget_route])(PLACES[b])
         elif draw in (43, 44) and a >= 2:
             revoked = rng.sample([KEYS[0].name, KEYS[1].name, OLD.id], rng.randint(0, 1))
             secrets = [OLD.secret, NEW.secret][rng.random() < 0.2 :]
-            own.serve(CLUSTER, secrets, revoked, rng.random() < 0.6)
+            own.set_server_keys(CLUSTER, secrets, revoked, rng.random() < 0.6)
         elif draw == 45 and rng.random() < 0.2:
-            own.close() if a == 0 else own.forget_way(None)
+            own.close() if a == 0 else own.forget_route(None)
         elif wire:
             data, sender, to = rng.choice(wire[-rng.choice([3, 3, 60]) :])
             sender, to = rng.choices([(sender, to), (a, to), (sender, b)], [8, 1, 1])[0]
             data = damaged(rng, data) if data and rng.random() < 0.2 else data
-            seen["opened"] += len(ends[to].open(data, PLACES[sender], now))
-        own.way(PLACES[b])
-        own.counts(KEYS[b].name)
-        own.heard()
-        seen.update(what for what, *_ in own.take_news())
+            seen["opened"] += len(ends[to].decrypt(data, PLACES[sender], now))
+        own.route(PLACES[b])
+        own.is_valid_key(KEYS[b].name)
+        own.last_seen()
+        seen.update(what for what, *_ in own.take_events())
     return sum((Counter(each.drops()) for each in ends), seen)
 
 
-def test_random_calls_do_the_same_in_both(lane):
+def test_random_calls_do_the_same_in_both(fast_path):
     seen = Counter()
     for seed in range(20):
-        seen += run_calls(lane, seed)
+        seen += run_calls(fast_path, seed)
     reasons = {"junk", "key", "tag", "pass", "copy", "revoked", "name", "role", "plain"}
     assert set(seen) >= {"opened", *reasons, *range(cipher.PLAINTEXT + 1)}
 
 
-def greeted(lane):
-    program, server = Twins(lane, KEYS[0]), Twins(lane, KEYS[2])
-    program.set_way(PLACES[2], KEYS[0].name, server.pass_for(PLACES[0], 0.0), 0.0)
+def greeted(fast_path):
+    program, server = Twins(fast_path, KEYS[0]), Twins(fast_path, KEYS[2])
+    program.set_route(PLACES[2], KEYS[0].name, server.cookie_for(PLACES[0], 0.0), 0.0)
     return program, server, [(frame(KIND_OF[Read], KEYS[0].name), PLACES[2])]
 
 
-def test_window_ends_at_the_same_counter_in_both(lane):
-    program, server, read = greeted(lane)
-    sent = program.seal(read * (2 * cipher.WINDOW + 10), 0.0)
+def test_window_ends_at_the_same_counter_in_both(fast_path):
+    program, server, read = greeted(fast_path)
+    sent = program.encrypt(read * (2 * cipher.WINDOW + 10), 0.0)
     for top in (cipher.WINDOW + 1, 2 * cipher.WINDOW + 9):
         behind = (0, cipher.WINDOW, cipher.WINDOW - 1, cipher.WINDOW - 1, 8)
-        taken = [len(server.open(sent[top - n][0], PLACES[0], 0.0)) for n in behind]
+        taken = [len(server.decrypt(sent[top - n][0], PLACES[0], 0.0)) for n in behind]
         assert taken == [1, 0, 1, 0, 1]
 
 
-def test_flood_ends_the_tries_alike_and_spares_who_has_a_pass(lane):
-    program, server, read = greeted(lane)
-    ((data, _),) = program.seal(read, 0.0)
+def test_flood_ends_the_tries_alike_and_spares_who_has_a_pass(fast_path):
+    program, server, read = greeted(fast_path)
+    ((data, _),) = program.encrypt(read, 0.0)
     for _ in range(cipher.TRIES_MAX):
-        server.open(data, PLACES[1], 0.0)
-        server.open(read[0][0], PLACES[1], 0.0)
+        server.decrypt(data, PLACES[1], 0.0)
+        server.decrypt(read[0][0], PLACES[1], 0.0)
     assert server.drops()["flood"]
-    assert server.take_news()
-    assert server.open(data, PLACES[0], 0.0)
+    assert server.take_events()
+    assert server.decrypt(data, PLACES[0], 0.0)
 
 
 @pytest.mark.more
-def test_full_table_of_sessions_ends_the_passes_alike(lane):
-    program, server, read = greeted(lane)
+def test_full_table_of_sessions_ends_the_passes_alike(fast_path):
+    program, server, read = greeted(fast_path)
     for n in range(cipher.SESSIONS_MAX + 1500):
         program.end_session(PLACES[2])
-        server.open(program.seal(read, 0.0)[0][0], PLACES[0], n / 1000)
+        server.decrypt(program.encrypt(read, 0.0)[0][0], PLACES[0], n / 1000)
     assert {"sessions", "pass"} <= set(server.drops())

@@ -58,11 +58,11 @@ def give(rng, record, queue, client):
 
 
 @pytest.mark.parametrize("ordered", [False, True])
-async def test_twins_make_the_same_entries_and_hand_back_the_same_records(lane, ordered):
+async def test_twins_make_the_same_entries_and_hand_back_the_same_records(fast_path, ordered):
     for seed in range(40):
         rng, queue = random.Random(seed), Queue(STREAMS, ordered=ordered)
         # One entry at a time: more calls come while some that were sorted still wait.
-        world, record = World(lane, (ordered, SETTINGS[1], 1, *SETTINGS[3:])), records(rng)
+        world, record = World(fast_path, (ordered, SETTINGS[1], 1, *SETTINGS[3:])), records(rng)
         for offset in range(8):
             for _ in range(rng.choice([1, 10, 60])):
                 give(rng, record, queue, world.client)
@@ -72,7 +72,7 @@ async def test_twins_make_the_same_entries_and_hand_back_the_same_records(lane, 
                 seed
             )
             assert len(write.entry) <= max(SETTINGS[1], calls[0].entry_bytes), seed
-        world.client.end()
+        world.client.hand_over_all()
         left = [
             [each if type(each) is bytes else new_record(NAMES[each[0]], *each[1:]) for each in own]
             for own, *_ in world.client.handed_over()[1]
@@ -80,7 +80,7 @@ async def test_twins_make_the_same_entries_and_hand_back_the_same_records(lane, 
         assert left == [each.records for each in queue._calls], seed
 
 
-async def test_twins_read_the_same_records_and_refuse_the_same_damage(lane):
+async def test_twins_read_the_same_records_and_refuse_the_same_damage(fast_path):
     refused = found = 0
     for seed in range(150):
         rng = random.Random(seed)
@@ -88,7 +88,7 @@ async def test_twins_read_the_same_records_and_refuse_the_same_damage(lane):
         some = [next(record) for _ in range(rng.choice([0, 3, 3, 130]))]
         some.append(new_record("a", b"", None, (), None))
         entry = encode_calls(CODEC, STREAMS, [call(some)], rng.randbytes(16), 5)
-        value = data_value(9, entry, EntryCodec(Compression(), rng.choice([None, lane])))
+        value = data_value(9, entry, EntryCodec(Compression(), rng.choice([None, fast_path])))
         names = dict(rng.sample(sorted(NAMES.items()), 2))
         slots = bytes(rng.choices([1, seed % 2], k=SLOTS))
         columns = sound = CODEC.columns(value.headers)
@@ -100,7 +100,7 @@ async def test_twins_read_the_same_records_and_refuse_the_same_damage(lane):
             except WireError:
                 assert columns != sound, seed
                 wanted, refused = None, refused + 1
-            assert lane.stream_records(*given) == wanted, seed
+            assert fast_path.stream_records(*given) == wanted, seed
             at = rng.randrange(len(sound) + 1)
             other = rng.choice([b"", b"\0", b"\1", b"\3", b"\7", b"\xff", b"\xff" * 4])
             columns = sound[:at] + other + (sound[at + len(other) :] if other else b"")

@@ -12,7 +12,7 @@ VARIABLES = ("CORFU_FAST_PATH", "CORFU_LANE")
 PROGRAM = "from corfu.fastpath import native; print(native() is not None)"
 
 
-@pytest.mark.usefixtures("lane")
+@pytest.mark.usefixtures("fast_path")
 @pytest.mark.parametrize(
     ("variables", "enabled"),
     [

@@ -30,9 +30,9 @@ COMMIT = st.tuples(st.just("commit"))
 
 @given(calls=st.lists(PUT | TAKE | BEGIN | LIMIT | COMMIT, max_size=30), size=st.integers(0, 3000))
 def test_tail_is_the_same_in_both(
-    lane: ModuleType, calls: list[tuple[str, *tuple[object, ...]]], size: int
+    fast_path: ModuleType, calls: list[tuple[str, *tuple[object, ...]]], size: int
 ) -> None:
-    one, other = JournalTail(), lane.JournalTail()
+    one, other = JournalTail(), fast_path.JournalTail()
     for call in calls:
         assert answer(one, *call) == answer(other, *call)
         assert one.fits(size) == other.fits(size)

@@ -47,11 +47,11 @@ CALLS = st.one_of(
 
 @given(recovered=st.dictionaries(OFFSETS, ENTRIES, max_size=9), calls=st.lists(CALLS, max_size=40))
 def test_tentative_entries_are_the_same_in_both(
-    lane: ModuleType,
+    fast_path: ModuleType,
     recovered: dict[Offset, TentativeEntry],
     calls: list[tuple[str, tuple[Any, ...]]],
 ) -> None:
-    other = lane.Tentatives(recovered)
+    other = fast_path.Tentatives(recovered)
     one = Tentatives(recovered)
     for name, arguments in calls:
         # These are for one that is there, and adding for one that is not.
@@ -65,5 +65,5 @@ def test_tentative_entries_are_the_same_in_both(
 
 def held(book: Any) -> object:
     offsets = book.offsets()
-    files = [book.lies_in(serial) for serial in range(6)]
+    files = [book.has_entries_in(serial) for serial in range(6)]
     return offsets, list(map(book.get, offsets)), files, book.unjournalled

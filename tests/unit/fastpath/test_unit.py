@@ -59,8 +59,12 @@ class Process:
     def take(self, message: Message, sender: Address) -> list[Send]:
         """Take a message; returns what leaves at once."""
         bench = self.bench
-        if bench.lane is not None and bench.lane.offer(bench.unit, message, sender, self.now):
-            return bench.lane.left(ordered=False) + self._run(bench.unit.looked(self.now))
+        if bench.fast_path is not None and bench.fast_path.offer(
+            bench.unit, message, sender, self.now
+        ):
+            return bench.fast_path.left(ordered=False) + self._run(
+                bench.unit.after_fast_path(self.now)
+            )
         return self._run(bench.unit.handle(message, sender, self.now))
 
     def wait(self, seconds: float) -> list[Send]:
@@ -82,9 +86,9 @@ class Process:
         done = journal.commits_done
         left = [send for needed, send in self._held if needed <= done]
         self._held = [held for held in self._held if held[0] > done]
-        if bench.lane is not None:
-            bench.lane.release(self.now)
-            left += bench.lane.left(ordered=False)
+        if bench.fast_path is not None:
+            bench.fast_path.release(self.now)
+            left += bench.fast_path.left(ordered=False)
         return left + self._run(bench.unit.durable(self.now))
 
     def holds(self) -> object:
@@ -96,7 +100,7 @@ class Process:
             {name: disk.read(name, 0, disk.size(name)) for name in disk.names()},
             list(store.index.items(Offset(0))),
             [(offset, tentative.get(offset)) for offset in tentative.offsets()],
-            [(store.memory.held(offset), store.memory.pending(offset)) for offset in OFFSETS],
+            [(store.memory.entry(offset), store.memory.pending(offset)) for offset in OFFSETS],
             store.memory.uncommitted_bytes,
             store.standing,
             store.files._logs,
@@ -141,9 +145,9 @@ STEPS = st.tuples(*map(st.sampled_from, (KINDS, PLACES, NUMBERS, SIZES)))
 class Pair:
     """One chain twice: each unit with the compiled role, and without it."""
 
-    def __init__(self, lane: ModuleType, *, parallel: bool, chains: int) -> None:
+    def __init__(self, fast_path: ModuleType, *, parallel: bool, chains: int) -> None:
         class FastPathBinding(Bench):
-            native = lane
+            native = fast_path
 
         own = replace(SETTINGS, parallel_persist=parallel)
         kinds: tuple[type[Bench], ...] = (Bench, FastPathBinding)
@@ -276,12 +280,12 @@ def _comparable(send: Send) -> str:
     chains=st.integers(1, 2),
 )
 def test_chain_with_compiled_roles_is_like_one_without(
-    lane: ModuleType, steps: list[Step], *, parallel: bool, chains: int
+    fast_path: ModuleType, steps: list[Step], *, parallel: bool, chains: int
 ) -> None:
-    Pair(lane, parallel=parallel, chains=chains).run(steps)
+    Pair(fast_path, parallel=parallel, chains=chains).run(steps)
 
 
-def run_pair(lane: ModuleType, seed: int) -> None:
+def run_pair(fast_path: ModuleType, seed: int) -> None:
     """Compare two chains over a longer time than hypothesis likes."""
     rng = random.Random(seed)
     parallel, chains, count = rng.random() < 0.7, rng.choice([1, 1, 2]), rng.randrange(20, 250)
@@ -289,17 +293,17 @@ def run_pair(lane: ModuleType, seed: int) -> None:
         (rng.choice(KINDS), rng.choice(PLACES), rng.choice(NUMBERS), rng.choice(SIZES))
         for _ in range(count)
     ]
-    Pair(lane, parallel=parallel, chains=chains).run(steps)
+    Pair(fast_path, parallel=parallel, chains=chains).run(steps)
 
 
 @pytest.mark.parametrize("seed", range(some(20)))
-def test_long_run_of_both_chains_is_alike(lane: ModuleType, seed: int) -> None:
-    run_pair(lane, seed)
+def test_long_run_of_both_chains_is_alike(fast_path: ModuleType, seed: int) -> None:
+    run_pair(fast_path, seed)
 
 
 @pytest.mark.parametrize("parallel", [False, True])
-def test_plain_case_never_reaches_the_handlers(lane: ModuleType, *, parallel: bool) -> None:
-    pair = Pair(lane, parallel=parallel, chains=1)
+def test_plain_case_never_reaches_the_handlers(fast_path: ModuleType, *, parallel: bool) -> None:
+    pair = Pair(fast_path, parallel=parallel, chains=1)
     before = _taken(pair)
     for offset in OFFSETS:
         pair.step("write", offset)
@@ -317,8 +321,8 @@ def test_plain_case_never_reaches_the_handlers(lane: ModuleType, *, parallel: bo
     assert _taken(pair) == [(taken + 1, left) for taken, left in before]
 
 
-def test_entry_for_all_units_never_reaches_the_handlers(lane: ModuleType) -> None:
-    pair = Pair(lane, parallel=True, chains=1)
+def test_entry_for_all_units_never_reaches_the_handlers(fast_path: ModuleType) -> None:
+    pair = Pair(fast_path, parallel=True, chains=1)
     before = _taken(pair)
     for offset in OFFSETS:
         pair.step("carried", offset)
@@ -329,8 +333,8 @@ def test_entry_for_all_units_never_reaches_the_handlers(lane: ModuleType) -> Non
     ]
 
 
-def test_reader_never_reaches_the_handlers_but_to_be_waited_for(lane: ModuleType) -> None:
-    pair = Pair(lane, parallel=True, chains=1)
+def test_reader_never_reaches_the_handlers_but_to_be_waited_for(fast_path: ModuleType) -> None:
+    pair = Pair(fast_path, parallel=True, chains=1)
     # The handlers hold the first one, so that somebody looks when its time is over.
     pair.step("park", 0)
     before = _taken(pair)[2]
@@ -343,9 +347,9 @@ def test_reader_never_reaches_the_handlers_but_to_be_waited_for(lane: ModuleType
     assert (taken - before[0], left - before[1]) == (4 * len(OFFSETS), 0)
 
 
-def test_answer_in_parts_is_the_same(lane: ModuleType) -> None:
+def test_answer_in_parts_is_the_same(fast_path: ModuleType) -> None:
     class FastPathBinding(Bench):
-        native = lane
+        native = fast_path
 
     one, other = Bench.fresh(1, LARGE), FastPathBinding.fresh(1, LARGE)
     for bench in (one, other):
@@ -358,28 +362,28 @@ def test_answer_in_parts_is_the_same(lane: ModuleType) -> None:
         assert [send.message for send in one.give(message)] == [
             send.message for send in other.give(message)
         ]
-    assert other.lane is not None
-    assert other.lane.taken == other.lane.offered - 2, "but for the seal and the layout"
+    assert other.fast_path is not None
+    assert other.fast_path.taken == other.fast_path.offered - 2, "but for the seal and the layout"
 
 
 @pytest.mark.rule("three-times-at-most")
-def test_long_answers_to_who_may_not_hear_are_left_to_the_handlers(lane: ModuleType) -> None:
+def test_long_answers_to_who_may_not_hear_are_left_to_the_handlers(fast_path: ModuleType) -> None:
     class FastPathBinding(Bench):
-        native = lane
+        native = fast_path
 
     stranger = Address("10.0.9.9", 9)
     bench = FastPathBinding.fresh(1, LARGE)
     bench.epoch(layout(1, [1]))
     for offset, size in enumerate([14, 15]):
         bench.give(write(offset, offset + 1, entry=bytes(size)))
-    assert bench.lane is not None
+    assert bench.fast_path is not None
 
     def left(message: Message, sender: Address) -> int:
         """Return how many messages the role leaves of one."""
-        assert bench.lane is not None
-        before = bench.lane.offered - bench.lane.taken
+        assert bench.fast_path is not None
+        before = bench.fast_path.offered - bench.fast_path.taken
         assert bench.give(message, sender)
-        return bench.lane.offered - bench.lane.taken - before
+        return bench.fast_path.offered - bench.fast_path.taken - before
 
     for message, count in ((read(9), 0), (read(0), 1), (read(0, 2), 1), (fill(0, 2), 1)):
         assert (left(message, CLIENT), left(message, stranger)) == (0, count)
@@ -390,9 +394,9 @@ def test_long_answers_to_who_may_not_hear_are_left_to_the_handlers(lane: ModuleT
 
 
 @pytest.mark.parametrize("seed", range(some(30)))
-def test_filtered_reads_are_answered_alike(lane: ModuleType, seed: int) -> None:
+def test_filtered_reads_are_answered_alike(fast_path: ModuleType, seed: int) -> None:
     rng = random.Random(seed)
-    pair = Pair(lane, parallel=seed % 3 > 0, chains=1 + seed % 2)
+    pair = Pair(fast_path, parallel=seed % 3 > 0, chains=1 + seed % 2)
     for offset in OFFSETS:
         entry = entry_of(rng.randint(1, 3), size=rng.choice((1, 1020, 1021)))
         pair._writes[offset, 1, 1] = write(offset, 1, entry=entry)
@@ -416,5 +420,5 @@ def _settle(pair: Pair) -> None:
 
 def _taken(pair: Pair) -> list[tuple[int, int]]:
     """Return how many messages each role has taken, and how many it has left to the handlers."""
-    lanes = [both[1].bench.lane for both in pair.units.values()]
-    return [(each.taken, each.offered - each.taken) for each in lanes if each is not None]
+    fast_paths = [both[1].bench.fast_path for both in pair.units.values()]
+    return [(each.taken, each.offered - each.taken) for each in fast_paths if each is not None]

@@ -12,7 +12,7 @@ from corfu.sequencer.handlers.tokens import TokenHandler, TokenReply
 from corfu.types import Address, ClusterId
 
 if TYPE_CHECKING:
-    from corfu.fastpath._native import PlainRole
+    from corfu.fastpath._native import FastPathHandler
 
 CLUSTER = ClusterId(b"acluster")
 
@@ -49,10 +49,10 @@ class Front:
         """How many it has answered."""
 
     def answer(
-        self, role: PlainRole | None, message: Message, sender: Address, now: float
+        self, handler: FastPathHandler | None, message: Message, sender: Address, now: float
     ) -> bytes:
         """Return the answer to a message; empty: it is left to Python, and nothing has changed."""
-        sent = self.sent(role, message, sender, now)
+        sent = self.sent(handler, message, sender, now)
         if sent is None:
             return b""
         ((data, to),) = sent
@@ -60,27 +60,27 @@ class Front:
         return data
 
     def sent(
-        self, role: PlainRole | None, message: Message, sender: Address, now: float
+        self, handler: FastPathHandler | None, message: Message, sender: Address, now: float
     ) -> list[tuple[bytes, Address]] | None:
         """Return all that leaves for a message; None: it is left to Python."""
         if self._endpoint is None or not _is_real(sender):
             return None
         sent = as_bytes(message)
-        self._endpoint.arrived(sent, sender)
-        rest = self._endpoint.next(role, now)
+        self._endpoint.receive(sent, sender)
+        rest = self._endpoint.next(handler, now)
         outgoing: list[tuple[bytes, Address]] = self._endpoint.outgoing()
         if rest is not None:
             assert (rest, outgoing) == ((sent, sender), [])
-            assert self._endpoint.next(role, now) is None
+            assert self._endpoint.next(handler, now) is None
             return None
         self.plain += 1
         return outgoing
 
     def grant(
-        self, role: PlainRole | None, message: Message, sender: Address, now: float
+        self, handler: FastPathHandler | None, message: Message, sender: Address, now: float
     ) -> Grant | None:
         """Return the answer to a message; None: it is left to Python."""
-        data = self.answer(role, message, sender, now)
+        data = self.answer(handler, message, sender, now)
         if not data:
             return None
         (grant,) = messages_in(data)
@@ -91,7 +91,7 @@ class Front:
         self, desk: TokenHandler, request: GetToken, sender: Address, now: float
     ) -> list[TokenReply]:
         """Have a request answered, by the desk if it is not plain."""
-        grant = self.grant(desk.plain(), request, sender, now)
+        grant = self.grant(desk.active_handler(), request, sender, now)
         if grant is not None:
             return [TokenReply(sender, grant)]
         return desk.handle(request, sender, now, paused=False)

@@ -214,7 +214,7 @@ class Pump:
         node = self.nodes[number]
         if node.core is None:
             return
-        sent = self.front.sent(node.core.plain(), message, sender, self.now)
+        sent = self.front.sent(node.core.active_handler(), message, sender, self.now)
         if sent is None:
             self._run(node, node.core.handle(message, sender, self.now))
         # A carried entry goes to units, too: nobody is there.

@@ -17,7 +17,7 @@ from corfu.messages import (
     Stored,
 )
 from corfu.sequencer.handlers import tokens
-from corfu.sequencer.handlers.tokens import _BURST_BYTES, Carries, RelayHandler, TokenHandler
+from corfu.sequencer.handlers.tokens import _BURST_BYTES, RelayHandler, RelayState, TokenHandler
 from corfu.sequencer.settings import SequencerSettings
 from corfu.types import Address, EntryId, Epoch, Offset, RequestId, UnitId
 from tests.unit.corfu.client_world import make_layout
@@ -38,7 +38,7 @@ class Desk:
             tokens.GrantTimes(),
         )  # fmt: skip
         self.tokens = TokenHandler(grants, SETTINGS)
-        self.carries = RelayHandler(self.tokens, LAYOUT, Carries(0.0))
+        self.carries = RelayHandler(self.tokens, LAYOUT, RelayState(0.0))
 
     def ask(
         self, sequence: int, *, client: int = 1, epoch: int = 3, first: int = 10,

@@ -235,13 +235,13 @@ def test_layout_of_a_pending_intent_is_told_to_nobody() -> None:
         assert answer.layout is None
 
 
-def test_token_requests_are_plain_only_while_a_leader_grants(lane: ModuleType) -> None:
-    pump = Pump(1, native=lane)
+def test_token_requests_are_plain_only_while_a_leader_grants(fast_path: ModuleType) -> None:
+    pump = Pump(1, native=fast_path)
     pump.start()
     pump.run_until(lambda: pump.granting() is not None)
     leader = pump.granting()
     assert leader is not None
-    assert [core.plain() is not None for _, core in pump.cores()] == [
+    assert [core.active_handler() is not None for _, core in pump.cores()] == [
         number == leader for number in pump.nodes
     ]
     pump.ask_token(leader, 3)
@@ -251,7 +251,7 @@ def test_token_requests_are_plain_only_while_a_leader_grants(lane: ModuleType) -
     command = same_chains(pump.core(leader), pump.core(leader).ballot)
     pump.act(leader, lambda core: core.propose(command, lambda outcome: None, pump.now))
     pump.run_until(lambda: pump.core(leader).state.intent is not None)
-    assert pump.core(leader).plain() is None
+    assert pump.core(leader).active_handler() is None
 
 
 def test_message_of_a_stranger_is_counted_and_dropped() -> None:

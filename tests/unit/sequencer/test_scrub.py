@@ -169,7 +169,7 @@ def test_entry_rotten_in_a_chain_of_one_is_lost_unless_it_is_still_in_memory() -
         host = world.units[0]
         held = store(host)
         recent = Offset(ENTRIES - 1)
-        entry = held.memory.held(recent)
+        entry = held.memory.entry(recent)
         assert entry is not None
         rot(host, recent)
         held.memory._cache[recent] = entry

@@ -14,10 +14,10 @@ from corfu.storage_units.unit import StorageUnit
 from corfu.types import Address, ClusterId
 
 if TYPE_CHECKING:
-    from corfu.fastpath._native import PlainRole
+    from corfu.fastpath._native import FastPathHandler
 
 
-class Lane:
+class FastPathBench:
     """Offers messages to the role of a unit."""
 
     def __init__(self, native: ModuleType, cluster: ClusterId, hearing: Sequence[Address]) -> None:
@@ -28,7 +28,7 @@ class Lane:
         for address in hearing:
             self._endpoint.proven(address, math.inf, 0.0)
         self._cluster = cluster
-        self._role: PlainRole | None = None
+        self._fast_handler: FastPathHandler | None = None
         self.offered = 0
         self.taken = 0
         """Messages that the unit's handlers have not seen."""
@@ -48,22 +48,22 @@ class Lane:
         self, unit: StorageUnit, datagram: bytes, sender: Address, now: float
     ) -> list[tuple[bytes | Entries, Address]]:
         """Hand a datagram in; returns what the role leaves of it."""
-        self._endpoint.arrived(datagram, sender)
-        self._endpoint.plain = unit.plain
-        self._role = unit.role
+        self._endpoint.receive(datagram, sender)
+        self._endpoint.handler = unit.active_handler
+        self._fast_handler = unit.fast_handler
         left: list[tuple[bytes | Entries, Address]] = []
 
         def leave(rest: bytes | Entries, sender: Address, _now: float) -> bool:
             left.append((rest, sender))
             return True
 
-        self._endpoint.turn(now, leave)
+        self._endpoint.process(now, leave)
         return left
 
     def release(self, now: float) -> None:
         """Tell the role that a commit is done."""
-        if self._role is not None:
-            self._endpoint.release(self._role, now)
+        if self._fast_handler is not None:
+            self._endpoint.release(self._fast_handler, now)
 
     def left(self, *, ordered: bool) -> list[Send]:
         """Return what has left since the last call."""

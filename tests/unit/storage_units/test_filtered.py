@@ -160,25 +160,25 @@ def test_parked_read_sleeps_through_the_entries_of_others():
     message = asked(wait_ms=1000, slots=slot_bits([0]))
     assert bench.give(message) == bench.give(message) == []
     for offset, entry in enumerate([OTHER, entry_of(), entry_of(1, slot=16)]):
-        if bench.lane is None:
+        if bench.fast_path is None:
             assert store(bench, offset, entry) is None
         else:
-            assert bench.lane.offer(bench.unit, write(offset, 9, 2, entry), CLIENT, 0.0)
-            assert not bench.unit._plain.has_fresh, "Python would be called"
+            assert bench.fast_path.offer(bench.unit, write(offset, 9, 2, entry), CLIENT, 0.0)
+            assert not bench.unit._fast_path.has_fresh, "Python would be called"
     assert store(bench, 3, MINE) == ({3: DATA}, 4)
     assert store(bench, 4, MINE) is None
 
 
 def test_follower_needs_python_only_to_be_waited_for():
     bench = holding(OTHER)
-    lane = bench.lane
-    if lane is None:
+    fast_path = bench.fast_path
+    if fast_path is None:
         pytest.skip("all is Python's")
     bench.give(asked(wait_ms=50, streams=(9,)))
     for message in (asked(0, 1), asked(1, wait_ms=50), write(1, 9, 2, MINE)):
-        assert lane.offer(bench.unit, message, CLIENT, 0.0)
-        assert not bench.unit._plain.has_fresh
-    assert said(lane.left(ordered=False)) == ({}, 1)
+        assert fast_path.offer(bench.unit, message, CLIENT, 0.0)
+        assert not bench.unit._fast_path.has_fresh
+    assert said(fast_path.left(ordered=False)) == ({}, 1)
     assert said(bench.run([])) == ({1: DATA}, 2)
 
 

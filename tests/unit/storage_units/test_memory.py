@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from types import ModuleType
 
-from corfu.storage_units.index import EntryName, HeldEntry
+from corfu.storage_units.index import EntryName, StoredEntry
 from corfu.types import Digest, EntryId, Offset
 
 AT = Offset(7)
 
 
-def held(number: int, length: int = 600) -> HeldEntry:
-    return HeldEntry(
+def held(number: int, length: int = 600) -> StoredEntry:
+    return StoredEntry(
         EntryName(EntryId(number.to_bytes(16, "big")), Digest(1), length), bytes(length)
     )
 
@@ -25,10 +25,10 @@ def test_entry_that_takes_the_place_of_another_waits_for_its_own_commit(
     memory.put(AT, held(2), 1, closed=True)
     memory.committed(1)
     assert memory.pending(AT)
-    assert memory.held(AT) == held(2)
+    assert memory.entry(AT) == held(2)
     memory.committed(2)
     assert not memory.pending(AT)
-    assert memory.held(AT) is None
+    assert memory.entry(AT) is None
     assert memory.uncommitted_bytes == 0
 
 

@@ -214,7 +214,7 @@ def test_damaged_record_is_told_with_file_and_byte_and_is_damaged_as_if_read() -
 @pytest.mark.rule("rewritten-by-itself")
 def test_damaged_record_that_is_still_in_memory_is_written_again_at_once() -> None:
     bench = one()
-    held = bench.unit.store.memory.held(Offset(5))
+    held = bench.unit.store.memory.entry(Offset(5))
     assert held is not None
     flip(bench, 5)
     bench.unit.store.memory._cache[Offset(5)] = held

@@ -43,7 +43,7 @@ from corfu.types import (
     UnitId,
 )
 from tests.unit.corfu.fake_disk import FakeDisk
-from tests.unit.storage_units.role_bench import Lane
+from tests.unit.storage_units.role_bench import FastPathBench
 
 CLUSTER = ClusterId(b"cluster!")
 LEADER = Address("10.0.0.1", 9700)
@@ -125,7 +125,7 @@ class Bench:
     held: list[Send] = field(default_factory=list)
     native: ClassVar[ModuleType | None] = None
     """What the units are made of; see `conftest`."""
-    lane: Lane | None = None
+    fast_path: FastPathBench | None = None
     """Takes what is plain, if `native` is there."""
     _unit: StorageUnit | None = None
 
@@ -177,7 +177,7 @@ class Bench:
         )
         self.unit.free_bytes = self.disk.free_bytes()
         if self.native is not None:
-            self.lane = Lane(self.native, CLUSTER, (CLIENT, LEADER))
+            self.fast_path = FastPathBench(self.native, CLUSTER, (CLIENT, LEADER))
 
     def effects(self, message: Message, sender: Address = CLIENT) -> list[Effect]:
         """Hand a message to the handlers; returns the effects, none of them carried out."""
@@ -185,9 +185,9 @@ class Bench:
 
     def give(self, message: Message, sender: Address = CLIENT) -> list[Send]:
         """Hand a message in, carry out fetches and commits; returns all that is then sent."""
-        lane = self.lane
-        if lane is not None and lane.offer(self.unit, message, sender, self.now):
-            return lane.left(ordered=False) + self.run(self.unit.looked(self.now))
+        fast_path = self.fast_path
+        if fast_path is not None and fast_path.offer(self.unit, message, sender, self.now):
+            return fast_path.left(ordered=False) + self.run(self.unit.after_fast_path(self.now))
         return self.run(self.effects(message, sender))
 
     def run(self, effects: Sequence[Effect]) -> list[Send]:
@@ -205,9 +205,9 @@ class Bench:
                 case Persist():
                     pass
         self.commit()
-        if self.lane is not None:
-            self.lane.release(self.now)
-            sends += self.lane.left(ordered=True)
+        if self.fast_path is not None:
+            self.fast_path.release(self.now)
+            sends += self.fast_path.left(ordered=True)
         later = self.unit.durable(self.now)
         return sends + self.run(later) if later else sends
 

@@ -179,11 +179,11 @@ def test_session_tells_the_oldest_request_it_waits_for(monkeypatch: pytest.Monke
 
 
 def test_compiled_session_asks_again_for_each_grant_and_tells_python_of_refusals(
-    lane: ModuleType,
+    fast_path: ModuleType,
 ) -> None:
     _, link, meter = _session(3)
-    session = FastPathSession(lane, link, LeaderInfo(ClusterId(bytes(8)), LEADER, Epoch(3)), 3)
-    endpoint = lane.Endpoint(
+    session = FastPathSession(fast_path, link, LeaderInfo(ClusterId(bytes(8)), LEADER, Epoch(3)), 3)
+    endpoint = fast_path.Endpoint(
         bytes(8), datagram_bytes_max=1200, reassembly_bytes_max=1, reassembly_s_max=1.0
     )
     session.release = lambda role: endpoint.release(role, 0.0)
@@ -194,15 +194,15 @@ def test_compiled_session_asks_again_for_each_grant_and_tells_python_of_refusals
         return [frame.request.sequence for frame in decode_untrusted(datagram).frames]
 
     def answer(message: Message) -> None:
-        endpoint.arrived(encode_whole(encode(message), ClusterId(bytes(8))), LEADER)
-        if endpoint.next(session.plain(), 0.0) is not None:
+        endpoint.receive(encode_whole(encode(message), ClusterId(bytes(8))), LEADER)
+        if endpoint.next(session.active_handler(), 0.0) is not None:
             session.handle(message, LEADER, 1.1)
 
     session.start(meter, 1.0)
     assert asked() == [1, 2, 3]
     answer(_grant(2))
     answer(_grant(2))
-    assert (asked(), len(session.requester.took_ns())) == ([4], 1)
+    assert (asked(), len(session.requester.take_latencies_ns())) == ([4], 1)
     of = RequestId(Incarnation(bytes(16)), 1)
     answer(Rejected(of, Epoch(4), Rejection.WRONG_EPOCH, ""))
     assert (session.is_stale, sum(meter.errors.values()), endpoint.outgoing()) == (True, 1, [])

@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from corfu.codec import Frame, encode_frame
 from corfu.keys import Role
-from corfu.link.cipher import Sealer
+from corfu.link.cipher import DatagramCipher
 from corfu.messages import KIND_OF, KINDS, GetServer
 from corfu.messages.kinds import ROLES
 from corfu.runtime.driver import Driver
@@ -151,12 +151,12 @@ class KeyFaults:
         head = (kind, 0, 0, 1, 0, self._world.cluster)
         return encode_frame(Frame(*head, driver.new_request(), Epoch(0), Offset(0), b""))
 
-    def _any_client(self, rng: random.Random) -> tuple[Driver, Sealer] | None:
+    def _any_client(self, rng: random.Random) -> tuple[Driver, DatagramCipher] | None:
         """Pick a client whose cipher is the Python fallback. The Rust one cannot be copied."""
         found = [
-            (driver, driver.guard.sealer)
+            (driver, driver.guard.cipher)
             for driver in self._world.log_drivers
-            if driver.guard is not None and isinstance(driver.guard.sealer, Sealer)
+            if driver.guard is not None and isinstance(driver.guard.cipher, DatagramCipher)
         ]
         return rng.choice(found[-4:]) if found else None
 
@@ -200,10 +200,10 @@ def _is_encrypted(each: Captured) -> bool:
     return key_name_of(each.data) != PLAINTEXT
 
 
-def _clone(cipher: Sealer) -> Sealer:
+def _clone(cipher: DatagramCipher) -> DatagramCipher:
     """Return a cipher with the same sessions and counters. The entropy source is not cloned."""
     clone = copy.copy(cipher)
-    clone._news, clone.has_news = [], False
+    clone._news, clone.has_events = [], False
     clone._ways = {to: copy.copy(way) for to, way in cipher._ways.items()}
     clone._noting = {name: copy.copy(way) for name, way in cipher._noting.items()}
     return clone

@@ -196,7 +196,7 @@ class LinkAuditor:
 
 def _frames_in(driver: Driver) -> int:
     """Return `driver.counters().frames_in`, without the cost of collecting all counters."""
-    compiled = 0 if driver._lane is None else driver._lane.counts()[2]
+    compiled = 0 if driver._fast_path is None else driver._fast_path.counts()[2]
     return driver.link.counters.frames_in + compiled
 
 
@@ -204,6 +204,6 @@ def _table_size(driver: Driver) -> int:
     """Return the size of a cipher's tables, without counters. The Rust one exposes only one."""
     if driver.guard is None:
         return 0
-    cipher = driver.guard.sealer
+    cipher = driver.guard.cipher
     tables = [each for name, each in getattr(cipher, "__dict__", {}).items() if name != "_drops"]
     return sum(len(each) for each in (*tables, cipher.heard()) if isinstance(each, dict | list))

@@ -255,7 +255,7 @@ class World:
             on_cluster=learn,
             on_close=stop,
             compiled=None
-            if module is None or driver._lane is None
+            if module is None or driver._fast_path is None
             else FastPathBinding(module, driver, self.link_settings()),
             heartbeat_runner=heartbeat_runner,
             role=Role.ADMIN if key is None else role,

@@ -9,15 +9,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 
 use crate::client::packing::{Call, Entry, Packed, Queue};
-use crate::client::relay::{Carriage, Heard, Way};
+use crate::client::relay::{Heard, PendingRelay, Way};
 use crate::client::write_statistics::WriteStatistics;
 use crate::link::data_messages::{STORED, WRITE, WRITTEN};
 use crate::link::frame::{Head, Request};
-use crate::link::handler::{Message, PlainRole};
+use crate::link::handler::{FastPathHandler, Message};
 use crate::link::outbox::Outbox;
 use crate::link::peer::{LinkSettings, Peer};
 use crate::link::token_messages::{GRANT, GetToken, Grant};
-use crate::sequencer::relay::{CARRIED, Carry};
+use crate::sequencer::relay::{RELAYED, RelayAppend};
 
 const OFFSET_MAX: u64 = (1 << 63) - 1;
 
@@ -110,7 +110,7 @@ enum Step<C> {
     /// token.
     Write { to: SocketAddr, token: Token, granted_at: f64, entry: Entry<C> },
     /// To hear that it stands: it goes to the leader, which sends it on.
-    Carry(Carriage<C>),
+    RelayAppend(PendingRelay<C>),
 }
 
 impl<C> Step<C> {
@@ -120,14 +120,16 @@ impl<C> Step<C> {
             Step::Token(entries) => {
                 entries.iter().map(|(_, entry)| entry.deadline()).fold(f64::INFINITY, f64::min)
             }
-            Step::Write { entry, .. } | Step::Carry(Carriage { entry, .. }) => entry.deadline(),
+            Step::Write { entry, .. } | Step::RelayAppend(PendingRelay { entry, .. }) => {
+                entry.deadline()
+            }
         }
     }
 
     /// Returns how many bytes count for the window of its peer.
     fn size(&self) -> usize {
         match self {
-            Step::Token(_) | Step::Carry(_) => 0,
+            Step::Token(_) | Step::RelayAppend(_) => 0,
             Step::Write { entry, .. } => entry.size(),
         }
     }
@@ -259,7 +261,7 @@ impl<C> Client<C> {
 
     /// Tells whether a program may go on submitting: few bytes have no verdict yet, and no full
     /// entries are ready to leave that could.
-    pub fn takes_more(&self) -> bool {
+    pub fn accepts_more(&self) -> bool {
         let unsettled = self.queue.packed() + self.bytes + self.elsewhere.1;
         let ready = self.queue.packed() / self.settings.entry_bytes_target;
         unsettled < self.settings.queue_bytes_max && (ready < READY_ENTRIES || !self.has_room())
@@ -273,7 +275,7 @@ impl<C> Client<C> {
 
     /// Takes what is known of the cluster now. In another epoch old tokens are Python's (rule
     /// `token-in-its-epoch`); what has left before may still be answered.
-    pub fn look(&mut self, view: Option<View>) {
+    pub fn update_cluster(&mut self, view: Option<View>) {
         let epoch = |view: &Option<View>| view.as_ref().map(|view| view.epoch);
         if epoch(&view) != epoch(&self.view) {
             for unit in 0..self.units.len() {
@@ -320,7 +322,7 @@ impl<C> Client<C> {
     }
 
     /// Tells whether a small entry that is alone goes to the leader now.
-    pub fn carries(&self) -> bool {
+    pub fn relays(&self) -> bool {
         let (way, view) = (self.way.as_ref(), self.view.as_ref());
         way.zip(view).is_some_and(|(way, view)| way.suits(view.epoch, 0))
     }
@@ -331,7 +333,7 @@ impl<C> Client<C> {
     }
 
     /// Notes that offsets below this one were granted.
-    pub fn saw(&mut self, tail: u64) {
+    pub fn observe_tail(&mut self, tail: u64) {
         self.tail = self.tail.max(tail);
     }
 
@@ -403,7 +405,7 @@ impl<C> Client<C> {
             let way = self.way.as_ref().filter(|_| alone);
             let step = match entries.pop() {
                 Some((_, entry)) if way.is_some_and(|way| way.suits(epoch, entry.size())) => {
-                    Step::Carry(Carriage::new(entry, self.tail))
+                    Step::RelayAppend(PendingRelay::new(entry, self.tail))
                 }
                 last => {
                     entries.extend(last);
@@ -463,7 +465,7 @@ impl<C> Client<C> {
     }
 
     /// Hands over all that is queued and in flight.
-    pub fn end(&mut self) {
+    pub fn hand_over_all(&mut self) {
         self.hand_over_entries();
         self.hand_over_calls();
     }
@@ -594,7 +596,7 @@ impl<C> Client<C> {
     }
 
     fn stands(&mut self, offset: u64, entry: Entry<C>) {
-        self.saw(offset + 1);
+        self.observe_tail(offset + 1);
         let bytes = entry.records.bytes();
         self.appended.push(Appended { offset, bytes, calls: entry.calls });
     }
@@ -603,30 +605,30 @@ impl<C> Client<C> {
     fn carried(&mut self, message: &Message<'_>, now: f64) {
         let (head, request) = (message.head, message.head.request.sequence);
         let Some(ask) = self.asks.get_mut(&request) else { return };
-        let (Step::Carry(carriage), Some(way)) = (&mut ask.step, &mut self.way) else {
+        let (Step::RelayAppend(pending), Some(way)) = (&mut ask.step, &mut self.way) else {
             return self.give_up(request);
         };
-        let was_silent = carriage.heard_at.is_none();
-        let heard = carriage.take(way, head, message.body, now);
-        if was_silent && carriage.heard_at.is_some() {
+        let was_silent = pending.heard_at.is_none();
+        let heard = pending.take(way, head, message.body, now);
+        if was_silent && pending.heard_at.is_some() {
             self.leader.answered(ask.number, 0, ask.sent_at, now);
         }
         match heard {
             Heard::Waits => (),
             Heard::Sent => {
-                ask.due = carriage.entry.deadline().min(now + way.patience_s());
+                ask.due = pending.entry.deadline().min(now + way.patience_s());
                 self.due = self.due.min(ask.due);
             }
             Heard::Stored => {
-                let Some(Ask { sent_at, step: Step::Carry(carriage), .. }) =
+                let Some(Ask { sent_at, step: Step::RelayAppend(pending), .. }) =
                     self.asks.remove(&request)
                 else {
                     return;
                 };
-                if let Some(heard_at) = carriage.heard_at {
+                if let Some(heard_at) = pending.heard_at {
                     way.answered(now - heard_at);
                 }
-                let Carriage { entry, token, write_times, .. } = carriage;
+                let PendingRelay { entry, token, write_times, .. } = pending;
                 self.carried = request;
                 self.write_times = write_times.unwrap_or(self.write_times);
                 self.statistics.add(now - sent_at);
@@ -635,7 +637,7 @@ impl<C> Client<C> {
                 self.stands(token.expect("it is known where all units have it").offset, entry);
             }
             Heard::Oddly => match Grant::read(head, message.body) {
-                Some(grant) if was_silent && carriage.stored.is_empty() => {
+                Some(grant) if was_silent && pending.stored.is_empty() => {
                     self.not_carried(request, &grant, now);
                 }
                 _ => self.give_up(request),
@@ -646,9 +648,9 @@ impl<C> Client<C> {
     /// Hands over an entry that the leader has not sent on, and never will, with its token.
     fn not_carried(&mut self, request: u64, grant: &Grant, now: f64) {
         let Some(ask) = self.asks.remove(&request) else { return };
-        let Step::Carry(Carriage { entry, .. }) = ask.step else { return };
+        let Step::RelayAppend(PendingRelay { entry, .. }) = ask.step else { return };
         self.leader.answered(ask.number, 0, ask.sent_at, now);
-        self.saw(grant.offset + 1);
+        self.observe_tail(grant.offset + 1);
         let token = Token { offset: grant.offset, window_end: grant.window_end };
         self.give_unsent(ask.epoch, Some(token), vec![entry]);
     }
@@ -656,7 +658,7 @@ impl<C> Client<C> {
     /// Tells whether a message only says more of an entry that went to the leader, and stands.
     fn is_late(&self, head: &Head) -> bool {
         head.request == Request { client: self.session, sequence: self.carried }
-            && matches!(head.kind, CARRIED | STORED)
+            && matches!(head.kind, RELAYED | STORED)
     }
 
     /// Hands over a request: it was answered oddly, or not in time, or may not leave any more.
@@ -680,7 +682,7 @@ impl<C> Client<C> {
                 (None, None, entries.into_iter().map(|(_, entry)| entry).collect())
             }
             Step::Write { token, entry, .. } => (Some(token), None, vec![entry]),
-            Step::Carry(Carriage { entry, first, token, stored, .. }) => {
+            Step::RelayAppend(PendingRelay { entry, first, token, stored, .. }) => {
                 let heard = !stored.is_empty();
                 if let Some(way) = &mut self.way {
                     way.gave_up(heard);
@@ -721,7 +723,7 @@ impl<C> Client<C> {
     }
 }
 
-impl<C> PlainRole for Client<C> {
+impl<C> FastPathHandler for Client<C> {
     fn take(&mut self, message: &Message<'_>, now: f64, out: &mut Outbox) -> bool {
         let head = message.head;
         let request = head.request.sequence;
@@ -746,7 +748,7 @@ impl<C> PlainRole for Client<C> {
                     self.give_up(request);
                 }
             }
-            (Step::Carry(_), _) => self.carried(message, now),
+            (Step::RelayAppend(_), _) => self.carried(message, now),
             _ => self.give_up(request),
         }
         if self.freed {
@@ -771,8 +773,8 @@ impl<C> PlainRole for Client<C> {
         if let Some(leader) = self.view.as_ref().and_then(|view| view.leader) {
             for request in self.unsent.drain(..) {
                 match self.asks.get(&request.request.sequence).map(|ask| &ask.step) {
-                    Some(Step::Carry(Carriage { entry, first, .. })) => {
-                        Carry::send(leader, &request, *first, &entry.id, entry.parts(), out);
+                    Some(Step::RelayAppend(PendingRelay { entry, first, .. })) => {
+                        RelayAppend::send(leader, &request, *first, &entry.id, entry.parts(), out);
                     }
                     _ => request.send(leader, out),
                 }
@@ -791,7 +793,7 @@ fn peer_of<'a, C>(
     match step {
         Step::Token(_) => Some(leader),
         // Once the leader has answered, units are waited for.
-        Step::Carry(carriage) => carriage.heard_at.is_none().then_some(leader),
+        Step::RelayAppend(pending) => pending.heard_at.is_none().then_some(leader),
         Step::Write { to, .. } => {
             units.iter_mut().find(|unit| unit.address == *to).map(|unit| &mut unit.peer)
         }
@@ -867,7 +869,7 @@ mod tests {
     impl World {
         fn new(settings: Settings) -> Self {
             let mut client = Client::new(settings, LINK, SESSION);
-            client.look(Some(view(1)));
+            client.update_cluster(Some(view(1)));
             client.refill((1..100).map(|number| [number; 16]).collect(), 1..200);
             Self { client, out: Outbox::new([0; 8], 60_000), now: 10.0 }
         }
@@ -1161,7 +1163,7 @@ mod tests {
         let writes = world.left();
         assert_eq!(writes.len(), 3);
         let heads = vec![address(11), address(12)];
-        world.client.look(Some(View { heads, ..view(2) }));
+        world.client.update_cluster(Some(View { heads, ..view(2) }));
         assert!(!world.client.has_handed_over());
         // What has left may have been written before the epoch ended.
         world.take(&writes[0].written());
@@ -1176,7 +1178,7 @@ mod tests {
         world.take(&asked[0].grant(100));
         assert_eq!(world.left()[0].to, 11);
         for view in [Some(View { leader: None, ..view(2) }), None] {
-            world.client.look(view);
+            world.client.update_cluster(view);
             world.put('j', 1);
             assert!(world.pump().is_empty());
         }
@@ -1188,11 +1190,11 @@ mod tests {
         for caller in ['a', 'b'] {
             world.put(caller, 55_000);
         }
-        world.client.look(Some(View { heads: vec![address(10)], ..view(1) }));
+        world.client.update_cluster(Some(View { heads: vec![address(10)], ..view(1) }));
         let asked = world.pump();
         world.take(&asked[0].grant(0));
         assert_eq!(world.left().len(), 1);
-        world.client.look(Some(view(2)));
+        world.client.update_cluster(Some(view(2)));
         assert_eq!(world.handed_over().0, [(None, true, "b".into())]);
     }
 
@@ -1238,7 +1240,7 @@ mod tests {
         assert!(world.client.pump(10.0, 0, None) && world.client.has_unsent());
         world.put('b', 1);
         assert!(!world.client.pump(10.0, 0, None));
-        world.client.end();
+        world.client.hand_over_all();
         assert_eq!(world.handed_over(), (vec![(Some(300), false, "a".into())], "b".into()));
     }
 
@@ -1258,13 +1260,13 @@ mod tests {
     fn program_may_go_on_until_full_entries_are_ready_or_too_much_is_unsettled() {
         let mut world = World::new(SETTINGS);
         world.put('a', 3900);
-        assert!(world.client.takes_more());
+        assert!(world.client.accepts_more());
         world.put('b', 100);
-        assert!(!world.client.takes_more());
+        assert!(!world.client.accepts_more());
         // They cannot leave: there is nothing to wait for.
         world.client.elsewhere = (8, 0);
-        assert!(world.client.takes_more());
+        assert!(world.client.accepts_more());
         world.client.elsewhere = (8, 1000);
-        assert!(!world.client.takes_more());
+        assert!(!world.client.accepts_more());
     }
 }

@@ -5,7 +5,7 @@ use crate::client::append::Token;
 use crate::client::packing::Entry;
 use crate::link::data_messages::{OFFSET_MAX, STORED};
 use crate::link::frame::{Fields, Head};
-use crate::sequencer::relay::{CARRIED, Carried};
+use crate::sequencer::relay::{RELAYED, Relayed};
 
 /// Longer entries are written by their client (`corfu/client/fan_out.py`).
 const ENTRY_BYTES_MAX: usize = 8 << 10;
@@ -76,7 +76,7 @@ pub enum Heard {
 
 /// One entry, and what was heard of it.
 #[derive(Debug)]
-pub struct Carriage<C> {
+pub struct PendingRelay<C> {
     /// The entry.
     pub entry: Entry<C>,
     /// The first offset that it may get.
@@ -91,7 +91,7 @@ pub struct Carriage<C> {
     pub stored: Vec<u64>,
 }
 
-impl<C> Carriage<C> {
+impl<C> PendingRelay<C> {
     /// Makes one that has yet to leave.
     pub fn new(entry: Entry<C>, first: u64) -> Self {
         Self { entry, first, token: None, heard_at: None, write_times: None, stored: Vec::new() }
@@ -104,8 +104,8 @@ impl<C> Carriage<C> {
         }
         let is_first = self.heard_at.is_none();
         match head.kind {
-            CARRIED => {
-                let Some(carried) = Carried::read(head, body) else { return Heard::Oddly };
+            RELAYED => {
+                let Some(carried) = Relayed::read(head, body) else { return Heard::Oddly };
                 let token = Token { offset: carried.offset, window_end: carried.window_end };
                 if self.token.is_some_and(|known| known.offset != token.offset) {
                     return Heard::Oddly;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use crate::link::frame::Request;
-use crate::link::handler::{Message, PlainRole};
+use crate::link::handler::{FastPathHandler, Message};
 use crate::link::outbox::Outbox;
 use crate::link::token_messages::{GetToken, Grant};
 
@@ -16,13 +16,13 @@ struct Asked {
 }
 
 /// Keeps requests under way: each answer makes the next one.
-pub struct TokenAsker<C> {
+pub struct TokenRequester<C> {
     /// Who is asked, and in which epoch; None: nobody, for now.
-    pub aim: Option<(SocketAddr, u64)>,
+    pub leader_epoch: Option<(SocketAddr, u64)>,
     /// How long each answer took that has come since this was last emptied.
-    pub took_ns: Vec<u64>,
+    pub latencies_ns: Vec<u64>,
     /// How many requests were sent again.
-    pub repeats: u64,
+    pub retransmits: u64,
     session: [u8; 16],
     sequence: u64,
     inflight: usize,
@@ -31,14 +31,14 @@ pub struct TokenAsker<C> {
     asked: BTreeMap<u64, Asked>,
 }
 
-impl<C: Fn() -> u64> TokenAsker<C> {
+impl<C: Fn() -> u64> TokenRequester<C> {
     /// Makes one that keeps `inflight` requests under way, and repeats each that waits too long.
     /// `clock` returns nanoseconds: an endpoint's time is too coarse for a benchmark.
     pub fn new(session: [u8; 16], inflight: usize, repeat_ns: u64, clock: C) -> Self {
         Self {
-            aim: None,
-            took_ns: Vec::new(),
-            repeats: 0,
+            leader_epoch: None,
+            latencies_ns: Vec::new(),
+            retransmits: 0,
             session,
             sequence: 0,
             inflight,
@@ -49,27 +49,27 @@ impl<C: Fn() -> u64> TokenAsker<C> {
     }
 
     /// Returns how many requests are under way.
-    pub fn waits(&self) -> usize {
+    pub fn in_flight(&self) -> usize {
         self.asked.len()
     }
 
     /// Gives up what has waited for longer than `budget_ns`; returns how many that were.
-    pub fn give_up(&mut self, budget_ns: u64) -> usize {
+    pub fn expire(&mut self, budget_ns: u64) -> usize {
         let (now_ns, before) = ((self.clock)(), self.asked.len());
         self.asked.retain(|_, asked| now_ns - asked.begun_ns <= budget_ns);
         before - self.asked.len()
     }
 
     /// Gives up one request; false: it was not under way.
-    pub fn forget(&mut self, sequence: u64) -> bool {
+    pub fn cancel(&mut self, sequence: u64) -> bool {
         self.asked.remove(&sequence).is_some()
     }
 
     fn ask(&mut self, now_ns: u64, out: &mut Outbox) {
-        let Some(aim) = self.aim else { return };
+        let Some(leader_epoch) = self.leader_epoch else { return };
         self.sequence += 1;
         self.asked.insert(self.sequence, Asked { begun_ns: now_ns, sent_ns: now_ns });
-        self.send(aim, self.sequence, out);
+        self.send(leader_epoch, self.sequence, out);
     }
 
     fn send(&self, (leader, epoch): (SocketAddr, u64), sequence: u64, out: &mut Outbox) {
@@ -79,7 +79,7 @@ impl<C: Fn() -> u64> TokenAsker<C> {
     }
 }
 
-impl<C: Fn() -> u64> PlainRole for TokenAsker<C> {
+impl<C: Fn() -> u64> FastPathHandler for TokenRequester<C> {
     /// Takes a grant, and asks anew.
     fn take(&mut self, message: &Message<'_>, _now: f64, out: &mut Outbox) -> bool {
         let Some(grant) = Grant::read(message.head, message.body) else {
@@ -90,7 +90,7 @@ impl<C: Fn() -> u64> PlainRole for TokenAsker<C> {
             && let Some(asked) = self.asked.remove(&grant.request.sequence)
         {
             let now_ns = (self.clock)();
-            self.took_ns.push(now_ns - asked.begun_ns);
+            self.latencies_ns.push(now_ns - asked.begun_ns);
             self.ask(now_ns, out);
         }
         true
@@ -98,14 +98,14 @@ impl<C: Fn() -> u64> PlainRole for TokenAsker<C> {
 
     /// Asks until enough is under way, and again for what has waited too long.
     fn release(&mut self, _now: f64, out: &mut Outbox) {
-        let Some(aim) = self.aim else { return };
+        let Some(leader_epoch) = self.leader_epoch else { return };
         let now_ns = (self.clock)();
         let is_late = |asked: &Asked| now_ns - asked.sent_ns > self.repeat_ns;
         let late: Vec<u64> =
             self.asked.iter().filter(|(_, asked)| is_late(asked)).map(|(&each, _)| each).collect();
         for sequence in late {
-            self.repeats += 1;
-            self.send(aim, sequence, out);
+            self.retransmits += 1;
+            self.send(leader_epoch, sequence, out);
             self.asked.entry(sequence).and_modify(|asked| asked.sent_ns = now_ns);
         }
         while self.asked.len() < self.inflight {
@@ -141,47 +141,47 @@ mod tests {
         found
     }
 
-    fn answer<C: Fn() -> u64>(asker: &mut TokenAsker<C>, sequence: u64, out: &mut Outbox) {
+    fn answer<C: Fn() -> u64>(requester: &mut TokenRequester<C>, sequence: u64, out: &mut Outbox) {
         let request = Request { client: [7; 16], sequence };
         let mut sent = Outbox::new([0; 8], 1200);
         Grant { request, epoch: 3, ..Grant::default() }.send(leader(), &mut sent);
         let data = sent.take().remove(0).data;
         let frame = frame::take(&data).unwrap().0;
         let message = Message { head: &frame.head, body: frame.payload, sender: leader() };
-        assert!(asker.take(&message, 0.0, out));
+        assert!(requester.take(&message, 0.0, out));
     }
 
     #[test]
     fn each_grant_makes_the_next_request_and_lost_ones_are_repeated() {
         let (now, mut out) = (Cell::new(0), Outbox::new([0; 8], 1200));
-        let mut asker = TokenAsker::new([7; 16], 2, 100, || now.get());
-        asker.release(0.0, &mut out);
+        let mut requester = TokenRequester::new([7; 16], 2, 100, || now.get());
+        requester.release(0.0, &mut out);
         assert_eq!(asked(&mut out), [], "it has no aim yet");
-        asker.aim = Some((leader(), 3));
-        asker.release(0.0, &mut out);
+        requester.leader_epoch = Some((leader(), 3));
+        requester.release(0.0, &mut out);
         assert_eq!(asked(&mut out), [(1, 1), (2, 1)]);
         now.set(50);
-        answer(&mut asker, 1, &mut out);
-        answer(&mut asker, 1, &mut out);
+        answer(&mut requester, 1, &mut out);
+        answer(&mut requester, 1, &mut out);
         assert_eq!(asked(&mut out), [(3, 2)], "a second answer makes no second request");
         now.set(120);
-        asker.release(0.0, &mut out);
-        assert_eq!((asked(&mut out), asker.repeats), (vec![(2, 2)], 1));
-        answer(&mut asker, 2, &mut out);
-        assert_eq!(asker.took_ns, [50, 120]);
+        requester.release(0.0, &mut out);
+        assert_eq!((asked(&mut out), requester.retransmits), (vec![(2, 2)], 1));
+        answer(&mut requester, 2, &mut out);
+        assert_eq!(requester.latencies_ns, [50, 120]);
     }
 
     #[test]
     fn what_is_given_up_is_asked_for_no_more() {
         let (now, mut out) = (Cell::new(0), Outbox::new([0; 8], 1200));
-        let mut asker = TokenAsker::new([7; 16], 3, 100, || now.get());
-        asker.aim = Some((leader(), 3));
-        asker.release(0.0, &mut out);
-        assert!(asker.forget(2) && !asker.forget(2));
-        asker.aim = None;
+        let mut requester = TokenRequester::new([7; 16], 3, 100, || now.get());
+        requester.leader_epoch = Some((leader(), 3));
+        requester.release(0.0, &mut out);
+        assert!(requester.cancel(2) && !requester.cancel(2));
+        requester.leader_epoch = None;
         now.set(9);
-        assert_eq!((asker.give_up(9), asker.give_up(8), asker.waits()), (0, 2, 0));
-        answer(&mut asker, 1, &mut out);
-        assert!(asker.took_ns.is_empty() && out.take().len() == 1);
+        assert_eq!((requester.expire(9), requester.expire(8), requester.in_flight()), (0, 2, 0));
+        answer(&mut requester, 1, &mut out);
+        assert!(requester.latencies_ns.is_empty() && out.take().len() == 1);
     }
 }

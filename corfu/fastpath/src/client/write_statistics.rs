@@ -12,7 +12,7 @@ const FRESH_MIN: usize = 32;
 #[derive(Debug, Default)]
 pub struct WriteStatistics {
     /// The median of the newest writes, as of the last report; 0 before there is one.
-    pub usual_s: f64,
+    pub median_s: f64,
     samples: VecDeque<f64>,
     fresh: usize,
     p99_us: u64,
@@ -37,7 +37,7 @@ impl WriteStatistics {
             let mut times: Vec<f64> = self.samples.iter().copied().collect();
             times.sort_unstable_by(f64::total_cmp);
             self.p99_us = (times[times.len() * 99 / 100] * 1e6) as u64;
-            self.usual_s = times[times.len() / 2];
+            self.median_s = times[times.len() / 2];
             self.fresh = 0;
         }
         (self.p99_us, std::mem::take(&mut self.used))
@@ -55,8 +55,8 @@ mod tests {
         statistics.add(0.002);
         assert_eq!(statistics.take(), (2000, 1));
         (0..31).for_each(|_| statistics.add(0.001));
-        assert_eq!((statistics.take(), statistics.usual_s), ((2000, 31), 0.002));
+        assert_eq!((statistics.take(), statistics.median_s), ((2000, 31), 0.002));
         (0..256).for_each(|_| statistics.add(0.001));
-        assert_eq!((statistics.take(), statistics.usual_s), ((1000, 256), 0.001));
+        assert_eq!((statistics.take(), statistics.median_s), ((1000, 256), 0.001));
     }
 }

@@ -85,7 +85,7 @@ pub struct Told {
     /// How many datagrams or frames were dropped, by reason.
     pub drops: BTreeMap<&'static str, u64>,
     /// Which key, or none, was last heard from where and when, to about a second.
-    pub heard: Cached<(Option<KeyName>, SocketAddr), f64>,
+    pub last_seen: Cached<(Option<KeyName>, SocketAddr), f64>,
 }
 
 impl Told {
@@ -100,8 +100,8 @@ impl Told {
     }
 
     fn hear(&mut self, name: Option<KeyName>, sender: SocketAddr, now: f64) {
-        if self.heard.get(&(name, sender)).is_none_or(|at| now >= *at + 1.0) {
-            self.heard.put((name, sender), now);
+        if self.last_seen.get(&(name, sender)).is_none_or(|at| now >= *at + 1.0) {
+            self.last_seen.put((name, sender), now);
         }
     }
 
@@ -125,7 +125,7 @@ pub struct Keys {
 
 impl Keys {
     /// Tells whether these 9 bytes name a key that can be computed here.
-    pub fn knows(&self, name: &KeyName) -> bool {
+    pub fn knows_key(&self, name: &KeyName) -> bool {
         match &self.held {
             Some((own, _)) => own == name,
             None => self.cluster_key(name).is_some() && (READER..=SERVER).contains(&name[4]),
@@ -133,8 +133,10 @@ impl Keys {
     }
 
     /// Tells whether a key is known and not revoked.
-    pub fn counts(&self, name: &KeyName) -> bool {
-        self.knows(name) && !self.revoked.contains(&name[..]) && !self.revoked.contains(&name[..4])
+    pub fn is_valid_key(&self, name: &KeyName) -> bool {
+        self.knows_key(name)
+            && !self.revoked.contains(&name[..])
+            && !self.revoked.contains(&name[..4])
     }
 
     fn cluster_key(&self, name: &KeyName) -> Option<&[u8; 32]> {
@@ -182,8 +184,8 @@ struct Way {
     until: f64,
 }
 
-/// Seals what leaves and opens what arrives, once `hold` or `serve` has given it keys.
-pub struct Sealer {
+/// Seals what leaves and opens what arrives, once `set_client_key` or `set_server_keys` has given it keys.
+pub struct DatagramCipher {
     /// Its keys.
     pub keys: Keys,
     /// What the guard learns.
@@ -205,7 +207,7 @@ pub struct Sealer {
     tries: [u32; 2],
 }
 
-impl Sealer {
+impl DatagramCipher {
     /// Makes one without keys. For each kind `roles` has the least role that may send it (0: nobody
     /// may), and `answers` whether it answers a request.
     pub fn new(roles: [u8; 256], answers: [bool; 256], entropy: Entropy) -> Self {
@@ -234,12 +236,12 @@ impl Sealer {
     // What the guard says and asks.
 
     /// Makes it a program's, with this key.
-    pub fn hold(&mut self, name: KeyName, key: [u8; 32]) {
+    pub fn set_client_key(&mut self, name: KeyName, key: [u8; 32]) {
         self.keys.held = Some((name, key));
     }
 
     /// Makes it a server's, with these cluster keys. `revoked`: key names, and ids of cluster keys.
-    pub fn serve(
+    pub fn set_server_keys(
         &mut self,
         cluster: [u8; 8],
         secrets: &[[u8; 32]],
@@ -251,7 +253,7 @@ impl Sealer {
         self.keys.cluster_keys = secrets.iter().map(|secret| (id(secret), *secret)).collect();
         self.keys.revoked = revoked.into_iter().collect();
         self.required = required;
-        self.ways.retain(|way| self.keys.counts(&way.session.who.name));
+        self.ways.retain(|route| self.keys.is_valid_key(&route.session.who.name));
     }
 
     /// Seals nothing from now on: this is a forked child.
@@ -260,15 +262,15 @@ impl Sealer {
     }
 
     /// Returns the pass that this process gives to an address.
-    pub fn pass_for(&mut self, peer: SocketAddr, now: f64) -> u32 {
+    pub fn cookie_for(&mut self, peer: SocketAddr, now: f64) -> u32 {
         self.keep_time(now);
         self.pass(peer, self.newest)
     }
 
     /// Speaks to a server under this key, with the pass that it gave when it was asked.
-    pub fn set_way(&mut self, to: SocketAddr, name: KeyName, pass: u32, asked_at: f64) {
+    pub fn set_route(&mut self, to: SocketAddr, name: KeyName, pass: u32, asked_at: f64) {
         let session = match self.ways.remove(&to) {
-            Some(way) if way.session.who.name == name => way.session,
+            Some(route) if route.session.who.name == name => route.session,
             _ => self.keys.begin(TO_SERVER, name),
         };
         let (renew_at, until) = (asked_at + PASS_RENEW_S, asked_at + PASS_USE_S);
@@ -276,19 +278,19 @@ impl Sealer {
     }
 
     /// Returns the session with a server and its pass.
-    pub fn way(&mut self, to: SocketAddr) -> Option<([u8; 8], u32)> {
-        self.ways.get(&to).map(|way| (way.session.who.session, way.pass))
+    pub fn route(&mut self, to: SocketAddr) -> Option<([u8; 8], u32)> {
+        self.ways.get(&to).map(|route| (route.session.who.session, route.pass))
     }
 
     /// Goes on in a new session with a server, with the same pass.
     pub fn end_session(&mut self, to: SocketAddr) {
-        if let Some(way) = self.ways.get(&to) {
-            way.session.counter = SESSION_DATAGRAMS;
+        if let Some(route) = self.ways.get(&to) {
+            route.session.counter = SESSION_DATAGRAMS;
         }
     }
 
     /// Forgets the session with a server and its pass; None: those of all.
-    pub fn forget_way(&mut self, to: Option<SocketAddr>) {
+    pub fn forget_route(&mut self, to: Option<SocketAddr>) {
         match to {
             Some(to) => drop(self.ways.remove(&to)),
             None => self.ways = Cached::default(),
@@ -298,13 +300,13 @@ impl Sealer {
     /// Tells whether a request came under a reader's key.
     pub fn is_readers(&self, head: &Head) -> bool {
         let name: KeyName = Fields(&head.request.client).array();
-        name[4] == READER && self.keys.knows(&name)
+        name[4] == READER && self.keys.knows_key(&name)
     }
 
     // The way out.
 
     /// Returns what may leave of these datagrams of frames, each under the key that is due.
-    pub fn seal(&mut self, datagrams: Vec<Datagram>, now: f64) -> Vec<Datagram> {
+    pub fn encrypt(&mut self, datagrams: Vec<Datagram>, now: f64) -> Vec<Datagram> {
         let mut leaving = Vec::with_capacity(datagrams.len());
         if self.closed {
             return leaving;
@@ -327,8 +329,13 @@ impl Sealer {
     }
 
     /// Returns a note under a key, revoked or not; None if that is unknown, or after `close`.
-    pub fn seal_note(&mut self, name: KeyName, pass: u32, mut note: Vec<u8>) -> Option<Vec<u8>> {
-        if self.closed || !self.keys.knows(&name) {
+    pub fn encrypt_control(
+        &mut self,
+        name: KeyName,
+        pass: u32,
+        mut note: Vec<u8>,
+    ) -> Option<Vec<u8>> {
+        if self.closed || !self.keys.knows_key(&name) {
             return None;
         }
         let session = match self.noting.get(&name) {
@@ -341,7 +348,7 @@ impl Sealer {
     }
 
     fn seal_answer(&mut self, mut run: Datagram, name: KeyName, salt: [u8; 6]) -> Option<Datagram> {
-        if !self.keys.counts(&name) {
+        if !self.keys.is_valid_key(&name) {
             self.told.drop("revoked");
             return None;
         }
@@ -354,12 +361,13 @@ impl Sealer {
     }
 
     fn seal_request(&mut self, mut run: Datagram, salt: [u8; 6], now: f64) -> Option<Datagram> {
-        if let Some(way) = self.ways.get(&run.to).filter(|way| now < way.until) {
-            if now >= way.renew_at {
-                way.renew_at = now + 1.0;
+        if let Some(route) = self.ways.get(&run.to).filter(|route| now < route.until) {
+            if now >= route.renew_at {
+                route.renew_at = now + 1.0;
                 self.told.tell(What::Renew, run.to, &[], &[]);
             }
-            run.envelope = Some(self.keys.sealed(&mut way.session, way.pass, salt, &mut run.data));
+            run.envelope =
+                Some(self.keys.sealed(&mut route.session, route.pass, salt, &mut run.data));
         } else if self.required {
             self.told.tell(What::NoPass, run.to, &[], &run.data);
             return None;
@@ -388,13 +396,13 @@ impl Sealer {
             FRAGMENT_ACK => self.roles[usize::from(frame[HEADER_BYTES])] < SERVER,
             _ => self.answers[usize::from(frame[HEADER_BYTES])],
         };
-        (goes_back && self.keys.knows(&name) && name[4] < SERVER).then_some(name)
+        (goes_back && self.keys.knows_key(&name) && name[4] < SERVER).then_some(name)
     }
 
     // The way in.
 
     /// Opens the datagrams that the kernel has joined; notes for each where its frames that count lie.
-    pub fn open(
+    pub fn decrypt(
         &mut self,
         data: &mut [u8],
         sender: SocketAddr,
@@ -448,18 +456,18 @@ impl Sealer {
         now: f64,
     ) -> Option<()> {
         let (who, from) = (&head.who, (sender, head.pass));
-        let counts = self.keys.counts(&who.name);
+        let is_valid_key = self.keys.is_valid_key(&who.name);
         if let Some(session) = self.sessions.get_mut(who)
             && (session.from == from || planted("pass-good-for-two-addresses"))
-            && (counts || planted("revoked-key-goes-on"))
+            && (is_valid_key || planted("revoked-key-goes-on"))
         {
             open_once(&mut self.told, session, datagram, head, sender, now)?;
             note(&mut self.told, session, head, now);
             return Some(());
         }
-        if !(counts && self.is_pass(sender, head.pass)) {
+        if !(is_valid_key && self.is_pass(sender, head.pass)) {
             self.try_unknown(datagram, head, false, now)?;
-            self.told.drop(if counts { "pass" } else { "revoked" });
+            self.told.drop(if is_valid_key { "pass" } else { "revoked" });
             self.told.tell(What::WrongPass, sender, &who.name, &who.session);
             return None;
         }
@@ -517,7 +525,7 @@ impl Sealer {
         has_pass: bool,
         now: f64,
     ) -> Option<Cipher> {
-        if !self.keys.knows(&head.who.name) {
+        if !self.keys.knows_key(&head.who.name) {
             self.told.drop("key");
             return None;
         }
@@ -581,7 +589,7 @@ impl Sealer {
             let (kind, asker) = kind_and_asker(frame);
             if self.roles[usize::from(kind)] < SERVER {
                 // Cores believe the key name in a program's request.
-                if kind < LINK_KINDS_MIN && self.keys.knows(&asker) {
+                if kind < LINK_KINDS_MIN && self.keys.knows_key(&asker) {
                     self.told.drop("name");
                     return false;
                 }

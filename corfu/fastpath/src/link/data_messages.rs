@@ -18,7 +18,7 @@ pub const FORWARD: u8 = 2;
 pub const READ: u8 = 9;
 
 /// The kind of a Spread: a Write that its client sends to the later units itself.
-pub const SPREAD: u8 = 15;
+pub const FAN_OUT_WRITE: u8 = 15;
 
 /// The kind of an Offer, which goes to those.
 pub const OFFER: u8 = 16;

@@ -8,10 +8,10 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::ops::Range;
 
-use crate::link::cipher::Sealer;
+use crate::link::cipher::DatagramCipher;
 use crate::link::frame::{self, Head};
 use crate::link::gaps::{self, FRAGMENT_ACK};
-use crate::link::handler::{Message, PlainRole};
+use crate::link::handler::{FastPathHandler, Message};
 use crate::link::outbox::Outbox;
 use crate::link::reassembly::Joiner;
 use crate::shared::Shared;
@@ -86,7 +86,7 @@ pub struct Endpoint {
     /// Bodies under way.
     pub joiner: Joiner,
     /// Sees all that arrives first; None: this process has no key.
-    pub seal: Option<Shared<Sealer>>,
+    pub cipher: Option<Shared<DatagramCipher>>,
     inbox: VecDeque<Received>,
     /// Where the seal has found more frames in the first buffer.
     opened: VecDeque<Range<usize>>,
@@ -101,7 +101,7 @@ impl Endpoint {
             outbox: Outbox::new(cluster.unwrap_or_default(), datagram_bytes_max),
             counters: Counters::default(),
             joiner,
-            seal: None,
+            cipher: None,
             inbox: VecDeque::new(),
             opened: VecDeque::new(),
             spare: Vec::new(),
@@ -109,7 +109,7 @@ impl Endpoint {
     }
 
     /// Takes a datagram; `next` looks at it.
-    pub fn arrived(&mut self, datagram: &[u8], sender: SocketAddr) {
+    pub fn receive(&mut self, datagram: &[u8], sender: SocketAddr) {
         let mut data = self.buffer();
         let length = datagram.len().min(data.len());
         data[..length].copy_from_slice(&datagram[..length]);
@@ -136,24 +136,30 @@ impl Endpoint {
     }
 
     /// Forgets what has arrived.
-    pub fn forget(&mut self) {
+    pub fn clear(&mut self) {
         self.inbox.clear();
         self.opened.clear();
     }
 
     /// Tells whether the seal has something for its guard.
-    pub fn has_news(&self) -> bool {
-        self.seal.as_ref().is_some_and(|seal| seal.with(|seal| !seal.told.news.is_empty()))
+    pub fn has_cipher_events(&self) -> bool {
+        self.cipher
+            .as_ref()
+            .is_some_and(|cipher| cipher.with(|cipher| !cipher.told.news.is_empty()))
     }
 
     /// Lets the role do what is plain; returns what comes next and is not, None at the end.
-    pub fn next(&mut self, mut role: Option<&mut dyn PlainRole>, now: f64) -> Option<Rest> {
+    pub fn next(
+        &mut self,
+        mut handler: Option<&mut dyn FastPathHandler>,
+        now: f64,
+    ) -> Option<Rest> {
         self.joiner.expire(now);
         while let Some(received) = self.inbox.front_mut() {
             let sender = received.sender;
-            if let Some(seal) = self.seal.as_ref().filter(|_| received.is_new) {
+            if let Some(cipher) = self.cipher.as_ref().filter(|_| received.is_new) {
                 let data = &mut received.data[..received.length];
-                seal.with(|seal| seal.open(data, sender, now, &mut self.opened));
+                cipher.with(|cipher| cipher.decrypt(data, sender, now, &mut self.opened));
                 (received.is_new, received.position) = (false, received.length);
             }
             let left = &received.data[received.position..received.length];
@@ -184,8 +190,8 @@ impl Endpoint {
                 && let Some(size) = self.outbox.send_missing(sender, &frame.head, &gaps)
             {
                 self.counters.frames += 1;
-                if let Some(role) = role.as_mut().filter(|_| size > 0) {
-                    role.lost(&frame.head.request, size, now);
+                if let Some(handler) = handler.as_mut().filter(|_| size > 0) {
+                    handler.lost(&frame.head.request, size, now);
                 }
                 continue;
             }
@@ -196,7 +202,7 @@ impl Endpoint {
                 self.counters.frames += 1;
                 if let Some(body) = self.joiner.add(&frame, sender, now) {
                     let message = Message { head: &frame.head, body: &body, sender };
-                    if !take(&mut role, self.seal.as_ref(), &message, now, &mut self.outbox) {
+                    if !take(&mut handler, self.cipher.as_ref(), &message, now, &mut self.outbox) {
                         let head = Some(frame.head);
                         return Some(Rest { data: body, head, sender });
                     }
@@ -207,7 +213,7 @@ impl Endpoint {
                 continue;
             }
             let message = Message { head: &frame.head, body: frame.payload, sender };
-            if !take(&mut role, self.seal.as_ref(), &message, now, &mut self.outbox) {
+            if !take(&mut handler, self.cipher.as_ref(), &message, now, &mut self.outbox) {
                 let head = Some(frame.head);
                 return Some(Rest { data: frame.bytes.to_vec(), head, sender });
             }
@@ -219,16 +225,16 @@ impl Endpoint {
 }
 
 fn take(
-    role: &mut Option<&mut dyn PlainRole>,
-    seal: Option<&Shared<Sealer>>,
+    handler: &mut Option<&mut dyn FastPathHandler>,
+    cipher: Option<&Shared<DatagramCipher>>,
     message: &Message<'_>,
     now: f64,
     out: &mut Outbox,
 ) -> bool {
     // A reader's Fill means less than it says, which the guard sees to.
-    let seal = seal.filter(|_| message.head.kind == FILL);
-    !seal.is_some_and(|seal| seal.with(|seal| seal.is_readers(message.head)))
-        && role.as_mut().is_some_and(|role| role.take(message, now, out))
+    let cipher = cipher.filter(|_| message.head.kind == FILL);
+    !cipher.is_some_and(|cipher| cipher.with(|cipher| cipher.is_readers(message.head)))
+        && handler.as_mut().is_some_and(|handler| handler.take(message, now, out))
 }
 
 fn whole(head: &Head, body: &[u8]) -> Vec<u8> {
@@ -248,7 +254,7 @@ mod tests {
     /// Answers kind 1 with its body, and leaves all else.
     struct Echo;
 
-    impl PlainRole for Echo {
+    impl FastPathHandler for Echo {
         fn take(&mut self, message: &Message<'_>, _now: f64, out: &mut Outbox) -> bool {
             if message.head.kind == 1 {
                 out.send(message.sender, message.head, &[message.body]);
@@ -281,7 +287,7 @@ mod tests {
     fn role_is_asked_in_order_and_what_it_leaves_comes_out_whole() {
         let mut endpoint = endpoint();
         for datagram in sent(&[1, 2, 1, 1], 1000, b"abc") {
-            endpoint.arrived(&datagram, peer());
+            endpoint.receive(&datagram, peer());
         }
         let rest = endpoint.next(Some(&mut Echo), 0.0).unwrap();
         assert_eq!(take(&rest.data).unwrap().0.head.kind, 2);
@@ -294,40 +300,41 @@ mod tests {
     #[test]
     fn joined_sealed_datagrams_reach_the_role_once_but_a_readers_fill_does_not() {
         struct All;
-        impl PlainRole for All {
+        impl FastPathHandler for All {
             fn take(&mut self, _: &Message<'_>, _: f64, _: &mut Outbox) -> bool {
                 true
             }
         }
-        let sealer = || Sealer::new([1; 256], [false; 256], Box::new(|drawn| drawn.fill(3)));
+        let sealer =
+            || DatagramCipher::new([1; 256], [false; 256], Box::new(|drawn| drawn.fill(3)));
         let (mut reader, mut server, mut head) = (sealer(), sealer(), Head::default());
         let [a, b, c, d, ..] = derive(&[9; 32], b"corfu key id", [&CLUSTER, &[]]);
         let name = [a, b, c, d, 1, 0, 0, 0, 7];
-        server.serve(CLUSTER, &[[9; 32]], Vec::new(), true);
-        reader.hold(name, derive(&[9; 32], b"corfu key", [&CLUSTER, &name[4..]]));
-        reader.set_way(peer(), name, server.pass_for(peer(), 0.0), 0.0);
+        server.set_server_keys(CLUSTER, &[[9; 32]], Vec::new(), true);
+        reader.set_client_key(name, derive(&[9; 32], b"corfu key", [&CLUSTER, &name[4..]]));
+        reader.set_route(peer(), name, server.cookie_for(peer(), 0.0), 0.0);
         head.request.client[..9].copy_from_slice(&name);
         let mut outbox = Outbox::new(CLUSTER, HEADER_BYTES + 3);
         for kind in [1, FILL, 1] {
             outbox.send(peer(), &Head { kind, ..head }, &[b"abc"]);
         }
-        let sealed = reader.seal(outbox.take(), 0.0);
+        let sealed = reader.encrypt(outbox.take(), 0.0);
         let joined: Vec<_> = sealed.iter().flat_map(|each| each.parts().concat()).collect();
-        let mut endpoint = Endpoint { seal: Some(Shared::new(server)), ..endpoint() };
+        let mut endpoint = Endpoint { cipher: Some(Shared::new(server)), ..endpoint() };
         for datagram in [&joined, &joined, &sent(&[1], 1000, b"abc")[0]] {
-            endpoint.arrived(datagram, peer());
+            endpoint.receive(datagram, peer());
         }
         assert_eq!(endpoint.next(Some(&mut All), 0.0).unwrap().head.unwrap().kind, FILL);
         assert_eq!(endpoint.next(Some(&mut All), 0.0), None);
         assert_eq!(endpoint.counters.messages, 2);
-        assert!(endpoint.has_news());
+        assert!(endpoint.has_cipher_events());
     }
 
     #[test]
     fn nothing_is_lost_without_a_role() {
         let mut endpoint = endpoint();
         let datagrams = sent(&[1, 2], 1000, b"abc");
-        endpoint.arrived(&datagrams[0], peer());
+        endpoint.receive(&datagrams[0], peer());
         let found: Vec<_> = std::iter::from_fn(|| endpoint.next(None, 0.0)).collect();
         let bytes: Vec<_> = found.into_iter().flat_map(|rest| rest.data).collect();
         assert_eq!(bytes, datagrams[0]);
@@ -339,7 +346,7 @@ mod tests {
         for (kind, left) in [(1, None), (2, Some(body.to_vec()))] {
             let mut endpoint = endpoint();
             for datagram in sent(&[kind], HEADER_BYTES + 30, &body) {
-                endpoint.arrived(&datagram, peer());
+                endpoint.receive(&datagram, peer());
             }
             let rest = endpoint.next(Some(&mut Echo), 0.0);
             assert_eq!(rest.map(|rest| take(&rest.frames()).unwrap().0.payload.to_vec()), left);
@@ -353,16 +360,16 @@ mod tests {
         sender.outbox.send(peer(), &Head { kind: 1, ..Head::default() }, &[&body]);
         for (number, datagram) in sender.outbox.take().iter().enumerate() {
             if number != 2 {
-                receiver.arrived(&datagram.data, peer());
+                receiver.receive(&datagram.data, peer());
             }
         }
         assert_eq!(receiver.next(Some(&mut Echo), 0.0), None);
         for datagram in receiver.outbox.take() {
-            sender.arrived(&datagram.data, peer());
+            sender.receive(&datagram.data, peer());
         }
         assert_eq!(sender.next(None, 0.0), None);
         for datagram in sender.outbox.take() {
-            receiver.arrived(&datagram.data, peer());
+            receiver.receive(&datagram.data, peer());
         }
         assert_eq!(receiver.next(Some(&mut Echo), 0.0), None);
         assert_eq!(receiver.counters.messages, 1);
@@ -376,7 +383,7 @@ mod tests {
         let mut foreign = endpoint();
         foreign.cluster = Some([5; 8]);
         for (mut endpoint, sent) in [(endpoint(), damaged), (foreign, datagram)] {
-            endpoint.arrived(&sent, peer());
+            endpoint.receive(&sent, peer());
             assert_eq!(endpoint.next(Some(&mut Echo), 0.0).map(|rest| rest.data), Some(sent));
             assert_eq!(endpoint.next(Some(&mut Echo), 0.0), None);
         }

@@ -18,7 +18,7 @@ pub struct Message<'a> {
 }
 
 /// Does the plain case of what a process does.
-pub trait PlainRole {
+pub trait FastPathHandler {
     /// Does what a message asks for and puts the answers into `out`, or returns false and has
     /// changed nothing: then the case is not plain, and Python does it whole.
     fn take(&mut self, message: &Message<'_>, now: f64, out: &mut Outbox) -> bool;
@@ -32,7 +32,7 @@ pub trait PlainRole {
     fn committed(&mut self, _now: f64, _out: &mut Outbox) {}
 
     /// Tells whether Python has something to do after what was taken.
-    fn has_news(&self) -> bool {
+    fn needs_python(&self) -> bool {
         false
     }
 

@@ -20,73 +20,79 @@ type News<'py> = (u8, Address<'py>, Vec<u8>, Vec<u8>);
 
 /// See `corfu/fastpath/src/link/cipher.rs`.
 #[pyclass(frozen)]
-pub struct Sealer(pub Shared<cipher::Sealer>);
+pub struct DatagramCipher(pub Shared<cipher::DatagramCipher>);
 
 #[pymethods]
-impl Sealer {
+impl DatagramCipher {
     #[new]
     fn new(roles: [u8; 256], answers: [u8; 256], entropy: Bound<'_, PyAny>) -> PyResult<Self> {
         let answers = answers.map(|answer| answer != 0);
-        Ok(Self(Shared::new(cipher::Sealer::new(roles, answers, entropy_of(entropy)?))))
+        Ok(Self(Shared::new(cipher::DatagramCipher::new(roles, answers, entropy_of(entropy)?))))
     }
 
     #[getter]
-    fn has_news(&self) -> PyResult<bool> {
+    fn has_events(&self) -> PyResult<bool> {
         self.with(|own| !own.told.news.is_empty())
     }
 
-    fn hold(&self, name: KeyName, key: [u8; 32]) -> PyResult<()> {
-        self.with(|own| own.hold(name, key))
+    fn set_client_key(&self, name: KeyName, key: [u8; 32]) -> PyResult<()> {
+        self.with(|own| own.set_client_key(name, key))
     }
 
-    fn serve(
+    fn set_server_keys(
         &self,
         cluster: [u8; 8],
         secrets: Vec<[u8; 32]>,
         revoked: Vec<Vec<u8>>,
         required: bool,
     ) -> PyResult<()> {
-        self.with(|own| own.serve(cluster, &secrets, revoked, required))
+        self.with(|own| own.set_server_keys(cluster, &secrets, revoked, required))
     }
 
     fn close(&self) -> PyResult<()> {
-        self.with(cipher::Sealer::close)
+        self.with(cipher::DatagramCipher::close)
     }
 
-    fn knows(&self, name: &[u8]) -> PyResult<bool> {
-        self.with(|own| name.try_into().is_ok_and(|name| own.keys.knows(name)))
+    fn knows_key(&self, name: &[u8]) -> PyResult<bool> {
+        self.with(|own| name.try_into().is_ok_and(|name| own.keys.knows_key(name)))
     }
 
-    fn counts(&self, name: &[u8]) -> PyResult<bool> {
-        self.with(|own| name.try_into().is_ok_and(|name| own.keys.counts(name)))
+    fn is_valid_key(&self, name: &[u8]) -> PyResult<bool> {
+        self.with(|own| name.try_into().is_ok_and(|name| own.keys.is_valid_key(name)))
     }
 
-    fn pass_for(&self, peer: &Address<'_>, now: f64) -> PyResult<u32> {
+    fn cookie_for(&self, peer: &Address<'_>, now: f64) -> PyResult<u32> {
         let peer = address::of_message(peer)?;
-        self.with(|own| own.pass_for(peer, now))
+        self.with(|own| own.cookie_for(peer, now))
     }
 
-    fn set_way(&self, to: &Address<'_>, name: KeyName, pass_: u32, asked_at: f64) -> PyResult<()> {
-        self.towards(to, |own, to| own.set_way(to, name, pass_, asked_at))
+    fn set_route(
+        &self,
+        to: &Address<'_>,
+        name: KeyName,
+        cookie: u32,
+        asked_at: f64,
+    ) -> PyResult<()> {
+        self.towards(to, |own, to| own.set_route(to, name, cookie, asked_at))
     }
 
-    fn way(&self, to: &Address<'_>) -> PyResult<(Vec<u8>, u32)> {
-        let way = self.towards(to, cipher::Sealer::way)?;
-        Ok(way.map(|(session, pass)| (session.to_vec(), pass)).unwrap_or_default())
+    fn route(&self, to: &Address<'_>) -> PyResult<(Vec<u8>, u32)> {
+        let route = self.towards(to, cipher::DatagramCipher::route)?;
+        Ok(route.map(|(session, pass)| (session.to_vec(), pass)).unwrap_or_default())
     }
 
     fn end_session(&self, to: &Address<'_>) -> PyResult<()> {
-        self.towards(to, cipher::Sealer::end_session)
+        self.towards(to, cipher::DatagramCipher::end_session)
     }
 
-    fn forget_way(&self, to: Option<&Address<'_>>) -> PyResult<()> {
+    fn forget_route(&self, to: Option<&Address<'_>>) -> PyResult<()> {
         match to {
-            Some(to) => self.towards(to, |own, to| own.forget_way(Some(to))),
-            None => self.with(|own| own.forget_way(None)),
+            Some(to) => self.towards(to, |own, to| own.forget_route(Some(to))),
+            None => self.with(|own| own.forget_route(None)),
         }
     }
 
-    fn take_news<'py>(&self, py: Python<'py>) -> PyResult<Vec<News<'py>>> {
+    fn take_events<'py>(&self, py: Python<'py>) -> PyResult<Vec<News<'py>>> {
         self.with(|own| std::mem::take(&mut own.told.news))?
             .into_iter()
             .map(|(what, peer, name, data)| {
@@ -99,8 +105,8 @@ impl Sealer {
         self.with(|own| own.told.drops.clone())
     }
 
-    fn heard<'py>(&self, py: Python<'py>) -> PyResult<Vec<(Vec<u8>, Address<'py>, f64)>> {
-        self.with(|own| own.told.heard.iter().map(|(who, at)| (*who, *at)).collect::<Vec<_>>())?
+    fn last_seen<'py>(&self, py: Python<'py>) -> PyResult<Vec<(Vec<u8>, Address<'py>, f64)>> {
+        self.with(|own| own.told.last_seen.iter().map(|(who, at)| (*who, *at)).collect::<Vec<_>>())?
             .into_iter()
             .map(|((name, sender), at)| {
                 Ok((name.map(Vec::from).unwrap_or_default(), address::to_python(py, sender)?, at))
@@ -108,7 +114,7 @@ impl Sealer {
             .collect()
     }
 
-    fn seal<'py>(&self, datagrams: &Bound<'py, PyAny>, now: f64) -> PyResult<Vec<Sent<'py>>> {
+    fn encrypt<'py>(&self, datagrams: &Bound<'py, PyAny>, now: f64) -> PyResult<Vec<Sent<'py>>> {
         let mut plain = Vec::new();
         for each in datagrams.try_iter()? {
             let (data, to): Sent<'_> = each?.extract()?;
@@ -116,14 +122,14 @@ impl Sealer {
                 address::from_python(&to)?.map(|to| Datagram::new(to, data.as_bytes().to_vec())),
             );
         }
-        sent(datagrams.py(), &self.with(|own| own.seal(plain, now))?)
+        sent(datagrams.py(), &self.with(|own| own.encrypt(plain, now))?)
     }
 
-    fn seal_note(&self, name: &[u8], pass_: u32, note: &[u8]) -> PyResult<Option<Vec<u8>>> {
-        self.with(|own| own.seal_note(name.try_into().ok()?, pass_, note.to_vec()))
+    fn encrypt_control(&self, name: &[u8], cookie: u32, note: &[u8]) -> PyResult<Option<Vec<u8>>> {
+        self.with(|own| own.encrypt_control(name.try_into().ok()?, cookie, note.to_vec()))
     }
 
-    fn open<'py>(
+    fn decrypt<'py>(
         &self,
         data: &[u8],
         sender: &Address<'py>,
@@ -131,13 +137,13 @@ impl Sealer {
     ) -> PyResult<Vec<Bound<'py, PyBytes>>> {
         let (py, sender) = (sender.py(), address::of_message(sender)?);
         let (mut data, mut opened) = (data.to_vec(), VecDeque::new());
-        self.with(|own| own.open(&mut data, sender, now, &mut opened))?;
+        self.with(|own| own.decrypt(&mut data, sender, now, &mut opened))?;
         Ok(opened.into_iter().map(|frames| PyBytes::new(py, &data[frames])).collect())
     }
 }
 
-impl Sealer {
-    fn with<R>(&self, step: impl FnOnce(&mut cipher::Sealer) -> R) -> PyResult<R> {
+impl DatagramCipher {
+    fn with<R>(&self, step: impl FnOnce(&mut cipher::DatagramCipher) -> R) -> PyResult<R> {
         caught(|| self.0.with(step))
     }
 
@@ -145,7 +151,7 @@ impl Sealer {
     fn towards<R: Default>(
         &self,
         to: &Address<'_>,
-        step: impl FnOnce(&mut cipher::Sealer, SocketAddr) -> R,
+        step: impl FnOnce(&mut cipher::DatagramCipher, SocketAddr) -> R,
     ) -> PyResult<R> {
         address::from_python(to)?.map_or(Ok(R::default()), |to| self.with(|own| step(own, to)))
     }

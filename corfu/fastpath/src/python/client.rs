@@ -12,7 +12,7 @@ use pyo3::types::{IntoPyDict, PyBytes, PyDict, PyFloat, PyInt, PyList};
 use pyo3::{PyTraverseError, PyVisit};
 
 use super::address;
-use super::endpoint::PlainRole;
+use super::endpoint::FastPathHandler;
 use super::labels::{Given, bytes_of, headers_of, pairs, time_us_of};
 use super::panics::caught;
 use super::submitted::{Lost, Waiting, take_lost};
@@ -76,20 +76,20 @@ pub struct Client {
     /// The one in which the event loop ran last.
     thread: AtomicUsize,
     bytes_target: usize,
-    patience_s: f64,
+    timeout_s: f64,
     open: AtomicBool,
     woken: AtomicU8,
     /// Futures of calls that stand in the log, with their offsets and indices.
     untold: Mutex<VecDeque<(Py<PyAny>, u64, usize)>>,
-    tally: Mutex<Tally>,
+    stats: Mutex<Tally>,
     streams: Py<PyDict>,
     shapes: Py<PyDict>,
-    here: Py<PyAny>,
+    in_loop: Py<PyAny>,
     create_future: Py<PyAny>,
     clock: Py<PyAny>,
     pump: Py<PyAny>,
     wake: Py<PyAny>,
-    otherwise: Py<PyAny>,
+    fallback: Py<PyAny>,
     failed: Py<PyAny>,
     has_failed: AtomicBool,
 }
@@ -100,26 +100,26 @@ impl Client {
     ///
     /// `settings` is what `append::Settings` has, `link` what `LinkSettings` has, in their order.
     /// `streams` has their ids by their names, as they become known, and `shapes` their shapes.
-    /// `here` tells whether the log's event loop runs the caller, `create_future` is that loop's,
+    /// `in_loop` tells whether the log's event loop runs the caller, `create_future` is that loop's,
     /// `clock` returns the time, `pump` calls the method of that name, `wake` sees to it that it does
-    /// after so many seconds, and `otherwise` is `submit` for all that is not plain. `failed` is called once with what was
+    /// after so many seconds, and `fallback` is `submit` for all that is not plain. `failed` is called once with what was
     /// wrong, if nothing here is to be trusted any more: then `abandon` it.
     #[new]
-    #[pyo3(signature = (settings, link, session, *, patience_s, streams, shapes, here, create_future, clock, pump, wake, otherwise, failed))]
+    #[pyo3(signature = (settings, link, session, *, timeout_s, streams, shapes, in_loop, create_future, clock, pump, wake, fallback, failed))]
     #[allow(clippy::too_many_arguments)]
     fn new(
         settings: (bool, usize, usize, usize, usize, f64, f64, usize),
         link: (f64, f64, f64, usize, usize, usize),
         session: [u8; 16],
-        patience_s: f64,
+        timeout_s: f64,
         streams: Py<PyDict>,
         shapes: Py<PyDict>,
-        here: Py<PyAny>,
+        in_loop: Py<PyAny>,
         create_future: Py<PyAny>,
         clock: Py<PyAny>,
         pump: Py<PyAny>,
         wake: Py<PyAny>,
-        otherwise: Py<PyAny>,
+        fallback: Py<PyAny>,
         failed: Py<PyAny>,
     ) -> Self {
         let settings = Settings {
@@ -146,19 +146,19 @@ impl Client {
             forks: FORKS.load(Relaxed),
             thread: AtomicUsize::new(thread()),
             bytes_target: settings.entry_bytes_target,
-            patience_s,
+            timeout_s,
             open: AtomicBool::new(false),
             woken: AtomicU8::new(ASLEEP),
             untold: Mutex::default(),
-            tally: Mutex::default(),
+            stats: Mutex::default(),
             streams,
             shapes,
-            here,
+            in_loop,
             create_future,
             clock,
             pump,
             wake,
-            otherwise,
+            fallback,
             failed,
             has_failed: AtomicBool::new(false),
         }
@@ -181,12 +181,12 @@ impl Client {
         }
         let arguments = PyDict::new(py);
         arguments.set_item("timeout", timeout)?;
-        own.otherwise.bind(py).call((data,), Some(&arguments))
+        own.fallback.bind(py).call((data,), Some(&arguments))
     }
 
-    /// Returns what appends to a stream; `otherwise` is its `submit` for all that is not plain.
-    fn stream(slf: Py<Self>, name: Py<PyAny>, otherwise: Py<PyAny>) -> StreamWriter {
-        StreamWriter { client: slf, name, id: AtomicU32::new(0), otherwise }
+    /// Returns what appends to a stream; `fallback` is its `submit` for all that is not plain.
+    fn stream(slf: Py<Self>, name: Py<PyAny>, fallback: Py<PyAny>) -> StreamWriter {
+        StreamWriter { client: slf, name, id: AtomicU32::new(0), fallback }
     }
 
     /// Queues one record as `Log.append` does; returns the future of its position. None, and nothing
@@ -212,8 +212,8 @@ impl Client {
     }
 
     /// Returns what an endpoint may do by itself.
-    fn role(&self) -> PlainRole {
-        PlainRole::new(Plain(self.part.clone()))
+    fn handler(&self) -> FastPathHandler {
+        FastPathHandler::new(Plain(self.part.clone()))
     }
 
     /// Queues the records of one call, for which somebody waits with `future`: bytes, or each a
@@ -263,7 +263,7 @@ impl Client {
 
     /// Takes what is known of the cluster: its epoch, its leader if it is known, where the open
     /// segment begins and the heads of its chains. Returns whether that is enough to begin.
-    fn look(
+    fn update_cluster(
         &self,
         epoch: u64,
         leader: Option<&Bound<'_, PyAny>>,
@@ -276,25 +276,25 @@ impl Client {
         let heads = heads.filter(|heads| !heads.is_empty());
         let view = heads.map(|heads| View { epoch, leader, start, heads });
         let known = view.is_some() && leader.is_some();
-        self.with(|part| part.look(view))?;
+        self.with(|part| part.update_cluster(view))?;
         Ok(known)
     }
 
     /// Lets small entries go to the leader with the question for their offset, in an epoch: it sends
     /// them to the units of these chains, the farthest of which is so far away.
-    fn carry(&self, epoch: u64, chains: Vec<Vec<u64>>, longest_s: f64) -> PyResult<()> {
+    fn start_relaying(&self, epoch: u64, chains: Vec<Vec<u64>>, longest_s: f64) -> PyResult<()> {
         self.with(|part| part.way = Some(Way::new(epoch, chains, longest_s)))
     }
 
     /// Lets them take the chain again; one that is under way is handed over.
-    fn stop_carrying(&self) -> PyResult<()> {
+    fn stop_relaying(&self) -> PyResult<()> {
         self.with(|part| part.way = None)
     }
 
     /// Whether it lets small entries go that way now.
     #[getter]
-    fn carries(&self) -> PyResult<bool> {
-        self.with(|part| part.carries())
+    fn relays(&self) -> PyResult<bool> {
+        self.with(|part| part.relays())
     }
 
     /// Tells whether the leader is known to be near.
@@ -303,13 +303,13 @@ impl Client {
     }
 
     /// Notes that offsets below this one were granted.
-    fn saw(&self, tail: u64) -> PyResult<()> {
-        self.with(|part| part.saw(tail))
+    fn observe_tail(&self, tail: u64) -> PyResult<()> {
+        self.with(|part| part.observe_tail(tail))
     }
 
     /// Says what Python has in flight: entries, their bytes, and whether any has yet to get its
     /// first token.
-    fn set_elsewhere(&self, entries: usize, size: usize, ahead: bool) -> PyResult<()> {
+    fn set_python_load(&self, entries: usize, size: usize, ahead: bool) -> PyResult<()> {
         self.with(|part| (part.elsewhere, part.is_behind) = ((entries, size), ahead))
     }
 
@@ -338,14 +338,14 @@ impl Client {
     }
 
     /// Whether a program may go on submitting: there is nothing to wait for.
-    fn takes_more(&self) -> PyResult<bool> {
-        Ok(self.is_open_here() && self.with(|part| part.takes_more())?)
+    fn accepts_more(&self) -> PyResult<bool> {
+        Ok(self.is_open_here() && self.with(|part| part.accepts_more())?)
     }
 
     /// The median of the newest writes, in seconds.
     #[getter]
-    fn usual_s(&self) -> PyResult<f64> {
-        self.with(|part| part.statistics.usual_s)
+    fn median_s(&self) -> PyResult<f64> {
+        self.with(|part| part.statistics.median_s)
     }
 
     /// When `tick` has something to do; None: never.
@@ -368,8 +368,8 @@ impl Client {
     }
 
     /// Hands over everything.
-    fn end(&self) -> PyResult<()> {
-        self.with(append::Client::end)
+    fn hand_over_all(&self) -> PyResult<()> {
+        self.with(append::Client::hand_over_all)
     }
 
     /// Bytes queued; entries in flight, and their bytes.
@@ -382,7 +382,7 @@ impl Client {
 
     /// Tells who waits where their records stand. Returns the last offset, what the leader says of
     /// write times, and whether more is queued; None: nothing was appended since the last call.
-    fn tell(&self, py: Python<'_>) -> PyResult<Option<(u64, u64, u64, bool)>> {
+    fn resolve_completed(&self, py: Python<'_>) -> PyResult<Option<(u64, u64, u64, bool)>> {
         let (appended, times, queued) =
             self.with(|part| (part.take_appended(), part.write_times(), !part.queue.is_empty()))?;
         let last = appended.iter().map(|entry| entry.offset).max();
@@ -414,17 +414,17 @@ impl Client {
     }
 
     /// What was appended here since the log was opened, for `corfu.stats.Tally.plus`.
-    fn tally(&self) -> TallyFields {
-        let tally = self.tally.lock().unwrap_or_else(PoisonError::into_inner);
-        let spans = tally.spans.iter().map(|span| {
+    fn stats(&self) -> TallyFields {
+        let stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
+        let spans = stats.spans.iter().map(|span| {
             let times = span.times.iter().map(|(time, count)| (*time, *count));
             (span.number, span.records, span.bytes, times.collect())
         });
-        (tally.entries, tally.records, tally.bytes, spans.collect())
+        (stats.entries, stats.records, stats.bytes, spans.collect())
     }
 
     /// Whether `handed_over` has something, or something is due before a time.
-    fn stirs(&self, before: f64) -> PyResult<bool> {
+    fn needs_attention(&self, before: f64) -> PyResult<bool> {
         self.with(|part| {
             part.has_handed_over() || part.deadline().is_some_and(|deadline| deadline < before)
         })
@@ -451,12 +451,12 @@ impl Client {
     }
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
-        visit.call(&self.here)?;
+        visit.call(&self.in_loop)?;
         visit.call(&self.create_future)?;
         visit.call(&self.clock)?;
         visit.call(&self.pump)?;
         visit.call(&self.wake)?;
-        visit.call(&self.otherwise)?;
+        visit.call(&self.fallback)?;
         visit.call(&self.failed)
     }
 }
@@ -471,13 +471,13 @@ impl Client {
         label: Option<&Label<'_>>,
         timeout: Given<'_, 'py>,
     ) -> PyResult<Option<Bound<'py, PyAny>>> {
-        let Some(patience_s) = self.patience_s(timeout) else { return Ok(None) };
+        let Some(timeout_s) = self.timeout_s(timeout) else { return Ok(None) };
         // Another event loop of the same thread begins with a turn of its own.
-        if self.woken.load(Relaxed) == ASLEEP && !self.here.call0(py)?.is_truthy(py)? {
+        if self.woken.load(Relaxed) == ASLEEP && !self.in_loop.call0(py)?.is_truthy(py)? {
             return Ok(None);
         }
         let now = self.now(py)?;
-        let deadline = now + patience_s;
+        let deadline = now + timeout_s;
         let (submitted, wait_s) = self.with(|part| {
             let found = part.queue.submit(record, label, deadline, self.bytes_target);
             let submitted = if let Some((waiting, number)) = found {
@@ -502,11 +502,11 @@ impl Client {
         label: Option<&Label<'_>>,
         timeout: Given<'_, 'py>,
     ) -> PyResult<Option<Bound<'py, PyAny>>> {
-        let Some(patience_s) = self.patience_s(timeout) else { return Ok(None) };
+        let Some(timeout_s) = self.timeout_s(timeout) else { return Ok(None) };
         let now = self.now(py)?;
         let future = self.create_future.bind(py).call0()?;
         let caller = self.waiting(py, future.clone().unbind(), now);
-        self.put(py, one(caller, now + patience_s, false, record, label))?;
+        self.put(py, one(caller, now + timeout_s, false, record, label))?;
         Ok(Some(future))
     }
 
@@ -556,8 +556,8 @@ impl Client {
     }
 
     /// Returns how long a caller waits at most; none if what he says of it is not plain.
-    fn patience_s(&self, timeout: Option<&Bound<'_, PyAny>>) -> Option<f64> {
-        let Some(timeout) = timeout else { return Some(self.patience_s) };
+    fn timeout_s(&self, timeout: Option<&Bound<'_, PyAny>>) -> Option<f64> {
+        let Some(timeout) = timeout else { return Some(self.timeout_s) };
         let is_number =
             timeout.is_exact_instance_of::<PyFloat>() || timeout.is_exact_instance_of::<PyInt>();
         let seconds = is_number.then(|| timeout.extract().ok()).flatten();
@@ -573,12 +573,12 @@ impl Client {
     }
 
     fn count(&self, appended: &[Appended<Waiting>], now: f64) {
-        let mut tally = self.tally.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
         for entry in appended {
             // Calls are in the order in which they began.
             let began = entry.calls.first().map_or(now, |call| call.caller.began());
             let records: usize = entry.calls.iter().map(|call| call.count).sum();
-            tally.add(now, began, records as u64, entry.bytes as u64);
+            stats.add(now, began, records as u64, entry.bytes as u64);
         }
     }
 
@@ -633,7 +633,7 @@ pub struct StreamWriter {
     name: Py<PyAny>,
     /// 0 until it is known.
     id: AtomicU32,
-    otherwise: Py<PyAny>,
+    fallback: Py<PyAny>,
 }
 
 #[pymethods]
@@ -658,7 +658,7 @@ impl StreamWriter {
             return Ok(submitted);
         }
         let arguments = [("key", key), ("headers", headers), ("time", time), ("timeout", timeout)];
-        self.otherwise.bind(py).call((data,), Some(&arguments.into_py_dict(py)?))
+        self.fallback.bind(py).call((data,), Some(&arguments.into_py_dict(py)?))
     }
 
     /// See `Client.begin`.
@@ -677,7 +677,7 @@ impl StreamWriter {
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
         visit.call(&self.client)?;
-        visit.call(&self.otherwise)
+        visit.call(&self.fallback)
     }
 }
 
@@ -711,12 +711,12 @@ impl StreamWriter {
 
 struct Plain(Shared<Part>);
 
-impl handler::PlainRole for Plain {
+impl handler::FastPathHandler for Plain {
     fn take(&mut self, message: &Message<'_>, now: f64, out: &mut Outbox) -> bool {
         self.0.with(|part| part.take(message, now, out))
     }
 
-    fn has_news(&self) -> bool {
+    fn needs_python(&self) -> bool {
         self.0.with(|part| part.has_appended() || part.has_handed_over())
     }
 

@@ -7,7 +7,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyList;
 use pyo3::{PyTraverseError, PyVisit};
 
-use super::endpoint::{Endpoint, PlainRole, Socket};
+use super::endpoint::{Endpoint, FastPathHandler, Socket};
 use crate::unit::disk_thread::{self, Batches};
 
 /// See `corfu/fastpath/src/unit/disk_thread.rs`.
@@ -52,31 +52,31 @@ impl DiskThread {
 
 /// What an event loop calls when a batch of a role is durable: lets leave what has waited for it.
 #[pyclass(frozen)]
-pub struct Durable {
+pub struct CommitCallback {
     thread: Py<DiskThread>,
-    role: Py<PlainRole>,
+    handler: Py<FastPathHandler>,
     socket: Py<Socket>,
     endpoint: Py<Endpoint>,
     clock: Py<PyAny>,
-    looked: Py<PyAny>,
+    on_processed: Py<PyAny>,
     failed: Py<PyAny>,
 }
 
 #[pymethods]
-impl Durable {
-    /// `clock` returns the time, `looked` is called after each commit, and `failed` with what went
+impl CommitCallback {
+    /// `clock` returns the time, `on_processed` is called after each commit, and `failed` with what went
     /// wrong.
     #[new]
     fn new(
         thread: Py<DiskThread>,
-        role: Py<PlainRole>,
+        handler: Py<FastPathHandler>,
         socket: Py<Socket>,
         endpoint: Py<Endpoint>,
         clock: Py<PyAny>,
-        looked: Py<PyAny>,
+        on_processed: Py<PyAny>,
         failed: Py<PyAny>,
     ) -> Self {
-        Self { thread, role, socket, endpoint, clock, looked, failed }
+        Self { thread, handler, socket, endpoint, clock, on_processed, failed }
     }
 
     fn __call__(&self, py: Python<'_>) -> PyResult<()> {
@@ -87,21 +87,21 @@ impl Durable {
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
         visit.call(&self.endpoint)?;
         visit.call(&self.clock)?;
-        visit.call(&self.looked)?;
+        visit.call(&self.on_processed)?;
         visit.call(&self.failed)
     }
 }
 
-impl Durable {
+impl CommitCallback {
     fn ended(&self, py: Python<'_>) -> PyResult<()> {
         if !self.thread.get().0.ended().map_err(os_error)? {
             return Ok(());
         }
         let (socket, endpoint) = (self.socket.bind(py), self.endpoint.bind(py));
         let now = self.clock.call0(py)?.extract(py)?;
-        Endpoint::committed(endpoint, self.role.bind(py), now)?;
+        Endpoint::committed(endpoint, self.handler.bind(py), now)?;
         Socket::send(socket, endpoint, &PyList::empty(py))?;
-        self.looked.call0(py).map(drop)
+        self.on_processed.call0(py).map(drop)
     }
 }
 

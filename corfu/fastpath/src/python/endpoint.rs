@@ -7,7 +7,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyList};
 use pyo3::{PyTraverseError, PyVisit};
 
-use super::cipher::Sealer;
+use super::cipher::DatagramCipher;
 use super::panics::caught;
 use super::{address, entries};
 use crate::link::data_messages::{BURST_BYTES_MAX, ENTRIES};
@@ -20,15 +20,15 @@ use crate::link::socket;
 
 /// What an endpoint may do by itself.
 #[pyclass(frozen)]
-pub struct PlainRole(Mutex<Box<dyn handler::PlainRole + Send>>);
+pub struct FastPathHandler(Mutex<Box<dyn handler::FastPathHandler + Send>>);
 
-impl PlainRole {
+impl FastPathHandler {
     /// Makes a role that Python can hold.
-    pub fn new(role: impl handler::PlainRole + Send + 'static) -> Self {
-        Self(Mutex::new(Box::new(role)))
+    pub fn new(handler: impl handler::FastPathHandler + Send + 'static) -> Self {
+        Self(Mutex::new(Box::new(handler)))
     }
 
-    fn locked(&self) -> MutexGuard<'_, Box<dyn handler::PlainRole + Send>> {
+    fn locked(&self) -> MutexGuard<'_, Box<dyn handler::FastPathHandler + Send>> {
         self.0.lock().expect("a role that has not failed")
     }
 }
@@ -46,10 +46,10 @@ pub fn sent<'py>(py: Python<'py>, datagrams: &[Datagram]) -> PyResult<Vec<Sent<'
 #[pyclass]
 pub struct Endpoint {
     endpoint: endpoint::Endpoint,
-    plain: Option<Py<PyAny>>,
+    selector: Option<Py<PyAny>>,
     /// Called when what a socket was to send has left news at the seal.
     #[pyo3(set)]
-    on_news: Option<Py<PyAny>>,
+    on_events: Option<Py<PyAny>>,
     /// Tells the seal the time when a socket sends.
     #[pyo3(set)]
     clock: Option<Py<PyAny>>,
@@ -68,8 +68,8 @@ impl Endpoint {
         let joiner = Joiner::new(reassembly_bytes_max, reassembly_s_max);
         Self {
             endpoint: endpoint::Endpoint::new(cluster, datagram_bytes_max, joiner),
-            plain: None,
-            on_news: None,
+            selector: None,
+            on_events: None,
             clock: None,
         }
     }
@@ -81,14 +81,14 @@ impl Endpoint {
     }
 
     #[setter]
-    fn set_seal(&mut self, seal: &Sealer) {
-        self.endpoint.seal = Some(seal.0.clone());
+    fn set_cipher(&mut self, cipher: &DatagramCipher) {
+        self.endpoint.cipher = Some(cipher.0.clone());
     }
 
     /// Takes a datagram; `next` looks at it.
-    fn arrived(slf: &Bound<'_, Self>, datagram: &[u8], sender: &Bound<'_, PyAny>) -> PyResult<()> {
+    fn receive(slf: &Bound<'_, Self>, datagram: &[u8], sender: &Bound<'_, PyAny>) -> PyResult<()> {
         if let Some(sender) = address::from_python(sender)? {
-            slf.borrow_mut().endpoint.arrived(datagram, sender);
+            slf.borrow_mut().endpoint.receive(datagram, sender);
         }
         Ok(())
     }
@@ -104,37 +104,37 @@ impl Endpoint {
     /// What may be done without Python: a role, None, or a function that returns one of these and is
     /// asked before each look.
     #[setter]
-    fn set_plain(&mut self, plain: Option<Py<PyAny>>) {
-        self.plain = plain;
+    fn set_handler(&mut self, selector: Option<Py<PyAny>>) {
+        self.selector = selector;
     }
 
-    /// Does all that has arrived: `left` takes what is not plain, frames or a message that was
+    /// Does all that has arrived: `fallback` takes what is not plain, frames or a message that was
     /// decoded, and says whether to go on. Returns whether Python has more to do than to let the answers leave; None if it was not to go on.
     ///
     /// With a `socket`, much that may leave does so before the commit: the next unit works meanwhile.
-    #[pyo3(signature = (now, left, socket=None))]
-    pub fn turn(
+    #[pyo3(signature = (now, fallback, socket=None))]
+    pub fn process(
         slf: &Bound<'_, Self>,
         now: f64,
-        left: &Bound<'_, PyAny>,
+        fallback: &Bound<'_, PyAny>,
         socket: Option<&Bound<'_, Socket>>,
     ) -> PyResult<Option<bool>> {
         let mut touched = false;
         loop {
-            let role = Self::role(slf)?;
-            let Some(rest) = Self::rest(slf, role.as_ref(), now)? else {
+            let handler = Self::handler(slf)?;
+            let Some(rest) = Self::rest(slf, handler.as_ref(), now)? else {
                 let is_much = slf.borrow().endpoint.outbox.size() > BURST_BYTES_MAX;
                 if let Some(socket) = socket.filter(|_| is_much) {
                     Socket::send(socket, slf, &PyList::empty(slf.py()))?;
                 }
-                let news = role.map_or(Ok(false), |role| Self::end(slf, &role, now));
-                return Ok(Some(news? || touched || slf.borrow().endpoint.has_news()));
+                let news = handler.map_or(Ok(false), |handler| Self::end(slf, &handler, now));
+                return Ok(Some(news? || touched || slf.borrow().endpoint.has_cipher_events()));
             };
             touched = true;
             let message = Self::decoded(slf, &rest)?;
             let what = message.unwrap_or_else(|| PyBytes::new(slf.py(), &rest.frames()).into_any());
             let sender = address::to_python(slf.py(), rest.sender)?;
-            if !left.call1((what, sender, now))?.is_truthy()? {
+            if !fallback.call1((what, sender, now))?.is_truthy()? {
                 return Ok(None);
             }
         }
@@ -143,11 +143,11 @@ impl Endpoint {
     /// Lets the role do what is plain; returns what comes next and is not, and who sent it.
     fn next<'py>(
         slf: &Bound<'py, Self>,
-        role: Option<&Bound<'py, PlainRole>>,
+        handler: Option<&Bound<'py, FastPathHandler>>,
         now: f64,
     ) -> PyResult<Option<Sent<'py>>> {
         let py = slf.py();
-        Self::rest(slf, role, now)?
+        Self::rest(slf, handler, now)?
             .map(|rest| {
                 Ok((PyBytes::new(py, &rest.frames()), address::to_python(py, rest.sender)?))
             })
@@ -156,7 +156,7 @@ impl Endpoint {
 
     /// Lets an answer leave in one burst, however long: `wire` is what `corfu.codec.encode` made.
     /// False, and nothing is done: its receiver has not shown that it hears us.
-    fn answer(
+    fn send_reply(
         &mut self,
         to: &Bound<'_, PyAny>,
         wire: (u8, Request, u64, u64, Vec<Bound<'_, PyBytes>>, usize),
@@ -172,14 +172,22 @@ impl Endpoint {
     }
 
     /// Lets the role begin a commit, if it may.
-    fn commit(slf: &Bound<'_, Self>, role: &Bound<'_, PlainRole>, now: f64) -> PyResult<()> {
-        Self::end(slf, role, now).map(drop)
+    fn commit(
+        slf: &Bound<'_, Self>,
+        handler: &Bound<'_, FastPathHandler>,
+        now: f64,
+    ) -> PyResult<()> {
+        Self::end(slf, handler, now).map(drop)
     }
 
     /// Lets leave what the role held back and need not any more.
-    fn release(slf: &Bound<'_, Self>, role: &Bound<'_, PlainRole>, now: f64) -> PyResult<()> {
+    fn release(
+        slf: &Bound<'_, Self>,
+        handler: &Bound<'_, FastPathHandler>,
+        now: f64,
+    ) -> PyResult<()> {
         caught(|| {
-            role.get().locked().release(now, &mut slf.borrow_mut().endpoint.outbox);
+            handler.get().locked().release(now, &mut slf.borrow_mut().endpoint.outbox);
         })
     }
 
@@ -190,14 +198,14 @@ impl Endpoint {
     }
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
-        visit.call(&self.on_news)?;
+        visit.call(&self.on_events)?;
         visit.call(&self.clock)?;
-        visit.call(&self.plain)
+        visit.call(&self.selector)
     }
 
     /// Forgets what has arrived.
-    fn forget(&mut self) {
-        self.endpoint.forget();
+    fn clear(&mut self) {
+        self.endpoint.clear();
     }
 
     /// Datagrams and bytes that arrived; frames and messages that Python has not seen; bodies that
@@ -223,33 +231,33 @@ impl Endpoint {
     fn leaving(slf: &Bound<'_, Self>) -> PyResult<Vec<Datagram>> {
         let (py, datagrams) = (slf.py(), slf.borrow_mut().endpoint.outbox.take());
         let own = slf.borrow();
-        let Some(seal) = own.endpoint.seal.as_ref().filter(|_| !datagrams.is_empty()) else {
+        let Some(cipher) = own.endpoint.cipher.as_ref().filter(|_| !datagrams.is_empty()) else {
             return Ok(datagrams);
         };
-        let (Some(clock), Some(on_news)) = (&own.clock, &own.on_news) else {
+        let (Some(clock), Some(on_events)) = (&own.clock, &own.on_events) else {
             return Err(PyRuntimeError::new_err("a seal needs `clock` and `on_news`"));
         };
         let now = clock.call0(py)?.extract(py)?;
-        let sealed = caught(|| seal.with(|seal| seal.seal(datagrams, now)))?;
-        if own.endpoint.has_news() {
-            let on_news = on_news.clone_ref(py);
+        let sealed = caught(|| cipher.with(|cipher| cipher.encrypt(datagrams, now)))?;
+        if own.endpoint.has_cipher_events() {
+            let on_events = on_events.clone_ref(py);
             drop(own);
-            on_news.call0(py)?;
+            on_events.call0(py)?;
         }
         Ok(sealed)
     }
 
     fn rest(
         slf: &Bound<'_, Self>,
-        role: Option<&Bound<'_, PlainRole>>,
+        handler: Option<&Bound<'_, FastPathHandler>>,
         now: f64,
     ) -> PyResult<Option<Rest>> {
         caught(|| {
             let endpoint = &mut slf.borrow_mut().endpoint;
-            match role {
-                Some(role) => {
-                    let mut role = role.get().locked();
-                    endpoint.next(Some(&mut **role), now)
+            match handler {
+                Some(handler) => {
+                    let mut handler = handler.get().locked();
+                    endpoint.next(Some(&mut **handler), now)
                 }
                 None => endpoint.next(None, now),
             }
@@ -271,32 +279,43 @@ impl Endpoint {
     }
 
     /// Ends a commit that the role has begun, and lets it begin the next one.
-    pub fn committed(slf: &Bound<'_, Self>, role: &Bound<'_, PlainRole>, now: f64) -> PyResult<()> {
-        caught(|| role.get().locked().committed(now, &mut slf.borrow_mut().endpoint.outbox))?;
-        match Self::role(slf)? {
-            Some(plain) => Self::commit(slf, &plain, now),
+    pub fn committed(
+        slf: &Bound<'_, Self>,
+        handler: &Bound<'_, FastPathHandler>,
+        now: f64,
+    ) -> PyResult<()> {
+        caught(|| handler.get().locked().committed(now, &mut slf.borrow_mut().endpoint.outbox))?;
+        match Self::handler(slf)? {
+            Some(selector) => Self::commit(slf, &selector, now),
             None => Ok(()),
         }
     }
 
-    fn end(slf: &Bound<'_, Self>, role: &Bound<'_, PlainRole>, now: f64) -> PyResult<bool> {
+    fn end(
+        slf: &Bound<'_, Self>,
+        handler: &Bound<'_, FastPathHandler>,
+        now: f64,
+    ) -> PyResult<bool> {
         let committed = caught(|| {
-            let mut role = role.get().locked();
-            role.commit(now, &mut slf.borrow_mut().endpoint.outbox).map(|()| role.has_news())
+            let mut handler = handler.get().locked();
+            handler
+                .commit(now, &mut slf.borrow_mut().endpoint.outbox)
+                .map(|()| handler.needs_python())
         })?;
         Ok(committed?)
     }
 
-    fn role<'py>(slf: &Bound<'py, Self>) -> PyResult<Option<Bound<'py, PlainRole>>> {
+    fn handler<'py>(slf: &Bound<'py, Self>) -> PyResult<Option<Bound<'py, FastPathHandler>>> {
         let py = slf.py();
-        let Some(plain) = slf.borrow().plain.as_ref().map(|plain| plain.clone_ref(py)) else {
+        let Some(selector) = slf.borrow().selector.as_ref().map(|selector| selector.clone_ref(py))
+        else {
             return Ok(None);
         };
-        if let Ok(role) = plain.bind(py).cast::<PlainRole>() {
-            return Ok(Some(role.clone()));
+        if let Ok(handler) = selector.bind(py).cast::<FastPathHandler>() {
+            return Ok(Some(handler.clone()));
         }
-        let role = plain.bind(py).call0()?;
-        if role.is_none() { Ok(None) } else { Ok(Some(role.cast_into::<PlainRole>()?)) }
+        let handler = selector.bind(py).call0()?;
+        if handler.is_none() { Ok(None) } else { Ok(Some(handler.cast_into::<FastPathHandler>()?)) }
     }
 }
 
@@ -380,29 +399,29 @@ impl Socket {
 
 /// What an event loop calls whenever a socket has something: without Python, if all is plain.
 #[pyclass(frozen)]
-pub struct Readable {
+pub struct ReadCallback {
     socket: Py<Socket>,
     endpoint: Py<Endpoint>,
     clock: Py<PyAny>,
-    left: Py<PyAny>,
-    looked: Py<PyAny>,
+    fallback: Py<PyAny>,
+    on_processed: Py<PyAny>,
     failed: Py<PyAny>,
 }
 
 #[pymethods]
-impl Readable {
-    /// `clock` returns the time, `left` takes what is not plain and says whether to go on, `looked`
+impl ReadCallback {
+    /// `clock` returns the time, `fallback` takes what is not plain and says whether to go on, `on_processed`
     /// is called if Python has more to do, and `failed` with what went wrong.
     #[new]
     fn new(
         socket: Py<Socket>,
         endpoint: Py<Endpoint>,
         clock: Py<PyAny>,
-        left: Py<PyAny>,
-        looked: Py<PyAny>,
+        fallback: Py<PyAny>,
+        on_processed: Py<PyAny>,
         failed: Py<PyAny>,
     ) -> Self {
-        Self { socket, endpoint, clock, left, looked, failed }
+        Self { socket, endpoint, clock, fallback, on_processed, failed }
     }
 
     fn __call__(&self, py: Python<'_>) -> PyResult<()> {
@@ -413,23 +432,24 @@ impl Readable {
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
         visit.call(&self.endpoint)?;
         visit.call(&self.clock)?;
-        visit.call(&self.left)?;
-        visit.call(&self.looked)?;
+        visit.call(&self.fallback)?;
+        visit.call(&self.on_processed)?;
         visit.call(&self.failed)
     }
 }
 
-impl Readable {
+impl ReadCallback {
     fn read(&self, py: Python<'_>) -> PyResult<()> {
         let (socket, endpoint) = (self.socket.bind(py), self.endpoint.bind(py));
         socket.borrow_mut().receive(endpoint)?;
         let now = self.clock.call0(py)?.extract(py)?;
-        let Some(has_news) = Endpoint::turn(endpoint, now, self.left.bind(py), Some(socket))?
+        let Some(needs_python) =
+            Endpoint::process(endpoint, now, self.fallback.bind(py), Some(socket))?
         else {
             return Ok(());
         };
         // What is ready does not wait for Python.
         Socket::send(socket, endpoint, &PyList::empty(py))?;
-        if has_news { self.looked.call0(py).map(drop) } else { Ok(()) }
+        if needs_python { self.on_processed.call0(py).map(drop) } else { Ok(()) }
     }
 }

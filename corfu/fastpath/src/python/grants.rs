@@ -3,11 +3,11 @@
 use pyo3::prelude::*;
 
 use super::address;
-use super::endpoint::PlainRole;
+use super::endpoint::FastPathHandler;
 use super::panics::caught;
 use crate::link::frame::Request;
 use crate::link::token_messages::{GetToken, Grant};
-use crate::sequencer::relay::{Carried, Carrying};
+use crate::sequencer::relay::{Relayed, Relayer};
 use crate::sequencer::{grant_times, grants, relay, write_reports};
 use crate::shared::Shared;
 
@@ -100,8 +100,8 @@ impl GrantTimes {
         Self::default()
     }
 
-    fn note(&self, tail: u64, now: f64) {
-        self.0.with(|times| times.note(tail, now));
+    fn record(&self, tail: u64, now: f64) {
+        self.0.with(|times| times.record(tail, now));
     }
 
     fn forget_below(&self, closed_until: u64) {
@@ -118,39 +118,39 @@ type CarriedFields = (u64, u64, u64, u64);
 
 /// See `sequencer/handlers/tokens.py`.
 #[pyclass(frozen)]
-pub struct Carries(Shared<relay::Carries>);
+pub struct RelayState(Shared<relay::RelayState>);
 
 #[pymethods]
-impl Carries {
+impl RelayState {
     #[new]
     fn new(now: f64) -> Self {
-        Self(Shared::new(relay::Carries::new(now)))
+        Self(Shared::new(relay::RelayState::new(now)))
     }
 
     fn last(&self, client: [u8; 16]) -> Option<(u64, Option<CarriedFields>)> {
-        let (sequence, carried) = self.0.with(|carries| carries.last(&client))?;
-        let fields = |carried: Carried| {
-            (carried.offset, carried.window_end, carried.write_p99_us, carried.lost_permille)
+        let (sequence, relayed) = self.0.with(|state| state.last(&client))?;
+        let fields = |relayed: Relayed| {
+            (relayed.offset, relayed.window_end, relayed.write_p99_us, relayed.lost_permille)
         };
-        Some((sequence, carried.map(fields)))
+        Some((sequence, relayed.map(fields)))
     }
 
     fn has_room(&self, client: [u8; 16]) -> bool {
-        self.0.with(|carries| carries.has_room(&client))
+        self.0.with(|state| state.has_room(&client))
     }
 
-    fn note(&self, request: RequestId, carried: Option<CarriedFields>) {
-        let carried = carried.map(|(offset, window_end, write_p99_us, lost_permille)| Carried {
+    fn record(&self, request: RequestId, relayed: Option<CarriedFields>) {
+        let relayed = relayed.map(|(offset, window_end, write_p99_us, lost_permille)| Relayed {
             offset,
             window_end,
             write_p99_us,
             lost_permille,
         });
-        self.0.with(|carries| carries.note(request.into(), carried));
+        self.0.with(|state| state.record(request.into(), relayed));
     }
 
-    fn has_time(&self, size: usize, now: f64) -> bool {
-        self.0.with(|carries| carries.has_time(size, now))
+    fn try_consume(&self, size: usize, now: f64) -> bool {
+        self.0.with(|state| state.try_consume(size, now))
     }
 }
 
@@ -221,16 +221,16 @@ impl Grants {
         self.0.with(|grants| grants.window_min = window_min);
     }
 
-    fn known(&self, request: RequestId) -> Option<GrantFields> {
-        self.0.with(|grants| grants.known(request.into())).as_ref().map(granted)
+    fn cached_grant(&self, request: RequestId) -> Option<GrantFields> {
+        self.0.with(|grants| grants.cached_grant(request.into())).as_ref().map(granted)
     }
 
     fn is_forgotten(&self, request: RequestId) -> bool {
         self.0.with(|grants| grants.is_forgotten(request.into()))
     }
 
-    fn hear(&self, request: Asked, now: f64) {
-        self.0.with(|grants| grants.hear(&request.into(), now));
+    fn record_request(&self, request: Asked, now: f64) {
+        self.0.with(|grants| grants.record_request(&request.into(), now));
     }
 
     fn has_room(&self, count: u64) -> bool {
@@ -241,8 +241,8 @@ impl Grants {
         caught(|| granted(&self.0.with(|grants| grants.grant(request.into(), count, now))))
     }
 
-    fn pass_over(&self, count: u64, now: f64) -> PyResult<()> {
-        caught(|| self.0.with(|grants| grants.pass_over(count, now)))
+    fn skip(&self, count: u64, now: f64) -> PyResult<()> {
+        caught(|| self.0.with(|grants| grants.skip(count, now)))
     }
 
     fn window(&self, now: f64) -> u64 {
@@ -252,21 +252,21 @@ impl Grants {
     /// Lets the role send entries on, too, to these chains; a unit that is known by a name is not
     /// found here.
     #[allow(clippy::needless_pass_by_value)]
-    fn carry(&self, carries: &Carries, chains: Vec<Vec<Bound<'_, PyAny>>>) -> PyResult<()> {
+    fn enable_relay(&self, state: &RelayState, chains: Vec<Vec<Bound<'_, PyAny>>>) -> PyResult<()> {
         let chains: Option<Vec<Vec<_>>> = chains
             .iter()
             .map(|chain| chain.iter().map(address::from_python).collect::<PyResult<_>>())
             .collect::<PyResult<Option<_>>>()?;
-        let carries = carries.0.clone();
-        let carrying = chains.filter(|chains| !chains.is_empty());
+        let state = state.0.clone();
+        let relayer = chains.filter(|chains| !chains.is_empty());
         self.0.with(|grants| {
-            grants.carrying = carrying.map(|chains| Carrying { carries, chains });
+            grants.relayer = relayer.map(|chains| Relayer { state, chains });
         });
         Ok(())
     }
 
     /// Returns what answers plain requests by itself, as long as nobody waits.
-    fn role(&self) -> PlainRole {
-        PlainRole::new(self.0.clone())
+    fn handler(&self) -> FastPathHandler {
+        FastPathHandler::new(self.0.clone())
     }
 }

@@ -39,8 +39,8 @@ impl OffsetIndex {
         self.0.with(|index| index.set(offset, cell))
     }
 
-    fn held_until(&self, start: u64, end: u64, step: usize) -> u64 {
-        self.0.with(|index| index.held_until(start, end, step))
+    fn stored_until(&self, start: u64, end: u64, step: usize) -> u64 {
+        self.0.with(|index| index.stored_until(start, end, step))
     }
 
     fn load(

@@ -85,12 +85,12 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(batches::encode_records, module)?)?;
     module.add_class::<submitted::Submitted>()?;
     module.add_class::<disk_thread::DiskThread>()?;
-    module.add_class::<disk_thread::Durable>()?;
+    module.add_class::<disk_thread::CommitCallback>()?;
     module.add_class::<endpoint::Endpoint>()?;
-    module.add_class::<endpoint::Readable>()?;
-    module.add_class::<endpoint::PlainRole>()?;
+    module.add_class::<endpoint::ReadCallback>()?;
+    module.add_class::<endpoint::FastPathHandler>()?;
     module.add_class::<endpoint::Socket>()?;
-    module.add_class::<cipher::Sealer>()?;
+    module.add_class::<cipher::DatagramCipher>()?;
     module.add_function(wrap_pyfunction!(client::forked, module)?)?;
     module.add_class::<index::OffsetIndex>()?;
     module.add_class::<confirmations::Confirmations>()?;
@@ -100,12 +100,12 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<tail::JournalTail>()?;
     module.add_class::<early_notices::EarlyNotices>()?;
     module.add_class::<unit::Unit>()?;
-    module.add_class::<grants::Carries>()?;
+    module.add_class::<grants::RelayState>()?;
     module.add_class::<grants::Grants>()?;
     module.add_class::<grants::GrantTimes>()?;
     module.add_class::<grants::WriteReports>()?;
     module.add_class::<tentative::Tentatives>()?;
-    module.add_class::<token_requester::TokenAsker>()?;
+    module.add_class::<token_requester::TokenRequester>()?;
     #[cfg(feature = "planted")]
     module.add_function(wrap_pyfunction!(plant, module)?)?;
     module.add_function(wrap_pyfunction!(records::decode_entry, module)?)?;

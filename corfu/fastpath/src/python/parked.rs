@@ -39,8 +39,8 @@ impl ParkedReads {
         self.0.with(|parked| parked.get(&request)).ok_or_else(|| PyKeyError::new_err("not parked"))
     }
 
-    fn among(&self, start: u64, end: u64) -> Vec<ParkedRead> {
-        self.0.with(|parked| parked.among(start, end).copied().collect())
+    fn overlapping(&self, start: u64, end: u64) -> Vec<ParkedRead> {
+        self.0.with(|parked| parked.overlapping(start, end).copied().collect())
     }
 
     fn take_due(&self, now: f64) -> Vec<ParkedRead> {

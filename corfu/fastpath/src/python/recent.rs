@@ -9,7 +9,7 @@ use pyo3::types::{PyFrozenSet, PyType};
 
 use crate::link::frame::Request;
 use crate::shared::Shared;
-use crate::unit::recent::{self, EntryName, HeldEntry};
+use crate::unit::recent::{self, EntryName, StoredEntry};
 use crate::unit::recent_streams::{self, Filter};
 
 /// See `storage_units/memory.py`.
@@ -30,7 +30,7 @@ impl Memory {
     }
 
     #[pyo3(signature = (offset, held, commit, *, closed))]
-    fn put(&self, offset: u64, held: HeldEntry, commit: i64, closed: bool) {
+    fn put(&self, offset: u64, held: StoredEntry, commit: i64, closed: bool) {
         self.0.with(|memory| memory.put(offset, held, commit, closed));
     }
 
@@ -42,12 +42,12 @@ impl Memory {
         self.0.with(|memory| memory.pending(offset))
     }
 
-    fn held(&self, offset: u64) -> Option<HeldEntry> {
-        self.0.with(|memory| memory.held(offset).cloned())
+    fn entry(&self, offset: u64) -> Option<StoredEntry> {
+        self.0.with(|memory| memory.entry(offset).cloned())
     }
 
     fn length(&self, offset: u64) -> Option<u64> {
-        self.0.with(|memory| memory.held(offset).map(|held| held.name.length))
+        self.0.with(|memory| memory.entry(offset).map(|held| held.name.length))
     }
 
     fn name(&self, offset: u64) -> Option<EntryName> {
@@ -99,8 +99,8 @@ impl RecentStreams {
         self.0.with(|streams| streams.put(offset, entry));
     }
 
-    fn wanted(&self, only: Filter, start: u64, end: u64, most: usize) -> Vec<u64> {
-        self.0.with(|streams| streams.wanted(&only, start, end, most))
+    fn matching(&self, only: Filter, start: u64, end: u64, most: usize) -> Vec<u64> {
+        self.0.with(|streams| streams.matching(&only, start, end, most))
     }
 
     fn watch(&self, request: Request, only: Filter, offset: Option<u64>) {

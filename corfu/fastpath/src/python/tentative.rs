@@ -46,8 +46,8 @@ impl Tentatives {
         self.0.with(|book| book.get(offset).copied())
     }
 
-    fn lies_in(&self, serial: u64) -> bool {
-        self.0.with(|book| book.lies_in(serial))
+    fn has_entries_in(&self, serial: u64) -> bool {
+        self.0.with(|book| book.has_entries_in(serial))
     }
 
     fn add(&self, offset: u64, entry: TentativeEntry) {

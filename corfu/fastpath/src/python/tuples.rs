@@ -12,7 +12,7 @@ use crate::link::data_messages::Read;
 use crate::link::frame::Request;
 use crate::unit::confirmations::Confirmation;
 use crate::unit::parked::ParkedRead;
-use crate::unit::recent::{EntryName, HeldEntry};
+use crate::unit::recent::{EntryName, StoredEntry};
 
 const NAMES: &str = "corfu.storage_units.index";
 
@@ -59,18 +59,18 @@ impl<'py> FromPyObject<'_, 'py> for EntryName {
     }
 }
 
-impl<'py> IntoPyObject<'py> for HeldEntry {
+impl<'py> IntoPyObject<'py> for StoredEntry {
     type Target = PyAny;
     type Output = Bound<'py, PyAny>;
     type Error = PyErr;
 
     fn into_pyobject(self, py: Python<'py>) -> PyResult<Self::Output> {
         let entry = PyBytes::new(py, &self.entry);
-        named(HELD.import(py, NAMES, "HeldEntry")?, (self.name, entry))
+        named(HELD.import(py, NAMES, "StoredEntry")?, (self.name, entry))
     }
 }
 
-impl<'py> FromPyObject<'_, 'py> for HeldEntry {
+impl<'py> FromPyObject<'_, 'py> for StoredEntry {
     type Error = PyErr;
 
     fn extract(held: Borrowed<'_, 'py, PyAny>) -> PyResult<Self> {

@@ -12,14 +12,14 @@ use super::address;
 use super::confirmations::Confirmations;
 use super::disk_thread::DiskThread;
 use super::early_notices::EarlyNotices;
-use super::endpoint::PlainRole;
+use super::endpoint::FastPathHandler;
 use super::index::OffsetIndex;
 use super::parked::ParkedReads;
 use super::recent::{Memory, RecentStreams};
 use super::tail::JournalTail;
 use super::tentative::Tentatives;
 use crate::shared::Shared;
-use crate::unit::chain_position::Seat;
+use crate::unit::chain_position::ChainPosition;
 use crate::unit::disk_thread::Batch;
 use crate::unit::handler::{self, Begin, Begun, JournalFile, Settings};
 use crate::unit::store::Store;
@@ -41,7 +41,7 @@ struct UnitSettings {
 
 /// What of `storage_units/standing.py` counts here.
 #[derive(FromPyObject)]
-struct Standing {
+struct UnitState {
     sealed: u64,
     layout: Layout,
     trim_mark: u64,
@@ -98,49 +98,49 @@ impl Unit {
 
     /// What an endpoint runs.
     #[getter]
-    fn role(&self) -> PlainRole {
-        PlainRole::new(self.0.clone())
+    fn handler(&self) -> FastPathHandler {
+        FastPathHandler::new(self.0.clone())
     }
 
-    /// Lets it do the plain case, from now on, with a `Standing` and its seat in the open segment.
-    #[pyo3(signature = (standing, seat, *, start, shown_from, other_commit))]
+    /// Lets it do the plain case, from now on, with a `UnitState` and its seat in the open segment.
+    #[pyo3(signature = (state, chain_position, *, start, readable_from, other_commit))]
     fn open(
         &self,
-        standing: Standing,
-        seat: &Bound<'_, PyAny>,
+        state: UnitState,
+        chain_position: &Bound<'_, PyAny>,
         start: u64,
-        shown_from: u64,
+        readable_from: u64,
         other_commit: i64,
     ) -> PyResult<()> {
         let neighbour = |name| -> PyResult<_> {
-            let address = seat.getattr(name)?;
+            let address = chain_position.getattr(name)?;
             if address.is_none() { Ok(None) } else { address::of_message(&address).map(Some) }
         };
-        let index: usize = seat.getattr("index")?.extract()?;
-        let seat = Seat {
-            unit: seat.getattr("chain")?.get_item(index)?.getattr("id")?.extract()?,
-            epoch: standing.sealed,
+        let index: usize = chain_position.getattr("index")?.extract()?;
+        let chain_position = ChainPosition {
+            unit: chain_position.getattr("chain")?.get_item(index)?.getattr("id")?.extract()?,
+            epoch: state.sealed,
             start,
-            shown_from,
-            closed_until: standing.closed_until,
-            trim_mark: standing.trim_mark,
+            readable_from,
+            closed_until: state.closed_until,
+            trim_mark: state.trim_mark,
             other_commit,
-            first_offset: standing.layout.first_offset,
-            step: seat.getattr("step")?.extract()?,
-            residue: seat.getattr("residue")?.extract()?,
+            first_offset: state.layout.first_offset,
+            step: chain_position.getattr("step")?.extract()?,
+            residue: chain_position.getattr("residue")?.extract()?,
             previous: neighbour("previous")?,
             next: neighbour("next")?,
         };
         self.0.with(|unit| {
-            unit.seat = Some(seat);
-            unit.window_end = standing.window_end;
+            unit.chain_position = Some(chain_position);
+            unit.window_end = state.window_end;
         });
         Ok(())
     }
 
     /// Lets it begin the commits of a journal file by itself, from now on; None: no more.
     ///
-    /// It closes the descriptor; without one `take_left` has the batches. With a thread they are
+    /// It closes the descriptor; without one `take_batch` has the batches. With a thread they are
     /// synced there, without one they are durable once written.
     #[pyo3(signature = (serial, descriptor = None, thread = None))]
     fn commit_to(&self, serial: Option<u64>, descriptor: Option<i32>, thread: Option<&DiskThread>) {
@@ -164,14 +164,14 @@ impl Unit {
 
     /// Returns a batch whose commit it has begun, and that is to be carried out: the serial of the
     /// journal file, the position, the bytes.
-    fn take_left<'py>(&self, py: Python<'py>) -> Option<(u64, u64, Bound<'py, PyBytes>)> {
+    fn take_batch<'py>(&self, py: Python<'py>) -> Option<(u64, u64, Bound<'py, PyBytes>)> {
         let left = self.0.with(|unit| unit.left.take());
         left.map(|(serial, position, data)| (serial, position, PyBytes::new(py, &data)))
     }
 
     /// Lets it take nothing any more; what waits for its commit still leaves.
-    fn shut(&self) {
-        self.0.with(|unit| unit.seat = None);
+    fn close(&self) {
+        self.0.with(|unit| unit.chain_position = None);
     }
 
     /// Whether something was stored, and it has yet to be looked who waits for that.
@@ -181,7 +181,7 @@ impl Unit {
     }
 
     /// Returns the end of the window, and what was stored since the last call.
-    fn take_done(&self) -> Done {
+    fn take_changes(&self) -> Done {
         self.0.with(|unit| {
             let fresh = unit.store.fresh.take();
             let blocks = std::mem::take(&mut unit.store.blocks).into_iter().collect();

@@ -21,7 +21,7 @@ impl Default for GrantTimes {
 
 impl GrantTimes {
     /// Notes the tail before a grant: what lies at or above it is granted from now on.
-    pub fn note(&mut self, tail: u64, now: f64) {
+    pub fn record(&mut self, tail: u64, now: f64) {
         // The earlier of two samples that are close is kept: ages are rather too high.
         if self.samples.last().is_some_and(|&(at, last)| tail <= last || now - at < self.apart_s) {
             return;
@@ -74,7 +74,7 @@ mod tests {
     fn samples_tell_the_tail_before_each_grant_and_are_forgotten_once_closed() {
         let mut times = GrantTimes::default();
         for (tail, now) in [(0, 1.0), (10, 1.001), (10, 1.5), (10, 1.6), (30, 2.0)] {
-            times.note(tail, now);
+            times.record(tail, now);
         }
         assert_eq!(times.samples(2.5), [(0, 1500), (10, 1000), (30, 500)]);
         times.forget_below(15);
@@ -85,7 +85,7 @@ mod tests {
     fn samples_stay_bounded_and_the_first_one_stays() {
         let mut times = GrantTimes::default();
         for step in 0..10_000 {
-            times.note(step, step as f64);
+            times.record(step, step as f64);
             assert!(times.samples.len() <= SAMPLES_MAX);
         }
         assert_eq!(times.samples[0], (0.0, 0));

@@ -6,12 +6,12 @@
 use std::collections::{BTreeMap, HashMap};
 
 use crate::link::frame::Request;
-use crate::link::handler::{Message, PlainRole};
+use crate::link::handler::{FastPathHandler, Message};
 use crate::link::outbox::Outbox;
 use crate::link::token_messages::{GetToken, Grant};
 use crate::planted::planted;
 use crate::sequencer::grant_times::GrantTimes;
-use crate::sequencer::relay::{Carry, Carrying};
+use crate::sequencer::relay::{RelayAppend, Relayer};
 use crate::sequencer::write_reports::WriteReports;
 use crate::shared::Shared;
 
@@ -130,7 +130,7 @@ pub struct Grants {
     /// No window is to be shorter, however low the rate.
     pub window_min: u64,
     /// How entries are sent on with their grant; None: all that is asked for that is Python's.
-    pub carrying: Option<Carrying>,
+    pub relayer: Option<Relayer>,
     settings: Settings,
     reports: Shared<WriteReports>,
     times: Shared<GrantTimes>,
@@ -154,7 +154,7 @@ impl Grants {
             window_end,
             reserving: false,
             window_min: settings.window_offsets_min,
-            carrying: None,
+            relayer: None,
             settings,
             reports,
             times,
@@ -164,7 +164,7 @@ impl Grants {
     }
 
     /// Returns what a request was answered, as long as that is kept.
-    pub fn known(&mut self, request: Request) -> Option<Grant> {
+    pub fn cached_grant(&mut self, request: Request) -> Option<Grant> {
         self.client(request).answers.get(&request.sequence).copied()
     }
 
@@ -174,7 +174,7 @@ impl Grants {
     }
 
     /// Takes what a new request says of its client's writes, and of the answers it still needs.
-    pub fn hear(&mut self, asked: &GetToken, now: f64) {
+    pub fn record_request(&mut self, asked: &GetToken, now: f64) {
         self.reports.with(|reports| {
             reports.add(asked.write_p99_us, asked.tokens_lost, asked.tokens_used, now);
         });
@@ -190,7 +190,7 @@ impl Grants {
     pub fn grant(&mut self, request: Request, count: u64, now: f64) -> Grant {
         assert!(self.has_room(count));
         let first = self.next;
-        self.times.with(|times| times.note(first, now));
+        self.times.with(|times| times.record(first, now));
         self.next = first + count - u64::from(planted("offset-granted-twice"));
         self.rate.count(count, now);
         let (write_p99_us, lost_permille) =
@@ -209,10 +209,10 @@ impl Grants {
     }
 
     /// Grants the next offsets to nobody, ever; there must be room for them.
-    pub fn pass_over(&mut self, count: u64, now: f64) {
+    pub fn skip(&mut self, count: u64, now: f64) {
         assert!(self.has_room(count));
         let first = self.next;
-        self.times.with(|times| times.note(first, now));
+        self.times.with(|times| times.record(first, now));
         self.next = first + count;
         self.rate.count(count, now);
     }
@@ -260,24 +260,24 @@ impl Grants {
     /// Takes an entry with the question for its offset: see `RelayHandler` in `sequencer/handlers/tokens.py`.
     fn carry(
         &mut self,
-        carry: &Carry<'_>,
+        carry: &RelayAppend<'_>,
         message: &Message<'_>,
         now: f64,
         out: &mut Outbox,
     ) -> bool {
         let request = carry.asked.request;
-        let Some(carrying) = self.carrying.as_ref().filter(|_| carry.asked.epoch == self.epoch)
+        let Some(relayer) = self.relayer.as_ref().filter(|_| carry.asked.epoch == self.epoch)
         else {
             return false;
         };
-        match carrying.carries.with(|carries| carries.last(&request.client)) {
+        match relayer.state.with(|state| state.last(&request.client)) {
             // Its client waits for it no more.
             Some((last, _)) if request.sequence < last => return true,
-            Some((last, carried)) if request.sequence == last => {
-                if let Some(carried) = carried {
-                    carried.send(message.sender, request, self.epoch, out);
+            Some((last, relayed)) if request.sequence == last => {
+                if let Some(relayed) = relayed {
+                    relayed.send(message.sender, request, self.epoch, out);
                 }
-                return carried.is_some();
+                return relayed.is_some();
             }
             _ => (),
         }
@@ -286,24 +286,24 @@ impl Grants {
             request.sequence >= client.floor && !client.answers.contains_key(&request.sequence)
         });
         let plain = is_new && self.has_room(1) && !self.is_short(1, now);
-        if !plain || !carrying.may_send(carry, self.next, now) {
+        if !plain || !relayer.may_send(carry, self.next, now) {
             return false;
         }
-        self.hear(&carry.asked, now);
+        self.record_request(&carry.asked, now);
         let granted = self.grant(request, 1, now);
         if !self.reserving {
             self.rate.count(0, now);
         }
-        let carrying = self.carrying.as_ref().expect("it was there");
-        carrying.send(carry, &granted, message, now, out);
+        let relayer = self.relayer.as_ref().expect("it was there");
+        relayer.send(carry, &granted, message, now, out);
         true
     }
 }
 
-impl PlainRole for Grants {
+impl FastPathHandler for Grants {
     /// Answers a request for tokens, if nothing else has to be done for it. Nobody may wait.
     fn take(&mut self, message: &Message<'_>, now: f64, out: &mut Outbox) -> bool {
-        if let Some(carry) = Carry::read(message.head, message.body) {
+        if let Some(carry) = RelayAppend::read(message.head, message.body) {
             return self.carry(&carry, message, now, out);
         }
         let Some(asked) = GetToken::read(message.head, message.body) else {
@@ -327,7 +327,7 @@ impl PlainRole for Grants {
                 known
             }
             None => {
-                self.hear(&asked, now);
+                self.record_request(&asked, now);
                 self.grant(request, asked.count, now)
             }
         };
@@ -418,7 +418,8 @@ mod tests {
             assert!(ask(&mut at, get(client, 1, 1), 0.0).is_some());
         }
         assert_eq!(at.next, 3);
-        let of = |at: &mut Grants, client| at.known(get(client, 1, 1).request).map(|g| g.offset);
+        let of =
+            |at: &mut Grants, client| at.cached_grant(get(client, 1, 1).request).map(|g| g.offset);
         assert_eq!([of(&mut at, 1), of(&mut at, 3), of(&mut at, 2)], [Some(0), Some(2), None]);
         for sequence in 2..=6 {
             assert!(ask(&mut at, get(3, sequence, 1), 0.0).is_some());

@@ -1,4 +1,4 @@
-//! What a leader has sent on with its grant, and how much more it may. The twin of `Carries` in
+//! What a leader has sent on with its grant, and how much more it may. The twin of `RelayState` in
 //! `sequencer/handlers/tokens.py`, which says why.
 
 use std::collections::HashMap;
@@ -11,12 +11,12 @@ use crate::link::outbox::Outbox;
 use crate::link::token_messages::{GetToken, Grant};
 use crate::shared::Shared;
 
-const CARRY: u8 = 18;
+const RELAY_APPEND: u8 = 18;
 /// The kind of a Carried.
-pub const CARRIED: u8 = 19;
+pub const RELAYED: u8 = 19;
 
 /// An entry goes to one of so many offsets from the first that it may get (`corfu/messages/data.py`).
-const CARRY_REACH: u64 = 1024;
+const RELAY_OFFSETS_MAX: u64 = 1024;
 
 /// Answers are kept for so many clients.
 const CLIENTS_MAX: usize = 1 << 16;
@@ -32,7 +32,7 @@ const ENTRY_BYTES_MAX: usize = 32 << 10;
 
 /// A token for this entry, please, and send it on in my name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Carry<'a> {
+pub struct RelayAppend<'a> {
     /// What is asked and reported beside it.
     pub asked: GetToken,
     /// The first offset that it may get.
@@ -43,11 +43,11 @@ pub struct Carry<'a> {
     pub entry: &'a [u8],
 }
 
-impl<'a> Carry<'a> {
+impl<'a> RelayAppend<'a> {
     /// Reads a message; None: it is another one, or none at all.
     pub fn read(head: &Head, body: &'a [u8]) -> Option<Self> {
         let (front, entry) = body.split_at_checked(4 * 8 + 16)?;
-        if head.kind != CARRY || head.offset > OFFSET_MAX {
+        if head.kind != RELAY_APPEND || head.offset > OFFSET_MAX {
             return None;
         }
         let mut fields = Fields(front);
@@ -74,7 +74,7 @@ impl<'a> Carry<'a> {
     ) {
         let GetToken { request, epoch, oldest, write_p99_us, tokens_lost, tokens_used, .. } =
             *asked;
-        let head = Head { kind: CARRY, request, epoch, offset: first, ..Head::default() };
+        let head = Head { kind: RELAY_APPEND, request, epoch, offset: first, ..Head::default() };
         let fields = [oldest, write_p99_us, tokens_lost, tokens_used].map(u64::to_be_bytes);
         let [one, other, last] = entry;
         out.send(to, &head, &[fields.as_flattened(), entry_id, one, other, last]);
@@ -83,7 +83,7 @@ impl<'a> Carry<'a> {
 
 /// The answer to one that was sent on: where the entry is going.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Carried {
+pub struct Relayed {
     /// Its offset.
     pub offset: u64,
     /// As in a `Grant`.
@@ -94,10 +94,10 @@ pub struct Carried {
     pub lost_permille: u64,
 }
 
-impl Carried {
+impl Relayed {
     /// Reads a message; None: it is another one, or none at all.
     pub fn read(head: &Head, body: &[u8]) -> Option<Self> {
-        if head.kind != CARRIED || body.len() != 3 * 8 {
+        if head.kind != RELAYED || body.len() != 3 * 8 {
             return None;
         }
         let mut fields = Fields(body);
@@ -112,24 +112,24 @@ impl Carried {
 
     /// Lets it leave.
     pub fn send(&self, to: SocketAddr, request: Request, epoch: u64, out: &mut Outbox) {
-        let head = Head { kind: CARRIED, request, epoch, offset: self.offset, ..Head::default() };
+        let head = Head { kind: RELAYED, request, epoch, offset: self.offset, ..Head::default() };
         let fields = [self.window_end, self.write_p99_us, self.lost_permille];
         out.send(to, &head, &[fields.map(u64::to_be_bytes).as_flattened()]);
     }
 }
 
 /// The newest request of a client; without an answer, its entry was not sent and never will be.
-type Last = (u64, Option<Carried>);
+type Last = (u64, Option<Relayed>);
 
 /// What was carried for whom in one epoch.
 #[derive(Debug)]
-pub struct Carries {
+pub struct RelayState {
     last: HashMap<[u8; 16], Last>,
     bytes_left: f64,
     counted_at: f64,
 }
 
-impl Carries {
+impl RelayState {
     /// Makes one that has carried nothing yet.
     pub fn new(now: f64) -> Self {
         Self { last: HashMap::new(), bytes_left: BURST_BYTES, counted_at: now }
@@ -146,8 +146,8 @@ impl Carries {
     }
 
     /// Notes a client's newest request.
-    pub fn note(&mut self, request: Request, carried: Option<Carried>) {
-        self.last.insert(request.client, (request.sequence, carried));
+    pub fn record(&mut self, request: Request, relayed: Option<Relayed>) {
+        self.last.insert(request.client, (request.sequence, relayed));
     }
 
     fn bytes_left(&self, now: f64) -> f64 {
@@ -155,7 +155,7 @@ impl Carries {
     }
 
     /// Tells whether so many bytes may leave now, and counts them.
-    pub fn has_time(&mut self, size: usize, now: f64) -> bool {
+    pub fn try_consume(&mut self, size: usize, now: f64) -> bool {
         (self.bytes_left, self.counted_at) = (self.bytes_left(now), now);
         let fits = size as f64 <= self.bytes_left;
         if fits {
@@ -167,36 +167,36 @@ impl Carries {
 
 /// Whom entries are sent to in an epoch.
 #[derive(Debug)]
-pub struct Carrying {
+pub struct Relayer {
     /// What was sent on.
-    pub carries: Shared<Carries>,
+    pub state: Shared<RelayState>,
     /// The units of each chain of the open segment, head first.
     pub chains: Vec<Vec<SocketAddr>>,
 }
 
-impl Carrying {
+impl Relayer {
     /// Returns the chain of an offset.
     fn chain_of(&self, offset: u64) -> &[SocketAddr] {
         &self.chains[(offset % self.chains.len() as u64) as usize]
     }
 
     /// Tells whether an entry may be sent on to an offset that it would get.
-    pub fn may_send(&self, carry: &Carry<'_>, offset: u64, now: f64) -> bool {
+    pub fn may_send(&self, carry: &RelayAppend<'_>, offset: u64, now: f64) -> bool {
         let (size, units) = (carry.entry.len(), self.chain_of(offset).len());
-        (carry.first..carry.first + CARRY_REACH).contains(&offset)
+        (carry.first..carry.first + RELAY_OFFSETS_MAX).contains(&offset)
             && size <= ENTRY_BYTES_MAX
             // Rule `three-times-at-most`.
             && (1 + units) * ANSWER_BYTES <= 3 * (ASKED_BYTES + size)
-            && self.carries.with(|carries| {
-                carries.has_room(&carry.asked.request.client)
-                    && (units * size) as f64 <= carries.bytes_left(now)
+            && self.state.with(|state| {
+                state.has_room(&carry.asked.request.client)
+                    && (units * size) as f64 <= state.bytes_left(now)
             })
     }
 
     /// Sends an entry to all units of its chain, and then the answer to its client.
     pub fn send(
         &self,
-        carry: &Carry<'_>,
+        carry: &RelayAppend<'_>,
         granted: &Grant,
         message: &Message<'_>,
         now: f64,
@@ -204,21 +204,21 @@ impl Carrying {
     ) {
         let Grant { request, epoch, offset, .. } = *granted;
         let size = self.chain_of(offset).len() * carry.entry.len();
-        let carried = Carried {
+        let relayed = Relayed {
             offset,
             window_end: granted.window_end,
             write_p99_us: granted.write_p99_us,
             lost_permille: granted.lost_permille,
         };
-        self.carries.with(|carries| {
-            carries.has_time(size, now);
-            carries.note(request, Some(carried));
+        self.state.with(|state| {
+            state.try_consume(size, now);
+            state.record(request, Some(relayed));
         });
         let head = Head { kind: DELIVER, request, epoch, offset, ..Head::default() };
         let (window_end, client) = (granted.window_end.to_be_bytes(), pack_address(message.sender));
         for unit in self.chain_of(offset) {
             out.send(*unit, &head, &[&carry.entry_id, &window_end, &client, carry.entry]);
         }
-        carried.send(message.sender, request, epoch, out);
+        relayed.send(message.sender, request, epoch, out);
     }
 }

@@ -7,7 +7,7 @@ use crate::planted::planted;
 /// A unit's place in the open segment, while all that may stand there is plain: it serves this
 /// epoch, is not in doubt about what it holds, and has a spare journal file left.
 #[derive(Clone, Copy, Debug)]
-pub struct Seat {
+pub struct ChainPosition {
     /// The unit's id.
     pub unit: u64,
     /// The epoch, sealed and served.
@@ -17,7 +17,7 @@ pub struct Seat {
     pub start: u64,
     /// The least offset that is plain to read: older ones may be trimmed, lost or of a segment that
     /// was closed.
-    pub shown_from: u64,
+    pub readable_from: u64,
     /// Below this every offset was decided: what lacks there is damaged.
     pub closed_until: u64,
     /// What is older was trimmed: each answer to a Read tells it.
@@ -36,7 +36,7 @@ pub struct Seat {
     pub next: Option<SocketAddr>,
 }
 
-impl Seat {
+impl ChainPosition {
     /// Tells whether something may be stored at an offset.
     pub fn holds(&self, offset: u64) -> bool {
         (offset >= self.start || planted("stored-below-a-mark"))

@@ -8,23 +8,23 @@ use std::net::SocketAddr;
 
 use crate::entry::ENTRY_BYTES_MAX;
 use crate::link::data_messages::{
-    DELIVER, DURABLE, FORWARD, Forward, NOTICE_ENTRIES_MAX, Noted, OFFER, OFFSET_MAX, READ,
-    READ_FILTERED, Read, SPREAD, WRITE, Write, read_durable, send_durable, send_stored,
+    DELIVER, DURABLE, FAN_OUT_WRITE, FORWARD, Forward, NOTICE_ENTRIES_MAX, Noted, OFFER,
+    OFFSET_MAX, READ, READ_FILTERED, Read, WRITE, Write, read_durable, send_durable, send_stored,
     send_written,
 };
 use crate::link::frame::{Head, Request};
-use crate::link::handler::{Message, PlainRole};
+use crate::link::handler::{FastPathHandler, Message};
 use crate::link::outbox::Outbox;
 use crate::planted::planted;
 use crate::shared::Shared;
-use crate::unit::chain_position::Seat;
+use crate::unit::chain_position::ChainPosition;
 use crate::unit::confirmations::{Confirmation, Confirmations};
 use crate::unit::early_notices::EarlyNotices;
 use crate::unit::fills::{FILL, FILL_LIST, FillList, read_fill};
 use crate::unit::index::{DATA, STATE_MASK, TENTATIVE};
 use crate::unit::parked::{ParkedRead, ParkedReads, Woken};
 use crate::unit::reads::{Found, Replies, follows};
-use crate::unit::recent::HeldEntry;
+use crate::unit::recent::StoredEntry;
 use crate::unit::recent_streams::Filter;
 use crate::unit::store::{Store, Unconfirmed, held};
 use crate::unit::tail::JournalTail;
@@ -68,26 +68,26 @@ pub struct Settings {
 struct Arrived {
     head: Head,
     client: SocketAddr,
-    held: HeldEntry,
+    held: StoredEntry,
 }
 
 impl Arrived {
     /// Takes an entry that may stand here. It came in one burst, and is sent on in one, however
     /// long: rule `long-burst-first`.
     fn admit(
-        seat: &Seat,
+        chain_position: &ChainPosition,
         head: &Head,
         client: SocketAddr,
         entry_id: [u8; 16],
         entry: &[u8],
     ) -> Option<Self> {
-        let here = seat.holds(head.offset) && head.offset >= seat.first_offset;
+        let here = chain_position.holds(head.offset) && head.offset >= chain_position.first_offset;
         let plain = here && entry_id != JUNK_ID && entry.len() <= ENTRY_BYTES_MAX;
         plain.then(|| Self { head: *head, client, held: held(entry_id, entry) })
     }
 
-    fn confirm_to(&self, seat: &Seat) -> ConfirmTo {
-        ConfirmTo { request: self.head.request, client: self.client, next: seat.next }
+    fn confirm_to(&self, chain_position: &ChainPosition) -> ConfirmTo {
+        ConfirmTo { request: self.head.request, client: self.client, next: chain_position.next }
     }
 
     /// Sends the entry to the next unit, or the answer to the client.
@@ -162,7 +162,7 @@ struct Waiting {
 /// A unit's compiled role.
 pub struct Unit {
     /// What it may do; none: nothing is plain.
-    pub seat: Option<Seat>,
+    pub chain_position: Option<ChainPosition>,
     /// Offsets from here on are refused.
     pub window_end: u64,
     /// What it holds.
@@ -181,26 +181,28 @@ pub struct Unit {
     sequence: u64,
 }
 
-impl PlainRole for Unit {
+impl FastPathHandler for Unit {
     fn take(&mut self, message: &Message<'_>, now: f64, out: &mut Outbox) -> bool {
-        let Some(seat) = self.seat else { return false };
+        let Some(chain_position) = self.chain_position else { return false };
         // Rule `epoch-before-identity`.
-        if message.head.epoch != seat.epoch || self.waiting.len() >= WAITING_MAX {
+        if message.head.epoch != chain_position.epoch || self.waiting.len() >= WAITING_MAX {
             return false;
         }
         let done = match message.head.kind {
-            WRITE => self.write(&seat, message, out),
-            FORWARD => self.forward(&seat, message, out),
-            SPREAD | OFFER | DELIVER if !self.settings.offers => None,
-            SPREAD => self.spread(&seat, message, out),
-            OFFER => self.offer(&seat, message, out),
-            DELIVER if seat.previous.is_none() => self.spread(&seat, message, out),
-            DELIVER => self.offer(&seat, message, out),
-            DURABLE => self.notice(&seat, message, out),
-            FILL => self.fill(&seat, message, now, out),
-            FILL_LIST => self.fill_list(&seat, message, now, out),
-            READ => self.read(&seat, message, now, out),
-            READ_FILTERED => self.read_filtered(&seat, message, now, out),
+            WRITE => self.write(&chain_position, message, out),
+            FORWARD => self.forward(&chain_position, message, out),
+            FAN_OUT_WRITE | OFFER | DELIVER if !self.settings.offers => None,
+            FAN_OUT_WRITE => self.spread(&chain_position, message, out),
+            OFFER => self.offer(&chain_position, message, out),
+            DELIVER if chain_position.previous.is_none() => {
+                self.spread(&chain_position, message, out)
+            }
+            DELIVER => self.offer(&chain_position, message, out),
+            DURABLE => self.notice(&chain_position, message, out),
+            FILL => self.fill(&chain_position, message, now, out),
+            FILL_LIST => self.fill_list(&chain_position, message, now, out),
+            READ => self.read(&chain_position, message, now, out),
+            READ_FILTERED => self.read_filtered(&chain_position, message, now, out),
             _ => None,
         };
         done.is_some()
@@ -231,7 +233,7 @@ impl PlainRole for Unit {
         self.release(now, out);
     }
 
-    fn has_news(&self) -> bool {
+    fn needs_python(&self) -> bool {
         // While a commit is on its way, its end is what begins the next one.
         let due =
             |tail: &mut JournalTail| tail.count > 0 && tail.commits_begun == tail.commits_done;
@@ -260,7 +262,7 @@ impl Unit {
         filtered: Shared<ParkedReads>,
     ) -> Self {
         Self {
-            seat: None,
+            chain_position: None,
             window_end: 0,
             store,
             file: None,
@@ -276,32 +278,46 @@ impl Unit {
     }
 
     /// Takes a Write: rule `head-decides`.
-    fn write(&mut self, seat: &Seat, message: &Message<'_>, out: &mut Outbox) -> Option<()> {
-        let (arrived, window_end) = self.admit(seat, message)?;
-        if seat.previous.is_some() {
+    fn write(
+        &mut self,
+        chain_position: &ChainPosition,
+        message: &Message<'_>,
+        out: &mut Outbox,
+    ) -> Option<()> {
+        let (arrived, window_end) = self.admit(chain_position, message)?;
+        if chain_position.previous.is_some() {
             return None;
         }
         match self.store.cell(message.head.offset) {
-            0 => self.put(seat, &arrived, out)?,
-            _ => self.pass_same_on(seat, &arrived, out)?,
+            0 => self.put(chain_position, &arrived, out)?,
+            _ => self.pass_same_on(chain_position, &arrived, out)?,
         }
         self.window_end = window_end;
         Some(())
     }
 
     /// Takes what a client has sent, or the leader in its name; returns it, and the window's end.
-    fn admit(&self, seat: &Seat, message: &Message<'_>) -> Option<(Arrived, u64)> {
+    fn admit(
+        &self,
+        chain_position: &ChainPosition,
+        message: &Message<'_>,
+    ) -> Option<(Arrived, u64)> {
         let write = Write::read(message)?;
         let Write { client, entry_id, entry, .. } = write;
-        let arrived = Arrived::admit(seat, message.head, client, entry_id, entry)?;
+        let arrived = Arrived::admit(chain_position, message.head, client, entry_id, entry)?;
         let window_end = self.believed(write.window_end);
         (message.head.offset < window_end).then_some((arrived, window_end))
     }
 
     /// Takes a Spread: as a Write, but the later units have the entry from its client.
-    fn spread(&mut self, seat: &Seat, message: &Message<'_>, out: &mut Outbox) -> Option<()> {
-        let (arrived, window_end) = self.admit(seat, message)?;
-        if seat.previous.is_some() {
+    fn spread(
+        &mut self,
+        chain_position: &ChainPosition,
+        message: &Message<'_>,
+        out: &mut Outbox,
+    ) -> Option<()> {
+        let (arrived, window_end) = self.admit(chain_position, message)?;
+        if chain_position.previous.is_some() {
             return None;
         }
         let Head { offset, epoch, .. } = arrived.head;
@@ -311,16 +327,21 @@ impl Unit {
         } else if !self.holds(&arrived) {
             return None;
         }
-        self.pass_word_on(seat, arrived, out);
+        self.pass_word_on(chain_position, arrived, out);
         self.window_end = window_end;
         Some(())
     }
 
     /// Takes an Offer, ahead of the word of the unit above: rule `offer-where-empty`.
-    fn offer(&mut self, seat: &Seat, message: &Message<'_>, out: &mut Outbox) -> Option<()> {
-        let (arrived, window_end) = self.admit(seat, message)?;
+    fn offer(
+        &mut self,
+        chain_position: &ChainPosition,
+        message: &Message<'_>,
+        out: &mut Outbox,
+    ) -> Option<()> {
+        let (arrived, window_end) = self.admit(chain_position, message)?;
         // At the head it is refused.
-        seat.previous?;
+        chain_position.previous?;
         let Head { offset, epoch, request, .. } = arrived.head;
         let entry_id = arrived.held.name.entry_id;
         let cell = self.store.cell(offset);
@@ -329,26 +350,27 @@ impl Unit {
             if name != Some(arrived.held.name) {
                 return None;
             }
-            self.pass_on(seat, Passed::Stored(arrived, seat.unit), out);
+            self.pass_on(chain_position, Passed::Stored(arrived, chain_position.unit), out);
         } else if cell != 0 {
             if !self.holds(&arrived) {
                 return None;
             }
-            self.pass_on(seat, Passed::Stored(arrived, seat.unit), out);
+            self.pass_on(chain_position, Passed::Stored(arrived, chain_position.unit), out);
         } else {
             self.can_store(&arrived)?;
             let held = arrived.held.clone();
             let early = self.early_notices.with(|book| book.take(offset, &entry_id));
             if early || planted("offered-entry-held") {
                 self.store.put(offset, epoch, held, None);
-                self.pass_word_on(seat, arrived, out);
+                self.pass_word_on(chain_position, arrived, out);
             } else {
                 // Whoever waits for the word is the next unit alone: the client is told here and now.
                 let client = arrived.client;
-                let next = seat.next.map(|next| ConfirmTo { request, client, next: Some(next) });
+                let next =
+                    chain_position.next.map(|next| ConfirmTo { request, client, next: Some(next) });
                 let unconfirmed = Unconfirmed { confirm_to: next, offered: true };
                 self.store.put(offset, epoch, held, Some(unconfirmed));
-                self.pass_on(seat, Passed::Stored(arrived, seat.unit), out);
+                self.pass_on(chain_position, Passed::Stored(arrived, chain_position.unit), out);
             }
         }
         self.window_end = window_end;
@@ -364,37 +386,43 @@ impl Unit {
 
     /// Says that an entry held here is durable: to its client, and to the next unit, which has the
     /// entry from its client.
-    fn pass_word_on(&mut self, seat: &Seat, arrived: Arrived, out: &mut Outbox) {
+    fn pass_word_on(&mut self, chain_position: &ChainPosition, arrived: Arrived, out: &mut Outbox) {
         let Head { offset, epoch, .. } = arrived.head;
         let entry = (offset, arrived.held.name.entry_id);
-        self.pass_on(seat, Passed::Stored(arrived, seat.unit), out);
-        if seat.next.is_some() {
+        self.pass_on(chain_position, Passed::Stored(arrived, chain_position.unit), out);
+        if chain_position.next.is_some() {
             let head = Head { request: self.new_request(), epoch, ..Head::default() };
-            self.pass_on(seat, Passed::Word(head, entry), out);
+            self.pass_on(chain_position, Passed::Word(head, entry), out);
         }
     }
 
     /// Takes a Forward: stores what the head decided.
-    fn forward(&mut self, seat: &Seat, message: &Message<'_>, out: &mut Outbox) -> Option<()> {
+    fn forward(
+        &mut self,
+        chain_position: &ChainPosition,
+        message: &Message<'_>,
+        out: &mut Outbox,
+    ) -> Option<()> {
         let forward = Forward::read(message)?;
         let (offset, client) = (message.head.offset, forward.client);
-        let arrived = Arrived::admit(seat, message.head, client, forward.entry_id, forward.entry)?;
+        let arrived =
+            Arrived::admit(chain_position, message.head, client, forward.entry_id, forward.entry)?;
         let window_end = self.believed(offset + 1);
         // Rule `forwarded-only`.
-        if seat.previous != Some(message.sender) || offset >= window_end {
+        if chain_position.previous != Some(message.sender) || offset >= window_end {
             return None;
         }
         let early = !forward.durable_above
             && self.early_notices.with(|book| book.has(offset, &forward.entry_id));
         let cell = self.store.cell(offset);
         if cell & STATE_MASK == TENTATIVE {
-            self.forward_again(seat, &arrived, forward.durable_above, out)?;
+            self.forward_again(chain_position, &arrived, forward.durable_above, out)?;
         } else if cell != 0 {
-            self.pass_same_on(seat, &arrived, out)?;
+            self.pass_same_on(chain_position, &arrived, out)?;
         } else if forward.durable_above || early {
-            self.put(seat, &arrived, out)?;
+            self.put(chain_position, &arrived, out)?;
         } else {
-            self.put_tentative(seat, &arrived, out)?;
+            self.put_tentative(chain_position, &arrived, out)?;
         }
         if early {
             self.early_notices.with(|book| book.take(offset, &forward.entry_id));
@@ -404,10 +432,15 @@ impl Unit {
     }
 
     /// Takes a notice of the unit above: what it names is durable there.
-    fn notice(&mut self, seat: &Seat, message: &Message<'_>, out: &mut Outbox) -> Option<()> {
+    fn notice(
+        &mut self,
+        chain_position: &ChainPosition,
+        message: &Message<'_>,
+        out: &mut Outbox,
+    ) -> Option<()> {
         let entries = read_durable(message)?;
-        let here = entries.iter().all(|(offset, _)| seat.holds(*offset));
-        if seat.previous != Some(message.sender) || !here {
+        let here = entries.iter().all(|(offset, _)| chain_position.holds(*offset));
+        if chain_position.previous != Some(message.sender) || !here {
             return None;
         }
         for (offset, entry_id) in entries {
@@ -426,73 +459,80 @@ impl Unit {
     /// Takes a Fill: lists for the next unit what is held.
     fn fill(
         &mut self,
-        seat: &Seat,
+        chain_position: &ChainPosition,
         message: &Message<'_>,
         now: f64,
         out: &mut Outbox,
     ) -> Option<()> {
         let (start, end) = (message.head.offset, read_fill(message)?);
-        if seat.previous.is_some() || start < seat.start || end > self.window_end {
+        if chain_position.previous.is_some()
+            || start < chain_position.start
+            || end > self.window_end
+        {
             return None;
         }
-        let range = (seat.first(start), end, seat.step);
+        let range = (chain_position.first(start), end, chain_position.step);
         let (most, client) = (self.settings.fill_offsets_max, message.sender);
         let list = self.store.index.with(|index| {
             self.store.memory.with(|memory| FillList::of_held(index, memory, range, most, client))
         })?;
-        if !list.may_leave(seat.next, now, out) {
+        if !list.may_leave(chain_position.next, now, out) {
             return None;
         }
-        self.pass_on(seat, Passed::List(*message.head, list), out);
+        self.pass_on(chain_position, Passed::List(*message.head, list), out);
         Some(())
     }
 
     /// Takes a FillList that names what is held here, too.
     fn fill_list(
         &mut self,
-        seat: &Seat,
+        chain_position: &ChainPosition,
         message: &Message<'_>,
         now: f64,
         out: &mut Outbox,
     ) -> Option<()> {
         // To what it had asked for itself, to be mended, a unit sends no answer.
         let own = message.head.request.client == self.settings.session;
-        if seat.previous != Some(message.sender) || message.head.offset < seat.start || own {
+        if chain_position.previous != Some(message.sender)
+            || message.head.offset < chain_position.start
+            || own
+        {
             return None;
         }
         let list = self.store.index.with(|index| {
-            let here = |offset| seat.holds(offset);
+            let here = |offset| chain_position.holds(offset);
             self.store.memory.with(|memory| FillList::read_same(index, memory, message, here))
         })?;
         let window_end = self.believed(list.end);
-        if list.end > window_end || !list.may_leave(seat.next, now, out) {
+        if list.end > window_end || !list.may_leave(chain_position.next, now, out) {
             return None;
         }
         self.window_end = window_end;
-        self.pass_on(seat, Passed::List(*message.head, list), out);
+        self.pass_on(chain_position, Passed::List(*message.head, list), out);
         Some(())
     }
 
     /// Takes a Read: only the tail unit shows values.
     fn read(
         &mut self,
-        seat: &Seat,
+        chain_position: &ChainPosition,
         message: &Message<'_>,
         now: f64,
         out: &mut Outbox,
     ) -> Option<()> {
         let (read, sender) = (Read::of(message)?, message.sender);
-        if seat.next.is_some() || read.offset >= read.end {
+        if chain_position.next.is_some() || read.offset >= read.end {
             return None;
         }
-        let mut found = Found::find(&self.store, seat, &read, self.settings.read_offsets_max)?;
+        let mut found =
+            Found::find(&self.store, chain_position, &read, self.settings.read_offsets_max)?;
         let until = now + (f64::from(read.wait_ms) / 1000.0).min(self.settings.park_s_max);
         if read.wait_ms > 0 && found.is_empty() && found.end == read.end {
             return self.park(&self.parked, ParkedRead { read, sender, until, answered: false });
         }
         let mut asked = read;
         let rest = found.rest(&read, &mut asked);
-        let replies = found.replies(&asked, sender, seat.trim_mark)?;
+        let replies = found.replies(&asked, sender, chain_position.trim_mark)?;
         if !replies.may_leave(now, out) {
             return None;
         }
@@ -502,69 +542,81 @@ impl Unit {
             }
             None => self.parked.with(|parked| parked.drop(&read.request)),
         }
-        self.reply(seat, replies, out);
+        self.reply(chain_position, replies, out);
         Some(())
     }
 
     /// Takes a ReadFiltered.
     fn read_filtered(
         &mut self,
-        seat: &Seat,
+        chain_position: &ChainPosition,
         message: &Message<'_>,
         now: f64,
         out: &mut Outbox,
     ) -> Option<()> {
         let ((read, only), sender) = (Read::filtered(message)?, message.sender);
-        if seat.next.is_some() || read.offset >= read.end {
+        if chain_position.next.is_some() || read.offset >= read.end {
             return None;
         }
         let until = now + (f64::from(read.wait_ms) / 1000.0).min(self.settings.park_s_max);
-        self.serve(seat, ParkedRead { read, sender, until, answered: false }, only, now, out)
+        self.serve(
+            chain_position,
+            ParkedRead { read, sender, until, answered: false },
+            only,
+            now,
+            out,
+        )
     }
 
     /// Answers a filtered Read, or holds it while there is nothing to say.
     fn serve(
         &mut self,
-        seat: &Seat,
+        chain_position: &ChainPosition,
         parked: ParkedRead,
         only: Filter,
         now: f64,
         out: &mut Outbox,
     ) -> Option<()> {
         let read = parked.read;
-        let found = Found::filter(&self.store, seat, &read, &only, self.settings.read_offsets_max)?;
+        let found = Found::filter(
+            &self.store,
+            chain_position,
+            &read,
+            &only,
+            self.settings.read_offsets_max,
+        )?;
         if found.is_empty() && found.end < read.end && now < parked.until {
             self.park(&self.filtered, parked)?;
             let awaited = (read.end < OFFSET_MAX).then_some(found.end);
             self.store.streams.with(|streams| streams.watch(read.request, only, awaited));
             return Some(());
         }
-        let replies = found.replies(&read, parked.sender, seat.trim_mark)?;
+        let replies = found.replies(&read, parked.sender, chain_position.trim_mark)?;
         if !replies.may_leave(now, out) {
             return None;
         }
         self.filtered.with(|book| book.drop(&read.request));
         self.store.streams.with(|streams| streams.unwatch(read.request));
-        self.reply(seat, replies, out);
+        self.reply(chain_position, replies, out);
         Some(())
     }
 
     /// Looks again for the filtered Reads that are woken; where that is not plain they stay so.
-    fn serve_woken(&mut self, seat: &Seat, now: f64, out: &mut Outbox) {
+    fn serve_woken(&mut self, chain_position: &ChainPosition, now: f64, out: &mut Outbox) {
         for request in self.store.streams.with(|streams| streams.woken()) {
             let only = self.store.streams.with(|streams| streams.filter_of(&request));
             let parked = self.filtered.with(|book| book.get(&request));
             let (parked, only) = parked.zip(only).expect("who is woken is parked and watched");
-            self.serve(seat, parked, only, now, out);
+            self.serve(chain_position, parked, only, now, out);
         }
     }
 
     /// Answers a Read: at once, if what it lists is durable.
-    fn reply(&mut self, seat: &Seat, replies: Replies, out: &mut Outbox) {
+    fn reply(&mut self, chain_position: &ChainPosition, replies: Replies, out: &mut Outbox) {
         if replies.durable {
             replies.send(out);
         } else {
-            self.pass_on(seat, Passed::Replies(replies), out);
+            self.pass_on(chain_position, Passed::Replies(replies), out);
         }
     }
 
@@ -585,9 +637,12 @@ impl Unit {
     ///
     /// At once, though it waits for its commit: then the answer waits as well.
     fn wake(&mut self, now: f64, out: &mut Outbox) {
-        let (Some(seat), Some((low, high))) = (self.seat, self.store.fresh) else { return };
+        let (Some(chain_position), Some((low, high))) = (self.chain_position, self.store.fresh)
+        else {
+            return;
+        };
         self.store.streams.with(|streams| streams.wake(low, high + 1));
-        self.serve_woken(&seat, now, out);
+        self.serve_woken(&chain_position, now, out);
         let mut left = false;
         self.parked.clone().with(|parked| {
             parked.wake(low, high + 1, |parked| {
@@ -596,7 +651,8 @@ impl Unit {
                 if follows(read) {
                     (asked.offset, asked.end) = (read.offset.max(low), read.end.min(high + 1));
                 }
-                let Some(mut found) = Found::find(&self.store, &seat, &asked, most) else {
+                let Some(mut found) = Found::find(&self.store, &chain_position, &asked, most)
+                else {
                     left = true;
                     return Woken::Waits;
                 };
@@ -605,13 +661,13 @@ impl Unit {
                 }
                 let rest = found.rest(read, &mut asked);
                 let replies = found
-                    .replies(&asked, parked.sender, seat.trim_mark)
+                    .replies(&asked, parked.sender, chain_position.trim_mark)
                     .filter(|replies| replies.may_leave(now, out));
                 let Some(replies) = replies else {
                     left = true;
                     return Woken::Waits;
                 };
-                self.reply(&seat, replies, out);
+                self.reply(&chain_position, replies, out);
                 match rest {
                     Some(read) => Woken::GoesOn(ParkedRead { read, answered: true, ..*parked }),
                     None => Woken::Answered,
@@ -624,31 +680,42 @@ impl Unit {
     }
 
     /// Stores an entry that is durable above, and passes it on, at once if that is wanted.
-    fn put(&mut self, seat: &Seat, arrived: &Arrived, out: &mut Outbox) -> Option<()> {
+    fn put(
+        &mut self,
+        chain_position: &ChainPosition,
+        arrived: &Arrived,
+        out: &mut Outbox,
+    ) -> Option<()> {
         self.can_store(arrived)?;
         let Head { offset, epoch, .. } = arrived.head;
         let commit = self.store.put(offset, epoch, arrived.held.clone(), None);
-        if seat.next.is_some() && self.settings.parallel_persist {
+        if chain_position.next.is_some() && self.settings.parallel_persist {
             let entry_id = arrived.held.name.entry_id;
-            let confirmation = confirmation(arrived.confirm_to(seat), epoch, offset, entry_id);
+            let confirmation =
+                confirmation(arrived.confirm_to(chain_position), epoch, offset, entry_id);
             self.confirmations.with(|confirmations| confirmations.put(commit as i64, confirmation));
-            arrived.pass_on(seat.next, false, out);
+            arrived.pass_on(chain_position.next, false, out);
         } else {
-            self.pass_on(seat, Passed::Entry(arrived.clone()), out);
+            self.pass_on(chain_position, Passed::Entry(arrived.clone()), out);
         }
         Some(())
     }
 
     /// Stores an entry that a unit above may still lose, so rule `tentative-hidden` holds for it;
     /// passes it on as such.
-    fn put_tentative(&mut self, seat: &Seat, arrived: &Arrived, out: &mut Outbox) -> Option<()> {
+    fn put_tentative(
+        &mut self,
+        chain_position: &ChainPosition,
+        arrived: &Arrived,
+        out: &mut Outbox,
+    ) -> Option<()> {
         self.can_store(arrived)?;
         let Head { offset, epoch, .. } = arrived.head;
         let unconfirmed =
-            Unconfirmed { confirm_to: Some(arrived.confirm_to(seat)), offered: false };
+            Unconfirmed { confirm_to: Some(arrived.confirm_to(chain_position)), offered: false };
         self.store.put(offset, epoch, arrived.held.clone(), Some(unconfirmed));
-        if seat.next.is_some() {
-            arrived.pass_on(seat.next, false, out);
+        if chain_position.next.is_some() {
+            arrived.pass_on(chain_position.next, false, out);
         }
         Some(())
     }
@@ -656,7 +723,7 @@ impl Unit {
     /// Takes the Forward of what is tentative here: sent again, and perhaps certain by now.
     fn forward_again(
         &mut self,
-        seat: &Seat,
+        chain_position: &ChainPosition,
         arrived: &Arrived,
         durable_above: bool,
         out: &mut Outbox,
@@ -664,38 +731,43 @@ impl Unit {
         let offset = arrived.head.offset;
         self.store.tentative.with(|book| {
             let same = book.get(offset)?.name == arrived.held.name;
-            same.then(|| book.wait(offset, arrived.confirm_to(seat)))
+            same.then(|| book.wait(offset, arrived.confirm_to(chain_position)))
         })?;
         if durable_above {
             self.confirm(offset);
             self.durable(out);
             // Rule `repeat-is-flagged`: further down the first Forward may be missing.
-            if seat.next.is_some() {
-                self.pass_on(seat, Passed::Entry(arrived.clone()), out);
+            if chain_position.next.is_some() {
+                self.pass_on(chain_position, Passed::Entry(arrived.clone()), out);
             }
-        } else if seat.next.is_some() {
-            arrived.pass_on(seat.next, false, out);
+        } else if chain_position.next.is_some() {
+            arrived.pass_on(chain_position.next, false, out);
         }
         Some(())
     }
 
     /// Passes on the same entry again: rule `repeat-is-flagged`.
-    fn pass_same_on(&mut self, seat: &Seat, arrived: &Arrived, out: &mut Outbox) -> Option<()> {
+    fn pass_same_on(
+        &mut self,
+        chain_position: &ChainPosition,
+        arrived: &Arrived,
+        out: &mut Outbox,
+    ) -> Option<()> {
         if !self.holds(arrived) {
             return None;
         }
-        self.pass_on(seat, Passed::Entry(arrived.clone()), out);
+        self.pass_on(chain_position, Passed::Entry(arrived.clone()), out);
         Some(())
     }
 
     /// Sends this to the next unit, or the answer to the client, when all that was stored is durable
     /// here: rule `held-above-first`.
-    fn pass_on(&mut self, seat: &Seat, passed: Passed, out: &mut Outbox) {
+    fn pass_on(&mut self, chain_position: &ChainPosition, passed: Passed, out: &mut Outbox) {
         let (commits, done) = self.store.tail.with(|tail| (tail.commits_needed, tail.commits_done));
         if commits <= done || planted("answered-before-the-commit") {
-            passed.send(seat.next, out);
+            passed.send(chain_position.next, out);
         } else {
-            self.waiting.push_back(Waiting { commits, next: seat.next, passed });
+            self.waiting.push_back(Waiting { commits, next: chain_position.next, passed });
         }
     }
 

@@ -210,7 +210,7 @@ impl OffsetIndex {
     }
 
     /// Returns the first offset of a range that has neither an entry nor junk, or `end`.
-    pub fn held_until(&self, start: u64, end: u64, step: usize) -> u64 {
+    pub fn stored_until(&self, start: u64, end: u64, step: usize) -> u64 {
         let lacks = |offset: &u64| !matches!(self.get(*offset) & STATE_MASK, DATA | JUNK);
         (start..end).step_by(step).find(lacks).unwrap_or(end)
     }

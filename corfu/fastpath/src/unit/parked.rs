@@ -72,7 +72,7 @@ impl ParkedReads {
     }
 
     /// Returns those that wait for offsets in `[start, end)`.
-    pub fn among(&self, start: u64, end: u64) -> impl Iterator<Item = &ParkedRead> {
+    pub fn overlapping(&self, start: u64, end: u64) -> impl Iterator<Item = &ParkedRead> {
         self.reads.iter().filter(move |parked| parked.waits_for(start, end))
     }
 
@@ -140,7 +140,7 @@ mod tests {
             if parked.until == 3.0 { Woken::Answered } else { Woken::Waits }
         });
         assert_eq!((seen, book.len()), (vec![1, 3], 2));
-        assert_eq!(book.among(0, 9).count(), 2);
+        assert_eq!(book.overlapping(0, 9).count(), 2);
     }
 
     #[test]

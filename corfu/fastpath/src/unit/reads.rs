@@ -10,9 +10,9 @@ use crate::link::data_messages::{BURST_BYTES_MAX, ENTRIES, OFFSET_MAX, Read};
 use crate::link::frame::{Head, Request};
 use crate::link::outbox::Outbox;
 use crate::planted::planted;
-use crate::unit::chain_position::Seat;
+use crate::unit::chain_position::ChainPosition;
 use crate::unit::index::{DATA, JUNK, OffsetIndex, STATE_MASK, TENTATIVE};
-use crate::unit::recent::{HeldEntry, Memory};
+use crate::unit::recent::{Memory, StoredEntry};
 use crate::unit::recent_streams::Filter;
 use crate::unit::store::{self, Store};
 
@@ -38,7 +38,7 @@ pub const ROW_BYTES: usize = 37;
 #[derive(Clone, Debug)]
 struct Listed {
     offset: u64,
-    held: Option<HeldEntry>,
+    held: Option<StoredEntry>,
 }
 
 impl Listed {
@@ -47,7 +47,7 @@ impl Listed {
     }
 }
 
-fn as_needed(held: &HeldEntry, only: Option<&Filter>) -> HeldEntry {
+fn as_needed(held: &StoredEntry, only: Option<&Filter>) -> StoredEntry {
     let head = only.and_then(|only| only.head_of(&held.entry));
     head.map_or_else(|| held.clone(), |head| store::held(held.name.entry_id, &head))
 }
@@ -69,24 +69,29 @@ pub struct Found {
 impl Found {
     /// Chooses what a reply lists: as much as fits, from the start of the range; none if one of the
     /// offsets is not plain.
-    pub fn find(store: &Store, seat: &Seat, read: &Read, offsets_max: u64) -> Option<Self> {
-        if read.offset < seat.shown_from && !planted("shown-below-a-mark") {
+    pub fn find(
+        store: &Store,
+        chain_position: &ChainPosition,
+        read: &Read,
+        offsets_max: u64,
+    ) -> Option<Self> {
+        if read.offset < chain_position.readable_from && !planted("shown-below-a-mark") {
             return None;
         }
         let done = store.tail.with(|tail| tail.commits_done);
-        let durable = seat.other_commit < done as i64;
+        let durable = chain_position.other_commit < done as i64;
         store.index.with(|index| {
             // Above this nothing is held or in doubt: all is EMPTY.
-            let horizon = read.end.min(index.end.max(seat.closed_until));
-            let first = seat.first(read.offset);
-            let looked_at = first.saturating_add(seat.step.saturating_mul(offsets_max));
+            let horizon = read.end.min(index.end.max(chain_position.closed_until));
+            let first = chain_position.first(read.offset);
+            let looked_at = first.saturating_add(chain_position.step.saturating_mul(offsets_max));
             let end = if looked_at < horizon { looked_at } else { read.end };
             let mut found = Self { end, durable, listed: Vec::new() };
-            let offsets = (first..looked_at.min(horizon)).step_by(seat.step as usize);
+            let offsets = (first..looked_at.min(horizon)).step_by(chain_position.step as usize);
             let bytes_max = ENTRY_BYTES_MAX.min(read.bytes_max as usize);
-            store
-                .memory
-                .with(|memory| found.list(index, memory, seat, offsets, bytes_max, None))?;
+            store.memory.with(|memory| {
+                found.list(index, memory, chain_position, offsets, bytes_max, None)
+            })?;
             Some(found)
         })
     }
@@ -95,35 +100,46 @@ impl Found {
     /// entry behind a hole is Python's to tell of.
     pub fn filter(
         store: &Store,
-        seat: &Seat,
+        chain_position: &ChainPosition,
         read: &Read,
         only: &Filter,
         offsets_max: u64,
     ) -> Option<Self> {
-        let start = seat.first(read.offset);
-        if read.offset < seat.shown_from || start < store.streams.with(|streams| streams.start) {
+        let start = chain_position.first(read.offset);
+        if read.offset < chain_position.readable_from
+            || start < store.streams.with(|streams| streams.start)
+        {
             return None;
         }
         let state = |offset: &u64| store.cell(*offset) & STATE_MASK;
-        let wanted = |from, to| store.streams.with(|all| all.wanted(only, from, to, LISTED_MAX));
-        let reach = seat.step.saturating_mul(offsets_max).saturating_mul(RECENT_REACH);
+        let wanted = |from, to| store.streams.with(|all| all.matching(only, from, to, LISTED_MAX));
+        let reach = chain_position.step.saturating_mul(offsets_max).saturating_mul(RECENT_REACH);
         let stop = read.end.min(start.saturating_add(reach));
-        let end = store.index.with(|index| index.held_until(start, stop, seat.step as usize));
-        let at_empty = matches!(state(&end), 0 | TENTATIVE) && end >= seat.closed_until;
+        let end =
+            store.index.with(|index| index.stored_until(start, stop, chain_position.step as usize));
+        let at_empty = matches!(state(&end), 0 | TENTATIVE) && end >= chain_position.closed_until;
         let offsets = wanted(start, end);
         let plain = (end == read.end || at_empty)
             && offsets.len() < LISTED_MAX
-            && offsets.iter().all(|at| seat.first(*at) == *at && state(at) == DATA);
+            && offsets.iter().all(|at| chain_position.first(*at) == *at && state(at) == DATA);
         let follower_waits = offsets.is_empty() && read.end == OFFSET_MAX;
         if !plain || follower_waits && wanted(end, read.end).iter().any(|at| state(at) == DATA) {
             return None;
         }
-        let durable = seat.other_commit < store.tail.with(|tail| tail.commits_done) as i64;
+        let durable =
+            chain_position.other_commit < store.tail.with(|tail| tail.commits_done) as i64;
         let mut found = Self { end, durable, listed: Vec::new() };
         let bytes_max = ENTRY_BYTES_MAX.min(read.bytes_max as usize);
         store.index.with(|index| {
             store.memory.with(|memory| {
-                found.list(index, memory, seat, offsets.into_iter(), bytes_max, Some(only))
+                found.list(
+                    index,
+                    memory,
+                    chain_position,
+                    offsets.into_iter(),
+                    bytes_max,
+                    Some(only),
+                )
             })
         })?;
         Some(found)
@@ -133,7 +149,7 @@ impl Found {
         &mut self,
         index: &OffsetIndex,
         memory: &Memory,
-        seat: &Seat,
+        chain_position: &ChainPosition,
         offsets: impl Iterator<Item = u64>,
         bytes_max: usize,
         only: Option<&Filter>,
@@ -142,8 +158,8 @@ impl Found {
         for offset in offsets {
             let held = match index.get(offset) & STATE_MASK {
                 // Rule `tentative-hidden`.
-                0 | TENTATIVE if offset >= seat.closed_until => continue,
-                DATA => Some(as_needed(memory.held(offset)?, only)),
+                0 | TENTATIVE if offset >= chain_position.closed_until => continue,
+                DATA => Some(as_needed(memory.entry(offset)?, only)),
                 JUNK => None,
                 _ => return None,
             };

@@ -22,7 +22,7 @@ pub struct EntryName {
 
 /// An entry and its name.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HeldEntry {
+pub struct StoredEntry {
     /// What it is known by.
     pub name: EntryName,
     /// Its bytes.
@@ -41,7 +41,7 @@ pub struct Memory {
     loaded: Row<EntryName>,
     loaded_max: usize,
     /// Each with the commit that it waits for.
-    cache: Row<(i64, HeldEntry)>,
+    cache: Row<(i64, StoredEntry)>,
     cache_bytes: u64,
     cache_bytes_max: u64,
     /// How many bytes wait for each commit.
@@ -71,7 +71,7 @@ impl Memory {
 
     /// Takes an entry that goes to disk with the commit after number `commit`. If it is `closed`, it
     /// lies below closed_until: its name need not stay.
-    pub fn put(&mut self, offset: u64, held: HeldEntry, commit: i64, closed: bool) {
+    pub fn put(&mut self, offset: u64, held: StoredEntry, commit: i64, closed: bool) {
         let size = held.entry.len() as u64;
         // In a rebuild an entry takes the place of another one, whose name must not come back.
         self.loaded.remove(offset);
@@ -109,14 +109,14 @@ impl Memory {
     }
 
     /// Returns the entry if it is here.
-    pub fn held(&self, offset: u64) -> Option<&HeldEntry> {
+    pub fn entry(&self, offset: u64) -> Option<&StoredEntry> {
         self.cache.get(offset).map(|(_, held)| held)
     }
 
     /// Returns the name of the entry if it is here.
     pub fn name(&self, offset: u64) -> Option<EntryName> {
         let known = self.names.get(&offset);
-        let known = known.or_else(|| self.held(offset).map(|held| &held.name));
+        let known = known.or_else(|| self.entry(offset).map(|held| &held.name));
         known.or_else(|| self.loaded.get(offset)).copied()
     }
 
@@ -156,7 +156,7 @@ impl Memory {
     }
 }
 
-fn cached_bytes(held: &HeldEntry) -> u64 {
+fn cached_bytes(held: &StoredEntry) -> u64 {
     held.entry.len() as u64 + CACHED_OVERHEAD_BYTES
 }
 
@@ -164,9 +164,9 @@ fn cached_bytes(held: &HeldEntry) -> u64 {
 mod tests {
     use super::*;
 
-    fn held(number: u8, length: usize) -> HeldEntry {
+    fn held(number: u8, length: usize) -> StoredEntry {
         let name = EntryName { entry_id: [number; 16], digest: 7, length: length as u64 };
-        HeldEntry { name, entry: vec![number; length].into() }
+        StoredEntry { name, entry: vec![number; length].into() }
     }
 
     #[test]
@@ -176,10 +176,10 @@ mod tests {
             memory.put(offset, held(offset as u8, 600), offset as i64, false);
         }
         assert_eq!(memory.uncommitted_bytes, 1800);
-        assert!((0..3).all(|offset| memory.pending(offset) && memory.held(offset).is_some()));
+        assert!((0..3).all(|offset| memory.pending(offset) && memory.entry(offset).is_some()));
         memory.committed(2);
         assert_eq!(memory.uncommitted_bytes, 600);
-        assert!(memory.held(1).is_none() && memory.held(2).is_some());
+        assert!(memory.entry(1).is_none() && memory.entry(2).is_some());
         assert_eq!(memory.name(1), Some(held(1, 600).name));
     }
 

@@ -128,7 +128,7 @@ impl RecentStreams {
     }
 
     /// Returns the first `most` offsets in `[start, end)` whose entries pass a filter.
-    pub fn wanted(&self, only: &Filter, start: u64, end: u64, most: usize) -> Vec<u64> {
+    pub fn matching(&self, only: &Filter, start: u64, end: u64, most: usize) -> Vec<u64> {
         let mut found = BTreeSet::new();
         for key in only.reader_keys() {
             let under = self.offsets.range((key, start)..(key, end.max(start))).map(|each| each.1);

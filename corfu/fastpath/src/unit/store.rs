@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use crate::shared::Shared;
 use crate::unit::index::{DATA, OffsetIndex, Place, STATE_MASK, TENTATIVE, pack_cell};
-use crate::unit::recent::{EntryName, HeldEntry, Memory};
+use crate::unit::recent::{EntryName, Memory, StoredEntry};
 use crate::unit::recent_streams::RecentStreams;
 use crate::unit::tail::{self, JournalTail, Record, record_bytes};
 use crate::unit::tentative::{ConfirmTo, TentativeEntry, Tentatives};
@@ -84,7 +84,7 @@ impl Store {
         &mut self,
         offset: u64,
         epoch: u64,
-        held: HeldEntry,
+        held: StoredEntry,
         tentative: Option<Unconfirmed>,
     ) -> u64 {
         let (state, flags) =
@@ -170,7 +170,7 @@ impl Store {
 }
 
 /// Returns an entry and what it is known by.
-pub fn held(entry_id: [u8; 16], entry: &[u8]) -> HeldEntry {
+pub fn held(entry_id: [u8; 16], entry: &[u8]) -> StoredEntry {
     let name = EntryName { entry_id, digest: tail::body_digest(entry), length: entry.len() as u64 };
-    HeldEntry { name, entry: entry.into() }
+    StoredEntry { name, entry: entry.into() }
 }

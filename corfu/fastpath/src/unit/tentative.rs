@@ -66,7 +66,7 @@ impl Tentatives {
     }
 
     /// Tells whether a journal file holds the record of one of them.
-    pub fn lies_in(&self, serial: u64) -> bool {
+    pub fn has_entries_in(&self, serial: u64) -> bool {
         self.serials.contains_key(&serial)
     }
 
@@ -154,9 +154,9 @@ mod tests {
     fn file_holds_one_until_the_last_is_dropped() {
         let mut book = Tentatives::new([(1, entry(7)), (2, entry(7))]);
         book.drop(1);
-        assert!(book.lies_in(7) && book.drop(1).is_none());
+        assert!(book.has_entries_in(7) && book.drop(1).is_none());
         book.confirm(2);
-        assert!(!book.lies_in(7) && book.unjournalled());
+        assert!(!book.has_entries_in(7) && book.unjournalled());
     }
 
     #[test]

@@ -31,7 +31,7 @@ from corfu.types import Address, ClusterId, Epoch
 from .base import Counters, JobSpec, driver_counters
 
 if TYPE_CHECKING:
-    from corfu.fastpath._native import PlainRole, TokenAsker
+    from corfu.fastpath._native import FastPathHandler, TokenRequester
 
 BUDGET_S = 2.0
 """Time for which a request is retransmitted before it counts as failed."""
@@ -165,21 +165,21 @@ class FastPathSession(TokenSession):
     ) -> None:
         """Create a session. The caller must set `release` before `start`."""
         super().__init__(link, leader_info, inflight)
-        self.requester: TokenAsker = native.TokenAsker(
+        self.requester: TokenRequester = native.TokenRequester(
             link.new_request().client, inflight, int(POLL_S * 1e9)
         )
-        self._role: PlainRole = self.requester.role()
-        self.release: Callable[[PlainRole], None]
+        self._fast_handler: FastPathHandler = self.requester.handler()
+        self.release: Callable[[FastPathHandler], None]
         """Sends the datagrams that the fast-path handler has queued."""
 
     @property
     def waits(self) -> bool:
         """True if any request is awaiting its reply."""
-        return self.requester.waits > 0
+        return self.requester.in_flight > 0
 
-    def plain(self) -> PlainRole:
+    def active_handler(self) -> FastPathHandler:
         """Return the fast-path handler, which sends a new request for each grant."""
-        return self._role
+        return self._fast_handler
 
     def stop(self) -> None:
         """Stop sending requests. Those in flight may still be answered."""
@@ -188,15 +188,15 @@ class FastPathSession(TokenSession):
 
     def handle(self, message: Message, sender: Address, now: float) -> list[Effect]:
         """Handle a reply other than a grant."""
-        if self.requester.forget(message.request.sequence):
+        if self.requester.cancel(message.request.sequence):
             self._refused(message, sender)
         return []
 
     def _refill(self, now: float) -> None:
-        for _ in range(self.requester.give_up(int(BUDGET_S * 1e9))):
+        for _ in range(self.requester.expire(int(BUDGET_S * 1e9))):
             self._fail_unanswered()
         self.requester.leader_info(self.leader_info.leader, self.leader_info.epoch)
-        self.release(self._role)
+        self.release(self._fast_handler)
         self._deadline = now + POLL_S
 
 
@@ -231,9 +231,9 @@ class TokenJob:
 
     def _took_ns(self) -> list[int]:
         """Return the latency samples that the fast-path sessions have recorded."""
-        return [each for requester in self._requesters() for each in requester.took_ns()]
+        return [each for requester in self._requesters() for each in requester.take_latencies_ns()]
 
-    def _requesters(self) -> list[TokenAsker]:
+    def _requesters(self) -> list[TokenRequester]:
         sessions = [client.session for client in self._clients]
         return [each.requester for each in sessions if isinstance(each, FastPathSession)]
 
@@ -260,7 +260,7 @@ class TokenJob:
     def counters(self) -> Counters:
         """Return the link counters of all sessions, including fast-path retransmits."""
         total = driver_counters([client.endpoint.driver for client in self._clients])
-        total["retransmits"] += sum(requester.repeats for requester in self._requesters())
+        total["retransmits"] += sum(requester.retransmits for requester in self._requesters())
         return total
 
     async def close(self) -> None:
