@@ -1,1 +1,1 @@
-"""The corfu command: development cluster, data, inspection, simulator."""
+"""The `corfu` command: CLI, web console, benchmarks and test tools."""

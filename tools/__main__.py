@@ -1,6 +1,6 @@
 """Entry point: `python -m corfu.tools`, installed as `corfu`.
 
-Imports next to nothing before Ctrl-C is looked after: all else takes a moment to load.
+It imports almost nothing until Ctrl-C is handled, because the other imports take a while.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ def main() -> None:
         open_standard_streams()
         command()
     except KeyboardInterrupt:
-        # Between the places that look after it themselves.
+        # Ctrl-C arrived outside the code that handles it itself.
         sys.exit(_INTERRUPTED)
 
 
 def load() -> Callable[[], None]:
-    """Import the command; Ctrl-C ends the process meanwhile, in silence."""
+    """Import the command. Ctrl-C during the import exits the process silently."""
     before = signal.getsignal(signal.SIGINT)
-    # Not as an exception: code that is half imported might take it for a missing module. And who
-    # started us with the signal ignored, as `nohup` does, means it.
+    # Exit instead of raising: a half-imported module might treat the exception as a missing module.
+    # If the parent process ignores the signal, as `nohup` does, keep it ignored.
     if before is signal.default_int_handler:
         signal.signal(signal.SIGINT, lambda _number, _frame: os._exit(_INTERRUPTED))
     from .cli.main import main as command

@@ -1,4 +1,4 @@
-"""The history checker, for programs; see `tools/lab/history/checker.py`."""
+"""Public API of the history checker, implemented in `tools/lab/history/checker.py`."""
 
 from corfu.tools.lab.history.checker import CheckOptions, LostChain, Violation, check
 

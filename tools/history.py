@@ -1,4 +1,4 @@
-"""Histories as lines of JSON, for programs; see `tools/lab/history/files.py`."""
+"""Public API for histories as JSON lines, implemented in `tools/lab/history/files.py`."""
 
 from corfu.tools.lab.history.files import (
     HistoryFormatError,

@@ -1,4 +1,4 @@
-"""What programs tell the history checker (`corfu.tools.check`): operations and their answers."""
+"""Public types of the operations and results that programs pass to `corfu.tools.check`."""
 
 from corfu.tools.lab.history.operations import (
     Append,

@@ -1,1 +1,1 @@
-"""The commands that people type every day."""
+"""The everyday commands of `corfu`: records, cluster status and administration."""

@@ -45,35 +45,35 @@ from .options import own_key, warn
 from .runner import Result
 
 SERVER_TIMEOUT_S = 0.3
-"""Longest wait for what a server of an earlier version does not answer."""
+"""Timeout of requests that servers of earlier versions may ignore."""
 
 KEYS_TIMEOUT_S = 1.5
-"""Longest wait for a replica that asks all servers about their keys."""
+"""Timeout of a key status request, for which the replica queries every server."""
 
 LATENCY_PROBE_TIMEOUT_S = 1.0
 _LATENCY_PROBES, _PROBE_INTERVAL_S = 5, 0.03
 
 COMMIT_US = "commit_us"
-"""Among what servers count: how many microseconds a commit took lately, on the average."""
+"""Name of the server counter with the recent mean commit time, in microseconds."""
 
 
 class AdminClient:
-    """Asks replicas and units; made by `connect_admin`."""
+    """Sends status and admin requests to replicas and units. Created by `connect_admin`."""
 
     def __init__(self, driver: Driver, key: AccessKey | None = None) -> None:
         self._driver = driver
         self.key = key
         self.denials: dict[Address, DeniedError] = {}
-        """Why replicas did not let us in, when last asked for their status."""
+        """The replicas that denied the last status request, with their errors."""
 
     @property
     def driver(self) -> Driver:
-        """What the procedures over ports ask with."""
+        """The driver, for procedures that are written against ports."""
         return self._driver
 
     @property
     def may_lack_key(self) -> bool:
-        """Whether a replica says that it does not know our key. A revoked one it knows."""
+        """Whether a replica does not recognise the key. A revoked key is recognised."""
         return any(not each.certain for each in self.denials.values())
 
     def new_request(self) -> RequestId:
@@ -81,9 +81,9 @@ class AdminClient:
         return self._driver.new_request()
 
     async def ask(self, to: Address, message: Message, budget_s: float) -> Message | None:
-        """Return the answer; None if none came within `budget_s`.
+        """Send a request and return the reply, or None if none arrives within `budget_s`.
 
-        All but `GetStatus` is answered only once the cluster is known: ask for `statuses` first.
+        Call `statuses` first: every request but `GetStatus` needs the cluster id.
         """
         try:
             return await self._driver.ask(to, message, budget_s)
@@ -91,11 +91,11 @@ class AdminClient:
             return None
 
     async def statuses(self, replicas: tuple[Address, ...], budget_s: float) -> list[StatusIs]:
-        """Return what each replica that answers says of the cluster.
+        """Return the status from each replica that responds.
 
         Raises:
-            UsageError: They are of several clusters.
-            DeniedError: None answers, and one says that the key is why.
+            UsageError: The replicas belong to different clusters.
+            DeniedError: No replica responds, and at least one rejects the key.
         """
         found = await self._statuses(replicas, budget_s)
         if not found and self.denials:
@@ -118,19 +118,19 @@ class AdminClient:
         return found
 
     async def compiled(self, servers: Sequence[Address]) -> dict[Address, bool]:
-        """Return which servers have the compiled path; one that does not answer is left out."""
+        """Return whether each responding server uses the Rust fast path."""
         answers = await self._ask_each(servers, GetServer)
         return {to: each.compiled for to, each in answers if isinstance(each, ServerIs)}
 
     async def refused(self, servers: Sequence[Address]) -> dict[Address, str]:
-        """Return, of the servers that can make no new journal file, why they cannot."""
+        """Return the servers that cannot create a journal file, each with the reason."""
         answers = await self._ask_each(servers, GetSpace)
         return {
             to: each.refused for to, each in answers if isinstance(each, SpaceIs) and each.refused
         }
 
     async def response_times(self, servers: Sequence[Address]) -> dict[Address, float]:
-        """Return how long each server takes to answer, in seconds: of some tries the middle one."""
+        """Return each server's median response time over several probes, in seconds."""
 
         async def one(to: Address) -> float | None:
             took: list[float] = []
@@ -149,7 +149,7 @@ class AdminClient:
         return {to: took_s for to, took_s in found if took_s is not None}
 
     async def counts(self, servers: Sequence[Address]) -> dict[Address, dict[str, int]]:
-        """Return what each server that answers has counted."""
+        """Return the counters of each server that responds."""
         answers = await self._ask_each(servers, GetCounts)
         return {
             to: {count.name: count.value for count in each.counts}
@@ -158,7 +158,7 @@ class AdminClient:
         }
 
     async def with_outdated_replicas(self, health: Health) -> Health:
-        """Add the replicas that do not know the directory."""
+        """Return `health` with a problem or remark for replicas too old to support streams."""
         up, versions = _live_replicas(health), VersionSurvey()
         await versions.survey(
             self._driver, [each for each in health.best.layout.replicas if each.address in up]
@@ -181,12 +181,12 @@ class AdminClient:
         return list(zip(servers, await asyncio.gather(*asked), strict=True))
 
     async def past(self, health: Health, budget_s: float) -> tuple[Layout, ...]:
-        """Return the activated layouts that are kept, ascending.
+        """Return the retained history of activated layouts, oldest first.
 
         Raises:
-            CommandError: No replica tells them.
+            CommandError: No replica returns the history.
         """
-        # Of the replica that the rest is taken from: another one may have applied less.
+        # Prefer the replica that `health` is based on: another may have applied fewer slots.
         best = health.best.replica
         for replica in sorted(health.replicas, key=lambda each: each.id != best):
             if replica.answer is None:
@@ -197,14 +197,14 @@ class AdminClient:
         raise CommandError("no replica tells the past layouts", Status.UNAVAILABLE)
 
     async def epoch_times(self, health: Health) -> dict[Epoch, float]:
-        """Return when epochs became active, in seconds since 1970, as far as replicas know."""
+        """Return the Unix time at which each epoch became active, where a replica knows it."""
 
         async def one(to: Address) -> None:
             answer = await self.ask(to, GetTimes(self.new_request()), SERVER_TIMEOUT_S)
             now = time.time()
             if isinstance(answer, TimesAre):
                 for each in answer.epochs:
-                    # Who was cut off then has heard of it later than the others.
+                    # Take the earliest: a partitioned replica learned of the epoch late.
                     at = now - each.ago_ms / 1000
                     found[each.epoch] = min(at, found.get(each.epoch, at))
 
@@ -213,7 +213,7 @@ class AdminClient:
         return found
 
     async def epoch_reasons(self, health: Health) -> dict[Epoch, str]:
-        """Return why epochs were made, as far as replicas know."""
+        """Return the reason for each epoch change, where a replica knows it."""
         requests = (
             self.ask(to, GetReasons(self.new_request()), SERVER_TIMEOUT_S)
             for to in _live_replicas(health)
@@ -223,11 +223,11 @@ class AdminClient:
         return {reason.epoch: reason.text for reasons in report for reason in reasons}
 
     async def health(self, cluster: str, budget_s: float) -> Health:
-        """Ask the replicas of a cluster string, and judge the cluster.
+        """Query the replicas of a cluster string and assess the cluster's health.
 
         Raises:
-            UsageError: It is no list of addresses.
-            CommandError: No replica answers.
+            UsageError: `cluster` is not a list of addresses.
+            CommandError: No replica responds.
         """
         asked = parse_addresses(cluster)
         answers = await self.statuses(asked, budget_s)
@@ -236,9 +236,9 @@ class AdminClient:
                 f"no replica answers at {format_tried(asked, self._driver.place)}",
                 Status.UNAVAILABLE,
             )
-        # One that took another's place is asked, too, though the cluster string does not name it.
+        # Also query replacement replicas that the cluster string does not list.
         members = {each.address for answer in answers for each in answer.replicas}
-        # Who is named by its host's name here and by its number there is the same.
+        # A host name and its IP address identify the same replica.
         place = self._driver.place
         member_by_address = {place(member) or member: member for member in members}
         asked = tuple(member_by_address.get(place(each) or each, each) for each in asked)
@@ -247,7 +247,7 @@ class AdminClient:
         return replace(health, remarks=(*health.remarks, *map(str, self.denials.values())))
 
     async def keys(self, health: Health) -> KeysAre | None:
-        """Return how far the cluster has keys; None if the replica asked is too old to say."""
+        """Return the cluster's key status; None if the queried replica is too old to report it."""
         return await key_status(
             self._driver, health.leader_address or _live_replicas(health)[0], KEYS_TIMEOUT_S
         )
@@ -256,7 +256,7 @@ class AdminClient:
 def connect_admin(
     replicas: tuple[Address, ...], cluster: ClusterId | None = None
 ) -> contextlib.AbstractAsyncContextManager[AdminClient]:
-    """Open a socket from which these replicas, and the units of their cluster, can be asked."""
+    """Open an admin client for these replicas and their units, with the command's access key."""
     return connect_admin_with_key(own_key(), replicas, cluster)
 
 
@@ -264,7 +264,7 @@ def connect_admin(
 async def connect_admin_with_key(
     key: AccessKey | None, replicas: tuple[Address, ...], cluster: ClusterId | None = None
 ) -> AsyncIterator[AdminClient]:
-    """Do the same with this key, or with none, whatever the command was given."""
+    """Open an admin client with the given access key, or none, ignoring the command's key."""
     async with asking_driver(replicas, cluster, key=key) as driver:
         yield AdminClient(driver, key)
 
@@ -272,14 +272,14 @@ async def connect_admin_with_key(
 async def with_any_key(
     replicas: tuple[Address, ...], query: Callable[[AdminClient], Awaitable[Result]]
 ) -> Result:
-    """Look at a cluster whose replicas may not have our cluster key yet.
+    """Run `query` against a cluster whose replicas may not have our cluster key yet.
 
-    While one lacks it, this tries the older cluster keys of the file, and at last no key. Somebody
-    on the way could bring that about and forge the answer: so it is only for the health that a
-    rolling restart waits for, never for records or orders.
+    While a replica lacks the key, this retries with the older cluster keys in the file, and finally
+    with no key. An attacker on the network path could force that fallback and forge the reply. Use
+    it only for the health checks of a rolling restart, never for records or admin requests.
 
     Raises:
-        DeniedError: No try was let in; says why the first was not.
+        DeniedError: Every attempt was denied. The error is that of the first attempt.
     """
     key = own_key()
     keys = [] if key is None else [key]
@@ -307,19 +307,19 @@ async def with_any_key(
 async def statuses(
     network: Network, replicas: tuple[Address, ...], budget_s: float
 ) -> list[StatusIs]:
-    """Return what each replica that answers within `budget_s` says of the cluster."""
+    """Return the status from each replica that responds within `budget_s`."""
     answers = await asyncio.gather(*(_ask(network, to, budget_s, {}) for to in replicas))
     return [answer for answer in answers if answer is not None]
 
 
 async def ask_replicas(replicas: tuple[Address, ...], budget_s: float) -> list[StatusIs]:
-    """Return what each replica that answers within `budget_s` says of the cluster."""
+    """Open an admin client and return the status from each replica that responds."""
     async with connect_admin(replicas) as client:
         return await client.statuses(replicas, budget_s)
 
 
 async def ask_health(cluster: str, budget_s: float) -> Health:
-    """Look once at a whole cluster; see `AdminClient.health`."""
+    """Open an admin client and assess the cluster once. See `AdminClient.health`."""
     async with connect_admin(parse_addresses(cluster)) as client:
         return await client.health(cluster, budget_s)
 
@@ -339,5 +339,5 @@ async def _ask(
 
 
 def _live_replicas(health: Health) -> list[Address]:
-    """Return where the replicas are that answer."""
+    """Return the addresses of the replicas that responded."""
     return [replica.address for replica in health.replicas if replica.answer is not None]

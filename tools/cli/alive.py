@@ -1,4 +1,4 @@
-"""`corfu alive`: whether one server answers, for who looks after its process."""
+"""`corfu alive`: a liveness probe of one server, for process supervisors."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ HANDSHAKE = (
     + bytes(48)
     + bytes.fromhex("03eca6ad8f9839c2 00 00000001")
 )
-"""A client's greeting in a frame that names no cluster (docs/formats.md, FragmentProbe).
+"""A client handshake in a frame without a cluster id (FragmentProbe in the formats reference).
 
-Always the same, so a constant: to load what makes it takes longer than all the rest of this
-command, which others run every few seconds.
+It is a constant because importing the encoder takes longer than the rest of this command, which
+supervisors run every few seconds.
 """
 
 ACK_PREFIX = bytes.fromhex("c0f002f0")
-"""How the answer begins: magic, version, FragmentAck."""
+"""Start of the normal reply: magic, version, FragmentAck."""
 
 REFUSAL = bytes.fromhex("c0f002f2")
-"""How that of a server begins that requires keys. It is a sign of life all the same."""
+"""Start of the reply of a server that requires keys. It also proves that the server is alive."""
 
 _RETRY_S = 0.5
-"""A datagram may be lost: another one is sent after so long."""
+"""Interval between retransmissions, in case a datagram is lost."""
 
 
 @click.command(
@@ -65,7 +65,7 @@ should be stopped. Exit status: 0 yes, 1 the cluster is degraded, 3 no answer.
     help="Longest wait for the answer.",
 )
 def alive(server: str, whole: bool, cluster: str | None, key: str | None, timeout: float) -> None:
-    """Ask one server, a replica or a storage unit, whether it is there."""
+    """Check whether one replica or storage unit responds."""
     try:
         address = parse_address(server)
     except UsageError as error:
@@ -75,7 +75,7 @@ def alive(server: str, whole: bool, cluster: str | None, key: str | None, timeou
     if not probe(address, timeout):
         raise CommandError(f"no server answers at {address}", Status.UNAVAILABLE)
     if whole and cluster:
-        # Loaded here: a probe that runs every few seconds is to cost little.
+        # Imported here to keep the plain probe cheap: it runs every few seconds.
         from .admin_client import with_any_key
         from .options import use_key
         from .runner import run
@@ -91,17 +91,17 @@ def alive(server: str, whole: bool, cluster: str | None, key: str | None, timeou
 
 
 def probe(server: Address, budget_s: float) -> bool:
-    """Tell whether a server answers a greeting within `budget_s`.
+    """Return True if a server replies to a handshake within `budget_s`.
 
     Raises:
-        OSError: Its name leads nowhere, or this machine has no way there.
+        OSError: The host name does not resolve, or there is no route to the host.
     """
     family, kind, protocol, _, socket_address = socket.getaddrinfo(*server, type=socket.SOCK_DGRAM)[
         0
     ]
     deadline = time.monotonic() + budget_s
     with socket.socket(family, kind, protocol) as connection:
-        # Only its answers are taken, and a port where nobody listens is told at once.
+        # A connected socket receives only from this server, and reports a closed port at once.
         connection.connect(socket_address)
         while (remaining_s := deadline - time.monotonic()) > 0:
             connection.settimeout(min(remaining_s, _RETRY_S))

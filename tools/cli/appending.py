@@ -1,4 +1,4 @@
-"""Appending the lines of a file or a pipe: as they come, in order, many at once."""
+"""Appending records from a file or pipe as they arrive, in order and pipelined."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from .failure import CommandError, Status, status_of
 from .splitting import Lines, Splitter
 
 CALLS_MAX = 8
-"""Calls under way: enough that the client always finds the next entry waiting."""
+"""Append calls in flight: enough that the client always has the next entry ready."""
 
 CHUNK_BYTES = 256 << 10
 PROGRESS_S = 0.1
@@ -32,7 +32,7 @@ PROGRESS_S = 0.1
 
 @dataclass(slots=True)
 class Totals:
-    """What is certainly in the log so far."""
+    """Totals of the records whose appends have been acknowledged."""
 
     records: int = 0
     bytes: int = 0
@@ -41,7 +41,7 @@ class Totals:
     seconds: float = 0.0
 
     def count(self, lines: Lines, positions: Sequence[Position]) -> None:
-        """Add the first `len(positions)` of `lines`, which stand at `positions`."""
+        """Count the first `len(positions)` of `lines`, which were appended at `positions`."""
         if not positions:
             return
         self.records += len(positions)
@@ -72,15 +72,15 @@ async def append_records(
 ) -> Totals:
     """Append each record that `splitter` finds in `source`, in order.
 
-    In a `stream`, what stands before the first `key_separator` is a record's key.
+    With a `stream`, the bytes before the first `key_separator` are the record key.
 
     Raises:
-        UsageError: what `compression` needs is missing.
-        CommandError: an append failed; its text says how many lines are certainly in the log.
+        UsageError: A library that `compression` needs is missing.
+        CommandError: An append failed. The message states how many records were acknowledged.
     """
     totals = Totals()
     started_at = time.monotonic()
-    # ordered: the log order of the lines is theirs also if a leader fails meanwhile.
+    # `ordered` keeps the input order in the log, even across a leader failure.
     async with corfu.connect(
         cluster, ordered=True, timeout=timeout_s, compression=compression
     ) as log:
@@ -102,7 +102,7 @@ async def append_records(
 
 
 def keyed_record(stream: corfu.Stream, key_separator: bytes | None, line: bytes) -> corfu.NewRecord:
-    """Return a line as a record of a stream; without `key_separator` in it, it has no key."""
+    """Convert a line to a stream record. A line without `key_separator` has no key."""
     if key_separator is None or key_separator not in line:
         return stream.record(line)
     key, _, data = line.partition(key_separator)
@@ -110,7 +110,7 @@ def keyed_record(stream: corfu.Stream, key_separator: bytes | None, line: bytes)
 
 
 def appended_text(totals: Totals) -> str:
-    """Say how much is certainly in the log."""
+    """Describe how many records were acknowledged, for error messages."""
     last = "" if totals.last is None else f", the last at {totals.last}"
     return f"{totals.records:,} records are certainly in the log{last}"
 
@@ -121,13 +121,13 @@ async def append_batches(
     totals: Totals,
     make_record: Callable[[bytes], corfu.NewRecord] | None = None,
 ) -> None:
-    """Append each batch by one call, several under way; `totals` counts what is in the log.
+    """Append each batch with one call, several in flight, and count the results in `totals`.
 
-    `make_record` turns a line into a record of a stream. What it or `batches` raises is raised after the
-    calls before it have ended.
+    `make` converts a line to a stream record. An error from `make` or `batches` is raised after the
+    earlier calls have finished.
 
     Raises:
-        CorfuError: what the first call that failed raised; those behind it were given up.
+        CorfuError: The error of the first failed call. Later calls were cancelled.
     """
     capacity = asyncio.Semaphore(CALLS_MAX)
     input_error: CommandError | None = None
@@ -147,13 +147,13 @@ async def append_batches(
             try:
                 async for lines in batches:
                     await capacity.acquire()
-                    # Tasks begin in the order they are made: calls reach the log in line order.
+                    # Tasks start in creation order, so the calls reach the log in line order.
                     calls.create_task(
                         append(lines, lines if make_record is None else [*map(make_record, lines)])
                     )
                     seen += len(lines)
             except UsageError as error:
-                # A line that is too long for anything is alone in its batch.
+                # An oversized line is always alone in its batch, so this is its number.
                 input_error = CommandError(f"line {seen + 1:,}: {error}", Status.USAGE)
             except CommandError as error:
                 input_error = error
@@ -164,7 +164,7 @@ async def append_batches(
 
 
 async def batches(source: BinaryIO, splitter: Splitter) -> AsyncIterator[Lines]:
-    """Yield the records of `source` in groups, as soon as they can be read."""
+    """Yield the records of `source` in batches, as soon as they can be read."""
     loop = asyncio.get_running_loop()
     queue: asyncio.Queue[Lines | CommandError | None] = asyncio.Queue()
     capacity = threading.Semaphore(CALLS_MAX)
@@ -173,7 +173,8 @@ async def batches(source: BinaryIO, splitter: Splitter) -> AsyncIterator[Lines]:
         capacity.acquire()
         loop.call_soon_threadsafe(queue.put_nowait, item)
 
-    # A daemon: a read of a terminal or pipe cannot be ended, and must not keep us from exiting.
+    # A daemon thread: a read from a terminal or pipe cannot be interrupted, and must not block
+    # exit.
     threading.Thread(target=_read_source, args=(source, splitter, enqueue), daemon=True).start()
     while (item := await queue.get()) is not None:
         capacity.release()
@@ -186,8 +187,8 @@ def _read_source(
     source: BinaryIO, splitter: Splitter, enqueue: Callable[[Lines | CommandError | None], None]
 ) -> None:
     try:
-        # Not by the file object: it holds its lock in a read, and Python aborts when it exits
-        # while this thread waits there.
+        # Bypass the file object: it holds its lock during a read, and Python aborts if it exits
+        # while this thread is blocked there.
         descriptor = source.fileno()
         chunks = iter(lambda: read_blocking(descriptor, CHUNK_BYTES), b"")
         for lines in splitter(chunks):
@@ -203,14 +204,14 @@ def _read_source(
 
 @contextmanager
 def _terminal_hint() -> Iterator[None]:
-    """Tell who types the lines what becomes of them; nothing is drawn over them."""
+    """Print a hint for interactive input. No progress display is drawn over the typing."""
     click.echo("each line you type is appended; Ctrl-D ends", err=True)
     yield
 
 
 @contextmanager
 def _progress(totals: Totals, started_at: float) -> Iterator[None]:
-    """Show on stderr how far we are, if a person is looking."""
+    """Show progress on stderr if it is a terminal."""
     if not sys.stderr.isatty():
         yield
         return

@@ -17,10 +17,10 @@ PlaceArgument = Offset | Position
 
 
 def parse_place(text: str) -> PlaceArgument:
-    """Return the offset, or the position, that a text names.
+    """Parse an offset (`17`) or a position (`17.3`).
 
     Raises:
-        ValueError: It names none: anything but decimal digits is refused.
+        ValueError: The text is neither. Only decimal digits are accepted.
     """
     found = re.fullmatch(r"([0-9]{1,19})(?:\.([0-9]{1,9}))?", text)
     if found is None or int(found[1]) >= OFFSET_MAX:
@@ -30,14 +30,14 @@ def parse_place(text: str) -> PlaceArgument:
 
 
 class PlaceType(click.ParamType[PlaceArgument]):
-    """An offset, or a position `offset.index`."""
+    """Parameter type for an offset, or a position `offset.index`."""
 
     name = "place"
 
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> PlaceArgument:
-        """Parse what the user typed."""
+        """Parse the argument."""
         try:
             return parse_place(str(value))
         except ValueError as error:
@@ -48,10 +48,10 @@ _UNIT_S = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 
 
 def parse_time(text: str) -> float:
-    """Return the moment that a text names, in seconds since 1970.
+    """Parse an ISO 8601 or relative time into Unix seconds. The default zone is local time.
 
     Raises:
-        ValueError: It names none. Without a zone it means this machine's.
+        ValueError: The text is not a time.
     """
     ago = re.fullmatch(r"-([0-9]{1,9}(?:\.[0-9]{1,6})?)([smhd])", text)
     if ago is not None:
@@ -65,14 +65,14 @@ def parse_time(text: str) -> float:
 
 
 class TimeType(click.ParamType[float]):
-    """A moment in ISO 8601, or how long ago it was (-5m); seconds since 1970."""
+    """Parameter type for an ISO 8601 or relative time (-5m), converted to Unix seconds."""
 
     name = "time"
 
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> float:
-        """Parse what the user typed."""
+        """Parse the argument."""
         try:
             return parse_time(str(value))
         except ValueError as error:
@@ -80,14 +80,14 @@ class TimeType(click.ParamType[float]):
 
 
 class OffsetType(click.ParamType[Offset]):
-    """An offset."""
+    """Parameter type for an offset."""
 
     name = "offset"
 
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> Offset:
-        """Parse what the user typed; anything but decimal digits is refused."""
+        """Parse the argument. Only decimal digits are accepted."""
         if re.fullmatch(r"[0-9]{1,19}", str(value)) is None or int(str(value)) >= OFFSET_MAX:
             self.fail(f"{value!r} is no offset (0, 1, 2 ...)", param, ctx)
         return Offset(int(str(value)))
@@ -97,10 +97,10 @@ OFFSET = OffsetType()
 
 
 class OffsetCommand(click.Command):
-    """A command on an offset: a negative one is a wrong offset, not an unknown option."""
+    """A command that reports a negative number as an invalid offset, not an unknown option."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Refuse what looks like a negative number and is not the value of an option."""
+        """Reject a negative number that is not the value of an option."""
         for before, argument in zip(["", *args], args, strict=False):
             if re.fullmatch(r"-[0-9]+", argument) and not before.startswith("-"):
                 OFFSET.convert(argument, None, ctx)
@@ -108,7 +108,7 @@ class OffsetCommand(click.Command):
 
 
 class InputFile(click.File):
-    """A file to read; that it cannot be opened is no mistake in the command line."""
+    """Parameter type for an input file. An unreadable file is a local failure, not misuse."""
 
     def fail(
         self,
@@ -116,5 +116,5 @@ class InputFile(click.File):
         param: click.Parameter | None = None,
         ctx: click.Context | None = None,
     ) -> NoReturn:
-        """Report what `open` said."""
+        """Raise the error of `open` as a CommandError."""
         raise CommandError(f"cannot read {message}", Status.LOCAL)

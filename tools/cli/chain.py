@@ -1,4 +1,4 @@
-"""`corfu chain`: looking at chains, making one more, and giving one up whose disks are gone."""
+"""`corfu chain`: list, compare, add and abandon chains."""
 
 from __future__ import annotations
 
@@ -53,12 +53,12 @@ Examples:
 """
 )
 def chain() -> None:
-    """Look at the chains, add one, or give one up whose disks are gone."""
+    """Inspect chains, add a chain, or abandon one whose disks are lost."""
 
 
 @dataclass(frozen=True, slots=True)
 class ChainUnit:
-    """A unit in its chain, and how many of the chain's newest offsets it lacks."""
+    """A unit of a chain, and the number of the chain's newest offsets that it lacks."""
 
     status: UnitStatus
     state: str
@@ -78,11 +78,11 @@ def chain_units(status: StatusIs, number: int) -> tuple[ChainUnit, ...]:
 
 
 Rebuilds = list[tuple[RebuildStatus, float | None]]
-"""Each with the seconds that it takes still; None: it does not get on."""
+"""Rebuilds with their estimated seconds remaining; None if a rebuild made no progress."""
 
 
 def rebuilds_of(before: StatusIs, after: StatusIs, elapsed_s: float) -> Rebuilds:
-    """Return what is being copied, by two looks at a cluster."""
+    """Return the rebuilds in progress, with time estimates from two status replies."""
     older = {(each.unit, each.start, each.end): each.reached for each in before.rebuilds}
     found: Rebuilds = []
     for each in after.rebuilds:
@@ -107,7 +107,7 @@ few while entries are on their way. `corfu layout show` has the chains of older 
 @timeout_option
 @output_option
 def ls(cluster: str, timeout: float, output: str) -> None:
-    """List the chains that take appends, head to tail."""
+    """List the chains that accept appends, head to tail."""
     status = run(ask_health(cluster, min(timeout, STATUS_TIMEOUT_S))).best
     chains = status.layout.open_segment.chains
     rows = [chain_units(status, number) for number in range(len(chains))]
@@ -165,7 +165,7 @@ While a unit is being rebuilt this takes a second longer, to say how long that w
 @timeout_option
 @output_option
 def show(number: int, cluster: str, timeout: float, output: str) -> None:
-    """Show chain N unit by unit: how far each is, its disk, and what is copied to it."""
+    """Show each unit of chain N: its progress, free disk space and rebuilds."""
     status, rebuilds = run(_status_with_rebuilds(cluster, min(timeout, STATUS_TIMEOUT_S)))
     chains = status.layout.open_segment.chains
     if number >= len(chains):
@@ -200,7 +200,7 @@ def show(number: int, cluster: str, timeout: float, output: str) -> None:
 
 
 def rebuild_text(rebuild: RebuildStatus, left: float | None) -> str:
-    """Say how far a rebuild is."""
+    """Describe the progress of a rebuild."""
     done = percent(rebuild.reached - rebuild.start, rebuild.end - rebuild.start)
     span = offsets_text(rebuild.start, rebuild.end)
     if rebuild.reached >= rebuild.end:
@@ -213,7 +213,7 @@ def rebuild_text(rebuild: RebuildStatus, left: float | None) -> str:
 
 
 async def _status_with_rebuilds(cluster: str, budget_s: float) -> tuple[StatusIs, Rebuilds]:
-    """Return how things stand, and each rebuild with the time that it takes still."""
+    """Return the status and the rebuilds. Polls twice if a rebuild needs a time estimate."""
     async with connect_admin(parse_addresses(cluster)) as client:
         before = (await client.health(cluster, budget_s)).best
         if not before.rebuilds:
@@ -253,7 +253,7 @@ def check(
     timeout: float,
     output: str,
 ) -> None:
-    """Compare what the units of each chain (or of chain N) hold, offset by offset."""
+    """Compare the units of each chain, or of chain N, offset by offset."""
     budget_s = min(timeout, STATUS_TIMEOUT_S)
     span, found, silent = run(_check(cluster, budget_s, number, start, end))
     if output == "json":
@@ -320,10 +320,9 @@ def add(
     no_wait: bool,
     output: str,
 ) -> None:
-    """Spread new entries over one more chain, made of these spares.
+    """Add a chain of spare units and stripe new entries over it too.
 
-    Entries that are there stay where they are. The first unit named becomes the head, the last one
-    answers reads.
+    Existing entries are not moved. The first unit becomes the head, and the last one serves reads.
     """
     options = GoalOptions(cluster, timeout, dry_run, undo, no_wait, output)
     wanted = len(units) if force or undo else wanted_replicas(options)
@@ -358,11 +357,12 @@ def abandon(
     no_wait: bool,
     output: str,
 ) -> None:
-    """Give up what these units alone held: their disks are gone.
+    """Abandon the data that only these units stored, because their disks are lost.
 
-    For a chain of which no unit will ever come back. Its entries read as LOST from then on, and
-    the log goes on over the other chains, or over spares. You vouch that the units are off: one
-    that still serves a client would not know that it is given up. They come back only formatted.
+    Use this when no unit of a chain will ever return. Its entries then read as LOST, and the log
+    continues on the other chains or on spares. Make sure that the units are off: one that still
+    serves a client would not learn that it was abandoned. They must be formatted before they
+    rejoin.
     """
     ids = " ".join(map(str, units))
 

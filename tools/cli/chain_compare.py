@@ -17,7 +17,7 @@ from .hole_search import inspect
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """An offset that the units of its chain do not hold alike, and what each says."""
+    """An offset at which the units of a chain disagree, with the value at each unit."""
 
     offset: Offset
     chain: int
@@ -30,9 +30,9 @@ def differences(
     by_unit: Mapping[UnitId, Mapping[Offset, InspectedOffset]],
     number: int = 0,
 ) -> list[Difference]:
-    """Compare what units hold at closed offsets, where each holds a value for ever.
+    """Compare the values of units at closed offsets, which can no longer change.
 
-    One that has trimmed an offset differs from nobody.
+    A unit that has trimmed an offset does not count as different.
     """
     found: list[Difference] = []
     for place in offsets:
@@ -59,7 +59,7 @@ async def compare(
     number: int | None,
     on_block: Callable[[int], None],
 ) -> tuple[list[Difference], set[UnitId]]:
-    """Return what units hold differently in a range below closed_until, and who is silent."""
+    """Return the differences in a range below `closed_until`, and the unresponsive units."""
     found: list[Difference] = []
     silent: set[UnitId] = set()
     at = span.start

@@ -18,7 +18,7 @@ Command = TypeVar("Command", bound=Callable[..., object])
 
 
 class DictionaryFile(click.ParamType[bytes]):
-    """A file that holds a dictionary; that it cannot be read is no mistake in the command line."""
+    """A zstd dictionary file. An unreadable file is a local failure, not a usage error."""
 
     name = "file"
 
@@ -55,9 +55,9 @@ def compression_options(command: Command) -> Command:
 def compression_of_options(
     codec: str, level: int | None, dictionaries: tuple[bytes, ...]
 ) -> Compression:
-    """Return what those options mean."""
+    """Return the compression settings for the values of the options."""
     try:
-        # The choice was checked by its option.
+        # Click has already validated the codec name.
         return Compression(
             None if codec == "none" else cast("CodecName", codec), level, None, dictionaries
         )

@@ -1,4 +1,4 @@
-"""`corfu debug bundle`: one archive for a bug report."""
+"""`corfu debug bundle`: collect diagnostics into one archive for a bug report."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ _COMMANDS = {
     "holes.json": ("holes", "-n", "1000", "-o", "json"),
     "top.txt": ("top", "-n", "3"),
 }
-"""What the bundle holds: what these print. None of them prints records."""
+"""File name in the bundle, and the command whose output it holds. None prints records."""
 
 _COMMAND_S = 30.0
 _LOG_BYTES = 4 << 20
 _KEY_TEXT = re.compile(TEXT_PREFIX.encode() + rb"[a-z0-9-]+")
-"""No server logs one; but --log may name any file."""
+"""Matches keys for redaction. Servers never log keys, but `--log` may name any file."""
 
 Parts = dict[str, bytes]
 
@@ -48,7 +48,7 @@ Example:
 """
 )
 def debug() -> None:
-    """Gather what a bug report needs."""
+    """Collect diagnostics for a bug report."""
 
 
 @debug.command(
@@ -82,7 +82,7 @@ or keys in it, but addresses. While nothing answers it is made, too, and says so
 @json_option
 @cluster_option
 def bundle(output: Path | None, logs: tuple[Path, ...], as_json: bool, cluster: str) -> None:
-    """Write one archive that says how a cluster is, without anybody's records."""
+    """Write an archive that describes the state of a cluster and contains no records."""
     target = output or Path(f"corfu-bundle-{time.strftime('%Y%m%dT%H%M%S')}.tar.gz")
     parts = {"about.json": json.dumps(_versions(), indent=2).encode()}
     for number, log in enumerate(logs):
@@ -101,7 +101,7 @@ def bundle(output: Path | None, logs: tuple[Path, ...], as_json: bool, cluster: 
 
 
 def _versions() -> dict[str, object]:
-    """Return the versions of all that runs here."""
+    """Return the versions of Python, the system and the libraries on this machine."""
     libraries = (
         "corfu-log",
         "asyncio-dgram",
@@ -131,7 +131,7 @@ def _log_tail(log: Path) -> bytes:
 
 
 async def _command_outputs(cluster: str) -> Parts:
-    """Return what each command says, and with which status it ends."""
+    """Return each command's output, and its stderr and exit status if it reported an error."""
     answers = await asyncio.gather(
         *(_run_command(command, cluster) for command in _COMMANDS.values())
     )

@@ -1,4 +1,4 @@
-"""`corfu deploy`: a cluster on several machines, from one file that describes it."""
+"""`corfu deploy`: generate the files for a multi-machine cluster from one description."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from .options import json_option, key_option, output_option
 
 
 def _as_json(plan: ClusterPlan, placement: Placement, folder: Path | None) -> dict[str, object]:
-    """Return the same for programs; `folder`: where it was written, None if it was not."""
+    """Return the placement as JSON values. `folder` is None if nothing was written."""
     return {
         "cluster": placement.cluster,
         "folder": None if folder is None else str(folder),
@@ -42,7 +42,7 @@ Example:
 """
 )
 def deploy() -> None:
-    """Set up a cluster on machines of your own."""
+    """Set up a cluster on your own machines."""
 
 
 PLATFORMS = ("systemd", "compose", "kubernetes")
@@ -102,7 +102,7 @@ And for Kubernetes, which takes of the machines only how many there are:
 @click.option("--dry-run", is_flag=True, help="Only say where everything would be.")
 @json_option
 def init(file: Path, how: str, output: Path | None, dry_run: bool, as_json: bool) -> None:
-    """Check the description of a cluster, and write what each machine needs."""
+    """Validate a cluster description and write the files that each machine needs."""
     folder = output or file.with_suffix("")
     try:
         plan = parse_plan(file.read_text())
@@ -184,7 +184,7 @@ bootstrap does not list become spares, and so do all whose disk is empty once th
 @key_option
 @output_option
 def format_(bootstrap: Path, server: str, folder: Path, require_keys: bool, output: str) -> None:
-    """Format the folder of one server of a bootstrap, unless it is formatted."""
+    """Format the data folder of one server from a bootstrap, unless already formatted."""
     found = format_server(
         decode_bootstrap(bootstrap.read_text()), server, folder, required=require_keys
     )

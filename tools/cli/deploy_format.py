@@ -26,12 +26,12 @@ _ASK_S = 2.0
 
 @dataclass(frozen=True, slots=True)
 class FormatResult:
-    """What was done to the folder of a server.
+    """Result of `format_server`.
 
     Attributes:
-        done: False: it was formatted already.
-        spare: Whether it is a unit that no chain has yet; None: it is a replica, or was there.
-        text: The same for people.
+        done: False if the folder was already formatted.
+        spare: Whether the unit is a spare; None for a replica or an already formatted folder.
+        text: The result as a message for the user.
     """
 
     done: bool
@@ -42,16 +42,17 @@ class FormatResult:
 def format_server(
     bootstrap: Bootstrap, server: str, folder: Path, *, required: bool = False
 ) -> FormatResult:
-    """Format the folder of `sequencer-N` or `storage-N`, unless it is; return what was done.
+    """Format the folder of `sequencer-N` or `storage-N`, unless it is already formatted.
 
-    A unit of the bootstrap gets the incarnation that stands there: so nobody has to tell the
-    replicas. That is for its first disk. Where the cluster has begun, an empty disk is another one,
-    and the unit a spare. If no replica answers, and it was, nothing is lost either: the replicas
-    know for which epoch the unit was sealed (rule `old-folder-not-sealed`).
+    On its first disk, a unit listed in the bootstrap gets the incarnation given there, so the
+    replicas already know it. Once the cluster has started, an empty disk is a replacement, and the
+    unit becomes a spare. If the cluster has started but no replica responds, the unit reuses its
+    first incarnation. That loses nothing, because the replicas know the epoch for which the unit
+    was sealed (rule `old-folder-not-sealed`).
 
     Raises:
         CommandError: The folder is in use, or the bootstrap lists no such replica.
-        OSError: It cannot be written.
+        OSError: The folder cannot be written.
     """
     found = _SERVER.fullmatch(server)
     if found is None:
@@ -61,7 +62,7 @@ def format_server(
         text = f"{folder} is formatted already: nothing was done"
         return FormatResult(done=False, spare=None, text=text)
     if folder.exists():
-        # What a format that was cut short left: the identity comes last, so nobody started it.
+        # Left by an interrupted format. The identity is written last, so no server has used it.
         shutil.rmtree(folder)
     in_use = CommandError(f"{folder} is in use by another process", Status.LOCAL)
     if role == "sequencer":
@@ -102,7 +103,7 @@ def _first_incarnation(bootstrap: Bootstrap, id_: UnitId) -> Incarnation | None:
 
 
 def _cluster_has_started(bootstrap: Bootstrap) -> bool:
-    """Tell whether a replica knows of an epoch: all units of the bootstrap had a folder then."""
+    """Return True if a replica reports an epoch. Every bootstrap unit had a folder by then."""
     replicas = tuple(each.address for each in bootstrap.replicas)
     answers = run(with_any_key(replicas, lambda client: client.statuses(replicas, _ASK_S)))
     return any(

@@ -24,7 +24,7 @@ _NAME = re.compile(r"[a-z]([a-z0-9-]{0,38}[a-z0-9])?")
 
 @dataclass(frozen=True, slots=True)
 class _StatefulSet:
-    """Pods that follow each other in number: the replicas, a chain, or the spares."""
+    """Pods with consecutive ids: the replicas, one chain, or the spares."""
 
     name: str
     role: str
@@ -33,12 +33,12 @@ class _StatefulSet:
 
 
 def pods(plan: ClusterPlan, name: str) -> Placement:
-    """Return the servers of the cluster `name` as pods.
+    """Return the placement of the servers of cluster `name` as pods.
 
-    Of the machines in the file only their numbers count: Kubernetes finds nodes by itself.
+    Only the server counts in the description are used, because Kubernetes chooses the nodes.
 
     Raises:
-        UsageError: It is no name for Kubernetes.
+        UsageError: `name` is not a valid Kubernetes name.
     """
     if not _NAME.fullmatch(name):
         raise UsageError(f"{name!r} is no name for Kubernetes (a-z, 0-9 and -, up to 40): give -o")
@@ -54,10 +54,10 @@ def pods(plan: ClusterPlan, name: str) -> Placement:
 
 
 def write_for_kubernetes(plan: ClusterPlan, placement: Placement, folder: Path) -> None:
-    """Write the manifests of the cluster that is called as the folder.
+    """Write the manifests into `folder`, whose name is also the name of the cluster.
 
     Raises:
-        OSError: It is there already, or cannot be written.
+        OSError: `folder` already exists or cannot be written.
     """
     folder.mkdir(parents=True)
     key = write_first_keys(folder) if plan.keys else None
@@ -104,14 +104,14 @@ def _stateful_sets(plan: ClusterPlan, name: str) -> Iterator[_StatefulSet]:
 
 
 def _domain(plan: ClusterPlan, name: str) -> str:
-    """Return where pods have their names; clients in other namespaces find them there, too."""
+    """Return the DNS domain of the pods, which also resolves from other namespaces."""
     return f"{name}.{plan.kubernetes.namespace}.svc"
 
 
 def _template_values(
     plan: ClusterPlan, placement: Placement, group: _StatefulSet, domain: str
 ) -> dict[str, object]:
-    """Return what differs between the StatefulSets."""
+    """Return the template values that differ between StatefulSets."""
     is_unit = group.role == "storage"
     port = _PORTS[group.role]
     command = [f"corfu-{group.role}", "start", "/data/server", "--listen", f"0.0.0.0:{port}"]
@@ -127,7 +127,7 @@ def _template_values(
         "first": group.ids.start,
         "port": port,
         "command": _yaml_list(command, 12),
-        # Nobody loses a copy by two spares on one node.
+        # Spares store no data, so they may share a node.
         "apart": ""
         if plan.together or group.name.endswith("-spare")
         else _anti_affinity(group.name),

@@ -21,7 +21,7 @@ _FILES = resources.files("corfu.deploy")
 
 
 class _Server(NamedTuple):
-    """One process: `options` are those of its `start`."""
+    """One server process. `options` are the options of its `start` command."""
 
     role: str
     name: str
@@ -30,15 +30,15 @@ class _Server(NamedTuple):
 
     @property
     def local(self) -> Address:
-        """Where the machine itself finds it."""
+        """The address at which its own machine reaches the server."""
         return Address("127.0.0.1", self.address.port) if is_name(self.address) else self.address
 
 
 def write_for_systemd(plan: ClusterPlan, placement: Placement, folder: Path) -> None:
-    """Make a folder for each machine: formatted data, options, services, and what installs them.
+    """Write a folder per machine: formatted data, options, systemd units and an install script.
 
     Raises:
-        OSError: It is there already, or cannot be written.
+        OSError: `folder` already exists or cannot be written.
     """
     _format(plan, placement, folder)
     for server in _servers(plan, placement):
@@ -53,17 +53,17 @@ def write_for_systemd(plan: ClusterPlan, placement: Placement, folder: Path) -> 
 
 
 def write_for_compose(plan: ClusterPlan, placement: Placement, folder: Path) -> None:
-    """Make a folder for each machine: formatted data, and a compose file that runs it.
+    """Write a folder per machine: formatted data and a Compose file.
 
     Raises:
-        OSError: It is there already, or cannot be written.
+        OSError: `folder` already exists or cannot be written.
     """
     _format(plan, placement, folder)
     values = {"image": plan.image, "cluster": placement.cluster}
     for host in {server.address.host for server in _servers(plan, placement)}:
         text = template("compose/machine").substitute(values)
         (folder / host / "compose.yaml").write_text(text)
-        # Compose knows no secret that may be missing.
+        # Compose has no optional secrets, so the file must exist even without keys.
         (folder / host / CLUSTER_KEY_FILE).touch(0o600)
         _copy(_FILES / "sysctl.d" / "60-corfu.conf", folder / host)
     for server in _servers(plan, placement):
@@ -85,7 +85,7 @@ def _copy(source: Traversable, folder: Path) -> None:
 
 
 def _format(plan: ClusterPlan, placement: Placement, folder: Path) -> None:
-    """Format all data, each folder where its machine's part will be."""
+    """Format all data folders and move each into the folder of its machine."""
     folder.mkdir(parents=True)
     formatted = folder / ".formatted"
     formatted.mkdir()
@@ -117,7 +117,7 @@ def _servers(plan: ClusterPlan, placement: Placement) -> Iterator[_Server]:
     ):
         for id_, address in places.items():
             address_options: tuple[str, ...] = ("--listen", str(address))
-            # A name may come to lead elsewhere: then the server listens there, too.
+            # A host name may later resolve to another address, so listen on all of them.
             if is_name(address):
                 address_options = (
                     "--listen",

@@ -22,14 +22,14 @@ _UNITS_MAX = 100
 
 
 class Machine(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What one machine is to run."""
+    """The servers to run on one machine."""
 
     replica: bool = False
     units: int = 0
 
 
 class Kubernetes(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What only Kubernetes has to know. `disk`: of each unit, as Kubernetes writes it."""
+    """Kubernetes settings. `disk` is the volume size per unit, as a Kubernetes quantity."""
 
     namespace: str = "default"
     disk: str = "100Gi"
@@ -37,10 +37,12 @@ class Kubernetes(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class ClusterPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What the file says.
+    """Contents of the cluster description file.
 
-    `together`: units of one chain may share a machine. `image`: what containers are made of.
-    `keys`: whether the cluster requires them; None: no, but nobody has decided that.
+    Attributes:
+        together: Whether units of one chain may share a machine.
+        image: The container image.
+        keys: Whether the cluster requires keys. None means no, and causes a warning.
     """
 
     machines: dict[str, Machine]
@@ -56,7 +58,7 @@ class ClusterPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """Which process is where, by its id, and the units of each chain, head first."""
+    """Address of each server by id, and the units of each chain, head first."""
 
     replicas: Mapping[int, Address]
     units: Mapping[int, Address]
@@ -64,21 +66,21 @@ class Placement:
 
     @property
     def cluster(self) -> str:
-        """What clients connect to."""
+        """The cluster string that clients connect to."""
         return ",".join(str(each) for each in self.replicas.values())
 
     @property
     def spares(self) -> tuple[int, ...]:
-        """The units that no chain needs."""
+        """The units that are in no chain."""
         used = {id_ for chain in self.chains for id_ in chain}
         return tuple(id_ for id_ in self.units if id_ not in used)
 
 
 def parse_plan(text: str) -> ClusterPlan:
-    """Read a description.
+    """Parse and validate a cluster description.
 
     Raises:
-        UsageError: It is none; the text names the place.
+        UsageError: The description is invalid. The message says where.
     """
     try:
         plan = msgspec.convert(tomllib.loads(text), ClusterPlan)
@@ -96,12 +98,13 @@ def parse_plan(text: str) -> ClusterPlan:
 
 
 def place(plan: ClusterPlan) -> Placement:
-    """Give every process an id and an address, and every chain its units.
+    """Assign an id and an address to every server, and units to every chain.
 
-    A chain takes its units from the machines that have most of them left, each from another one.
+    Each unit of a chain comes from a different machine, preferring those with the most unassigned
+    units.
 
     Raises:
-        UsageError: There are too few machines, or units.
+        UsageError: There are too few machines or units.
     """
     hosts = [host for host, machine in plan.machines.items() if machine.replica]
     if len(hosts) not in (1, 3, 5):
@@ -129,7 +132,7 @@ def place(plan: ClusterPlan) -> Placement:
                     f"a chain of {plan.copies} units needs as many machines with units left: else "
                     "one that fails takes several copies (together = true allows that)"
                 )
-            # A head has more to send than the others.
+            # Spread the heads over machines: a head sends more than the other units.
             best = _best_unit(others or left, left, Counter() if chain else heads)
             chain.append(best)
             del left[best]
@@ -141,13 +144,13 @@ def place(plan: ClusterPlan) -> Placement:
 def _best_unit(
     choice: Mapping[int, Address], left: Mapping[int, Address], heads: Counter[str]
 ) -> int:
-    """Return the unit of the machine with the fewest heads, then with the most units left."""
+    """Return a unit on the machine with the fewest heads, then the most unassigned units."""
     free = Counter(address.host for address in left.values())
     return min(choice, key=lambda id_: (heads[choice[id_].host], -free[choice[id_].host], id_))
 
 
 def placement_lines(placement: Placement) -> list[str]:
-    """Say what each machine runs, and which units make which chain."""
+    """Return text lines that list the servers of each machine and the units of each chain."""
     servers: dict[str, list[str]] = {}
     for role, places in (("replica", placement.replicas), ("unit", placement.units)):
         for id_, address in places.items():

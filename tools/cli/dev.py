@@ -1,4 +1,4 @@
-"""`corfu dev`: a whole cluster as local processes, for as long as the command runs."""
+"""`corfu dev`: run a whole cluster as local processes until the command exits."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ DEFAULT_FOLDER = Path("corfu-dev")
 KAFKA_PORT = 9092
 KAFKA_VARIABLE = "KAFKA_BOOTSTRAP_SERVERS"
 COMMAND_INTERRUPT_S = 3.0
-"""Ctrl-C reaches the command from the terminal too: it has this long to end by itself."""
+"""Time for COMMAND to exit by itself after Ctrl-C, which it also gets from the terminal."""
 COMMAND_TERMINATE_S = 5.0
 
 EPILOG = """\
@@ -124,7 +124,7 @@ def dev(
     output: str,
     command: tuple[str, ...],
 ) -> None:
-    """Run a cluster on this machine, until Ctrl-C or COMMAND's end."""
+    """Run a cluster on this machine until Ctrl-C, or until COMMAND exits."""
     requested: dict[str, object] = {
         "base_port": base_port,
         "sequencers": sequencers,
@@ -160,7 +160,7 @@ def _given(requested: dict[str, object]) -> dict[str, object]:
 
 
 def _shape(folder: Path, known: Shape | None, given: dict[str, object]) -> Shape:
-    """Return the shape to run with: what is there decides, and what was asked for must fit."""
+    """Return the cluster shape. An existing folder's shape wins, and the options must match it."""
     if known is None:
         return Shape(**given)  # type: ignore[arg-type]
     if "keys" in given and not known.keys:
@@ -180,13 +180,13 @@ def _shape(folder: Path, known: Shape | None, given: dict[str, object]) -> Shape
 
 
 async def _run(cluster: LocalCluster, command: tuple[str, ...], *, as_json: bool) -> int:
-    """Run the cluster until a signal comes or `command` ends; returns the exit status."""
+    """Run the cluster until a signal arrives or `command` exits. Return the exit status."""
     stopped: asyncio.Future[int] = asyncio.get_running_loop().create_future()
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, _stop_once, stopped, number)
     work = asyncio.create_task(_serve(cluster, command, stopped, as_json=as_json))
     try:
-        # While it starts a signal just ends it; from then on `_serve` looks at `stopped` itself.
+        # A signal during startup cancels the startup. After that, `_serve` checks `stopped`.
         return await work
     finally:
         for process in await cluster.stop():
@@ -226,7 +226,7 @@ async def _start_and_run(
         await asyncio.wait({starting})
         return 128 + stopped.result() if command else 0
     starting.result()
-    # A command's own output must stay alone on stdout.
+    # With a COMMAND, stdout is reserved for that command's output.
     if as_json:
         description = {"folder": str(cluster.folder), **cluster.description()}
         click.echo(json.dumps(description), err=bool(command))
@@ -263,7 +263,7 @@ def _announce(cluster: LocalCluster, *, quiet: bool) -> None:
 
 
 async def _watch(cluster: LocalCluster) -> None:
-    """Report each process that ends by itself; nothing is restarted."""
+    """Report each process that exits unexpectedly. Nothing is restarted."""
     ended = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGCHLD, ended.set)
     while True:
@@ -282,13 +282,13 @@ async def _watch(cluster: LocalCluster) -> None:
 async def _run_command(
     cluster: LocalCluster, command: tuple[str, ...], stopped: asyncio.Future[int]
 ) -> int:
-    """Run the command to its end, or until we are told to stop; returns its exit status."""
+    """Run the command until it exits or a stop signal arrives. Return its exit status."""
     kafka = {KAFKA_VARIABLE: cluster.kafka} if cluster.kafka else {}
     try:
         popen = _spawn(command, _environment(cluster.cluster) | kafka)
     except OSError as error:
         raise CommandError(f"cannot run {command[0]}: {error.strerror}", Status.USAGE) from error
-    # In a thread, for the system tells only who waits for it that a process has ended.
+    # Wait in a thread, because the wait for a child process blocks.
     exited = asyncio.create_task(asyncio.to_thread(popen.wait))
     try:
         await asyncio.wait({exited, stopped}, return_when=asyncio.FIRST_COMPLETED)
@@ -305,7 +305,7 @@ async def _run_command(
 
 
 def _environment(cluster: str) -> dict[str, str]:
-    """Return where a command finds the cluster, and `corfu`, if it is in no folder of PATH."""
+    """Return the command's environment: CORFU_CLUSTER, and a PATH that includes `corfu`."""
     path = os.pathsep.join((os.environ.get("PATH", os.defpath), sysconfig.get_path("scripts")))
     return {**os.environ, "CORFU_CLUSTER": cluster, "PATH": path}
 

@@ -1,4 +1,4 @@
-"""The commands on dictionaries: train one on records, tell which one a file holds."""
+"""`corfu dict`: train a zstd dictionary on records, and identify dictionary files."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ from .tables import counted, plain_table, table_console
 
 RECORDS_MAX = 20_000
 SAMPLE_BYTES_MAX = 64 << 20
-"""All records that are trained on or tried are in memory at once."""
+"""Limit on the sample, which is held in memory all at once."""
 
 DICTIONARY_BYTES_MIN = 256
-"""zstd makes none smaller."""
+"""The smallest dictionary that zstd can train."""
 
 
 @click.group(
@@ -57,7 +57,7 @@ file: entries that were compressed with it cannot be read without it.
 """,
 )
 def dictionary_group() -> None:
-    """Train zstd dictionaries, for logs of small records."""
+    """Train zstd dictionaries for logs of small records."""
 
 
 @dictionary_group.command(
@@ -141,7 +141,7 @@ def train_command(
     timeout: float,
     as_json: bool,
 ) -> None:
-    """Train a zstd dictionary on the records of a log, or the lines of a file."""
+    """Train a zstd dictionary on the records of a log or the lines of a file."""
     if source is not None and (start is not None or end is not None):
         raise click.UsageError("--from and --to are places of a log: leave out --input")
     if target is not None and target.exists():
@@ -188,7 +188,7 @@ async def _read(
 ) -> list[bytes]:
     async with corfu.connect(cluster, timeout=timeout_s, dictionary=dictionaries) as log:
         place = corfu.EARLIEST if start is None else start
-        # One lost entry more or less makes no other dictionary.
+        # A lost entry makes no real difference to the dictionary.
         return await _first(log.scan_batches(place, end, on_lost="skip"), count)
 
 
@@ -206,7 +206,7 @@ async def _first(batches: AsyncGenerator[Iterable[corfu.Record], None], count: i
 
 
 def _write(target: Path, dictionary: bytes) -> None:
-    """Write a new file, durably: whoever compresses with it from now on must find it again."""
+    """Write a new file and sync it: entries compressed with it are unreadable without it."""
     try:
         with target.open("xb") as file:
             file.write(dictionary)
@@ -271,7 +271,7 @@ Example:
 @click.argument("files", type=InputFile("rb"), nargs=-1, required=True, metavar="FILE...")
 @output_option
 def show_command(files: tuple[BinaryIO, ...], output: str) -> None:
-    """Print the id of each dictionary: what entries, and errors, name it by."""
+    """Print the id of each dictionary, as it appears in entries and error messages."""
     found = []
     for file in files:
         data = file.read(DICTIONARY_BYTES_MAX + 1)

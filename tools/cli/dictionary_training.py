@@ -17,19 +17,22 @@ from corfu.errors import UsageError
 from .failure import CommandError, Status
 
 HELD_OUT = 5
-"""One record in so many is not trained on but tried: the last ones, as a dictionary is only ever
-used for what comes after it was trained."""
+"""One record in this many is held out for evaluation.
+
+The last records are held out, because a dictionary is only used for records written after its
+training.
+"""
 
 RECORDS_MIN = 50
-"""With fewer records there is nothing to be said about others."""
+"""Fewest records from which the result says anything about other records."""
 
 ENTRY_BYTES = (0, 4_000, 60_000)
-"""Sizes of the entries that are tried; 0: a record each. 60,000 is what a busy client packs."""
+"""Entry sizes to evaluate. 0 means one record per entry; a busy client packs 60,000 bytes."""
 
 
 @dataclass(frozen=True, slots=True)
 class CompressionSizes:
-    """What records take in entries of one size: all figures are bytes per record, head included."""
+    """Bytes per record, including the entry header, for entries of one size."""
 
     entry_bytes: int
     plain: float
@@ -39,7 +42,7 @@ class CompressionSizes:
 
 @dataclass(frozen=True, slots=True)
 class TrainedDictionary:
-    """A dictionary, and what it does for records that it has not seen."""
+    """A trained dictionary, and its compression of the held-out records."""
 
     dictionary: bytes
     records: int
@@ -49,17 +52,17 @@ class TrainedDictionary:
 
     @property
     def id(self) -> int:
-        """The id by which entries name it."""
+        """The id by which entries refer to the dictionary."""
         return dictionary_id(self.dictionary)
 
 
 def train(records: Sequence[bytes], dictionary_bytes: int, level: int) -> TrainedDictionary:
-    """Train on the first records and try the dictionary on the others.
+    """Train a dictionary on the first records and evaluate it on the rest.
 
     Args:
-        records: In the order in which they were appended.
-        dictionary_bytes: Most bytes that the dictionary may have.
-        level: Of zstd, for training and trying.
+        records: The records, in append order.
+        dictionary_bytes: Maximum size of the dictionary.
+        level: The zstd level for training and evaluation.
 
     Raises:
         CommandError: There are too few records, or they have too little in common.
@@ -116,7 +119,7 @@ def _measure(
 
 
 def entries_of(records: Sequence[bytes], entry_bytes: int) -> list[list[bytes]]:
-    """Cut records into entries of about `entry_bytes`, at least one record each."""
+    """Group records into entries of about `entry_bytes`, with at least one record each."""
     entries: list[list[bytes]] = []
     size = 0
     for record in records:

@@ -1,4 +1,4 @@
-"""`corfu entry`: what one offset holds, unit by unit, and what a reader gets there."""
+"""`corfu entry`: show what each unit stores at an offset, and what a reader gets."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ _NO_CLIENT = "not told: the entry's id is one of an older release"
 
 @dataclass(frozen=True, slots=True)
 class UnitCopy:
-    """What a unit says of an offset; without `responded`, nothing."""
+    """One unit's copy of an offset. `responded` is False if the unit did not reply."""
 
     unit: UnitId
     responded: bool
@@ -68,7 +68,7 @@ class UnitCopy:
 
     @property
     def state(self) -> State | None:
-        """The state that counts: a tentative entry is EMPTY still."""
+        """The effective state, in which a tentative entry is still EMPTY; None if no reply."""
         if not self.responded:
             return None
         return (
@@ -79,7 +79,7 @@ class UnitCopy:
 
     @property
     def state_text(self) -> str:
-        """The state, as people say it."""
+        """The state as display text."""
         if not self.responded:
             return "no answer"
         if self.inspected is not None and self.inspected.tentative:
@@ -91,20 +91,20 @@ class UnitCopy:
 
     @property
     def durable(self) -> str:
-        """Whether what it holds is on its disk, and on those of all units above."""
+        """Durability as text: "yes" if also durable on all earlier units, "here" if tentative."""
         if self.inspected is None or self.inspected.state not in (State.DATA, State.JUNK):
             return ""
         return "here" if self.inspected.tentative else "yes"
 
     @property
     def client(self) -> str | None:
-        """The client that appended the entry, as its log says it; None: none, or it is not told."""
+        """Id of the client that appended the entry, as that client logs it; None if unknown."""
         client = None if self.inspected is None else client_of(self.inspected.entry_id)
         return None if client is None else client.hex()
 
     @property
     def name(self) -> tuple[str, str]:
-        """Id and digest of the entry; both are empty where there is none."""
+        """Id and digest of the entry. Both are empty if there is no entry."""
         if self.inspected is None or self.inspected.entry_id == JUNK_ID:
             return "", ""
         return self.inspected.entry_id.hex(), f"{self.inspected.digest:016x}"
@@ -112,7 +112,10 @@ class UnitCopy:
 
 @dataclass(frozen=True, slots=True)
 class EntryInfo:
-    """What an entry says of itself. `streams`: ids, with counts of records; None: unreadable."""
+    """Summary of an entry's header.
+
+    `streams` has each stream id with its record count, or is None if the labels are unreadable.
+    """
 
     records: int
     bytes: int
@@ -124,7 +127,7 @@ class EntryInfo:
 
 @dataclass(frozen=True, slots=True)
 class OffsetReport:
-    """All that is known of an offset."""
+    """Everything that the replicas and units report about an offset."""
 
     offset: Offset
     layout: Layout
@@ -138,13 +141,13 @@ class OffsetReport:
 
     @property
     def client(self) -> str | None:
-        """Who appended the entry that readers get; None: there is none, or its id does not tell."""
+        """Id of the client that appended the entry that readers get; None if unknown."""
         holders = [each for each in self.units if each.state is State.DATA]
         return holders[-1].client if holders else None
 
 
 def entry_info(entry: bytes) -> EntryInfo | None:
-    """Return what the head of an entry's bytes says; None: it is of no format known here."""
+    """Return the summary of an encoded entry; None if its format is unknown."""
     try:
         codec = entry[1]
         if codec:
@@ -181,7 +184,7 @@ def _streams_of(entry: bytes) -> tuple[tuple[StreamId, int], ...] | None:
 
 
 def streams_text(content: EntryInfo, names: Mapping[StreamId, str]) -> str:
-    """Say of which streams an entry's records are; by its id, one whose name nobody has told."""
+    """Describe an entry's records per stream. A stream of unknown name is shown by its id."""
     if content.streams is None:
         return "streams unknown: its labels cannot be read here"
     named = {NO_STREAM: "no stream", **{id_: f"stream {name}" for id_, name in names.items()}}
@@ -192,7 +195,7 @@ def streams_text(content: EntryInfo, names: Mapping[StreamId, str]) -> str:
 
 
 def batches_text(offset: Offset, batches: Sequence[BatchLabel]) -> str:
-    """Say, a line for each, where the records inside an entry's batches stand."""
+    """Describe the positions of the records in each Kafka batch of an entry, one per line."""
     return "\n".join(
         f"{offset}.{number} is a Kafka batch of partition {batch.partition}, "
         f"and holds {offset}.{indexes[0]} to {offset}.{indexes[-1]}"
@@ -201,7 +204,7 @@ def batches_text(offset: Offset, batches: Sequence[BatchLabel]) -> str:
 
 
 def read_outcome_text(report: OffsetReport) -> str:
-    """Say what a reader gets at an offset, and why."""
+    """Describe what a reader gets at an offset, and why."""
     offset, tail = report.offset, report.tail
     chain = [each.unit for each in report.units]
     if offset < report.trim_mark:
@@ -257,7 +260,7 @@ def _incomplete_text(report: OffsetReport, diagnosis: Diagnosis) -> str:
 async def inspect_offset(
     client: AdminClient, cluster: str, offset: Offset, budget_s: float
 ) -> OffsetReport:
-    """Ask the replicas and the units of its chain about an offset. Changes nothing."""
+    """Query the replicas and the units of its chain about an offset. Changes nothing."""
     health = await client.health(cluster, budget_s)
     best = health.best
     layout = best.layout
@@ -286,7 +289,7 @@ async def inspect_offset(
 
 
 async def _names(client: AdminClient, health: Health, budget_s: float) -> dict[StreamId, str]:
-    """Return the names of the streams, as far as a leader tells them."""
+    """Return the stream names by id. The result is incomplete if no leader responds."""
     names: dict[StreamId, str] = {}
     while (leader := health.leader_address) is not None:
         reply = await client.ask(leader, ListStreams(client.new_request(), len(names)), budget_s)
@@ -312,7 +315,7 @@ async def _content(
 
 
 async def _age(client: AdminClient, health: Health, offset: Offset, budget_s: float) -> Age | None:
-    """Return how long ago an offset was granted, while it is not closed."""
+    """Return how long ago an offset was granted; None if it is closed or its age is unknown."""
     leader, address = health.leader, health.leader_address
     if leader is None or address is None or leader.tail is None:
         return None
@@ -342,7 +345,7 @@ the logger corfu.client). Nothing is changed: `corfu fill` settles a hole.
 @timeout_option
 @output_option
 def entry(offset: Offset, cluster: str, timeout: float, output: str) -> None:
-    """Explain OFFSET: what each unit holds, and what a reader gets."""
+    """Show what each unit stores at OFFSET, and what a reader gets."""
 
     async def procedure() -> OffsetReport:
         async with connect_admin(parse_addresses(cluster)) as client:

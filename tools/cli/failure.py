@@ -1,7 +1,7 @@
-"""How a command ends: the exit statuses, and the error that carries one.
+"""Exit statuses of the `corfu` command, and the errors that carry them.
 
-Every module of a command raises `CommandError` or an error of the library; only `cli.main`
-turns them into a line on stderr and a status.
+Commands raise `CommandError` or a library error. Only `cli.main` turns these into a line on stderr
+and an exit status.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ class Status(enum.IntEnum):
 
     OK = 0
     NO = 1
-    """A definite no: nothing at that place, not appended, cluster degraded."""
+    """A definite negative result: nothing at that position, not appended, cluster degraded."""
     USAGE = 2
-    """The command was wrong: an option, an argument, a cluster string."""
+    """Invalid usage: an option, an argument or the cluster string."""
     UNAVAILABLE = 3
-    """No answer in time; nothing was done."""
+    """Timed out, and the operation was not applied."""
     UNKNOWN = 4
-    """No answer in time; it may have been done."""
+    """Timed out, and the operation may have been applied."""
     LOCAL = 5
     """A local file, folder or port is missing, in use, damaged or full."""
     INTERRUPTED = 130
@@ -54,7 +54,7 @@ Exit statuses:
 
 
 class CommandError(PortableError):
-    """A command cannot go on: one line for a person, and the status to exit with."""
+    """Failure of a command: a one-line message for the user, and the exit status."""
 
     def __init__(self, text: str, status: Status) -> None:
         super().__init__(text)
@@ -62,7 +62,7 @@ class CommandError(PortableError):
 
 
 class SilentExit(PortableError):  # noqa: N818 - not an error: somebody wants no more
-    """A command was ended from outside; nothing is to be said about it."""
+    """Ends a command with an exit status and no message, for example after a signal."""
 
     def __init__(self, status: Status) -> None:
         super().__init__(status)
@@ -70,14 +70,14 @@ class SilentExit(PortableError):  # noqa: N818 - not an error: somebody wants no
 
 
 def text_of(error: CorfuError | OSError) -> str:
-    """Say what went wrong; of an OSError without the number that Python puts before it."""
+    """Return the message of an error, without the `[Errno N]` prefix of an OSError."""
     if isinstance(error, OSError) and error.strerror:
         return error.strerror if error.filename is None else f"{error.filename}: {error.strerror}"
     return str(error)
 
 
 def status_of(error: CorfuError | OSError) -> Status:
-    """Return the exit status that tells a script what it can do about `error`."""
+    """Return the exit status for `error`."""
     match error:
         case UsageError():
             return Status.USAGE

@@ -21,16 +21,18 @@ from corfu.storage_units.settings import UnitSettings
 from corfu.types import Address, ClusterId, Incarnation, ReplicaId, SyncMode, UnitId
 
 CHAIN_UNITS_MIN = 2
-"""Fewest units with which a chain takes appends, unless it was made with fewer."""
+"""Fewest units with which a chain accepts appends, unless it was created with fewer."""
 
 CLUSTER_KEY_FILE, ADMIN_KEY_FILE = "cluster.key", "admin.key"
 
 
 def write_first_keys(folder: Path, cluster: ClusterId | None = None) -> ClusterKey:
-    """Draw a cluster key, by default of a new cluster; write it and an admin's key into a folder.
+    """Generate a cluster key, and write it and an admin key into `folder`.
+
+    Without `cluster`, the key is for a new cluster id.
 
     Raises:
-        OSError: One of the files exists, or cannot be written. Neither was made then.
+        OSError: One of the files exists or cannot be written. Neither file is then created.
     """
     key = ClusterKey.new(cluster or ClusterId(os.urandom(8)), os.urandom)
     write_key_file(folder / CLUSTER_KEY_FILE, key)
@@ -52,13 +54,14 @@ def format_folders(
     journal_mb: int,
     key: ClusterKey | None = None,
 ) -> None:
-    """Format one folder for each replica and unit, all of one new cluster.
+    """Format a data folder for each replica and unit of a new cluster.
 
-    Units that stand in no chain are spares: the cluster hears of them when they start. Their
-    journal files have `journal_mb` MiB. With `key` it is that key's cluster, and requires keys.
+    Units in no chain are spares, which register with the cluster when they start. The units'
+    journal files have `journal_mb` MiB. With `key`, the cluster takes that key's cluster id and
+    requires keys.
 
     Raises:
-        OSError: no space, or a folder cannot be written.
+        OSError: The disk is full, or a folder cannot be written.
     """
     bootstrap = new_bootstrap(sequencers=sequencers, units=units, chains=chains, sync=sync, key=key)
     known = {unit.id: unit.incarnation for unit in bootstrap.units}
@@ -93,7 +96,7 @@ def new_bootstrap(
     sync: SyncMode,
     key: ClusterKey | None = None,
 ) -> Bootstrap:
-    """Return what a new cluster starts from: each call makes another one."""
+    """Return the bootstrap of a new cluster, with new random incarnations."""
     members = {id_ for chain in chains for id_ in chain}
     return Bootstrap(
         cluster=ClusterId(os.urandom(8)) if key is None else key.cluster,
@@ -113,10 +116,10 @@ def new_bootstrap(
 
 
 def reformat_unit(folder: Path, journal_mb: int, *, keys: bool = False) -> None:
-    """Replace a unit's data folder by an empty one, as after a change of disks.
+    """Replace a unit's data folder with an empty one, as after a disk replacement.
 
-    The unit keeps its id and its address; what it held is gone, and so is its incarnation. No
-    process may run on the folder.
+    The unit keeps its id and address, but loses its data and gets a new incarnation. No process may
+    be using the folder.
 
     Raises:
         OSError: The folder cannot be removed or written.

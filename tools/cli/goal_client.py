@@ -17,7 +17,7 @@ from corfu.types import GoalId
 from .admin_client import statuses
 
 _REPLY_TIMEOUT_S = 3.0
-"""A new leader listens for a second first, so that it does not call living units silent."""
+"""Timeout per request. A new leader first waits a second to learn which units are alive."""
 
 _POLL_S = 0.25
 _STATUS_S = 1.0
@@ -26,10 +26,11 @@ _STATUS_S = 1.0
 async def set_goal(
     cluster: Cluster, goal: Goal, timeout_s: float, *, dry_run: bool = False, undo: bool = False
 ) -> GoalIs:
-    """State a goal, or lift it, or ask what that would do; return the leader's answer.
+    """Submit a goal, cancel it (`undo`), or only plan either. Return the leader's reply.
 
     Raises:
-        UnavailableError: No leader answered in time; unless it is a dry run, it may be stated.
+        UnavailableError: No leader replied in time. Unless this is a dry run, the goal may have
+            been submitted.
     """
     deadline = cluster.endpoint.now() + timeout_s
     backoff = cluster.backoff()
@@ -41,12 +42,12 @@ async def set_goal(
             raise UnavailableError(str(error), "not_applied" if dry_run else "unknown") from error
         if isinstance(reply, GoalIs):
             return reply
-        # Too many ask at once.
+        # The leader has too many concurrent requests.
         await cluster.endpoint.sleep(backoff.next_s())
 
 
 async def newest_status(cluster: Cluster) -> StatusIs | None:
-    """Return the status of the replica that has applied most; None if none answers."""
+    """Return the status of the replica that has applied the most slots; None if none responds."""
     answers = await statuses(cluster.endpoint, cluster.replicas, _STATUS_S)
     return max(answers, key=lambda answer: (answer.applied, answer.granting), default=None)
 
@@ -54,10 +55,10 @@ async def newest_status(cluster: Cluster) -> StatusIs | None:
 async def watch(
     cluster: Cluster, id_: GoalId, on_status: Callable[[StatusIs], None], timeout_s: float
 ) -> GoalRecord:
-    """Wait until a goal has ended; return how. `on_status` is given every status on the way.
+    """Wait until a goal finishes and return its record. `on_status` receives each status.
 
     Raises:
-        UnavailableError: For so long as `timeout_s` no replica that knows the goal answered.
+        UnavailableError: No replica that knows the goal responded for `timeout_s`.
     """
     heard_at = cluster.endpoint.now()
     while True:

@@ -7,7 +7,7 @@ from corfu.messages import StatusIs
 
 
 def progress(status: StatusIs) -> str:
-    """Return in a few words what the cluster is at."""
+    """Describe briefly which reconfiguration step the cluster is at."""
     if status.pending_epoch is not None:
         return f"epoch {status.pending_epoch} is being made"
     for each in status.rebuilds:
@@ -18,7 +18,7 @@ def progress(status: StatusIs) -> str:
 
 
 def outcome_text(record: GoalRecord) -> str:
-    """Say what has become of a goal."""
+    """Describe the status of a goal."""
     match record.status:
         case GoalStatus.ACTIVE:
             return f"the {record.goal} is under way"
@@ -29,7 +29,7 @@ def outcome_text(record: GoalRecord) -> str:
 
 
 def goal_as_json(record: GoalRecord) -> dict[str, object]:
-    """Return what `-o json` prints of a goal."""
+    """Return a goal as JSON values."""
     return {
         "id": record.goal.id.hex(),
         "kind": record.goal.kind.name.lower(),

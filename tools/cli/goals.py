@@ -1,4 +1,4 @@
-"""What the commands that state a goal share: the plan first, then the act, then the wait."""
+"""Shared flow of the commands that submit a goal: print the plan, submit it, and wait."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from .runner import run
 Command = TypeVar("Command", bound=Callable[..., object])
 
 WATCH_TIMEOUT_S = 30.0
-"""So long a wait goes on though no replica answers: elections take less."""
+"""How long to keep waiting for a goal while no replica responds. Elections take less."""
 
 GOAL_HELP = """\
 Exit status: 0 done (of a dry run: it can be done), 1 refused, or lifted by somebody, 2 wrong usage,
@@ -39,7 +39,7 @@ Exit status: 0 done (of a dry run: it can be done), 1 refused, or lifted by some
 
 @dataclass(frozen=True, slots=True)
 class GoalOptions:
-    """How a command that states a goal is to go about it."""
+    """Options of a command that submits a goal."""
 
     cluster: str
     timeout: float
@@ -50,12 +50,12 @@ class GoalOptions:
 
     @property
     def json(self) -> bool:
-        """Whether to print one JSON object, and nothing else."""
+        """Whether to print one JSON object and nothing else."""
         return self.output == "json"
 
 
 def goal_options(command: Command) -> Command:
-    """Add the options of every command that states a goal."""
+    """Add the options common to all commands that submit a goal."""
     options = (
         cluster_option,
         timeout_option,
@@ -69,12 +69,12 @@ def goal_options(command: Command) -> Command:
 
 
 def new_goal(kind: GoalKind, *units: int) -> Goal:
-    """Return a goal of our own."""
+    """Return a goal with a new random id."""
     return Goal(GoalId(os.urandom(16)), kind, tuple(UnitId(id_) for id_ in units))
 
 
 def run_goal(goal: Goal, options: GoalOptions, confirm: Callable[[], None] = lambda: None) -> None:
-    """Print the plan of a goal, carry it out, and wait for its end; raises what went wrong."""
+    """Print a goal's plan, submit the goal and wait for it. Raises CommandError if rejected."""
     plan = run(_ask(goal, options, dry_run=True))
     if not plan.accepted:
         _refuse(plan, options)
@@ -99,7 +99,7 @@ def run_goal(goal: Goal, options: GoalOptions, confirm: Callable[[], None] = lam
 
 @contextlib.asynccontextmanager
 async def open_leader_client(options: GoalOptions) -> AsyncIterator[Cluster]:
-    """Yield the way to the replicas, with a first layout."""
+    """Yield a `Cluster` that is connected to the replicas and has fetched a layout."""
     replicas = parse_addresses(options.cluster)
     async with connect_admin(replicas) as client:
 
@@ -121,7 +121,7 @@ async def _ask(goal: Goal, options: GoalOptions, *, dry_run: bool) -> GoalIs:
 
 
 def wanted_replicas(options: GoalOptions) -> int:
-    """Return how many units a chain is to have."""
+    """Return the configured number of units per chain."""
 
     async def ask() -> int:
         async with open_leader_client(options) as cluster:

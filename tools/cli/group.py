@@ -1,4 +1,4 @@
-"""`corfu group`: who reads which slots, how far behind they are, and moving their cursors."""
+"""`corfu group`: show the slot assignments and lag of consumer groups, and move their cursors."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class _Options:
         what: str,
         result: dict[str, object],
     ) -> None:
-        """Ask, do and tell; `verbs` are what it would do, and what it has done."""
+        """Confirm, run `work` and print the result. `verbs` are the infinitive and past tense."""
         plan = f"would {verbs[0]} {what}"
         if not self.dry_run:
             must_confirm = not self.yes and on_terminal()
@@ -89,11 +89,11 @@ A group is made by its first member: log.group(NAME, streams=[...]).
 """
 )
 def group() -> None:
-    """Show groups of readers and their lag; move their cursors."""
+    """Show consumer groups and their lag, and move their cursors."""
 
 
 def summary_json(summary: GroupSummary, trim_mark: Offset) -> dict[str, Any]:
-    """Return a group at a glance as plain values."""
+    """Return a group's summary as JSON values."""
     return {
         "name": summary.name,
         "id": summary.group,
@@ -123,10 +123,11 @@ def _warn_if_trimmed(summary: GroupSummary, trim_mark: Offset) -> None:
 @group.command(epilog="\b\nExamples:\n  corfu group ls\n  corfu group ls -o json")
 @_query_options
 def ls(**given: Any) -> None:
-    """List the groups, with their lag.
+    """List the consumer groups with their lag.
 
-    Lag is how far a group's lowest cursor is behind the tail: in offsets of the whole log, whatever
-    their streams, and in time. Members report once a second, so a second or two is usual.
+    Lag is the distance from a group's lowest cursor to the tail, in time and in offsets of the
+    whole log, regardless of stream. Members report once a second, so a lag of one or two seconds is
+    normal.
     """
     options = _Options(**given)
 
@@ -157,7 +158,7 @@ def ls(**given: Any) -> None:
 @click.argument("name")
 @_query_options
 def show(name: str, **given: Any) -> None:
-    """Show a group's members, its runs of slots, and the records that are in hand longest."""
+    """Show a group's members, its slot ranges and its oldest records in progress."""
     options = _Options(**given)
     info = options.run(lambda groups: groups.one(name))
     if options.output == "json":
@@ -234,7 +235,7 @@ def _print_group(info: GroupIs) -> None:
 
 
 _ResetTarget = str | Position | float
-"""An end of the log by its name, a position, or a time."""
+"""Target of a reset: "beginning" or "end", a position, or a Unix time."""
 
 
 def _position(place: PlaceArgument) -> Position:
@@ -286,9 +287,9 @@ Examples:
 )
 @_change_options
 def reset(name: str, to: _ResetTarget, **given: Any) -> None:
-    """Move all cursors of a group, back or forwards.
+    """Move all cursors of a group backwards or forwards.
 
-    Members need not be stopped: they go on from the new place, under a new fence.
+    Members can keep running: they continue from the new position, under a new fence.
     """
     options = _Options(**given)
 
@@ -315,11 +316,11 @@ def reset(name: str, to: _ResetTarget, **given: Any) -> None:
 
 
 async def _skipped(log: LogClient, info: GroupIs, position: Position) -> tuple[int, int]:
-    """Return a record's slot, and how many of its records up to that one are not known as done."""
+    """Return a record's hash slot, and how many of the slot's records a skip would pass over."""
     for member in info.members:
         for pending in member.in_progress:
             if pending.position == position:
-                # A slot's records are handed out one after the other.
+                # The records of a slot are delivered one at a time, so all earlier ones are done.
                 return pending.slot, 1
     streams, end = info.summary.streams, Position(position.offset, position.index + 1)
     slots: list[int] = []
@@ -353,9 +354,10 @@ Examples:
 )
 @_change_options
 def skip(name: str, position: PlaceArgument, with_earlier: bool, **given: Any) -> None:
-    """Pass over one record on which a group hangs or crashes.
+    """Skip one record on which a group hangs or crashes.
 
-    Its slot goes on behind it, and no other slot is touched. Members need not be stopped.
+    The record's hash slot continues after it, and other slots are not affected. Members can keep
+    running.
     """
     options, at = _Options(**given), _position(position)
 
@@ -384,7 +386,7 @@ def skip(name: str, position: PlaceArgument, with_earlier: bool, **given: Any) -
 @click.argument("name")
 @_change_options
 def rm(name: str, **given: Any) -> None:
-    """Remove a group that has no members, with its cursors. No record is deleted."""
+    """Remove a group that has no members, and its cursors. No records are deleted."""
     options = _Options(**given)
     info = options.run(lambda groups: groups.one(name)).summary
     if info.members:

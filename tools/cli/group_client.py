@@ -33,16 +33,16 @@ _RESET_TRIES = 10
 
 
 class GroupClient:
-    """Asks the leader about groups. A refusal is a CommandError."""
+    """Sends consumer group requests to the leader. A refusal raises CommandError."""
 
     def __init__(self, log: LogClient) -> None:
         self.log = log
         self.trim_mark = Offset(0)
-        """As of the last listing."""
+        """The trim mark as of the last listing."""
         self._request = log.endpoint.new_request
 
     async def all(self) -> list[GroupSummary]:
-        """Return all groups, by name."""
+        """Return all groups, sorted by name."""
         found: list[GroupSummary] = []
         while True:
             message = ListGroups(self._request(), found[-1].name if found else "")
@@ -53,7 +53,7 @@ class GroupClient:
                 return found
 
     async def one(self, name: str) -> GroupIs:
-        """Return all about a group."""
+        """Return the details of one group."""
         message = GetGroup(self._request(), checked_name(name, "group"))
         reply = await self.ask(message, f"find group {name!r}")
         if _is_refused(reply, GroupRefusal.NO_GROUP):
@@ -63,7 +63,7 @@ class GroupClient:
         return expected(reply, GroupIs)
 
     async def reset(self, current: GroupIs, cursor: Position, slot: int | None = None) -> None:
-        """Set all cursors of a group; or that of one slot, and then only forwards."""
+        """Set all cursors of a group, or move the cursor of one hash slot forwards."""
         name, id_, nonce = current.summary.name, current.summary.group, secrets.randbits(63) + 1
         first, end = (0, GROUP_SLOTS) if slot is None else (slot, slot + 1)
         for _ in range(_RESET_TRIES):
@@ -82,7 +82,7 @@ class GroupClient:
         expected(await self._change(message, f"remove group {current.name!r}"), GroupDone)
 
     async def ask(self, message: Message, operation: str) -> Message:
-        """Return the leader's answer."""
+        """Send a request to the leader and return its reply."""
         deadline = self.log.endpoint.now() + self.log.settings.timeout_s
         return await self.log.directory.ask(message, deadline, operation)
 
@@ -98,7 +98,7 @@ def _is_refused(reply: Message, reason: GroupRefusal) -> bool:
 
 
 def expected(reply: Message, kind: type[Reply]) -> Reply:
-    """Return a reply of this kind; raises CommandError for any other."""
+    """Return `reply` if it has the type `kind`; otherwise raise CommandError."""
     if isinstance(reply, kind):
         return reply
     if isinstance(reply, GroupRefused):

@@ -15,25 +15,25 @@ from corfu.types import JUNK_ID, Digest, Offset, Range, State, UnitId
 from .admin_client import AdminClient
 
 INSPECT_S = 1.0
-"""A unit that is silent for so long is not asked again in the same search."""
+"""Timeout of an Inspect request. A unit that exceeds it is skipped for the rest of a search."""
 
 
 class HoleState(enum.Enum):
-    """Why an offset is not whole."""
+    """The reason why an offset is not fully replicated."""
 
     HOLE = "hole"
-    """EMPTY on all units: nobody has written it, or its writer is under way."""
+    """EMPTY on all units: the offset is unwritten, or its write is in flight."""
     HALF_WRITTEN = "half-written"
-    """The head has decided; a later unit has yet to hold it."""
+    """The head has a value, but a later unit does not have it yet."""
     DAMAGED = "damaged"
-    """A unit holds it damaged or in doubt, or lacks what a later one holds."""
+    """A unit's copy is damaged or in doubt, or the unit lacks a value that a later one has."""
     UNKNOWN = "unknown"
-    """The head does not answer, and no unit says that it is damaged."""
+    """The head does not respond, and no unit reports damage."""
 
 
 @dataclass(frozen=True, slots=True)
 class Diagnosis:
-    """What an offset is, and for which unit it waits; a hole waits for its writer, or a fill."""
+    """State of an incomplete offset, and the unit it waits for (None: its writer or a fill)."""
 
     state: HoleState
     waits_for: UnitId | None
@@ -41,7 +41,7 @@ class Diagnosis:
 
 @dataclass(frozen=True, slots=True)
 class Age:
-    """How long ago an offset was granted; `at_least`: by an earlier leader, so longer ago."""
+    """Time since an offset was granted. `at_least` marks a lower bound (an earlier leader)."""
 
     ms: int
     at_least: bool
@@ -71,9 +71,9 @@ class HoleRun:
 
 
 def diagnose(chain: Sequence[UnitId], states: Sequence[State | None]) -> Diagnosis | None:
-    """Return what an offset is by what its chain's units say of it; None if it is whole.
+    """Diagnose an offset from its state at each unit of its chain; None if fully replicated.
 
-    A state of None: the unit does not answer.
+    A state of None means that the unit did not respond.
     """
     for id_, state in zip(chain, states, strict=True):
         if state is State.DAMAGED:
@@ -82,7 +82,7 @@ def diagnose(chain: Sequence[UnitId], states: Sequence[State | None]) -> Diagnos
     if not lacking:
         return None
     first = lacking[0]
-    # What a unit holds, every unit before it holds: one that soundly lacks it has lost it.
+    # Every unit has what the later units have, so an EMPTY unit before a value has lost it.
     if states[first] is State.EMPTY and any(_is_written(state) for state in states[first:]):
         return Diagnosis(HoleState.DAMAGED, chain[first])
     if first > 0:
@@ -97,7 +97,7 @@ def _is_written(state: State | None) -> bool:
 
 
 def age_of(samples: Sequence[TailSample], offset: Offset) -> Age:
-    """Return how long ago an offset was granted, by a leader's samples of its tail."""
+    """Return how long ago an offset was granted, from the leader's samples of its tail."""
     if not samples:
         return Age(0, at_least=True)
     if offset < samples[0].tail:
@@ -111,9 +111,9 @@ def age_of(samples: Sequence[TailSample], offset: Offset) -> Age:
 async def inspect(
     client: AdminClient, unit: Unit, span: Range
 ) -> dict[Offset, InspectedOffset] | None:
-    """Return what a unit knows of the offsets of a range; None if it does not answer.
+    """Return a unit's state of the offsets in a range; None if it does not respond.
 
-    Nor is another one's answer its own that has taken its address.
+    A reply from another unit or incarnation at the same address counts as no response.
     """
     known: dict[Offset, InspectedOffset] = {}
     at = span.start
@@ -133,7 +133,7 @@ async def inspect(
 
 
 class HoleSearch:
-    """Asks the units of a layout block by block, and joins what is not whole into runs."""
+    """Inspects the units of a layout block by block, and merges incomplete offsets into runs."""
 
     def __init__(
         self,
@@ -162,11 +162,11 @@ class HoleSearch:
 
     @property
     def silent(self) -> frozenset[UnitId]:
-        """Units that did not answer, or not as the incarnation that the layout names."""
+        """Units that did not respond, or responded with a different incarnation."""
         return frozenset(self._silent)
 
     async def run(self, span: Range, on_block: Callable[[int], None]) -> tuple[HoleRun, ...]:
-        """Return what is not whole in `span`, ascending; `on_block` hears how much was seen."""
+        """Return the holes in `span` in ascending order. `on_block` receives each block's size."""
         start = span.start
         while start < span.end:
             end = Offset(min(span.end, (start // BLOCK_OFFSETS + 1) * BLOCK_OFFSETS))
@@ -201,7 +201,7 @@ class HoleSearch:
             offset = Offset(number)
             index = offset % len(segment.chains)
             chain = segment.chains[index]
-            # An abandoned chain's offsets are LOST: decided.
+            # The offsets of an abandoned chain are LOST, which is final.
             states = [
                 states_by_unit[id_].get(offset, State.EMPTY) if id_ in states_by_unit else None
                 for id_ in chain
@@ -227,7 +227,7 @@ class HoleSearch:
         )
 
     async def _inspect(self, unit: Unit, block: Range) -> dict[Offset, State] | None:
-        """Return the state of each offset of a block that a unit knows anything of."""
+        """Return the state of each offset that a unit has in a block, except tentative ones."""
         inspected = await inspect(self._client, unit, block)
         if inspected is None:
             return None

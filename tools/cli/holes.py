@@ -1,4 +1,4 @@
-"""`corfu holes`: which offsets below the tail are not whole yet, and what they wait for."""
+"""`corfu holes`: list offsets below the tail that are not fully replicated, and why."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from .runner import run
 from .tables import chain_text, offset_range_text, offsets_text, plain_table, table_console
 
 SEARCH_OFFSETS_MAX = 1 << 18
-"""Most offsets that one command asks the units about: some seconds of work."""
+"""Most offsets that one command searches, which takes a few seconds."""
 
 _TRIES = 3
 _RETRY_S = 0.3
@@ -34,7 +34,7 @@ _RETRY_S = 0.3
 
 @dataclass(frozen=True, slots=True)
 class HoleReport:
-    """What a search found; `rest` was not looked at."""
+    """Result of a hole search. `span` was searched, and `rest` was not."""
 
     closed_until: Offset
     tail: Offset
@@ -82,7 +82,7 @@ def holes(
     timeout: float,
     output: str,
 ) -> None:
-    """List offsets below the tail that are not whole on their chain."""
+    """List offsets below the tail that are not fully replicated on their chain."""
     budget_s = min(timeout, STATUS_TIMEOUT_S)
     found = run(_search(cluster, budget_s, round(older_than * 1000), start, end))
     if output == "json":
@@ -99,7 +99,7 @@ async def _search(
         wanted = wanted_span(leader_view, start, end)
         span = Range(wanted.start, min(wanted.end, Offset(wanted.start + SEARCH_OFFSETS_MAX)))
         search = HoleSearch(client, layout, leader_view.samples, older_than_ms)
-        # Only on a terminal: elsewhere it would be noise between the lines of others.
+        # Show progress only on a terminal, so that it does not clutter logs.
         with Progress(
             console=Console(stderr=True), transient=True, disable=not sys.stderr.isatty()
         ) as progress:
@@ -113,14 +113,14 @@ async def _search(
 async def _ask_leader(
     client: AdminClient, cluster: str, budget_s: float
 ) -> tuple[Layout, HolesAre]:
-    """Return the active layout, and what the leader of just this epoch says."""
+    """Return the active layout, and the leader's `HolesAre` reply for the same epoch."""
     for _ in range(_TRIES):
         health = await client.health(cluster, budget_s)
         for replica in health.replicas:
             if replica.answer is None or replica.answer is not health.leader:
                 continue
             reply = await client.ask(replica.address, GetHoles(client.new_request()), budget_s)
-            # In another epoch offsets may belong to other units than that layout says.
+            # In another epoch, offsets may map to different units than in this layout.
             if isinstance(reply, HolesAre) and reply.epoch == health.best.layout.epoch:
                 return health.best.layout, reply
         await asyncio.sleep(_RETRY_S)
@@ -128,7 +128,7 @@ async def _ask_leader(
 
 
 def wanted_span(leader_view: HolesAre, start: Offset | None, end: Offset | None) -> Range:
-    """Return what to look at: what the user asked for, within `[closed_until, tail)`."""
+    """Return the requested range, limited to `[closed_until, tail)`."""
     first = leader_view.closed_until if start is None else max(leader_view.closed_until, start)
     last = leader_view.tail if end is None else min(leader_view.tail, end)
     return Range(first, max(first, last))
@@ -193,11 +193,11 @@ def _print(found: HoleReport, count: int | None) -> None:
 
 
 STUCK_AGE_MS = 10_000
-"""A hole that is older waits for more than the leader's next round."""
+"""Age at which a hole is considered stuck: the leader would normally have closed it."""
 
 
 def advice(runs: Sequence[HoleRun]) -> list[str]:
-    """Return what is to be done about offsets that are not whole."""
+    """Return advice to the operator about these holes."""
     if not runs:
         return []
     old = [run.diagnosis.waits_for for run in runs if run.age.ms >= STUCK_AGE_MS]
@@ -211,14 +211,14 @@ def advice(runs: Sequence[HoleRun]) -> list[str]:
 
 
 def age_text(age: Age) -> str:
-    """Return an age as people say it."""
+    """Format an age for display."""
     seconds = age.ms / 1000
     text = f"{seconds:.1f} s" if seconds < 600 else f"{seconds / 60:,.0f} min"
     return f"at least {text}" if age.at_least else text
 
 
 def hole_text(run: HoleRun) -> str:
-    """Say in one line which offsets wait, and for what."""
+    """Describe in one line which offsets are incomplete and what they wait for."""
     which = offset_range_text(run.start, run.end)
     if run.count > 1:
         which += f" of chain {run.chain}"

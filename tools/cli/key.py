@@ -1,4 +1,4 @@
-"""`corfu key`: make keys, list them, require them, revoke them."""
+"""`corfu key`: create, list, require and revoke keys."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ from .runner import Result, run
 from .tables import plain_table, table_console
 
 KeyChange = Callable[[KeyAdmin, float, bool], Awaitable[KeysChanged]]
-"""Is given the deadline, and whether it is a dry run."""
+"""A key change request. It is called with the admin, the deadline and the dry-run flag."""
 
 _dry_run_option = click.option("--dry-run", is_flag=True, help="Print the plan, and do nothing.")
 _yes_option = click.option("--yes", is_flag=True, help="Do not ask, on a terminal either.")
@@ -65,10 +65,10 @@ corfu status tells the next step. On a server, cluster.key works in place of adm
 """
 )
 def key() -> None:
-    """Decide who may read, append and administer; encrypt all traffic."""
+    """Control who may read, append and administer, and encrypt all traffic."""
 
 
-# Cluster keys: these two commands only write files.
+# Cluster keys. These two commands only write files.
 
 
 @key.command(
@@ -99,7 +99,7 @@ A cluster key fits one cluster only. This changes nothing in the cluster, and re
 def init(
     folder: Path, cluster: str | None, new: bool, dry_run: bool, timeout: float, output: str
 ) -> None:
-    """Write cluster.key for the servers, and admin.key for you."""
+    """Write cluster.key for the servers and admin.key for yourself."""
     file, admin = folder / CLUSTER_KEY_FILE, folder / ADMIN_KEY_FILE
     for each in (file, admin):
         _require_absent(each)
@@ -120,7 +120,7 @@ def init(
 
 
 async def _id_of_keyless(cluster: str, timeout_s: float) -> ClusterId:
-    """Return the id of a running cluster, unless it has keys."""
+    """Return the id of a running cluster. Raises CommandError if it already has keys."""
     advice = "use the cluster.key of its servers; corfu key rotate adds another to that file"
     refusal = CommandError(f"this cluster has keys already: {advice}", Status.NO)
     async with connect_admin_with_key(None, parse_addresses(cluster)) as client:
@@ -149,7 +149,7 @@ that follow. All keys work on until you revoke the old cluster key.
 @_dry_run_option
 @output_option
 def rotate(file: Path, dry_run: bool, output: str) -> None:
-    """Add another cluster key to cluster.key, to replace the old one."""
+    """Add a new cluster key to cluster.key, to replace the old one."""
     known = find_cluster_keys(file, warn)
     if len(known) == CLUSTER_KEYS_MAX:
         raise CommandError(
@@ -210,7 +210,7 @@ def _numbered(steps: Sequence[str]) -> str:
     return "\n".join(f"  {number}. {step}" for number, step in enumerate(steps, 1))
 
 
-# What an admin asks of the leader.
+# Admin requests to the leader.
 
 
 @key.command(
@@ -239,7 +239,7 @@ A key is handed out once. Only its owner can read the file.
 )
 @_change_options
 def create(role: str, name: str, file: Path | None, **options: Any) -> None:
-    """Make a key for one program or person."""
+    """Create an access key for one program or person."""
     opts = GoalOptions(undo=False, no_wait=False, **options)
     checked_name(name, "key")
     if file is None and sys.stdout.isatty():
@@ -276,7 +276,7 @@ def create(role: str, name: str, file: Path | None, **options: Any) -> None:
 
 
 def _print_secret(text: str) -> None:
-    """Print it; if that is into a file, close the file to others first: a shell does not."""
+    """Print a secret. If stdout is a file, restrict its permissions first: the shell does not."""
     if stat.S_ISREG(os.fstat(sys.stdout.fileno()).st_mode):
         try:
             os.fchmod(sys.stdout.fileno(), 0o600)
@@ -300,7 +300,7 @@ Servers forget whom they have heard when they restart.
 @timeout_option
 @output_option
 def ls(**options: Any) -> None:
-    """List the keys: name, role, and when and where each was last heard."""
+    """List the keys with their roles, and when and where each was last used."""
     opts = GoalOptions(dry_run=False, undo=False, no_wait=False, **options)
     found = _ask(opts, KeyAdmin.list)
     if opts.json:
@@ -336,7 +336,7 @@ Until keys are required they protect nothing, and servers talk to each other une
 @_yes_option
 @_change_options
 def require(yes: bool, **options: Any) -> None:
-    """Have all servers refuse programs that have no key."""
+    """Make all servers reject programs that have no key."""
     opts = GoalOptions(no_wait=False, **options)
     _plan_and_apply(
         lambda admin, deadline, dry: admin.require(deadline, undo=opts.undo, dry_run=dry),
@@ -362,7 +362,7 @@ No key can revoke itself: use another admin's, or cluster.key.
 @_yes_option
 @_change_options
 def revoke(name: str, yes: bool, **options: Any) -> None:
-    """Have all servers refuse a key."""
+    """Make all servers reject a key."""
     opts = GoalOptions(no_wait=False, **options)
     _plan_and_apply(
         lambda admin, deadline, dry: admin.revoke(name, deadline, undo=opts.undo, dry_run=dry),
@@ -373,7 +373,7 @@ def revoke(name: str, yes: bool, **options: Any) -> None:
 
 
 def _plan_and_apply(change: KeyChange, opts: GoalOptions, outcome: str, *, yes: bool) -> None:
-    """Print the plan, ask if it warns of something, and give the order."""
+    """Print the plan, ask for confirmation if it has warnings, and apply the change."""
     plan = done = _ask(opts, lambda admin, deadline: change(admin, deadline, True))
     must_confirm = (
         bool(plan.steps and plan.warnings) and not (yes or opts.dry_run) and on_terminal()
@@ -418,7 +418,7 @@ def _ask(opts: GoalOptions, call: Callable[[KeyAdmin, float], Awaitable[Result]]
 def _apply(
     opts: GoalOptions, change: Callable[[KeyAdmin, float], Awaitable[KeysChanged]], advice: str
 ) -> KeysChanged:
-    """Give an order; `advice` is for who does not learn what became of it."""
+    """Apply a change. `advice` is shown if the outcome is unknown."""
     try:
         return _ask(opts, change)
     except KeyboardInterrupt:

@@ -1,4 +1,4 @@
-"""How the keys of a cluster are shown, by `corfu status`, `corfu key ls` and the console. Pure."""
+"""Key status as text and JSON, for `corfu status`, `corfu key ls` and the console. No I/O."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ _OPEN_WARNING = "whoever reaches this cluster can read and delete it"
 
 
 def has_keys(found: KeysAre) -> bool:
-    """Tell whether any server has a cluster key."""
+    """Return True if any server has a cluster key."""
     return any(each.cluster_keys for each in found.servers)
 
 
 def key_lines(found: KeysAre) -> list[str]:
-    """Say how far a cluster is on its way to keys, or to another cluster key, and what is next."""
+    """Describe the progress of a key rollout or rotation, and the next step."""
     if not has_keys(found):
         if all(is_loopback(each.address) for each in found.servers):
             return ["none"]
@@ -55,7 +55,7 @@ def _required(found: KeysAre) -> str:
 
 
 def _rotation(found: KeysAre) -> list[str]:
-    """Say what is left to do while servers have several cluster keys."""
+    """Describe the remaining steps of a rotation, while servers have several cluster keys."""
     files = sorted((each.cluster_keys for each in found.servers), key=len, reverse=True)
     ids = [id_ for id_ in dict.fromkeys(sum(files, ())) if id_ not in found.retired]
     if len(ids) < 2:
@@ -77,7 +77,7 @@ def _rotation(found: KeysAre) -> list[str]:
 
 
 def _rollout_text(found: KeysAre, lacking: Sequence[ServerKeys], lack: str) -> str:
-    """Say how many servers have a cluster key, and why the others do not."""
+    """Describe how many servers have a cluster key, and why the others lack it."""
     reasons = {
         Presence.ANSWERS: lack,
         Presence.OLD_VERSION: "upgrade first",
@@ -101,19 +101,19 @@ def _name_list(names: Sequence[str]) -> str:
 
 
 def ago_text(seconds: int) -> str:
-    """Say how long ago something was."""
+    """Format an elapsed time, such as `3 s ago`."""
     return f"{seconds} s ago" if seconds < 60 else f"{duration_text(seconds)} ago"
 
 
 def key_state(key: ListedKey, found: KeysAre) -> str:
-    """Return whether a key works, and whether it will once older cluster keys are revoked."""
+    """Return "valid", "revoked", or "old" for a key issued under an older cluster key."""
     if key.revoked or cluster_key_of(key.name) in found.retired:
         return "revoked"
     return "valid" if found.current in (None, cluster_key_of(key.name)) else "old"
 
 
 def keys_json(found: KeysAre) -> dict[str, object]:
-    """Return the state of a cluster's keys for programs."""
+    """Return a cluster's key status as JSON values."""
     return {
         "required": found.required,
         "summary": key_lines(found),
@@ -135,7 +135,7 @@ def keys_json(found: KeysAre) -> dict[str, object]:
 
 
 def listed_json(found: KeysAre) -> list[dict[str, object]]:
-    """Return the keys that were made. No part of this is secret."""
+    """Return the issued access keys as JSON values. The result contains no secrets."""
     return [
         {
             "name": each.label,

@@ -1,4 +1,4 @@
-"""`corfu layout`: the configuration of an epoch, and how it came to be."""
+"""`corfu layout`: show the layout of an epoch, and the history of layouts."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ Examples:
 """
 )
 def layout() -> None:
-    """Look at the layout: which units hold which offsets."""
+    """Inspect the layout, which maps offsets to units."""
 
 
 @layout.command(
@@ -84,7 +84,7 @@ null), why it was made as long as the replica is that made it.
 @timeout_option
 @output_option
 def history(count: int | None, cluster: str, timeout: float, output: str) -> None:
-    """List the layouts that were active, what each changed, and why."""
+    """List past layouts, with what each one changed and why."""
     health, past, known = run(_fetch_history(cluster, min(timeout, STATUS_TIMEOUT_S)))
     if output == "json":
         entries = history_json(past, known)
@@ -106,7 +106,7 @@ def history(count: int | None, cluster: str, timeout: float, output: str) -> Non
 
 
 def with_changes(past: tuple[Layout, ...]) -> list[tuple[Layout, tuple[str, ...]]]:
-    """Return each layout, ascending, with what it changed."""
+    """Return each layout, oldest first, with its changes."""
     return [
         (each, ("the oldest that is kept",) if before is None else changes(before, each))
         for before, each in zip((None, *past), past, strict=False)
@@ -114,23 +114,23 @@ def with_changes(past: tuple[Layout, ...]) -> list[tuple[Layout, tuple[str, ...]
 
 
 class EpochDetails(NamedTuple):
-    """When epochs became active and why they were made, as far as replicas remember it."""
+    """Activation times and reasons of epochs, where the replicas still know them."""
 
     times: Mapping[Epoch, float]
     reasons: Mapping[Epoch, str]
 
     def of(self, epoch: Epoch) -> tuple[float | None, str | None]:
-        """Return when, in seconds since 1970, and why."""
+        """Return the Unix time of an epoch's activation, and its reason."""
         return self.times.get(epoch), self.reasons.get(epoch)
 
 
 async def epoch_details(client: AdminClient, health: Health) -> EpochDetails:
-    """Ask the replicas what they remember."""
+    """Fetch the activation times and reasons of epochs from the replicas."""
     return EpochDetails(await client.epoch_times(health), await client.epoch_reasons(health))
 
 
 def history_json(past: tuple[Layout, ...], known: EpochDetails) -> list[dict[str, object]]:
-    """Return what `-o json` prints of past layouts."""
+    """Return the layout history as JSON values."""
     found = []
     for each, what in with_changes(past):
         at, why = known.of(each.epoch)
@@ -142,7 +142,7 @@ def history_json(past: tuple[Layout, ...], known: EpochDetails) -> list[dict[str
 async def _fetch(
     cluster: str, budget_s: float, *, wants_past: bool
 ) -> tuple[Health, tuple[Layout, ...]]:
-    """Return the health of a cluster and, if wanted, its activated layouts, ascending."""
+    """Return the cluster's health and, if `wants_past`, its past layouts, oldest first."""
     async with connect_admin(parse_addresses(cluster)) as client:
         health = await client.health(cluster, budget_s)
         return health, await client.past(health, budget_s) if wants_past else ()
@@ -151,7 +151,7 @@ async def _fetch(
 async def _fetch_history(
     cluster: str, budget_s: float
 ) -> tuple[Health, tuple[Layout, ...], EpochDetails]:
-    """Return also when and why epochs were made."""
+    """Return the cluster's health, its past layouts, and their times and reasons."""
     async with connect_admin(parse_addresses(cluster)) as client:
         health = await client.health(cluster, budget_s)
         return health, await client.past(health, budget_s), await epoch_details(client, health)
@@ -166,7 +166,7 @@ def _find(past: tuple[Layout, ...], active: Layout, epoch: Epoch) -> Layout:
 
 
 def layout_json(shown: Layout) -> dict[str, object]:
-    """Return what `-o json` prints of a layout alone."""
+    """Return a layout as JSON values."""
     return {
         "epoch": shown.epoch,
         "first_offset": shown.first_offset,
@@ -195,7 +195,7 @@ def layout_json(shown: Layout) -> dict[str, object]:
 
 
 def status_json(status: StatusIs) -> dict[str, object]:
-    """Return what `-o json` adds to the active layout."""
+    """Return the additional JSON values that only the active layout has."""
     return {
         "wanted": {"chains": status.wanted_chains, "replicas": status.wanted_replicas},
         "pending_epoch": status.pending_epoch,

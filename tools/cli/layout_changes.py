@@ -9,7 +9,7 @@ from .tables import offsets_text
 
 
 def changes(before: Layout, after: Layout) -> tuple[str, ...]:
-    """Return what changed, the most important first; never nothing."""
+    """Return the changes between two layouts, most important first. Never empty."""
     found = [
         *_leader_change(before, after),
         *_replicas(before, after),
@@ -24,7 +24,7 @@ def changes(before: Layout, after: Layout) -> tuple[str, ...]:
         ),
         *([f"sync {before.sync} -> {after.sync}"] if before.sync != after.sync else []),
     ]
-    # The same leader makes one when a unit restarted, to seal it.
+    # A leader also creates an identical layout in order to seal a restarted unit.
     return tuple(found) or ("the same chains",)
 
 
@@ -45,7 +45,7 @@ def _replicas(before: Layout, after: Layout) -> list[str]:
 
 
 def _units(before: Layout, after: Layout) -> list[str]:
-    """Return which units left and came, by incarnation: a wiped one that returns is another."""
+    """Return the units that left and joined. A reformatted unit counts as a different one."""
     old = {(unit.id, unit.incarnation) for unit in before.units}
     new = {(unit.id, unit.incarnation) for unit in after.units}
     found = [f"unit {id_} left" for id_, _ in sorted(old - new)]
@@ -63,7 +63,7 @@ def _open_place(layout: Layout, id_: UnitId) -> str:
 
 
 def _open_chains(before: Layout, after: Layout) -> list[str]:
-    """Return how the chains that take appends changed, beyond units that left or joined."""
+    """Return the changes to the open chains, other than units that left or joined."""
     old, new = before.open_segment.chains, after.open_segment.chains
     found: list[str] = []
     if len(old) != len(new):
@@ -80,12 +80,12 @@ def _open_chains(before: Layout, after: Layout) -> list[str]:
 
 
 def _old_chains(before: Layout, after: Layout) -> list[str]:
-    """Return what happened to the offsets below T: who got old entries, what was abandoned."""
+    """Return the changes below the epoch's first offset: rebuilt units and abandoned chains."""
     found: list[str] = []
     for segment in before.segments:
         if segment.start >= after.first_offset:
             continue
-        # Bounds change by merges only, so all of the old segment lies in one new one.
+        # Boundaries change only by merging, so the old segment lies within one new segment.
         end = after.first_offset if segment.end is None else segment.end
         following = after.segment_of(segment.start).chains
         for number, (old, new) in enumerate(zip(segment.chains, following, strict=False)):
@@ -103,5 +103,5 @@ def _merges(before: Layout, after: Layout) -> list[str]:
 
 
 def _empty(segment: Segment, after: Layout) -> bool:
-    """Tell whether a segment is gone because nothing was ever granted in it."""
+    """Return True if a segment disappeared because no offset in it was ever granted."""
     return segment.end is None and segment.start == after.first_offset

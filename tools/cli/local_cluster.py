@@ -1,13 +1,13 @@
-"""A local cluster in one folder: its shape, its files, its processes.
+"""A local cluster in one folder: its shape, files and processes.
 
-    DIR/lock              held while a cluster runs on the folder
-    DIR/dev.json          its shape, written once
-    DIR/cluster.json      addresses, and how to start each process; while it runs, the process ids
-    DIR/cluster.key       if it has keys: the servers' key, and
-    DIR/admin.key         one for its user
+    DIR/lock              locked while a cluster runs in the folder
+    DIR/dev.json          the shape, written once
+    DIR/cluster.json      addresses and command lines, and the process ids while running
+    DIR/cluster.key       the servers' key, if the cluster has keys
+    DIR/admin.key         the user's key, if the cluster has keys
     DIR/sequencer-1/ ...  data folders
     DIR/storage-1/ ...
-    DIR/*.log             what each process printed
+    DIR/*.log             output of each process
 
 `corfu dev`, the demo and the tests all run clusters through `LocalCluster`.
 """
@@ -52,21 +52,22 @@ HOST = "127.0.0.1"
 _PROTOCOLS = {socket.SOCK_DGRAM: "UDP", socket.SOCK_STREAM: "TCP"}
 FORMAT = 1
 WAITING_LOG_TEXT = "serving nothing until the cluster has dropped it"
-"""What a unit says when it is ready and its folder may have lost entries."""
+"""Text in a unit's ready line when its folder may have lost entries."""
 
 GATEWAY_READY_S_MAX = 600.0
-"""The first gateway of a cluster counts the whole log before it serves."""
+"""Longest wait for a gateway: the first one replays the whole log before it serves."""
 
 SERVING_S_MAX = 30.0
-"""Longest wait for a first leader; normally well under a second."""
+"""Longest wait for the first leader, which normally takes well under a second."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Shape:
-    """What a local cluster consists of; fixed when its folder is made.
+    """Size and settings of a local cluster, fixed when its folder is created.
 
-    Replicas listen from `base_port` on, units on the ports after them. Journal files are shorter
-    than those of a unit of its own: a folder for trying something out is to be small and soon made.
+    Replicas listen on ports from `base_port` upwards, and units on the following ports. Journal
+    files are smaller than a standalone unit's, so that a development folder is small and fast to
+    create.
     """
 
     base_port: int = 9700
@@ -93,7 +94,7 @@ class Shape:
 
     @property
     def units(self) -> int:
-        """How many storage units there are, spares and all."""
+        """The number of storage units, including spares."""
         return self.chains * self.replicas + self.spares
 
     def sequencer_addresses(self) -> dict[int, Address]:
@@ -113,7 +114,7 @@ class Shape:
         ]
 
     def cluster_string(self) -> str:
-        """Return what clients connect to."""
+        """Return the cluster string that clients connect to."""
         return ",".join(str(address) for address in self.sequencer_addresses().values())
 
 
@@ -125,9 +126,10 @@ def server_program(
     more: tuple[str, ...],
     enter: tuple[str, ...] = (),
 ) -> Program:
-    """Return how a server of a cluster in `folder` is started.
+    """Return the `Program` of one server of the cluster in `folder`.
 
-    `more` are its further options, `enter` the words before a command that is to run elsewhere.
+    `more` holds additional options. `enter` is a command prefix that runs the server elsewhere,
+    such as in a network namespace.
     """
     module = "corfu.sequencer" if role == "sequencer" else "corfu.storage_units"
     data = folder / f"{role}-{id_}"
@@ -138,10 +140,10 @@ def server_program(
 async def wait_until_serving(
     cluster: str, folder: Path, budget_s: float = SERVING_S_MAX, key: Path | None = None
 ) -> None:
-    """Wait until a cluster, whose logs are in `folder`, has a leader that answers.
+    """Wait until a cluster has a leader that responds. `folder` holds the cluster's logs.
 
     Raises:
-        CommandError: not within `budget_s` seconds.
+        CommandError: No leader responds within `budget_s` seconds.
     """
     try:
         async with corfu.connect(cluster, timeout=budget_s, key=key) as log:
@@ -155,7 +157,7 @@ async def wait_until_serving(
 
 
 class LocalCluster:
-    """The processes of one folder; made by `open_cluster`, which holds the folder's lock."""
+    """The processes of one cluster folder. Created by `open_cluster`, which locks the folder."""
 
     def __init__(
         self, folder: Path, shape: Shape, lock: IO[str], settings: tuple[str, ...] = ()
@@ -168,7 +170,7 @@ class LocalCluster:
         self._gateways: list[Program] = []
 
     def add_gateways(self, count: int, first_port: int = 0, more: Sequence[str] = ()) -> None:
-        """Have `start` run Kafka gateways too, with `more` options; port 0 takes free ones."""
+        """Make `start` also run Kafka gateways, with `more` options. Port 0 picks free ports."""
         first_port = first_port or free_base_port(count, socket.SOCK_STREAM)
         key = () if self.key is None else ("--key", str(self.key))
         for port in range(first_port, first_port + count):
@@ -182,7 +184,7 @@ class LocalCluster:
 
     @property
     def kafka(self) -> str:
-        """What Kafka's clients connect to; empty without gateways."""
+        """The bootstrap servers for Kafka clients; empty if there are no gateways."""
         return ",".join(str(program.address) for program in self._gateways)
 
     @property
@@ -192,11 +194,11 @@ class LocalCluster:
 
     @property
     def key(self) -> Path | None:
-        """The file of an admin's key; None if the cluster has no keys."""
+        """Path of the admin key; None if the cluster has no keys."""
         return self.folder / ADMIN_KEY_FILE if self.shape.keys else None
 
     def programs(self) -> list[Program]:
-        """Return how each process is started, units first: replicas look for them."""
+        """Return the `Program` of each process. Units come first, because replicas probe them."""
         key = ("--key", str(self.folder / CLUSTER_KEY_FILE)) if self.shape.keys else ()
         more = ("--sequencers", self.cluster, "--journal-mb", str(self.shape.journal_mb), *key)
         storage = [
@@ -211,11 +213,11 @@ class LocalCluster:
         return storage + sequencers + self._gateways
 
     async def start(self) -> None:
-        """Start every process and wait until each is ready; on failure none is left running.
+        """Start every process and wait until each is ready. On failure, all are stopped.
 
         Raises:
-            CommandError: a port is in use, a process did not come up, or a data folder is not
-                this cluster's.
+            CommandError: A port is in use, a process failed to start, or a data folder belongs to
+                another cluster.
         """
         programs = [each for each in self.programs() if each.role != "gateway"]
         hint = f"{self.folder} was made with --base-port {self.shape.base_port}"
@@ -242,12 +244,12 @@ class LocalCluster:
             await process.ready(GATEWAY_READY_S_MAX)
 
     def _require_own_folders(self) -> None:
-        """Refuse a data folder that somebody has put in the place of another.
+        """Fail if a data folder belongs to another cluster or another server.
 
-        It would only be ignored by all others: they drop what names another cluster.
+        Otherwise the server would be silently ignored: servers drop datagrams of other clusters.
         """
         found = {process.program: _identity(process.output()) for process in self.processes}
-        # Replicas come last; if as many say one thing as another, it is theirs that counts.
+        # Replicas come last in `processes`, so reversing lets their cluster id win a tie.
         clusters = [cluster for _, cluster in reversed(found.values())]
         majority = max(clusters, key=clusters.count)
         for program, (id_, cluster) in found.items():
@@ -263,7 +265,7 @@ class LocalCluster:
                 )
 
     def _require_a_serving_unit(self) -> None:
-        """Refuse a folder of which no unit may be served; the cluster would wait for ever."""
+        """Fail if no unit is allowed to serve, because the cluster would wait forever."""
         units = [process for process in self.processes if process.program.role == "storage"]
         if all(WAITING_LOG_TEXT in process.output() for process in units):
             raise CommandError(
@@ -273,22 +275,22 @@ class LocalCluster:
             )
 
     async def serving(self, budget_s: float = SERVING_S_MAX) -> None:
-        """Wait until the cluster has a leader that answers.
+        """Wait until the cluster has a leader that responds.
 
         Raises:
-            CommandError: not within `budget_s` seconds.
+            CommandError: No leader responds within `budget_s` seconds.
         """
         await wait_until_serving(self.cluster, self.folder, budget_s, self.key)
 
     def process(self, role: Role, id_: int) -> Process:
-        """Return the newest process of this role and id; raises KeyError."""
+        """Return the newest process with this role and id. Raises KeyError if there is none."""
         for process in self.processes:
             if (process.program.role, process.program.id) == (role, id_):
                 return process
         raise KeyError((role, id_))
 
     async def restart(self, process: Process) -> Process:
-        """Start a process that has ended again, on its own folder; returns the new one."""
+        """Restart an exited process on its data folder, and return the new process."""
         assert process.status is not None
         again = Process(process.program, process.log_path)
         self.processes[self.processes.index(process)] = again
@@ -297,26 +299,26 @@ class LocalCluster:
         return again
 
     async def reformat(self, process: Process) -> None:
-        """Give a unit whose process has ended an empty folder, as after a change of disks."""
+        """Give an exited unit an empty data folder, as after a disk replacement."""
         assert process.status is not None
         folder, journal_mb = process.program.data, self.shape.journal_mb
         await asyncio.to_thread(reformat_unit, folder, journal_mb, keys=self.shape.keys)
 
     def deaths(self) -> list[Process]:
-        """Return each process that has ended by itself, once."""
+        """Return the processes that exited unexpectedly. Each is returned only once."""
         dead = [p for p in self.processes if p.status is not None and not p.death_reported]
         for process in dead:
             process.death_reported = True
         return dead
 
     async def stop(self) -> list[Process]:
-        """Stop every process; returns those that had to be killed."""
+        """Stop every process, and return those that had to be killed."""
         for process in self.processes:
-            # Its end is our doing: no death to report.
+            # This exit is intended, so `deaths` must not report it.
             process.death_reported = process.death_reported or process.status is None
         killed = []
         try:
-            # Gateways first: they need the cluster to leave it.
+            # Stop the gateways first: they need a running cluster to deregister.
             killed += await stop_all([p for p in self.processes if p.program.role == "gateway"])
         finally:
             killed += await stop_all(self.processes)
@@ -325,14 +327,14 @@ class LocalCluster:
         return killed
 
     def close(self) -> None:
-        """Give the folder free for another run."""
+        """Release the folder's lock."""
         self._lock.close()
 
     def _log(self, program: Program) -> Path:
         return self.folder / f"{program.name}.log"
 
     def description(self) -> dict[str, object]:
-        """Return what `cluster.json` in the folder tells."""
+        """Return the contents of `cluster.json`."""
         pids = {
             process.program.name: process.pid
             for process in self.processes
@@ -364,12 +366,12 @@ def open_cluster(
 ) -> LocalCluster:
     """Lock `folder`, format it if it is new, and return its cluster, not yet started.
 
-    `choose_shape` is given the shape that the folder has (None: it is new) and returns the one to run
-    with; it raises if what the user asks for does not fit. `settings` are what the replicas are
-    started with, as `NAME=VALUE`; the folder does not remember them.
+    `choose_shape` receives the folder's shape, or None for a new folder, and returns the shape to
+    use. It raises if the user's options conflict with the folder. `settings` are `NAME=VALUE`
+    settings for the replicas, and are not stored in the folder.
 
     Raises:
-        CommandError: the folder is in use, is something else, or cannot be written.
+        CommandError: The folder is in use, has other contents, or cannot be written.
     """
     if folder.exists() and not folder.is_dir():
         raise CommandError(f"cannot use {folder}: it is no folder", Status.LOCAL)
@@ -388,7 +390,7 @@ def open_cluster(
         known = _read_shape(folder)
         shape = choose_shape(known)
         if known is None:
-            # Looked at before the folder is made for these ports for ever.
+            # Check the ports first: formatting ties the folder to them permanently.
             for address in (
                 *shape.sequencer_addresses().values(),
                 *shape.unit_addresses().values(),
@@ -402,8 +404,8 @@ def open_cluster(
 
 
 def free_base_port(count: int, kind: socket.SocketKind = socket.SOCK_DGRAM) -> int:
-    """Return a port so that it and the `count - 1` after it are free now (not for long, maybe)."""
-    # TCP ports stay below those that the system gives to outgoing connections.
+    """Return the first of `count` consecutive ports that are free at this moment."""
+    # Keep TCP ports below the ephemeral range of outgoing connections.
     span = 30000 if kind == socket.SOCK_DGRAM else 9000
     for _ in range(200):
         base = 20000 + secrets.randbelow(span - count)
@@ -424,7 +426,7 @@ def _acquire_lock(lock: IO[str], folder: Path) -> None:
 
 
 def _read_shape(folder: Path) -> Shape | None:
-    """Return the shape of a formatted folder; None if it is new or formatting was interrupted."""
+    """Return the shape of a formatted folder; None if it is new or only partly formatted."""
     path = folder / "dev.json"
     if not path.exists():
         return None
@@ -445,7 +447,7 @@ def _read_shape(folder: Path) -> Shape | None:
 
 
 def _format(folder: Path, shape: Shape) -> None:
-    # Nothing was ever served from folders whose formatting was interrupted: begin again.
+    # Folders of an interrupted format never served anything, so start over.
     for path in folder.iterdir():
         if path.is_dir() and path.name.startswith(("sequencer-", "storage-")):
             shutil.rmtree(path)
@@ -466,7 +468,7 @@ def _format(folder: Path, shape: Shape) -> None:
 
 
 def _identity(output: str) -> tuple[int, str]:
-    """Return the id and the cluster of which a server speaks when it is ready."""
+    """Return the server id and cluster id from a server's ready line."""
     found = re.search(r"^ready: (?:unit|replica) ([0-9]+) of cluster ([0-9a-f]+)", output, re.M)
     assert found is not None
     return int(found[1]), found[2]
@@ -474,7 +476,7 @@ def _identity(output: str) -> tuple[int, str]:
 
 def _check_port(address: Address, hint: str, kind: socket.SocketKind = socket.SOCK_DGRAM) -> None:
     with socket.socket(socket.AF_INET, kind) as probe:
-        # Connections of the last run may still linger at a TCP port.
+        # Connections of the previous run may still linger on a TCP port.
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, kind == socket.SOCK_STREAM)
         try:
             probe.bind(address)
@@ -486,7 +488,7 @@ def _check_port(address: Address, hint: str, kind: socket.SocketKind = socket.SO
 
 
 def _write_json(path: Path, value: object) -> None:
-    """Replace `path` in one step, so that nobody ever reads half of it."""
+    """Replace `path` atomically, so that readers never see a partial file."""
     new = path.with_name(path.name + ".new")
     new.write_text(json.dumps(value, indent=2) + "\n")
     os.replace(new, path)
@@ -496,7 +498,7 @@ Command = TypeVar("Command", bound=Callable[..., Any])
 
 
 def set_option(command: Command) -> Command:
-    """Add `--set`, as `settings`: texts that each replica takes at its start."""
+    """Add `--set`, passed as `settings`, for commands that start their own replicas."""
     return click.option(
         "--set",
         "settings",

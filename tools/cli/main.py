@@ -1,7 +1,7 @@
-"""The `corfu` command: its groups of commands, and how errors end it.
+"""The `corfu` command: its subcommands, and the mapping of errors to exit statuses.
 
-Each command's module is imported when the command is asked for, so that `corfu tail` does not
-wait for what only `corfu dev` needs.
+A subcommand's module is imported only when it is used, so that `corfu tail` does not pay for the
+imports of `corfu dev`.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ SECTIONS: dict[str, dict[str, str]] = {
         "debug": "corfu.tools.cli.debug:debug",
     },
 }
-"""Each command by what it is for: its module, and its object there."""
+"""Commands by help section, each with its location as `module:attribute`."""
 
 LAB: dict[str, str] = {
     "bench": "corfu.tools.lab.bench.bench_command:bench",
@@ -59,18 +59,18 @@ LAB: dict[str, str] = {
     "simulate": "corfu.tools.lab.sim.simulate_command:simulate",
     "nemesis": "corfu.tools.lab.nemesis.nemesis_command:nemesis",
 }
-"""Those that measure and test the log itself."""
+"""Commands that benchmark and test the log itself."""
 
 ALIASES = {"explain": SECTIONS["Cluster"]["entry"]}
-"""Other names of commands, which the help does not list."""
+"""Alternative command names, which the help does not list."""
 
 COMMANDS = {name: where for each in (*SECTIONS.values(), LAB) for name, where in each.items()}
 
 
 class LazyGroup(click.Group):
-    """Imports the module of each command when that command is looked up.
+    """A command group that imports each command's module on first use.
 
-    `locations` has, for each command's name, its module and its object there: `module:name`.
+    `locations` maps each command name to `module:attribute`.
     """
 
     def __init__(self, *args: Any, locations: Mapping[str, str], **options: Any) -> None:
@@ -78,11 +78,11 @@ class LazyGroup(click.Group):
         self._locations = locations
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """Return the names in the order in which a person meets them."""
+        """Return the command names in the order of `locations`."""
         return list(self._locations)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """Import and return a command; None if there is none of this name."""
+        """Import and return a command; None if the name is unknown."""
         if cmd_name not in self._locations:
             return None
         module_name, attribute = self._locations[cmd_name].split(":")
@@ -93,7 +93,7 @@ class LazyGroup(click.Group):
 
 
 def _summarise(command: click.Command) -> None:
-    """Have lists of commands show each one's whole first sentence: click would cut it."""
+    """Make command lists show each whole first sentence, which click would truncate."""
     command.short_help = command.get_short_help_str(sys.maxsize)
     if isinstance(command, click.Group):
         for each in command.commands.values():
@@ -101,10 +101,10 @@ def _summarise(command: click.Command) -> None:
 
 
 class Commands(LazyGroup):
-    """All commands, in sections."""
+    """The top-level command group, whose help lists the commands in sections."""
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the commands of every day in sections, and name the others in a line."""
+        """List the everyday commands in sections, and the lab commands on one line."""
         for title, commands in SECTIONS.items():
             rows = []
             for name in commands:
@@ -117,7 +117,7 @@ class Commands(LazyGroup):
             formatter.write_text(", ".join(LAB) + " (each has --help)")
 
     def invoke(self, ctx: click.Context) -> object:
-        """Run a command; click itself would end these two in its own way."""
+        """Run a command, overriding click's own handling of Ctrl-C and broken pipes."""
         try:
             return super().invoke(ctx)
         except KeyboardInterrupt as error:
@@ -129,7 +129,7 @@ class Commands(LazyGroup):
 def _show_version(context: click.Context, _option: click.Parameter, wanted: bool) -> None:
     if not wanted:
         return
-    # Here: to load it takes longer than most commands need for their work.
+    # Imported here because the import takes longer than most commands do.
     from importlib.metadata import PackageNotFoundError, version
 
     try:
@@ -162,11 +162,11 @@ Examples:
     help="Show the version and exit.",
 )
 def cli() -> None:
-    """A shared log: one totally ordered, write-once, durable log that many clients append to."""
+    """Use and operate a shared log: totally ordered, write-once and durable."""
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Run the command and exit: every failure is one line on stderr and a documented status."""
+    """Run the command and exit. A failure prints one line on stderr and sets the exit status."""
     try:
         result = cli.main(
             args=None if arguments is None else list(arguments),
@@ -174,7 +174,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             standalone_mode=False,
         )
         sys.stdout.flush()
-        # Help and --version end here too, with click's own status.
+        # --help and --version also end here, with click's own status.
         sys.exit(result if isinstance(result, int) else Status.OK)
     except click.exceptions.NoArgsIsHelpError as error:
         click.echo(error.format_message(), err=True)
@@ -186,7 +186,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     except CommandError as error:
         _fail(str(error), error.status)
     except click.Abort:
-        # What click makes of Ctrl-C while it reads the arguments.
+        # Click raises this for Ctrl-C during argument parsing.
         sys.exit(Status.INTERRUPTED)
     except SilentExit as ended:
         _end(ended.status)
@@ -197,7 +197,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def _end(status: Status) -> NoReturn:
-    """Exit, and drop what cannot be written: Python would try again, and change the status."""
+    """Exit, discarding unwritable output: Python would retry the flush and change the status."""
     for stream in (sys.stdout, sys.stderr):
         try:
             stream.flush()
@@ -207,7 +207,7 @@ def _end(status: Status) -> NoReturn:
 
 
 def _fail(text: str, status: Status) -> NoReturn:
-    # Where errors cannot be written the status still tells.
+    # If stderr cannot be written, the exit status still reports the failure.
     with contextlib.suppress(OSError):
         click.echo("corfu: " + " ".join(text.split()), err=True)
     _end(status)

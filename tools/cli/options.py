@@ -18,11 +18,11 @@ Command = TypeVar("Command", bound=Callable[..., object])
 
 TIMEOUT_S = 10.0
 STATUS_TIMEOUT_S = 2.0
-"""Longest wait for a replica to say how things stand, whatever --timeout allows."""
+"""Longest wait for a replica's status, even if `--timeout` is longer."""
 
 
 def cluster_option(command: Command) -> Command:
-    """Add `--cluster`, which CORFU_CLUSTER stands in for, and `--key`."""
+    """Add `--cluster`, which defaults to CORFU_CLUSTER, and `--key`."""
     return click.option(
         "--cluster",
         envvar="CORFU_CLUSTER",
@@ -34,7 +34,7 @@ def cluster_option(command: Command) -> Command:
 
 
 def key_option(command: Command) -> Command:
-    """Add `--key`, which the command need not pass on: see `use_key`."""
+    """Add `--key`. Its value goes to `use_key`, not to the command function."""
 
     def take(_context: object, _parameter: object, file: str | None) -> None:
         if file is not None:
@@ -50,17 +50,17 @@ def key_option(command: Command) -> Command:
 
 
 def use_key(file: KeyFile | None) -> None:
-    """Name the key, or none, for all that this process opens and for the processes it starts."""
+    """Set the access key file, or none, for this process and its child processes."""
     os.environ[KEY_VARIABLE] = "" if file is None else os.fspath(file)
 
 
 def own_key() -> AccessKey | None:
-    """Return the key of this command, if it has one; raise UsageError if the file is no good."""
+    """Return the command's access key, if any. Raises UsageError if the key file is invalid."""
     return find_key(warn=warn)
 
 
 def require_role(role: Role, doing: str) -> None:
-    """Refuse at the start what a key of a lower role would fail at later, or unnoticed."""
+    """Fail early if the access key's role is too low, instead of later or silently."""
     key = own_key()
     if key is not None and key.role < role:
         whose = f"{'an' if role is Role.ADMIN else 'a'} {role}'s"
@@ -98,7 +98,7 @@ def output_option(command: Command) -> Command:
 
 
 def json_option(command: Command) -> Command:
-    """Add `--json`, as `as_json`: for commands whose `-o` names what they write."""
+    """Add `--json`, passed as `as_json`, for commands whose `-o` names an output file."""
     return click.option(
         "--json", "as_json", is_flag=True, help="Print the result as one line of JSON."
     )(command)

@@ -14,13 +14,13 @@ from collections.abc import Iterable
 from corfu.runtime.standard_streams import write_fully
 
 _CHUNK_BYTES = 256 << 10
-"""Written at once: few calls for many records, and little memory."""
+"""Bytes per write: large enough for few system calls, small enough to use little memory."""
 
 _Job = tuple[bytes, asyncio.Future[None]]
 
 
 class Output:
-    """Bytes for one descriptor, in the order in which they were put."""
+    """Buffered writer that writes bytes to one descriptor in order, from its own thread."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
@@ -29,14 +29,15 @@ class Output:
         self._lock = asyncio.Lock()
         self._loop = asyncio.get_running_loop()
         self._jobs: queue.SimpleQueue[_Job] = queue.SimpleQueue()
-        # A daemon: a write to a reader who pauses cannot be ended, and must not keep us from it.
+        # A daemon thread: a write to a stalled reader cannot be interrupted, and must not block
+        # exit.
         threading.Thread(target=self._work, name="output", daemon=True).start()
 
     async def put(self, parts: Iterable[bytes]) -> None:
-        """Take more to be written; waits while there is much.
+        """Buffer more bytes, and wait for a flush whenever the buffer is full.
 
         Raises:
-            OSError: It cannot be written.
+            OSError: The write failed.
         """
         for part in parts:
             self._parts.append(part)
@@ -45,10 +46,10 @@ class Output:
                 await self.flush()
 
     async def flush(self) -> None:
-        """Wait until all that was put is written.
+        """Wait until all buffered bytes are written.
 
         Raises:
-            OSError: It cannot be written.
+            OSError: The write failed.
         """
         async with self._lock:
             if not self._parts:
@@ -69,7 +70,7 @@ class Output:
             try:
                 self._loop.call_soon_threadsafe(_resolve, written, failure)
             except RuntimeError:
-                # The command has ended meanwhile, and its loop with it.
+                # The command has finished and closed its event loop.
                 return
 
 

@@ -30,12 +30,12 @@ if TYPE_CHECKING:
 
 
 DROPPED = "dropped_"
-"""Begins the names of counts of what was received and was no use, by reason."""
+"""Prefix of the counters of dropped datagrams. The rest of each name is the reason."""
 
 
 @dataclass(frozen=True, slots=True)
 class ServerSample:
-    """What one process has counted, and how long its answer took; None: it gave none."""
+    """Counters and response time of one server. `counts` is None if it did not respond."""
 
     name: str
     address: Address
@@ -44,30 +44,34 @@ class ServerSample:
 
     @property
     def commit_s(self) -> float | None:
-        """How long a commit took lately, on the average; 0 before the first, None: not told."""
+        """Recent mean commit time: 0 before the first commit, None if not reported."""
         if self.counts is None or COMMIT_US not in self.counts:
             return None
         return self.counts[COMMIT_US] / 1e6
 
 
 HOLE_AGE_MS = 2000
-"""The leader closes what is whole once a second; what is older waits for something."""
+"""Minimum age of a reported hole.
+
+The leader closes fully replicated offsets once a second, so an older open offset is blocked.
+"""
 
 _HOLE_SEARCH_OFFSETS = 4096
-"""So many offsets are looked at: the first that wait say what all wait for."""
+"""Number of offsets searched for holes. The first blocked ones show what blocks the rest."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterSnapshot:
-    """A cluster at one moment.
+    """The state of a cluster at one moment.
 
     Attributes:
-        at: By the monotonic clock.
-        health: What the replicas say of it, and which servers can make no new journal file.
-        tail: What the leader says; None: there is none, or it did not answer.
-        servers: What each process has counted.
-        holes: Offsets that are not whole and should be, the first ones.
-        left: Units that left the layout and are missed.
+        at: Time of the snapshot, on the monotonic clock.
+        health: Health derived from the replicas' replies, including the servers that cannot create
+            a journal file.
+        tail: The leader's reply about the tail; None if there is no leader or no reply.
+        servers: Counters of each server.
+        holes: The first offsets that should be fully replicated by now but are not.
+        left: Units that left the layout without being drained.
     """
 
     at: float
@@ -79,7 +83,7 @@ class ClusterSnapshot:
 
     @property
     def write_p50_s(self) -> float | None:
-        """The median of writes, as clients tell the leader; None: they have told nothing lately."""
+        """Median write latency that clients reported to the leader; None if none is recent."""
         leader = self.health.leader_address
         counts = next((each.counts for each in self.servers if each.address == leader), None)
         return (counts or {}).get("write_p50_us", 0) / 1e6 or None
@@ -91,33 +95,33 @@ class ClusterSnapshot:
 
     @property
     def cluster_id(self) -> ClusterId:
-        """Which cluster was seen."""
+        """Id of the cluster that was polled."""
         return self.health.best.layout.cluster
 
 
 _SNAPSHOTS_MAX = 120
-"""So many looks are remembered: two minutes, at the usual pace."""
+"""Number of snapshots kept: two minutes at the default interval."""
 
 _GAP_S_MAX = 15.0
-"""Rates over a longer time than this would say nothing of now."""
+"""Longest gap between kept snapshots. A rate over a longer gap would not be current."""
 
 
 class ClusterPoller:
-    """Looks at a cluster again and again, for hours, whatever becomes of it."""
+    """Takes snapshots of a cluster on demand, across outages and cluster replacements."""
 
     def __init__(self, cluster: str) -> None:
-        """Look at the cluster at these addresses; opens nothing yet."""
+        """Store the cluster string. The socket is opened by the first poll."""
         self.cluster = cluster
         self.snapshots: deque[ClusterSnapshot] = deque(maxlen=_SNAPSHOTS_MAX)
-        """The last looks, ascending, of one cluster and without a long gap."""
+        """Recent snapshots, oldest first. All are of one cluster, with no long gap."""
         self._open: tuple[AdminClient, contextlib.AsyncExitStack] | None = None
 
     async def poll(self) -> ClusterSnapshot:
-        """Look once more.
+        """Take a snapshot and append it to `snapshots`.
 
         Raises:
-            CommandError: No replica answers.
-            CorfuError: The addresses are of several clusters, or there is no socket.
+            CommandError: No replica responds.
+            CorfuError: The addresses belong to several clusters, or no socket can be opened.
         """
         before = self.snapshots[-1] if self.snapshots else None
         try:
@@ -125,7 +129,8 @@ class ClusterPoller:
                 await self.client(), self.cluster, STATUS_TIMEOUT_S, before
             )
         except (CommandError, CorfuError):
-            # Whoever knows one cluster hears no other one that has come to its addresses.
+            # The link is bound to one cluster id, and would ignore a new cluster at the same
+            # addresses. Reopen it on the next poll.
             await self.close()
             raise
         if before is not None and (
@@ -136,7 +141,7 @@ class ClusterPoller:
         return newest
 
     async def client(self) -> AdminClient:
-        """Return what reaches the cluster."""
+        """Return the admin client, opening it if necessary."""
         if self._open is None:
             async with contextlib.AsyncExitStack() as stack:
                 client = await stack.enter_async_context(
@@ -146,21 +151,21 @@ class ClusterPoller:
         return self._open[0]
 
     async def close(self) -> None:
-        """Close what was opened; another look opens it again."""
+        """Close the socket. The next poll reopens it."""
         if self._open is not None:
             (_, stack), self._open = self._open, None
             await stack.aclose()
 
 
 KAFKA_TIMEOUT_S = 1.0
-"""What is shown every second waits no longer than this for the gateways' ledger."""
+"""Longest wait for the gateway state in a display that refreshes every second."""
 
 
 class GatewayPoller:
-    """Looks at Kafka gateways, with a log of its own. Where there are none it does nothing."""
+    """Polls the state of the Kafka gateways through its own log client, if any have run."""
 
     def __init__(self, cluster: str, dictionaries: tuple[bytes, ...] = ()) -> None:
-        """Take the cluster's addresses, and the zstd dictionaries that its gateways have."""
+        """Store the cluster string and the zstd dictionaries that the gateways use."""
         self._cluster = cluster
         self._dictionaries = dictionaries
         self._open: tuple[tuple[ClusterId, AccessKey | None], LogClient, Lookout] | None = None
@@ -168,7 +173,10 @@ class GatewayPoller:
     async def poll(
         self, at: ClusterSnapshot, key: AccessKey | None, timeout_s: float
     ) -> Sight | None:
-        """Look at the cluster that `at` has seen; None if it has no gateways. One at a time."""
+        """Return the gateway state of the cluster in snapshot `at`; None if it has no gateways.
+
+        Calls must not overlap.
+        """
         if self._open is not None and self._open[0] != (at.cluster_id, key):
             await self.close()
         if self._open is None and not at.has_gateways:
@@ -192,7 +200,7 @@ class GatewayPoller:
         return await self._open[2].look(timeout_s)
 
     async def close(self) -> None:
-        """Close what was opened."""
+        """Close the gateway monitor and its log client."""
         if self._open is not None:
             (_, log, gateway_monitor), self._open = self._open, None
             await gateway_monitor.close()
@@ -202,10 +210,10 @@ class GatewayPoller:
 async def _take_snapshot(
     client: AdminClient, cluster: str, budget_s: float, before: ClusterSnapshot | None
 ) -> ClusterSnapshot:
-    """Ask everybody once; `before` is the last look, and spares some questions.
+    """Query every server once. Unchanged results of the previous snapshot `before` are reused.
 
     Raises:
-        CommandError: No replica answers.
+        CommandError: No replica responds.
     """
     health = await client.health(cluster, budget_s)
     best = health.best
@@ -242,12 +250,12 @@ async def _take_snapshot(
 
 
 async def _holes(client: AdminClient, health: Health, report: TailIs | None) -> tuple[HoleRun, ...]:
-    """Return what the log waits for, if it closes nothing just now."""
+    """Return the holes that block `closed_until`, if it has stopped advancing."""
     best, leader = health.best, health.leader_address
     if report is None or leader is None or report.closed_until >= report.tail:
         return ()
     answer = await client.ask(leader, GetHoles(client.new_request()), SERVER_TIMEOUT_S)
-    # In another epoch offsets may belong to other units than this layout says.
+    # In another epoch, offsets may map to different units than in this layout.
     if not isinstance(answer, HolesAre) or answer.epoch != best.layout.epoch:
         return ()
     if age_of(answer.samples, answer.closed_until).ms < HOLE_AGE_MS:
@@ -261,7 +269,7 @@ async def _holes(client: AdminClient, health: Health, report: TailIs | None) -> 
 async def _departed_units(
     client: AdminClient, health: Health, before: ClusterSnapshot | None, budget_s: float
 ) -> tuple[DepartedUnit, ...]:
-    """Return the units that are missed, as the last look did if none left or came since."""
+    """Return the missing units, reusing the previous result if no unit has left or joined."""
     now = health.best
     if before is not None:
         old = before.health.best
@@ -273,11 +281,11 @@ async def _departed_units(
 def rate(
     before: ServerSample | None, after: ServerSample, prefix: str, elapsed_s: float
 ) -> float | None:
-    """Return how much more a second a server has counted, over all names that begin so."""
+    """Return the increase per second of all counters whose names start with `prefix`."""
     if before is None or before.counts is None or after.counts is None:
         return None
     delta = _sum(after.counts, prefix) - _sum(before.counts, prefix)
-    # It was started again meanwhile.
+    # A counter that decreased means that the server restarted.
     return None if delta < 0 else delta / elapsed_s
 
 
@@ -286,25 +294,25 @@ def _sum(counts: Mapping[str, int], prefix: str) -> int:
 
 
 def entries_rate(before: ClusterSnapshot, after: ClusterSnapshot) -> float | None:
-    """Return how many entries a second were appended between two looks; None: nobody knows."""
+    """Return the entries appended per second between two snapshots; None if unknown."""
     if before.tail is None or after.tail is None or after.at <= before.at:
         return None
     if before.tail.epoch != after.tail.epoch:
-        # A new epoch begins behind all that the old one could have granted.
+        # A new epoch starts after the old epoch's whole reserved window, so the tail jumps.
         return None
     return max(0, after.tail.tail - before.tail.tail) / (after.at - before.at)
 
 
 @dataclass(frozen=True, slots=True)
 class Latency:
-    """How long a server took to answer, over several looks."""
+    """Response time of a server over several snapshots."""
 
     median_s: float
     p99_s: float
 
 
 def response_latency(snapshots: Iterable[ClusterSnapshot], server: Address) -> Latency | None:
-    """Return how long the answers of a server took; None if it gave none."""
+    """Return the response time of a server; None if it never responded."""
     took = sorted(
         each.answer_s
         for one in snapshots

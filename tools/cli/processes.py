@@ -1,6 +1,6 @@
-"""Starting, watching and stopping the server processes of a local cluster, each by its id.
+"""Starting, monitoring and stopping the server processes of a local cluster.
 
-Knows nothing of what the servers do: a process is a command line that prints a line beginning
+This module knows nothing about the servers. A process is a command line that prints a line starting
 with "ready" once it serves.
 """
 
@@ -27,10 +27,10 @@ from .failure import CommandError, Status
 Role = Literal["sequencer", "storage", "gateway"]
 
 READY_S_MAX = 30.0
-"""Longest wait for a process to serve: a storage unit reads its journal first."""
+"""Longest wait for a process to become ready. A storage unit reads its journal first."""
 
 STOP_S_MAX = 10.0
-"""Time a process has, after SIGTERM, to commit what is dirty; then it is killed."""
+"""Time after SIGTERM for a process to commit pending writes before it is killed."""
 
 POLL_S = 0.02
 
@@ -39,7 +39,7 @@ _PR_SET_PDEATHSIG = 1
 
 @dataclass(frozen=True, slots=True)
 class Program:
-    """One server process as it can be started at any time: `argv` is all it takes."""
+    """Description of a server process. `argv` is sufficient to start it at any time."""
 
     role: Role
     id: int
@@ -49,12 +49,12 @@ class Program:
 
     @property
     def name(self) -> str:
-        """The name people see, which is also that of its log file."""
+        """The display name, which is also the name of the log file."""
         return f"{self.role}-{self.id}"
 
 
 class Process:
-    """One started program; its output goes to `log_path`, after what an earlier run left there."""
+    """A started `Program`. Its output is appended to `log_path`."""
 
     def __init__(self, program: Program, log_path: Path) -> None:
         self.program = program
@@ -65,23 +65,23 @@ class Process:
             self._popen = subprocess.Popen(  # noqa: S603 - our own command line
                 program.argv,
                 stdin=subprocess.DEVNULL,
-                # The key of who starts a server is not the server's.
+                # The server must not inherit the user's access key.
                 env={**os.environ, KEY_VARIABLE: ""},
                 stdout=log,
                 stderr=subprocess.STDOUT,
-                # Its own session: Ctrl-C at the terminal reaches us alone, and we stop it in order.
+                # A separate session keeps Ctrl-C from reaching it, so we can stop it cleanly.
                 start_new_session=True,
                 preexec_fn=terminate_with_parent(),
             )
 
     @property
     def pid(self) -> int:
-        """The process id, also after its end."""
+        """The process id, also available after the process has exited."""
         return self._popen.pid
 
     @property
     def status(self) -> int | None:
-        """Exit status, minus the signal that killed it, or None while it runs."""
+        """The exit status, the negated signal number if killed, or None while running."""
         return self._popen.poll()
 
     def output(self) -> str:
@@ -91,14 +91,14 @@ class Process:
             return log.read().decode(errors="replace")
 
     def signal(self, number: signal.Signals) -> None:
-        """Send a signal; does nothing once the process has ended."""
+        """Send a signal. Does nothing if the process has exited."""
         self._popen.send_signal(number)
 
     async def ready(self, budget_s: float = READY_S_MAX) -> None:
-        """Wait until the process serves.
+        """Wait until the process prints its ready line.
 
         Raises:
-            CommandError: it ended, or is not ready in time.
+            CommandError: The process exited, or is not ready within `budget_s`.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + budget_s
@@ -117,51 +117,51 @@ class Process:
             await asyncio.sleep(POLL_S)
 
     async def ended(self) -> int:
-        """Wait for the end; return the exit status as `status` does."""
+        """Wait for the process to exit, and return its `status`."""
         while (status := self.status) is None:  # noqa: ASYNC110 - a process sets no event
             await asyncio.sleep(POLL_S)
         return status
 
     async def kill(self) -> None:
-        """End the process with SIGKILL and wait until it is gone."""
-        # Its end is our doing: no death to report, unless it ended before.
+        """Send SIGKILL and wait until the process has exited."""
+        # This exit is intended and is not reported, unless the process had already exited.
         self.death_reported = self.death_reported or self.status is None
         self.signal(signal.SIGKILL)
         await self.ended()
 
     async def terminate(self) -> int:
-        """End the process with SIGTERM, as an operator does; return its exit status."""
+        """Send SIGTERM, as an operator would, and return the exit status."""
         self.death_reported = self.death_reported or self.status is None
         self.signal(signal.SIGTERM)
         return await self.ended()
 
     def pause(self) -> None:
-        """Stop the process with SIGSTOP: it is there, and does nothing."""
+        """Suspend the process with SIGSTOP."""
         self.signal(signal.SIGSTOP)
 
     def resume(self) -> None:
-        """Let a paused process go on."""
+        """Resume a paused process with SIGCONT."""
         self.signal(signal.SIGCONT)
 
 
 async def stop_all(processes: Sequence[Process], budget_s: float = STOP_S_MAX) -> list[Process]:
-    """Stop processes with SIGTERM, those still there after `budget_s` with SIGKILL.
+    """Stop processes with SIGTERM, and with SIGKILL if they still run after `budget_s`.
 
     Returns:
-        Those that had to be killed. None of `processes` runs any more.
+        The processes that had to be killed. All of `processes` have exited.
     """
     for process in processes:
         process.signal(signal.SIGTERM)
-        # A paused one hears of it only when it goes on.
+        # A paused process handles the signal only after it is resumed.
         process.resume()
     try:
         async with asyncio.timeout(budget_s):
             for process in processes:
                 await process.ended()
     except TimeoutError:
-        pass  # the rest is killed below, and returned
+        pass  # the remaining processes are killed below
     finally:
-        # Also when we are cancelled while waiting: nobody is left behind.
+        # This also runs on cancellation, so that no process is left behind.
         survivors = [process for process in processes if process.status is None]
         for process in survivors:
             process.signal(signal.SIGKILL)
@@ -171,7 +171,7 @@ async def stop_all(processes: Sequence[Process], budget_s: float = STOP_S_MAX) -
 
 
 def exit_text(status: int) -> str:
-    """Say in words how a process ended."""
+    """Describe how a process exited, given its `status`."""
     if status >= 0:
         return f"exited with status {status}"
     with contextlib.suppress(ValueError):
@@ -180,30 +180,31 @@ def exit_text(status: int) -> str:
 
 
 def last_line(text: str) -> str:
-    """Return the last line that says something."""
+    """Return the last non-blank line of `text`."""
     lines = [line.strip() for line in text.splitlines() if line.strip()]
     return lines[-1] if lines else "it printed nothing"
 
 
 def terminate_with_parent() -> Callable[[], None]:
-    """Return a `preexec_fn` for a child that gets SIGTERM when this process dies."""
+    """Return a `preexec_fn` that makes a child receive SIGTERM when this process dies."""
     return functools.partial(_die_with_parent, os.getpid())
 
 
 def pool_initializer() -> Callable[[], None]:
-    """Return an `initializer` for a pool's processes: they end with this one, and silently.
+    """Return a pool `initializer` that makes workers exit silently with this process.
 
-    Start them while `interrupts_deferred`, or Ctrl-C finds them before they are ready.
+    Start the workers inside `interrupts_deferred`, or Ctrl-C may reach them before they are
+    initialised.
     """
     return functools.partial(_init_worker, os.getpid())
 
 
 @contextlib.contextmanager
 def interrupts_deferred() -> Iterator[None]:
-    """Hold Ctrl-C back in here; in threads and processes that are begun here, permanently.
+    """Defer Ctrl-C until the block ends. Threads and processes started in it keep it blocked.
 
-    For the main thread only. The mask is for what is begun; the handler, for an older thread that
-    the signal may reach instead of this one.
+    Call this only from the main thread. New threads and processes inherit the signal mask. The
+    handler covers the case where the signal is delivered to an existing thread.
     """
     received: list[int] = []
     handler = signal.signal(signal.SIGINT, lambda number, _frame: received.append(number))
@@ -227,8 +228,8 @@ _libc = ctypes.CDLL(None) if sys.platform == "linux" else None
 
 
 def _die_with_parent(parent: int) -> None:
-    """In the child, before its program starts: ask for SIGTERM when the parent dies."""
+    """Request SIGTERM on the parent's death. Runs in the child before its program starts."""
     if _libc is not None:
         _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)
-    if os.getppid() != parent:  # it died before the line above took effect
+    if os.getppid() != parent:  # the parent died before prctl took effect
         os._exit(1)

@@ -8,12 +8,12 @@ import click
 
 
 def on_terminal() -> bool:
-    """Tell whether somebody is there to read a question and to answer it."""
+    """Return True if stdin and stderr are terminals, so that a user can answer a prompt."""
     return all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr))
 
 
 def prompt(question: str) -> str:
-    """Ask on stderr; return what was typed, "" if nothing was or the input has ended."""
+    """Prompt on stderr and return the input, or "" if it is empty or at end of file."""
     try:
         return str(click.prompt(question, err=True, default="", show_default=False))
     except click.Abort as aborted:

@@ -1,4 +1,4 @@
-"""What `corfu read` does: prints records in log order, as far and in the form somebody wants."""
+"""Implementation of `corfu read`: print a range of records in log order."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ Batches = AsyncGenerator[Sequence[AnyRecord], None]
 
 
 FLUSH_S = 0.05
-"""A record is on its way to the reader of our output within this time."""
+"""Longest time for which a record stays in the output buffer."""
 
 TAIL_TIMEOUT_S = 1.0
-"""So long a confirmed tail is waited for before what units hold is printed without one."""
+"""Longest wait for a confirmed tail before printing what the units have without one."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReadOptions:
-    """What `corfu read` was asked for."""
+    """The options of `corfu read`."""
 
     start: Place | None
     since: float | None
@@ -50,7 +50,7 @@ class ReadOptions:
 
 
 async def read_records(cluster: str, options: ReadOptions, timeout_s: float) -> None:
-    """Print what was wished for."""
+    """Connect to the cluster and print the records that `options` selects."""
     async with corfu.connect(cluster, timeout=timeout_s, dictionary=options.dictionaries) as log:
         began = time.monotonic()
         try:
@@ -86,13 +86,13 @@ async def _start_place(log: corfu.Log, options: ReadOptions) -> Place | Edge:
 
 
 _BACK_OFFSETS = 64
-"""So many are looked at, at least, for the last records."""
+"""Fewest offsets scanned per step when searching backwards for the last records."""
 
 
 async def last_place(
     log: corfu.Log, count: int, on_lost: OnLost, streams: Sequence[str] = ()
 ) -> Place | Edge:
-    """Return the place from which `count` records are there; EARLIEST if there are fewer."""
+    """Return the position of the `count`-th last record; EARLIEST if there are fewer."""
     try:
         end = await log.tail(timeout=TAIL_TIMEOUT_S)
     except UnavailableError:
@@ -103,7 +103,7 @@ async def last_place(
 async def place_before(
     log: corfu.Log, end: Place, count: int, on_lost: OnLost, streams: Sequence[str] = ()
 ) -> Place | Edge:
-    """Return the place from which `count` records stand before `end`; EARLIEST if fewer do."""
+    """Return the position `count` records before `end`; EARLIEST if there are fewer."""
     place, until = end, end_of(end)
     earliest, reach = Offset(0), _BACK_OFFSETS
     while count and until > earliest:
@@ -114,13 +114,13 @@ async def place_before(
                 async for batch in batches:
                     places.extend(record.position for record in batch)
         except TrimmedError as error:
-            # The log begins in the middle of what was looked at.
+            # The trim mark lies within the scanned range.
             earliest = error.trim_mark
             continue
         place = places[0] if places else place
         count -= len(places)
         end = until = start
-        # The records of a quiet stream may lie far back.
+        # The records of a low-traffic stream may be far back.
         reach *= 2 if streams else 1
     return corfu.EARLIEST if count else place
 
@@ -138,7 +138,7 @@ async def _read(log: corfu.Log, options: ReadOptions, timeout_s: float) -> None:
     try:
         tail = await log.tail(timeout=min(timeout_s, TAIL_TIMEOUT_S))
     except UnavailableError:
-        # Units tell what they hold without a leader; only where the log ends nobody can say.
+        # Units serve reads without a leader. Only the true end of the log is unknown.
         unconfirmed_tail = await log.tail(linearizable=False)
         if isinstance(place, Edge) or offset_of(place) < unconfirmed_tail:
             is_all = options.end is not None and end_of(options.end) <= unconfirmed_tail
@@ -150,7 +150,7 @@ async def _read(log: corfu.Log, options: ReadOptions, timeout_s: float) -> None:
             place = unconfirmed_tail
         tail = await _confirmed_tail(log, unconfirmed_tail)
     if not isinstance(place, Edge) and offset_of(place) > tail:
-        # An empty answer would look as if nothing had been appended yet.
+        # Empty output would wrongly suggest that nothing has been appended.
         raise UnwrittenError(offset_of(place), f"the tail is {tail}")
     await printing.print(_scan(log, place, options.end, options.on_lost, options.streams))
     await printing.end()
@@ -168,22 +168,22 @@ async def _confirmed_tail(log: corfu.Log, unconfirmed_tail: Offset) -> Offset:
 
 
 class _RecordPrinter:
-    """Prints records, in the form and as many as were wished for."""
+    """Prints records in the requested format, up to the requested count."""
 
     def __init__(self, options: ReadOptions) -> None:
         self._left = options.count
         self._form = options.form
         self._before = options.form.begin
-        """What is to come before the next record."""
+        """Bytes to print before the next record."""
         self._output = Output(sys.stdout.fileno())
 
     @property
     def is_done(self) -> bool:
-        """Tell whether no more is wanted."""
+        """Whether the requested number of records has been printed."""
         return self._left == 0
 
     async def print(self, batches: Batches) -> None:
-        """Print these records, and never keep one back because the next takes long."""
+        """Print these records, flushing regularly so that none waits for the next one."""
         printing = asyncio.create_task(self._put(batches))
         flushing = asyncio.create_task(self._flush_regularly())
         try:
@@ -197,13 +197,13 @@ class _RecordPrinter:
                 raise result
 
     async def end(self) -> None:
-        """Print what comes after all records."""
+        """Print the format's closing bytes, and flush."""
         begin = self._form.begin if self._before is self._form.begin else b""
         await self._output.put((begin, self._form.end))
         await self._output.flush()
 
     async def _put(self, batches: Batches) -> None:
-        """Print these records; those before a failure, too."""
+        """Print these records. On a failure, flush the earlier ones before raising."""
         try:
             async with aclosing(batches):
                 while not self.is_done:

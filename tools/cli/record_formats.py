@@ -16,12 +16,12 @@ from corfu.streams import StreamRecord
 from corfu.types import Record
 
 FRAME_BYTES = 4
-"""The length before each record of `frames`, big-endian."""
+"""Size of the big-endian length prefix of each record in the `frames` format."""
 
 AnyRecord = Record | StreamRecord
 
 RecordEncoder = Callable[[AnyRecord, float], bytes]
-"""A record, and when it was appended in seconds since 1970, to what is printed for it."""
+"""A function from a record and its Unix append time to the bytes to print."""
 
 _ESCAPES = {"n": b"\n", "t": b"\t", "r": b"\r", "0": b"\0", "\\": b"\\"}
 
@@ -52,7 +52,7 @@ def _length(data: bytes | None) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class RecordFormat:
-    """How records are printed: each by `write`, with `between` them, and what frames them all."""
+    """An output format: `write` encodes a record; the other fields open, separate and close."""
 
     write: RecordEncoder
     begin: bytes = b""
@@ -61,15 +61,15 @@ class RecordFormat:
 
 
 def time_text(seconds: float) -> str:
-    """Return a moment in ISO 8601, in UTC."""
+    """Format a Unix time as ISO 8601 in UTC."""
     return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S.%f}Z"
 
 
 def unescape(text: str) -> bytes:
-    r"""Return the bytes that a text with escapes (\n \t \r \0 \\) stands for.
+    r"""Return `text` as bytes, with the escapes \n, \t, \r, \0 and \\ expanded.
 
     Raises:
-        UsageError: There is another escape.
+        UsageError: The text contains another escape.
     """
     found = b""
     for part in re.findall(r"\\.?|[^\\]+", text, re.DOTALL):
@@ -83,10 +83,10 @@ def unescape(text: str) -> bytes:
 
 
 def template(text: str, *, of_streams: bool = False) -> RecordEncoder:
-    r"""Return what prints records by a template such as `%o %t %s\n`.
+    r"""Return an encoder for a template such as `%o %t %s\n`.
 
     Raises:
-        UsageError: It names something else than a field or an escape.
+        UsageError: The template contains an unknown field or escape.
     """
     parts: list[RecordEncoder] = []
     for part in re.findall(r"%.?|[^%]+", text, re.DOTALL):
@@ -106,7 +106,7 @@ def template(text: str, *, of_streams: bool = False) -> RecordEncoder:
 
 
 def as_json(record: AnyRecord, time: float) -> bytes:
-    """Return a record as an object; data that is no text stands in base64."""
+    """Encode a record as a JSON object. Data that is not UTF-8 is encoded in base64."""
     fields: dict[str, object] = {"position": str(record.position), "time": time_text(time)}
     if isinstance(record, StreamRecord):
         headers = [{"name": name, **_json_field("value", value)} for name, value in record.headers]
@@ -126,7 +126,7 @@ def _json_field(name: str, data: bytes | None, binary_name: str = "base64") -> d
 
 
 def frame(record: AnyRecord, _time: float) -> bytes:
-    """Return a record behind its length."""
+    """Encode a record's data with a length prefix."""
     data = record.data or b""
     return len(data).to_bytes(FRAME_BYTES, "big") + data
 
@@ -144,10 +144,10 @@ def record_format(
     of_streams: bool = False,
     key_separator: bytes | None = None,
 ) -> RecordFormat:
-    """Return the form that the options of `corfu read` name.
+    """Return the format that the options of `corfu read` select.
 
     Raises:
-        UsageError: They make no sense.
+        UsageError: The options conflict or are invalid.
     """
     if key_separator is not None:
         if text is not None or output != "text":

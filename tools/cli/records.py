@@ -68,7 +68,7 @@ def append(
     timeout: float,
     output: str,
 ) -> None:
-    """Append each line of FILE (or of the standard input) as a record."""
+    """Append each line of FILE, or of standard input, as a record."""
     chosen = compression_of_options(compression, level, dictionaries)
     splitter = _splitter(delimiter, frames=frames)
     stream = None if stream is None else checked_name(stream)
@@ -83,12 +83,12 @@ def append(
     except BrokenPipeError:
         raise
     except OSError as error:
-        # Nobody should append them again because of this.
+        # Report the totals, so that the user does not append the records again.
         raise CommandError(f"{text_of(error)}; {appended_text(totals)}", Status.LOCAL) from error
 
 
 def _key_separator(key_sep: str | None, *, has_stream: bool) -> bytes | None:
-    """Return what `--key-sep` stands for."""
+    """Validate `--key-sep` and return it as bytes."""
     if key_sep is None:
         return None
     if not has_stream:
@@ -99,7 +99,7 @@ def _key_separator(key_sep: str | None, *, has_stream: bool) -> bytes | None:
 
 
 def _splitter(delimiter: str | None, *, frames: bool) -> Splitter:
-    """Return what cuts the input into records."""
+    """Return the splitter that the options select."""
     if frames:
         if delimiter is not None:
             raise click.UsageError("--delimiter and --frames exclude each other")
@@ -204,7 +204,7 @@ def read(
     cluster: str,
     timeout: float,
 ) -> None:
-    """Print records in log order, one a line."""
+    """Print records in log order, one per line."""
     if follow and end is not None:
         raise click.UsageError("--follow has no end: leave out --to")
     if sum(each is not None for each in (start, since, last)) > 1:
@@ -234,7 +234,7 @@ Example:
 @timeout_option
 @output_option
 def tail(cluster: str, timeout: float, output: str) -> None:
-    """Print the tail: the first offset not yet granted. Confirmed by a majority of replicas."""
+    """Print the tail: the first offset not yet granted, confirmed by a majority of replicas."""
 
     async def procedure() -> int:
         async with corfu.connect(cluster, timeout=timeout) as log:
@@ -259,9 +259,9 @@ Readers fill holes by themselves; this is for people who look into one.
 @timeout_option
 @output_option
 def fill(offset: int, cluster: str, timeout: float, output: str) -> None:
-    """Close OFFSET for ever, if nothing was written there.
+    """Fill OFFSET with junk permanently, if it is unwritten.
 
-    Prints what it holds now. An offset at or above the tail is refused.
+    Prints the resulting state of the offset. An offset at or above the tail is rejected.
     """
 
     async def procedure() -> str:

@@ -1,4 +1,4 @@
-"""`corfu retention`: old entries go by themselves, by age and by size."""
+"""`corfu retention`: delete old entries automatically, by age and by size."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from .tables import offset_range_text
 
 
 class Amount(click.ParamType[int]):
-    """A number and its unit, as a whole number of the smallest one."""
+    """Parameter type for a number with a unit, converted to an integer in the smallest unit."""
 
     def __init__(self, name: str, units: Mapping[str, int], examples: str) -> None:
         self.name = name
@@ -33,7 +33,7 @@ class Amount(click.ParamType[int]):
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> int:
-        """Parse what the user typed."""
+        """Parse the argument."""
         found = re.fullmatch(r"([0-9]+(?:\.[0-9]+)?) ?([A-Za-z]*)", str(value))
         if found is None or found[2] not in self._units:
             self.fail(f"{value!r} is no {self.name}: write it like {self._examples}", param, ctx)
@@ -43,7 +43,7 @@ class Amount(click.ParamType[int]):
         return amount
 
 
-# No bare number and no capitals: 7 might mean days, and 6M months.
+# Bare numbers and capitals are rejected as ambiguous: 7 might mean days, and 6M months.
 TIME = Amount("time", {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 604800}, "30m, 12h, 7d or 4w")
 SIZE = Amount(
     "size",
@@ -71,7 +71,8 @@ Examples:
 def retention() -> None:
     """Delete old entries automatically, by age and by size.
 
-    It holds for the whole log: a stream has no retention of its own, and it waits for no group.
+    Retention applies to the whole log. Streams have no retention of their own, and deletion does
+    not wait for consumer groups.
     """
 
 
@@ -110,7 +111,7 @@ def set_(
     timeout: float,
     output: str,
 ) -> None:
-    """Set how long, and how much, the log keeps; the rest is deleted for ever."""
+    """Set how long and how much the log keeps. The rest is deleted permanently."""
     if time_s is None and size_bytes is None:
         raise click.UsageError("give --time, --bytes or both")
     bounds = time_s or 0, size_bytes or 0
@@ -131,7 +132,7 @@ def set_(
 @timeout_option
 @output_option
 def show(cluster: str, timeout: float, output: str) -> None:
-    """Show the retention, how large and how old the log is, and what goes next."""
+    """Show the retention, the size and age of the log, and what is deleted next."""
     _print(run(_measure(cluster, timeout, None)), output, dry_run=False)
 
 
@@ -140,13 +141,14 @@ def show(cluster: str, timeout: float, output: str) -> None:
 @timeout_option
 @output_option
 def off(cluster: str, timeout: float, output: str) -> None:
-    """Keep everything from now on."""
+    """Turn retention off, and keep all entries from now on."""
     run(_change(cluster, timeout, 0, 0, output))
 
 
 async def _measure(cluster: str, timeout_s: float, trial: Retention | None) -> RetentionIs:
     async with corfu.connect(cluster, timeout=timeout_s) as log:
-        # First what any leader answers at once: then a long wait can only be for the units.
+        # Start with a request that any leader answers at once, so that a later timeout can only
+        # come from measuring the units.
         await log.directory.retention(log.endpoint.now() + timeout_s)
         try:
             return await log.directory.retention(

@@ -13,7 +13,7 @@ Result = TypeVar("Result")
 
 
 def run(procedure: Coroutine[Any, Any, Result]) -> Result:
-    """Run a command's coroutine; Ctrl-C and SIGTERM cancel it, and are raised once it has ended."""
+    """Run a command's coroutine. Ctrl-C and SIGTERM cancel it, and are raised after it ends."""
     return asyncio.run(_terminable(procedure))
 
 

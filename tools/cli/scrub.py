@@ -1,4 +1,4 @@
-"""`corfu scrub`: have units read all they hold again, and watch what they find and heal."""
+"""`corfu scrub`: make units verify their stored data, and follow the repairs."""
 
 from __future__ import annotations
 
@@ -29,15 +29,15 @@ from .tables import offset_range_text
 _POLL_S = 0.25
 _ASK_S = 2.0
 _TEXT_LINE_S = 5.0
-"""Without a terminal: a line that often."""
+"""Interval between progress lines when stderr is not a terminal."""
 
 _REPAIR_TIMEOUT_S = 20.0
-"""A unit whose damage has not become less for so long does not heal by itself."""
+"""How long to wait for a unit's damage to decrease before giving up on its repair."""
 
 
 @dataclass(slots=True)
 class ScrubProgress:
-    """What one unit has answered, and how its pass goes."""
+    """Tracks the scrub of one unit by polling it."""
 
     unit: UnitStatus
     timeout_s: float
@@ -49,29 +49,29 @@ class ScrubProgress:
 
     @property
     def checked(self) -> bool:
-        """The pass that was asked for has ended."""
+        """Whether the requested scrub pass has finished."""
         reply = self.reply
         return reply is not None and not reply.running and reply.passes > self.passes_before
 
     @property
     def intact(self) -> bool:
-        """Nothing is damaged at the unit now, as far as it knows."""
+        """Whether the unit currently reports no damage."""
         return self.reply is not None and not self.reply.left and not self.reply.doubt
 
     def is_finished(self, now: float) -> bool:
-        """Tell whether there is nothing to wait for any more."""
+        """Return True if the unit is unresponsive, or its pass and repair have ended."""
         repaired = self.intact or now - self.progress_at >= _REPAIR_TIMEOUT_S
         return self.silent or (self.checked and repaired)
 
     async def poll(self, client: AdminClient) -> None:
-        """Ask the unit once; begin its pass if none was begun, or the unit has restarted since."""
+        """Poll the unit. Start a pass if none was started, or if the unit has restarted since."""
         reply = self.reply
         start = reply is None or (not reply.running and reply.passes <= self.passes_before)
         request = Scrub(client.new_request(), self.unit.unit, self.unit.incarnation, start)
         answer = await client.ask(self.unit.address, request, min(_ASK_S, self.timeout_s))
         now = time.monotonic()
         if not isinstance(answer, ScrubIs):
-            # Down, or another incarnation by now.
+            # The unit is down, or has a new incarnation.
             self.silent = now - self.heard_at >= self.timeout_s
             return
         if start:
@@ -104,7 +104,7 @@ Exit status: 0 all is sound or was repaired, 1 damage is left or records are los
 @timeout_option
 @output_option
 def scrub(units: tuple[int, ...], no_wait: bool, cluster: str, timeout: float, output: str) -> None:
-    """Have the units check all they hold, and heal what is damaged."""
+    """Make the units verify their stored data and repair any damage."""
     asked = parse_addresses(cluster)
     try:
         trackers, lost = run(_scrub(asked, units, timeout, wait=not no_wait))
@@ -134,10 +134,10 @@ async def _scrub(
 async def start_scrub(
     client: AdminClient, replicas: tuple[Address, ...], wanted: Sequence[int], timeout_s: float
 ) -> list[ScrubProgress]:
-    """Have units begin (without any in `wanted`: all), and return what follows each.
+    """Start a scrub on the `wanted` units, or on all if it is empty. Return a tracker for each.
 
     Raises:
-        CommandError: One is none of the cluster, or no replica answers.
+        CommandError: A unit is not in the cluster, or no replica responds.
     """
     known = {unit.unit: unit for unit in (await _best_status(client, replicas)).units}
     for number in wanted:
@@ -160,7 +160,7 @@ async def _best_status(client: AdminClient, replicas: tuple[Address, ...]) -> St
 
 
 async def _watch(client: AdminClient, trackers: list[ScrubProgress]) -> None:
-    """Follow all units to the end, and show it on stderr."""
+    """Poll all units until they finish, and show the progress on stderr."""
     console = Console(stderr=True, highlight=False)
     with Live(console=console, transient=True, auto_refresh=False) as live:
         line_at = time.monotonic() + _TEXT_LINE_S
@@ -177,7 +177,7 @@ async def _watch(client: AdminClient, trackers: list[ScrubProgress]) -> None:
 
 
 def scrub_text(tracker: ScrubProgress) -> str:
-    """Say how far one unit is."""
+    """Describe the scrub progress of one unit."""
     reply = tracker.reply
     if reply is None:
         return f"unit {tracker.unit.unit} does not answer"

@@ -1,4 +1,4 @@
-"""`corfu sequencer`: the replicas that own the configuration: looking at them, changing them."""
+"""`corfu sequencer`: show the replicas, transfer leadership, and replace a replica."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ _ROLES = {
 
 
 class AddressType(click.ParamType[Address]):
-    """One HOST:PORT."""
+    """Parameter type for one HOST:PORT."""
 
     name = "address"
 
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> Address:
-        """Parse what the user typed."""
+        """Parse the argument."""
         try:
             return parse_reachable(str(value))
         except UsageError as error:
@@ -60,25 +60,25 @@ Examples:
 """
 )
 def sequencer() -> None:
-    """Look at the replicas, have another one lead, or replace one."""
+    """Inspect the replicas, transfer leadership, or replace a replica."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicaLine:
-    """One member of the group, and what it answered to us (None: it is down)."""
+    """One row of the replica table. `answer` is the replica's status, or None if it is down."""
 
     member: ReplicaStatus
     answer: StatusIs | None
     role: str
     behind: int | None
-    """How many chosen slots it has yet to apply."""
+    """Number of chosen Paxos slots that the replica has not applied yet."""
 
 
 def lines_of(health: Health) -> tuple[ReplicaLine, ...]:
-    """Return a line for each member, by what it says of itself.
+    """Return a row for each replica, based on its own status reply.
 
-    The folder counts, not only the id: what answers in the place of a member and is none of the
-    group may say anything.
+    Replies are matched by id and incarnation, because a process with the same id but another data
+    folder is not part of the cluster, and its status is meaningless.
     """
     answers = {
         (replica.answer.replica, replica.answer.incarnation): replica.answer
@@ -112,7 +112,7 @@ that it has yet to apply.
 @timeout_option
 @output_option
 def status(cluster: str, timeout: float, output: str) -> None:
-    """Show each replica: its role, its ballot, and how far it has come."""
+    """Show the role, ballot and progress of each replica."""
     health = run(ask_health(cluster, min(timeout, STATUS_TIMEOUT_S)))
     if output == "json":
         click.echo(json.dumps(as_json(health), indent=2))
@@ -225,7 +225,7 @@ def replace(
     no_wait: bool,
     output: str,
 ) -> None:
-    """Put the replica that runs at NEW-ADDRESS in the place of the replica OLD."""
+    """Replace the replica OLD with the replica that runs at NEW-ADDRESS."""
     answer = run(_new_replica_status(address, min(timeout, STATUS_TIMEOUT_S)))
     new = Replica(answer.replica, answer.incarnation, address)
     goal = Goal(GoalId(os.urandom(16)), GoalKind.REPLACE_REPLICA, (), new, ReplicaId(old))
@@ -263,7 +263,7 @@ answers, 4 it was asked and does not lead in time.
 @timeout_option
 @output_option
 def transfer(replica: int, dry_run: bool, cluster: str, timeout: float, output: str) -> None:
-    """Have REPLICA lead."""
+    """Transfer leadership to REPLICA."""
     before, epoch = run(transfer_leadership(cluster, ReplicaId(replica), timeout, dry_run=dry_run))
     if output == "json":
         row = {"leader_before": before, "leader": before if dry_run else replica, "epoch": epoch}
@@ -277,17 +277,17 @@ def transfer(replica: int, dry_run: bool, cluster: str, timeout: float, output: 
 
 
 def transfer_plan(before: int, to: int) -> str:
-    """Say what is done so that another replica leads."""
+    """Describe the steps of a leadership transfer."""
     return f"replica {before} asks replica {to} to lead; a new epoch is made"
 
 
 async def transfer_leadership(
     cluster: str, to: ReplicaId, timeout_s: float, *, dry_run: bool
 ) -> tuple[ReplicaId, Epoch]:
-    """Have a replica lead; return who led before, and the epoch now.
+    """Make replica `to` the leader. Return the previous leader and the current epoch.
 
     Raises:
-        CommandError: It is no member, does not answer, or did not come to lead in time.
+        CommandError: The replica is unknown, does not respond, or did not become leader in time.
     """
     loop = asyncio.get_running_loop()
     until = loop.time() + timeout_s
@@ -306,10 +306,10 @@ async def transfer_leadership(
             raise CommandError(f"replica {to} does not answer, or does not vote", Status.NO)
         if dry_run:
             return before, leader.layout.epoch
-        # The cluster string may not name one that has taken another's place.
+        # The cluster string may not list a replacement replica.
         members = tuple({*parse_addresses(cluster), *(each.address for each in health.replicas)})
         while loop.time() < until:
-            # Asked of each leader that there is on the way: another one may have been faster.
+            # Ask each leader in turn, because another replica may win an election first.
             if leader is not None and leader.replica == to:
                 return before, leader.layout.epoch
             if leader is not None:

@@ -23,7 +23,7 @@ State = dict[str, Any]
 
 
 def snapshot_json(snapshots: Sequence[ClusterSnapshot]) -> State:
-    """Return what the last of these looks saw, with rates since the one before."""
+    """Return the newest snapshot as JSON values, with rates since the previous one."""
     after = snapshots[-1]
     before = snapshots[-2] if len(snapshots) > 1 else after
     health, best, tail = after.health, after.health.best, after.tail
@@ -72,7 +72,7 @@ def snapshot_json(snapshots: Sequence[ClusterSnapshot]) -> State:
 
 
 def _units_json(snapshot: ClusterSnapshot, rebuilds: Rebuilds) -> State:
-    """Return who stands where: in the chains that take appends, in old ones, or in none."""
+    """Return the units by position: in the open chains, in closed segments only, or unused."""
     best = snapshot.health.best
     responding = {each.address for each in snapshot.servers if each.counts is not None}
     chains = best.layout.open_segment.chains
@@ -123,7 +123,7 @@ def _units_json(snapshot: ClusterSnapshot, rebuilds: Rebuilds) -> State:
 def _servers_json(
     snapshots: Sequence[ClusterSnapshot], before: ClusterSnapshot, elapsed_s: float
 ) -> State:
-    """Return what each process does a second, and how long its answers take."""
+    """Return the rates and response times of each server, and the cluster's totals."""
     after = snapshots[-1]
     older = {each.address: each for each in before.servers}
     counter_prefixes = {"bytes_s": "bytes_out", "again_s": "retransmits", "dropped_s": DROPPED}

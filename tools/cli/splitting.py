@@ -12,7 +12,7 @@ from .failure import CommandError, Status
 from .record_formats import FRAME_BYTES
 
 BATCH_BYTES = 48 << 10
-"""Lines of one call: an entry that still leaves in one burst, with its record lengths."""
+"""Most bytes per append call, including record lengths: an entry that is sent in one burst."""
 
 BATCH_LINES = 2048
 
@@ -22,20 +22,21 @@ _WIDE_BOMS = (
     (codecs.BOM_UTF16_LE, "UTF-16"),
     (codecs.BOM_UTF16_BE, "UTF-16"),
 )
-"""How such text begins; the first mark is longer, and begins as the third."""
+"""Byte order marks. UTF-32 comes first, because its LE mark starts with UTF-16's."""
 
 Lines = list[bytes]
 
 
 Splitter = Callable[[Iterator[bytes]], Iterator[Lines]]
-"""What makes groups of records of the bytes that were read."""
+"""A function that turns chunks of input into batches of records."""
 
 
 def reject_wide_text(chunks: Iterator[bytes]) -> Iterator[bytes]:
-    """Hand chunks on, unless they begin as text whose line ends are no single bytes.
+    """Pass chunks through, unless the input is UTF-16 or UTF-32 text.
 
     Raises:
-        CommandError: It is such text: cut at each newline byte, no line could be read again.
+        CommandError: The input is such text. Splitting it at newline bytes would corrupt every
+            line.
     """
     first = next(chunks, b"")
     name = next((name for mark, name in _WIDE_BOMS if first.startswith(mark)), None)
@@ -52,15 +53,15 @@ def reject_wide_text(chunks: Iterator[bytes]) -> Iterator[bytes]:
 
 
 def lines(chunks: Iterator[bytes]) -> Iterator[Lines]:
-    """Cut text into groups of whole lines, as `split` does; see `reject_wide_text`."""
+    """Split text into batches of lines, like `split`, but reject UTF-16 and UTF-32."""
     return split(reject_wide_text(chunks))
 
 
 def split_frames(chunks: Iterator[bytes]) -> Iterator[Lines]:
-    """Take records that stand behind their lengths, as `corfu read -o frames` prints them.
+    """Split length-prefixed records, as `corfu read -o frames` prints them, into batches.
 
     Raises:
-        CommandError: There is no such record; those before it were yielded.
+        CommandError: A frame is invalid or truncated. Earlier records have been yielded.
     """
     rest, seen = b"", 0
     for chunk in chunks:
@@ -87,12 +88,12 @@ def split_frames(chunks: Iterator[bytes]) -> Iterator[Lines]:
 
 
 def split(chunks: Iterator[bytes], delimiter: bytes = b"\n") -> Iterator[Lines]:
-    """Cut bytes into groups of whole lines; a last line without a line end counts.
+    """Split bytes into batches of complete lines. The last line needs no delimiter.
 
-    A group is at most BATCH_BYTES long, or one line.
+    A batch has at most BATCH_BYTES, or is a single line.
 
     Raises:
-        CommandError: a line is longer than any record can be; those before it were yielded.
+        CommandError: A line exceeds the record size limit. Earlier lines have been yielded.
     """
     rest = b""
     yielded = 0
@@ -113,7 +114,7 @@ def split(chunks: Iterator[bytes], delimiter: bytes = b"\n") -> Iterator[Lines]:
 
 
 def groups(lines: Iterable[bytes]) -> Iterator[Lines]:
-    """Collect lines into groups of at most BATCH_BYTES, or one line."""
+    """Collect lines into batches of at most BATCH_BYTES, or of a single longer line."""
     group: Lines = []
     size = 0
     for line in lines:

@@ -1,4 +1,4 @@
-"""`corfu status`: who leads, which units are up, how far the log goes."""
+"""`corfu status`: show the leader, the state of each server and the extent of the log."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ if TYPE_CHECKING:
     from rich.table import Table
 
 Compiled = Mapping[Address, bool]
-"""Which servers have the compiled path, of those that have said it."""
+"""Whether each server that replied uses the Rust fast path."""
 
 DepartedUnit = tuple[Departure, float | None]
-"""A unit that left and has not come back, and when; None if nobody knows."""
+"""A unit that left the layout and has not returned, with the Unix time it left, if known."""
 
 _UNAUTHENTICATED_NOTE = (
     "a replica does not know your key, so this was asked without one, and could be forged: "
@@ -43,7 +43,7 @@ _UNAUTHENTICATED_NOTE = (
 
 @dataclass(frozen=True, slots=True)
 class StatusReport:
-    """What the command shows."""
+    """The data that `corfu status` prints."""
 
     health: Health
     compiled: Compiled
@@ -106,7 +106,7 @@ async def _collect(client: AdminClient, cluster: str, budget_s: float) -> Status
 async def missing_units(
     client: AdminClient, health: Health, budget_s: float
 ) -> tuple[DepartedUnit, ...]:
-    """Return the units that are missed: none that an operator has drained."""
+    """Return the units that left the layout, except those that an operator drained."""
     gone = set(health.best.gone) - set(health.best.drained)
     if not gone:
         return ()
@@ -264,7 +264,7 @@ def _yes_no(known: bool | None) -> str:
 
 
 def _role_outside_chains(id_: UnitId, listed: set[UnitId], health: Health) -> str:
-    """Return what a unit is for that stands in no open chain."""
+    """Return the role of a unit that is in no chain of the open segment."""
     if id_ in listed:
         return "old entries"
     return "drained" if id_ in health.best.drained else "spare"

@@ -1,4 +1,4 @@
-"""`corfu stream`: the named parts of the log."""
+"""`corfu stream`: create, list and show streams."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ Examples:
 """
 )
 def stream() -> None:
-    """Create, list and show streams: named parts of the log."""
+    """Create, list and show streams, which are named parts of the log."""
 
 
 @stream.command(epilog="\b\nExamples:\n  corfu stream create clicks orders")
@@ -44,7 +44,7 @@ def stream() -> None:
 def create(names: tuple[str, ...], cluster: str, timeout: float, output: str) -> None:
     """Create streams, so that they can be read before their first append.
 
-    One that exists is left as it is. A name has up to 249 letters, digits, '.', '_' or '-'.
+    An existing stream is left unchanged. A name has up to 249 letters, digits, '.', '_' or '-'.
     Streams cannot be deleted or renamed.
     """
     made = run(_create([checked_name(name) for name in dict.fromkeys(names)], cluster, timeout))
@@ -67,7 +67,7 @@ async def _create(names: Sequence[str], cluster: str, timeout_s: float) -> list[
 @timeout_option
 @output_option
 def ls(cluster: str, timeout: float, output: str) -> None:
-    """List the streams, one name a line."""
+    """List the streams, one name per line."""
 
     async def listed() -> list[tuple[str, int]]:
         async with corfu.connect(cluster, timeout=timeout) as log:
@@ -159,7 +159,7 @@ async def _count(log: LogClient, name: str, start: int, end: int | None = None) 
             size += sum(len(record.data or b"") for record in batch)
             last = {"position": str(batch[-1].position), "time": batch[-1].time}
     except TrimmedError as error:
-        # Retention has overtaken the scan: all that was counted is gone.
+        # Retention overtook the scan, so everything counted so far is deleted.
         if end is None or error.trim_mark < end:
             return await _count(log, name, error.trim_mark, end)
         records, size, last = 0, 0, None
@@ -167,7 +167,7 @@ async def _count(log: LogClient, name: str, start: int, end: int | None = None) 
 
 
 async def _last(log: LogClient, name: str, trim_mark: int) -> dict[str, Any]:
-    """Look backwards from the tail in growing steps, for some seconds at most."""
+    """Search backwards from the tail for the last record, in growing steps, with a time limit."""
     end: int = await log.tail()
     step, deadline, last = 16, log.endpoint.now() + _SEARCH_S, None
     while last is None and end > trim_mark and log.endpoint.now() < deadline:
@@ -181,5 +181,5 @@ def _time_text(seconds: float) -> str:
     try:
         return timestamp_text(seconds)
     except (ValueError, OverflowError):
-        # A writer may give a record any time.
+        # A writer can set any timestamp on a record.
         return f"{seconds:g} s since 1970"

@@ -1,4 +1,4 @@
-"""How commands print to people: tables, places in chains, offsets, sizes. Pure but for rich."""
+"""Text formatting for commands: tables, chain positions, offsets and sizes."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from typing import TYPE_CHECKING
 from corfu.types import Incarnation, Offset, UnitId
 
 if TYPE_CHECKING:
-    # rich is loaded when there is a table to print: a fifth of the start of a command.
+    # Import rich only when a table is printed: it takes a fifth of a command's startup time.
     from rich.console import Console
     from rich.table import Table
 
 WIDTH_IN_FILES = 160
-"""Columns of a table that goes to no terminal: rich would take 80 and cut what does not fit."""
+"""Table width when stdout is not a terminal. Rich would use 80 columns and truncate."""
 
 
 def table_console() -> Console:
-    """Return what prints tables to the standard output."""
+    """Return the console that prints tables to standard output."""
     from rich.console import Console
 
     plain = Console(highlight=False)
@@ -25,23 +25,23 @@ def table_console() -> Console:
 
 
 def counted(count: int, noun: str) -> str:
-    """Return a count and its noun."""
+    """Return a count with its noun, in singular or plural."""
     return f"{count:,} {noun}" if count == 1 else f"{count:,} {noun}s"
 
 
 def plain_table(*headings: str) -> Table:
-    """Return an empty table without lines."""
+    """Return an empty table without borders."""
     from rich.table import Table
 
     table = Table(box=None, pad_edge=False)
     for heading in headings:
-        # Folded, where a terminal is narrow, not cut: an address without its end is of no use.
+        # Wrap on a narrow terminal, because a truncated address is useless.
         table.add_column(heading, overflow="fold")
     return table
 
 
 def place_text(number: int, index: int, chain: Sequence[UnitId]) -> str:
-    """Return a unit's place in the chain of this number, such as `0 head`."""
+    """Format a unit's position in chain `number`, such as `0 head`."""
     if len(chain) == 1:
         return f"{number} head, tail"
     role = {0: "head", len(chain) - 1: "tail"}.get(index, "")
@@ -49,30 +49,30 @@ def place_text(number: int, index: int, chain: Sequence[UnitId]) -> str:
 
 
 def offsets_text(start: Offset, end: Offset | None) -> str:
-    """Return a range as people say it: both ends included."""
+    """Format a half-open range with both ends inclusive, such as `3 to 9`."""
     return f"from {start:,} on" if end is None else f"{start:,} to {end - 1:,}"
 
 
 def offset_range_text(start: Offset, end: Offset) -> str:
-    """Return a range with its noun: `offset 3`, `offsets 3 to 9`."""
+    """Format a range with its noun: `offset 3` or `offsets 3 to 9`."""
     return f"offset {start:,}" if end - start == 1 else f"offsets {offsets_text(start, end)}"
 
 
 def chain_text(chain: Sequence[UnitId]) -> str:
-    """Return a chain, head first; one without units was abandoned."""
+    """Format a chain, head first. An empty chain was abandoned and is shown as LOST."""
     return "-".join(map(str, chain)) if chain else "LOST"
 
 
 def short(incarnation: Incarnation) -> str:
-    """Return enough of an incarnation to tell it from others."""
+    """Return a short prefix of an incarnation, enough to distinguish it."""
     return incarnation.hex()[:8]
 
 
 def gigabytes(count: int) -> str:
-    """Return a size of disk."""
+    """Format a disk size in GB or MB."""
     return f"{count / 1e9:.1f} GB" if count >= 1e9 else f"{count / 1e6:.0f} MB"
 
 
 def mebibytes(count: int) -> str:
-    """Return a size of files, whose lengths are powers of two."""
+    """Format a size in MiB, for journal files, whose sizes are powers of two."""
     return f"{count / (1 << 20):,.1f} MiB"

@@ -1,4 +1,4 @@
-"""`corfu top`: a cluster at work, on one screen that is drawn anew every second."""
+"""`corfu top`: a live view of a cluster in the terminal, refreshed every second."""
 
 from __future__ import annotations
 
@@ -61,16 +61,16 @@ _KEYS_WITH_KAFKA = _KEYS.replace("p problems in full", "g Kafka  p problems")
 
 @dataclass(slots=True)
 class View:
-    """What whoever looks wants to see."""
+    """Display settings that the user changes with key presses."""
 
     sections: set[str] = field(default_factory=lambda: {"chains", "kafka"})
     paused: bool = False
     quit: bool = False
     scroll: int = 0
-    """So many lines at the top are not shown."""
+    """Number of lines scrolled off the top."""
 
     def press(self, key: str) -> None:
-        """Do what a key stands for; any other changes nothing."""
+        """Apply a key press. Unknown keys are ignored."""
         match key:
             case "q" | "\x1b":
                 self.quit = True
@@ -96,7 +96,7 @@ class View:
 
 @dataclass(frozen=True, slots=True)
 class Viewport:
-    """As many lines of something as there is room for, from one on; the end stays in sight."""
+    """The lines of `content` that fit on the screen. Scrolling stops at the last line."""
 
     content: RenderableType
     view: View
@@ -113,7 +113,7 @@ class Viewport:
 def screen(
     snapshots: Sequence[ClusterSnapshot], view: View, kafka: Sight | None = None
 ) -> RenderableType:
-    """Return what is shown of the last looks: the newest, with rates since the one before."""
+    """Render the newest snapshot, with rates computed since the previous one."""
     after = snapshots[-1]
     before = snapshots[-2] if len(snapshots) > 1 else after
     best = after.health.best
@@ -175,8 +175,8 @@ def _network(before: ClusterSnapshot, after: ClusterSnapshot, elapsed_s: float) 
 
 
 def _problems(snapshot: ClusterSnapshot, *, in_full: bool) -> Iterator[Text]:
-    """Yield what is wrong, a line each: the chains below are to stay on the screen."""
-    # How a rebuild gets on stands below.
+    """Yield each problem, by default cut to one line so that the tables stay visible."""
+    # Rebuild progress has its own lines below.
     rebuilding = set(rebuild_problems(snapshot.health.best))
     messages = [
         (problem, "red") for problem in snapshot.health.problems if problem not in rebuilding
@@ -188,7 +188,7 @@ def _problems(snapshot: ClusterSnapshot, *, in_full: bool) -> Iterator[Text]:
 
 
 def _table(*headings: str) -> Table:
-    """Return an empty table; numbers stand below a heading that ends in `>`."""
+    """Return an empty table. A heading that ends in `>` makes its column right-aligned."""
     table = plain_table(*(heading.removesuffix(">") for heading in headings))
     for column, heading in zip(table.columns, headings, strict=True):
         column.justify = "right" if heading.endswith(">") else "left"
@@ -282,7 +282,7 @@ def _kafka_tables(kafka: Sight) -> tuple[Table, ...]:
 
 
 def _escaped(name: str) -> Text:
-    """Return a name that any client may choose: it is no markup, and does not steer a terminal."""
+    """Return a client-chosen name as text with no markup and no terminal control characters."""
     return Text("".join(each if each.isprintable() else repr(each)[1:-1] for each in name[:249]))
 
 
@@ -312,7 +312,7 @@ second, and those that wait for something are listed.
 def top(
     every: float, count: int | None, dictionaries: tuple[bytes, ...], cluster: str, output: str
 ) -> None:
-    """Watch rates, latencies, chains and rebuilds, until q."""
+    """Show rates, latencies, chains and rebuilds live. Press q to quit."""
     run(
         _watch(
             ClusterPoller(cluster),
@@ -341,7 +341,7 @@ async def _watch(
         if console.is_terminal and sys.stdin.isatty() and not as_json:
             await _draw(poller, gateways, every_s, count)
             return
-        # A script may take one look only: it waits for the first reading of the ledger.
+        # A script may read only one refresh, so wait for the gateway state to load first.
         await _poll(poller, gateways, TIMEOUT_S)
         for _ in range(count or sys.maxsize):
             await asyncio.sleep(every_s)
@@ -358,14 +358,14 @@ async def _watch(
 
 
 def _full_screen(layout: Layout) -> Live:
-    """Return the whole terminal; nothing is drawn but when we say so."""
+    """Return a full-screen display that is redrawn only on an explicit refresh."""
     return Live(layout, console=Console(highlight=False), screen=True, auto_refresh=False)
 
 
 async def _draw(
     poller: ClusterPoller, gateways: GatewayPoller, every_s: float, count: int | None
 ) -> None:
-    """Draw the screen anew with each look and each key, until whoever looks ends it."""
+    """Redraw the screen after each poll and each key press, until the user quits."""
     kafka = await _poll(poller, gateways, KAFKA_TIMEOUT_S)
     view, pressed, last_error = View(), asyncio.Event(), ""
     layout = Layout()
@@ -387,7 +387,7 @@ async def _draw(
                     await pressed.wait()
             pressed.clear()
             if loop.time() < due:
-                # A key: who holds one down to scroll is to see the cluster go on.
+                # A key press. Keep `due`, so that polling continues while a key is held down.
                 continue
             if not view.paused:
                 count = None if count is None else count - 1
@@ -395,13 +395,13 @@ async def _draw(
                     kafka = await _poll(poller, gateways, KAFKA_TIMEOUT_S)
                     last_error = ""
                 except (CommandError, CorfuError) as error:
-                    # It may come back; what was seen last stays on the screen.
+                    # The cluster may come back, so keep the last snapshot on the screen.
                     last_error = str(error)
             due = loop.time() + every_s
 
 
 def keys_of(typed: str) -> str:
-    """Return the keys that a terminal has sent; arrows scroll, and do not end it as Esc does."""
+    """Translate terminal input to keys. Arrows scroll, and are not mistaken for Esc."""
     if typed.startswith("\x1b") and len(typed) > 1:
         return {"\x1b[A": "k", "\x1b[B": "j"}.get(typed, "")
     return typed
@@ -409,7 +409,7 @@ def keys_of(typed: str) -> str:
 
 @contextlib.contextmanager
 def _keys(view: View, pressed: asyncio.Event) -> Iterator[None]:
-    """Take single keys from the terminal, as long as the block lasts."""
+    """Pass single key presses from the terminal to `view` while the context is active."""
     loop, descriptor = asyncio.get_running_loop(), sys.stdin.fileno()
 
     def read() -> None:

@@ -46,9 +46,9 @@ Kafka gateways keep their commits and configs in the log: let one of them run wh
 @timeout_option
 @output_option
 def trim(offset: int, dry_run: bool, yes: bool, cluster: str, timeout: float, output: str) -> None:
-    """Delete every entry below OFFSET, for ever; say what that freed.
+    """Permanently delete every entry below OFFSET, and report the space freed.
 
-    An OFFSET above the tail is refused. The trim mark never goes back.
+    An OFFSET above the tail is rejected. The trim mark never moves backwards.
     """
     if dry_run:
         status = run(ask_health(cluster, min(timeout, STATUS_TIMEOUT_S))).best
@@ -82,13 +82,13 @@ async def _warn(cluster: str, timeout_s: float) -> None:
 
 
 async def trim_warnings(log: LogClient, timeout_s: float) -> list[str]:
-    """Return what a trim does to Kafka's clients; nothing in a cluster without gateways."""
+    """Return warnings about a trim's effect on Kafka clients; none if there are no gateways."""
     directory, deadline = log.directory, log.endpoint.now() + timeout_s
     try:
         if not await directory.has_gateways(deadline):
             return []
     except corfu.OldReplicaError:
-        # A cluster that cannot have streams has no gateways.
+        # A cluster too old for streams has no gateways.
         return []
     await directory.refresh_shapes(deadline)
     await directory.streams(deadline)
@@ -103,10 +103,10 @@ async def trim_warnings(log: LogClient, timeout_s: float) -> list[str]:
 
 
 def confirm(prefix: Prefix) -> None:
-    """Say what would be deleted, and ask; nothing is asked where nothing would be.
+    """Ask the user to confirm a trim, unless it would delete nothing.
 
     Raises:
-        CommandError: The answer is not yes.
+        CommandError: The user did not confirm.
     """
     if prefix.start == prefix.end:
         return
@@ -115,7 +115,7 @@ def confirm(prefix: Prefix) -> None:
 
 
 def prefix_sentence(prefix: Prefix) -> str:
-    """Say what a trim would delete, in this machine's time zone."""
+    """Describe what a trim would delete, with times in the local zone."""
     count, last = prefix.end - prefix.start, prefix.end - 1
     entries = f"up to {count:,} entries ({prefix.start} to {last})"
     if count == 1:
@@ -128,10 +128,10 @@ def prefix_sentence(prefix: Prefix) -> str:
 
 
 def planned(status: StatusIs, offset: Offset) -> tuple[Offset, Offset]:
-    """Return the trim mark now, and where a trim would bring it, by the leader's own word.
+    """Return the current trim mark and the mark after a trim, using the leader's unconfirmed tail.
 
     Raises:
-        CommandError: No leader answered: only it knows the tail.
+        CommandError: No leader responded, so the tail is unknown.
         UsageError: The offset is above the tail.
     """
     if status.tail is None:
@@ -140,7 +140,7 @@ def planned(status: StatusIs, offset: Offset) -> tuple[Offset, Offset]:
 
 
 def plan_sentence(before: Offset, mark: Offset) -> str:
-    """Say what a trim would do."""
+    """Describe what a trim would do."""
     if mark == before:
         return f"would change nothing: trimmed below {before:,} already"
     return (
@@ -163,7 +163,7 @@ def as_json(reached: TrimReached) -> dict[str, object]:
 
 
 def reached_sentence(reached: TrimReached) -> str:
-    """Say what a trim did."""
+    """Describe the result of a trim."""
     least = "at least " if reached.at_least else ""
     return (
         f"trimmed below {reached.mark:,}: freed {least}"

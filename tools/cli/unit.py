@@ -1,4 +1,4 @@
-"""`corfu unit`: looking at the storage units, and putting others in their place."""
+"""`corfu unit`: list, drain and replace storage units."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ Examples:
 """
 )
 def unit() -> None:
-    """Look at the storage units, take one out of use, or replace it."""
+    """List, drain or replace storage units."""
 
 
 @dataclass(frozen=True, slots=True)
 class ChainPlace:
-    """Where a unit stands: place `index` of the chain `number` of one segment."""
+    """A unit's position: `index` in chain `number` of the segment from `start` to `end`."""
 
     start: Offset
     end: Offset | None
@@ -46,7 +46,7 @@ class ChainPlace:
 
 
 def places_of(status: StatusIs, id_: UnitId) -> tuple[ChainPlace, ...]:
-    """Return the places of a unit, in the order of their offsets."""
+    """Return a unit's chain positions, in offset order."""
     return tuple(
         ChainPlace(segment.start, segment.end, number, chain.index(id_), chain)
         for segment in status.layout.segments
@@ -56,13 +56,14 @@ def places_of(status: StatusIs, id_: UnitId) -> tuple[ChainPlace, ...]:
 
 
 def state_of(status: StatusIs, each: UnitStatus) -> str:
-    """Return what a unit is doing, in one word or two; the worst first."""
+    """Return a unit's state as short text. If several apply, the most severe is returned."""
     if not is_up(each):
         return "down"
     if each.frozen:
         return "conflict"
     if all(listed.id != each.unit for listed in status.layout.units):
-        # Before what only matters in a chain: a spare that came back is sealed when it is used.
+        # Check this before the states that matter only in a chain: a restarted spare is sealed when
+        # it is used.
         return "drained" if each.unit in status.drained else "spare"
     if each.restarted:
         return "restarted"
@@ -73,7 +74,7 @@ def state_of(status: StatusIs, each: UnitStatus) -> str:
 
 
 def _done(rebuilds: list[RebuildStatus]) -> int:
-    """Return how many of a hundred offsets are copied, over all the ranges that are to be."""
+    """Return the percentage of offsets copied, over all of these rebuilds."""
     return percent(
         sum(each.reached - each.start for each in rebuilds),
         sum(each.end - each.start for each in rebuilds),
@@ -99,7 +100,7 @@ has not come back).
 @timeout_option
 @output_option
 def ls(cluster: str, timeout: float, output: str) -> None:
-    """List the storage units: where they stand, what they hold, how they are."""
+    """List the storage units with their state, chain position and progress."""
     status = run(ask_health(cluster, min(timeout, STATUS_TIMEOUT_S))).best
     if output == "json":
         click.echo(json.dumps(as_json(status), indent=2))
@@ -189,11 +190,11 @@ def drain(
     no_wait: bool,
     output: str,
 ) -> None:
-    """Bring all that a unit holds to others, so that it can be switched off.
+    """Copy a unit's data to other units, so that it can be shut down.
 
-    A spare takes its place for new entries at once; it keeps serving its old entries until others
-    have copied them. It is not used again, also when it comes back with an empty disk, before
-    --undo.
+    A spare takes over its new entries at once. The unit keeps serving its old entries until they
+    have been copied. It is not used again until you run --undo, even if it returns with an empty
+    disk.
     """
     options = GoalOptions(cluster, timeout, dry_run, undo, no_wait, output)
     run_goal(new_goal(GoalKind.DRAIN_UNIT, unit_id), options)
@@ -225,9 +226,9 @@ def replace(
     no_wait: bool,
     output: str,
 ) -> None:
-    """Put the spare NEW in the place of OLD: as `drain`, but with a unit of your choice.
+    """Replace the unit OLD with the spare NEW. This is `drain` with a spare of your choice.
 
-    If NEW is needed elsewhere meanwhile, as a unit has died there, another spare takes the place.
+    If NEW is needed to replace a failed unit in the meantime, another spare is used.
     """
     options = GoalOptions(cluster, timeout, dry_run, undo, no_wait, output)
     run_goal(new_goal(GoalKind.REPLACE_UNIT, old, new), options)

@@ -1,1 +1,1 @@
-"""`corfu console`: a web page and metrics of a cluster, by one process that is its client."""
+"""`corfu console`: a web page and Prometheus metrics, served by a client of the cluster."""

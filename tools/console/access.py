@@ -14,7 +14,7 @@ from corfu.addresses import LOOPBACK_HOSTS
 PUBLIC_PATHS = ("/livez", "/readyz", "/console.css")
 
 _HEADERS = {
-    # Nothing but what this process serves: no other host, no inline script.
+    # Allow only resources from this process: no other hosts and no inline scripts.
     "content-security-policy": "default-src 'none'; connect-src 'self'; script-src 'self'; "
     "style-src 'self'; img-src 'self' data:; base-uri 'none'; form-action 'self'; "
     "frame-ancestors 'none'",
@@ -26,20 +26,20 @@ _SAFE_METHODS = ("GET", "HEAD")
 
 
 class AccessMiddleware:
-    """Lets in who knows the token; without one, who asks for this machine by its own names.
+    """ASGI middleware that requires the token or, if there is none, a loopback host name.
 
-    A page of another site can have its own name lead to 127.0.0.1, and read all that is served
-    there to anybody.
+    The host name check prevents DNS rebinding: another site can resolve its own name to 127.0.0.1
+    and would then read everything served there without authentication.
     """
 
     def __init__(self, app: ASGIApp, token: str | None, login_page: bytes) -> None:
-        """Stand before an application; `login_page` is the page that asks for the token."""
+        """Wrap `app`. `login_page` is the HTML page that asks for the token."""
         self._app = app
         self._token = token
         self._login_page = login_page
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """See ASGI."""
+        """Handle one ASGI connection."""
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
@@ -56,11 +56,11 @@ class AccessMiddleware:
             if request.url.hostname in LOOPBACK_HOSTS:
                 return None
             return PlainTextResponse("open it as 127.0.0.1, or give it a --token\n", 421)
-        # By port: browsers hand the cookies of one console to all others on its host.
+        # Name the cookie by port: browsers share cookies among all ports of a host.
         cookie = f"corfu_token_{request.url.port or request.url.scheme}"
         given = request.query_params.get("token", "")
         if request.url.path == "/" and self._matches(given):
-            # From here on by the cookie: the address bar shows no token any more.
+            # Move the token into a cookie, so that it disappears from the address bar.
             answer = Response(status_code=303, headers={"location": "/"})
             answer.set_cookie(cookie, given, httponly=True, samesite="strict")
             return answer
@@ -77,13 +77,14 @@ class AccessMiddleware:
 
 
 def _check_same_origin(request: Request) -> Response | None:
-    """Refuse what a page of another site can have a browser send, with the cookie of ours.
+    """Reject cross-site requests, which a browser would send with the console's cookie.
 
-    Another port of the same host is another site here, though cookies do not see the difference.
+    Another port of the same host counts as another site, although cookies ignore the port.
     """
     kind = request.headers.get("content-type", "").partition(";")[0].strip().lower()
     if kind != "application/json":
-        # No form can send that; a script of another site has to ask first, and is not answered.
+        # Forms cannot send this type, and a cross-site script needs a CORS preflight, which the
+        # console never grants.
         return PlainTextResponse("send it as application/json\n", 415)
     fetch_site, origin = request.headers.get("sec-fetch-site"), request.headers.get("origin")
     if fetch_site is not None:

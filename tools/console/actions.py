@@ -37,7 +37,7 @@ from corfu.types import OFFSET_MAX, Offset, ReplicaId
 from .monitor import ClusterMonitor
 
 _ACTIONS_MAX = 20
-"""So many deeds are told of, the newest."""
+"""Number of recent actions that the page lists."""
 
 _SCRUB_POLL_S = 0.5
 
@@ -48,48 +48,48 @@ GivenOffset = Annotated[int, Meta(ge=0, lt=OFFSET_MAX)]
 class _ActionRequest(
     Struct, frozen=True, tag_field="do", tag=str.lower, forbid_unknown_fields=True
 ):
-    """What is asked for, as the page sends it."""
+    """Base of the JSON requests from the page. The lowercased class name is the `do` value."""
 
 
 class Drain(_ActionRequest, frozen=True):
-    """Bring all that a unit holds to others."""
+    """Request to copy a unit's data to other units."""
 
     unit: Id
 
 
 class Undrain(_ActionRequest, frozen=True):
-    """Let a unit be used again."""
+    """Request to allow a drained unit to be used again."""
 
     unit: Id
 
 
 class Replace(_ActionRequest, frozen=True):
-    """Put a spare in the place of a unit."""
+    """Request to replace a unit with a spare."""
 
     unit: Id
     spare: Id
 
 
 class Scrub(_ActionRequest, frozen=True):
-    """Have a unit read and check all that it holds; without one: all units."""
+    """Request to verify the data of one unit, or of all units if `unit` is None."""
 
     unit: Id | None = None
 
 
 class TransferLeader(_ActionRequest, frozen=True, tag="transfer"):
-    """Have another replica lead."""
+    """Request to transfer leadership to a replica."""
 
     replica: Id
 
 
 class Fill(_ActionRequest, frozen=True):
-    """Close a hole."""
+    """Request to fill a hole."""
 
     offset: GivenOffset
 
 
 class Trim(_ActionRequest, frozen=True):
-    """Delete all entries below an offset."""
+    """Request to delete all entries below an offset."""
 
     offset: GivenOffset
 
@@ -99,22 +99,22 @@ ActionRequest = Drain | Undrain | Replace | Scrub | TransferLeader | Fill | Trim
 
 @dataclass(slots=True)
 class Action:
-    """One wish that is carried out, and how far it is."""
+    """A running or finished admin action, and its progress."""
 
     number: int
     description: str
     at: float
-    """When it was asked for, in seconds since 1970."""
+    """Unix time of the request."""
     message: str = "starting"
     outcome: str = ""
-    """`done` or `failed`; "" as long as it is under way."""
+    """`done` or `failed`; empty while the action is in progress."""
 
 
 class ActionRunner:
-    """Plans and carries out what operators ask for, and remembers the last ones."""
+    """Plans and runs admin actions, and keeps a list of the recent ones."""
 
     def __init__(self, monitor: ClusterMonitor, report: Callable[[str], None]) -> None:
-        """Work on the cluster of a watcher; `report` is given a line for the log of the process."""
+        """Act on the cluster of `monitor`. `report` receives lines for the console's log."""
         self._monitor = monitor
         self._write_log = report
         self._numbers = itertools.count(1)
@@ -122,7 +122,7 @@ class ActionRunner:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def as_json(self) -> list[dict[str, Any]]:
-        """Return the last deeds, newest first."""
+        """Return the recent actions as JSON values, newest first."""
         return [
             {
                 "number": each.number,
@@ -135,11 +135,11 @@ class ActionRunner:
         ]
 
     async def plan(self, request: ActionRequest) -> tuple[str, ...]:
-        """Return, step by step, what would be done; changes nothing.
+        """Return the steps that an action would take, without changing anything.
 
         Raises:
-            CommandError: It is refused, or nobody answers.
-            CorfuError: The same, said by the log itself.
+            CommandError: The action is rejected, or the cluster does not respond.
+            CorfuError: The log client failed for one of the same reasons.
         """
         match request:
             case Drain() | Undrain() | Replace():
@@ -183,7 +183,7 @@ class ActionRunner:
                 assert_never(request)
 
     def begin(self, request: ActionRequest, who: str) -> Action:
-        """Carry a wish out, without waiting for its end."""
+        """Start an action in the background and return it."""
         action = Action(next(self._numbers), _name(request), time.time())
         self._actions.append(action)
         self._log(f"{who} asks for: {action.description}")
@@ -193,7 +193,7 @@ class ActionRunner:
         return action
 
     async def close(self) -> None:
-        """Watch no more; what the cluster was asked for, it goes on with."""
+        """Stop tracking the actions. The cluster continues with those already submitted."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -214,7 +214,7 @@ class ActionRunner:
         self._log(f"{action.description}: {prefix}{action.message}")
 
     async def _execute(self, request: ActionRequest, action: Action) -> str:
-        """Do it; return how it ended."""
+        """Run an action and return its result message."""
         match request:
             case Drain() | Undrain() | Replace():
                 return await self._pursue_goal(*_goal(request), action)
@@ -274,7 +274,7 @@ class ActionRunner:
 
 
 def _goal(request: Drain | Undrain | Replace) -> tuple[Goal, bool]:
-    """Return the goal that a wish states, or lifts."""
+    """Return the goal of a request, and whether the request cancels that goal."""
     match request:
         case Drain(unit):
             return new_goal(GoalKind.DRAIN_UNIT, unit), False

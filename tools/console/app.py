@@ -1,7 +1,7 @@
-"""The web server: who may ask, the page, its events, records, metrics, and what operators do.
+"""The console's web application: the page, its event stream, records, metrics and actions.
 
-What users appended is handed on as bytes in base64, and the page shows it as text: nothing of it is
-ever markup. Nothing is fetched from any other host.
+Record data is sent in base64, and the page shows it as text, never as markup. The page loads
+nothing from other hosts.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ from .metrics import CONTENT_TYPE, exposition
 from .monitor import ClusterMonitor
 
 EVENT_INTERVAL_S = 1.0
-"""How often a page hears how the cluster is."""
+"""Interval between state events to each open page."""
 
 RECORDS_MAX = 200
 _SHOWN_BYTES = 16 << 10
-"""So much of a record is handed to the page; it says how long it is."""
+"""Most bytes of a record sent to the page. The full length is sent separately."""
 
 _SHOWN_OF_BATCH = 10
 _SCAN_TIMEOUT_S = 5.0
@@ -54,20 +54,20 @@ _ADMIN = "admin.js"
 def application(
     monitor: ClusterMonitor, token: str | None = None, actions: ActionRunner | None = None
 ) -> Starlette:
-    """Return the application: it shows what `monitor` knows, and with `actions` changes things."""
+    """Return the application, which serves `monitor`'s data. `actions` enables admin routes."""
     files = {
         each.name: each.read_bytes()
         for each in resources.files(__package__).joinpath("page").iterdir()
         if PurePath(each.name).suffix in _MEDIA_TYPES
     }
-    # A page that stays open for weeks loads itself anew when it is another one.
+    # Hash of the page's files. An open page reloads itself when the hash changes.
     page = hashlib.sha256(b"".join(files[name] for name in sorted(files))).hexdigest()[:16]
     login_page = files.pop("token.html")
     if actions is None:
         del files[_ADMIN]
 
     async def events(_request: Request) -> Response:
-        # A proxy that collects answers would hand on nothing.
+        # A buffering proxy would never forward the events.
         headers = {"x-accel-buffering": "no"}
         return StreamingResponse(_events(monitor, actions, page), 200, headers, "text/event-stream")
 
@@ -134,13 +134,13 @@ Endpoint = Callable[[Request], Awaitable[Response]]
 
 
 def _with_json_errors(answer: Endpoint) -> Endpoint:
-    """Let a page hear in words why something cannot be answered."""
+    """Wrap an endpoint so that its errors become JSON responses that the page can show."""
 
     async def endpoint(request: Request) -> Response:
         try:
             return await answer(request)
         except AccessError as error:
-            # The console's key is at fault, not the request.
+            # The console's access key is at fault, not the request.
             return JSONResponse({"error": str(error)}, 503)
         except (ValueError, UsageError) as error:
             return JSONResponse({"error": str(error)}, 400)
@@ -172,10 +172,10 @@ async def _events(
 
 
 async def _records(log: corfu.Log, request: Request) -> dict[str, object]:
-    """Return some records from a place or a time on, those before a place, or the last ones.
+    """Return records from a position or time, before a position, or at the end of the log.
 
     Raises:
-        ValueError: The question makes no sense.
+        ValueError: A query parameter is invalid.
     """
     query = request.query_params
     count = min(RECORDS_MAX, max(1, int(query.get("count", 50))))
@@ -197,12 +197,12 @@ async def _records(log: corfu.Log, request: Request) -> dict[str, object]:
             async for batch in log.scan_batches(place, end, on_lost="skip"):
                 for record in islice(batch, count - len(found)):
                     found.append(_as_json(record))
-                    # Opening Kafka's batches takes time: the timeout and other pages get a turn.
+                    # Decoding Kafka batches is slow, so let the timeout and other requests run.
                     await asyncio.sleep(0)
                 if len(found) == count:
                     break
     except TimeoutError:
-        # What was found is of use all the same.
+        # The records found so far are still useful.
         error = f"what comes then could not be read within {_SCAN_TIMEOUT_S:g} s"
         return {"records": found, "tail": tail, "error": error}
     except CorfuError as error:
@@ -221,7 +221,7 @@ def _as_json(record: corfu.Record) -> dict[str, object]:
 
 
 def _kafka_batch_preview(data: bytes) -> dict[str, object]:
-    """Return how the data of a Kafka batch begin; nothing if it is none that can be opened here."""
+    """Return the first records of a Kafka batch; empty if `data` is not a decodable batch."""
     try:
         expanded = expand_batch(data)
         records = list(islice(decode_records(*expanded[:4]), _SHOWN_OF_BATCH))

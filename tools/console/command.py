@@ -1,4 +1,4 @@
-"""The command `corfu console`."""
+"""`corfu console`: option checks and startup of the console."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ In a cluster with keys it needs a reader's. With an admin's it also lists the ke
 def console(
     listen: str, token: str | None, allow_admin: bool, dictionaries: tuple[bytes, ...], cluster: str
 ) -> None:
-    """Serve a web page and metrics of the cluster, until Ctrl-C."""
+    """Serve a web page and metrics for the cluster until Ctrl-C."""
     try:
         parse_addresses(cluster)
         address = parse_address(listen, port_min=0)
@@ -71,7 +71,7 @@ def console(
             "--allow-admin lets whoever opens the page change the cluster. Give a --token",
             Status.USAGE,
         )
-    # Also finds a key file that cannot be read.
+    # This also detects an unreadable key file.
     require_role(Role.ADMIN if allow_admin else Role.READER, "--allow-admin")
     run(_serve(cluster, address, token, dictionaries, allow_admin=allow_admin))
 

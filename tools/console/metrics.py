@@ -1,6 +1,7 @@
-"""A cluster in the words of Prometheus. Pure.
+"""Cluster metrics in the Prometheus text format. No I/O.
 
-No label has an offset, a key or a client in it: each combination of labels is a series for ever.
+No label contains an offset, a key or a client id, because every combination of label values becomes
+a permanent time series.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
     from corfu.gateway.core.monitor import Sight
 
 PARTITION_SERIES_MAX = 10_000
-"""A metric that would have more series, one for each partition, has none: the sums remain."""
+"""Most series of a per-partition metric. Above it, only the per-topic sums are exported."""
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -37,7 +38,7 @@ _COUNTERS = {
     "commits": ("corfu_commits_total", "Group commits of the journal."),
     "tokens_issued": ("corfu_tokens_issued_total", "Offsets granted to clients."),
 }
-"""What servers count: its metric, and what it means."""
+"""Metric name and help text of each server counter."""
 
 
 _VERSION = "version_"
@@ -46,7 +47,7 @@ _COMMIT_WITHIN_US, _COMMIT_TOTAL_US = "commit_within_us_", "commit_total_us"
 
 @dataclass(frozen=True, slots=True)
 class Listing:
-    """The streams and groups of a cluster, by name."""
+    """The streams and consumer groups of a cluster, sorted by name."""
 
     streams: tuple[str, ...]
     groups: tuple[GroupSummary, ...]
@@ -58,7 +59,7 @@ def exposition(
     keys: KeysAre | None = None,
     kafka: Sight | None = None,
 ) -> str:
-    """Return all metrics as Prometheus reads them; no `listing`: no leader has told it."""
+    """Return all metrics in the text format. `listing` is None if no leader provided it."""
     gauges = [
         *_gauges(snapshot),
         *_group_gauges(listing, snapshot.health.best.trim_mark),

@@ -43,17 +43,17 @@ _FRESH_S = 0.9
 _KEYS_FRESH_S = 5.0
 
 _SHOWN_MAX = 200
-"""So many streams, and groups, are on the page; about so many are asked of the leader a second."""
+"""Most streams and groups shown on the page, and about the most groups fetched per second."""
 
 
 class ClusterMonitor:
-    """Shares each look among all who ask: a page left open costs the same as ten."""
+    """Caches cluster state for all requests, so that ten open pages cost the same as one."""
 
     def __init__(self, cluster: str, dictionaries: tuple[bytes, ...] = ()) -> None:
-        """Watch a cluster, given by its addresses; nothing is asked before somebody wants it."""
+        """Store the cluster string. Nothing is polled before the first request."""
         self.cluster = cluster
         self.closing = asyncio.Event()
-        """Pages that are open are to hear no more: the process ends."""
+        """Set at shutdown, to end the event streams of open pages."""
         self._poller = ClusterPoller(cluster)
         self._lock = asyncio.Lock()
         self._open_lock = asyncio.Lock()
@@ -69,11 +69,11 @@ class ClusterMonitor:
         self._kafka_until = 0.0
 
     async def snapshots(self) -> tuple[ClusterSnapshot, ...]:
-        """Return the last looks, ascending, the newest of them less than a second old.
+        """Return the recent snapshots, oldest first. The newest is less than a second old.
 
         Raises:
-            CommandError: No replica answers.
-            CorfuError: It cannot be asked.
+            CommandError: No replica responds.
+            CorfuError: The cluster cannot be queried.
         """
         async with self._lock:
             snapshots = self._poller.snapshots
@@ -99,7 +99,7 @@ class ClusterMonitor:
         }
 
     async def keys(self) -> KeysAre | None:
-        """Return how far the cluster has keys; if ours is an admin's, also which there are."""
+        """Return the cluster's key status. With an admin key, it includes the list of keys."""
         async with self._lock:
             if time.monotonic() >= self._keys_until:
                 client, health = await self._poller.client(), self._poller.snapshots[-1].health
@@ -115,7 +115,7 @@ class ClusterMonitor:
             return self._keys
 
     async def listing(self) -> Listing | None:
-        """Return the streams and groups; None if the leader of the last look does not tell them."""
+        """Return the streams and groups; None if the last known leader does not provide them."""
         async with self._lock:
             if time.monotonic() >= self._listing_until:
                 leader = self._poller.snapshots[-1].health.leader_address
@@ -136,7 +136,7 @@ class ClusterMonitor:
             return self._kafka
 
     async def history(self) -> list[dict[str, object]]:
-        """Return the layouts that were active, newest first, with what each changed."""
+        """Return the past layouts, newest first, with the changes of each."""
         health = (await self.snapshots())[-1].health
         async with self._lock:
             client = await self._poller.client()
@@ -144,11 +144,11 @@ class ClusterMonitor:
             return history_json(past, await epoch_details(client, health))[::-1]
 
     async def log(self) -> LogClient:
-        """Return the log, opened when it is needed first, or anew for another cluster or key.
+        """Return the log client, opened on first use and reopened if the cluster or key changes.
 
         Raises:
-            CommandError: No replica answers.
-            CorfuError: It cannot be opened.
+            CommandError: No replica responds.
+            CorfuError: The log cannot be opened.
         """
         cluster_id = (await self.snapshots())[-1].cluster_id
         async with self._lock:
@@ -168,7 +168,7 @@ class ClusterMonitor:
             return self._log[1]
 
     async def close(self) -> None:
-        """Close what was opened."""
+        """Close the log client and the pollers."""
         await self._close_log()
         await self._gateways.close()
         await self._poller.close()
@@ -180,7 +180,11 @@ class ClusterMonitor:
 
 
 async def _ask_listing(client: AdminClient, leader: Address) -> Listing | None:
-    """Ask without patience: the rest of the page waits, and an old leader never answers."""
+    """Fetch the streams and groups; None on failure.
+
+    The timeout is short, because the rest of the page waits and a leader of an old version never
+    replies.
+    """
     streams: list[str] = []
     groups: list[GroupSummary] = []
     while True:
@@ -204,7 +208,7 @@ async def _ask_listing(client: AdminClient, leader: Address) -> Listing | None:
 
 
 def _listing_json(listing: Listing, trim_mark: Offset) -> dict[str, object]:
-    """Return what the page shows: of very many groups those that are furthest behind."""
+    """Return a listing as JSON values. If there are too many groups, keep those that lag most."""
     behind = sorted(listing.groups, key=lambda each: each.cursor)[:_SHOWN_MAX]
     return {
         "streams": listing.streams[:_SHOWN_MAX],

@@ -13,11 +13,14 @@ from .app import application
 from .monitor import ClusterMonitor
 
 _SHUTDOWN_TIMEOUT_S = 2
-"""So long an answer that is under way may take, once the process is to end."""
+"""Time that responses in progress get to finish at shutdown."""
 
 
 class _Server(uvicorn.Server):
-    """Tells open pages of the end, else it would wait for them, and closes what was opened."""
+    """Uvicorn server that ends the event streams at shutdown and closes the cluster clients.
+
+    Without that, it would wait for open pages to disconnect.
+    """
 
     def __init__(
         self, config: uvicorn.Config, monitor: ClusterMonitor, actions: ActionRunner | None
@@ -27,12 +30,12 @@ class _Server(uvicorn.Server):
         self._actions = actions
 
     def handle_exit(self, sig: int, frame: FrameType | None) -> None:
-        """Take a signal."""
+        """Handle a termination signal."""
         self._monitor.closing.set()
         super().handle_exit(sig, frame)
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
-        """End all, before the signal is raised once more: that cancels whatever still runs."""
+        """Close everything before the signal is raised again, which cancels remaining tasks."""
         await super().shutdown(sockets)
         if self._actions is not None:
             await self._actions.close()
@@ -47,7 +50,7 @@ async def serve(
     allow_admin: bool,
     dictionaries: tuple[bytes, ...] = (),
 ) -> None:
-    """Serve what there is to know of a cluster at a socket that listens."""
+    """Serve the console of `cluster` on a listening socket."""
     monitor = ClusterMonitor(cluster, dictionaries)
     actions = (
         ActionRunner(monitor, lambda line: click.echo(line, err=True)) if allow_admin else None

@@ -1,4 +1,4 @@
-// What operators do: the plan is shown first, then it is asked for, then done; the list says how far it is.
+// Admin actions: show the plan, ask for confirmation, submit the action, and list its progress.
 
 import { $, el, put, when } from "./dom.js";
 

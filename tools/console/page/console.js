@@ -1,4 +1,4 @@
-// How the cluster is: told once a second by the console, as long as this page is open.
+// Cluster overview, updated from the state event that the console sends once a second.
 
 import { $, box, cell, duration, el, number, perSecond, put, row, when } from "./dom.js";
 import { showKafka } from "./kafka.js";
@@ -19,7 +19,7 @@ let heardAt = 0;
 function show(state) {
   heardAt = Date.now();
   if (page !== null && page !== state.page) {
-    // The console was upgraded under it.
+    // The console was upgraded while this page was open.
     location.reload();
   }
   page = state.page;
@@ -99,7 +99,7 @@ function draw(id, past, name, text) {
     ? [`${SPAN_S - known[0].ago_s},40`, ...points, `${SPAN_S - known.at(-1).ago_s},40`].join(" ") : "");
 }
 
-// The picture: who stands where.
+// Diagram of the replicas and chains.
 
 function showChains(state) {
   const replicas = state.replicas.map((each) => {
@@ -213,7 +213,7 @@ function showServers(state) {
 async function showHistory(now) {
   const answer = await fetch("history").catch(() => null);
   if (!answer?.ok) {
-    // Asked again with the next event.
+    // Retry on the next event.
     return;
   }
   const past = await answer.json();
@@ -272,14 +272,14 @@ async function lost() {
       text = "it wants another token now: load this page anew";
     }
   } catch {
-    // It is not there.
+    // The console is unreachable.
   }
   if (document.body.classList.contains("stale")) {
     put($("problems"), el("li", { textContent: text }));
   }
 }
 
-// A browser gives up after some errors, and does not notice a connection that died while it slept.
+// Reconnect: browsers give up after some errors, and miss connections that die during sleep.
 let triedAt = Date.now();
 setInterval(() => {
   const now = Date.now();

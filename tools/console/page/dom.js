@@ -1,4 +1,4 @@
-// Making parts of the page. All text goes in by `textContent`: it is never markup.
+// DOM helpers. All text is inserted through `textContent`, so it is never parsed as markup.
 
 export const $ = (id) => document.getElementById(id);
 
@@ -8,7 +8,7 @@ export function el(tag, properties = {}, ...children) {
   return made;
 }
 
-// Leaves alone what is the same already: what somebody has selected there stays selected.
+// Replace the children only if they differ, so that the user's text selection survives.
 export function put(parent, ...children) {
   const next = el(parent.tagName, {}, ...children);
   if (next.innerHTML !== parent.innerHTML) {

@@ -1,4 +1,4 @@
-// Kafka gateways, their topics and their consumer groups. A name opens its partitions.
+// Kafka gateways, topics and consumer groups. Clicking a name expands its partitions.
 
 import { $, box, cell, el, number, perSecond, put, row } from "./dom.js";
 

@@ -1,4 +1,4 @@
-// The record browser: by offset or time, page by page, or live; as text, JSON or hex.
+// Record browser: pages by offset or time, or follows the tail; shows text, JSON or hex.
 
 import { $, cell, el, number, row, when } from "./dom.js";
 
@@ -17,7 +17,7 @@ async function look(asked) {
   } catch {
     answer = { error: "the console does not answer" };
   }
-  // What cannot be read just now stands here still, if it did before.
+  // Keep showing the previous records if the read failed and returned none.
   if (answer.records && (answer.records.length || !answer.error)) {
     shown = answer.records;
     draw();
@@ -57,7 +57,7 @@ function remark(record, bytes) {
   return bytes.length < record.bytes ? `\n… the first ${number(bytes.length)} of ${number(record.bytes)} bytes` : "";
 }
 
-// What cannot be seen, or would turn the text around it, is shown by its number, and not as text of the record.
+// Invisible and bidirectional control characters are shown as marked hex codes.
 const UNSEEN = /([\u0000-\u0008\u000b-\u001f\u007f-\u009f\u200b-\u200f\u2028-\u202e\u2060-\u206f\ufeff])/;
 const seen = (text) => text.split(UNSEEN).map((part, index) => (index % 2
   ? el("s", { textContent: part.charCodeAt(0).toString(16).padStart(part < "\u0100" ? 2 : 4, "0") }) : part));
@@ -70,7 +70,7 @@ function asText(bytes) {
   }
 }
 
-// A long record is cut between two bytes, maybe within a character.
+// Drop an incomplete UTF-8 character at the end of a truncated record.
 function whole(bytes) {
   let end = bytes.length;
   while (end > bytes.length - 4 && end > 0 && (bytes[end - 1] & 0xc0) === 0x80) {
@@ -101,7 +101,7 @@ function asHex(bytes) {
   return lines.join("\n");
 }
 
-// Called with each event, `end` names where the log ends; an answer may take longer than the time between two.
+// Called on each event; `end` identifies the tail. A fetch may outlast the event interval.
 export async function refresh(end) {
   if (!$("live").checked || live.looking || end === live.end || document.hidden) {
     return;
@@ -153,7 +153,7 @@ $("live").addEventListener("change", () => {
   }
 });
 $("records").tBodies[0].addEventListener("click", (event) => {
-  // To select text is no click.
+  // Selecting text does not count as a click.
   if (event.target.matches(".data div") && getSelection().isCollapsed) {
     openRow(event.target);
   }
