@@ -63,7 +63,7 @@ def run_waiting(machine: Machine, seconds: float) -> None:
         probe = Probe(
             machine.new_request(), OWN.id, OWN.incarnation, Offset(0), Offset(0), Offset(0)
         )
-        for message in (cipher, probe):
+        for message in (seal, probe):
             with pytest.raises(UnansweredError):
                 await machine.ask(message)
         await machine.replica.sleep(seconds)

@@ -133,7 +133,7 @@ class KeyFaults:
             kind = KIND_OF[GetServer]
             for _ in range(rng.randint(1, 20)):
                 frames = [(self._frame(driver, kind), host.address) for host in self._world.hosts]
-                driver._datagrams.send(clone.seal(frames, self._world.loop.now))
+                driver._datagrams.send(clone.encrypt(frames, self._world.loop.now))
                 await asyncio.sleep(0.01)
 
     async def beyond_role(self, rng: random.Random) -> None:
@@ -203,7 +203,9 @@ def _is_encrypted(each: Captured) -> bool:
 def _clone(cipher: DatagramCipher) -> DatagramCipher:
     """Return a cipher with the same sessions and counters. The entropy source is not cloned."""
     clone = copy.copy(cipher)
-    clone._news, clone.has_events = [], False
-    clone._ways = {to: copy.copy(way) for to, way in cipher._ways.items()}
-    clone._noting = {name: copy.copy(way) for name, way in cipher._noting.items()}
+    clone._events, clone.has_events = [], False
+    clone._routes = {to: copy.copy(route) for to, route in cipher._routes.items()}
+    clone._control_sessions = {
+        name: copy.copy(session) for name, session in cipher._control_sessions.items()
+    }
     return clone

@@ -206,4 +206,4 @@ def _table_size(driver: Driver) -> int:
         return 0
     cipher = driver.guard.cipher
     tables = [each for name, each in getattr(cipher, "__dict__", {}).items() if name != "_drops"]
-    return sum(len(each) for each in (*tables, cipher.heard()) if isinstance(each, dict | list))
+    return sum(len(each) for each in (*tables, cipher.last_seen()) if isinstance(each, dict | list))
