@@ -224,7 +224,7 @@ def test_peer_that_is_named_and_missing_is_an_error(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "output"),
     [
         (("--with", "kafka"), "--with kafka needs --kafka HOST:PORT"),
         (("--with", "pulsar"), "--with knows nats, redis, kafka, not 'pulsar'"),

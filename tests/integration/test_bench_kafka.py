@@ -36,7 +36,7 @@ def test_every_work_gives_a_figure_and_nothing_is_left(tmp_path):
 
 @pytest.mark.processes
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("words", "output"),
     [("--gateways 1", "2 or more"), ("--set acks", "NAME=VALUE"), ("--libs {}", "no kafka_*.jar")],
 )
 def test_what_cannot_be_measured_is_refused_in_one_line(tmp_path, words, output):

@@ -72,9 +72,9 @@ class OrderChecker:
         producer, sequence, rest = record.split(b" ", 2)
         summary = self.streams[int(producer)]
         if summary.ended or int(sequence) != summary.records:
+            expected = "no more records" if summary.ended else f"record {summary.records}"
             raise MismatchError(
-                f"producer {int(producer)}: record {int(sequence)} came where "
-                f"{'its stream had ended' if summary.ended else f'{stream.records} was due'}"
+                f"producer {int(producer)}: read record {int(sequence)}, expected {expected}"
             )
         if rest[:1] == b"E":
             summary.ended = True

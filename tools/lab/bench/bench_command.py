@@ -227,7 +227,7 @@ def set_option(command: Command) -> Command:
     """Add `--set`, which the command receives as the argument `overrides`."""
     return click.option(
         "--set",
-        "chosen",
+        "overrides",
         multiple=True,
         metavar="NAME=VALUE",
         help="A setting of the clients, such as entry_bytes_target=30000; may be given again.",

@@ -104,7 +104,7 @@ async def emulated_hosts(count: int, link: LinkProperties) -> AsyncIterator[Emul
 async def _start_emulator(
     devices: dict[str, str], link: LinkProperties
 ) -> asyncio.subprocess.Process:
-    config = json.dumps({"devices": devices, "distance": asdict(link)})
+    config = json.dumps({"devices": devices, "link": asdict(link)})
     emulator = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "corfu.tools.lab.bench.network_emulator", config),
         stdin=asyncio.subprocess.PIPE,

@@ -138,7 +138,7 @@ def main() -> None:
     A non-empty line is the address of a host to disconnect.
     """
     config = json.loads(sys.argv[1])
-    link = LinkProperties(**config["distance"])
+    link = LinkProperties(**config["link"])
     devices = {
         socket.inet_aton(address): open_device(name, use_offload=not link.loss)
         for address, name in config["devices"].items()

@@ -125,7 +125,7 @@ async def measure(
     stats = meter.stats(kind.value)
     counters = {name: after[name] - before.get(name, 0) for name in after}
     return {
-        "figures": stats_json(stats),
+        "stats": stats_json(stats),
         "histogram": stats.latency.as_json(),
         "counters": counters,
         "cpu_s": cpu_s,

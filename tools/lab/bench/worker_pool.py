@@ -268,7 +268,7 @@ async def _start(name: str, role: str, spec: JobSpec) -> WorkerProcess:
 
 def _decode_stats(done: dict[str, object]) -> WorkloadStats:
     """Decode the statistics in a worker's `done` message."""
-    encoded, histogram = done["figures"], done["histogram"]
+    encoded, histogram = done["stats"], done["histogram"]
     assert isinstance(encoded, dict)
     assert isinstance(histogram, dict)
     stats = WorkloadStats(

@@ -84,7 +84,7 @@ def append(
 ) -> None:
     """Measure append throughput and latency."""
     cluster_spec = pop_cluster_spec(options)
-    overrides = options["set"] = parse_client_settings(options.pop("chosen"))
+    overrides = options["set"] = parse_client_settings(options.pop("overrides"))
     stream, keys = parse_stream_options(options)
     if serial:
         options["inflight"] = 1

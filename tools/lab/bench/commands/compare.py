@@ -162,7 +162,7 @@ def compare_command(
     names, results = _select_contenders(peers, kafka), ComparisonResults()
     results.left_out.update(left_out(names))
     _require_peers(names, results.left_out, named=peers is not None)
-    workloads = cast("tuple[Work, ...]", tuple(parse_names("--work", works, WORKLOADS)))
+    workloads = cast("tuple[Workload, ...]", tuple(parse_names("--work", works, WORKLOADS)))
     contenders = [*CORFU_CONTENDERS, *(name for name in names if name not in results.left_out)]
     plan = ComparisonPlan(
         contenders=tuple(

@@ -44,7 +44,7 @@ producer waited for its acknowledgement; the ratio compares the two medians.
 
 
 @click.command(epilog=FOLLOW_EPILOG)
-@size_option(least=STAMPED_BYTES_MIN)
+@size_option(minimum=STAMPED_BYTES_MIN)
 @clients_option("Followers, each a process.")
 @rate_option
 @inflight_option(
@@ -56,7 +56,7 @@ producer waited for its acknowledgement; the ratio compares the two medians.
 def follow(output: str, plot: Path | None, **options: Any) -> None:
     """Measure the delay from an append to its delivery to a follower."""
     cluster_spec = pop_cluster_spec(options)
-    overrides = options["set"] = parse_client_settings(options.pop("chosen"))
+    overrides = options["set"] = parse_client_settings(options.pop("overrides"))
     if not options["rate"]:
         options["inflight"] = 1
     plan = make_plan("follow", options)

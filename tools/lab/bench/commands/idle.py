@@ -163,7 +163,7 @@ def _running(shape: Shape) -> Iterator[dict[str, int]]:
         argv += ["--" + name.replace("_", "-"), str(getattr(shape, name))]
     try:
         with (
-            (folder / "said").open("w+b") as stderr,
+            (folder / "stderr").open("w+b") as stderr,
             subprocess.Popen(  # noqa: S603 - our own command line
                 argv, stdout=subprocess.PIPE, stderr=stderr, preexec_fn=terminate_with_parent()
             ) as parent,
@@ -172,7 +172,7 @@ def _running(shape: Shape) -> Iterator[dict[str, int]]:
                 assert parent.stdout is not None
                 # It prints its first line once the cluster is serving, and none if startup fails.
                 if not parent.stdout.readline():
-                    text = last_line((folder / "said").read_text(errors="replace"))
+                    text = last_line((folder / "stderr").read_text(errors="replace"))
                     raise CommandError(f"the cluster did not start: {text}", Status.LOCAL)
                 description = json.loads((folder / "cluster" / "cluster.json").read_text())
                 yield {

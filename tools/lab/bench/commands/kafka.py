@@ -105,15 +105,16 @@ async def _compare(
             starts.append(brokers.kafka(folder, plan.sync, java))
         sides = [await stack.enter_async_context(start) for start in starts]
         results.sides = {side.name: side.durability for side in sides}
-        for work, size, counts in turns(plan):
+        for work, size, is_measured in turns(plan):
             for side in sides:
                 try:
                     trial = await (_idle if work == "idle" else _measure)(plan, side, work, size)
                 except PeerError as error:
                     raise PeerError(f"{side.name}, {work}: {error}") from error
-                text = f"{work}, {size:,} B, {side.name}: {_format_number(trial.value)} ({UNITS[work]})"
-                click.echo(text if counts else f"{text}, warming up", err=True)
-                if counts:
+                value = _format_number(trial.value)
+                text = f"{work}, {size:,} B, {side.name}: {value} ({UNITS[work]})"
+                click.echo(text if is_measured else f"{text}, warming up", err=True)
+                if is_measured:
                     results.trials.append(trial)
 
 

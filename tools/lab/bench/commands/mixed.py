@@ -47,7 +47,7 @@ one record appended.
 
 
 @click.command(epilog=MIXED_EPILOG)
-@size_option(least=STAMPED_BYTES_MIN)
+@size_option(minimum=STAMPED_BYTES_MIN)
 @clients_option("Producers, each a process.")
 @inflight_option("Appends that each producer keeps under way.", MIXED_INFLIGHT)
 @click.option(
@@ -72,7 +72,7 @@ one record appended.
 def mixed(followers: int, readers: int, output: str, plot: Path | None, **options: Any) -> None:
     """Measure concurrent appends, followers and random reads."""
     cluster_spec = pop_cluster_spec(options)
-    overrides = options["set"] = parse_client_settings(options.pop("chosen"))
+    overrides = options["set"] = parse_client_settings(options.pop("overrides"))
     settings = {**options, "followers": followers, "readers": readers}
     plan = make_plan("mixed", settings)
 

@@ -125,7 +125,7 @@ class NetworkPlan:
 )
 @click.option(
     "--with",
-    "takers",
+    "contenders",
     metavar="NAME,...",
     help=f"Of {', '.join(NETWORK_CONTENDERS)}.  [default: those that can run here]",
 )

@@ -46,7 +46,7 @@ in two spans: first with a follower of the quiet stream, then with one of the wh
 
 
 @click.command(epilog=QUIET_EPILOG)
-@size_option(100, least=STAMPED_BYTES_MIN)
+@size_option(100, minimum=STAMPED_BYTES_MIN)
 @click.option(
     "--busy",
     type=click.IntRange(0, 1_000_000),
@@ -61,7 +61,7 @@ in two spans: first with a follower of the quiet stream, then with one of the wh
 def quiet(output: str, plot: Path | None, **options: Any) -> None:
     """Measure a follower of a quiet stream while another stream is busy."""
     cluster_spec = pop_cluster_spec(options)
-    overrides = options["set"] = parse_client_settings(options.pop("chosen"))
+    overrides = options["set"] = parse_client_settings(options.pop("overrides"))
     plan = make_plan("quiet", options)
     batch = max(1, options["busy"] // BUSY_CALLS_PER_S)
 

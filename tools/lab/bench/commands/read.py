@@ -84,7 +84,7 @@ def read(
 ) -> None:
     """Measure read throughput and latency."""
     cluster_spec = pop_cluster_spec(options)
-    overrides = options["set"] = parse_client_settings(options.pop("chosen"))
+    overrides = options["set"] = parse_client_settings(options.pop("overrides"))
     stream, keys = parse_stream_options(options)
     if stream and random:
         raise click.UsageError("--random reads whole entries, of any stream: leave out --stream")

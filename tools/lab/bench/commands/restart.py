@@ -25,7 +25,7 @@ from corfu.tools.cli.options import use_key
 from corfu.tools.cli.tables import table_console
 from corfu.tools.lab.bench.jobs.standalone_unit import StandaloneUnit
 from corfu.tools.lab.bench.stats.machine import machine
-from corfu.tools.lab.bench.stats.usage import PROC
+from corfu.tools.lab.bench.stats.usage import PROC, cpu_s
 from corfu.tools.lab.bench.unit_latency import median_write_latencies
 from corfu.types import Address
 
@@ -226,7 +226,7 @@ def _make_folder(folder: Path) -> Path:
 def _start(folder: Path) -> Startup:
     """Start a unit's server process on a folder, wait until it is ready, and kill it."""
     with _running(folder) as running:
-        return Startup(running.ready_s, _cpu_s(running.pid), _resident_bytes(running.pid))
+        return Startup(running.ready_s, cpu_s(running.pid) or 0.0, _resident_bytes(running.pid))
 
 
 class _Running(NamedTuple):
@@ -273,11 +273,6 @@ def _resident_bytes(pid: int) -> int:
         if line.startswith("VmRSS:"):
             return int(line.split()[1]) * 1024
     raise CommandError("this system does not tell the memory of a process", Status.LOCAL)
-
-
-def _cpu_s(pid: int) -> float:
-    fields = (PROC / str(pid) / "stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def _require_free_space(folder: Path, wanted: int) -> None:

@@ -58,7 +58,7 @@ class Setup:
     """An existing topic, or None to create a temporary one."""
 
 
-class PeerUnavailableError(Exception):  # noqa: N818 - a fact about this machine, which may be asked for
+class PeerUnavailableError(Exception):
     """A peer cannot run on this machine. The message names what is missing."""
 
 
