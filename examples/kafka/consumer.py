@@ -15,7 +15,7 @@ with closing(Consumer(settings)) as consumer:
     for number in range(count):
         message = consumer.poll(60)
         if message is None:
-            sys.exit(f"only {number:,} of {count:,} clicks have come")
+            sys.exit(f"only {number:,} of {count:,} clicks were received")
         if message.error():
             raise KafkaException(message.error())
         items[json.loads(message.value())["item"]] += 1

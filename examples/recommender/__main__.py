@@ -19,10 +19,19 @@ from .worker import work
 
 
 @click.command(context_settings={"show_default": True})
-@click.option("--port", type=click.IntRange(0, 65535), default=8700, help="Of the page; 0: any.")
-@click.option("--seed", default=1, help="Of the shop and its shoppers.")
-@click.option("--history", type=click.IntRange(0), default=3000, help="Sessions to begin with.")
-@click.option("--rate", type=click.IntRange(0), default=60, help="Events a second after those.")
+@click.option(
+    "--port",
+    type=click.IntRange(0, 65535),
+    default=8700,
+    help="Serve the page on this port; 0 picks one.",
+)
+@click.option("--seed", default=1, help="Generate the shop and its shoppers from this seed.")
+@click.option(
+    "--history", type=click.IntRange(0), default=3000, help="Append this many sessions first."
+)
+@click.option(
+    "--rate", type=click.IntRange(0), default=60, help="Then append this many events per second."
+)
 @click.option("--role", type=click.Choice(NAMES), hidden=True)
 def main(port: int, seed: int, history: int, rate: int, role: str | None) -> None:
     """Run a shop with live recommendations on the cluster in CORFU_CLUSTER, until Ctrl-C.

@@ -58,7 +58,7 @@ class Site:
         event = json.decode(await request.body(), type=Event)
         # Appends are permanent, so reject any event that the readers could not handle.
         if event.item not in range(len(self.shop.items)) or event.session != -1:
-            return Response("an event of the page has an item of this shop, and session -1", 400)
+            return Response("invalid event: expected an item of this shop and session -1", 400)
         [position] = await append(self.log, [event])
         return _json_response(position)
 

@@ -227,10 +227,19 @@ def test_peer_that_is_named_and_missing_is_an_error(tmp_path: Path) -> None:
     ("arguments", "output"),
     [
         (("--with", "kafka"), "--with kafka needs --kafka HOST:PORT"),
-        (("--with", "pulsar"), "--with knows nats, redis, kafka, not 'pulsar'"),
-        (("--with", "nats", "--work", "mixed"), "--work knows producer, serial, read, not 'mixed'"),
-        (("--with", "nats", "--size", "1k"), "--size takes numbers of bytes, not '1k'"),
-        (("--with", "nats", "--size", "0"), "--size must be 1 to 1,000,000"),
+        (("--with", "pulsar"), "unknown --with value 'pulsar': expected one of nats, redis, kafka"),
+        (
+            ("--with", "nats", "--work", "mixed"),
+            "unknown --work value 'mixed': expected one of producer, serial, read",
+        ),
+        (
+            ("--with", "nats", "--size", "1k"),
+            "invalid --size '1k': expected byte counts separated by commas",
+        ),
+        (
+            ("--with", "nats", "--size", "0"),
+            "--size 0 is out of range: expected 1 to 1,000,000 bytes",
+        ),
     ],
 )
 def test_wrong_usage_is_one_line(arguments: tuple[str, ...], output: str) -> None:

@@ -48,4 +48,4 @@ def test_network_tells_how_long_appends_pause_when_a_host_is_cut_off():
 def test_network_with_a_wrong_distance_says_which():
     result = corfu("bench", "network", "--round-trip", "far")
     assert result.returncode == 2
-    assert "--round-trip takes numbers" in complaint(result)
+    assert "invalid --round-trip 'far': expected numbers" in complaint(result)

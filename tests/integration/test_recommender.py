@@ -78,7 +78,7 @@ async def click(page, selector):
 async def look_at(page, department, place):
     """Click an item; return the milliseconds until the page had changed."""
     await click(page, f"[data-department={department}]")
-    await click(page, f"#shelf .item:nth-child({place})")
+    await click(page, f"#catalogue .item:nth-child({place})")
     await page.until("delay.textContent.endsWith(' ms')")
     return await page.evaluate("parseInt(delay.textContent)")
 

@@ -147,7 +147,7 @@ async def _append(cluster: str, records: int, rounds: int) -> None:
     for _ in range(rounds):
         for codec in codecs:
             taken[codec].append(await _append_s(cluster, calls, codec))
-    table = plain_table("codec", "records/s", "of none", "in half of the rounds")
+    table = plain_table("codec", "records/s", "ratio to none", "interquartile range")
     for codec, times in taken.items():
         ratios = sorted(none / own for none, own in zip(taken[None], times, strict=True))
         low, high = ratios[rounds // 4], ratios[-1 - rounds // 4]
@@ -161,7 +161,7 @@ async def _append(cluster: str, records: int, rounds: int) -> None:
 
 
 @click.command()
-@click.option("--append", is_flag=True, help="Append to the cluster of CORFU_CLUSTER.")
+@click.option("--append", is_flag=True, help="Measure appends to the cluster in CORFU_CLUSTER.")
 @click.option("--cluster", envvar="CORFU_CLUSTER", metavar="HOST:PORT,...")
 @click.option("--records", type=click.IntRange(50), default=2000, show_default=True, metavar="N")
 @click.option("--rounds", type=click.IntRange(1), default=15, show_default=True, metavar="N")
@@ -173,7 +173,7 @@ def main(append: bool, cluster: str | None, records: int, rounds: int) -> None:
         run(_append(cluster, 20 * records, rounds))
         return
     table = plain_table(
-        "records", "entries of", "codec", "bytes", "ratio", "pack us", "unpack us", "of both"
+        "record", "per entry", "codec", "bytes", "ratio", "encode us", "decode us", "added us"
     )
     for make in (small_event, large_event):
         rng = random.Random(_SEED)  # noqa: S311 - the same events each time

@@ -148,7 +148,7 @@ class Demo:
             await asyncio.sleep(0.02)  # there is no event for the clients' reports
         leader = leader_of(await ask_replicas(parse_addresses(self.cluster.cluster), 5))
         if leader is None:
-            raise CommandError("no leader half-way", Status.NO)
+            raise CommandError("the cluster had no leader to kill half-way", Status.NO)
         await self._process_of(leader.replica).kill()
         self.killed = f"replica {leader.replica}, the leader of epoch {leader.layout.epoch}"
         self.console.print(f"killed {self.killed} with SIGKILL", style="bold red")
@@ -179,7 +179,7 @@ class Demo:
                 f"{worker.records:>9,} records",
                 f"{worker.records / max(elapsed, 0.001):>9,.0f}/s",
             )
-        state = f"killed {self.killed}" if self.killed else "the leader is killed half-way"
+        state = f"killed {self.killed}" if self.killed else "the leader will be killed half-way"
         return Group(table, Text(state, style="dim"))
 
     def differences(self) -> list[str]:
@@ -213,7 +213,11 @@ class Demo:
             )
         for number, stream in enumerate(self.follower.report["streams"]):
             table.add_row(
-                f"follower, of {number}", f"{stream['records']:,}", "", "", stream["digest"][:16]
+                f"follower (producer {number})",
+                f"{stream['records']:,}",
+                "",
+                "",
+                stream["digest"][:16],
             )
         return table
 
@@ -235,7 +239,9 @@ async def _demo(console: Console, cluster: LocalCluster) -> Status:
             seconds = time.monotonic() - demo.started
             await _print_chains(console, cluster)
     except TimeoutError as error:
-        raise CommandError(f"not done after {SECONDS_MAX:.0f} s", Status.UNAVAILABLE) from error
+        raise CommandError(
+            f"did not finish within {SECONDS_MAX:.0f} s", Status.UNAVAILABLE
+        ) from error
     finally:
         await cluster.stop()
     console.print(demo.summary())
@@ -245,8 +251,8 @@ async def _demo(console: Console, cluster: LocalCluster) -> Status:
     if differences:
         return Status.NO
     console.print(
-        f"{lines:,} records appended, followed and found equal in {seconds:.1f} s "
-        f"({lines / seconds:,.0f} records/s), across the death of {demo.killed}",
+        f"{lines:,} records appended, read back and verified in {seconds:.1f} s "
+        f"({lines / seconds:,.0f} records/s), despite killing {demo.killed}",
         style="bold green",
     )
     return Status.OK
@@ -255,10 +261,10 @@ async def _demo(console: Console, cluster: LocalCluster) -> Status:
 async def _print_chains(console: Console, cluster: LocalCluster) -> None:
     leader = leader_of(await ask_replicas(parse_addresses(cluster.cluster), 5))
     if leader is None:
-        raise CommandError("no leader at the end", Status.NO)
+        raise CommandError("the cluster had no leader at the end", Status.NO)
     tails = {unit.unit: unit.local_tail for unit in leader.units}
     for number, chain in enumerate(leader.layout.open_segment.chains):
-        units = " -> ".join(f"unit {id_} (to {tails.get(id_, 0):,})" for id_ in chain)
+        units = " -> ".join(f"unit {id_} (tail {tails.get(id_, 0):,})" for id_ in chain)
         console.print(f"chain {number}: {units}")
     console.print(f"epoch {leader.layout.epoch}, tail {leader.tail:,} entries")
 

@@ -4,10 +4,10 @@ const title = item => `${item.colour} ${item.kind}`;
 
 let shopper = 0;
 let department = "kitchen";
-let page; // the server's last answer
-let click; // the click that the page does not show yet: { began, position }
+let page; // the server's last response
+let click; // the click that the page does not reflect yet: { began, position }
 
-async function ask(path, options) {
+async function fetchJson(path, options) {
   const response = await fetch(path, options);
   if (!response.ok) throw new Error(await response.text());
   return response.json();
@@ -32,7 +32,7 @@ function draw() {
     ? `Because you looked at: ${page.trail.map(title).join(", ")}`
     : "The most popular items, until you click one.";
   show("recommended", page.recommended.map(card));
-  show("shelf", page.items.filter(item => item.department === department).map(card));
+  show("catalogue", page.items.filter(item => item.department === department).map(card));
   show("departments", [...new Set(page.items.map(item => item.department))].map(name =>
     `<button data-department="${name}" aria-pressed="${name === department}">${name}</button>`));
 
@@ -56,21 +56,21 @@ function timeClick() {
   click = null;
   requestAnimationFrame(() => setTimeout(() => {
     $("delay").textContent = `${Math.round(performance.now() - began)} ms`;
-    $("journey").textContent = `Record ${position.join(".")}, handled by ${page.worker}`;
+    $("click-status").textContent = `Record ${position.join(".")}, handled by ${page.worker}`;
   }));
 }
 
 async function act(action, item, began) {
   $("delay").textContent = "…";
-  $("journey").textContent = "Waiting for this shopper's worker";
+  $("click-status").textContent = "Waiting for this shopper's worker";
   const body = JSON.stringify({ shopper, session: -1, action, item });
-  click = { began, position: await ask("events", { method: "POST", body }) };
+  click = { began, position: await fetchJson("events", { method: "POST", body }) };
   timeClick();
 }
 
 async function replay() {
   show("replayed", ["<p>Replaying…</p>"]);
-  const { live, replayed, events } = await ask("replay");
+  const { live, replayed, events } = await fetchJson("replay");
   show("replayed", [
     live === replayed ? "<strong>The same model</strong>" : "<b class=bad>A different model</b>",
     ` from ${count(events)} events`,
@@ -80,13 +80,13 @@ async function replay() {
 }
 
 async function measure() {
-  const hits = await ask("quality");
-  const ways = { model: "this model", department: "most popular in department", popular: "most popular" };
-  const best = Math.max(1, ...Object.keys(ways).map(way => hits[way]));
-  show("quality", Object.entries(ways).map(([way, label]) => {
-    const percent = (100 * hits[way] / (hits.guesses || 1)).toFixed(1);
+  const hits = await fetchJson("quality");
+  const labels = { model: "this model", department: "most popular in department", popular: "most popular" };
+  const best = Math.max(1, ...Object.keys(labels).map(method => hits[method]));
+  show("quality", Object.entries(labels).map(([method, label]) => {
+    const percent = (100 * hits[method] / (hits.guesses || 1)).toFixed(1);
     return `<div class="row"><span>${label}</span>${percent} %</div>
-            <div class="bar ${way}" style="width: ${100 * hits[way] / best}%"></div>`;
+            <div class="bar ${method}" style="width: ${100 * hits[method] / best}%"></div>`;
   }));
 }
 
@@ -95,12 +95,12 @@ $("measure").onclick = measure;
 $("shopper").onchange = ({ target }) => {
   if (target.reportValidity()) [shopper, click] = [target.valueAsNumber, null];
 };
-onunhandledrejection = ({ reason }) => { $("trouble").textContent = reason.message; };
+onunhandledrejection = ({ reason }) => { $("error").textContent = reason.message; };
 onclick = async event => {
   const data = event.target.closest("button")?.dataset ?? {};
-  $("trouble").textContent = "";
+  $("error").textContent = "";
   if (data.action) await act(data.action, Number(data.item), event.timeStamp);
-  if (data.worker) await ask(`crew/${data.worker}`, { method: page.pids[data.worker] ? "DELETE" : "PUT" });
+  if (data.worker) await fetchJson(`crew/${data.worker}`, { method: page.pids[data.worker] ? "DELETE" : "PUT" });
   if (data.department) {
     department = data.department;
     draw();
@@ -109,12 +109,12 @@ onclick = async event => {
 
 for (let query = ""; ;) {
   try {
-    page = await ask(`shoppers/${shopper}${query}`);
-    if (!query) $("trouble").textContent = "";
+    page = await fetchJson(`shoppers/${shopper}${query}`);
+    if (!query) $("error").textContent = "";
     query = `?shown=${JSON.stringify(page.position)}`;
     draw();
   } catch (error) {
-    $("trouble").textContent = `The shop does not answer (${error.message}). Trying again…`;
+    $("error").textContent = `The shop is not responding (${error.message}). Trying again…`;
     query = "";
     await new Promise(resolve => setTimeout(resolve, 1000));
   }

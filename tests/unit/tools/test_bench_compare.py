@@ -152,7 +152,7 @@ def test_work_table_of_reading_shows_no_latency() -> None:
     (line,) = shown(work_table(make_plan("nats"), trials, "read", 100))[1:]
     assert line[5:] == ["-", "-", "250.0", "us", "-"]
     assert heading(make_plan("nats"), "read", 1024) == (
-        "1,024 B records, one reader, from the beginning to the end and again, --sync os"
+        "1,024 B records, one reader, repeated full scans, --sync os"
     )
 
 
@@ -180,14 +180,14 @@ def test_complaints_name_who_has_no_figures_and_why() -> None:
         left_out={"redis": "no redis-server in PATH"}, failed={"nats": "it died"}
     )
     assert problem_lines(results) == [
-        "redis: left out: no redis-server in PATH",
+        "redis: skipped: no redis-server in PATH",
         "nats: failed: it died",
     ]
 
 
 def test_load_is_told_with_the_processors_that_it_is_on() -> None:
     assert load_text(1.04, 12.0, 2) == (
-        "load 1.0 at the beginning, 12.0 at the end, on 2 processors"
+        "load average 1.0 at the start and 12.0 at the end, on 2 CPUs"
     )
 
 

@@ -22,5 +22,5 @@ def test_shares_are_what_was_used_in_the_span_and_not_before() -> None:
 
 
 def test_process_that_ended_in_the_span_is_named_instead_of_figures() -> None:
-    with pytest.raises(CommandError, match="storage-1 ended"):
+    with pytest.raises(CommandError, match="storage-1 exited"):
         idle_usage(BEFORE, {"sequencer-1": ProcessCounters(2.0, 101)}, 10.0)

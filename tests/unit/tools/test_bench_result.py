@@ -107,7 +107,7 @@ def test_text_has_all_there_is() -> None:
     assert ["units", "3", "3,000", "1.50", "7"] in lines
     assert ["all", "4", "4,000", "2.00", "7"] in lines
     assert "5 retransmits" in text
-    assert "0.050 datagrams sent a record" in text
+    assert "0.050 datagrams sent per record" in text
     assert "interrupted" not in text
 
 

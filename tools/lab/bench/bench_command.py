@@ -51,9 +51,9 @@ COMMANDS: dict[str, str] = {
 EPILOG = f"""\
 \b
 Examples:
-  corfu bench append                       a cluster of its own, one producer as fast as it goes
-  corfu bench append --serial --sync os    how long one append takes
-  corfu bench disk                         what the disk could give
+  corfu bench append                       throughput of one producer on a temporary cluster
+  corfu bench append --serial --sync os    latency of a single append
+  corfu bench disk                         raw disk throughput, as a baseline
   corfu bench mixed --cluster 127.0.0.1:9700 --seconds 60 -o json
 
 {STATUS_HELP}"""
@@ -88,28 +88,28 @@ def target_options(command: Command) -> Command:
         click.option(
             "--cluster",
             metavar="HOST:PORT,...",
-            help="A cluster that runs (CORFU_CLUSTER is not looked at: no load falls upon a log in "
-            "service by mistake).  [one of its own, removed afterwards]",
+            help="Use an existing cluster. CORFU_CLUSTER is ignored, so that a production log is "
+            "never loaded by mistake.  [default: a temporary cluster]",
         ),
         key_option,
-        click.option("--sealed", is_flag=True, help="Its own cluster requires keys, as that of "
-                     "corfu dev --keys."),
-        click.option("--sequencers", type=int, metavar="N", help="Replicas of its own cluster: "
+        click.option("--sealed", is_flag=True, help="Make the temporary cluster require keys, as "
+                     "corfu dev --keys does."),
+        click.option("--sequencers", type=int, metavar="N", help="Start N sequencer replicas: "
                      "1, 3 or 5.  [default: 3]"),
-        click.option("--chains", type=int, metavar="N", help="Its chains.  [default: 2]"),
-        click.option("--replicas", type=int, metavar="N", help="Units in each of its chains.  "
+        click.option("--chains", type=int, metavar="N", help="Start N chains.  [default: 2]"),
+        click.option("--replicas", type=int, metavar="N", help="Start N units per chain.  "
                      "[default: 3]"),
         click.option(
             "--sync",
             type=click.Choice([mode.value for mode in SyncMode]),
-            help="What an acknowledged append has reached: fsynced disks, or page caches (os).  "
+            help="Acknowledge appends after fsync (always) or from the page cache (os).  "
             "[default: always]",
         ),
         click.option(
             "--data",
             type=click.Path(path_type=Path, file_okay=False, exists=True),
             metavar="DIR",
-            help="Where the folder of its own cluster is made.  [that of temporary files]",
+            help="Create the temporary cluster under DIR.  [default: the temporary folder]",
         ),
     )(command)  # fmt: skip
 
@@ -121,7 +121,7 @@ def compared_sync_option(command: Command) -> Command:
         type=click.Choice([mode.value for mode in SyncMode]),
         default=SyncMode.OS.value,
         show_default=True,
-        help="What an acknowledged record has reached: fsynced disks, or page caches (os).",
+        help="Acknowledge records after fsync (always) or from the page cache (os).",
     )(command)
 
 
@@ -134,7 +134,7 @@ def duration_options(command: Command) -> Command:
             default=10.0,
             show_default=True,
             metavar="N",
-            help="How long is measured.",
+            help="Measure for N seconds.",
         ),
         click.option(
             "--warmup",
@@ -142,7 +142,7 @@ def duration_options(command: Command) -> Command:
             default=2.0,
             show_default=True,
             metavar="N",
-            help="Seconds of the same work before, not counted.",
+            help="Warm up for N seconds before measuring.",
         ),
         result_options,
     )(command)
@@ -157,13 +157,13 @@ def result_options(command: Command) -> Command:
             type=click.Choice(["text", "json"]),
             default="text",
             show_default=True,
-            help="How to print the result.",
+            help="Print the result as text or JSON.",
         ),
         click.option(
             "--plot",
             type=click.Path(path_type=Path, dir_okay=False),
             metavar="FILE.svg",
-            help="Draw rates over time, and latencies by percentile.",
+            help="Plot throughput over time and latency by percentile.",
         ),
     )(command)
 
@@ -176,7 +176,7 @@ def size_option(default: int = 1024, minimum: int = 1) -> Callable[[Command], Co
         default=default,
         show_default=True,
         metavar="BYTES",
-        help="Length of each record, random bytes.",
+        help="Use random records of this size.",
     )
 
 
@@ -218,8 +218,8 @@ def rate_option(command: Command) -> Command:
         default=0.0,
         show_default=True,
         metavar="N",
-        help="Calls a second of each producer, however long each takes (as far as --inflight "
-        "lets it); 0: the next one as soon as one is acknowledged.",
+        help="Start N calls per second in each producer, regardless of latency, up to --inflight. "
+        "With 0, start a call as soon as one is acknowledged.",
     )(command)
 
 
@@ -230,7 +230,7 @@ def set_option(command: Command) -> Command:
         "overrides",
         multiple=True,
         metavar="NAME=VALUE",
-        help="A setting of the clients, such as entry_bytes_target=30000; may be given again.",
+        help="Override a client setting, such as entry_bytes_target=30000. Can be repeated.",
     )(command)
 
 
@@ -247,7 +247,10 @@ def pop_cluster_spec(values: dict[str, Any]) -> ClusterSpec:
     cluster = values.pop("cluster")
     if cluster is not None and shape:
         option = "--" + next(iter(shape))
-        raise CommandError(f"{option} says how to make a cluster: not with --cluster", Status.USAGE)
+        raise CommandError(
+            f"{option} configures a temporary cluster and cannot be used with --cluster",
+            Status.USAGE,
+        )
     if "sync" in shape:
         shape["sync"] = SyncMode(shape["sync"])
     parent = shape.pop("data", None)
@@ -296,7 +299,9 @@ def parse_names(option: str, text: str, known: tuple[str, ...]) -> list[str]:
     names = list(dict.fromkeys(part.strip() for part in text.split(",")))
     for name in names:
         if name not in known:
-            raise CommandError(f"{option} knows {', '.join(known)}, not {name!r}", Status.USAGE)
+            raise CommandError(
+                f"unknown {option} value {name!r}: expected one of {', '.join(known)}", Status.USAGE
+            )
     return names
 
 
@@ -305,9 +310,13 @@ def parse_record_sizes(text: str) -> tuple[int, ...]:
     try:
         sizes = tuple(dict.fromkeys(int(part) for part in text.split(",")))
     except ValueError:
-        raise CommandError(f"--size takes numbers of bytes, not {text!r}", Status.USAGE) from None
+        raise CommandError(
+            f"invalid --size {text!r}: expected byte counts separated by commas", Status.USAGE
+        ) from None
     if not all(1 <= size <= SIZE_MAX for size in sizes):
-        raise CommandError(f"--size must be 1 to {SIZE_MAX:,}", Status.USAGE)
+        raise CommandError(
+            f"--size {text} is out of range: expected 1 to {SIZE_MAX:,} bytes", Status.USAGE
+        )
     return sizes
 
 
@@ -323,12 +332,12 @@ def parse_client_settings(texts: Iterable[str]) -> dict[str, Scalar]:
         raise CommandError(f"--set {error}", Status.USAGE) from error
 
 
-stream_option = click.option("--stream", metavar="NAME", help="The records are of this stream.")
+stream_option = click.option("--stream", metavar="NAME", help="Use this stream.")
 keys_option = click.option(
     "--keys",
     type=click.IntRange(1, 10_000_000),
     metavar="N",
-    help="With --stream: each record has one of N keys of 8 bytes.",
+    help="Give each record one of N 8-byte keys. Requires --stream.",
 )
 
 
@@ -340,5 +349,5 @@ def parse_stream_options(values: dict[str, Any]) -> tuple[str, int]:
     if "stream" in values:
         return checked_name(values["stream"]), values.get("keys", 0)
     if "keys" in values:
-        raise click.UsageError("only the records of a stream have keys: add --stream")
+        raise click.UsageError("--keys requires --stream: only stream records have keys")
     return "", 0

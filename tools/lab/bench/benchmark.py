@@ -122,10 +122,10 @@ async def prepare(target: Target, clients: Clients, show_status: StatusCallback)
     for report in measured.reports:
         if report.stats.errors:
             text = next(iter(report.stats.errors))
-            raise CommandError(f"preparing {target.cluster}: {text}", Status.NO)
+            raise CommandError(f"could not fill the log at {target.cluster}: {text}", Status.NO)
         if report.stats.records < report.spec.limit:
             raise CommandError(
-                f"preparing took longer than {PREPARE_S_MAX:.0f} s", Status.UNAVAILABLE
+                f"filling the log took longer than {PREPARE_S_MAX:.0f} s", Status.UNAVAILABLE
             )
 
 

@@ -154,7 +154,7 @@ def total_cpu_s(pids: Sequence[int]) -> float:
     """
     used = [cpu_s(pid) for pid in pids]
     if None in used:
-        raise PeerError("a server has ended")
+        raise PeerError("a server process exited during the measurement")
     return sum(value for value in used if value is not None)
 
 

@@ -18,9 +18,9 @@ from .stats.formatting import count_text, duration_text
 from .stats.workload import latency_json
 
 HEADINGS = {
-    "producer": "one producer process, many records outstanding",
+    "producer": "one producer process, many records in flight",
     "serial": "one append at a time",
-    "read": "one reader, from the beginning to the end and again",
+    "read": "one reader, repeated full scans",
 }
 
 
@@ -128,7 +128,7 @@ def work_table(
         return None
     table = Table(box=None, pad_edge=False)
     table.add_column("")
-    for heading in ("records/s", "least", "most", "MB/s", "p50", "p99", "CPU client", "servers"):
+    for heading in ("records/s", "min", "max", "MB/s", "p50", "p99", "client CPU", "server CPU"):
         table.add_column(heading, justify="right")
     for name in (name for name in plan.contenders if name in found):
         table.add_row(name, *_cells(list(found[name].values()), size))
@@ -165,7 +165,7 @@ def _per_record(trial: Trial, seconds: float | None) -> float | None:
 
 def ratio_table(found: Sequence[Ratio]) -> Table:
     """Return a table with one row per ratio."""
-    table = plain_table("ratio", "work", "size", "of", "median", "least", "most", "rounds")
+    table = plain_table("ratio", "workload", "size", "metric", "median", "min", "max", "rounds")
     for ratio in found:
         table.add_row(
             f"{ratio.ours} / {ratio.peer}",
@@ -181,7 +181,7 @@ def ratio_table(found: Sequence[Ratio]) -> Table:
 def problem_lines(results: ComparisonResults) -> list[str]:
     """Return one line for each contender that was skipped or failed."""
     return [
-        *(f"{name}: left out: {reason}" for name, reason in results.left_out.items()),
+        *(f"{name}: skipped: {reason}" for name, reason in results.left_out.items()),
         *(f"{name}: failed: {reason}" for name, reason in results.failed.items()),
     ]
 
@@ -189,8 +189,8 @@ def problem_lines(results: ComparisonResults) -> list[str]:
 def load_text(before: float, after: float, processors: int) -> str:
     """Describe the load average, since results from a busy machine are unreliable."""
     return (
-        f"load {before:.1f} at the beginning, {after:.1f} at the end, on "
-        f"{counted(processors, 'processor')}"
+        f"load average {before:.1f} at the start and {after:.1f} at the end, on "
+        f"{counted(processors, 'CPU')}"
     )
 
 

@@ -30,13 +30,13 @@ _MTU = 1500
 def unavailable_reason() -> str | None:
     """Return why hosts cannot be emulated on this machine, or None if they can."""
     if sys.platform != "linux" or os.geteuid() != 0:
-        return "it needs Linux and root: sudo corfu bench network"
+        return "emulated hosts require Linux and root: run sudo corfu bench network"
     if shutil.which("ip") is None:
         return "no ip in PATH: install iproute2"
     try:
         os.close(os.open(TUN, os.O_RDWR))
     except OSError as error:
-        return f"{TUN}: {error.strerror}: is the kernel module tun there, and allowed here?"
+        return f"{TUN}: {error.strerror}: check that the tun kernel module is loaded and permitted"
     return None
 
 
@@ -114,7 +114,7 @@ async def _start_emulator(
     )
     assert emulator.stdout is not None
     if not await emulator.stdout.readline():
-        raise CommandError("no TUN device could be made, see above", Status.LOCAL)
+        raise CommandError("could not create a TUN device: see the error above", Status.LOCAL)
     return emulator
 
 

@@ -74,7 +74,7 @@ class JunkSender:
         self._process.stdin.write(f"{line}\n".encode())
         answer: bytes = self._process.stdout.readline()
         if not answer:
-            raise CommandError("the process that sends the junk has ended", Status.LOCAL)
+            raise CommandError("the junk sender exited unexpectedly", Status.LOCAL)
         return answer
 
 

@@ -60,7 +60,7 @@ class NetworkEmulator:
     def __init__(self, devices: Mapping[bytes, int], link: LinkProperties) -> None:
         self._devices = devices
         self._link = link
-        self._rng = random.Random(link.seed)  # noqa: S311 - which packets are lost
+        self._rng = random.Random(link.seed)  # noqa: S311 - only picks packets to drop
         self._in_flight: dict[int, deque[tuple[float, bytes]]] = {
             device: deque() for device in devices.values()
         }
@@ -147,7 +147,7 @@ def main() -> None:
     # delay.
     with contextlib.suppress(OSError):
         os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
-    print("ready", flush=True)  # noqa: T201 - who started us waits for it
+    print("ready", flush=True)  # noqa: T201 - the parent waits for this line
     emulator = NetworkEmulator(devices, link)
     stdin, inputs = sys.stdin.fileno(), [sys.stdin.fileno(), *devices.values()]
     while True:
@@ -160,7 +160,7 @@ def main() -> None:
                 if address := line.strip():
                     emulator.disconnect(socket.inet_aton(address))
                 counts = {"packets": emulator.packets, "lost": emulator.lost}
-                print(json.dumps(counts), flush=True)  # noqa: T201 - the answer
+                print(json.dumps(counts), flush=True)  # noqa: T201 - the reply to the parent
             else:
                 return
 

@@ -112,7 +112,7 @@ class _Writer:
         try:
             reply = await self._driver.ask(self._address, message, _ANSWER_S_MAX)
         except UnansweredError as error:
-            raise CommandError(f"the unit does not answer: {error}", Status.LOCAL) from error
+            raise CommandError(f"the unit did not respond: {error}", Status.LOCAL) from error
         if not isinstance(reply, wanted):
             raise CommandError(f"the unit refused {type(message).__name__}: {reply}", Status.LOCAL)
         return reply

@@ -124,7 +124,7 @@ class WorkerProcess:
             case {"failed": str(text), "status": int(status)}:
                 raise CommandError(f"client {self.name}: {text}", Status(status))
             case _:
-                raise AssertionError(f"client {self.name} said {message}")
+                raise AssertionError(f"client {self.name} sent an unexpected message: {message}")
 
 
 class WorkerPool:
@@ -242,7 +242,7 @@ class WorkerPool:
                 await asyncio.gather(*(worker.reading for worker in self._workers))
         except TimeoutError:
             raise CommandError(
-                f"a client had not ended {END_S_MAX:.0f} s after the end of its work",
+                f"a client did not exit within {END_S_MAX:.0f} s of the end of the run",
                 Status.UNKNOWN,
             ) from None
 
@@ -252,7 +252,7 @@ class WorkerPool:
 
 
 async def _start(name: str, role: str, spec: JobSpec) -> WorkerProcess:
-    errors = tempfile.TemporaryFile()  # noqa: SIM115 - the worker closes it
+    errors = tempfile.TemporaryFile()  # noqa: SIM115 - closed by WorkerProcess.kill
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "corfu.tools.lab.bench.worker", spec.encode()),
         stdin=asyncio.subprocess.PIPE,

@@ -33,41 +33,41 @@ APPEND_INFLIGHT = 4096
 APPEND_EPILOG = f"""\
 \b
 Examples:
-  corfu bench append                              1 KiB records, one producer, as fast as it goes
-  corfu bench append --serial --sync os           how long one append takes
-  corfu bench append --size 100 --clients 4       four producers, each a process of its own
-  corfu bench append --rate 5000                  how long each takes at 5,000 a second
-  corfu bench append --stream s --keys 10000      with keys, on a stream
+  corfu bench append                              one producer at full speed, 1 KiB records
+  corfu bench append --serial --sync os           latency of a single append
+  corfu bench append --size 100 --clients 4       four producer processes
+  corfu bench append --rate 5000                  latency at 5,000 appends per second
+  corfu bench append --stream s --keys 10000      keyed records on a stream
   corfu bench append --chains 4 --plot append.svg
   corfu bench append --cluster 10.0.0.1:9700,10.0.0.2:9700 -o json
 
-Each client is one Python process with one connection. It keeps --inflight records under way, each
-handed in by a call of its own (`log.submit`; `log.append` with --await, --serial or --rate), of
-random bytes that were made before the clock started. What ends
-within the span counts; CPU is that of all processes of a role in the span, for one record.
+Each client is one Python process with one connection. It keeps --inflight records in flight, with
+one call per record: `log.submit` by default, or `log.append` with --await, --serial or --rate.
+Records are random bytes generated in advance. A record counts if it is acknowledged within the
+measurement window. CPU is the time that all processes of a role used in the window, per record.
 
 {STATUS_HELP}"""
 
 
 @click.command(epilog=APPEND_EPILOG)
 @size_option()
-@clients_option("Producers, each a process.")
-@inflight_option("Appends that each client keeps under way.", APPEND_INFLIGHT)
+@clients_option("Run N producer processes.")
+@inflight_option("Keep N appends in flight per client.", APPEND_INFLIGHT)
 @rate_option
-@click.option("--serial", is_flag=True, help="One append at a time: as --inflight 1.")
+@click.option("--serial", is_flag=True, help="Append one record at a time (--inflight 1).")
 @click.option(
     "--batch",
     type=click.IntRange(1, 100_000),
     default=1,
     show_default=True,
     metavar="N",
-    help="Records in each call: above 1 by `append_many`.",
+    help="Append N records per call, using `append_many` if N is above 1.",
 )
 @click.option(
     "--await",
     "awaited",
     is_flag=True,
-    help="A task awaiting `append` for each record under way, where else `submit` is called.",
+    help="Await `append` in one task per record in flight, instead of calling `submit`.",
 )
 @stream_option
 @keys_option

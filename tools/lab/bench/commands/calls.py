@@ -22,12 +22,12 @@ from corfu.types import SyncMode
 EPILOG = f"""\
 \b
 Examples:
-  corfu bench calls                     client, leader and three units
-  corfu bench calls --functions 40      and which functions are called most
+  corfu bench calls                     calls in the client, the leader and three units
+  corfu bench calls --functions 40      also list the most frequently called functions
 
-Counts in a simulated cluster, one append after the other: so each run gives the same figures, on
-every machine. The functions of the simulator, of Python and of other packages do not count; those
-that wait count each time they go on.
+The appends run one at a time in a simulated cluster, so the counts are the same in every run and on
+every machine. Functions of the simulator, the standard library and other packages are not counted.
+A coroutine counts once each time it resumes.
 
 {STATUS_HELP}"""
 
@@ -83,15 +83,15 @@ def count_calls(appends: int, sync: SyncMode) -> Calls:
 @click.command(epilog=EPILOG)
 @click.option(
     "--appends", type=click.IntRange(min=1), default=200, show_default=True, metavar="N",
-    help="How many are counted.",
+    help="Count the calls of N appends.",
 )  # fmt: skip
 @click.option(
     "--sync", type=click.Choice([mode.value for mode in SyncMode]), default=SyncMode.OS.value,
-    show_default=True, help="Whether units sync before they answer.",
+    show_default=True, help="Make units sync before replying (always) or not (os).",
 )  # fmt: skip
 @click.option(
     "--functions", type=click.IntRange(min=0), default=0, show_default=True, metavar="N",
-    help="How many of those that are called most are listed.",
+    help="List the N most frequently called functions.",
 )  # fmt: skip
 @output_option
 def calls(appends: int, sync: str, functions: int, output: str) -> None:
@@ -110,7 +110,7 @@ def calls(appends: int, sync: str, functions: int, output: str) -> None:
         return
     for heading, part in (("process", rows), ("function", most)):
         if part:
-            table = plain_table(heading, "calls for one append")
+            table = plain_table(heading, "calls/append")
             for name, number in part.items():
                 table.add_row(name, f"{number:.1f}")
             table_console().print(table)

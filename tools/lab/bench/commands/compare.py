@@ -39,34 +39,34 @@ WORKLOADS: tuple[Workload, ...] = get_args(Workload)
 
 EPILOG = f"""\
 \b
-Work:
-  producer   one process appends with many records outstanding: records/s
+Workloads:
+  producer   one process appends with many records in flight: records/s
   serial     one append at a time: p50, p99
-  read       one reader of 20,000 records, from the beginning to the end and again: records/s
+  read       one reader scans 20,000 records repeatedly: records/s
 
 \b
 Peers:
-  nats       3 NATS servers, JetStream stream of 3 replicas in files, publish_async
+  nats       3 NATS servers, file-backed JetStream stream with 3 replicas, publish_async
   redis      1 Redis server with an append-only file, pipelined XADD; needs redis-server
-  kafka      brokers that run already, given --kafka; acks=all
+  kafka      existing brokers, given by --kafka; acks=all
 
 \b
 Durability:
-  --sync os      nats: its defaults; redis: appendfsync everysec; kafka: as the brokers are set
+  --sync os      nats: its defaults; redis: appendfsync everysec; kafka: the brokers' settings
   --sync always  nats: sync_interval "always"; redis: appendfsync always; kafka: flush.messages=1
 
 \b
 Examples:
-  corfu bench compare                               every peer that can run here
+  corfu bench compare                               every peer available on this machine
   corfu bench compare --with nats --size 1024,100 --rounds 5
   corfu bench compare --with nats,redis --sync always --work producer -o json
   corfu bench compare --with nats --work read
   corfu bench compare --with kafka --kafka 127.0.0.1:9092
 
-Everything else runs on this machine, over loopback, in new folders, and is stopped at the end.
-`corfu` appends a record with each call, `corfu-many` an entry of many. A round measures everybody
-once, one after the other; a ratio is of one round, and given as median, least and most of all
-rounds. Needs `pip install 'corfu-log[bench]'`.
+All servers except Kafka run on this machine, over loopback, in temporary folders, and are stopped
+afterwards. `corfu` appends one record per call, and `corfu-many` appends a whole entry per call.
+Each round measures every contender once. Ratios are computed within each round, and reported as the
+median, minimum and maximum over all rounds. Requires `pip install 'corfu-log[bench]'`.
 
 {STATUS_HELP}"""
 
@@ -76,7 +76,8 @@ rounds. Needs `pip install 'corfu-log[bench]'`.
     "--with",
     "peers",
     metavar="PEER,...",
-    help=f"Of {', '.join(PEERS)}; one that cannot run is an error.  [default: those that can]",
+    help=f"Compare with these peers ({', '.join(PEERS)}), and fail if one is unavailable.  "
+    "[default: all available]",
 )
 @click.option(
     "--work",
@@ -84,7 +85,7 @@ rounds. Needs `pip install 'corfu-log[bench]'`.
     default="producer,serial",
     show_default=True,
     metavar="WORK,...",
-    help="What to measure.",
+    help="Run these workloads.",
 )
 @click.option(
     "--size",
@@ -92,10 +93,15 @@ rounds. Needs `pip install 'corfu-log[bench]'`.
     default="1024",
     show_default=True,
     metavar="BYTES,...",
-    help="Bytes in a record; they are random.",
+    help="Use random records of these sizes.",
 )
 @click.option(
-    "--rounds", type=click.IntRange(1), default=3, show_default=True, metavar="N", help="Rounds."
+    "--rounds",
+    type=click.IntRange(1),
+    default=3,
+    show_default=True,
+    metavar="N",
+    help="Run N rounds.",
 )
 @click.option(
     "--seconds",
@@ -103,7 +109,7 @@ rounds. Needs `pip install 'corfu-log[bench]'`.
     default=3.0,
     show_default=True,
     metavar="S",
-    help="How long one measurement takes, after --warmup.",
+    help="Measure each trial for S seconds, after --warmup.",
 )
 @click.option(
     "--warmup",
@@ -112,13 +118,13 @@ rounds. Needs `pip install 'corfu-log[bench]'`.
     default=1.0,
     show_default=True,
     metavar="S",
-    help="How long work goes on before it counts.",
+    help="Warm up for S seconds before each trial.",
 )
 @click.option(
     "--inflight",
     type=click.IntRange(1),
     metavar="N",
-    help="Records outstanding at a producer.  [default: what each is best at]",
+    help="Keep N records in flight per producer.  [default: each system's best value]",
 )
 @compared_sync_option
 @click.option(
@@ -127,20 +133,20 @@ rounds. Needs `pip install 'corfu-log[bench]'`.
     default=1,
     show_default=True,
     metavar="N",
-    help="Chains of 3 units.",
+    help="Start N chains of 3 units.",
 )
-@click.option("--kafka", metavar="HOST:PORT", help="A Kafka broker.")
+@click.option("--kafka", metavar="HOST:PORT", help="Use this Kafka broker.")
 @click.option(
     "--kafka-topic",
     metavar="NAME",
-    help="A topic to write to, which stays.  [one of its own, removed afterwards]",
+    help="Write to this existing topic, and keep it.  [default: a temporary topic]",
 )
 @click.option(
     "--data",
     "folder",
     type=click.Path(path_type=Path, exists=True, file_okay=False, writable=True),
     metavar="DIR",
-    help="Where servers make their folders.  [default: for temporary files]",
+    help="Create the servers' folders under DIR.  [default: the temporary folder]",
 )
 @output_option
 def compare_command(

@@ -31,21 +31,22 @@ from .tokens import NO_HOLE_FILLING
 EPILOG = f"""\
 \b
 Examples:
-  corfu bench cursors                       10,000 cursors a second, from 100 members
+  corfu bench cursors                       10,000 cursors per second, from 100 members
   corfu bench cursors --members 250 --clients 64
 
-Measures tokens as `corfu bench tokens` does, in turn alone and beside the members. Each member has
-a group of its own and says one word a second, with its share of --cursors, all of them new. The
-groups are removed afterwards; the stream {CURSORS_STREAM} stays. Not for a cluster in service.
+Measures tokens as `corfu bench tokens` does, alternately without and with the members. Each member
+has its own consumer group and sends one heartbeat per second, which advances its share of
+--cursors. The groups are removed afterwards, but the stream {CURSORS_STREAM} remains. Do not run
+this against a production cluster.
 
 {STATUS_HELP}"""
 
 
 @click.command(epilog=EPILOG)
-@number_option("--cursors", 40_000, 10_000, "Cursors a second that reach the leader.")
-@number_option("--members", 500, 100, "Members that state them.")
-@number_option("--rounds", 100, 3, "How often both are measured; the middle round is shown.")
-@clients_option("Clients that ask for tokens, one request each at a time.")
+@number_option("--cursors", 40_000, 10_000, "Commit N cursors per second in total.")
+@number_option("--members", 500, 100, "Divide the cursors among N group members.")
+@number_option("--rounds", 100, 3, "Run N rounds and show the median round.")
+@clients_option("Run N token clients, each with one request in flight.")
 @duration_options
 @target_options
 def cursors(output: str, plot: Path | None, **options: Any) -> None:
@@ -53,7 +54,7 @@ def cursors(output: str, plot: Path | None, **options: Any) -> None:
     cluster_spec = replace(pop_cluster_spec(options), settings=(NO_HOLE_FILLING,))
     plan, ranges = make_plan("cursors", options), -(-options["cursors"] // options["members"])
     if ranges > GROUP_SLOTS:
-        text = f"a member has at most {GROUP_SLOTS:,} cursors: take more --members"
+        text = f"{ranges:,} cursors per member exceed the limit of {GROUP_SLOTS:,}: raise --members"
         raise CommandError(text, Status.USAGE)
 
     async def work(target: Target, show_status: StatusCallback) -> BenchResult:

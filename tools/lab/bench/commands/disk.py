@@ -37,54 +37,54 @@ from corfu.types import SyncMode
 EPILOG = f"""\
 \b
 Examples:
-  corfu bench disk                            3 processes, 32 pieces of 32 KiB for each fdatasync
-  corfu bench disk --group 1 --size 1100      what a serial append of 1 KiB costs in syncs
-  corfu bench disk --data /srv/corfu          the disk that matters
-  corfu bench disk --units                    the same from storage units' own code
-  corfu bench disk --units --trimmed          the same when old files can be used again
+  corfu bench disk                            3 processes, 32 blocks of 32 KiB per fdatasync
+  corfu bench disk --group 1 --size 1100      sync cost of a serial 1 KiB append
+  corfu bench disk --data /srv/corfu          measure a specific disk
+  corfu bench disk --units                    write through the storage unit's code
+  corfu bench disk --units --trimmed          the same, with journal files being recycled
 
-Each process writes into preallocated, zeroed files of a journal's length, as a storage unit does,
-and calls fdatasync after each group; nothing else. MB/s is the sum over all processes. The latency
-is that of one group. Compare `corfu bench append --size 32000` on the same disk: a chain of n units
-writes n bytes for each byte of its records, so its MB/s is at most the n-th part of this.
+Each process writes to preallocated, zeroed files of journal size, as a storage unit does, and calls
+fdatasync after each group. MB/s is the sum over all processes, and latency is per group. Compare
+with `corfu bench append --size 32000` on the same disk: a chain of n units writes each byte n
+times, so its MB/s is at most 1/n of this.
 
-With --units each process is a storage unit without a network. It takes a group of entries while the
-one before is synced; the latency is that of an entry. Without --trimmed its journal needs a new
-file, zeroed, for each one that is full, so the disk writes every byte twice.
+With --units, each process is a storage unit without a network. It accepts one group of entries
+while the previous group is synced, and latency is per entry. Without --trimmed, its journal zeroes
+a new file for each one that fills up, so the disk writes every byte twice.
 
 {STATUS_HELP}"""
 
 
 @click.command(epilog=EPILOG)
 @size_option(32 << 10)
-@clients_option("Processes that write.", 3)
+@clients_option("Run N writer processes.", 3)
 @click.option(
     "--group",
     type=click.IntRange(1, 10_000),
     default=32,
     show_default=True,
     metavar="N",
-    help="Pieces written together, before each fdatasync.",
+    help="Write N blocks before each fdatasync.",
 )
 @click.option(
     "--sync",
     type=click.Choice([mode.value for mode in SyncMode]),
     default=SyncMode.ALWAYS.value,
     show_default=True,
-    help="always: fdatasync after each group; os: only into the page cache.",
+    help="Call fdatasync after each group (always), or write only to the page cache (os).",
 )
-@click.option("--units", is_flag=True, help="Write what storage units write, by their own code.")
+@click.option("--units", is_flag=True, help="Write entries through the storage unit's code.")
 @click.option(
     "--trimmed",
     is_flag=True,
-    help="Trim the units' logs behind what is written: their files are recycled, none is made.",
+    help="Trim the units' logs while writing, so that journal files are recycled.",
 )
 @click.option(
     "--data",
     "parent",
     type=click.Path(path_type=Path, file_okay=False, exists=True),
     metavar="DIR",
-    help="Where a folder for the files is made, and removed.  [that of temporary files]",
+    help="Create the temporary files under DIR.  [default: the temporary folder]",
 )
 @duration_options
 def disk(parent: Path | None, output: str, plot: Path | None, **options: Any) -> None:
@@ -95,7 +95,7 @@ def disk(parent: Path | None, output: str, plot: Path | None, **options: Any) ->
             f"--size times --group must fit a journal file of {file_bytes:,} bytes", Status.USAGE
         )
     if options["trimmed"] and not options["units"]:
-        raise CommandError("--trimmed is for --units", Status.USAGE)
+        raise CommandError("--trimmed requires --units", Status.USAGE)
     folder = Path(tempfile.mkdtemp(prefix="corfu-bench-disk-", dir=parent))
     try:
         _require_free_space(folder, options["clients"] * FILES * file_bytes)
@@ -156,6 +156,7 @@ def _require_free_space(folder: Path, wanted: int) -> None:
     free = shutil.disk_usage(folder).free
     if free < wanted:
         raise CommandError(
-            f"{folder.parent} has {free / 1e6:,.0f} MB left, {wanted / 1e6:,.0f} MB are written",
+            f"{folder.parent} has {free / 1e6:,.0f} MB free, but {wanted / 1e6:,.0f} MB are "
+            "needed: choose another --data",
             Status.LOCAL,
         )

@@ -149,17 +149,17 @@ async def _run_alternately(
 
 
 def _turn_options(rounds: int, seconds: float) -> Callable[[Command], Command]:
-    serial = click.option("--serial", is_flag=True, help="One append at a time.")
-    rounds_option = number_option("--rounds", 10_000, rounds, "How many turns each side has.")
+    serial = click.option("--serial", is_flag=True, help="Append one record at a time.")
+    rounds_option = number_option("--rounds", 10_000, rounds, "Give each variant N turns.")
     seconds_option = click.option(
         "--seconds",
         type=click.FloatRange(0.01, 10),
         default=seconds,
         show_default=True,
         metavar="N",
-        help="How long each turn is.",
+        help="Run each turn for N seconds.",
     )
-    replicas = number_option("--replicas", 5, 3, "Units in the one chain.")
+    replicas = number_option("--replicas", 5, 3, "Start one chain of N units.")
     return lambda command: size_option()(
         serial(
             rounds_option(seconds_option(replicas(compared_sync_option(result_options(command)))))
@@ -180,13 +180,13 @@ def _cluster_spec(options: Mapping[str, Any], *, sealed: bool) -> ClusterSpec:
 KEYS_EPILOG = f"""\
 \b
 Examples:
-  corfu bench keys --serial                   how much longer one append takes
-  corfu bench keys --size 100                 one producer, as fast as it goes
-  CORFU_FAST_PATH=off corfu bench keys --serial    without the compiled path
+  corfu bench keys --serial                        added latency of a single append
+  corfu bench keys --size 100                      throughput of one producer
+  CORFU_FAST_PATH=off corfu bench keys --serial    without the fast path
 
-Starts two clusters, of which one requires keys, and appends to them in turn. Each ratio is the
-median of the rounds; half of all rounds lie between its quartiles. For the keys of records see
-`corfu bench append --keys`.
+Starts two clusters, one of which requires keys and encrypts its datagrams, and appends to them
+alternately. The ratio is the median over the rounds, and half of the rounds lie between the
+quartiles. For record keys, see `corfu bench append --keys`.
 
 {STATUS_HELP}"""
 
@@ -219,27 +219,29 @@ JUNK_KINDS = ("random", "sealed", "greeting", "plain")
 FLOOD_EPILOG = f"""\
 \b
 Examples:
-  corfu bench flood --serial                  each kind of junk, at the leader and at a unit
+  corfu bench flood --serial                  each kind of junk, sent to the leader and to a unit
   corfu bench flood --junk sealed --rate 20000
 
-Starts a cluster that requires keys, on loopback; it sends junk to no other. `random` junk is random
-bytes. `sealed` and `greeting` are well-formed and name a real key, with a wrong pass and tag.
-`plain` begins as the request of a program without a key does.
+Starts a cluster that requires keys, on loopback, and sends junk only to that cluster. `random` junk
+is random bytes. `sealed` (encrypted) and `greeting` (handshake) junk is well-formed and names a
+real key, but has a wrong cookie and authentication tag. `plain` junk starts like an unencrypted
+request.
 
-Sending the junk takes processor time from the cluster, which a flood from elsewhere does not. So
-appends are compared both with no junk at all and with junk `aside`, to a socket that nobody reads.
+The junk sender competes with the cluster for CPU, which a remote flood would not. Appends are
+therefore compared with two baselines: `no junk`, and `aside`, which sends the junk to a local
+socket that is never read.
 
 {STATUS_HELP}"""
 
 
 @click.command(epilog=FLOOD_EPILOG)
-@number_option("--rate", 1_000_000, 100_000, "Junk datagrams a second.")
+@number_option("--rate", 1_000_000, 100_000, "Send N junk datagrams per second.")
 @click.option(
     "--junk",
     default=",".join(JUNK_KINDS),
     show_default=True,
     metavar="KIND,...",
-    help="Which kinds are sent, one after the other.",
+    help="Send these kinds of junk, one at a time.",
 )
 @_turn_options(rounds=3, seconds=1.0)
 def flood(output: str, plot: Path | None, **options: Any) -> None:

@@ -32,23 +32,24 @@ FOLLOW_INFLIGHT = 64
 FOLLOW_EPILOG = f"""\
 \b
 Examples:
-  corfu bench follow                        one append after the other, one follower
-  corfu bench follow --rate 2000            2,000 appends a second, however long each takes
+  corfu bench follow                        serial appends, one follower
+  corfu bench follow --rate 2000            2,000 appends per second, regardless of latency
   corfu bench follow --clients 4 --sync os  four followers
 
-Each record carries the moment in which `append` was called; a follower, in a process of its own on
-the same machine, takes the time again when it gets the record. `append` in the table is what the
-producer waited for its acknowledgement; the ratio compares the two medians.
+Each record carries the time at which `append` was called. A follower, which is a separate process
+on the same machine, subtracts that from the time at which it receives the record. The `append` row
+is the producer's wait for the acknowledgement, and the ratio compares the two medians.
 
 {STATUS_HELP}"""
 
 
 @click.command(epilog=FOLLOW_EPILOG)
 @size_option(minimum=STAMPED_BYTES_MIN)
-@clients_option("Followers, each a process.")
+@clients_option("Run N follower processes.")
 @rate_option
 @inflight_option(
-    "With --rate: appends under way at most; what waits for that is late.", FOLLOW_INFLIGHT
+    "Limit appends in flight to N, with --rate. Waiting for the limit counts as latency.",
+    FOLLOW_INFLIGHT,
 )
 @set_option
 @duration_options

@@ -46,8 +46,8 @@ _TIMEOUT_S = 40.0
 EPILOG = f"""\
 \b
 Cases:
-  speed   records/s of one member that has a backlog and does nothing with it
-  grow    4 workers, and 4 more join at once
+  speed   records/s of one member that consumes a backlog with an empty handler
+  grow    4 workers are running, and 4 more join at once
   kill    one of 16 workers is killed
 
 \b
@@ -55,9 +55,10 @@ Examples:
   corfu bench group
   corfu bench group --case grow --parallel 32 --work-ms 5 -o json
 
-Each worker is a process. A record waits from when its append was acknowledged until it is first
-handed out. The exit status is 1 if a record never came, came out of its key's order, or came twice
-though its worker lived. With --cluster, streams and groups named bench-... stay behind.
+Each worker is a process. A record's wait runs from the acknowledgement of its append to its first
+delivery. The exit status is 1 if a record was never delivered, was delivered out of order for its
+key, or was delivered twice although its worker was alive. With --cluster, the streams and groups
+named bench-... are not removed.
 
 {STATUS_HELP}"""
 
@@ -154,7 +155,7 @@ class GroupTrial:
 async def _read_line(worker: asyncio.subprocess.Process) -> None:
     assert worker.stdout is not None
     if not await worker.stdout.readline():
-        raise CommandError("a worker ended by itself", Status.LOCAL)
+        raise CommandError("a worker exited unexpectedly", Status.LOCAL)
 
 
 async def _append(stream: corfu.Stream, numbers: range) -> None:
@@ -246,13 +247,17 @@ def _number_option(
 
 
 @click.command(epilog=EPILOG)
-@click.option("--case", default=",".join(CASES), show_default=True, metavar="LIST", help="Which.")
-@_number_option("--records", 500_000, click.IntRange(1), "The backlog of `speed`.")
-@_number_option("--rate", 2000, click.IntRange(KEYS), "Records a second in `grow` and `kill`.")
-@_number_option(
-    "--parallel", 1, click.IntRange(1, 1024), "Records that each worker may have in hand."
+@click.option(
+    "--case", default=",".join(CASES), show_default=True, metavar="LIST", help="Run these cases."
 )
-@_number_option("--work-ms", 0, click.IntRange(0), "How long a worker keeps each record in hand.")
+@_number_option("--records", 500_000, click.IntRange(1), "Use a backlog of N records in `speed`.")
+@_number_option(
+    "--rate", 2000, click.IntRange(KEYS), "Append N records per second in `grow` and `kill`."
+)
+@_number_option(
+    "--parallel", 1, click.IntRange(1, 1024), "Let each worker process N records at once."
+)
+@_number_option("--work-ms", 0, click.IntRange(0), "Spend N milliseconds processing each record.")
 @target_options
 @output_option
 def group(case: str, output: str, **options: Any) -> None:
@@ -280,7 +285,7 @@ def group(case: str, output: str, **options: Any) -> None:
         report = {"command": "group", "settings": options, "machine": machine(), "results": results}
         click.echo(json.dumps(report, indent=2))
     else:
-        console, table = table_console(), plain_table("case", "figure", "value")
+        console, table = table_console(), plain_table("case", "metric", "value")
         for section in (options, machine()):
             console.print(", ".join(f"{name} {value}" for name, value in section.items()))
         for name, stats in results.items():

@@ -30,12 +30,12 @@ PARENT = "corfu dev"
 EPILOG = f"""\
 \b
 Examples:
-  corfu bench idle                                  3 replicas, 2 chains of 3 units, for 20 s
+  corfu bench idle                                  3 replicas and 2 chains of 3 units, for 20 s
   corfu bench idle --seconds 60 -o json
   corfu bench idle --sequencers 1 --chains 1 --replicas 1
 
-Starts `corfu dev` in a folder of its own and asks it for nothing. Tells for each process what share
-of one processor it took, and how often a second it began to run.
+Starts `corfu dev` in a temporary folder and sends it no requests. Reports each process's usage as a
+percentage of one CPU, and its wake-ups per second.
 
 {STATUS_HELP}"""
 
@@ -67,7 +67,7 @@ def idle_usage(
     """
     gone = sorted(before.keys() - after.keys())
     if gone:
-        raise CommandError(f"{', '.join(gone)} ended by itself", Status.LOCAL)
+        raise CommandError(f"{', '.join(gone)} exited unexpectedly", Status.LOCAL)
     return [
         IdleUsage(
             name,
@@ -88,10 +88,19 @@ def total(rows: list[IdleUsage]) -> IdleUsage:
 
 
 @click.command(epilog=EPILOG)
-@click.option("--sequencers", type=int, default=3, show_default=True, metavar="N", help="Replicas.")
-@click.option("--chains", type=int, default=2, show_default=True, metavar="N", help="Chains.")
 @click.option(
-    "--replicas", type=int, default=3, show_default=True, metavar="N", help="Units in each chain."
+    "--sequencers", type=int, default=3, show_default=True, metavar="N", help="Start N replicas."
+)
+@click.option(
+    "--chains", type=int, default=2, show_default=True, metavar="N", help="Start N chains."
+)
+@click.option(
+    "--replicas",
+    type=int,
+    default=3,
+    show_default=True,
+    metavar="N",
+    help="Start N units per chain.",
 )
 @click.option(
     "--seconds",
@@ -99,7 +108,7 @@ def total(rows: list[IdleUsage]) -> IdleUsage:
     default=20.0,
     show_default=True,
     metavar="N",
-    help="How long is measured.",
+    help="Measure for N seconds.",
 )
 @click.option(
     "--warmup",
@@ -107,7 +116,7 @@ def total(rows: list[IdleUsage]) -> IdleUsage:
     default=5.0,
     show_default=True,
     metavar="N",
-    help="Seconds after the start that do not count: what a start leaves to do is done then.",
+    help="Wait N seconds before measuring, so that startup work can finish.",
 )
 @output_option
 def idle(
@@ -115,7 +124,9 @@ def idle(
 ) -> None:
     """Start a cluster and measure its CPU usage while it is idle."""
     if sys.platform != "linux":
-        raise CommandError("only Linux tells what a process takes", Status.LOCAL)
+        raise CommandError(
+            "corfu bench idle requires Linux to read process statistics", Status.LOCAL
+        )
     shape = Shape(
         base_port=free_base_port(sequencers + chains * replicas),
         sequencers=sequencers,
@@ -148,7 +159,7 @@ def idle(
     console = table_console()
     console.print(", ".join(f"{name} {value}" for name, value in settings.items()))
     console.print(", ".join(f"{name} {value}" for name, value in machine().items()))
-    table = plain_table("process", "% of a processor", "wake-ups/s")
+    table = plain_table("process", "% of a CPU", "wake-ups/s")
     for each in (*rows, total(rows)):
         table.add_row(each.process, f"{each.processor_percent:.2f}", f"{each.wakeups_per_s:.1f}")
     console.print(table)

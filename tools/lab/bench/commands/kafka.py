@@ -44,7 +44,7 @@ UNITS = {
     "serial": "p50, ms",
     "deliver": "p50, ms",
     "consume": "MB/s",
-    "idle": "% of a processor",
+    "idle": "% of a CPU",
     "kill": "longest wait, s",
 }
 """Unit of each workload's result. Workloads run in this order."""
@@ -198,7 +198,7 @@ def rows(trials: Sequence[Trial]) -> Iterator[tuple[str, ...]]:
 
 
 def _table(trials: Sequence[Trial]) -> Table:
-    table = plain_table("work", "side", "median", "of", "against Kafka", "CPU, us a record")
+    table = plain_table("workload", "side", "median", "unit", "ratio to Kafka", "CPU us/record")
     for row in rows(trials):
         table.add_row(*row)
     return table
@@ -209,7 +209,7 @@ def _print(plan: KafkaPlan, results: KafkaResults, load: tuple[float, float], ou
         click.echo(json.dumps({**asdict(plan), **asdict(results), "load": load}))
     elif results.trials:
         table_console().print(_table(results.trials))
-        click.echo("\nCPU: of the client + the brokers + the log behind them")
+        click.echo("\nCPU: client + brokers + the corfu cluster behind the gateways")
         for name, durability in results.sides.items():
             click.echo(f"{name}: {durability}")
         click.echo(load_text(*load, os.cpu_count() or 1))
@@ -217,22 +217,22 @@ def _print(plan: KafkaPlan, results: KafkaResults, load: tuple[float, float], ou
 
 EPILOG = f"""\
 \b
-Work:
-  produce   one producer with acks=all, as fast as it goes
-  serial    one record at a time, from the call to its acknowledgement
-  deliver   one record at a time, from the call to a consumer
-  consume   one consumer reads a backlog, once
-  idle      what the busiest broker takes while nobody uses it
-  kill      the leader is killed under load; each record must come once, in order
+Workloads:
+  produce   throughput of one producer with acks=all
+  serial    latency from a produce call to its acknowledgement, one record at a time
+  deliver   latency from a produce call to a consumer, one record at a time
+  consume   throughput of one consumer that reads a backlog once
+  idle      CPU usage of the busiest broker without clients
+  kill      longest delay when the leader is killed under load; checks exactly-once order
 
 \b
 Examples:
-  corfu bench kafka                                  gateways alone
-  corfu bench kafka --libs kafka_2.13-4.1.0/libs     against three Kafka servers
+  corfu bench kafka                                  gateways only
+  corfu bench kafka --libs kafka_2.13-4.1.0/libs     compare with three Kafka servers
   corfu bench kafka --work produce --partitions 12 --set enable.idempotence=true
 
-Everything runs on this machine, in a new folder, and is stopped at the end. The client is
-librdkafka, with the same settings for both. Needs `pip install 'corfu-log[bench,kafka]'`.
+All servers run on this machine in a temporary folder, and are stopped afterwards. The client is
+librdkafka, with the same settings for both sides. Requires `pip install 'corfu-log[bench,kafka]'`.
 
 {STATUS_HELP}"""
 
@@ -241,32 +241,40 @@ _option = partial(click.option, show_default=True, metavar="N", type=click.IntRa
 
 
 @click.command(epilog=EPILOG)
-@click.option("--libs", type=_FOLDER, metavar="DIR", help="Kafka's jars, to compare with it.")
-@_option("--work", type=str, default=",".join(UNITS), metavar="WORK,...", help="What to measure.")
+@click.option(
+    "--libs", type=_FOLDER, metavar="DIR", help="Compare with the Kafka whose jars are in DIR."
+)
+@_option(
+    "--work", type=str, default=",".join(UNITS), metavar="WORK,...", help="Run these workloads."
+)
 @_option(
     "--size",
     type=str,
     default="1024,100",
     metavar="BYTES,...",
-    help="Bytes in a record. Only produce and consume take more than the first.",
+    help="Use these record sizes. Workloads other than produce and consume use only the first.",
 )
-@_option("--rounds", default=3, help="Turns of each side that count.")
+@_option("--rounds", default=3, help="Measure N rounds.")
 @_option(
     "--warmup-rounds",
     type=click.IntRange(0),
     default=6,
-    help="Turns before those: Kafka needs them.",
+    help="Run N unmeasured rounds first, to warm up Kafka's JVM.",
 )
-@_option("--seconds", type=click.FloatRange(0.1), default=3.0, help="How long a turn takes.")
-@_option("--partitions", type=click.IntRange(1, 1024), default=1, help="Of each topic.")
-@_option("--gateways", default=3, help="How many run.")
-@click.option("--set", "texts", multiple=True, metavar="NAME=VALUE", help="A producer's setting.")
+@_option("--seconds", type=click.FloatRange(0.1), default=3.0, help="Run each trial for N seconds.")
+@_option(
+    "--partitions", type=click.IntRange(1, 1024), default=1, help="Create topics with N partitions."
+)
+@_option("--gateways", default=3, help="Start N gateways.")
+@click.option(
+    "--set", "texts", multiple=True, metavar="NAME=VALUE", help="Override a producer setting."
+)
 @compared_sync_option
 @click.option(
     "--data",
     type=_FOLDER,
     metavar="DIR",
-    help="Where servers make their folders.  [default: for temporary files]",
+    help="Create the servers' folders under DIR.  [default: the temporary folder]",
 )
 @output_option
 def kafka(
@@ -289,7 +297,7 @@ def kafka(
         works=works, sizes=sizes, seconds=seconds, sync=SyncMode(sync), settings=settings, **counts
     )
     if "kill" in works and plan.gateways < 2:
-        raise CommandError("the work kill needs --gateways 2 or more", Status.USAGE)
+        raise CommandError("the kill workload needs --gateways 2 or more", Status.USAGE)
     if (reason := unavailable_reason()) is not None:
         raise CommandError(reason, Status.LOCAL)
     try:

@@ -38,25 +38,25 @@ Examples:
   corfu bench mixed                              one producer, one follower, one reader
   corfu bench mixed --clients 2 --followers 3 --readers 4 --inflight 32
 
-A producer keeps --inflight appends under way, a follower gets every record, a reader reads one
-entry after the other at random offsets. Each is a process. `append` is timed up to its
-acknowledgement, `follow` from the append's call to the delivery, `read` for each entry. CPU is for
-one record appended.
+Each producer keeps --inflight appends in flight, each follower receives every record, and each
+reader reads one entry at a time at random offsets. All are separate processes. `append` is timed
+until the acknowledgement, `follow` from the append call until delivery, and `read` per entry. CPU
+is per record appended.
 
 {STATUS_HELP}"""
 
 
 @click.command(epilog=MIXED_EPILOG)
 @size_option(minimum=STAMPED_BYTES_MIN)
-@clients_option("Producers, each a process.")
-@inflight_option("Appends that each producer keeps under way.", MIXED_INFLIGHT)
+@clients_option("Run N producer processes.")
+@inflight_option("Keep N appends in flight per producer.", MIXED_INFLIGHT)
 @click.option(
     "--followers",
     type=click.IntRange(0, 64),
     default=1,
     show_default=True,
     metavar="N",
-    help="Processes that follow the log.",
+    help="Run N processes that follow the log.",
 )
 @click.option(
     "--readers",
@@ -64,7 +64,7 @@ one record appended.
     default=1,
     show_default=True,
     metavar="N",
-    help="Processes that read single entries.",
+    help="Run N processes that read single entries.",
 )
 @set_option
 @duration_options

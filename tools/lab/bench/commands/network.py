@@ -55,21 +55,21 @@ _IDLE_PACKETS_MAX = 35
 EPILOG = f"""\
 \b
 Examples:
-  corfu bench network                                 1.4, 10 and 50 ms, beside NATS
-  corfu bench network --round-trip 10 --loss 0,1      what a lost packet costs
-  corfu bench network --serial --size 1024,32768      one append at a time, and nothing else
-  corfu bench network --round-trip 10 --rate 100      on links of 100 Mbit/s
-  corfu bench network --round-trip 1.4 --cut 5        how long appends pause when a host is cut off
+  corfu bench network                                 1.4, 10 and 50 ms, compared with NATS
+  corfu bench network --round-trip 10 --loss 0,1      cost of packet loss
+  corfu bench network --serial --size 1024,32768      serial appends only
+  corfu bench network --round-trip 10 --rate 100      links of 100 Mbit/s
+  corfu bench network --round-trip 1.4 --cut 5        pause in appends when a host is disconnected
   corfu bench network --with corfu -o json
 
-Makes three hosts on this machine, network namespaces with one server of each kind, and clients on a
-fourth. Packets between them take half of --round-trip each way. `trips` is the p50 of one append at
-a time, counted in round trips; `idle` are packets a second while nobody appends.
+Creates three hosts on this machine as network namespaces, each with one server of each kind, and
+runs the clients on a fourth. Packets take half of --round-trip in each direction. `trips` is the
+median latency of a serial append, in round trips. `idle` is packets per second without appends.
 
-`pause` is the longest that one append took, of one after the other, while a host was cut off: its
-cable pulled, as it were. Each time is with a new cluster of this log, and with another host.
+`pause` is the longest serial append while a host was disconnected, as if its cable were pulled.
+Each such run uses a new corfu cluster and disconnects a different host.
 
-Needs root, iproute2 and /dev/net/tun. All hosts share this machine's processors.
+Requires root, iproute2 and /dev/net/tun. All hosts share this machine's CPUs.
 
 {STATUS_HELP}"""
 
@@ -110,10 +110,15 @@ class NetworkPlan:
     default="1.4,10,50",
     show_default=True,
     metavar="MS,...",
-    help="Milliseconds between any two hosts, there and back.",
+    help="Emulate these round-trip times between hosts, in milliseconds.",
 )
 @click.option(
-    "--loss", "losses", default="0", show_default=True, metavar="%,...", help="Packets lost."
+    "--loss",
+    "losses",
+    default="0",
+    show_default=True,
+    metavar="%,...",
+    help="Drop these percentages of packets.",
 )
 @click.option(
     "--rate",
@@ -121,13 +126,13 @@ class NetworkPlan:
     default=0.0,
     show_default=True,
     metavar="MBIT",
-    help="What each host can get in a second; 0: any amount.",
+    help="Limit each host's receive bandwidth, in Mbit/s. 0 means unlimited.",
 )
 @click.option(
     "--with",
     "contenders",
     metavar="NAME,...",
-    help=f"Of {', '.join(NETWORK_CONTENDERS)}.  [default: those that can run here]",
+    help=f"Measure these systems ({', '.join(NETWORK_CONTENDERS)}).  [default: all available]",
 )
 @click.option(
     "--size",
@@ -135,9 +140,9 @@ class NetworkPlan:
     default="1024",
     show_default=True,
     metavar="BYTES,...",
-    help="Bytes in a record.",
+    help="Use records of these sizes.",
 )
-@click.option("--serial", is_flag=True, help="Measure only one append at a time.")
+@click.option("--serial", is_flag=True, help="Measure only serial appends.")
 @compared_sync_option
 @click.option(
     "--seconds",
@@ -145,7 +150,7 @@ class NetworkPlan:
     default=5.0,
     show_default=True,
     metavar="S",
-    help="How long one measurement takes.",
+    help="Run each measurement for S seconds.",
 )
 @click.option(
     "--cut",
@@ -154,7 +159,7 @@ class NetworkPlan:
     default=0,
     show_default=True,
     metavar="TIMES",
-    help="Also cut a host off, another one each time.",
+    help="Also disconnect a host this many times, a different one each time.",
 )
 @output_option
 def network(
@@ -176,7 +181,9 @@ def network(
         for loss in _parse_numbers("--loss", losses)
     ]
     if any(link.loss >= 1 or not link.round_trip_s for link in links):
-        raise CommandError("--loss must be below 100, --round-trip above 0", Status.USAGE)
+        raise CommandError(
+            "--loss must be below 100, and --round-trip must be above 0", Status.USAGE
+        )
     if (reason := unavailable_reason()) is not None:
         raise CommandError(reason, Status.LOCAL)
     names = _select_contenders(contenders)
@@ -312,7 +319,7 @@ async def _measure_pause(
             await asyncio.sleep(job.warm_s + 1.0)
             await hosts.disconnect(hosts.hosts[number])
         pause_s = appending.result().latency.percentile(100) / 1e9
-    show_status(f"  host {number + 1} cut off: {duration_text(pause_s * 1e9)}")
+    show_status(f"  host {number + 1} disconnected: longest append {duration_text(pause_s * 1e9)}")
     return pause_s
 
 
@@ -341,7 +348,7 @@ def _print(rows: list[Row], plan: NetworkPlan, output: str) -> None:
     console = table_console()
     for section in (settings, machine()):
         console.print(", ".join(f"{name} {value}" for name, value in section.items()))
-    heads = ["", "bytes", "round trip", "lost", "one append: p50", "trips", "p99"]
+    heads = ["", "bytes", "round trip", "loss", "serial p50", "trips", "p99"]
     table = plain_table(*heads, *([] if plan.serial else ["records/s", "idle: packets/s"]), "pause")
     for row in rows:
         more = (row.producer_records_s, row.idle_packets_s)
@@ -376,7 +383,12 @@ def _parse_numbers(option: str, text: str) -> list[float]:
     try:
         numbers = [float(part) for part in text.split(",")]
     except ValueError:
-        raise CommandError(f"{option} takes numbers, not {text!r}", Status.USAGE) from None
+        raise CommandError(
+            f"invalid {option} {text!r}: expected numbers separated by commas", Status.USAGE
+        ) from None
     if not all(0 <= number < 1e6 for number in numbers):
-        raise CommandError(f"{option} takes numbers from 0 on, not {text!r}", Status.USAGE)
+        raise CommandError(
+            f"{option} {text} is out of range: expected at least 0 and below 1,000,000",
+            Status.USAGE,
+        )
     return numbers

@@ -33,14 +33,14 @@ QUIET_RECORDS_PER_S = 9.7
 QUIET_EPILOG = f"""\
 \b
 Examples:
-  corfu bench quiet                       beside 50,000 records a second of 100 bytes
+  corfu bench quiet                       the busy stream gets 50,000 100-byte records per second
   corfu bench quiet --size 1024 --sync os
-  corfu bench quiet --busy 0              with nothing beside it
+  corfu bench quiet --busy 0              no busy stream
 
-One producer appends to a busy stream, in about {BUSY_CALLS_PER_S:,} calls a second; another one
-about ten records a second to a quiet stream. Their delay is measured as by `corfu bench follow`,
-in two spans: first with a follower of the quiet stream, then with one of the whole log
-(`follow all`). The table of CPU is of the first span.
+One producer appends to a busy stream in about {BUSY_CALLS_PER_S:,} calls per second. Another
+appends about ten records per second to a quiet stream. The delay of the quiet records is measured
+as in `corfu bench follow`, in two runs: first by a follower of the quiet stream, then by a follower
+of the whole log (`follow all`). The CPU table is for the first run.
 
 {STATUS_HELP}"""
 
@@ -53,7 +53,7 @@ in two spans: first with a follower of the quiet stream, then with one of the wh
     default=50_000,
     show_default=True,
     metavar="N",
-    help="Records a second of the busy stream.",
+    help="Append N records per second to the busy stream.",
 )
 @set_option
 @duration_options

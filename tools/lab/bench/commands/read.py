@@ -41,31 +41,31 @@ FILL_INFLIGHT = 32
 READ_EPILOG = f"""\
 \b
 Examples:
-  corfu bench read                                  scan 64 MB again and again, from memory
-  corfu bench read --cold --megabytes 1000          once, from disk
-  corfu bench read --random --inflight 64           single entries anywhere
-  corfu bench read --cluster 127.0.0.1:9700 --seconds 30     what is in that log
+  corfu bench read                                  scan 64 MB repeatedly, from memory
+  corfu bench read --cold --megabytes 1000          scan once, from disk
+  corfu bench read --random --inflight 64           read single entries at random offsets
+  corfu bench read --cluster 127.0.0.1:9700 --seconds 30     scan an existing log
 
-A cluster of its own is filled first; one named by --cluster is read as it is, unless --megabytes
-says how much to append to it before. The latency of a scan is the wait for its next batch, that of
---random one call of `log.read`. CPU is for one record of those read.
+A temporary cluster is filled first. A cluster named by --cluster is read as it is, unless
+--megabytes is given. Latency is the wait for the next batch of a scan, or with --random the
+duration of one `log.read` call. CPU is per record read.
 
---cold stops its own cluster once it is filled, has the system forget its files, and starts it
-again; each client then reads the log once.
+With --cold, the temporary cluster is stopped after it is filled, its files are evicted from the
+page cache, and it is restarted. Each client then reads the log once.
 
 {STATUS_HELP}"""
 
 
 @click.command(epilog=READ_EPILOG)
 @size_option()
-@clients_option("Readers, each a process.")
-@click.option("--random", is_flag=True, help="Read single entries anywhere, not the whole log.")
-@inflight_option("Reads that each client keeps under way, with --random.", 1)
+@clients_option("Run N reader processes.")
+@click.option("--random", is_flag=True, help="Read entries at random offsets; do not scan.")
+@inflight_option("Keep N reads in flight per client, with --random.", 1)
 @click.option(
     "--megabytes",
     type=click.IntRange(1, 1_000_000),
     metavar="N",
-    help=f"Records to append before, in all.  [default: {MEGABYTES}, --cold: {COLD_MEGABYTES}, "
+    help=f"Append N megabytes first.  [default: {MEGABYTES}, --cold: {COLD_MEGABYTES}, "
     "--cluster: none]",
 )
 @click.option("--cold", is_flag=True, help="Read from disk, not from memory.")
@@ -87,9 +87,11 @@ def read(
     overrides = options["set"] = parse_client_settings(options.pop("overrides"))
     stream, keys = parse_stream_options(options)
     if stream and random:
-        raise click.UsageError("--random reads whole entries, of any stream: leave out --stream")
+        raise click.UsageError("--random reads entries of all streams: omit --stream")
     if cold and cluster_spec.cluster is not None:
-        raise CommandError("--cold stops and starts the cluster: not with --cluster", Status.USAGE)
+        raise CommandError(
+            "--cold restarts the cluster and cannot be used with --cluster", Status.USAGE
+        )
     if megabytes is None and cluster_spec.cluster is None:
         megabytes = COLD_MEGABYTES if cold else MEGABYTES
     if cold and not random:
@@ -104,7 +106,7 @@ def read(
             await prepare(target, [("producer", fill)], show_status)
         if cold:
             assert target.local is not None
-            show_status("starting the cluster again, cold")
+            show_status("restarting the cluster with a cold page cache")
             await restart_cold(target.local)
         spec = JobSpec(
             kind=JobKind.READ if random else JobKind.SCAN,

@@ -38,14 +38,14 @@ EPILOG = f"""\
 \b
 Examples:
   corfu bench restart                              a million entries of 100 bytes
-  corfu bench restart --entries 10000000           ten million: some minutes, 2 GB
+  corfu bench restart --entries 10000000           ten million entries: several minutes and 2 GB
   corfu bench restart --size 32000 --entries 100000 --rounds 5
 
-A unit is filled in this process, by its own code, without a network and without syncs; then the
-real process is started on its folder, each time as after a crash, and once on an empty folder. The
-time is from the start of the process to its line "ready". Memory is what the process has more
-than the one on the empty folder, for each entry. In the end both get further entries in turns, one
-at a time, each synced: what an append takes at a unit that holds many, and at one that holds none.
+A unit's folder is filled in this process by the unit's own code, without a network or syncs. In
+each round a real server is then started on that folder, as after a crash, and another on an empty
+folder. Startup time runs until the server prints "ready". Memory is the difference between the two
+servers, per entry. Finally both servers receive serial, synced writes in alternation, to compare
+the write latency of a full unit with that of an empty one.
 
 {STATUS_HELP}"""
 
@@ -75,7 +75,7 @@ class FillCost:
     default=1_000_000,
     show_default=True,
     metavar="N",
-    help="Entries that the unit holds.",
+    help="Fill the unit with N entries.",
 )
 @click.option(
     "--size",
@@ -83,7 +83,7 @@ class FillCost:
     default=100,
     show_default=True,
     metavar="BYTES",
-    help="Length of each entry.",
+    help="Use entries of this size.",
 )
 @click.option(
     "--chains",
@@ -91,7 +91,7 @@ class FillCost:
     default=2,
     show_default=True,
     metavar="N",
-    help="Chains of the layout: the unit holds every Nth offset.",
+    help="Use a layout of N chains, so that the unit holds every Nth offset.",
 )
 @click.option(
     "--rounds",
@@ -99,7 +99,7 @@ class FillCost:
     default=3,
     show_default=True,
     metavar="N",
-    help="How often it is started; the median is told.",
+    help="Start the unit N times and report the median.",
 )
 @click.option(
     "--writes",
@@ -107,14 +107,14 @@ class FillCost:
     default=2000,
     show_default=True,
     metavar="N",
-    help="Further entries that it gets, one at a time.",
+    help="Measure write latency with N more entries, written one at a time.",
 )
 @click.option(
     "--data",
     "parent",
     type=click.Path(path_type=Path, file_okay=False, exists=True),
     metavar="DIR",
-    help="Where a folder is made, and removed.  [that of temporary files]",
+    help="Create the temporary files under DIR.  [default: the temporary folder]",
 )
 @click.option(
     "-o",
@@ -122,7 +122,7 @@ class FillCost:
     type=click.Choice(["text", "json"]),
     default="text",
     show_default=True,
-    help="How to print the result.",
+    help="Print the result as text or JSON.",
 )
 def restart(
     entries: int,
@@ -175,7 +175,8 @@ def restart(
     console.print(", ".join(f"{name} {value:,}" for name, value in settings.items()))
     console.print(", ".join(f"{name} {value}" for name, value in machine().items()))
     for name, value in found.items():
-        console.print(f"{name.replace('_', ' '):<42}{value:>12,.3f}")
+        label = name.replace("processor", "CPU").replace("_an_", "_per_").replace("_", " ")
+        console.print(f"{label:<42}{value:>12,.3f}")
 
 
 def _summarise(
@@ -272,13 +273,14 @@ def _resident_bytes(pid: int) -> int:
     for line in (PROC / str(pid) / "status").read_text().splitlines():
         if line.startswith("VmRSS:"):
             return int(line.split()[1]) * 1024
-    raise CommandError("this system does not tell the memory of a process", Status.LOCAL)
+    raise CommandError("this system does not report a process's resident memory", Status.LOCAL)
 
 
 def _require_free_space(folder: Path, wanted: int) -> None:
     free = shutil.disk_usage(folder).free
     if free < wanted:
         raise CommandError(
-            f"{folder.parent} has {free / 1e6:,.0f} MB left, {wanted / 1e6:,.0f} MB are written",
+            f"{folder.parent} has {free / 1e6:,.0f} MB free, but {wanted / 1e6:,.0f} MB are "
+            "needed: choose another --data",
             Status.LOCAL,
         )

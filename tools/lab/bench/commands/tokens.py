@@ -25,14 +25,14 @@ from corfu.tools.lab.bench.target import Target
 TOKENS_EPILOG = f"""\
 \b
 Examples:
-  corfu bench tokens                                64 clients, one request each at a time
+  corfu bench tokens                                64 clients, each with one request in flight
   corfu bench tokens --clients 200 --processes 4
   corfu bench tokens --clients 8 --inflight 32      fewer clients, each with many requests
 
-Each client has a socket of its own and asks for one token with each request, in the words of an
-appending client; no entry follows. --processes spreads the clients. The offsets are holes, which a
-cluster of its own leaves open. One that runs already closes them meanwhile, as it does when clients
-die, and the units' work is measured with the leader's: on a cluster in service, do not.
+Each client has its own socket and requests one token at a time, with the same messages as an
+appending client, but never writes an entry. The granted offsets are therefore holes. A temporary
+cluster leaves them unfilled. An existing cluster fills them, as it does when clients crash, so the
+result then includes the units' work. Do not run this against a production cluster.
 
 {STATUS_HELP}"""
 
@@ -44,16 +44,16 @@ Filling an unwritten offset costs the units several times what a grant costs the
 
 
 @click.command(epilog=TOKENS_EPILOG)
-@clients_option("Clients, each with a socket of its own.", 64)
+@clients_option("Run N clients, each with its own socket.", 64)
 @click.option(
     "--processes",
     type=click.IntRange(1, 64),
     default=2,
     show_default=True,
     metavar="N",
-    help="Processes over which they are spread.",
+    help="Divide the clients among N processes.",
 )
-@inflight_option("Requests that each client keeps under way.", 1)
+@inflight_option("Keep N requests in flight per client.", 1)
 @duration_options
 @target_options
 def tokens(processes: int, output: str, plot: Path | None, **options: Any) -> None:

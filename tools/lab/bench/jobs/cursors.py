@@ -69,7 +69,7 @@ class _Member:
             self._request(), self._name, self._group, MemberId(1), number, "corfu bench",
             cursors, released, (), leaving=bool(released),
         )  # fmt: skip
-        return expected(await self._groups.ask(heartbeat, "state cursors"), GroupHeartbeatReply)
+        return expected(await self._groups.ask(heartbeat, "commit cursors"), GroupHeartbeatReply)
 
 
 class CursorJob(LogJob):

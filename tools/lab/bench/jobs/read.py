@@ -41,7 +41,7 @@ class _ReadJob(LogJob):
         self._tail = await self.log.tail()
         self._trim_mark = await self._first_offset()
         if self._trim_mark >= self._tail:
-            raise CommandError("there is nothing to read in this log", Status.NO)
+            raise CommandError("the log is empty, so there is nothing to read", Status.NO)
 
     async def _first_offset(self) -> Offset:
         async with aclosing(self.log.scan_batches(corfu.EARLIEST)) as batches:
@@ -114,7 +114,7 @@ class RandomReadJob(_ReadJob):
                 continue
 
     async def _read(self, meter: Meter, stop: asyncio.Event) -> None:
-        rng = random.Random()  # noqa: S311 - which offset, nothing more
+        rng = random.Random()  # noqa: S311 - only picks offsets
         for number in itertools.count():
             if stop.is_set():
                 return

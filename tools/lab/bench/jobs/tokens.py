@@ -134,7 +134,7 @@ class TokenSession:
         oldest = next(iter(self._pending), request.sequence)
         message = GetToken(request, self.leader_info.epoch, 1, oldest, 0, 0, 0)
         if not self._link.ask(self.leader_info.leader, message, now, BUDGET_S):
-            self._fail("too many requests wait")
+            self._fail("too many requests are pending")
             return False
         self._pending[request.sequence] = time.monotonic_ns()
         return True
@@ -149,9 +149,9 @@ class TokenSession:
                 self._fail(f"refused, {message.reason.name} {message.detail}".rstrip())
             case NotLeader():
                 self.is_stale = True
-                self._fail(f"{sender} does not lead")
+                self._fail(f"{sender} is not the leader")
             case _:
-                self._fail(f"answered by {type(message).__name__}")
+                self._fail(f"unexpected reply {type(message).__name__}")
 
     def _fail(self, text: str) -> None:
         self._meter.error(UnavailableError(f"token: {text}"))
@@ -283,7 +283,7 @@ class TokenJob:
     async def _find_leader(self) -> LeaderInfo:
         health = await ask_health(self._spec.cluster, ANSWER_S)
         if health.leader is None:
-            raise CommandError("no replica leads: there are no tokens", Status.UNAVAILABLE)
+            raise CommandError("the cluster has no leader to grant tokens", Status.UNAVAILABLE)
         layout = health.leader.layout
         leader = layout.replica(health.leader.replica)
         return LeaderInfo(layout.cluster, leader.address, layout.epoch)

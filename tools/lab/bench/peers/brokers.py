@@ -72,7 +72,7 @@ class Brokers:
                 return False
             return True
 
-        what = f"{self.name} does not listen"
+        what = f"{self.name} is not listening"
         await wait_until(listen, list(self.processes.values()), what, _START_S_MAX)
 
     async def free_space(self) -> None:
@@ -99,7 +99,7 @@ def java_for(libs: Path) -> list[str]:
     """Return the java command with Kafka's class path. Raises PeerUnavailableError."""
     if not any(libs.glob("kafka_*.jar")):
         raise PeerUnavailableError(
-            f"{libs} has no kafka_*.jar: name the folder libs of a release of Kafka 4"
+            f"{libs} has no kafka_*.jar: expected the libs folder of a Kafka 4 release"
         )
     java = find_program("java")
     if java is None:

@@ -174,7 +174,7 @@ class KafkaClient:
         left = self._producer.flush(TIMEOUT_S)
         self._raise_if_failed()
         if left:
-            raise PeerError(f"{left} records were not delivered in {TIMEOUT_S:.0f} s")
+            raise PeerError(f"{counted(left, 'record')} still undelivered after {TIMEOUT_S:.0f} s")
 
     async def read(self, meter: PeerMeter) -> None:
         """Repeatedly consume the partition from its beginning to its initial end offset."""
@@ -219,7 +219,7 @@ def _await_records(consumer: Consumer) -> None:
     deadline = time.monotonic() + TIMEOUT_S
     while not consumer.consume(1, timeout=0.1):
         if time.monotonic() > deadline:
-            raise PeerError(f"its consumer has no record after {TIMEOUT_S:.0f} s")
+            raise PeerError(f"the consumer received no record within {TIMEOUT_S:.0f} s")
 
 
 @asynccontextmanager

@@ -70,7 +70,7 @@ class WorkloadRunner:
     def measure(self, work: str) -> Measurement:
         """Create the topic, run the method named `work`, and delete the topic."""
         made = self._admin.create_topics([NewTopic(self._topic, self._spec.partitions)])
-        self._wait(made[self._topic].done, "no topic was made")
+        self._wait(made[self._topic].done, "the topic was not created")
         made[self._topic].result()
         measurement: Measurement = getattr(self, work)()
         if work == "kill":
@@ -142,7 +142,9 @@ class WorkloadRunner:
                 number = int(message.key() or b"")
                 sequence, partition = divmod(number, spec.partitions)
                 if sequence != seen[partition]:
-                    raise PeerError(f"record {sequence} came where {seen[partition]} was due")
+                    raise PeerError(
+                        f"consumed record {sequence}, expected record {seen[partition]}"
+                    )
                 seen[partition] += 1
                 waits.append(time.perf_counter() - sent[number])
             return len(waits) == len(sent)
@@ -160,7 +162,7 @@ class WorkloadRunner:
             load(consumer)
             spec.kill(port)
             load(consumer)
-            self._wait(lambda: poll_consumer(consumer), "not all records came")
+            self._wait(lambda: poll_consumer(consumer), "not all records were consumed")
         self._flush(producer)
         return Measurement(max(waits), len(sent))
 
@@ -168,7 +170,7 @@ class WorkloadRunner:
         def one(number: int) -> float:
             started = time.perf_counter()
             self._produce_one(producer, number % self._spec.partitions)
-            self._wait(has_arrived, "a record did not come", 0.0)
+            self._wait(has_arrived, "a record did not arrive", 0.0)
             took = time.perf_counter() - started
             self._flush(producer)
             return took
@@ -242,7 +244,7 @@ class WorkloadRunner:
         end = time.perf_counter() + _TIMEOUT_S
         while not done():
             if not self._is_before(end):
-                raise PeerError(f"{what} in {_TIMEOUT_S:.0f} s")
+                raise PeerError(f"{what} within {_TIMEOUT_S:.0f} s")
             if pause_s:
                 time.sleep(pause_s)
 

@@ -146,7 +146,7 @@ class NatsServers:
             self._leader = self._addresses[int(leader.rpartition("-")[2]) - 1]
             return True
 
-        await wait_until(made, self._processes, "NATS JetStream has made no stream")
+        await wait_until(made, self._processes, "NATS JetStream has not created the stream")
 
 
 @asynccontextmanager

@@ -85,7 +85,7 @@ class RedisServers:
         log = self._setup.folder / "redis.log"
         self._processes = [PeerProcess("redis-server", [binary, *options], log)]
         try:
-            await wait_until(self._answers, self._processes, "Redis does not answer")
+            await wait_until(self._answers, self._processes, "Redis is not responding")
         except BaseException:
             await stop(self._processes)
             raise

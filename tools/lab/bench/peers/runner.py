@@ -91,7 +91,7 @@ async def run_client(job: PeerJob) -> ClientReport:
         async with asyncio.timeout(budget_s):
             output, stderr = await process.communicate()
     except TimeoutError:
-        raise PeerError(f"its client had not ended after {budget_s:.0f} s") from None
+        raise PeerError(f"its client did not exit within {budget_s:.0f} s") from None
     finally:
         if process.returncode is None:
             process.kill()
@@ -102,7 +102,7 @@ async def run_client(job: PeerJob) -> ClientReport:
         raise PeerError(f"its client {exit_text(status)}: {message}")
     measured = ClientReport.from_json(json.loads(output))
     if not measured.records and job.work != "fill":
-        raise PeerError(f"{job.work}: not one record in {job.seconds:g} s")
+        raise PeerError(f"{job.work}: no record completed in {job.seconds:g} s")
     return measured
 
 
@@ -115,7 +115,7 @@ def main() -> None:
             measured = runner.run(work(job))
     except KeyboardInterrupt:
         sys.exit(130)
-    except Exception as raised:  # noqa: BLE001 - libraries of peers raise what they like
+    except Exception as raised:  # noqa: BLE001 - peers' libraries can raise anything
         error: BaseException = raised
         while isinstance(error, BaseExceptionGroup):
             error = error.exceptions[0]

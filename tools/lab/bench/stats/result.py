@@ -8,6 +8,8 @@ from dataclasses import dataclass
 from rich.console import Console
 from rich.table import Table
 
+from corfu.tools.cli.tables import counted
+
 from .formatting import count_text, stats_table
 from .usage import RoleUsage
 from .workload import WorkloadStats, stats_json
@@ -81,11 +83,11 @@ class BenchResult:
             console.print(_usage_table(self.usage, self.stats[0]))
         if self.counters is not None:
             links = _counters_text(self.counters, self.stats[0])
-            console.print(f"links of the clients: {links}", soft_wrap=True)
+            console.print(f"client links: {links}", soft_wrap=True)
         for name, value in (self.ratios or {}).items():
             console.print(f"{name}: {value:.2f}", markup=False)
         for text, times in self.errors.items():
-            console.print(f"ERROR ({times:,} times): {text}", markup=False, soft_wrap=True)
+            console.print(f"ERROR ({counted(times, 'time')}): {text}", markup=False, soft_wrap=True)
 
 
 def total_usage(usage: Sequence[RoleUsage]) -> RoleUsage:
@@ -141,7 +143,7 @@ def _counters_text(counters: Mapping[str, int], stats: WorkloadStats) -> str:
     ]
     if stats.records:
         for name, noun in (("datagrams_out", "sent"), ("datagrams_in", "received")):
-            parts.append(f"{counters.get(name, 0) / stats.records:.3f} datagrams {noun} a record")
+            parts.append(f"{counters.get(name, 0) / stats.records:.3f} datagrams {noun} per record")
     return ", ".join(parts)
 
 
