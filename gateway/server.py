@@ -18,12 +18,12 @@ from dataclasses import dataclass
 import corfu
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError, UsageError
-from corfu.gateway.core.broker import Books
-from corfu.gateway.core.replay import LOG, first_of
-from corfu.gateway.kafka.connection import PATIENCE_S
+from corfu.gateway.core.broker import Broker
+from corfu.gateway.core.replay import LOG, run_until_first
+from corfu.gateway.kafka.connection import CLIENT_TIMEOUT_S
 from corfu.gateway.kafka.handlers.configs import TopicDefaults
 from corfu.gateway.kafka.handlers.sasl import SaslSettings
-from corfu.gateway.kafka.router import Gateway
+from corfu.gateway.kafka.router import RequestRouter
 from corfu.keys import Role
 from corfu.runtime.server_log import LogHandler, ServerLog
 from corfu.runtime.serving import new_loop
@@ -40,7 +40,7 @@ class ListenError(CorfuError):
     """The gateway cannot bind its TCP address."""
 
 
-class Tls:
+class TlsContext:
     """The certificate of a gateway, from PEM files that may be renewed while it runs."""
 
     def __init__(self, certificate: str, key: str | None, client_ca: str | None) -> None:
@@ -79,7 +79,7 @@ class Tls:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Options:
+class GatewayOptions:
     """What `corfu gateway kafka` was told."""
 
     cluster: str
@@ -92,10 +92,10 @@ class Options:
     anonymous: Role | None
     """The role of a client that has not logged in."""
     mechanisms: tuple[str, ...]
-    tls: Tls | None
+    tls: TlsContext | None
 
 
-def serve(options: Options) -> None:
+def serve(options: GatewayOptions) -> None:
     """Run a gateway until SIGINT or SIGTERM.
 
     Raises:
@@ -106,7 +106,7 @@ def serve(options: Options) -> None:
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     with (
-        _bound(options.listen) as bound,
+        _bind(options.listen) as bound,
         ServerLog() as lines,
         asyncio.Runner(loop_factory=new_loop) as runner,
     ):
@@ -117,7 +117,7 @@ def serve(options: Options) -> None:
         runner.run(_Server(options, bound, lines).run())
 
 
-def _bound(address: Address) -> socket.socket:
+def _bind(address: Address) -> socket.socket:
     """Take the port without listening yet: until we are ready, clients should try another."""
     bound = socket.socket(socket.AF_INET6 if ":" in address.host else socket.AF_INET)
     try:
@@ -134,12 +134,12 @@ def _bound(address: Address) -> socket.socket:
 
 
 class _Server:
-    def __init__(self, options: Options, bound: socket.socket, lines: ServerLog) -> None:
+    def __init__(self, options: GatewayOptions, bound: socket.socket, lines: ServerLog) -> None:
         self._options = options
         self._bound = bound
         self._lines = lines
         self._address = options.advertise or Address(options.listen.host, bound.getsockname()[1])
-        self._serving: Books | None = None
+        self._serving: Broker | None = None
 
     async def run(self) -> None:
         work = asyncio.create_task(self._work())
@@ -153,11 +153,11 @@ class _Server:
 
     def _stop(self, work: asyncio.Task[None]) -> None:
         """Hand over; at a second signal, or with nothing to hand over, end at once."""
-        books, self._serving = self._serving, None
-        if books is None:
+        broker, self._serving = self._serving, None
+        if broker is None:
             work.cancel()
         else:
-            books.stop()
+            broker.stop()
             asyncio.get_running_loop().call_later(STOP_S_MAX, work.cancel)
 
     async def _work(self) -> None:
@@ -169,36 +169,38 @@ class _Server:
         )
         assert isinstance(log, LogClient)
         try:
-            books = Books(
+            broker = Broker(
                 log,
                 *self._address,
                 rng=random.Random(os.urandom(16)),  # noqa: S311 - for ids, not for secrets
                 wall_ms=lambda: time.time_ns() // 1_000_000,
                 node=options.node,
             )
-            gateway = Gateway(books, options.defaults, SaslSettings(options.mechanisms, os.urandom))
-            await first_of(gateway.run(), self._listen(gateway))
+            gateway = RequestRouter(
+                broker, options.defaults, SaslSettings(options.mechanisms, os.urandom)
+            )
+            await run_until_first(gateway.run(), self._listen(gateway))
         finally:
             # Nobody waits for what is still on its way.
             await log.close(timeout=0.1)
 
-    async def _listen(self, gateway: Gateway) -> None:
-        books, tls = gateway.books, self._options.tls
-        await books.ready.wait()
+    async def _listen(self, gateway: RequestRouter) -> None:
+        broker, tls = gateway.broker, self._options.tls
+        await broker.ready.wait()
         server = await asyncio.get_running_loop().create_server(
             lambda: gateway.connect(self._options.anonymous),
             sock=self._bound,
             backlog=_BACKLOG,
             ssl=None if tls is None else tls.context,
-            ssl_handshake_timeout=None if tls is None else PATIENCE_S,
+            ssl_handshake_timeout=None if tls is None else CLIENT_TIMEOUT_S,
         )
         with contextlib.closing(server):
-            self._serving = books
+            self._serving = broker
             if mechanisms := ", ".join(self._options.mechanisms):
                 LOG.info("clients log in by SASL (%s) with a key's name and text", mechanisms)
             gc.freeze()
             self._lines.announce(
-                f"ready: gateway {books.node} of cluster {books.log.cluster} "
+                f"ready: gateway {broker.node} of cluster {broker.log.cluster} "
                 f"since {self._lines.now()} at {self._address}"
             )
             await asyncio.Future()

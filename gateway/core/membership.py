@@ -33,11 +33,11 @@ from corfu.types import Offset, Position
 _DRAIN_S = 2.5
 """Longer than a lease, within which an append gives up."""
 
-_ASK_S = 5.0
+_REQUEST_TIMEOUT_S = 5.0
 _NO_CURSOR = Position(Offset(0), 0)
 
 
-class Seat:
+class GatewayMembership:
     """One gateway's membership. A slot keeps its fence for as long as it is held."""
 
     def __init__(
@@ -53,7 +53,7 @@ class Seat:
         Args:
             log: Its directory is open to gateways.
             member: 64 random bits, not 0.
-            label: What `seated` tells others about this gateway.
+            label: What `live_gateways` tells others about this gateway.
             changed: Is told the slots that came, with their fences, and those that went. A slot
                 with a new fence is among both.
             drain: Waits for the appends of slots that went; then, or after `_DRAIN_S`, the next
@@ -68,7 +68,7 @@ class Seat:
         self._label = label[:MEMBER_LABEL_MAX]
         self._changed = changed
         self._drain = drain
-        self._heard: GroupHeartbeatReply | None = None
+        self._last_reply: GroupHeartbeatReply | None = None
         self._owned: dict[int, int] = {}
         """As the leader has them: `fences`, and the slots that are being given up."""
         self._highest: dict[int, int] = {}
@@ -81,11 +81,11 @@ class Seat:
 
     async def run(self) -> None:
         """Stay a member, whoever answers or not, until `leave` has handed all slots over."""
-        who = GATEWAYS_GROUP, await self._group_id(), self._member
+        identity = GATEWAYS_GROUP, await self._group_id(), self._member
         try:
-            await HeartbeatLoop(self._log._backend.cluster, self, who, self._label).run_until_left(
-                lambda: None
-            )
+            await HeartbeatLoop(
+                self._log._backend.cluster, self, identity, self._label
+            ).run_until_left(lambda: None)
         finally:
             for task in self._draining:
                 task.cancel()
@@ -93,7 +93,7 @@ class Seat:
     def leave(self) -> None:
         """Give up all slots, for good."""
         self._leaving = True
-        self._hold({})
+        self._set_fences({})
         self.wake_heartbeat()
 
     def heartbeat(self) -> HeartbeatPayload:
@@ -101,19 +101,21 @@ class Seat:
         for task in [each for each in self._draining if each.done()]:
             del self._draining[task]
             task.result()
-        gives = len(self._owned) > len(self.fences)
-        return HeartbeatPayload((), tuple(self._free()) if gives else (), (), self._leaving)
+        is_releasing = len(self._owned) > len(self.fences)
+        return HeartbeatPayload(
+            (), tuple(self._releasable()) if is_releasing else (), (), self._leaving
+        )
 
-    def handle_reply(self, answer: GroupHeartbeatReply, sent: float) -> None:
+    def handle_reply(self, reply: GroupHeartbeatReply, sent: float) -> None:
         """See `HeartbeatSource`."""
-        self.lease_until = sent + answer.lease_ms / 1e3
-        last, self._heard = self._heard, answer
-        if last is not None and (last.ranges, last.target) == (answer.ranges, answer.target):
+        self.lease_until = sent + reply.lease_ms / 1e3
+        last, self._last_reply = self._last_reply, reply
+        if last is not None and (last.ranges, last.target) == (reply.ranges, reply.target):
             return
         self._owned = {
-            slot: run.fence for run in answer.ranges for slot in range(run.first, run.end)
+            slot: run.fence for run in reply.ranges for slot in range(run.first, run.end)
         }
-        wanted = range(0) if self._leaving else range(*answer.target)
+        wanted = range(0) if self._leaving else range(*reply.target)
         # Never again under a fence that was given up: the word that says so may be on its way.
         held = {
             slot: fence
@@ -121,52 +123,52 @@ class Seat:
             if slot in wanted and (slot in self.fences or fence > self._highest.get(slot, 0))
         }
         self._highest |= self._owned
-        self._hold(held)
-        if any(self._free()):
+        self._set_fences(held)
+        if any(self._releasable()):
             self.wake_heartbeat()
 
-    def _hold(self, fences: dict[int, int]) -> None:
+    def _set_fences(self, fences: dict[int, int]) -> None:
         before, self.fences = self.fences, fences
         gained = {slot: fence for slot, fence in fences.items() if before.get(slot) != fence}
         lost = frozenset(slot for slot, fence in before.items() if fences.get(slot) != fence)
         if gained or lost:
             self._changed(gained, lost)
         if lost:
-            task = asyncio.create_task(self._drained(lost))
+            task = asyncio.create_task(self._wait_for_drain(lost))
             task.add_done_callback(lambda _: self.wake_heartbeat())
             self._draining[task] = lost
 
-    async def _drained(self, slots: frozenset[int]) -> None:
+    async def _wait_for_drain(self, slots: frozenset[int]) -> None:
         if self._drain is not None:
             # What lands later stands behind the next leader's claim, and counts for nothing.
             with suppress(TimeoutError):
                 async with asyncio.timeout(_DRAIN_S):
                     await self._drain(slots)
 
-    def _free(self) -> Iterator[RangeCursor]:
+    def _releasable(self) -> Iterator[RangeCursor]:
         """Yield the runs that another gateway may have now."""
         free = sorted(set(self._owned).difference(self.fences, *self._draining.values()))
-        alike = groupby(enumerate(free), lambda at: (at[1] - at[0], self._owned[at[1]]))
-        for (_, fence), neighbours in alike:
-            slots = [slot for _, slot in neighbours]
+        ranges = groupby(enumerate(free), lambda at: (at[1] - at[0], self._owned[at[1]]))
+        for (_, fence), adjacent in ranges:
+            slots = [slot for _, slot in adjacent]
             yield RangeCursor(slots[0], slots[-1] + 1, fence, _NO_CURSOR)
 
     async def _group_id(self) -> GroupId:
         while True:
             try:
-                return (await _group(self._log, self.now() + _ASK_S)).summary.group
+                return (await _get_group(self._log, self.now() + _REQUEST_TIMEOUT_S)).summary.group
             except UnavailableError as error:
                 LOG.warning("%s", error)
 
 
-async def seated(log: LogClient, deadline: float) -> tuple[MemberStatus, ...]:
+async def live_gateways(log: LogClient, deadline: float) -> tuple[MemberStatus, ...]:
     """Return the gateways that live. One that a new leader has yet to hear has no label."""
-    return (await _group(log, deadline)).members
+    return (await _get_group(log, deadline)).members
 
 
-async def _group(log: LogClient, deadline: float) -> GroupIs:
+async def _get_group(log: LogClient, deadline: float) -> GroupIs:
     message = GetGroup(log.endpoint.new_request(), GATEWAYS_GROUP)
-    answer = await log.directory.ask(message, deadline, "find the gateways")
-    if not isinstance(answer, GroupIs):
+    reply = await log.directory.ask(message, deadline, "find the gateways")
+    if not isinstance(reply, GroupIs):
         raise UsageError("no gateway has run in this cluster")
-    return answer
+    return reply

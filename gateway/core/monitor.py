@@ -17,54 +17,56 @@ from msgspec import Struct, to_builtins
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError
 from corfu.gateway.state.groups import (
-    Member,
+    KafkaMember,
 )
-from corfu.gateway.state.model import Ledger, slot_of_name
+from corfu.gateway.state.model import GatewayState, slot_of_name
 from corfu.gateway.state.topics import Topic
 from corfu.types import Address
 
-from .membership import seated
-from .replay import Follower, first_of
+from .membership import live_gateways
+from .replay import StateReplayer, run_until_first
 
-UNWATCHED_S = 150.0
+IDLE_TIMEOUT_S = 150.0
 """Following costs the units something; it ends when nobody has looked for so long."""
 
-_ASK_S = 5.0
+_REQUEST_TIMEOUT_S = 5.0
 _LISTED_MAX = 200
 _DETAILS_MAX = 4096
-"""Most partitions in `Sight.as_json`, of topics and of groups each: a page gets it every second."""
+"""Most partitions in `GatewaySnapshot.as_json`, of topics and of groups each: a page gets it every second."""
 
 
-class Overview(Struct, frozen=True):
+class KafkaGroupStatus(Struct, frozen=True):
     """A group, as operators are shown it."""
 
     name: str
     kind: str
     protocol_type: str
     state: str
-    members: tuple[Member, ...]
+    members: tuple[KafkaMember, ...]
     lag: dict[tuple[str, int], int]
     """By topic and partition, where there is a commit: the offsets from there to the end."""
 
 
-def overview(ledger: Ledger) -> list[Overview]:
+def group_statuses(state: GatewayState) -> list[KafkaGroupStatus]:
     """Return all groups, by name."""
     found = []
-    for name, group in sorted(ledger.groups.named.items()):
+    for name, group in sorted(state.groups.named.items()):
         lag = {}
         for generation, commits in group.commits.items():
-            topic = ledger.topics[generation]
+            topic = state.topics[generation]
             for number, partition in enumerate(topic.partitions):
                 if number in commits and commits[number].offset >= 0:
                     lag[topic.name, number] = max(partition.end - commits[number].offset, 0)
         roster = group.roster
         members = tuple(roster.members.values())
-        found.append(Overview(name, roster.kind, roster.protocol_type, roster.state, members, lag))
+        found.append(
+            KafkaGroupStatus(name, roster.kind, roster.protocol_type, roster.state, members, lag)
+        )
     return found
 
 
 @dataclass(frozen=True, slots=True)
-class SeenGateway:
+class GatewayStatus:
     """A gateway that lives, or is dead and has not been replaced; and how much it leads."""
 
     id: int
@@ -75,7 +77,7 @@ class SeenGateway:
 
 
 @dataclass(frozen=True, slots=True)
-class SeenTopic:
+class TopicStatus:
     """A topic. By partition: the next offset, and the living gateway that leads it."""
 
     name: str
@@ -87,14 +89,14 @@ class SeenTopic:
 
 
 @dataclass(frozen=True, slots=True)
-class Sight:
+class GatewaySnapshot:
     """All at one moment; or nothing, and the `problem`."""
 
     at: float = 0.0
     era: int = 0
-    gateways: tuple[SeenGateway, ...] = ()
-    topics: tuple[SeenTopic, ...] = ()
-    groups: tuple[Overview, ...] = ()
+    gateways: tuple[GatewayStatus, ...] = ()
+    topics: tuple[TopicStatus, ...] = ()
+    groups: tuple[KafkaGroupStatus, ...] = ()
     problem: str = ""
 
     @property
@@ -102,15 +104,15 @@ class Sight:
         """How many partitions no living gateway leads."""
         return sum(each.leaders.count(None) for each in self.topics)
 
-    def busiest(self, most: int) -> list[SeenTopic]:
+    def busiest(self, limit: int) -> list[TopicStatus]:
         """Return the topics that grow fastest, by name."""
         first = sorted(self.topics, key=lambda each: (-(each.records_s or 0), -sum(each.ends)))
-        return sorted(first[:most], key=lambda each: each.name)
+        return sorted(first[:limit], key=lambda each: each.name)
 
-    def furthest_behind(self, most: int) -> list[Overview]:
+    def furthest_behind(self, limit: int) -> list[KafkaGroupStatus]:
         """Return the groups with the most lag, by name."""
         first = sorted(self.groups, key=lambda each: (-sum(each.lag.values()), -len(each.members)))
-        return sorted(first[:most], key=lambda each: each.name)
+        return sorted(first[:limit], key=lambda each: each.name)
 
     def as_json(self) -> dict[str, Any]:
         """Return plain values: of very many topics, groups and partitions, only some."""
@@ -126,7 +128,7 @@ class Sight:
         }
 
 
-def _topic_json(topic: SeenTopic, most: int) -> dict[str, Any]:
+def _topic_json(topic: TopicStatus, limit: int) -> dict[str, Any]:
     return {
         "name": topic.name,
         "compacted": topic.compacted,
@@ -135,13 +137,13 @@ def _topic_json(topic: SeenTopic, most: int) -> dict[str, Any]:
         "partition_count": len(topic.ends),
         "partitions": [
             {"partition": number, "end": end, "leader": topic.leaders[number]}
-            for number, end in enumerate(topic.ends[:most])
+            for number, end in enumerate(topic.ends[:limit])
         ],
     }
 
 
-def _group_json(group: Overview, most: int) -> dict[str, Any]:
-    worst = sorted(group.lag.items(), key=lambda each: -each[1])[:most]
+def _group_json(group: KafkaGroupStatus, limit: int) -> dict[str, Any]:
+    worst = sorted(group.lag.items(), key=lambda each: -each[1])[:limit]
     return {
         "name": group.name,
         "protocol": group.kind,
@@ -157,17 +159,22 @@ def _group_json(group: Overview, most: int) -> dict[str, Any]:
     }
 
 
-def sight_of(ledger: Ledger, members: Container[int], at: float, before: Sight) -> Sight:
+def take_snapshot(
+    state: GatewayState, members: Container[int], at: float, before: GatewaySnapshot
+) -> GatewaySnapshot:
     """Return what a ledger holds; `members` are the gateways that live."""
-    up = {node.id for node in ledger.nodes.values() if node.member in members}
-    leaders = [id_ if id_ in up else None for id_ in ledger.leaders]
+    up = {node.id for node in state.nodes.values() if node.member in members}
+    leaders = [id_ if id_ in up else None for id_ in state.leaders]
     # Between eras offsets jump.
-    comparable = before.topics if before.era == ledger.era and before.at < at else ()
-    had = {each.generation: sum(each.ends) for each in comparable}
+    comparable = before.topics if before.era == state.era and before.at < at else ()
+    previous_ends = {each.generation: sum(each.ends) for each in comparable}
 
-    def seen(topic: Topic) -> SeenTopic:
-        ends, old = tuple(each.end for each in topic.partitions), had.get(topic.generation)
-        return SeenTopic(
+    def topic_status(topic: Topic) -> TopicStatus:
+        ends, old = (
+            tuple(each.end for each in topic.partitions),
+            previous_ends.get(topic.generation),
+        )
+        return TopicStatus(
             topic.name,
             topic.generation,
             "compact" in topic.configs.get("cleanup.policy", ""),
@@ -176,71 +183,75 @@ def sight_of(ledger: Ledger, members: Container[int], at: float, before: Sight) 
             None if old is None else (sum(ends) - old) / (at - before.at),
         )
 
-    topics, groups = tuple(map(seen, ledger.topics.values())), tuple(overview(ledger))
+    topics, groups = tuple(map(topic_status, state.topics.values())), tuple(group_statuses(state))
     led = Counter(id_ for each in topics for id_ in each.leaders)
     coordinated = Counter(leaders[slot_of_name(each.name)] for each in groups)
     gateways = tuple(
-        SeenGateway(id_, str(Address(node.host, node.port)), id_ in up, led[id_], coordinated[id_])
-        for id_, node in sorted(ledger.nodes.items())
-        if id_ in up or id_ in ledger.leaders
+        GatewayStatus(
+            id_, str(Address(node.host, node.port)), id_ in up, led[id_], coordinated[id_]
+        )
+        for id_, node in sorted(state.nodes.items())
+        if id_ in up or id_ in state.leaders
     )
-    return Sight(at, ledger.era, gateways, topics, groups)
+    return GatewaySnapshot(at, state.era, gateways, topics, groups)
 
 
-class Lookout:
+class GatewayMonitor:
     """Follows the ledger for as long as somebody looks."""
 
     def __init__(self, log: LogClient) -> None:
         self._log = log
-        self._follower = Follower(log)
-        self._following: asyncio.Task[None] | None = None
-        self._looked_at = 0.0
-        self._last = Sight()
+        self._replayer = StateReplayer(log)
+        self._replay_task: asyncio.Task[None] | None = None
+        self._polled_at = 0.0
+        self._last = GatewaySnapshot()
 
-    async def look(self, patience_s: float) -> Sight:
+    async def poll(self, timeout_s: float) -> GatewaySnapshot:
         """Return how things are now, or why that cannot be told. One call at a time."""
-        self._looked_at = self._log.endpoint.now()
+        self._polled_at = self._log.endpoint.now()
         try:
-            self._reap()
-            if self._following is None:
-                self._follower, self._last = Follower(self._log), Sight()
-                self._following = asyncio.create_task(self._follow())
-            async with asyncio.timeout(patience_s):
-                await first_of(self._see(), asyncio.wait([self._following]))
-            self._reap()
+            self._raise_if_failed()
+            if self._replay_task is None:
+                self._replayer, self._last = StateReplayer(self._log), GatewaySnapshot()
+                self._replay_task = asyncio.create_task(self._replay())
+            async with asyncio.timeout(timeout_s):
+                await run_until_first(self._refresh(), asyncio.wait([self._replay_task]))
+            self._raise_if_failed()
         except TimeoutError:
-            return Sight(problem=self._hindrance())
+            return GatewaySnapshot(problem=self._timeout_reason())
         except CorfuError as error:
-            return Sight(problem=str(error))
+            return GatewaySnapshot(problem=str(error))
         return self._last
 
     async def close(self) -> None:
         """Stop following."""
-        if self._following is not None:
-            self._following.cancel()
-            await asyncio.gather(self._following, return_exceptions=True)
+        if self._replay_task is not None:
+            self._replay_task.cancel()
+            await asyncio.gather(self._replay_task, return_exceptions=True)
 
-    def _reap(self) -> None:
+    def _raise_if_failed(self) -> None:
         """Raise what has ended the following; the next look begins anew."""
-        if self._following is not None and self._following.done():
-            ended, self._following = self._following, None
+        if self._replay_task is not None and self._replay_task.done():
+            ended, self._replay_task = self._replay_task, None
             ended.result()
 
-    async def _see(self) -> None:
+    async def _refresh(self) -> None:
         now = self._log.endpoint.now
-        members = {each.member for each in await seated(self._log, now() + _ASK_S)}
-        await self._follower.catch_up()
-        self._last = sight_of(self._follower.ledger, members, now(), self._last)
+        members = {
+            each.member for each in await live_gateways(self._log, now() + _REQUEST_TIMEOUT_S)
+        }
+        await self._replayer.catch_up()
+        self._last = take_snapshot(self._replayer.state, members, now(), self._last)
 
-    def _hindrance(self) -> str:
-        if self._follower.is_counting:
-            return f"the log is still being read, at offset {self._follower.ledger.at:,}"
+    def _timeout_reason(self) -> str:
+        if self._replayer.is_replaying:
+            return f"the log is still being read, at offset {self._replayer.state.at:,}"
         return "waiting for the gateways' checkpoint; after a trim, a running gateway writes one"
 
-    async def _follow(self) -> None:
-        await first_of(self._follower.run(), self._until_unwatched())
+    async def _replay(self) -> None:
+        await run_until_first(self._replayer.run(), self._wait_until_idle())
 
-    async def _until_unwatched(self) -> None:
+    async def _wait_until_idle(self) -> None:
         endpoint = self._log.endpoint
-        while (left_s := self._looked_at + UNWATCHED_S - endpoint.now()) > 0:
+        while (left_s := self._polled_at + IDLE_TIMEOUT_S - endpoint.now()) > 0:
             await endpoint.sleep(left_s + 1)

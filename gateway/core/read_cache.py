@@ -23,279 +23,290 @@ from corfu.client.read import cost_of
 from corfu.compression import EntryCodec, MissingCodec
 from corfu.errors import CorfuError, MissingCodecError
 from corfu.filters import Filter
-from corfu.gateway.state.commands import Applied, IndexNote, decode_note
+from corfu.gateway.state.commands import AppliedEntry, CreateIndexPage, decode_command
 from corfu.gateway.state.errors import Code, RefusedError
 from corfu.gateway.state.partitions import (
     NO_TIME,
-    STORED,
-    Gap,
-    Key,
-    Leaf,
-    Marker,
-    Native,
-    Page,
+    STORED_EXTENTS,
+    BatchExtent,
+    Extent,
+    GapExtent,
+    IndexPage,
+    LeafExtent,
+    MarkerExtent,
+    NativeExtent,
+    NativeSlice,
     Partition,
-    Piece,
-    Produced,
-    Share,
-    native_shares,
-    recounted,
+    PartitionKey,
+    native_slices,
+    reconstruct_page,
     time_ms_of,
 )
 from corfu.gateway.state.topics import Topic
 from corfu.labels import BATCH_COPY, Columns, decode_columns, summary_of
 from corfu.types import Offset, State
 
-from .broker import Books
-from .replay import LOG, first_of
+from .broker import Broker
+from .replay import LOG, run_until_first
 
-SHELF_BYTES = 128 << 20
+CACHE_BYTES = 128 << 20
 """Far more than a request reads ahead: else that would drive out what it waits for."""
 
-_ROUND_BYTES = 8 << 20
+_LOAD_BYTES_MAX = 8 << 20
 """One call of `load` begins no further read once it has brought so much."""
 
-_READS = 8
+_READS_IN_FLIGHT_MAX = 8
 """So many are under way at most."""
 
-_PATIENCE_S = 5.0
+_READ_TIMEOUT_S = 5.0
 
 _SMALL_BYTES, _NEAR_OFFSETS = 16 << 10, 16
 """Pieces that are so small and so near to each other are read in one scan."""
 
-_PIECE_BYTES, _LABEL_BYTES = 250, 150
+_EXTENT_BYTES, _LABEL_BYTES = 250, 150
 """What a piece takes in memory, and the decoded label of a native record."""
 
-_RECOUNTED_MAX = 1 << 17
+_RECONSTRUCTED_MAX = 1 << 17
 
 _END, _AT = attrgetter("end"), attrgetter("at")
 
 
-class Led(NamedTuple):
+class LedPartition(NamedTuple):
     """A partition that this gateway led when a request named it."""
 
-    key: Key
+    key: PartitionKey
     topic: Topic
     partition: Partition
     fence: int
 
 
-def find_led(books: Books, name: str, number: int) -> Led | Code:
+def find_led_partition(broker: Broker, name: str, number: int) -> LedPartition | Code:
     """Return a partition, or why this gateway does not answer for it."""
-    topic = books.ledger.topic(name)
+    topic = broker.state.topic(name)
     if topic is None or not 0 <= number < len(topic.partitions):
         return Code.UNKNOWN_TOPIC_OR_PARTITION
-    fence = books.fence(topic.slot(number))
+    fence = broker.fence(topic.slot(number))
     if fence is None:
         return Code.NOT_LEADER_OR_FOLLOWER
-    return Led((topic.generation, number), topic, topic.partitions[number], fence)
+    return LedPartition((topic.generation, number), topic, topic.partitions[number], fence)
 
 
-Need = tuple[Led, Piece]
+CacheMiss = tuple[LedPartition, Extent]
 """A piece whose batch is not in memory, or a page whose pieces are not."""
 
-_Name = Offset | tuple[Key, int, int, Offset]
+_CacheKey = Offset | tuple[PartitionKey, int, int, Offset]
 
 
-def _name_of(key: Key, piece: Piece) -> _Name:
-    return (key, piece.offset, piece.end, piece.at) if isinstance(piece, Page) else piece.at
+def _cache_key(key: PartitionKey, extent: Extent) -> _CacheKey:
+    return (
+        (key, extent.offset, extent.end, extent.at) if isinstance(extent, IndexPage) else extent.at
+    )
 
 
-class _Entry(Struct):
+class _CachedEntry(Struct):
     """A kept entry. Of a native one also its labels, shares by topic, and batches by partition."""
 
     cost: int
     value: Value
     columns: Columns | None = None
-    shares: dict[int, dict[int, Share]] = field(default_factory=dict)
-    packed: dict[Key, bytes] = field(default_factory=dict)
+    slices: dict[int, dict[int, NativeSlice]] = field(default_factory=dict)
+    packed: dict[PartitionKey, bytes] = field(default_factory=dict)
 
 
-class _Listed(Struct):
+class _CachedPage(Struct):
     cost: int
-    pieces: Sequence[Piece]
+    extents: Sequence[Extent]
 
 
-class _Round(Struct):
+class _LoadJob(Struct):
     """The reads of one call of `load` that have not begun, and the bytes it may still bring."""
 
-    reads: Iterator[list[Need]]
-    room: int
+    reads: Iterator[list[CacheMiss]]
+    bytes_left: int
 
 
-Loading = asyncio.Future[bool]
+PendingRead = asyncio.Future[bool]
 """Ends when a read does, with False if that failed. It is shared: never cancel it."""
 
 
-class Shelf:
+class ReadCache:
     """The batches and pages of all partitions."""
 
-    def __init__(self, books: Books) -> None:
-        self._books = books
-        self._codec = EntryCodec(books.log.settings.compression)
-        self._kept: OrderedDict[_Name, _Entry | _Listed] = OrderedDict()
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+        self._codec = EntryCodec(broker.log.settings.compression)
+        self._items: OrderedDict[_CacheKey, _CachedEntry | _CachedPage] = OrderedDict()
         self._bytes = 0
-        self._loading: dict[_Name, Loading] = {}
-        self._rounds: asyncio.Queue[_Round] = asyncio.Queue()
+        self._pending_reads: dict[_CacheKey, PendingRead] = {}
+        self._jobs: asyncio.Queue[_LoadJob] = asyncio.Queue()
         self._warned = ""
-        books.on_applied.append(self._keep_new)
+        broker.on_applied.append(self._on_applied)
 
     async def run(self) -> None:
         """Do what `load` asks for, until cancelled."""
-        await first_of(*[self._read_on() for _ in range(_READS)])
+        await run_until_first(*[self._read_loop() for _ in range(_READS_IN_FLIGHT_MAX)])
 
-    def walk(self, led: Led, offset: int) -> Iterator[Piece]:
+    def walk(self, led: LedPartition, offset: int) -> Iterator[Extent]:
         """Yield the pieces from the one around `offset` on; a page only if it is not in memory."""
         for level in reversed(led.partition.levels):
             if level and level[-1].end > offset:
                 yield from self._walk(led, level, offset)
 
-    def has(self, piece: Piece) -> bool:
+    def has(self, extent: Extent) -> bool:
         """Tell whether the batch of a piece can be had without a read."""
-        if isinstance(piece, STORED):
-            return piece.at in self._kept
-        return not isinstance(piece, Page)
+        if isinstance(extent, STORED_EXTENTS):
+            return extent.at in self._items
+        return not isinstance(extent, IndexPage)
 
-    def batch(self, led: Led, piece: Leaf) -> bytes | None:
+    def batch(self, led: LedPartition, extent: LeafExtent) -> bytes | None:
         """Return the batch of a piece that it `has`, with any offset; None if its records are gone.
 
         Raises:
             RefusedError: This process cannot expand the entry.
         """
-        if isinstance(piece, Marker):
-            who = piece.producer, piece.epoch
-            return make_marker(piece.offset, *who, piece.newest_ms, commits=piece.commits)
-        if isinstance(piece, Gap):
+        if isinstance(extent, MarkerExtent):
+            identity = extent.producer, extent.epoch
+            return make_marker(extent.offset, *identity, extent.newest_ms, commits=extent.commits)
+        if isinstance(extent, GapExtent):
             return None
-        entry = self._kept[piece.at]
-        assert isinstance(entry, _Entry)
-        self._kept.move_to_end(piece.at)
+        entry = self._items[extent.at]
+        assert isinstance(entry, _CachedEntry)
+        self._items.move_to_end(extent.at)
         records = entry.value.records
         if missing := entry.value.missing:
-            raise self.refusal(
-                led, MissingCodecError(piece.at, missing.library, missing.dictionary)
+            raise self.storage_error(
+                led, MissingCodecError(extent.at, missing.library, missing.dictionary)
             )
-        if isinstance(piece, Native):
+        if isinstance(extent, NativeExtent):
             if records:
                 return entry.packed.get(led.key) or self._pack(led, entry)
         elif records:
             if not isinstance(records, list | tuple):
                 # An entry as it was read copies a record each time it is asked: all share one copy.
                 entry.value = entry.value._replace(records=tuple(records))
-            if len(batch := entry.value.records[piece.index]) >= BATCH_HEAD_BYTES:
+            if len(batch := entry.value.records[extent.index]) >= BATCH_HEAD_BYTES:
                 return batch
-        self._report_loss(led, piece)
+        self._report_loss(led, extent)
         return None
 
-    async def read_batch(self, led: Led, piece: Leaf) -> bytes | None:
+    async def read_batch(self, led: LedPartition, extent: LeafExtent) -> bytes | None:
         """Return what `batch` does, from the log if need be; raises RefusedError."""
-        while not self.has(piece):
-            await self._load_one(led, piece)
-        return self.batch(led, piece)
+        while not self.has(extent):
+            await self._load_one(led, extent)
+        return self.batch(led, extent)
 
-    async def read_page(self, led: Led, page: Page) -> Sequence[Piece]:
+    async def read_page(self, led: LedPartition, page: IndexPage) -> Sequence[Extent]:
         """Return the pieces of a page, with a gap for those that are gone; raises RefusedError."""
-        while (pieces := self._listed(led, page)) is None:
+        while (extents := self._cached_extents(led, page)) is None:
             await self._load_one(led, page)
-        return pieces
+        return extents
 
-    def start(self, led: Led) -> int:
+    def start(self, led: LedPartition) -> int:
         """Return where a partition starts; too low if it would take a read to know."""
-        return self._look_for_start(led)[0]
+        return self._find_start(led)[0]
 
-    async def read_start(self, led: Led) -> int:
+    async def read_start(self, led: LedPartition) -> int:
         """Return the first offset that is neither deleted nor trimmed; raises RefusedError."""
         while True:
-            start, page = self._look_for_start(led)
+            start, page = self._find_start(led)
             if page is None:
                 return start
             await self.read_page(led, page)
 
-    def load(self, needs: Sequence[Need]) -> None:
+    def load(self, misses: Sequence[CacheMiss]) -> None:
         """Begin to bring pieces into memory: the first for certain, the others up to a bound."""
-        new: dict[_Name, Need] = {}
-        for need in needs:
-            name = _name_of(need[0].key, need[1])
-            if name not in self._loading:
-                new.setdefault(name, need)
-        reads = _reads_for(list(new.values()))
+        new: dict[_CacheKey, CacheMiss] = {}
+        for miss in misses:
+            name = _cache_key(miss[0].key, miss[1])
+            if name not in self._pending_reads:
+                new.setdefault(name, miss)
+        reads = _group_into_reads(list(new.values()))
         for read in reads:
-            loading = asyncio.get_running_loop().create_future()
-            self._loading.update({_name_of(need[0].key, need[1]): loading for need in read})
-        round_ = _Round(iter(reads), _ROUND_BYTES)
+            pending_read = asyncio.get_running_loop().create_future()
+            self._pending_reads.update(
+                {_cache_key(miss[0].key, miss[1]): pending_read for miss in read}
+            )
+        job = _LoadJob(iter(reads), _LOAD_BYTES_MAX)
         for _ in reads:
-            self._rounds.put_nowait(round_)
+            self._jobs.put_nowait(job)
 
-    def keep_page(self, key: Key, page: Page, pieces: Sequence[Piece]) -> None:
+    def put_page(self, key: PartitionKey, page: IndexPage, extents: Sequence[Extent]) -> None:
         """Keep the pieces of a page in memory, for a while."""
-        self._keep(_name_of(key, page), _Listed(_PIECE_BYTES * len(pieces), pieces))
+        self._put(_cache_key(key, page), _CachedPage(_EXTENT_BYTES * len(extents), extents))
 
-    def loading(self, led: Led, piece: Piece) -> Loading | None:
+    def pending_read(self, led: LedPartition, extent: Extent) -> PendingRead | None:
         """Return the read that is to bring a piece."""
-        return self._loading.get(_name_of(led.key, piece))
+        return self._pending_reads.get(_cache_key(led.key, extent))
 
-    def refusal(self, led: Led, why: object) -> RefusedError:
+    def storage_error(self, led: LedPartition, reason: object) -> RefusedError:
         """Log why a partition cannot be read; return what makes its clients try again."""
-        text = f"cannot read partition {led.key[1]} of {led.topic.name}: {why}"
+        text = f"cannot read partition {led.key[1]} of {led.topic.name}: {reason}"
         self._warn(text)
         return RefusedError(Code.KAFKA_STORAGE_ERROR, text)
 
     # In memory.
 
-    def _walk(self, led: Led, pieces: Sequence[Piece], offset: int) -> Iterator[Piece]:
-        for piece in islice(pieces, bisect_right(pieces, offset, key=_END), None):
-            if isinstance(piece, Page) and (listed := self._listed(led, piece)) is not None:
-                yield from self._walk(led, listed, offset)
+    def _walk(self, led: LedPartition, extents: Sequence[Extent], offset: int) -> Iterator[Extent]:
+        for extent in islice(extents, bisect_right(extents, offset, key=_END), None):
+            if (
+                isinstance(extent, IndexPage)
+                and (cached := self._cached_extents(led, extent)) is not None
+            ):
+                yield from self._walk(led, cached, offset)
             else:
-                yield piece
+                yield extent
 
-    def _look_for_start(self, led: Led) -> tuple[int, Page | None]:
+    def _find_start(self, led: LedPartition) -> tuple[int, IndexPage | None]:
         """Return the start as far as it is known, and the page that would tell more."""
-        mark, partition = self._books.trim_mark, led.partition
+        mark, partition = self._broker.trim_mark, led.partition
         for level in reversed(partition.levels):
             if level and level[-1].at >= mark:
                 break
         else:
             return partition.end, None
-        pieces: Sequence[Piece] = level
+        extents: Sequence[Extent] = level
         while True:
-            piece = pieces[bisect_left(pieces, mark, key=_AT)]
-            start = max(partition.start, piece.offset)
-            if not isinstance(piece, Page) or piece.first_at >= mark:
+            extent = extents[bisect_left(extents, mark, key=_AT)]
+            start = max(partition.start, extent.offset)
+            if not isinstance(extent, IndexPage) or extent.first_at >= mark:
                 return start, None
-            if (listed := self._listed(led, piece)) is None:
-                return start, piece
-            pieces = listed
+            if (cached := self._cached_extents(led, extent)) is None:
+                return start, extent
+            extents = cached
 
-    def _listed(self, led: Led, page: Page) -> Sequence[Piece] | None:
-        name = _name_of(led.key, page)
-        if not isinstance(listed := self._kept.get(name), _Listed):
+    def _cached_extents(self, led: LedPartition, page: IndexPage) -> Sequence[Extent] | None:
+        name = _cache_key(led.key, page)
+        if not isinstance(cached := self._items.get(name), _CachedPage):
             return None
-        self._kept.move_to_end(name)
-        return listed.pieces
+        self._items.move_to_end(name)
+        return cached.extents
 
-    def _keep_new(self, applied: Applied) -> None:
-        value, books = applied.value, self._books
-        if value.records and not applied.notes and any(books.leads(key) for key in applied.grown):
-            self._keep(value.offset, _Entry(cost_of(value), value))
+    def _on_applied(self, applied: AppliedEntry) -> None:
+        value, broker = applied.value, self._broker
+        if (
+            value.records
+            and not applied.commands
+            and any(broker.leads(key) for key in applied.grown)
+        ):
+            self._put(value.offset, _CachedEntry(cost_of(value), value))
 
-    def _keep(self, name: _Name, kept: _Entry | _Listed) -> None:
-        if name not in self._kept:
-            self._kept[name] = kept
-            self._charge(kept.cost)
+    def _put(self, name: _CacheKey, item: _CachedEntry | _CachedPage) -> None:
+        if name not in self._items:
+            self._items[name] = item
+            self._charge(item.cost)
 
     def _charge(self, cost: int) -> None:
         self._bytes += cost
-        while self._bytes > SHELF_BYTES and len(self._kept) > 1:
-            self._bytes -= self._kept.popitem(last=False)[1].cost
+        while self._bytes > CACHE_BYTES and len(self._items) > 1:
+            self._bytes -= self._items.popitem(last=False)[1].cost
 
-    def _pack(self, led: Led, entry: _Entry) -> bytes:
+    def _pack(self, led: LedPartition, entry: _CachedEntry) -> bytes:
         value, (generation, number), cost = entry.value, led.key, 0
         if entry.columns is None:
             entry.columns = self._columns(value)
             cost = _LABEL_BYTES * value.record_count + len(value.headers)
-        if generation not in entry.shares:
-            entry.shares[generation] = _shares(led, value, entry.columns)
+        if generation not in entry.slices:
+            entry.slices[generation] = _slices(led, value, entry.columns)
         _, _, keys, headers, times, nulls = entry.columns
         records, entry_ms = value.records, value.timestamp_us // 1000
         rows = [
@@ -305,7 +316,7 @@ class Shelf:
                 headers[n],
                 entry_ms if times is None else time_ms_of(times[n]),
             )
-            for n in entry.shares[generation][number].indexes
+            for n in entry.slices[generation][number].indexes
         ]
         batch = entry.packed[led.key] = make_batch(rows)
         entry.cost += cost + len(batch)
@@ -319,10 +330,12 @@ class Shelf:
             raise MissingCodecError(value.offset, packed.library, packed.dictionary)
         return decode_columns(summary, packed, value.record_count)
 
-    def _report_loss(self, led: Led, piece: Piece) -> None:
-        if piece.at >= self._books.trim_mark:
+    def _report_loss(self, led: LedPartition, extent: Extent) -> None:
+        if extent.at >= self._broker.trim_mark:
             where = f"partition {led.key[1]} of {led.topic.name}"
-            self._warn(f"consumers skip lost offsets {piece.offset} to {piece.end - 1} in {where}")
+            self._warn(
+                f"consumers skip lost offsets {extent.offset} to {extent.end - 1} in {where}"
+            )
 
     def _warn(self, text: str) -> None:
         if text != self._warned:
@@ -331,107 +344,111 @@ class Shelf:
 
     # From the log.
 
-    async def _load_one(self, led: Led, piece: Piece) -> None:
-        self.load([(led, piece)])
-        if not await asyncio.shield(self._loading[_name_of(led.key, piece)]):
+    async def _load_one(self, led: LedPartition, extent: Extent) -> None:
+        self.load([(led, extent)])
+        if not await asyncio.shield(self._pending_reads[_cache_key(led.key, extent)]):
             raise RefusedError(Code.KAFKA_STORAGE_ERROR)
 
-    async def _read_on(self) -> None:
+    async def _read_loop(self) -> None:
         while True:
-            round_ = await self._rounds.get()
-            needs, is_sound = next(round_.reads), True
+            job = await self._jobs.get()
+            misses, is_valid = next(job.reads), True
             try:
-                if round_.room > 0:
-                    await self._read(needs, round_)
+                if job.bytes_left > 0:
+                    await self._read(misses, job)
             except CorfuError as error:
-                self.refusal(needs[0][0], error)
-                is_sound = False
-            loadings = [self._loading.pop(_name_of(need[0].key, need[1])) for need in needs]
-            loadings[0].set_result(is_sound)
+                self.storage_error(misses[0][0], error)
+                is_valid = False
+            loadings = [
+                self._pending_reads.pop(_cache_key(miss[0].key, miss[1])) for miss in misses
+            ]
+            loadings[0].set_result(is_valid)
 
-    async def _read(self, needs: list[Need], round_: _Round) -> None:
-        (led, piece), log = needs[0], self._books.log
-        if isinstance(piece, Page):
-            pieces = await self._pieces_of(led, piece)
-            round_.room -= _PIECE_BYTES * len(pieces)
-            self.keep_page(led.key, piece, pieces)
+    async def _read(self, misses: list[CacheMiss], job: _LoadJob) -> None:
+        (led, extent), log = misses[0], self._broker.log
+        if isinstance(extent, IndexPage):
+            extents = await self._extents_of(led, extent)
+            job.bytes_left -= _EXTENT_BYTES * len(extents)
+            self.put_page(led.key, extent, extents)
             return
-        left = {each.at for _, each in needs}
-        if len(needs) > 1:
-            streams = {each.topic.stream for each, _ in needs}
-            streams.add(self._books.ledger.streams.pending)
-            scan = log.heads(min(left), Offset(max(left) + 1), whole=streams, timeout=_PATIENCE_S)
+        left = {each.at for _, each in misses}
+        if len(misses) > 1:
+            streams = {each.topic.stream for each, _ in misses}
+            streams.add(self._broker.state.streams.pending)
+            scan = log.heads(
+                min(left), Offset(max(left) + 1), whole=streams, timeout=_READ_TIMEOUT_S
+            )
             async with aclosing(scan):
                 async for values in scan:
                     for value in values:
                         if value.offset in left and value.records:
                             left.remove(value.offset)
-                            self._keep_read(value, round_)
-                    if round_.room <= 0:
+                            self._put_read(value, job)
+                    if job.bytes_left <= 0:
                         break
-        if piece.at in left:
-            self._keep_read(await log.entry_at(piece.at, timeout=_PATIENCE_S), round_)
+        if extent.at in left:
+            self._put_read(await log.entry_at(extent.at, timeout=_READ_TIMEOUT_S), job)
 
-    def _keep_read(self, value: Value, round_: _Round) -> None:
-        round_.room -= cost_of(value)
-        self._keep(value.offset, _Entry(cost_of(value), value))
+    def _put_read(self, value: Value, job: _LoadJob) -> None:
+        job.bytes_left -= cost_of(value)
+        self._put(value.offset, _CachedEntry(cost_of(value), value))
 
-    async def _pieces_of(self, led: Led, page: Page) -> Sequence[Piece]:
+    async def _extents_of(self, led: LedPartition, page: IndexPage) -> Sequence[Extent]:
         if page.note is not None:
-            value = await self._books.log.entry_at(page.note.offset, timeout=_PATIENCE_S)
+            value = await self._broker.log.entry_at(page.note.offset, timeout=_READ_TIMEOUT_S)
             if value.state is State.DATA:
-                note = decode_note(value.records[page.note.index]).note
-                if isinstance(note, IndexNote):
-                    return note.pieces
-        pieces = recounted(page, await self._scan(led, page))
-        for piece in pieces:
-            if isinstance(piece, Gap):
-                self._report_loss(led, piece)
-        return pieces
+                command = decode_command(value.records[page.note.index]).note
+                if isinstance(command, CreateIndexPage):
+                    return command.pieces
+        extents = reconstruct_page(page, await self._scan(led, page))
+        for extent in extents:
+            if isinstance(extent, GapExtent):
+                self._report_loss(led, extent)
+        return extents
 
-    async def _scan(self, led: Led, page: Page) -> list[Leaf]:
-        """Return what the log has for a partition where a page was counted; see `recounted`."""
-        found: list[Leaf] = []
-        scan = self._books.log.heads(page.first_at, Offset(page.at + 1), timeout=_PATIENCE_S)
+    async def _scan(self, led: LedPartition, page: IndexPage) -> list[LeafExtent]:
+        """Return what the log has for a partition where a page was counted; see `reconstruct_page`."""
+        found: list[LeafExtent] = []
+        scan = self._broker.log.heads(page.first_at, Offset(page.at + 1), timeout=_READ_TIMEOUT_S)
         async with aclosing(scan):
             async for values in scan:
                 for value in values:
                     found += self._leaves_in(led, value)
-                if len(found) > _RECOUNTED_MAX:
+                if len(found) > _RECONSTRUCTED_MAX:
                     return []
         return found
 
-    def _leaves_in(self, led: Led, value: Value) -> list[Leaf]:
+    def _leaves_in(self, led: LedPartition, value: Value) -> list[LeafExtent]:
         at = value.offset
         if value.state is not State.DATA:
-            return [Gap(0, 0, at, NO_TIME)]
+            return [GapExtent(0, 0, at, NO_TIME)]
         if not Filter(frozenset([led.topic.stream])).wants(value.headers):
             return []
-        opened = self._books.ledger.open(value, self._codec)
-        if opened.columns is None:
+        parsed = self._broker.state.parse_entry(value, self._codec)
+        if parsed.columns is None:
             return [
-                Produced(0, label.count, at, label.newest_ms, index, label.size)
-                for index, label in enumerate(opened.batches)
+                BatchExtent(0, label.count, at, label.newest_ms, index, label.size)
+                for index, label in enumerate(parsed.batches)
                 if (label.generation, label.partition) == led.key and not label.flags & BATCH_COPY
             ]
-        share = _shares(led, value, opened.columns).get(led.key[1])
-        return [share.piece(0, at)] if share else []
+        slice_ = _slices(led, value, parsed.columns).get(led.key[1])
+        return [slice_.extent(0, at)] if slice_ else []
 
 
-def _shares(led: Led, value: Value, columns: Columns) -> dict[int, Share]:
-    return native_shares(value, columns, led.topic.stream, led.topic.partitions_at(value.offset))
+def _slices(led: LedPartition, value: Value, columns: Columns) -> dict[int, NativeSlice]:
+    return native_slices(value, columns, led.topic.stream, led.topic.partitions_at(value.offset))
 
 
-def _reads_for(needs: list[Need]) -> list[list[Need]]:
-    """Group what one read can bring; the order of `needs` is kept in and among the groups."""
-    small = [p.at for _, p in needs if isinstance(p, STORED) and p.size < _SMALL_BYTES]
-    firsts: dict[_Name, _Name] = {}
+def _group_into_reads(misses: list[CacheMiss]) -> list[list[CacheMiss]]:
+    """Group what one read can bring; the order of `misses` is kept in and among the groups."""
+    small = [p.at for _, p in misses if isinstance(p, STORED_EXTENTS) and p.size < _SMALL_BYTES]
+    firsts: dict[_CacheKey, _CacheKey] = {}
     before = None
     for at in sorted(small):
         firsts[at] = firsts[before] if before is not None and at - before <= _NEAR_OFFSETS else at
         before = at
-    reads: dict[_Name, list[Need]] = {}
-    for need in needs:
-        name = _name_of(need[0].key, need[1])
-        reads.setdefault(firsts.get(name, name), []).append(need)
+    reads: dict[_CacheKey, list[CacheMiss]] = {}
+    for miss in misses:
+        name = _cache_key(miss[0].key, miss[1])
+        reads.setdefault(firsts.get(name, name), []).append(miss)
     return list(reads.values())

@@ -17,60 +17,62 @@ from corfu.client.directory import RetentionSetError
 from corfu.client.log_client import LogClient
 from corfu.errors import LimitError
 from corfu.gateway.state.commands import (
-    Note,
-    TopicConfigured,
-    TopicDeleted,
-    TopicMade,
-    TopicWidened,
+    ConfigureTopic,
+    CreatePartitions,
+    CreateTopic,
+    DeleteTopic,
+    GatewayCommand,
 )
 from corfu.gateway.state.errors import Code, RefusedError
-from corfu.gateway.state.model import Ledger
+from corfu.gateway.state.model import GatewayState
 from corfu.gateway.state.topics import NATIVE_PARTITIONS, PARTITIONS_MAX, Topic
 from corfu.labels import SLOTS
 from corfu.messages import KeyHash, Shape
 
-from .checkpoints import deadline_of
+from .checkpoints import request_deadline
 from .replay import LOG
 
 V = TypeVar("V")
 
-_NATIVE = Shape(NATIVE_PARTITIONS, KeyHash.NATIVE, False, 0)
+_NATIVE_SHAPE = Shape(NATIVE_PARTITIONS, KeyHash.NATIVE, False, 0)
 
 
 class StateWriter(Protocol):
     """The parts of the broker that topic operations need."""
 
     log: LogClient
-    shaping: asyncio.Semaphore
+    shape_requests: asyncio.Semaphore
 
     @property
-    def ledger(self) -> Ledger:
+    def state(self) -> GatewayState:
         """The current gateway state."""
 
     async def catch_up(self) -> None:
         """Wait until the state includes every append that completed before this call."""
 
-    async def write(self, note: Note[V], slot: int | None = None) -> V:
+    async def write(self, command: GatewayCommand[V], slot: int | None = None) -> V:
         """Append a command, and return the result of applying it."""
 
 
-async def find_topics(books: StateWriter) -> None:
+async def discover_topics(broker: StateWriter) -> None:
     """Catch up, and make a topic of each native stream that is none yet."""
-    directory = books.log.directory
-    streams, _ = await asyncio.gather(directory.streams(deadline_of(books.log)), books.catch_up())
-    ledger = books.ledger
-    notes = [
-        TopicMade(name, stream, NATIVE_PARTITIONS)
+    directory = broker.log.directory
+    streams, _ = await asyncio.gather(
+        directory.streams(request_deadline(broker.log)), broker.catch_up()
+    )
+    state = broker.state
+    commands = [
+        CreateTopic(name, stream, NATIVE_PARTITIONS)
         for name, stream in streams.items()
         # An empty stream with a shape waits for the note of the gateway that made it.
-        if stream not in ledger.generations
-        and (name not in directory.shapes or stream in ledger.unnamed)
+        if stream not in state.generations
+        and (name not in directory.shapes or stream in state.unnamed)
     ]
-    await asyncio.gather(*map(books.write, notes))
+    await asyncio.gather(*map(broker.write, commands))
 
 
-async def make_topic(
-    books: StateWriter,
+async def create_topic(
+    broker: StateWriter,
     name: str,
     partitions: int,
     configs: Mapping[str, str],
@@ -80,94 +82,94 @@ async def make_topic(
     if not 0 < partitions <= SLOTS:
         raise RefusedError(Code.INVALID_PARTITIONS, f"A topic has 1 to {SLOTS} partitions.")
     exists = RefusedError(Code.TOPIC_ALREADY_EXISTS, f"Topic '{name}' already exists.")
-    async with books.shaping:
-        await find_topics(books)
-    if name in books.ledger.names:
+    async with broker.shape_requests:
+        await discover_topics(broker)
+    if name in broker.state.names:
         raise exists
-    _check_room(books, partitions)
-    await _set_shape(books, name, Shape(partitions, hash, _is_compacted(configs), books.ledger.at))
-    generation = books.ledger.next_generation(books.log.directory.known[name])
-    note = TopicMade(name, generation, partitions, hash, dict(configs))
-    is_made = name not in books.ledger.names and await books.write(note)
-    topic = books.ledger.topics.get(generation)
-    await mend_shapes(books, [name])
-    if not is_made:
-        _check_room(books, partitions)
+    _check_partition_limit(broker, partitions)
+    await _set_shape(broker, name, Shape(partitions, hash, _is_compacted(configs), broker.state.at))
+    generation = broker.state.next_generation(broker.log.directory.known[name])
+    command = CreateTopic(name, generation, partitions, hash, dict(configs))
+    is_created = name not in broker.state.names and await broker.write(command)
+    topic = broker.state.topics.get(generation)
+    await repair_shapes(broker, [name])
+    if not is_created:
+        _check_partition_limit(broker, partitions)
         raise exists
     if topic is None:
-        raise _unknown(name)
+        raise _deleted_error(name)
     return topic
 
 
-async def delete_topic(books: StateWriter, topic: Topic) -> None:
+async def delete_topic(broker: StateWriter, topic: Topic) -> None:
     """Delete a topic for Kafka's clients; raises RefusedError if it is gone already."""
-    if not await books.write(TopicDeleted(topic.generation)):
-        raise _unknown(topic.name)
-    await mend_shapes(books, [topic.name])
+    if not await broker.write(DeleteTopic(topic.generation)):
+        raise _deleted_error(topic.name)
+    await repair_shapes(broker, [topic.name])
 
 
-async def widen_topic(books: StateWriter, topic: Topic, partitions: int) -> None:
+async def add_partitions(broker: StateWriter, topic: Topic, partitions: int) -> None:
     """Give a topic more partitions; raises RefusedError."""
-    if not await books.write(TopicWidened(topic.generation, partitions)):
-        if topic.generation not in books.ledger.topics:
-            raise _unknown(topic.name)
-        _check_room(books, partitions - len(topic.partitions))
+    if not await broker.write(CreatePartitions(topic.generation, partitions)):
+        if topic.generation not in broker.state.topics:
+            raise _deleted_error(topic.name)
+        _check_partition_limit(broker, partitions - len(topic.partitions))
         raise RefusedError(Code.INVALID_PARTITIONS, f"Topic already has {partitions} partitions.")
-    await mend_shapes(books, [topic.name])
+    await repair_shapes(broker, [topic.name])
 
 
 async def configure_topic(
-    books: StateWriter, topic: Topic, changes: Mapping[str, str | None], *, replace: bool = False
+    broker: StateWriter, topic: Topic, changes: Mapping[str, str | None], *, replace: bool = False
 ) -> None:
-    """Do what `TopicConfigured` says; raises RefusedError."""
-    note = TopicConfigured(topic.generation, dict(changes), replace)
-    if _is_compacted(note.changed(topic.configs)):
-        shape = Shape(len(topic.partitions), topic.hash, True, books.ledger.at)
-        await _set_shape(books, topic.name, shape)
-    is_there = await books.write(note)
-    await mend_shapes(books, [topic.name])
-    if not is_there:
-        raise _unknown(topic.name)
+    """Do what `ConfigureTopic` says; raises RefusedError."""
+    command = ConfigureTopic(topic.generation, dict(changes), replace)
+    if _is_compacted(command.apply_to(topic.configs)):
+        shape = Shape(len(topic.partitions), topic.hash, True, broker.state.at)
+        await _set_shape(broker, topic.name, shape)
+    exists_now = await broker.write(command)
+    await repair_shapes(broker, [topic.name])
+    if not exists_now:
+        raise _deleted_error(topic.name)
 
 
-def wrong_shapes(books: StateWriter) -> frozenset[str]:
+def stale_shapes(broker: StateWriter) -> frozenset[str]:
     """Return the streams whose shapes differ from the ledger: a gateway died between the two."""
-    return frozenset(name for name in books.log.directory.shapes if _mended(books, name))
+    return frozenset(name for name in broker.log.directory.shapes if _corrected_shape(broker, name))
 
 
-async def mend_shapes(books: StateWriter, names: Sequence[str]) -> None:
+async def repair_shapes(broker: StateWriter, names: Sequence[str]) -> None:
     """Give streams the shapes of their topics. With no names, only learn all shapes anew."""
-    async with books.shaping:
-        await books.log.directory.refresh_shapes(deadline_of(books.log), names)
+    async with broker.shape_requests:
+        await broker.log.directory.refresh_shapes(request_deadline(broker.log), names)
     for name in names:
-        if (shape := _mended(books, name)) is not None:
+        if (shape := _corrected_shape(broker, name)) is not None:
             try:
-                await _set_shape(books, name, shape)
+                await _set_shape(broker, name, shape)
             except RefusedError as error:
                 LOG.warning("topic %s: %s", name, error)
 
 
-def _mended(books: StateWriter, name: str) -> Shape | None:
+def _corrected_shape(broker: StateWriter, name: str) -> Shape | None:
     """Return the shape that a stream should have; None if it has it."""
-    topic, found = books.ledger.topic(name), books.log.directory.shapes.get(name, _NATIVE)
+    topic, found = broker.state.topic(name), broker.log.directory.shapes.get(name, _NATIVE_SHAPE)
     # Native writers go on using a deleted topic's stream, and their keys stay in their slots.
     shape = replace(found, compacted=False)
     if topic is not None:
         is_compacted = _is_compacted(topic.configs)
         shape = Shape(len(topic.partitions), topic.hash, is_compacted, found.revision)
-    return None if shape == found else replace(shape, revision=books.ledger.at)
+    return None if shape == found else replace(shape, revision=broker.state.at)
 
 
-async def _set_shape(books: StateWriter, name: str, shape: Shape) -> None:
+async def _set_shape(broker: StateWriter, name: str, shape: Shape) -> None:
     try:
-        async with books.shaping:
-            await books.log.directory.shape_streams({name: shape}, deadline_of(books.log))
+        async with broker.shape_requests:
+            await broker.log.directory.shape_streams({name: shape}, request_deadline(broker.log))
     except (LimitError, RetentionSetError) as error:
         raise RefusedError(Code.POLICY_VIOLATION, str(error)) from error
 
 
-def _check_room(books: StateWriter, more: int) -> None:
-    if not books.ledger.has_room(more):
+def _check_partition_limit(broker: StateWriter, more: int) -> None:
+    if not broker.state.has_room(more):
         raise RefusedError(
             Code.POLICY_VIOLATION,
             f"All topics together have at most {PARTITIONS_MAX:,} partitions.",
@@ -179,5 +181,5 @@ def _is_compacted(configs: Mapping[str, str]) -> bool:
     return {each.strip() for each in configs.get("cleanup.policy", "").split(",")} == {"compact"}
 
 
-def _unknown(name: str) -> RefusedError:
+def _deleted_error(name: str) -> RefusedError:
     return RefusedError(Code.UNKNOWN_TOPIC_OR_PARTITION, f"Topic '{name}' was deleted.")

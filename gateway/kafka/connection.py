@@ -22,113 +22,113 @@ from . import wire
 from .messages import (
     ApiVersionsRequest,
     Buffer,
-    Caller,
+    ClientSession,
     FetchRequest,
     ProduceRequest,
     ProduceResponse,
     Request,
+    RequestContext,
     Response,
     SaslAuthenticateRequest,
     SaslAuthenticateResponse,
-    Session,
 )
 
 REQUEST_BYTES_MAX = 16 << 20
 SMALL_BYTES_MAX = 64 << 10
 """A connection may always have one request this large, so heartbeats never wait for memory."""
-HELD_BYTES_MAX = 128 << 20
+RESERVED_BYTES_MAX = 128 << 20
 """All other requests of all connections together, from their first byte to their answer."""
 PIPELINED_BYTES_MAX = 16 << 20
 """A connection that holds this much starts no further Produce."""
 UNSENT_BYTES_MAX = 256 << 20
 """As answers that clients have not read approach this, Fetches get less, down to one batch."""
 CONNECTIONS_MAX = 10_000
-PATIENCE_S = 30.0
+CLIENT_TIMEOUT_S = 30.0
 """For a client to log in, and to send the rest of a large request."""
 
 _SIZE_BYTES = 4
 _OVERHEAD_BYTES = 4096
 """About what a request takes beside its bytes."""
 _TLS_HELLO = b"\x16\x03"
-_COMPLAINT_GAP_S = 1.0
-_BARE_SASL = wire.Header(SaslAuthenticateRequest.api_key, 0, 0, "", 0)
+_WARNING_INTERVAL_S = 1.0
+_BARE_SASL = wire.RequestHeader(SaslAuthenticateRequest.api_key, 0, 0, "", 0)
 
 
-class DismissedError(Exception):
+class CloseConnectionError(Exception):
     """A client did something for which its connection is closed."""
 
 
-class Connections:
+class ConnectionManager:
     """All connections of a gateway, and the memory they share."""
 
     def __init__(
         self,
         offered: Iterable[type[Request]],
-        answer: Callable[[Request, Caller], Awaitable[Response]],
+        handle: Callable[[Request, RequestContext], Awaitable[Response]],
     ) -> None:
         self.offered = {kind.api_key: kind for kind in offered}
-        self.answer = answer
-        self.open: dict[Connection, None] = {}
+        self.handle = handle
+        self.open: dict[ClientConnection, None] = {}
         self.accepted = 0
-        self.held_bytes = 0
+        self.reserved_bytes = 0
         self.unsent_bytes = 0
         self.scratch = memoryview(bytearray(SMALL_BYTES_MAX))
         """Small requests of all connections are received here, and copied out at once."""
-        self._waiting: dict[Connection, None] = {}
+        self._waiting: dict[ClientConnection, None] = {}
         self._quiet_until = 0.0
 
-    def take(self, connection: Connection, size: int) -> bool:
+    def reserve(self, connection: ClientConnection, size: int) -> bool:
         """Take memory, or queue for it: the first in the queue is advanced when there may be some.
 
         A request takes all it needs at once, so half-read ones never wait for each other.
         """
         is_next = next(iter(self._waiting), connection) is connection
-        if is_next and self.held_bytes + size <= HELD_BYTES_MAX:
-            self.held_bytes += size
+        if is_next and self.reserved_bytes + size <= RESERVED_BYTES_MAX:
+            self.reserved_bytes += size
             self.leave_queue(connection)
             return True
         self._waiting[connection] = None
         return False
 
-    def leave_queue(self, connection: Connection) -> None:
+    def leave_queue(self, connection: ClientConnection) -> None:
         """Give up a connection's place, if it has one."""
         if connection in self._waiting:
             del self._waiting[connection]
-            self.give_back(0)
+            self.release(0)
 
-    def give_back(self, size: int) -> None:
+    def release(self, size: int) -> None:
         """Return memory that was taken."""
-        self.held_bytes -= size
+        self.reserved_bytes -= size
         if self._waiting:
             asyncio.get_running_loop().call_soon(next(iter(self._waiting)).advance)
 
-    def complain(self, host: str, error: BaseException) -> None:
+    def log_close(self, host: str, error: BaseException) -> None:
         """Log why a connection is closed: every bug, and of the rest a line a second at most."""
         loop = asyncio.get_running_loop()
-        if not isinstance(error, DismissedError | wire.MalformedError | CorfuError):
+        if not isinstance(error, CloseConnectionError | wire.MalformedError | CorfuError):
             text = f"a bug closed a connection from {host}; please report it"
             loop.call_exception_handler({"message": text, "exception": error})
         elif (now := loop.time()) >= self._quiet_until:
-            self._quiet_until = now + _COMPLAINT_GAP_S
+            self._quiet_until = now + _WARNING_INTERVAL_S
             LOG.warning("closed a connection from %s: %s", host, error)
 
 
-class _Started(Struct):
-    header: wire.Header
+class _InFlightRequest(Struct):
+    header: wire.RequestHeader
     request: Request
-    answer: asyncio.Future[Response]
-    held_bytes: int
+    response: asyncio.Future[Response]
+    reserved_bytes: int
 
 
-class Connection(asyncio.BufferedProtocol):
+class ClientConnection(asyncio.BufferedProtocol):
     """One client's connection, over any transport."""
 
-    def __init__(self, all_: Connections, role: Role | None) -> None:
+    def __init__(self, manager: ConnectionManager, role: Role | None) -> None:
         """Begin with `role`; None if the client must log in."""
-        self._all = all_
+        self._manager = manager
         self._loop = asyncio.get_running_loop()
-        all_.accepted += 1
-        self.session = Session(role, self.close, opened=all_.accepted)
+        manager.accepted += 1
+        self.session = ClientSession(role, self.close, connection_number=manager.accepted)
         self._host = ""
         self._transport: asyncio.Transport | None = None
         """None once nothing can be sent any more."""
@@ -136,8 +136,8 @@ class Connection(asyncio.BufferedProtocol):
         self._large: memoryview | None = None
         """A large request, which is received right into its own buffer."""
         self._missing_bytes = 0
-        self._started: deque[_Started] = deque()
-        self._held_bytes = 0
+        self._in_flight: deque[_InFlightRequest] = deque()
+        self._reserved_bytes = 0
         self._unsent_bytes = 0
         self._reading = True
         self._closing = False
@@ -147,19 +147,21 @@ class Connection(asyncio.BufferedProtocol):
         """See `asyncio.BaseProtocol`."""
         self._transport = cast("asyncio.Transport", transport)
         self._host = (transport.get_extra_info("peername") or ("",))[0]
-        self._all.open[self] = None
-        if len(self._all.open) > CONNECTIONS_MAX:
-            self._dismiss(DismissedError(f"there are {CONNECTIONS_MAX} connections already"))
+        self._manager.open[self] = None
+        if len(self._manager.open) > CONNECTIONS_MAX:
+            self._close_with_error(
+                CloseConnectionError(f"there are {CONNECTIONS_MAX} connections already")
+            )
         elif self.session.role is None:
             self._set_deadline()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Send nothing more. Produces that came whole still count: with acks=0 nobody waits."""
         self._transport = None
-        self._all.open.pop(self, None)
+        self._manager.open.pop(self, None)
         self._clear_deadline()
-        if self._started and isinstance(self._started[0].request, FetchRequest):
-            self._started[0].answer.cancel()
+        if self._in_flight and isinstance(self._in_flight[0].request, FetchRequest):
+            self._in_flight[0].response.cancel()
         if self._missing_bytes:
             self.close()
         self.resume_writing()
@@ -168,12 +170,12 @@ class Connection(asyncio.BufferedProtocol):
         """Start no request until the client has read its answers."""
         if self._transport is not None:
             self._unsent_bytes = self._transport.get_write_buffer_size()
-            self._all.unsent_bytes += self._unsent_bytes
-            self._all.leave_queue(self)
+            self._manager.unsent_bytes += self._unsent_bytes
+            self._manager.leave_queue(self)
 
     def resume_writing(self) -> None:
         """See `asyncio.BaseProtocol`."""
-        self._all.unsent_bytes -= self._unsent_bytes
+        self._manager.unsent_bytes -= self._unsent_bytes
         self._unsent_bytes = 0
         self._loop.call_soon(self.advance)
 
@@ -181,37 +183,37 @@ class Connection(asyncio.BufferedProtocol):
         """See `asyncio.BufferedProtocol`."""
         if self._large is not None and self._missing_bytes:
             return self._large[-self._missing_bytes :]
-        return self._all.scratch
+        return self._manager.scratch
 
     def buffer_updated(self, nbytes: int) -> None:
         """See `asyncio.BufferedProtocol`."""
         if self._missing_bytes:
             self._missing_bytes -= nbytes
         elif not self._closing:
-            self._unread = memoryview(b"".join((self._unread, self._all.scratch[:nbytes])))
+            self._unread = memoryview(b"".join((self._unread, self._manager.scratch[:nbytes])))
         self.advance()
 
     def close(self) -> None:
         """End the connection once the requests that have started are answered."""
         self._closing = True
-        self._all.leave_queue(self)
+        self._manager.leave_queue(self)
         if self._large is not None:
-            self._give_back(len(self._large) + _OVERHEAD_BYTES)
+            self._release(len(self._large) + _OVERHEAD_BYTES)
         self._unread, self._large, self._missing_bytes = memoryview(b""), None, 0
         self._loop.call_soon(self.advance)
 
-    def advance(self, _answered: object = None) -> None:
+    def advance(self, _done: object = None) -> None:
         """Send the answers whose turn it is, and start the requests that may start."""
-        self._send_answers()
+        self._send_responses()
         try:
             while not self._closing and self._start_next():
                 pass
         except Exception as error:  # noqa: BLE001 - logged; it must not harm other clients
-            self._dismiss(error)
+            self._close_with_error(error)
         if self._transport is None:
             return
-        if self._closing and not self._started:
-            self._hang_up()
+        if self._closing and not self._in_flight:
+            self._close_transport()
         elif self._reading != (len(self._unread) < _SIZE_BYTES + SMALL_BYTES_MAX):
             self._reading = not self._reading
             if self._reading:
@@ -232,18 +234,18 @@ class Connection(asyncio.BufferedProtocol):
             return True
         size = self._next_size()
         if size is None:
-            self._all.leave_queue(self)
+            self._manager.leave_queue(self)
             return False
-        held = size + _OVERHEAD_BYTES if self._started or size > SMALL_BYTES_MAX else 0
-        if not held:
-            self._all.leave_queue(self)
-        elif not self._all.take(self, held):
+        reserved = size + _OVERHEAD_BYTES if self._in_flight or size > SMALL_BYTES_MAX else 0
+        if not reserved:
+            self._manager.leave_queue(self)
+        elif not self._manager.reserve(self, reserved):
             return False
-        self._held_bytes += held
+        self._reserved_bytes += reserved
         end = _SIZE_BYTES + size
         frame, self._unread = self._unread[_SIZE_BYTES:end], self._unread[end:]
         if len(frame) == size:
-            self._start(frame, held)
+            self._start(frame, reserved)
         else:
             self._large = memoryview(bytearray(size))
             self._large[: len(frame)] = frame
@@ -256,19 +258,19 @@ class Connection(asyncio.BufferedProtocol):
         unread = self._unread
         if len(unread) < _SIZE_BYTES or self._unsent_bytes:
             return None
-        if self._started and not (
+        if self._in_flight and not (
             unread[_SIZE_BYTES : _SIZE_BYTES + 2] == ProduceRequest.api_key.to_bytes(2)
-            and isinstance(self._started[0].request, ProduceRequest)
-            and self._held_bytes < PIPELINED_BYTES_MAX
+            and isinstance(self._in_flight[0].request, ProduceRequest)
+            and self._reserved_bytes < PIPELINED_BYTES_MAX
         ):
             return None
         size = int.from_bytes(unread[:_SIZE_BYTES])
-        most = SMALL_BYTES_MAX if self.session.role is None else REQUEST_BYTES_MAX
-        if size > most:
-            raise DismissedError(
+        limit = SMALL_BYTES_MAX if self.session.role is None else REQUEST_BYTES_MAX
+        if size > limit:
+            raise CloseConnectionError(
                 "it speaks TLS, and this port does not"
                 if unread[:2] == _TLS_HELLO
-                else f"it announced a request of {size} bytes, and the limit is {most}"
+                else f"it announced a request of {size} bytes, and the limit is {limit}"
             )
         # Who only announces a large request gets no memory for it.
         enough = size if self._transport is None else min(size, SMALL_BYTES_MAX // 2)
@@ -278,57 +280,57 @@ class Connection(asyncio.BufferedProtocol):
             else None
         )
 
-    def _start(self, frame: memoryview, held: int) -> None:
+    def _start(self, frame: memoryview, reserved: int) -> None:
         try:
             header = _BARE_SASL if self.session.sends_bare_sasl else wire.read_header(frame)
             request = self._read(header, frame)
-            answer = self._ask(request, header)
+            response = self._dispatch(request, header)
         except BaseException:
-            self._give_back(held)
+            self._release(reserved)
             raise
-        self._started.append(_Started(header, request, answer, held))
-        answer.add_done_callback(self.advance)
+        self._in_flight.append(_InFlightRequest(header, request, response, reserved))
+        response.add_done_callback(self.advance)
 
-    def _read(self, header: wire.Header, frame: memoryview) -> Request:
+    def _read(self, header: wire.RequestHeader, frame: memoryview) -> Request:
         if header is _BARE_SASL:
             return SaslAuthenticateRequest(bytes(frame))
-        kind = self._all.offered.get(header.api_key)
+        kind = self._manager.offered.get(header.api_key)
         if kind is not None and kind.versions[0] <= header.version <= kind.versions[1]:
             return wire.read_request(kind, header, frame)
         if kind is ApiVersionsRequest:
             return ApiVersionsRequest()
         name = f"request {header.api_key}" if kind is None else kind.__name__
-        raise DismissedError(f"{name} is not offered in version {header.version}")
+        raise CloseConnectionError(f"{name} is not offered in version {header.version}")
 
-    def _ask(self, request: Request, header: wire.Header) -> asyncio.Future[Response]:
+    def _dispatch(self, request: Request, header: wire.RequestHeader) -> asyncio.Future[Response]:
         if isinstance(request, FetchRequest):
-            room = (UNSENT_BYTES_MAX - self._all.unsent_bytes) // 8
+            room = (UNSENT_BYTES_MAX - self._manager.unsent_bytes) // 8
             request.max_bytes = min(request.max_bytes, max(room, SMALL_BYTES_MAX))
             if self._transport is None:
                 # Nobody would get the records.
                 request.topics = ()
-        caller = Caller(header.version, header.client_id, self._host, self.session)
+        context = RequestContext(header.version, header.client_id, self._host, self.session)
         try:
-            return asyncio.ensure_future(self._all.answer(request, caller), loop=self._loop)
+            return asyncio.ensure_future(self._manager.handle(request, context), loop=self._loop)
         except RefusedError as error:
-            refused = self._loop.create_future()
-            refused.set_exception(error)
-            return refused
+            failed = self._loop.create_future()
+            failed.set_exception(error)
+            return failed
 
     # Answers
 
-    def _send_answers(self) -> None:
+    def _send_responses(self) -> None:
         buffers: list[Buffer] = []
         failed = False
-        while self._started and self._started[0].answer.done():
-            started = self._started.popleft()
-            self._give_back(started.held_bytes)
+        while self._in_flight and self._in_flight[0].response.done():
+            in_flight = self._in_flight.popleft()
+            self._release(in_flight.reserved_bytes)
             try:
-                written = self._written(started)
+                written = self._encode_response(in_flight)
             except asyncio.CancelledError:
                 failed |= self._transport is not None
             except Exception as error:  # noqa: BLE001 - logged; it must not harm other clients
-                self._all.complain(self._host, error)
+                self._manager.log_close(self._host, error)
                 failed = True
             else:
                 # No answer may take the place of a missing one.
@@ -337,39 +339,41 @@ class Connection(asyncio.BufferedProtocol):
             self._transport.writelines(buffers)
         if failed:
             self.close()
-            self._hang_up()
+            self._close_transport()
 
-    def _written(self, started: _Started) -> list[Buffer]:
-        request = started.request
+    def _encode_response(self, in_flight: _InFlightRequest) -> list[Buffer]:
+        request = in_flight.request
         try:
-            response = started.answer.result()
+            response = in_flight.response.result()
         except RefusedError as error:
-            response = wire.refusal(request, error)
-        if started.header is _BARE_SASL:
+            response = wire.error_response(request, error)
+        if in_flight.header is _BARE_SASL:
             assert isinstance(response, SaslAuthenticateResponse)
             # There is no way to tell an error: the connection just ends.
-            said = response.auth_bytes
-            return [] if response.error_code else [len(said).to_bytes(_SIZE_BYTES) + said]
+            payload = response.auth_bytes
+            return [] if response.error_code else [len(payload).to_bytes(_SIZE_BYTES) + payload]
         if not isinstance(request, ProduceRequest) or request.acks != 0:
-            return wire.write_response(type(request), started.header, response)
+            return wire.write_response(type(request), in_flight.header, response)
         assert isinstance(response, ProduceResponse)
         for topic in response.responses:
             for partition in topic.partition_responses:
                 if partition.error_code:
                     # The only way to make this client ask for the leaders again.
-                    raise DismissedError(f"a Produce with acks=0 met {partition.error_code.name}")
+                    raise CloseConnectionError(
+                        f"a Produce with acks=0 met {partition.error_code.name}"
+                    )
         return []
 
     # The end
 
-    def _give_back(self, size: int) -> None:
+    def _release(self, size: int) -> None:
         if size:
-            self._held_bytes -= size
-            self._all.give_back(size)
+            self._reserved_bytes -= size
+            self._manager.release(size)
 
     def _set_deadline(self) -> None:
         self._clear_deadline()
-        self._deadline = self._loop.call_later(PATIENCE_S, self._deadline_passed)
+        self._deadline = self._loop.call_later(CLIENT_TIMEOUT_S, self._deadline_passed)
 
     def _clear_deadline(self) -> None:
         if self._deadline is not None:
@@ -379,16 +383,18 @@ class Connection(asyncio.BufferedProtocol):
     def _deadline_passed(self) -> None:
         if self._missing_bytes or self.session.role is None:
             what = "finish a request" if self._missing_bytes else "log in"
-            self._dismiss(DismissedError(f"it did not {what} within {PATIENCE_S:.0f} s"))
+            self._close_with_error(
+                CloseConnectionError(f"it did not {what} within {CLIENT_TIMEOUT_S:.0f} s")
+            )
 
-    def _dismiss(self, error: Exception) -> None:
-        self._all.complain(self._host, error)
+    def _close_with_error(self, error: Exception) -> None:
+        self._manager.log_close(self._host, error)
         self.close()
 
-    def _hang_up(self) -> None:
+    def _close_transport(self) -> None:
         transport, self._transport = self._transport, None
         if transport is not None:
             # Closing waits for the client to read what is left, which it may never do.
             self._clear_deadline()
-            self._deadline = self._loop.call_later(PATIENCE_S, transport.abort)
+            self._deadline = self._loop.call_later(CLIENT_TIMEOUT_S, transport.abort)
             transport.close()

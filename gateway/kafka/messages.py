@@ -19,13 +19,13 @@ Buffer = bytes | bytearray | memoryview
 
 NO_ID = bytes(16)
 """In place of a topic's id."""
-NOT_ASKED = -(2**31)
+OPERATIONS_OMITTED = -(2**31)
 """In place of the operations that a client is allowed."""
 FEATURES = {"group.version": 1, "transaction.version": 2}
 """Told with ApiVersions. Clients choose the version of their transactions by it."""
 
 
-class Session(Struct, eq=False, weakref=True):
+class ClientSession(Struct, eq=False, weakref=True):
     """What lasts as long as a client's connection."""
 
     role: Role | None
@@ -33,19 +33,19 @@ class Session(Struct, eq=False, weakref=True):
     close: Callable[[], None]
     """Ends the connection once the requests that have started are answered."""
     user: str = ""
-    opened: int = 0
+    connection_number: int = 0
     """Higher for a connection that this gateway accepted later."""
     sends_bare_sasl: bool = False
     """After SaslHandshake 0, until the login: frames are SASL's messages, without a header."""
 
 
-class Caller(Struct, frozen=True):
+class RequestContext(Struct, frozen=True):
     """Who sent a request, and in which version."""
 
     version: int
     client_id: str
     host: str
-    session: Session
+    session: ClientSession
 
 
 class Request(Struct):
@@ -210,13 +210,13 @@ class MetadataResponse(Response):
         topic_id: bytes = NO_ID
         is_internal: bool = False
         partitions: Sequence[MetadataResponse.Partition] = ()
-        topic_authorized_operations: int = NOT_ASKED
+        topic_authorized_operations: int = OPERATIONS_OMITTED
 
     brokers: Sequence[MetadataResponse.Broker] = ()
     cluster_id: str | None = None
     controller_id: int = -1
     topics: Sequence[MetadataResponse.Topic] = ()
-    cluster_authorized_operations: int = NOT_ASKED
+    cluster_authorized_operations: int = OPERATIONS_OMITTED
 
 
 class OffsetCommitRequest(Request):
@@ -444,7 +444,7 @@ class DescribeGroupsResponse(Response):
         protocol_type: str = ""
         protocol_data: str = ""
         members: Sequence[DescribeGroupsResponse.Member] = ()
-        authorized_operations: int = NOT_ASKED
+        authorized_operations: int = OPERATIONS_OMITTED
 
     groups: Sequence[DescribeGroupsResponse.Group] = ()
 
@@ -977,7 +977,7 @@ class DescribeClusterResponse(Response):
     cluster_id: str = ""
     controller_id: int = -1
     brokers: Sequence[DescribeClusterResponse.Broker] = ()
-    cluster_authorized_operations: int = NOT_ASKED
+    cluster_authorized_operations: int = OPERATIONS_OMITTED
 
 
 class DescribeProducersRequest(Request):
@@ -1129,7 +1129,7 @@ class ConsumerGroupDescribeResponse(Response):
         assignment_epoch: int = 0
         assignor_name: str = ""
         members: Sequence[ConsumerGroupDescribeResponse.Member] = ()
-        authorized_operations: int = NOT_ASKED
+        authorized_operations: int = OPERATIONS_OMITTED
 
     groups: Sequence[ConsumerGroupDescribeResponse.Group] = ()
 

@@ -68,7 +68,7 @@ class MalformedError(Exception):
     """Bytes that are not the message they claim to be."""
 
 
-class Header(Struct, frozen=True):
+class RequestHeader(Struct, frozen=True):
     """How every request begins."""
 
     api_key: int
@@ -79,17 +79,17 @@ class Header(Struct, frozen=True):
     """Where the part ends that all versions have in common."""
 
 
-def read_header(frame: memoryview) -> Header:
+def read_header(frame: memoryview) -> RequestHeader:
     """Return the header of a request, given without its size; or raise MalformedError."""
     if len(frame) < _REQUEST_HEADER.size:
         raise MalformedError("a request is shorter than its header")
     api_key, version, correlation_id, length = _REQUEST_HEADER.unpack_from(frame)
     end = _REQUEST_HEADER.size + max(length, 0)
     client_id = str(frame[_REQUEST_HEADER.size : end], "utf-8", "replace")
-    return Header(api_key, version, correlation_id, client_id, end)
+    return RequestHeader(api_key, version, correlation_id, client_id, end)
 
 
-def read_request(kind: type[Request], header: Header, frame: memoryview) -> Request:
+def read_request(kind: type[Request], header: RequestHeader, frame: memoryview) -> Request:
     """Return a request of an offered version, whose records are views of `frame`.
 
     Raises:
@@ -102,11 +102,11 @@ def read_request(kind: type[Request], header: Header, frame: memoryview) -> Requ
     return request
 
 
-def write_response(kind: type[Request], header: Header, response: Response) -> list[Buffer]:
+def write_response(kind: type[Request], header: RequestHeader, response: Response) -> list[Buffer]:
     """Return the buffers to send, one after the other, with the size in front."""
     # ApiVersions is answered whatever its version: an unknown one in version 0, which all can read.
     version = header.version if 0 <= header.version <= kind.versions[1] else 0
-    message = _as_of(response, version)
+    message = _for_version(response, version)
     start = bytearray(_RESPONSE_START.size)
     buffers = _writer(kind, version, type(message))(message, start)
     if kind is ApiVersionsRequest and version >= 3:
@@ -118,14 +118,14 @@ def write_response(kind: type[Request], header: Header, response: Response) -> l
 @functools.cache
 def _feature_tags() -> bytes:
     """Return how the answer to ApiVersions ends: with the only tagged fields that are written."""
-    plain = api_versions.ApiVersionsResponse(
+    untagged = api_versions.ApiVersionsResponse(
         error_code=ErrorCode.none,
         api_keys=(),
         throttle_time=i32Timedelta.parse(datetime.timedelta()),
     )
     levels = [(name, i16(level)) for name, level in FEATURES.items()]
     tagged = dataclasses.replace(
-        plain,
+        untagged,
         supported_features=tuple(
             api_versions.SupportedFeatureKey(name=name, min_version=i16(1), max_version=level)
             for name, level in levels
@@ -140,7 +140,7 @@ def _feature_tags() -> bytes:
     )
     without, with_tags = io.BytesIO(), io.BytesIO()
     write = entity_writer(api_versions.ApiVersionsResponse)
-    write(without, plain)
+    write(without, untagged)
     write(with_tags, tagged)
     return with_tags.getvalue()[without.tell() - 1 :]
 
@@ -159,7 +159,7 @@ def read_response(kind: type[Request], version: int, frame: memoryview) -> Respo
     return response
 
 
-def _as_of(response: Response, version: int) -> Struct:
+def _for_version(response: Response, version: int) -> Struct:
     """Return what to write for a version that has one result where newer ones have a list."""
     match response:
         case FindCoordinatorResponse() if version < 4:
@@ -173,40 +173,40 @@ def _as_of(response: Response, version: int) -> Struct:
 
 # Refusals
 
-_NAMING = {
+_KEY_FIELDS = {
     *("name", "topic", "topic_id", "group_id", "key", "transactional_id"),
     *("index", "partition", "partition_index", "resource_type", "resource_name"),
 }
 """The fields by which a part of a response says what it answers."""
 
 
-def refusal(request: Request, error: RefusedError) -> Response:
+def error_response(request: Request, error: RefusedError) -> Response:
     """Return the response that refuses all of a request.
 
     Where a response has no code of its own, each topic, partition or group asked for gets one.
     """
-    response: Response = _refused(RESPONSES[type(request)], request, error)
+    response: Response = _error_struct(RESPONSES[type(request)], request, error)
     return response
 
 
-def _refused(kind: type[Struct], asked: Any, error: RefusedError) -> Any:
+def _error_struct(kind: type[Struct], requested: Any, error: RefusedError) -> Any:
     names = kind.__struct_fields__
     # The code of a whole Fetch is about its session only.
     codes = [name for name in names if name.endswith("error_code") and kind is not FetchResponse]
     fields: dict[str, Any] = dict.fromkeys(codes, error.code)
     if "error_message" in names:
         fields["error_message"] = error.text or None
-    for name in _NAMING.intersection(names):
-        if not isinstance(asked, Struct):
-            fields[name] = asked
-        elif hasattr(asked, source := "partition" if kind is FetchResponse.Partition else name):
-            fields[name] = getattr(asked, source)
+    for name in _KEY_FIELDS.intersection(names):
+        if not isinstance(requested, Struct):
+            fields[name] = requested
+        elif hasattr(requested, source := "partition" if kind is FetchResponse.Partition else name):
+            fields[name] = getattr(requested, source)
     # The first version of OffsetFetch has no code for the group.
     if not codes or kind is OffsetFetchResponse.Group:
-        name, part = list(_parts(kind).items())[-1]
-        values = (getattr(asked, field) for field in asked.__struct_fields__)
+        name, part = list(_nested_structs(kind).items())[-1]
+        values = (getattr(requested, field) for field in requested.__struct_fields__)
         items = next((value for value in values if isinstance(value, list | tuple)), ())
-        fields[name] = [_refused(part, item, error) for item in items]
+        fields[name] = [_error_struct(part, item, error) for item in items]
     return kind(**fields)
 
 
@@ -232,7 +232,7 @@ def _fields(schema: Any) -> Iterator[_Field]:
         if "tag" in field.metadata:
             continue
         form = field.metadata.get("kafka_type", "")
-        within = list(_within(field.type))
+        within = list(_walk_annotation(field.type))
         many = any(typing.get_origin(each) is tuple for each in within)
         default: object = field.default
         if isinstance(default, datetime.timedelta):
@@ -251,24 +251,24 @@ def _fields(schema: Any) -> Iterator[_Field]:
         )
 
 
-def _within(annotation: Any) -> Iterator[Any]:
+def _walk_annotation(annotation: Any) -> Iterator[Any]:
     yield annotation
     for argument in typing.get_args(annotation):
-        yield from _within(argument)
+        yield from _walk_annotation(argument)
 
 
 @functools.cache
-def _parts(kind: type[Struct]) -> dict[str, type[Struct]]:
+def _nested_structs(kind: type[Struct]) -> dict[str, type[Struct]]:
     """Return the class of each field that holds a part, or a list of parts."""
     return {
         name: each
         for name, annotation in typing.get_type_hints(kind).items()
-        for each in _within(annotation)
+        for each in _walk_annotation(annotation)
         if isinstance(each, type) and issubclass(each, Struct)
     }
 
 
-class _Source:
+class _CodeGenerator:
     """A function for one version of a message, as it is being written."""
 
     def __init__(self, kind: type[Request], version: int, *, response: bool) -> None:
@@ -309,26 +309,26 @@ class _Source:
 
 @functools.cache
 def _reader(kind: type[Request], version: int, response: bool) -> Callable[[memoryview, int], Any]:
-    source = _Reading(kind, version, response=response)
+    source = _ReaderGenerator(kind, version, response=response)
     with source.block("def read(data, at):"):
         source.add("items = 0")
         if source.header_has_tags:
             source.tags()
         message = source.part(source.schema, RESPONSES[kind] if response else kind)
-        source.refuse("at > len(data)", "it ends too early")
+        source.fail_if("at > len(data)", "it ends too early")
         source.add(f"return {message}")
     return typing.cast("Callable[[memoryview, int], Any]", source.function("read"))
 
 
-class _Reading(_Source):
+class _ReaderGenerator(_CodeGenerator):
     """Each method adds lines that read from `data` and move `at`; most return a variable's name."""
 
-    def refuse(self, condition: str, why: str) -> None:
-        self.add(f"if {condition}: raise ValueError({why!r})")
+    def fail_if(self, condition: str, reason: str) -> None:
+        self.add(f"if {condition}: raise ValueError({reason!r})")
 
     def count(self, items: str) -> None:
         self.add(f"items += {items}")
-        self.refuse(f"items > {ITEMS_MAX}", f"it lists more than {ITEMS_MAX} things")
+        self.fail_if(f"items > {ITEMS_MAX}", f"it lists more than {ITEMS_MAX} things")
 
     def tags(self) -> None:
         self.add("if not data[at]: at += 1")
@@ -356,7 +356,7 @@ class _Reading(_Source):
     def part(self, schema: Any, kind: type[Struct]) -> str:
         arguments = []
         for field in _fields(schema):
-            inner = _parts(kind).get(field.name, Struct)
+            inner = _nested_structs(kind).get(field.name, Struct)
             value = self.many(field, inner) if field.many else self.one(field, inner)
             if field.name in kind.__struct_fields__:
                 arguments.append(f"{field.name}={value}")
@@ -388,7 +388,7 @@ class _Reading(_Source):
         view = f"data[at : at + {length}]"
         with self.unless_null(length, field.name, nullable) as value:
             if field.form == "string":
-                self.refuse(f"{length} > {_STRING_BYTES_MAX}", f"{field.name} is too long")
+                self.fail_if(f"{length} > {_STRING_BYTES_MAX}", f"{field.name} is too long")
                 view = f"str({view}, 'utf-8', 'replace')"
             elif field.form == "bytes":
                 view = f"bytes({view})"
@@ -403,7 +403,7 @@ class _Reading(_Source):
         if nullable:
             self.add(f"if {length} < 0: {value} = None")
         else:
-            self.refuse(f"{length} < 0", f"{name} is null")
+            self.fail_if(f"{length} < 0", f"{name} is null")
         with self.block("else:"):
             yield value
 
@@ -433,7 +433,7 @@ def _skip_tags(data: memoryview, at: int, count: int) -> int:
 def _writer(
     kind: type[Request], version: int, written: type[Struct]
 ) -> Callable[[Struct, bytearray], list[Buffer]]:
-    source = _Writing(kind, version, response=written is not kind)
+    source = _WriterGenerator(kind, version, response=written is not kind)
     with source.block("def write(message, out):"):
         source.add("buffers = [out]")
         if source.header_has_tags:
@@ -443,7 +443,7 @@ def _writer(
     return typing.cast("Callable[[Struct, bytearray], list[Buffer]]", source.function("write"))
 
 
-class _Writing(_Source):
+class _WriterGenerator(_CodeGenerator):
     """Each method adds lines that write to `out`, the last of `buffers`.
 
     None, where a version has no null, is written as empty.
@@ -475,7 +475,7 @@ class _Writing(_Source):
             self.fixed(layout, *numbers)
             layout, numbers = "", []
             write = self.many if field.many else self.one
-            write(field, _parts(kind).get(field.name, Struct), value)
+            write(field, _nested_structs(kind).get(field.name, Struct), value)
         self.fixed(layout, *numbers)
         if self.flexible:
             self.add("out.append(0)")

@@ -21,18 +21,21 @@ CONSUMER = "consumer"
 """The protocol type of programs that share partitions; Connect, say, has another."""
 
 SESSION_CONFIG, INTERVAL_CONFIG = "consumer.session.timeout.ms", "consumer.heartbeat.interval.ms"
-SESSIONS_MS = range(6000, 1_800_001)
-CONFIGS = {SESSION_CONFIG: (45_000, SESSIONS_MS), INTERVAL_CONFIG: (5000, range(100, 15_001))}
+SESSION_TIMEOUT_RANGE_MS = range(6000, 1_800_001)
+CONFIGS = {
+    SESSION_CONFIG: (45_000, SESSION_TIMEOUT_RANGE_MS),
+    INTERVAL_CONFIG: (5000, range(100, 15_001)),
+}
 """What can be set for a group whose coordinator assigns: the default, and what is allowed."""
 
 _Int32 = Annotated[int, Meta(ge=-(2**31), lt=2**31)]
 """A note with more is malformed: no client could be told the number."""
 
-Share = dict[bytes, tuple[_Int32, ...]]
+PartitionAssignment = dict[bytes, tuple[_Int32, ...]]
 """Partitions by the id of their topic: sorted, and no topic without any."""
 
 
-class Phase(enum.IntEnum):
+class GroupPhase(enum.IntEnum):
     """What a group is doing."""
 
     EMPTY = 0
@@ -44,7 +47,7 @@ class Phase(enum.IntEnum):
     ASSIGNED = 5
 
 
-class Member(Struct, frozen=True, array_like=True):
+class KafkaMember(Struct, frozen=True, array_like=True):
     """One program in a group."""
 
     id: str
@@ -66,10 +69,10 @@ class Member(Struct, frozen=True, array_like=True):
     topics: tuple[str, ...] = ()
     regex: str = ""
     assignor: str = ""
-    target: Share = field(default_factory=dict)
+    target: PartitionAssignment = field(default_factory=dict)
     """What it is to have in the end."""
-    given: Share = field(default_factory=dict)
-    revoking: Share = field(default_factory=dict)
+    given: PartitionAssignment = field(default_factory=dict)
+    revoking: PartitionAssignment = field(default_factory=dict)
     """What it must let go of, and nobody else gets until it has."""
 
     def metadata(self, protocol: str) -> bytes:
@@ -80,18 +83,18 @@ class Member(Struct, frozen=True, array_like=True):
 class Roster(Struct, frozen=True, array_like=True):
     """All of a group but its commits and timers. Never changed in place, nor are its members."""
 
-    phase: Phase = Phase.EMPTY
+    phase: GroupPhase = GroupPhase.EMPTY
     epoch: _Int32 = 0
     """The classic protocol calls it generation."""
     protocol_type: str = ""
     protocol: str = ""
     leader: str = ""
-    members: dict[str, Member] = field(default_factory=dict)
+    members: dict[str, KafkaMember] = field(default_factory=dict)
 
     @property
     def classic(self) -> bool:
         """Whether a member assigns, not the coordinator."""
-        return self.phase < Phase.ASSIGNING
+        return self.phase < GroupPhase.ASSIGNING
 
     @property
     def kind(self) -> str:
@@ -99,9 +102,9 @@ class Roster(Struct, frozen=True, array_like=True):
         return "classic" if self.classic else "consumer"
 
     @property
-    def settled(self) -> bool:
+    def is_stable(self) -> bool:
         """Whether every member has the target that the coordinator gave it."""
-        return self.phase is Phase.ASSIGNED and all(
+        return self.phase is GroupPhase.ASSIGNED and all(
             each.epoch == self.epoch and each.given == each.target for each in self.members.values()
         )
 
@@ -110,24 +113,24 @@ class Roster(Struct, frozen=True, array_like=True):
         """The group's state, in Kafka's words."""
         if not self.members:
             return "Empty"
-        return "Stable" if self.settled else _STATES[self.phase]
+        return "Stable" if self.is_stable else _STATES[self.phase]
 
-    def static(self, instance: str | None) -> Member | None:
+    def static_member(self, instance: str | None) -> KafkaMember | None:
         """Return the member that has this instance id."""
         if instance is None:
             return None
         return next((each for each in self.members.values() if each.instance == instance), None)
 
-    def member(self, member_id: str, instance: str | None) -> Member:
+    def member(self, member_id: str, instance: str | None) -> KafkaMember:
         """Return the member that a request names, or raise RefusedError."""
         member = self.members.get(member_id)
         if member is not None and instance in (None, member.instance):
             return member
-        if self.static(instance) is not None:
+        if self.static_member(instance) is not None:
             raise RefusedError(Code.FENCED_INSTANCE_ID, f"another member is {instance} now")
         raise RefusedError(Code.UNKNOWN_MEMBER_ID, f"{member_id} is not in the group")
 
-    def current(self, member_id: str, instance: str | None, epoch: int) -> Member:
+    def current_member(self, member_id: str, instance: str | None, epoch: int) -> KafkaMember:
         """Return the member that a request names if `epoch` is its own, or raise RefusedError."""
         member = self.member(member_id, instance)
         if epoch != (self.epoch if self.classic else member.epoch):
@@ -138,16 +141,16 @@ class Roster(Struct, frozen=True, array_like=True):
 
 
 _STATES = {
-    Phase.EMPTY: "Empty",
-    Phase.JOINING: "PreparingRebalance",
-    Phase.SYNCING: "CompletingRebalance",
-    Phase.STABLE: "Stable",
-    Phase.ASSIGNING: "Assigning",
-    Phase.ASSIGNED: "Reconciling",
+    GroupPhase.EMPTY: "Empty",
+    GroupPhase.JOINING: "PreparingRebalance",
+    GroupPhase.SYNCING: "CompletingRebalance",
+    GroupPhase.STABLE: "Stable",
+    GroupPhase.ASSIGNING: "Assigning",
+    GroupPhase.ASSIGNED: "Reconciling",
 }
 
 
-class Commit(Struct, frozen=True, array_like=True):
+class CommittedOffset(Struct, frozen=True, array_like=True):
     """Where a group goes on in a partition."""
 
     topic: int
@@ -158,18 +161,18 @@ class Commit(Struct, frozen=True, array_like=True):
     metadata: str = ""
 
 
-class Group(Struct, array_like=True):
+class KafkaGroup(Struct, array_like=True):
     """A group that has, or once had, members or commits."""
 
     roster: Roster = field(default_factory=Roster)
-    commits: dict[int, dict[int, Commit]] = field(default_factory=dict)
+    commits: dict[int, dict[int, CommittedOffset]] = field(default_factory=dict)
     """By topic and partition."""
 
 
-class Groups(Struct):
+class KafkaGroups(Struct):
     """The ledger's part."""
 
-    named: dict[str, Group] = field(default_factory=dict)
+    named: dict[str, KafkaGroup] = field(default_factory=dict)
     configs: dict[str, dict[str, int]] = field(default_factory=dict)
     """By group, which need not exist."""
 
@@ -183,14 +186,16 @@ class Groups(Struct):
         value = self.configs.get(group, {}).get(name, default)
         return value if value in allowed else default
 
-    def commit(self, group: str, commits: Iterable[Commit], topics: Container[int]) -> None:
+    def commit(
+        self, group: str, commits: Iterable[CommittedOffset], topics: Container[int]
+    ) -> None:
         """Keep the commits whose topic is among `topics`."""
         for commit in commits:
             if commit.topic in topics:
-                kept = self.named.setdefault(group, Group()).commits
-                kept.setdefault(commit.topic, {})[commit.partition] = commit
+                offsets = self.named.setdefault(group, KafkaGroup()).commits
+                offsets.setdefault(commit.topic, {})[commit.partition] = commit
 
-    def judge(self, group: str, member: str, instance: str | None, generation: int) -> Code:
+    def validate(self, group: str, member: str, instance: str | None, generation: int) -> Code:
         """Tell if a transaction may commit offsets for this member.
 
         Exact at every place in the log, since no member hears of a change before its note.
@@ -201,37 +206,37 @@ class Groups(Struct):
         if group not in self.named:
             return Code.ILLEGAL_GENERATION
         try:
-            roster.current(member, instance, generation)
+            roster.current_member(member, instance, generation)
         except RefusedError as error:
             return Code.ILLEGAL_GENERATION if error.code is Code.STALE_MEMBER_EPOCH else error.code
         return Code.NONE
 
-    def forget_topic(self, generation: int, /) -> None:
+    def remove_topic(self, generation: int, /) -> None:
         """Drop all commits of a topic."""
         for group in self.named.values():
             group.commits.pop(generation, None)
 
-    def jumped(self) -> None:
+    def reset_after_rebuild(self) -> None:
         """Make everybody join again: who has which partition may have changed unseen."""
         for group in self.named.values():
-            phase = Phase.EMPTY if group.roster.classic else Phase.ASSIGNING
+            phase = GroupPhase.EMPTY if group.roster.classic else GroupPhase.ASSIGNING
             group.roster = replace(group.roster, phase=phase, protocol="", leader="", members={})
 
 
-class Regrouped(Struct, frozen=True, array_like=True, tag=1):
+class RosterChange(Struct, frozen=True, array_like=True, tag=1):
     """A new roster, with only those members that have changed."""
 
     roster: Roster
     left: tuple[str, ...]
 
     @classmethod
-    def between(cls, old: Roster, new: Roster) -> Regrouped:
+    def between(cls, old: Roster, new: Roster) -> RosterChange:
         """Return what makes `new` of `old`."""
         changed = {key: each for key, each in new.members.items() if old.members.get(key) != each}
         left = tuple(key for key in old.members if key not in new.members)
         return cls(replace(new, members=changed), left)
 
-    def after(self, old: Roster) -> Roster:
+    def apply_to(self, old: Roster) -> Roster:
         """Return what becomes of `old`."""
         members = old.members | {each.id: each for each in self.roster.members.values()}
         for key in self.left:
@@ -239,20 +244,20 @@ class Regrouped(Struct, frozen=True, array_like=True, tag=1):
         return replace(self.roster, members=members)
 
 
-class Committed(Struct, frozen=True, array_like=True, tag=2):
+class OffsetsCommitted(Struct, frozen=True, array_like=True, tag=2):
     """Offsets were committed."""
 
-    commits: tuple[Commit, ...]
+    commits: tuple[CommittedOffset, ...]
 
 
-class Uncommitted(Struct, frozen=True, array_like=True, tag=3):
+class OffsetsDeleted(Struct, frozen=True, array_like=True, tag=3):
     """The commits of some partitions, each (topic, number), were deleted."""
 
     partitions: tuple[tuple[int, int], ...]
 
 
-class Disbanded(Struct, frozen=True, array_like=True, tag=4):
+class GroupDeleted(Struct, frozen=True, array_like=True, tag=4):
     """The group was deleted, with its commits."""
 
 
-Change = Regrouped | Committed | Uncommitted | Disbanded
+GroupChange = RosterChange | OffsetsCommitted | OffsetsDeleted | GroupDeleted

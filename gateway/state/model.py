@@ -33,14 +33,14 @@ from corfu.messages import STREAMS_MAX
 from corfu.types import Offset, StreamId
 
 from .errors import Code
-from .groups import Groups
+from .groups import KafkaGroups
 from .partitions import (
     ALL_PRODUCERS,
-    At,
+    ApplyContext,
     Partition,
-    native_shares,
+    native_slices,
 )
-from .topics import LIFE, NATIVE_PARTITIONS, PARTITIONS_MAX, Topic, TopicSpec, stream_of
+from .topics import GENERATION_STEP, NATIVE_PARTITIONS, PARTITIONS_MAX, Topic, TopicSpec, stream_of
 from .transactions import Transactions
 
 NO_NODE = -1
@@ -51,7 +51,7 @@ def slot_of_name(name: str) -> int:
     return slot_of(name.encode())
 
 
-class Node(Struct, frozen=True):
+class GatewayNode(Struct, frozen=True):
     """A gateway as clients know it; `member` is the process that took the id at offset `since`."""
 
     id: int
@@ -61,7 +61,7 @@ class Node(Struct, frozen=True):
     since: int
 
 
-class OwnStreams(NamedTuple):
+class InternalStreams(NamedTuple):
     """The gateways' streams, which are no topics."""
 
     notes: StreamId = NO_STREAM
@@ -69,14 +69,14 @@ class OwnStreams(NamedTuple):
     pending: StreamId = NO_STREAM
 
 
-class Writer(Struct):
+class CommandWriter(Struct):
     """A process's last entry of notes, and what has come of a long note."""
 
     serial: int = 0
     chunks: list[bytes] = []
 
 
-class Opened(NamedTuple):
+class ParsedEntry(NamedTuple):
     """What an entry's head says. No partition grows by more than `offsets` through it."""
 
     value: Value
@@ -91,7 +91,7 @@ class Opened(NamedTuple):
         return [label.generation for label in self.batches] + [stream for stream, _ in runs]
 
 
-class Ledger(Struct, kw_only=True):
+class GatewayState(Struct, kw_only=True):
     """See the module.
 
     Attributes:
@@ -115,7 +115,7 @@ class Ledger(Struct, kw_only=True):
     """
 
     cluster: bytes = bytes(8)
-    streams: OwnStreams = field(default_factory=OwnStreams)
+    streams: InternalStreams = field(default_factory=InternalStreams)
     at: Offset = Offset(0)
     era: int = 0
     is_closed: bool = False
@@ -123,8 +123,8 @@ class Ledger(Struct, kw_only=True):
     highest: int = 0
     first_offset: int = 0
     dictionaries: list[int] = []
-    writers: dict[int, Writer] = {}
-    nodes: dict[int, Node] = {}
+    writers: dict[int, CommandWriter] = {}
+    nodes: dict[int, GatewayNode] = {}
     fences: list[int] = field(default_factory=lambda: [0] * SLOTS)
     leaders: list[int] = field(default_factory=lambda: [NO_NODE] * SLOTS)
     topics: dict[int, Topic] = {}
@@ -133,7 +133,7 @@ class Ledger(Struct, kw_only=True):
     generations: dict[StreamId, int] = {}
     topics_revision: int = 0
     broker_configs: dict[str, dict[str, str]] = {}
-    groups: Groups = field(default_factory=Groups)
+    groups: KafkaGroups = field(default_factory=KafkaGroups)
     transactions: Transactions = field(default_factory=Transactions)
     grown: list[tuple[int, int]] = []
 
@@ -142,9 +142,9 @@ class Ledger(Struct, kw_only=True):
         return msgpack.encode(self)
 
     @staticmethod
-    def unpack(packed: bytes) -> Ledger:
+    def unpack(packed: bytes) -> GatewayState:
         """Return the ledger that was packed."""
-        return msgpack.decode(packed, type=Ledger)
+        return msgpack.decode(packed, type=GatewayState)
 
     # Questions.
 
@@ -163,7 +163,7 @@ class Ledger(Struct, kw_only=True):
 
     def next_generation(self, stream: StreamId) -> int:
         """Return the generation that a stream's topic gets if it is made now."""
-        return self.generations.get(stream, stream) + LIFE
+        return self.generations.get(stream, stream) + GENERATION_STEP
 
     def is_new(self, generation: int) -> bool:
         """Tell whether a topic of this generation can still come."""
@@ -173,14 +173,14 @@ class Ledger(Struct, kw_only=True):
 
     def has_room(self, partitions: int) -> bool:
         """Tell whether clients may add so many partitions."""
-        had = sum([len(each.partitions) for each in self.topics.values()])
-        return had + partitions <= PARTITIONS_MAX
+        old_count = sum([len(each.partitions) for each in self.topics.values()])
+        return old_count + partitions <= PARTITIONS_MAX
 
-    def leader(self, slot: int) -> Node | None:
+    def leader(self, slot: int) -> GatewayNode | None:
         """Return who claimed a slot last, unless it has left since. It may have died."""
         return self.nodes.get(self.leaders[slot])
 
-    def living(self) -> list[Node]:
+    def live_nodes(self) -> list[GatewayNode]:
         """Return the gateways that lead any slot, by id."""
         return [self.nodes[id_] for id_ in sorted({*self.leaders} - {NO_NODE})]
 
@@ -189,18 +189,18 @@ class Ledger(Struct, kw_only=True):
         # Not "another fence": the claim itself may have been lost.
         return fence < self.fences[slot]
 
-    def judge(self, label: BatchLabel) -> int | Code | None:
+    def validate(self, label: BatchLabel) -> int | Code | None:
         """Return None if a batch would be counted now, its offset if it is a repeat, or why not."""
         topic = self.topics.get(label.generation)
         if topic is None or label.partition >= len(topic.partitions):
             return Code.UNKNOWN_TOPIC_OR_PARTITION
         if self.is_fenced(topic.slot(label.partition), label.fence):
             return Code.NOT_LEADER_OR_FOLLOWER
-        return topic.partitions[label.partition].judge(label)
+        return topic.partitions[label.partition].validate(label)
 
     # Entries.
 
-    def open(self, value: Value, codec: EntryCodec) -> Opened:
+    def parse_entry(self, value: Value, codec: EntryCodec) -> ParsedEntry:
         """Read the head of the next entry; changes nothing.
 
         Raises:
@@ -208,70 +208,70 @@ class Ledger(Struct, kw_only=True):
         """
         headers, count = value.headers, value.record_count
         if not headers:
-            return Opened(value)
+            return ParsedEntry(value)
         try:
             if batches := batch_labels(headers):
                 if len(batches) != count:
-                    return Opened(value, problem="its labels do not fit its batches")
-                return Opened(value, sum([label.count for label in batches]), batches)
+                    return ParsedEntry(value, problem="its labels do not fit its batches")
+                return ParsedEntry(value, sum([label.count for label in batches]), batches)
             if not 0 < count <= ENTRY_BYTES_MAX // 4:
-                return Opened(value, problem="no entry has so many records")
+                return ParsedEntry(value, problem="no entry has so many records")
             summary, needed = summary_of(headers), columns_of(headers).dictionary
             if needed and needed not in self.dictionaries:
                 problem = f"no gateway was started with the zstd dictionary {needed:016x}"
-                return Opened(value, problem=problem)
+                return ParsedEntry(value, problem=problem)
             columns = codec.columns(headers)
             if isinstance(columns, MissingCodec):
                 raise MissingCodecError(value.offset, columns.library, columns.dictionary)
-            return Opened(value, count, columns=decode_columns(summary, columns, count))
+            return ParsedEntry(value, count, columns=decode_columns(summary, columns, count))
         except WireError as error:
-            return Opened(value, problem=str(error))
+            return ParsedEntry(value, problem=str(error))
 
-    def count_batch(self, label: BatchLabel, at: At) -> int | Code:
+    def apply_batch(self, label: BatchLabel, at: ApplyContext) -> int | Code:
         """Apply a Kafka batch; return its first offset, or the error code that rejects it."""
         if label.flags & BATCH_COPY:
             # Whatever its fence: native readers get it.
-            self.transactions.copied((label.generation, label.partition), label.origin)
+            self.transactions.mark_copied((label.generation, label.partition), label.origin)
             return Code.NONE
-        if (verdict := self.judge(label)) is not None:
-            return verdict
+        if (result := self.validate(label)) is not None:
+            return result
         topic = self.topics[label.generation]
         partition = topic.partitions[label.partition]
         if label.flags & BATCH_TRANSACTIONAL:
-            # Not in `judge`: before it appends, a leader may not have met the coordinator's note.
-            if refusal := self.transactions.judge_batch(topic.name, label):
-                return refusal
-            self.transactions.take_batch(topic.name, label, partition.end, at)
-        verdict = partition.count(label, at.position, at.time_ms)
-        self.grew(label.generation, label.partition)
-        return verdict
+            # Not in `validate`: before it appends, a leader may not have met the coordinator's note.
+            if error := self.transactions.validate_batch(topic.name, label):
+                return error
+            self.transactions.add_batch(topic.name, label, partition.end, at)
+        result = partition.append_batch(label, at.position, at.time_ms)
+        self.record_growth(label.generation, label.partition)
+        return result
 
-    def count_native(self, value: Value, columns: Columns) -> None:
+    def append_native(self, value: Value, columns: Columns) -> None:
         """Assign partition offsets to the records of a native entry."""
         for stream in dict(columns.runs):
             if (topic := self.native_topic(stream)) is not None:
-                shares = native_shares(value, columns, stream, len(topic.partitions))
-                for number, share in shares.items():
-                    topic.partitions[number].count_native(share, value.offset)
+                slices = native_slices(value, columns, stream, len(topic.partitions))
+                for number, slice_ in slices.items():
+                    topic.partitions[number].append_native(slice_, value.offset)
                     self.highest = max(self.highest, topic.partitions[number].end)
                     if topic.name:
                         self.grown.append((topic.generation, number))
 
-    def grew(self, generation: int, partition: int) -> None:
+    def record_growth(self, generation: int, partition: int) -> None:
         """Note that the entry in hand has made a partition longer."""
         self.highest = max(self.highest, self.topics[generation].partitions[partition].end)
         self.grown.append((generation, partition))
 
-    def jump(self, floor: int, at: At) -> None:
+    def skip_to_floor(self, floor: int, at: ApplyContext) -> None:
         """Go on after entries that could not be counted, at an offset that nobody was told."""
         if not floor:
             return
         self.first_offset, self.highest = floor, max(self.highest, floor)
         for topic in (*self.topics.values(), *self.unnamed.values()):
             for partition in topic.partitions:
-                partition.jump(floor)
-        self.groups.jumped()
-        self.transactions.jumped(self, at)
+                partition.skip_to_floor(floor)
+        self.groups.reset_after_rebuild()
+        self.transactions.reset_after_rebuild(self, at)
         self.grown.clear()
 
     # Topics.
@@ -283,19 +283,19 @@ class Ledger(Struct, kw_only=True):
             self.unnamed[stream] = self._new_topic(TopicSpec("", stream, NATIVE_PARTITIONS))
         return self.topic_of(stream) or self.unnamed.get(stream)
 
-    def add_topic(self, made: TopicSpec) -> None:
+    def add_topic(self, spec: TopicSpec) -> None:
         """Add a topic that `is_new`. It replaces one whose deletion was lost."""
-        stream = stream_of(made.generation)
-        for old in (self.generations.get(stream, 0), self.names.get(made.name, 0)):
+        stream = stream_of(spec.generation)
+        for old in (self.generations.get(stream, 0), self.names.get(spec.name, 0)):
             self.remove_topic(old)
         topic = self.unnamed.pop(stream, None)
-        if topic is None or topic.generation != made.generation:
-            topic = self._new_topic(made)
-        topic.name = made.name
-        self.topics[made.generation] = topic
-        self.names[made.name] = self.generations[stream] = made.generation
+        if topic is None or topic.generation != spec.generation:
+            topic = self._new_topic(spec)
+        topic.name = spec.name
+        self.topics[spec.generation] = topic
+        self.names[spec.name] = self.generations[stream] = spec.generation
         self.topics_revision += 1
-        self.grown += [(made.generation, n) for n, each in enumerate(topic.partitions) if each.end]
+        self.grown += [(spec.generation, n) for n, each in enumerate(topic.partitions) if each.end]
 
     def remove_topic(self, generation: int) -> bool:
         """Forget a topic, and all that is kept about it; tell whether it was there."""
@@ -304,45 +304,46 @@ class Ledger(Struct, kw_only=True):
             del self.names[topic.name]
             self.topics_revision += 1
             self.grown = [each for each in self.grown if each[0] != generation]
-            self.groups.forget_topic(generation)
-            self.transactions.forget_topic(generation)
+            self.groups.remove_topic(generation)
+            self.transactions.remove_topic(generation)
         return topic is not None
 
     def widen_topic(self, topic: Topic, partitions: int, at: Offset) -> bool:
         """Give a topic more partitions from an entry on; False if it has that many."""
-        had = len(topic.partitions)
-        if not (had < partitions <= SLOTS and self.has_room(partitions - had)):
+        old_count = len(topic.partitions)
+        if not (old_count < partitions <= SLOTS and self.has_room(partitions - old_count)):
             return False
-        topic.earlier.append((at, had))
-        is_again = topic.generation >= 2 * LIFE
-        topic.partitions += self._new_partitions(partitions - had, is_again=is_again)
+        topic.earlier.append((at, old_count))
+        is_recreated = topic.generation >= 2 * GENERATION_STEP
+        topic.partitions += self._new_partitions(partitions - old_count, is_recreated=is_recreated)
         self.topics_revision += 1
         return True
 
-    def _new_partitions(self, count: int, *, is_again: bool) -> list[Partition]:
+    def _new_partitions(self, count: int, *, is_recreated: bool) -> list[Partition]:
         partitions = [
-            Partition(forgotten=ALL_PRODUCERS) if is_again else Partition() for _ in range(count)
+            Partition(forgotten=ALL_PRODUCERS) if is_recreated else Partition()
+            for _ in range(count)
         ]
         if self.first_offset:
             for partition in partitions:
-                partition.jump(self.first_offset)
+                partition.skip_to_floor(self.first_offset)
         return partitions
 
-    def _new_topic(self, made: TopicSpec) -> Topic:
-        is_again = stream_of(made.generation) in self.generations
-        partitions = self._new_partitions(made.partitions, is_again=is_again)
+    def _new_topic(self, spec: TopicSpec) -> Topic:
+        is_recreated = stream_of(spec.generation) in self.generations
+        partitions = self._new_partitions(spec.partitions, is_recreated=is_recreated)
         # Tools show ids in base64, and take one that begins with a dash for a flag.
-        id_ = b"k" + self.cluster[:7] + made.generation.to_bytes(8)
-        return Topic(made.name, made.generation, id_, partitions, made.hash, dict(made.configs))
+        id_ = b"k" + self.cluster[:7] + spec.generation.to_bytes(8)
+        return Topic(spec.name, spec.generation, id_, partitions, spec.hash, dict(spec.configs))
 
-    def vacate(self, node: int) -> None:
+    def release_slots(self, node: int) -> None:
         """Leave a node's slots without a leader."""
         self.leaders = [NO_NODE if each == node else each for each in self.leaders]
 
 
-def partition_at(ledger: Ledger, generation: int, number: int) -> Partition | None:
+def find_partition(state: GatewayState, generation: int, number: int) -> Partition | None:
     """Return a partition, unless there is none or its topic was deleted."""
-    topic = ledger.topics.get(generation)
+    topic = state.topics.get(generation)
     if topic is None or not 0 <= number < len(topic.partitions):
         return None
     return topic.partitions[number]

@@ -19,12 +19,12 @@ NATIVE_PARTITIONS = 4
 PARTITIONS_MAX = 100_000
 """Of all topics together: every gateway has each of them in memory."""
 
-LIFE = 1 << 32
+GENERATION_STEP = 1 << 32
 
 
 def stream_of(generation: int) -> StreamId:
     """Return the stream of a topic."""
-    return StreamId(generation % LIFE)
+    return StreamId(generation % GENERATION_STEP)
 
 
 class Topic(Struct):

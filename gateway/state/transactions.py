@@ -20,8 +20,8 @@ from corfu.labels import BATCH_JOINS, BatchLabel
 from corfu.types import Position
 
 from .errors import Code
-from .groups import Commit, Groups
-from .partitions import NO_TIME, At, Key
+from .groups import CommittedOffset, KafkaGroups
+from .partitions import NO_TIME, ApplyContext, PartitionKey
 from .topics import Topic
 
 TIMEOUT_MS_MAX = 3600 * 1000
@@ -37,19 +37,19 @@ _PRODUCERS_PER_ENTRY = 2**18
 """No entry has more records."""
 
 
-class Identity(NamedTuple):
+class ProducerIdentity(NamedTuple):
     """What a producer signs with."""
 
     producer: int
     epoch: int
 
 
-def new_producer(at: At) -> Identity:
+def new_producer(at: ApplyContext) -> ProducerIdentity:
     """Return the id that a note may hand out: its position, so no recount gives one out twice."""
-    return Identity(at.position.offset * _PRODUCERS_PER_ENTRY + at.position.index, 0)
+    return ProducerIdentity(at.position.offset * _PRODUCERS_PER_ENTRY + at.position.index, 0)
 
 
-class Phase(enum.Enum):
+class TransactionPhase(enum.Enum):
     """Of an id's newest transaction, by Kafka's names."""
 
     EMPTY = "Empty"
@@ -58,7 +58,7 @@ class Phase(enum.Enum):
     ABORTED = "CompleteAbort"
 
 
-class Pending(Struct, frozen=True, array_like=True, gc=False):
+class PendingBatch(Struct, frozen=True, array_like=True, gc=False):
     """A batch of `size` bytes that stands `at` a position where no native reader looks."""
 
     generation: int
@@ -67,7 +67,7 @@ class Pending(Struct, frozen=True, array_like=True, gc=False):
     size: int
 
 
-class Transactor(Struct, array_like=True):
+class TransactionalProducer(Struct, array_like=True):
     """The producer that holds a transactional id.
 
     Attributes:
@@ -79,17 +79,17 @@ class Transactor(Struct, array_like=True):
         began_ms: When that began.
     """
 
-    identity: Identity
+    identity: ProducerIdentity
     timeout_ms: int
     changed_ms: int
-    before: Identity | None = None
-    phase: Phase = Phase.EMPTY
+    before: ProducerIdentity | None = None
+    phase: TransactionPhase = TransactionPhase.EMPTY
     began_ms: int = NO_TIME
 
-    def is_overdue(self, now_ms: int) -> bool:
+    def is_expired(self, now_ms: int) -> bool:
         """Tell if its transaction has been open for too long, or it has had none for too long."""
-        patience_ms = self.timeout_ms if self.phase is Phase.OPEN else IDLE_MS
-        return now_ms - self.changed_ms >= patience_ms
+        limit_ms = self.timeout_ms if self.phase is TransactionPhase.OPEN else IDLE_MS
+        return now_ms - self.changed_ms >= limit_ms
 
 
 class Transaction(Struct, array_like=True):
@@ -101,20 +101,20 @@ class Transaction(Struct, array_like=True):
         groups: The offsets that it will commit, by group.
     """
 
-    topics: dict[str, dict[int, list[Pending]]] = field(default_factory=dict)
-    groups: dict[str, dict[Key, Commit]] = field(default_factory=dict)
+    topics: dict[str, dict[int, list[PendingBatch]]] = field(default_factory=dict)
+    groups: dict[str, dict[PartitionKey, CommittedOffset]] = field(default_factory=dict)
 
 
 class TransactionTarget(Protocol):
     """The parts of the gateway state that the end of a transaction changes."""
 
     topics: dict[int, Topic]
-    groups: Groups
+    groups: KafkaGroups
 
     def topic(self, name: str) -> Topic | None:
         """Return the topic with this name, if it exists."""
 
-    def grew(self, generation: int, partition: int) -> None:
+    def record_growth(self, generation: int, partition: int) -> None:
         """Record that the entry being applied has changed a partition."""
 
 
@@ -129,28 +129,28 @@ class Transactions(Struct):
             the order of their commits.
     """
 
-    transactors: dict[str, Transactor] = field(default_factory=dict)
+    transactors: dict[str, TransactionalProducer] = field(default_factory=dict)
     names: dict[int, str] = field(default_factory=dict)
     open: dict[str, Transaction] = field(default_factory=dict)
-    uncopied: dict[Key, dict[int, Pending]] = field(default_factory=dict)
+    uncopied: dict[PartitionKey, dict[int, PendingBatch]] = field(default_factory=dict)
 
-    def unstable(self, group: str) -> set[Key]:
+    def unstable_offsets(self, group: str) -> set[PartitionKey]:
         """Return the partitions for which an open transaction holds an offset of this group."""
         return {key for each in self.open.values() for key in each.groups.get(group, ())}
 
-    def judge(self, name: str, identity: Identity) -> Code:
+    def validate(self, name: str, identity: ProducerIdentity) -> Code:
         """Return why a producer may not speak for a transactional id; NONE if it may."""
-        transactor = self.transactors.get(name)
-        if transactor is None:
+        txn_producer = self.transactors.get(name)
+        if txn_producer is None:
             return Code.INVALID_PRODUCER_ID_MAPPING
-        if identity == transactor.identity:
+        if identity == txn_producer.identity:
             return Code.NONE
-        before = transactor.before or transactor.identity
-        if identity.producer in (transactor.identity.producer, before.producer):
+        before = txn_producer.before or txn_producer.identity
+        if identity.producer in (txn_producer.identity.producer, before.producer):
             return Code.PRODUCER_FENCED
         return Code.INVALID_PRODUCER_ID_MAPPING
 
-    def judge_batch(self, topic: str, label: BatchLabel) -> Code:
+    def validate_batch(self, topic: str, label: BatchLabel) -> Code:
         """Return why a transactional batch is refused; NONE if it is not."""
         name = self.names.get(label.producer)
         if name is None:
@@ -162,76 +162,89 @@ class Transactions(Struct):
             return Code.NONE
         return Code.INVALID_TXN_STATE
 
-    def take_batch(self, topic: str, label: BatchLabel, offset: int, at: At) -> None:
+    def add_batch(self, topic: str, label: BatchLabel, offset: int, at: ApplyContext) -> None:
         """Add a batch, which was judged and has got its offset, to its producer's transaction."""
         partitions = self.begin(self.names[label.producer], at).topics.setdefault(topic, {})
-        pending = Pending(label.generation, offset, at.position, label.size)
+        pending = PendingBatch(label.generation, offset, at.position, label.size)
         partitions.setdefault(label.partition, []).append(pending)
 
-    def copied(self, key: Key, offset: int) -> None:
+    def mark_copied(self, key: PartitionKey, offset: int) -> None:
         """Note that a batch needs no copy any more."""
         batches = self.uncopied.get(key, {})
         if batches.pop(offset, None) and not batches:
             del self.uncopied[key]
 
-    def begin(self, name: str, at: At) -> Transaction:
+    def begin(self, name: str, at: ApplyContext) -> Transaction:
         """Return the open transaction of an id, which begins now if there is none."""
         if name not in self.open:
             self.open[name] = Transaction()
-            transactor = self.transactors[name]
-            transactor.phase, transactor.before = Phase.OPEN, None
-            transactor.began_ms = transactor.changed_ms = at.time_ms
+            txn_producer = self.transactors[name]
+            txn_producer.phase, txn_producer.before = TransactionPhase.OPEN, None
+            txn_producer.began_ms = txn_producer.changed_ms = at.time_ms
         return self.open[name]
 
     def end(
-        self, ledger: TransactionTarget, name: str, at: At, phase: Phase, *, bumps: bool
+        self,
+        state: TransactionTarget,
+        name: str,
+        at: ApplyContext,
+        phase: TransactionPhase,
+        *,
+        bumps: bool,
     ) -> None:
         """Bring an id into `phase`. Its open transaction is aborted, unless that is COMMITTED."""
-        transactor = self.transactors[name]
-        producer, epoch = transactor.identity
-        after = Identity(producer, min(epoch + bumps, EPOCH_MAX + 1))
+        txn_producer = self.transactors[name]
+        producer, epoch = txn_producer.identity
+        after = ProducerIdentity(producer, min(epoch + bumps, EPOCH_MAX + 1))
         if transaction := self.open.pop(name, None):
-            _mark(ledger, transaction, after, at, commits=phase is Phase.COMMITTED)
-            if phase is Phase.COMMITTED:
-                self._commit(ledger, transaction)
-        transactor.phase, transactor.changed_ms = phase, at.time_ms
-        if phase is Phase.EMPTY:
-            transactor.began_ms = NO_TIME
+            _append_markers(
+                state, transaction, after, at, commits=phase is TransactionPhase.COMMITTED
+            )
+            if phase is TransactionPhase.COMMITTED:
+                self._commit(state, transaction)
+        txn_producer.phase, txn_producer.changed_ms = phase, at.time_ms
+        if phase is TransactionPhase.EMPTY:
+            txn_producer.began_ms = NO_TIME
         if bumps:
-            transactor.before, transactor.identity = transactor.identity, after
+            txn_producer.before, txn_producer.identity = txn_producer.identity, after
             if after.epoch > EPOCH_MAX:
-                transactor.identity = new_producer(at)
-                self.names[transactor.identity.producer] = self.names.pop(producer)
+                txn_producer.identity = new_producer(at)
+                self.names[txn_producer.identity.producer] = self.names.pop(producer)
 
-    def forget_topic(self, generation: int, /) -> None:
+    def remove_topic(self, generation: int, /) -> None:
         """Transactions that wrote to it go on without it."""
         self.uncopied = {key: each for key, each in self.uncopied.items() if key[0] != generation}
 
-    def jumped(self, ledger: TransactionTarget, at: At, /) -> None:
+    def reset_after_rebuild(self, state: TransactionTarget, at: ApplyContext, /) -> None:
         """Any producer may be in a transaction that lacks a part: all are fenced."""
-        for name, transactor in self.transactors.items():
-            self.end(ledger, name, at, Phase.EMPTY, bumps=False)
+        for name, txn_producer in self.transactors.items():
+            self.end(state, name, at, TransactionPhase.EMPTY, bumps=False)
             # No bump would do: nobody knows which epochs were handed out meanwhile.
-            transactor.identity = Identity(transactor.identity.producer, EPOCH_MAX + 1)
-            transactor.before = None
+            txn_producer.identity = ProducerIdentity(txn_producer.identity.producer, EPOCH_MAX + 1)
+            txn_producer.before = None
 
-    def _commit(self, ledger: TransactionTarget, transaction: Transaction) -> None:
+    def _commit(self, state: TransactionTarget, transaction: Transaction) -> None:
         for group, commits in transaction.groups.items():
             if commits:
-                ledger.groups.commit(group, commits.values(), ledger.topics)
+                state.groups.commit(group, commits.values(), state.topics)
         for partitions in transaction.topics.values():
             for number, batches in partitions.items():
                 for each in batches:
-                    if each.generation in ledger.topics:
+                    if each.generation in state.topics:
                         self.uncopied.setdefault((each.generation, number), {})[each.offset] = each
 
 
-def _mark(
-    ledger: TransactionTarget, transaction: Transaction, by: Identity, at: At, *, commits: bool
+def _append_markers(
+    state: TransactionTarget,
+    transaction: Transaction,
+    by: ProducerIdentity,
+    at: ApplyContext,
+    *,
+    commits: bool,
 ) -> None:
     for name, numbers in transaction.topics.items():
-        topic = ledger.topic(name)
+        topic = state.topic(name)
         for number in numbers:
             if topic is not None and 0 <= number < len(topic.partitions):
-                topic.partitions[number].mark(*by, commits, at.position.offset, at.time_ms)
-                ledger.grew(topic.generation, number)
+                topic.partitions[number].append_marker(*by, commits, at.position.offset, at.time_ms)
+                state.record_growth(topic.generation, number)

@@ -1,4 +1,4 @@
-"""Kafka's `group.protocol=consumer`: the real `LiveGroup`, and clients that act as Kafka's do.
+"""Kafka's `group.protocol=consumer`: the real `GroupRebalancer`, and clients that act as Kafka's do.
 
 A client has one request under way, takes what it is given at once, and lets go when it likes.
 Answers get lost, sessions end, members leave, restart or change their subscription, a topic
@@ -16,29 +16,29 @@ from msgspec.structs import replace
 
 from corfu.gateway.kafka.messages import ConsumerGroupHeartbeatRequest as Heartbeat
 from corfu.gateway.kafka.messages import SyncGroupRequest
-from corfu.gateway.kafka.rebalance.classic import Join
+from corfu.gateway.kafka.rebalance.classic import JoinAttempt
 from corfu.gateway.kafka.rebalance.consumer import (
-    JOINS,
-    LEAVES,
-    RESTARTS,
-    Beat,
-    LiveGroup,
-    check_beat,
+    JOIN_EPOCH,
+    LEAVE_EPOCH,
+    STATIC_LEAVE_EPOCH,
+    ConsumerHeartbeat,
+    GroupRebalancer,
+    check_heartbeat,
 )
 from corfu.gateway.kafka.rebalance.subscriptions import (
-    Listed,
+    TopicInfo,
+    assignment_of,
     read_assignment,
     read_subscription,
-    share_of,
     write_assignment,
 )
 from corfu.gateway.state.errors import Code, RefusedError
-from corfu.gateway.state.groups import CONSUMER, Member, Regrouped, Roster
+from corfu.gateway.state.groups import CONSUMER, KafkaMember, Roster, RosterChange
 
 from .machine import Envelope, Outcome, Own
 
-FIRST = {"t": Listed(b"t", 2)}
-LATER = FIRST | {"u": Listed(b"u", 1)}
+FIRST = {"t": TopicInfo(b"t", 2)}
+LATER = FIRST | {"u": TopicInfo(b"u", 1)}
 ROUNDS_MAX = 25
 
 
@@ -61,7 +61,9 @@ class Told(Struct, frozen=True):
 
 
 def _assignment(partitions):
-    return write_assignment({topic.decode(): each for topic, each in share_of(partitions).items()})
+    return write_assignment(
+        {topic.decode(): each for topic, each in assignment_of(partitions).items()}
+    )
 
 
 def _places(named):
@@ -92,18 +94,21 @@ class Coordinator:
     def __init__(self, noted=None, *, later=False):
         self.noted = msgpack.decode(noted, type=Roster) if noted else Roster()
         self.later, self.sends = later, []
-        self.group = LiveGroup(self.noted, 0)
+        self.group = GroupRebalancer(self.noted, 0)
 
     def own(self):
         return (
             Own("is replaced", "failover"),
             Own("sees a new topic", "topic"),
-            *(Own(f"ends the session of {each}", "expiry") for each in self.group.rules._sessions),
+            *(
+                Own(f"ends the session of {each}", "expiry")
+                for each in self.group.protocol._sessions
+            ),
         )
 
     def apply(self, event):
         if isinstance(event, Envelope):
-            self.group.catalog.study(LATER if self.later else FIRST, ())
+            self.group.catalog.refresh(LATER if self.later else FIRST, ())
             tell = functools.partial(self._tell, event.source)
             try:
                 getattr(self, f"_{event.message.kind}")(event.message, tell)
@@ -111,13 +116,15 @@ class Coordinator:
                 tell(error.code)
         elif event.budget == "failover":
             self.group.close()
-            self.group = LiveGroup(self.noted, 0)
+            self.group = GroupRebalancer(self.noted, 0)
         elif event.budget == "topic":
             self.later = True
         else:
-            self.group.rules._sessions[event.name.split()[-1]] = 0
-            self.group.rules.tick(0)
-        self.noted = Regrouped.between(self.noted, self.group.rules.roster).after(self.noted)
+            self.group.protocol._sessions[event.name.split()[-1]] = 0
+            self.group.protocol.tick(0)
+        self.noted = RosterChange.between(self.noted, self.group.protocol.roster).apply_to(
+            self.noted
+        )
         sends, self.sends = tuple(self.sends), []
         return Outcome(sends)
 
@@ -129,9 +136,11 @@ class Coordinator:
         if ask.topics is not None:
             request.rebalance_timeout_ms, request.subscribed_topic_names = 1000, ask.topics
         if ask.owned is not None:
-            request.topic_partitions = [Heartbeat.Topic(*t) for t in share_of(ask.owned).items()]
-        check_beat(request)
-        answer = self.group.beat(Beat(request, "", "", 1000, 1000), 0)
+            request.topic_partitions = [
+                Heartbeat.Topic(*t) for t in assignment_of(ask.owned).items()
+            ]
+        check_heartbeat(request)
+        answer = self.group.consumer_heartbeat(ConsumerHeartbeat(request, "", "", 1000, 1000), 0)
         given = answer.assignment and tuple(
             (each.topic_id, n)
             for each in answer.assignment.topic_partitions
@@ -140,16 +149,18 @@ class Coordinator:
         tell(Code.NONE, answer.member_epoch, given)
 
     def _join(self, ask, tell):
-        member = Member(ask.member, ask.instance, "", "", 1000, 6000, (("p", _subscription(ask)),))
+        member = KafkaMember(
+            ask.member, ask.instance, "", "", 1000, 6000, (("p", _subscription(ask)),)
+        )
         self.group.join(
-            Join(member, CONSUMER, new=ask.epoch == JOINS, version=3),
+            JoinAttempt(member, CONSUMER, new=ask.epoch == JOIN_EPOCH, version=3),
             lambda told: tell(told.error_code, told.generation_id, None, _plan(told.members)),
             0,
         )
 
     def _sync(self, ask, tell):
         plan = [SyncGroupRequest.Assignment(*each) for each in ask.plan]
-        self.group.rules.sync(
+        self.group.protocol.sync(
             SyncGroupRequest("g", ask.epoch, ask.member, ask.instance, assignments=plan),
             lambda told: tell(told.error_code, None, _places(read_assignment(told.assignment)[0])),
             0,
@@ -159,7 +170,7 @@ class Coordinator:
         tell(self.group.heartbeat(ask.member, ask.instance, ask.epoch, 0))
 
     def canonical(self):
-        rules = self.group.rules
+        rules = self.group.protocol
         waiting = [list(getattr(rules, name, ())) for name in ("_joining", "_syncing")]
         roster = _bytes(rules.roster)
         return repr((roster, self.facts(), waiting, getattr(rules, "_assigned_from", None)))
@@ -180,7 +191,7 @@ class Program(Struct, frozen=True):
     instance: str | None = None
     life: int = 1
     topics: tuple = ("t", "u")
-    epoch: int = JOINS
+    epoch: int = JOIN_EPOCH
     held: tuple = ()
     given: tuple = ()
     said: tuple | None = None
@@ -205,7 +216,7 @@ class Client:
         moves = [Own("lets go")] if me.held != me.given else []
         if me.next:
             moves.append(Own("asks"))
-        if me.next == "beat" and me.epoch > JOINS:
+        if me.next == "beat" and me.epoch > JOIN_EPOCH:
             moves += [Own("stops", "stop"), Own("subscribes to u alone", "subscribe")]
         if me.instance and me.next == "heartbeat":
             moves.append(Own("restarts with the new protocol", "stop"))
@@ -224,7 +235,7 @@ class Client:
             case "asks":
                 return self._ask(me)
             case "stops":
-                epoch = RESTARTS if me.instance else LEAVES
+                epoch = STATIC_LEAVE_EPOCH if me.instance else LEAVE_EPOCH
                 return self._ask(replace(me, epoch=epoch, held=(), given=()))
             case "lets go":
                 self.me = replace(me, held=me.given, next=me.next.replace("heartbeat", "join"))
@@ -248,7 +259,7 @@ class Client:
     def _told(self, told):
         me = replace(self.me, waits=False, deaf=False)
         again = "beat" if me.next == "beat" else "join"
-        if me.epoch < JOINS:
+        if me.epoch < JOIN_EPOCH:
             return Program(me.name, "beat" if me.instance else "", me.instance, me.life + 1)
         if told.code is Code.UNKNOWN_MEMBER_ID and not self.me.deaf:
             return Program(me.name, again, me.instance, me.life, me.topics)

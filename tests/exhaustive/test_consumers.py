@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from corfu.gateway.kafka.rebalance.consumer import Consumers, LiveGroup
-from corfu.gateway.state.groups import Regrouped
+from corfu.gateway.kafka.rebalance.consumer import ConsumerProtocol, GroupRebalancer
+from corfu.gateway.state.groups import RosterChange
 from tests.planted.planting import edit, plant
 from tests.size import SIZE, sized
 
@@ -17,47 +17,49 @@ TWO, STUCK = "two members hold one partition", "the group never settles"
 BUGS = {
     "a partition is given while it is being revoked": (
         *("failover", TWO),
-        edit(Consumers, "_free", (" | places(other.revoking)", "")),
+        edit(ConsumerProtocol, "_available_partitions", (" | places(other.revoking)", "")),
     ),
     "a silent member counts as having let go": (
         *("failover", TWO),
-        edit(Consumers, "_reconciled", ("(owned, places(", "(owned or set(), places(")),
+        edit(ConsumerProtocol, "_reconciled", ("(owned, places(", "(owned or set(), places(")),
     ),
     "a lost assignment is not told again": (
         *("failover", STUCK),
-        edit(Consumers, "beat", ("request.rebalance_timeout_ms >= 0 or ", "")),
+        edit(ConsumerProtocol, "consumer_heartbeat", ("request.rebalance_timeout_ms >= 0 or ", "")),
     ),
     "a lost answer fences the member": (
         *("failover", "FENCED_MEMBER_EPOCH"),
-        edit(Consumers, "_sender", (" and not missed_answer", "")),
+        edit(ConsumerProtocol, "_find_sender", (" and not missed_answer", "")),
     ),
     "two lost answers fence the member": (
         *("changes", "FENCED_MEMBER_EPOCH"),
-        edit(Consumers, "_reconciled", ("previous_epoch=epoch", "previous_epoch=member.epoch")),
+        edit(
+            ConsumerProtocol, "_reconciled", ("previous_epoch=epoch", "previous_epoch=member.epoch")
+        ),
     ),
     "the notes lack what is being revoked": (
         *("failover", TWO),
-        edit(Regrouped, "after", ("each.id: each", "each.id: replace(each, revoking={})")),
+        edit(RosterChange, "apply_to", ("each.id: each", "each.id: replace(each, revoking={})")),
     ),
     "a new topic is not noticed": (
         *("changes", STUCK),
-        edit(Consumers, "_assign", (" and self._assigned_from is self._catalog.topics", "")),
+        edit(ConsumerProtocol, "_assign", (" and self._assigned_from is self._catalog.topics", "")),
     ),
     "a static member's last process stays": (
-        *("static", STUCK),
-        edit(Consumers, "_admit", ("self._drop(before.id)", "pass")),
+        *("static_member", STUCK),
+        edit(ConsumerProtocol, "_admit", ("self._drop(before.id)", "pass")),
     ),
     "a dropped classic member returns with its partitions": (
         *("mixed", TWO),
-        edit(Consumers, "join", (" or owned", "")),
+        edit(ConsumerProtocol, "join", (" or owned", "")),
     ),
     "the group becomes classic before all have one epoch": (
         *("moving", "ILLEGAL_GENERATION"),
-        edit(LiveGroup, "heartbeat", ("roster.settled", "not roster.classic")),
+        edit(GroupRebalancer, "heartbeat", ("roster.is_stable", "not roster.classic")),
     ),
     "what a cooperative member still holds is forgotten": (
         *("moving", TWO),
-        edit(LiveGroup, "_converted", ("subscription.owned", "{}")),
+        edit(GroupRebalancer, "_converted", ("subscription.owned", "{}")),
     ),
 }
 

@@ -15,15 +15,26 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from corfu.gateway.core.broker import FencedError
-from corfu.gateway.core.commit_copier import due_copies
+from corfu.gateway.core.commit_copier import next_copies
 from corfu.gateway.kafka import messages as m
-from corfu.gateway.kafka.handlers.transactions import Stragglers, TransactionDesk
+from corfu.gateway.kafka.handlers.transactions import StaleRequestDetector, TransactionHandler
 from corfu.gateway.state import transactions
-from corfu.gateway.state.commands import FENCED, End, Expire, TakeId
+from corfu.gateway.state.commands import (
+    FENCED,
+    EndTransaction,
+    ExpireTransaction,
+    InitTransactionalId,
+)
 from corfu.gateway.state.errors import Code, RefusedError
-from corfu.gateway.state.model import Ledger
-from corfu.gateway.state.partitions import Produced
-from corfu.gateway.state.transactions import EPOCH_MAX, IDLE_MS, Identity, Phase, Transactions
+from corfu.gateway.state.model import GatewayState
+from corfu.gateway.state.partitions import BatchExtent
+from corfu.gateway.state.transactions import (
+    EPOCH_MAX,
+    IDLE_MS,
+    ProducerIdentity,
+    TransactionPhase,
+    Transactions,
+)
 from corfu.labels import BATCH_COPY, BATCH_JOINS, BATCH_TRANSACTIONAL, SLOTS
 from tests.unit.kafka.transacting import GROUP, NAME, TIMEOUT_MS, TOPIC, Journal
 
@@ -31,7 +42,7 @@ from .machine import Envelope, Outcome, Own
 from .planting import Patch
 
 CLUSTER = "cluster"
-NOBODY = Identity(-1, -1)
+NOBODY = ProducerIdentity(-1, -1)
 WRITES = ("write 0", "write 1")
 PARTS = (*WRITES, "hold")
 
@@ -46,7 +57,7 @@ class Line(NamedTuple):
 class Ask(NamedTuple):
     step: str
     transaction: int
-    by: Identity
+    by: ProducerIdentity
     version: int
     line: Line | None
     sequence: int = 0
@@ -54,7 +65,7 @@ class Ask(NamedTuple):
 
 class Answer(NamedTuple):
     to: Ask
-    said: Code | Identity | Line
+    said: Code | ProducerIdentity | Line
 
 
 class Producer:
@@ -101,7 +112,7 @@ class Producer:
                 self.line = said
             elif step in WRITES:
                 self.sequences[step] = self.sequences.get(step, 0) + 1
-            elif isinstance(said, Identity) and said != self.by:
+            elif isinstance(said, ProducerIdentity) and said != self.by:
                 self.by, self.sequences = said, {}
             if step == "commit":
                 self.committed += (self.number,)
@@ -143,24 +154,24 @@ class Written(NamedTuple):
     fence: int
 
     def __await__(self):
-        verdict = yield self
-        if verdict is FENCED:
+        result = yield self
+        if result is FENCED:
             raise FencedError
-        return verdict
+        return result
 
 
 class Gateway:
     """A desk, and what it needs of `Books`. It learns only from a verdict that it has lost."""
 
-    def __init__(self, ledger):
-        self.ledger, self.on_slots, self.on_applied = ledger, [], []
+    def __init__(self, state):
+        self.state, self.on_slots, self.on_applied = state, [], []
         self.held, self.clock = None, 0
         self.queue = []
-        self.desk = TransactionDesk(self, lambda: self.clock)
+        self.desk = TransactionHandler(self, lambda: self.clock)
 
     def lead(self, clock):
         self.held = self.clock = clock
-        self.ledger.fences = [clock] * SLOTS
+        self.state.fences = [clock] * SLOTS
         for callback in self.on_slots:
             callback(Journal.SLOTS, frozenset())
 
@@ -174,8 +185,8 @@ class Gateway:
         return Written(note, slot, self.held)
 
     async def answer(self, ask):
-        session = m.Session(None, lambda: None, opened=ask.line.opened)
-        caller = m.Caller(3 if ask.version == 1 else 5, "", "", session)
+        session = m.ClientSession(None, lambda: None, connection_number=ask.line.connection_number)
+        caller = m.RequestContext(3 if ask.version == 1 else 5, "", "", session)
         desk, by = self.desk, ask.by
         match ask.step:
             case "init":
@@ -200,7 +211,7 @@ class Gateway:
                 said = await desk.end(m.EndTxnRequest(NAME, *by, ask.step == "commit"), caller)
                 if ask.version == 1:
                     return said.error_code
-        return said.error_code or Identity(said.producer_id, said.producer_epoch)
+        return said.error_code or ProducerIdentity(said.producer_id, said.producer_epoch)
 
 
 class Cluster:
@@ -208,11 +219,11 @@ class Cluster:
 
     def __init__(self, owners, *, copies, epoch):
         self.journal = Journal(step=0)
-        self.ledger = self.journal.ledger
+        self.state = self.journal.state
         self.owners, self.copies = owners, copies
-        self.gateways = [Gateway(self.ledger), Gateway(self.ledger)]
+        self.gateways = [Gateway(self.state), Gateway(self.state)]
         self.clock, self.leader, self.holder = 0, 0, ""
-        self.gateways[0].lead(0)
+        self.gateways[0].on_slots_gained(0)
         self.copying, self.stream = [], ()
         if epoch:
             self.journal.start(epoch)
@@ -222,11 +233,11 @@ class Cluster:
             Own(f"a note lands from {n}") for n, each in enumerate(self.gateways) if each.queue
         ]
         moves.append(Own("the other gateway takes over", "takeover"))
-        if self.ledger.transactions.transactors:
+        if self.state.transactions.transactors:
             moves.append(Own("time is over", "timeout"))
         if self.copying:
             moves += [Own("the copies land"), Own("the copies fail", "retry")]
-        elif self.copies and self.ledger.transactions.uncopied:
+        elif self.copies and self.state.transactions.uncopied:
             moves.append(Own("the leader copies"))
         return tuple(moves)
 
@@ -236,11 +247,11 @@ class Cluster:
         match event.name:
             case "the other gateway takes over":
                 self.clock, self.leader, self.copying = self.clock + 1, 1 - self.leader, []
-                self.gateways[self.leader].lead(self.clock)
+                self.gateways[self.leader].on_slots_gained(self.clock)
             case "time is over":
-                self.journal.write(Expire(NAME), time_ms=IDLE_MS)
+                self.journal.write(ExpireTransaction(NAME), time_ms=IDLE_MS)
             case "the leader copies":
-                self.copying = due_copies(self.ledger, self.gateways[self.leader].fence)
+                self.copying = next_copies(self.state, self.gateways[self.leader].fence)
             case "the copies land":
                 self._land_copies()
             case "the copies fail":
@@ -263,20 +274,22 @@ class Cluster:
 
     def _land_note(self, gateway):
         source, ask, written, work = gateway.queue.pop(0)
-        before, was_free = self._seen(), not self.ledger.transactions.transactors
-        verdict = self.journal.write(*written)
-        if verdict is FENCED and gateway.held == written.fence:
+        before, was_free = self._seen(), not self.state.transactions.transactors
+        result = self.journal.write(*written)
+        if result is FENCED and gateway.held == written.fence:
             gateway.held = None
-        if ask.step == "init" and verdict is not FENCED and (ask.by == NOBODY or was_free):
+        if ask.step == "init" and result is not FENCED and (ask.by == NOBODY or was_free):
             self.holder = source
         if any(self.owners[number] != self.holder for number, _ in {*self._seen()} - {*before}):
             return Outcome(wrong=f"a zombie has committed: {self.holder} holds the id")
-        return _resume(gateway, source, ask, work, verdict)
+        return _resume(gateway, source, ask, work, result)
 
     def _land_copies(self):
         for (_, number), _, batch in self.copying:
-            pieces = self.ledger.topic(TOPIC).partitions[number].pieces()
-            (piece,) = [p for p in pieces if isinstance(p, Produced) and p.offset == batch.offset]
+            pieces = self.state.topic(TOPIC).partitions[number].extents()
+            (piece,) = [
+                p for p in pieces if isinstance(p, BatchExtent) and p.offset == batch.offset
+            ]
             self.stream += ((piece.newest_ms, WRITES[number]),)
             self.journal.produce(NOBODY, number, flags=BATCH_COPY, origin=batch.offset)
         self.copying = []
@@ -286,26 +299,28 @@ class Cluster:
         return (*records, *((each, "hold") for each in self.journal.offsets()))
 
     def canonical(self):
-        ledger = self.ledger
+        state = self.state
         gateways = [
-            (each.held, [queued[:3] for queued in each.queue], vars(each.desk._stragglers))
+            (each.held, [queued[:3] for queued in each.queue], vars(each.desk._stale_requests))
             for each in self.gateways
         ]
-        kept = msgpack.encode((ledger.topics, ledger.groups, ledger.transactions))
+        kept = msgpack.encode((state.topics, state.groups, state.transactions))
         rest = self.clock, self.leader, self.holder, self.copying, self.stream
         return repr((kept, gateways, rest, self.journal.writers, self.journal.offset))
 
     def facts(self):
-        is_held_up = any(each.stable < each.end for each in self.ledger.topic(TOPIC).partitions)
-        return self._seen(), self.stream, is_held_up and not self.ledger.transactions.open
+        is_held_up = any(
+            each.last_stable_offset < each.end for each in self.state.topic(TOPIC).partitions
+        )
+        return self._seen(), self.stream, is_held_up and not self.state.transactions.open
 
     def calm(self):
         return all(own.budget for own in self.own())
 
 
-def _resume(gateway, source, ask, work, verdict):
+def _resume(gateway, source, ask, work, result):
     try:
-        gateway.queue.append((source, ask, work.send(verdict), work))
+        gateway.queue.append((source, ask, work.send(result), work))
     except StopIteration as end:
         return _answered(source, ask, end.value)
     except RefusedError as error:
@@ -393,60 +408,64 @@ def _around(owner, name, new):
 
 def straggler_is_heard():
     """A request on a connection that its client has left counts, as it does in Kafka."""
-    return (Patch(Stragglers, "hear", lambda *_: False),)
+    return (Patch(StaleRequestDetector, "is_stale", lambda *_: False),)
 
 
 def straggler_outlasts_leader():
     """A gateway that leads again trusts the connections that it had before."""
-    return (Patch(Stragglers, "lead", lambda *_: None),)
+    return (Patch(StaleRequestDetector, "on_slots_gained", lambda *_: None),)
 
 
 def old_leader_counts():
     """A note behind a newer claim counts."""
-    return (Patch(Ledger, "is_fenced", lambda *_: False),)
+    return (Patch(GatewayState, "is_fenced", lambda *_: False),)
 
 
 def end_keeps_epoch():
     """An end of the second version bumps no epoch."""
-    return _around(End, "apply", lambda real, note, *rest: real(replace(note, bumps=False), *rest))
+    return _around(
+        EndTransaction, "apply", lambda real, note, *rest: real(replace(note, bumps=False), *rest)
+    )
 
 
 def empty_abort_keeps_epoch():
     """An abort that overtakes the transaction's first batch does nothing."""
 
-    def apply(real, note, ledger, at):
-        return real(note, ledger, at) if note.commits or ledger.transactions.open else note.by
+    def apply(real, note, state, at):
+        return real(note, state, at) if note.commits or state.transactions.open else note.by
 
-    return _around(End, "apply", apply)
+    return _around(EndTransaction, "apply", apply)
 
 
 def timeout_keeps_epoch():
     """The producer of a transaction that has timed out may go on."""
 
-    def apply(note, ledger, at):
-        ledger.transactions.end(ledger, note.name, at, Phase.ABORTED, bumps=False)
+    def apply(note, state, at):
+        state.transactions.end(state, note.name, at, TransactionPhase.ABORTED, bumps=False)
 
-    return (Patch(Expire, "apply", apply),)
+    return (Patch(ExpireTransaction, "apply", apply),)
 
 
 def any_end_repeats():
     """A commit of the epoch before is taken for a repeat, however that epoch ended."""
 
-    def apply(real, note, ledger, at):
-        held = ledger.transactions.transactors.get(note.name)
-        return held.identity if held and held.before == note.by else real(note, ledger, at)
+    def apply(real, note, state, at):
+        held = state.transactions.transactors.get(note.name)
+        return held.identity if held and held.before == note.by else real(note, state, at)
 
-    return _around(End, "apply", apply)
+    return _around(EndTransaction, "apply", apply)
 
 
 def zombie_recovers():
     """A producer that was fenced gets a new epoch when it asks for one."""
-    return _around(TakeId, "apply", lambda real, note, *rest: real(replace(note, had=None), *rest))
+    return _around(
+        InitTransactionalId, "apply", lambda real, note, *rest: real(replace(note, had=None), *rest)
+    )
 
 
 def old_batch_joins():
     """Only the partition looks at the epoch of a batch."""
-    return (Patch(Transactions, "judge_batch", lambda *_: Code.NONE),)
+    return (Patch(Transactions, "validate_batch", lambda *_: Code.NONE),)
 
 
 def abort_leaves_no_marker():
@@ -455,7 +474,7 @@ def abort_leaves_no_marker():
     def mark(real, *args, commits):
         return commits and real(*args, commits=True)
 
-    return _around(transactions, "_mark", mark)
+    return _around(transactions, "_append_markers", mark)
 
 
 def copied_before_commit():
@@ -466,12 +485,12 @@ def copied_before_commit():
         batch = self.open[NAME].topics[topic][label.partition][-1]
         self.uncopied.setdefault((label.generation, label.partition), {})[offset] = batch
 
-    return _around(Transactions, "take_batch", take)
+    return _around(Transactions, "add_batch", take)
 
 
 def copy_is_not_struck_off():
     """The ledger passes over copies."""
-    return (Patch(Transactions, "copied", lambda *_: None),)
+    return (Patch(Transactions, "mark_copied", lambda *_: None),)
 
 
 TRANSACTION_BUGS = {

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from corfu import labels
-from corfu.gateway.core.broker import Books
-from corfu.gateway.core.read_cache import Shelf
-from corfu.gateway.core.recovery import Keeper
-from corfu.gateway.kafka.handlers.offsets import OffsetDesk
+from corfu.gateway.core.broker import Broker
+from corfu.gateway.core.read_cache import ReadCache
+from corfu.gateway.core.recovery import RecoveringReplayer
+from corfu.gateway.kafka.handlers.offsets import OffsetHandler
 from corfu.gateway.state import commands
-from corfu.gateway.state.commands import Claimed
-from corfu.gateway.state.groups import Groups
-from corfu.gateway.state.model import Ledger
+from corfu.gateway.state.commands import ClaimSlots
+from corfu.gateway.state.groups import KafkaGroups
+from corfu.gateway.state.model import GatewayState
 from corfu.gateway.state.transactions import Transactions
 
 from .bug import LOSSY, NEVER_S, Bug, run_of
@@ -42,16 +42,16 @@ BUGS = (
         broken="A gateway tells the offset that it expects, without meeting its entry in the log.",
         edits=(
             edit(
-                Books,
+                Broker,
                 "_send",
                 (
-                    "await self._keeper.reached(offset + 1)",
+                    "await self._replayer.wait_until(offset + 1)",
                     "from corfu.labels import batch_labels\n"
                     "        own = batch_labels(sent.value.headers)\n"
-                    "        if planted.when(sent.verdicts is None and len(own) == 1):\n"
-                    "            partitions = ledger.topics[own[0].generation].partitions\n"
-                    "            sent.verdicts = [partitions[own[0].partition].end]\n"
-                    "        await self._keeper.reached(offset + 1)",
+                    "        if planted.when(sent.results is None and len(own) == 1):\n"
+                    "            partitions = state.topics[own[0].generation].partitions\n"
+                    "            sent.results = [partitions[own[0].partition].end]\n"
+                    "        await self._replayer.wait_until(offset + 1)",
                 ),
             ),
         ),
@@ -60,7 +60,9 @@ BUGS = (
     Bug(
         name="batch-behind-a-claim",
         broken="A batch of a former leader counts.",
-        edits=(edit(Ledger, "judge", ("return Code.NOT_LEADER_OR_FOLLOWER", "planted()")),),
+        edits=(
+            edit(GatewayState, "validate", ("return Code.NOT_LEADER_OR_FOLLOWER", "planted()")),
+        ),
         options=_SLEEPS,
     ),
     Bug(
@@ -69,10 +71,10 @@ BUGS = (
         edits=(
             edit(
                 commands,
-                "_apply_notes",
+                "_apply_commands",
                 (
-                    "ledger.is_fenced(slot, fence)",
-                    "ledger.is_fenced(slot, fence) and planted(False)",
+                    "state.is_fenced(slot, fence)",
+                    "state.is_fenced(slot, fence) and planted(False)",
                 ),
             ),
         ),
@@ -83,9 +85,9 @@ BUGS = (
         broken="A gateway that wakes claims its slots again under their old fence, and gets them.",
         edits=(
             edit(
-                Claimed, "apply", (">= ledger.fences[slot]", ">= ledger.fences[slot] or planted()")
+                ClaimSlots, "apply", (">= state.fences[slot]", ">= state.fences[slot] or planted()")
             ),
-            edit(Books, "_unclaimed", (" and not self.ledger.is_fenced(slot, fence)", "")),
+            edit(Broker, "_unclaimed", (" and not self.state.is_fenced(slot, fence)", "")),
         ),
         options=_SLEEPS,
     ),
@@ -94,11 +96,11 @@ BUGS = (
         broken="A new leader knows no producer's last batches, and takes one of them again.",
         edits=(
             edit(
-                Claimed,
+                ClaimSlots,
                 "apply",
                 (
                     "for first, end, fence",
-                    "for topic in ledger.topics.values():\n"
+                    "for topic in state.topics.values():\n"
                     "        for partition in topic.partitions:\n"
                     "            for each in partition.producers.values():\n"
                     "                each.batches, each.expected = [], planted(None)\n"
@@ -113,9 +115,12 @@ BUGS = (
         broken="A fetch from the middle of a batch begins with the next one.",
         edits=(
             edit(
-                Shelf,
+                ReadCache,
                 "_walk",
-                ("else:", "elif not planted.when(piece.offset < offset and type(piece) != Page):"),
+                (
+                    "else:",
+                    "elif not planted.when(extent.offset < offset and type(extent) != IndexPage):",
+                ),
             ),
         ),
         options=_CALM,
@@ -125,7 +130,7 @@ BUGS = (
         broken="A gateway that cannot tell a partition's end says 0.",
         edits=(
             edit(
-                OffsetDesk,
+                OffsetHandler,
                 "list_offsets",
                 ("(number, error.code)", "(number, Code.NONE, offset=planted(0))"),
             ),
@@ -137,7 +142,9 @@ BUGS = (
         broken="A commit counts that stands behind the deletion of its topic.",
         edits=(
             edit(
-                Groups, "commit", ("commit.topic in topics", "commit.topic in topics or planted()")
+                KafkaGroups,
+                "commit",
+                ("commit.topic in topics", "commit.topic in topics or planted()"),
             ),
         ),
         options=_CALM,
@@ -152,7 +159,11 @@ BUGS = (
         name="abort-marked-as-commit",
         broken="The markers of an aborted transaction say that it is committed.",
         edits=(
-            edit(Transactions, "end", ("commits=phase is Phase.COMMITTED", "commits=planted()")),
+            edit(
+                Transactions,
+                "end",
+                ("commits=phase is TransactionPhase.COMMITTED", "commits=planted()"),
+            ),
         ),
         options=_TRANSACTIONS,
     ),
@@ -177,11 +188,11 @@ BUGS = (
         broken="A checkpoint lacks a part of the ledger.",
         edits=(
             edit(
-                Keeper,
+                RecoveringReplayer,
                 "_write",
                 (
                     "self._checkpoint_bytes =",
-                    "less = Ledger.unpack(packed)\n"
+                    "less = GatewayState.unpack(packed)\n"
                     "    less.groups.named = planted({})\n"
                     "    packed = less.pack()\n"
                     "    self._checkpoint_bytes =",
@@ -195,9 +206,9 @@ BUGS = (
         broken="After entries that nobody could count, offsets that were told are used again.",
         edits=(
             edit(
-                Ledger,
-                "jump",
-                ("partition.jump(floor)", "partition.jump(planted(0))"),
+                GatewayState,
+                "skip_to_floor",
+                ("partition.skip_to_floor(floor)", "partition.skip_to_floor(planted(0))"),
                 ("self.highest = floor,", "self.highest = planted(1),"),
             ),
         ),

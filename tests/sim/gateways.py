@@ -45,8 +45,8 @@ class Scene(World):
             self.check()
             hosts = self.awake()
             if all(host.serves for host in hosts):
-                ledger = hosts[0].gateway.books.ledger
-                leaders = [getattr(ledger.leader(slot), "host", None) for slot in range(SLOTS)]
+                state = hosts[0].gateway.broker.state
+                leaders = [getattr(state.leader(slot), "host", None) for slot in range(SLOTS)]
                 if leaders == before and set(leaders) == {host.name for host in hosts}:
                     return
                 before = leaders

@@ -8,7 +8,7 @@ from aiokafka.partitioner import murmur2
 
 from corfu.batches import make_batch, open_batch
 from corfu.gateway.kafka import messages as m
-from corfu.gateway.kafka.handlers.configs import Resource, TopicDefaults
+from corfu.gateway.kafka.handlers.configs import ResourceType, TopicDefaults
 from corfu.gateway.state.errors import Code
 from corfu.keys import Role
 from tests.sim.gateways import played
@@ -29,13 +29,13 @@ async def names(line):
     return sorted(topic.name for topic in (await line.ask(m.MetadataRequest())).topics)
 
 
-async def configs(line, name, kind=Resource.TOPIC):
+async def configs(line, name, kind=ResourceType.TOPIC):
     resource = m.DescribeConfigsRequest.Resource(kind, name)
     (result,) = (await line.ask(m.DescribeConfigsRequest([resource], True))).results
     return result.error_code or {each.name: each for each in result.configs}
 
 
-async def alter(line, name, *changes, dry=False, kind=Resource.TOPIC):
+async def alter(line, name, *changes, dry=False, kind=ResourceType.TOPIC):
     request = m.IncrementalAlterConfigsRequest
     resource = request.Resource(kind, name, [request.Config(*each) for each in changes])
     return (await line.ask(request([resource], dry))).responses[0].error_code
@@ -82,9 +82,9 @@ async def test_defaults_are_used_and_told(scene):
     ]
     await scene.create("t", -1)
     assert len((await scene.ask(about("t"))).topics[0].partitions) == 7
-    own = await configs(scene, "1", Resource.BROKER)
+    own = await configs(scene, "1", ResourceType.BROKER)
     assert (own["num.partitions"].value, own["auto.create.topics.enable"].value) == ("7", "false")
-    assert await configs(scene, "2", Resource.BROKER) is Code.INVALID_REQUEST
+    assert await configs(scene, "2", ResourceType.BROKER) is Code.INVALID_REQUEST
 
 
 @played()
@@ -176,7 +176,7 @@ async def test_cluster_away_never_makes_a_topic_unknown(scene):
 
 @played()
 async def test_broker_configs_are_kept_but_what_is_in_force_is_told(scene):
-    broker = Resource.BROKER
+    broker = ResourceType.BROKER
     wishes = ("log.retention.ms", SET, "5"), ("background.threads", SET, "9")
     assert not await alter(scene, "1", *wishes, kind=broker)
     told = await configs(scene, "1", broker)
@@ -269,7 +269,7 @@ async def test_more_partitions_keep_their_records_when_the_note_is_trimmed(scene
 
 @played()
 async def test_many_topics_at_once_do_not_flood_the_sequencer(scene, monkeypatch):
-    directory = scene.gateways[0].gateway.books.log.directory
+    directory = scene.gateways[0].gateway.broker.log.directory
     ask, waiting, counts = directory.ask, [], Counter()
 
     async def counted(message, *more):

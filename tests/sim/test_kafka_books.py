@@ -9,11 +9,11 @@ import pytest
 from corfu.client.chain_reader import Value
 from corfu.entry import encode_entry
 from corfu.errors import AppendUnknownError, ConflictError, UsageError
-from corfu.gateway.core.broker import Books, FencedError
-from corfu.gateway.core.recovery import BooksSettings
-from corfu.gateway.core.replay import Follower
-from corfu.gateway.core.topics import configure_topic, delete_topic, find_topics, make_topic
-from corfu.gateway.state.commands import TopicConfigured, encode_note
+from corfu.gateway.core.broker import Broker, FencedError
+from corfu.gateway.core.recovery import BrokerSettings
+from corfu.gateway.core.replay import StateReplayer
+from corfu.gateway.core.topics import configure_topic, create_topic, delete_topic, discover_topics
+from corfu.gateway.state.commands import ConfigureTopic, encode_command
 from corfu.gateway.state.errors import Code, NewerFormatError, RefusedError
 from corfu.gateway.state.topics import PARTITIONS_MAX
 from corfu.labels import SLOTS, BatchLabel, Label, encode_headers
@@ -26,7 +26,9 @@ from corfu.types import State
 OPTIONS = Options(
     replicas=1, units_per_chain=1, spares=0, sequencer=SequencerSettings(sample_s=0.5)
 )
-SETTINGS = BooksSettings(floor_step=1000, part_bytes=2000, chores_s=2.0, look_s=0.5)
+SETTINGS = BrokerSettings(
+    floor_step=1000, part_bytes=2000, maintenance_s=2.0, checkpoint_poll_s=0.5
+)
 
 
 class Process:
@@ -36,7 +38,7 @@ class Process:
         self.world = world
         self.log, _, self.tasks = world.client()
         self.address = world.client_addresses[-1]
-        self.books = Books(
+        self.broker = Broker(
             self.log,
             host,
             9092,
@@ -49,7 +51,7 @@ class Process:
 
     async def _run(self):
         await self.log.open()
-        await self.books.run()
+        await self.broker.run()
 
     def do(self, work):
         return self.tasks.run(asyncio.ensure_future, work)
@@ -67,22 +69,22 @@ class Process:
         self.world.network.rejoin(self.address)
 
     async def stop(self):
-        self.tasks.run(self.books.stop)
+        self.tasks.run(self.broker.stop)
         await self.task
 
     async def leads(self, slots):
-        await until(lambda: len(self.books._leading) == slots or self.task.done())
+        await until(lambda: len(self.broker._leading) == slots or self.task.done())
         if self.task.done():
             self.task.result()
 
     def ends(self, name="t"):
-        return [each.end for each in self.books.ledger.topic(name).partitions]
+        return [each.end for each in self.broker.state.topic(name).partitions]
 
     async def produce(self, count, name="t"):
-        topic = self.books.ledger.topic(name)
-        fence = self.books.fence(topic.slot(0)) or 0
+        topic = self.broker.state.topic(name)
+        fence = self.broker.fence(topic.slot(0)) or 0
         label = BatchLabel(0, 0, topic.stream, topic.generation, 0, fence, count, 5, 0)
-        return (await self.books.append([(label, b"batch")]))[0]
+        return (await self.broker.append([(label, b"batch")]))[0]
 
 
 async def until(holds):
@@ -98,9 +100,9 @@ async def start(world, host="a", slots=SLOTS, **more):
 
 async def agree(*processes):
     for each in processes:
-        await each.books.catch_up()
-    await until(lambda: len({each.books.ledger.at for each in processes}) == 1)
-    assert len({each.books.ledger.pack() for each in processes}) == 1
+        await each.broker.catch_up()
+    await until(lambda: len({each.broker.state.at for each in processes}) == 1)
+    assert len({each.broker.state.pack() for each in processes}) == 1
 
 
 def lose(process, offset):
@@ -123,7 +125,7 @@ def simulated(steps):
         async def main():
             async with asyncio.timeout(200):
                 first = await start(world)
-                await make_topic(first.books, "t", 1, {"a": "b"})
+                await create_topic(first.broker, "t", 1, {"a": "b"})
                 assert await first.produce(7) == 0
                 await steps(world, await world.client()[0].open(), first)
 
@@ -141,22 +143,22 @@ def simulated(steps):
 async def test_gateway_that_stops_hands_over_at_once_and_gets_its_id_back(world, log, a):
     b = await start(world, "b", 512)
     await agree(a, b)
-    assert [(node.id, node.host) for node in a.books.ledger.living()] == [(1, "a"), (2, "b")]
+    assert [(node.id, node.host) for node in a.broker.state.live_nodes()] == [(1, "a"), (2, "b")]
     began = world.loop.now
     await a.stop()
     await b.leads(SLOTS)
     assert world.loop.now - began < 0.6
     assert await b.produce(5000) == 7
     again = await start(world, "a", 512)
-    assert again.books.node == 1
+    assert again.broker.node == 1
     await agree(again, b)
 
 
 @simulated
 async def test_frozen_gateway_that_wakes_writes_nothing_that_counts(world, log, a):
-    topic = a.books.ledger.topic("t")
+    topic = a.broker.state.topic("t")
     a.freeze()
-    note = a.do(a.books.write(TopicConfigured(topic.generation, {}, True), 5))
+    note = a.do(a.broker.write(ConfigureTopic(topic.generation, {}, True), 5))
     batch = a.do(a.produce(1))
     b = await start(world, "b")
     a.wake()
@@ -165,7 +167,7 @@ async def test_frozen_gateway_that_wakes_writes_nothing_that_counts(world, log, 
     assert await batch is Code.NOT_LEADER_OR_FOLLOWER
     await a.leads(512)
     await agree(a, b)
-    assert (b.ends(), b.books.ledger.topic("t").configs) == ([7], {"a": "b"})
+    assert (b.ends(), b.broker.state.topic("t").configs) == ([7], {"a": "b"})
     assert [record.data async for record in log.scan()].count(b"batch") == 1
 
 
@@ -178,7 +180,7 @@ async def test_node_id_of_a_living_gateway_is_refused_and_a_frozen_one_loses_it(
     b = await start(world, "b", node=1)
     a.wake()
     await a.leads(512)
-    assert a.books.node == 2
+    assert a.broker.node == 2
     b.freeze()
     await start(world, "c", 512, node=1)
     b.wake()
@@ -191,7 +193,7 @@ async def test_trim_under_a_running_gateway_changes_nothing(world, log, a):
     await log.trim(await log.tail())
     b = await start(world, "b", 512)
     await agree(a, b)
-    assert (b.ends(), b.books.ledger.topic("t").configs) == ([7], {"a": "b"})
+    assert (b.ends(), b.broker.state.topic("t").configs) == ([7], {"a": "b"})
 
 
 @simulated
@@ -208,44 +210,44 @@ async def test_trim_while_no_gateway_runs_makes_offsets_jump_above_all_told(worl
 
 @simulated
 async def test_note_longer_than_an_entry_counts_whole(world, log, a):
-    await configure_topic(a.books, a.books.ledger.topic("t"), {"a": None, "c": "d" * 9000})
+    await configure_topic(a.broker, a.broker.state.topic("t"), {"a": None, "c": "d" * 9000})
     b = await start(world, "b", 512)
-    assert b.books.ledger.topic("t").configs == {"c": "d" * 9000}
+    assert b.broker.state.topic("t").configs == {"c": "d" * 9000}
 
 
 @simulated
 async def test_native_streams_are_topics_until_deleted_and_begin_anew_when_made(world, log, a):
     await log.stream("empty").create()
     await log.append_many([log.stream("n").record(b"", key=b"%d" % n) for n in range(40)])
-    await find_topics(a.books)
+    await discover_topics(a.broker)
     assert (a.ends("empty"), sum(a.ends("n"))) == ([0] * 4, 40)
     with pytest.raises(RefusedError, match="already exists"):
-        await make_topic(a.books, "n", 2, {})
-    old = a.books.ledger.topic("n")
-    await delete_topic(a.books, old)
+        await create_topic(a.broker, "n", 2, {})
+    old = a.broker.state.topic("n")
+    await delete_topic(a.broker, old)
     await log.stream("n").append(b"")
-    await find_topics(a.books)
-    assert a.books.ledger.topic("n") is None
-    new = await make_topic(a.books, "n", 2, {})
+    await discover_topics(a.broker)
+    assert a.broker.state.topic("n") is None
+    new = await create_topic(a.broker, "n", 2, {})
     assert a.ends("n") == [0, 0]
-    assert [a.books.ledger.topic_by_id(each.id) for each in (old, new)] == [None, new]
+    assert [a.broker.state.topic_by_id(each.id) for each in (old, new)] == [None, new]
 
 
 @simulated
 async def test_entry_lost_after_one_gateway_counted_it_changes_no_offset(world, log, a):
     b = Process(world, "b")
-    lose(b, a.books.ledger.at - 1)
+    lose(b, a.broker.state.at - 1)
     a.freeze()
     await asyncio.sleep(1.5)
     a.wake()
     await b.leads(512)
     await agree(a, b)
-    assert (b.books.ledger.era, b.ends()) == (2, [7])
+    assert (b.broker.state.era, b.ends()) == (2, [7])
 
 
 @simulated
 async def test_entry_lost_with_all_who_counted_it_moves_later_ones_above_the_floor(world, log, a):
-    lost = a.books.ledger.at - 1
+    lost = a.broker.state.at - 1
     assert await a.produce(3) == 7
     a.kill()
     b, c = Process(world, "b"), Process(world, "c")
@@ -254,33 +256,33 @@ async def test_entry_lost_with_all_who_counted_it_moves_later_ones_above_the_flo
     await b.leads(512)
     await c.leads(512)
     await agree(b, c)
-    assert (b.books.ledger.era, b.ends()) == (2, [SETTINGS.floor_step + 3])
-    assert b.books.ledger.topic("t").configs == {"a": "b"}
+    assert (b.broker.state.era, b.ends()) == (2, [SETTINGS.floor_step + 3])
+    assert b.broker.state.topic("t").configs == {"a": "b"}
 
 
 @simulated
 async def test_trim_ahead_of_all_gateways_keeps_what_the_furthest_knew(world, log, a):
     b = await start(world, "b", 512)
     b.freeze()
-    await configure_topic(a.books, a.books.ledger.topic("t"), {"a": "c"})
+    await configure_topic(a.broker, a.broker.state.topic("t"), {"a": "c"})
     a.freeze()
     await log.trim((await log.stream("t").append(b"unseen")).offset + 1)
     b.wake()
     await asyncio.sleep(1)
     a.wake()
     await agree(a, b)
-    assert (b.ends(), b.books.ledger.topic("t").configs) == ([SETTINGS.floor_step], {"a": "c"})
+    assert (b.ends(), b.broker.state.topic("t").configs) == ([SETTINGS.floor_step], {"a": "c"})
 
 
 @simulated
 async def test_checkpoint_torn_by_a_crash_is_not_read(world, log, a):
-    await configure_topic(a.books, a.books.ledger.topic("t"), {"c": "d" * 20_000})
-    before, anchor = a.books.ledger.at, a.books._keeper.checkpoints.anchor
-    await a.books._keeper.reached(before + 3)
+    await configure_topic(a.broker, a.broker.state.topic("t"), {"c": "d" * 20_000})
+    before, pointer = a.broker.state.at, a.broker._replayer.checkpoints.pointer
+    await a.broker._replayer.wait_until(before + 3)
     a.kill()
     b = await start(world, "b")
-    assert b.books._keeper.checkpoints.anchor == anchor
-    assert (b.ends(), len(b.books.ledger.topic("t").configs)) == ([7], 2)
+    assert b.broker._replayer.checkpoints.pointer == pointer
+    assert (b.ends(), len(b.broker.state.topic("t").configs)) == ([7], 2)
 
 
 @simulated
@@ -290,12 +292,12 @@ async def test_idle_gateway_appends_only_what_keeps_it_ahead_of_retention(world,
     await asyncio.sleep(5)
     assert await log.tail() == tail
     await log.directory.set_retention(16, 0, log.endpoint.now() + 5)
-    while a.books.trim_mark <= tail:
+    while a.broker.trim_mark <= tail:
         await asyncio.sleep(0.1)
-        assert world.states()[0].trim_mark <= a.books._keeper.checkpoints.anchor.at
+        assert world.states()[0].trim_mark <= a.broker._replayer.checkpoints.pointer.at
     a.kill()
     b = await start(world, "b")
-    assert (b.books.ledger.era, b.ends()) == (1, [7])
+    assert (b.broker.state.era, b.ends()) == (1, [7])
 
 
 @simulated
@@ -312,23 +314,23 @@ async def test_append_of_unknown_fate_counts_once_whether_it_landed_or_not(world
 
         a.log.append_entry = unknown
 
-    generation = a.books.ledger.topic("t").generation
+    generation = a.broker.state.topic("t").generation
     for offset, lands in enumerate((True, False), 7):
         fail_once(lands)
         assert await a.produce(1) == offset
         fail_once(lands)
-        assert await a.books.write(TopicConfigured(generation, {"a": "old"}, False))
-    await a.books.write(TopicConfigured(generation, {"a": "new"}, False))
+        assert await a.broker.write(ConfigureTopic(generation, {"a": "old"}, False))
+    await a.broker.write(ConfigureTopic(generation, {"a": "new"}, False))
     await log.append_entry(held[-1])
-    await a.books.catch_up()
-    assert (a.ends(), a.books.ledger.topic("t").configs) == ([9], {"a": "new"})
+    await a.broker.catch_up()
+    assert (a.ends(), a.broker.state.topic("t").configs) == ([9], {"a": "new"})
 
 
 @simulated
 async def test_malformed_entries_are_skipped_and_a_newer_note_stops_the_gateway(world, log, a):
-    notes = encode_headers([Label(a.books.ledger.streams.notes)])
-    native = encode_headers([Label(a.books.ledger.topic("t").stream)])
-    note = encode_note(TopicConfigured(1, {}, False))
+    notes = encode_headers([Label(a.broker.state.streams.notes)])
+    native = encode_headers([Label(a.broker.state.topic("t").stream)])
+    note = encode_command(ConfigureTopic(1, {}, False))
     for entry in (
         encode_entry([b"x"], 0, b"\x01nonsense"),
         encode_entry([b"x", b"y"], 0, native),
@@ -345,25 +347,25 @@ async def test_malformed_entries_are_skipped_and_a_newer_note_stops_the_gateway(
 @simulated
 async def test_compacted_topics_and_retention_shut_each_other_out(world, log, a):
     compact, deadline = {"cleanup.policy": "compact"}, log.endpoint.now() + 60
-    topic = await make_topic(a.books, "c", 1, compact)
+    topic = await create_topic(a.broker, "c", 1, compact)
     with pytest.raises(UsageError, match="compact"):
         await log.directory.set_retention(600, 0, deadline)
-    await delete_topic(a.books, topic)
+    await delete_topic(a.broker, topic)
     # What a gateway leaves that dies before its note.
-    left = Shape(9, KeyHash.CRC32, True, a.books.ledger.at)
+    left = Shape(9, KeyHash.CRC32, True, a.broker.state.at)
     await log.directory.shape_streams({"t": left, "never": left}, deadline)
-    await asyncio.sleep(3 * SETTINGS.chores_s + 1)
+    await asyncio.sleep(3 * SETTINGS.maintenance_s + 1)
     await log.directory.set_retention(600, 0, deadline)
-    assert (list(a.books.ledger.names), a.log.directory.shapes["t"].partitions) == (["t"], 1)
+    assert (list(a.broker.state.names), a.log.directory.shapes["t"].partitions) == (["t"], 1)
     with pytest.raises(RefusedError) as refused:
-        await configure_topic(a.books, a.books.ledger.topic("t"), compact)
+        await configure_topic(a.broker, a.broker.state.topic("t"), compact)
     assert refused.value.code is Code.POLICY_VIOLATION
 
 
 @simulated
 async def test_topic_made_at_two_gateways_at_once_has_the_shape_of_the_first(world, log, a):
     b = await start(world, "b", 512)
-    both = make_topic(a.books, "n", 2, {}), make_topic(b.books, "n", 3, {})
+    both = create_topic(a.broker, "n", 2, {}), create_topic(b.broker, "n", 3, {})
     ends = await asyncio.gather(*both, return_exceptions=True)
     (made,) = [each for each in ends if not isinstance(each, RefusedError)]
     await log.directory.streams(log.endpoint.now() + 5)
@@ -373,16 +375,16 @@ async def test_topic_made_at_two_gateways_at_once_has_the_shape_of_the_first(wor
 @simulated
 async def test_follower_that_only_reads_has_the_ledger_also_after_a_trim(world, log, a):
     await log.trim(await log.tail())
-    follower = Follower(log)
+    follower = StateReplayer(log)
     following = asyncio.create_task(follower.run())
     await follower.catch_up()
-    assert follower.ledger.topics == a.books.ledger.topics
+    assert follower.state.topics == a.broker.state.topics
     following.cancel()
 
 
 @simulated
 async def test_large_ledger_is_not_written_anew_for_a_few_changes(world, log, a):
-    await configure_topic(a.books, a.books.ledger.topic("t"), {"c": "d" * 20_000})
+    await configure_topic(a.broker, a.broker.state.topic("t"), {"c": "d" * 20_000})
     await asyncio.sleep(3)
     tail = await log.tail()
     await a.produce(1)
@@ -393,7 +395,7 @@ async def test_large_ledger_is_not_written_anew_for_a_few_changes(world, log, a)
 @simulated
 async def test_malformed_checkpoint_is_an_error_until_a_gateway_writes_the_next(world, log, a):
     offset = (await log.append(b"no checkpoint")).offset
-    await a.books._keeper.checkpoints.change(lambda anchor: anchor._replace(last_part=offset))
+    await a.broker._replayer.checkpoints.update(lambda pointer: pointer._replace(last_part=offset))
     with pytest.raises(ConflictError, match=f"checkpoint at offset {offset} is malformed"):
         await start(world, "b")
     await a.stop()
@@ -402,17 +404,17 @@ async def test_malformed_checkpoint_is_an_error_until_a_gateway_writes_the_next(
 
 @simulated
 async def test_topic_beyond_the_most_partitions_of_all_is_refused(world, log, a):
-    a.books.ledger.topic("t").partitions *= PARTITIONS_MAX - 2
+    a.broker.state.topic("t").partitions *= PARTITIONS_MAX - 2
     with pytest.raises(RefusedError, match="at most 100,000 partitions"):
-        await asyncio.gather(*(make_topic(a.books, name, 2, {}) for name in "xy"))
-    assert len(a.books.ledger.topics) == 2
+        await asyncio.gather(*(create_topic(a.broker, name, 2, {}) for name in "xy"))
+    assert len(a.broker.state.topics) == 2
 
 
 @simulated
 async def test_gateway_reads_seldom_what_nobody_waits_for_and_at_once_the_rest(world, log, a):
     b = await start(world, "b", 512)
     await agree(a, b)
-    leader, other = (a, b) if a.books.fence(a.books.ledger.topic("t").slot(0)) else (b, a)
+    leader, other = (a, b) if a.broker.fence(a.broker.state.topic("t").slot(0)) else (b, a)
     await asyncio.sleep(0.1)
     before, began, count = other.log.endpoint.counters().frames_out, world.loop.now, 0
     while world.loop.now < began + 0.2:
@@ -420,7 +422,7 @@ async def test_gateway_reads_seldom_what_nobody_waits_for_and_at_once_the_rest(w
         count += 1
     # One read of each of the two chains in 10 ms.
     assert other.log.endpoint.counters().frames_out - before <= 42 < count
-    await other.books.catch_up()
+    await other.broker.catch_up()
     assert other.ends() == [7 + count]
     await asyncio.sleep(0.1)
     for number in range(1, 6):
@@ -440,5 +442,5 @@ async def test_many_new_topics_ask_the_directory_a_few_at_a_time(world, log, a):
         return answer
 
     a.log.directory.ask = counted
-    await asyncio.gather(*(make_topic(a.books, f"n{n}", 1, {}) for n in range(30)))
+    await asyncio.gather(*(create_topic(a.broker, f"n{n}", 1, {}) for n in range(30)))
     assert max(accumulate(steps)) < 10

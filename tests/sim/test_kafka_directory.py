@@ -10,7 +10,7 @@ from msgspec import structs
 
 from corfu.client.directory import SHAPES_EVERY_S, RetentionSetError
 from corfu.errors import LimitError, OldReplicaError, UnavailableError, UsageError
-from corfu.gateway.core.membership import _DRAIN_S, Seat, seated
+from corfu.gateway.core.membership import _DRAIN_S, GatewayMembership, live_gateways
 from corfu.goals import Goal, GoalKind
 from corfu.messages import (
     CELL_BYTES_MAX,
@@ -233,7 +233,7 @@ class Bench:
                 self.draining -= slots
 
         number = len(self.tasks) + 1
-        seat = Seat(await self.world.log(), number, f"g{number}", changed, drain)
+        seat = GatewayMembership(await self.world.log(), number, f"g{number}", changed, drain)
         self.tasks[seat] = asyncio.create_task(seat.run())
         return seat
 
@@ -260,7 +260,9 @@ def test_slots_of_a_gateway_move_at_once_when_it_leaves_and_in_three_seconds_whe
         bench.tasks[second].cancel()
         await asyncio.sleep(3.4)
         assert bench.counts(second, third) == [0, GROUP_SLOTS]
-        assert [each.label for each in await seated(await world.log(), world.within())] == ["g3"]
+        assert [each.label for each in await live_gateways(await world.log(), world.within())] == [
+            "g3"
+        ]
         fences = dict(third.fences)
         world.leader.kill()
         await asyncio.sleep(5)

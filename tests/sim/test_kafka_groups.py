@@ -7,8 +7,8 @@ import pytest
 
 from corfu.batches import make_batch
 from corfu.errors import UnavailableError
-from corfu.gateway.core.monitor import overview
-from corfu.gateway.core.recovery import BooksSettings
+from corfu.gateway.core.monitor import group_statuses
+from corfu.gateway.core.recovery import BrokerSettings
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.handlers import group_admin
 from corfu.gateway.kafka.rebalance import classic
@@ -139,7 +139,7 @@ async def test_stable_group_is_described_and_its_heartbeats_append_nothing(scene
     assert await listed(scene, states_filter=["stable"]) == [("classic", "Stable")]
     assert await listed(scene, types_filter=["Consumer"]) == []
     applied = []
-    scene.gateways[0].gateway.books.on_applied.append(applied.append)
+    scene.gateways[0].gateway.broker.on_applied.append(applied.append)
     assert (await b.join()).generation_id == a.epoch
     assert [await b.sync(), await a.heartbeat(), applied] == [b"B", Code.NONE, []]
 
@@ -219,7 +219,7 @@ async def test_join_needs_a_protocol_that_all_speak_and_room(scene, monkeypatch)
     assert (await c.join()).error_code is Code.GROUP_MAX_SIZE_REACHED
 
 
-@played(settings=BooksSettings(part_bytes=2000))
+@played(settings=BrokerSettings(part_bytes=2000))
 async def test_metadata_larger_than_an_entry_is_kept(scene):
     large = bytes(5000)
     assert (await Program(scene).join(metadata=large)).members[0].metadata == large
@@ -287,14 +287,14 @@ async def test_coordinator_that_is_cut_off_sends_members_away_and_drops_none(sce
 @played()
 async def test_note_that_fails_undoes_what_was_decided_behind_it(scene):
     a, b = await pair(scene)
-    books = scene.gateways[0].gateway.books
+    broker = scene.gateways[0].gateway.broker
 
     async def fail(note, slot):
-        del books.write
+        del broker.write
         await asyncio.sleep(0.6)
         raise UnavailableError("no leader")
 
-    books.write = fail
+    broker.write = fail
     first, second = await begun(a.join()), await begun(b.join())
     assert (await first).error_code is (await second).error_code is Code.NOT_COORDINATOR
     assert (await b.join()).generation_id == 2
@@ -305,14 +305,14 @@ async def test_note_that_fails_undoes_what_was_decided_behind_it(scene):
 async def test_sessions_do_not_end_while_members_wait_for_the_log(scene):
     await scene.create("t")
     a, b = await pair(scene)
-    books = scene.gateways[0].gateway.books
+    broker = scene.gateways[0].gateway.broker
 
     async def stall(note, slot):
-        del books.write
+        del broker.write
         await asyncio.sleep(8)
-        await books.write(note, slot)
+        await broker.write(note, slot)
 
-    books.write = stall
+    broker.write = stall
     assert await asyncio.gather(await begun(a.commit(1)), b.commit(2)) == [Code.NONE] * 2
     assert await a.stay(1) is await b.heartbeat() is Code.NONE
     assert await offsets(scene) == {"t": [2]}
@@ -372,7 +372,7 @@ async def test_only_what_no_member_uses_can_be_deleted(scene):
 
 @pytest.fixture
 def _quick_sweeps(monkeypatch):
-    monkeypatch.setattr(group_admin, "SWEEP_S", 1)
+    monkeypatch.setattr(group_admin, "SWEEP_INTERVAL_S", 1)
 
 
 @pytest.mark.usefixtures("_quick_sweeps")
@@ -386,7 +386,7 @@ async def test_group_has_lag_and_is_forgotten_once_its_place_is_gone(scene):
     for start, lags in ((2, [{("t", 0): 3}]), (3, [])):
         await scene.ask(kind([kind.Topic("t", [kind.Partition(0, start)])]))
         await asyncio.sleep(3)
-        assert [each.lag for each in overview(scene.gateways[0].gateway.books.ledger)] == lags
+        assert [each.lag for each in group_statuses(scene.gateways[0].gateway.broker.state)] == lags
 
 
 # group.protocol=consumer; tests/exhaustive has all orders of events.

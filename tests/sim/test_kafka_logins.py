@@ -131,7 +131,7 @@ async def test_roles_say_what_a_client_may_do(world):
     produce = m.ProduceRequest(acks=-1, topic_data=[m.ProduceRequest.Topic("t", [batch])])
     delete = m.DeleteTopicsRequest([m.DeleteTopicsRequest.Topic("t")])
     assert (await reader.ask(use)).topics[0].error_code
-    assert not host.gateway.books.ledger.topics
+    assert not host.gateway.broker.state.topics
     await writer.ask(use)
     produced = [
         (await each.ask(produce)).responses[0].partition_responses[0] for each in (reader, writer)

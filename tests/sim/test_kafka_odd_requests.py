@@ -78,7 +78,7 @@ def test_odd_requests_are_answered(seed):
             except TimeoutError:
                 assert kind in MAY_WAIT, request
             line.close()
-        ledger = host.gateway.books.ledger
-        assert ledger.unpack(ledger.pack()) == ledger
+        state = host.gateway.broker.state
+        assert state.unpack(state.pack()) == state
 
     Scene(seed=seed).play(story)

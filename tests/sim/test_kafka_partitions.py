@@ -12,18 +12,18 @@ from msgspec.structs import replace
 from corfu.batches import BATCH_BYTES_MAX, Codec, make_batch
 from corfu.client.chain_reader import Value
 from corfu.compression import Compression
-from corfu.gateway.core import read_cache as shelf
-from corfu.gateway.core.recovery import BooksSettings
+from corfu.gateway.core import read_cache as cache
+from corfu.gateway.core.recovery import BrokerSettings
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.handlers import fetch as fetching
-from corfu.gateway.kafka.handlers.offsets import EARLIEST, LATEST, NEWEST_TIME
+from corfu.gateway.kafka.handlers.offsets import EARLIEST, LATEST, MAX_TIMESTAMP
 from corfu.gateway.state import partitions
 from corfu.gateway.state.errors import Code
 from corfu.labels import partition_of, slot_of
 from corfu.types import State
 from tests.sim.gateways import OPTIONS, played
 
-PAGED = BooksSettings(page_pieces=3)
+PAGED = BrokerSettings(page_extents=3)
 
 
 def batch(*values, times=None, **more):
@@ -41,13 +41,13 @@ def producing(records, partition=0, acks=-1):
     return m.ProduceRequest(acks=acks, topic_data=[m.ProduceRequest.Topic("t", [part])])
 
 
-def verdict(response):
+def result(response):
     (answer,) = response.responses[0].partition_responses
     return answer.error_code.name if answer.error_code else answer.base_offset
 
 
 async def produce(asker, *batches, partition=0):
-    return [verdict(await asker.ask(producing(each, partition))) for each in batches]
+    return [result(await asker.ask(producing(each, partition))) for each in batches]
 
 
 async def fetch_all(asker, offsets, room=1 << 20, **more):
@@ -105,11 +105,11 @@ async def delete(asker, offset):
 
 
 def books_of(scene):
-    return scene.gateways[0].gateway.books
+    return scene.gateways[0].gateway.broker
 
 
 def pieces_of(scene):
-    return books_of(scene).ledger.topic("t").partitions[0].pieces()
+    return books_of(scene).state.topic("t").partitions[0].extents()
 
 
 async def restart(scene, meanwhile=None):
@@ -157,7 +157,7 @@ async def test_pipelined_batches_keep_their_order_and_share_entries(scene, acks)
         asked.append(line.ask(producing(batch(n // 2), n % 2, acks)))
         await asyncio.sleep(0.0001)
     if acks:
-        assert list(map(verdict, await asyncio.gather(*asked))) == [n // 2 for n in range(80)]
+        assert list(map(result, await asyncio.gather(*asked))) == [n // 2 for n in range(80)]
     line.close()
     await asyncio.sleep(1)
     assert await numbers(scene) == await numbers(scene, partition=1) == list(range(40))
@@ -170,7 +170,7 @@ async def test_request_that_waits_for_a_fresh_ledger_is_not_overtaken(scene):
     line, first = scene.gateways[0].connect(), producing(batch(0))
     first.topic_data.append(replace(first.topic_data[0], name="none"))
     answers = await asyncio.gather(*map(line.ask, [first, producing(batch(1))]))
-    assert list(map(verdict, answers)) == [0, 1]
+    assert list(map(result, answers)) == [0, 1]
     (unknown,) = answers[0].responses[1].partition_responses
     assert unknown.error_code == Code.UNKNOWN_TOPIC_OR_PARTITION
 
@@ -180,7 +180,7 @@ async def test_repeated_and_refused_batches_never_reach_native_readers(scene):
     await scene.create("t")
     line = scene.gateways[0].connect()
     asked = [line.ask(producing(numbered(n))) for n in (0, 1, 0, 1, 3, 2, 2)]
-    told = list(map(verdict, await asyncio.gather(*asked)))
+    told = list(map(result, await asyncio.gather(*asked)))
     assert told == [0, 1, 0, 1, "OUT_OF_ORDER_SEQUENCE_NUMBER", 2, 2]
     assert [record.data for record in await natively(scene)] == [b"0", b"1", b"2"]
     request = m.DescribeProducersRequest([m.DescribeProducersRequest.Topic("t", [0])])
@@ -213,7 +213,7 @@ async def test_largest_batches_pass_one_entry_each(scene):
     assert len(fits) == BATCH_BYTES_MAX
     line = scene.gateways[0].connect()
     answers = await asyncio.gather(*[line.ask(producing(each)) for each in (fits, over, fits)])
-    assert list(map(verdict, answers)) == [0, "MESSAGE_TOO_LARGE", 1]
+    assert list(map(result, answers)) == [0, "MESSAGE_TOO_LARGE", 1]
     assert [len(each.value) for each in await consume(scene)] == [BATCH_BYTES_MAX - 72] * 2
 
 
@@ -252,7 +252,7 @@ async def test_log_append_time_is_the_same_for_producers_consumers_and_native_re
     got = await consume(scene)
     assert [(each.timestamp_type, each.timestamp) for each in got] == [(1, time_ms)] * 2
     assert [record.time for record in await natively(scene)] == [time_ms / 1000] * 2
-    assert await listed(scene, 6) == await listed(scene, NEWEST_TIME) == (0, time_ms)
+    assert await listed(scene, 6) == await listed(scene, MAX_TIMESTAMP) == (0, time_ms)
 
 
 # Fetch.
@@ -306,12 +306,12 @@ async def test_waiting_fetch_ends_with_its_topic_or_leader(scene, stops):
     assert (await waiting).error_code == Code.NOT_LEADER_OR_FOLLOWER
 
 
-@pytest.mark.parametrize("shelf_bytes", [shelf.SHELF_BYTES, 12_000])
+@pytest.mark.parametrize("shelf_bytes", [cache.CACHE_BYTES, 12_000])
 @played(chains=2, settings=PAGED)
 async def test_old_records_are_found_from_any_offset(scene, shelf_bytes, monkeypatch):
-    monkeypatch.setattr(shelf, "SHELF_BYTES", shelf_bytes)
-    monkeypatch.setattr(shelf, "_ROUND_BYTES", shelf_bytes // 16)
-    monkeypatch.setattr(fetching, "_AHEAD_PIECES", shelf_bytes // 3000)
+    monkeypatch.setattr(cache, "CACHE_BYTES", shelf_bytes)
+    monkeypatch.setattr(cache, "_LOAD_BYTES_MAX", shelf_bytes // 16)
+    monkeypatch.setattr(fetching, "_AHEAD_EXTENTS", shelf_bytes // 3000)
     await scene.create("t")
     await produce(scene, *[batch(2 * n, 2 * n + 1, codec=Codec(n % 5)) for n in range(40)])
     await restart(scene)
@@ -363,14 +363,14 @@ async def test_compressed_native_entry_of_several_streams_is_packed_by_partition
         assert [
             (each.offset, each.key, each.value, each.headers, each.timestamp) for each in got
         ] == [(n, *row[:3], max(-1, row[3])) for n, row in enumerate(own)]
-        assert await listed(scene, NEWEST_TIME, number) == (len(own) - 1, own[-1][3])
+        assert await listed(scene, MAX_TIMESTAMP, number) == (len(own) - 1, own[-1][3])
 
 
 @played()
 async def test_native_records_from_a_time_without_gateways_keep_offsets_through_a_trim(
     scene, monkeypatch
 ):
-    monkeypatch.setattr(partitions, "PAGE_PIECES_MAX", 8)
+    monkeypatch.setattr(partitions, "PAGE_EXTENTS_MAX", 8)
     await scene.create("t")
     log, places = await scene.log(), []
 
@@ -453,7 +453,7 @@ async def test_fetch_that_meets_a_trimmed_entry_or_index_note_is_out_of_range(sc
 @played(settings=PAGED)
 async def test_times_find_the_exact_record_among_those_not_deleted(scene):
     await scene.create("t")
-    assert await listed(scene, NEWEST_TIME) == await listed(scene, 0) == (-1, -1)
+    assert await listed(scene, MAX_TIMESTAMP) == await listed(scene, 0) == (-1, -1)
     rng = random.Random(1)
     times = [n + rng.randrange(20) for n in range(45)]
     times[9] = times[21] = 70
@@ -463,11 +463,11 @@ async def test_times_find_the_exact_record_among_those_not_deleted(scene):
     for start in (0, 10, 22):
         assert await delete(scene, start) == start
         left = list(enumerate(times))[start:]
-        assert await listed(scene, NEWEST_TIME) == max(left, key=lambda each: each[1])
+        assert await listed(scene, MAX_TIMESTAMP) == max(left, key=lambda each: each[1])
         for time_ms in range(0, 75, 3):
             expected = next((each for each in left if each[1] >= time_ms), (-1, -1))
             assert await listed(scene, time_ms) == expected
-    assert await listed(scene, NEWEST_TIME, version=6) == "UNSUPPORTED_VERSION"
+    assert await listed(scene, MAX_TIMESTAMP, version=6) == "UNSUPPORTED_VERSION"
 
 
 @played()
@@ -491,8 +491,8 @@ async def test_fetches_share_a_batch_and_a_slow_read_ahead_keeps_no_answer_alive
     await produce(scene, batch("x" * 5000), batch("y" * 5000))
     await restart(scene)
     log, first = books_of(scene).log, next(iter(pieces_of(scene)))
-    handler, _ = scene.gateways[0].gateway._table[m.FetchRequest]
-    handler.__self__._shelf._keep_read(await log.entry_at(first.at), shelf._Round(iter(()), 0))
+    handler, _ = scene.gateways[0].gateway._routes[m.FetchRequest]
+    handler.__self__._cache._put_read(await log.entry_at(first.at), cache._LoadJob(iter(()), 0))
     scene.units[0].pause()
     part = m.FetchRequest.Partition(0, partition_max_bytes=1 << 20)
     request = m.FetchRequest(topics=[m.FetchRequest.Topic("t", [part])])
@@ -511,7 +511,7 @@ async def test_fetches_share_a_batch_and_a_slow_read_ahead_keeps_no_answer_alive
 async def test_gateway_that_is_cut_off_sends_its_consumers_to_the_others(scene):
     await scene.create("t")
     host = await scene.leader("t", 0)
-    (other,) = (each.gateway.books.node for each in scene.gateways if each is not host)
+    (other,) = (each.gateway.broker.node for each in scene.gateways if each is not host)
     line, about_t = host.connect(), m.MetadataRequest([m.MetadataRequest.Topic(name="t")])
     await produce(line, batch(0))
     scene.network.isolate(host.address)

@@ -6,9 +6,9 @@ import json
 from rich.console import Console
 
 from corfu.gateway.core import monitor as sight
-from corfu.gateway.core.monitor import Lookout, SeenTopic, Sight
+from corfu.gateway.core.monitor import GatewayMonitor, GatewaySnapshot, TopicStatus
 from corfu.gateway.kafka import messages as m
-from corfu.gateway.state.commands import TopicConfigured, encode_note
+from corfu.gateway.state.commands import ConfigureTopic, encode_command
 from corfu.keys import Role
 from corfu.messages import COMMANDS_STREAM
 from corfu.tools.cli.polling import GatewayPoller
@@ -35,7 +35,7 @@ def metrics(seen):
 
 
 async def lookout_of(scene):
-    return Lookout(await scene.open_client(ordered=False, role=Role.READER)[0].open())
+    return GatewayMonitor(await scene.open_client(ordered=False, role=Role.READER)[0].open())
 
 
 @played(2, keys="on")
@@ -45,10 +45,10 @@ async def test_reader_sees_rates_and_lag_even_when_all_gateways_are_dead(scene):
     await scene.create("wide", 8)
     commit = m.OffsetCommitRequest.Topic("clicks", [m.OffsetCommitRequest.Partition(0, 3)])
     await (await scene.coordinator(ODD)).connect().ask(m.OffsetCommitRequest(ODD, topics=[commit]))
-    assert [each.records_s for each in (await lookout.look(1)).topics] == [None, None]
+    assert [each.records_s for each in (await lookout.poll(1)).topics] == [None, None]
     await stream.append_many([b"x"] * 10)
     await asyncio.sleep(2)
-    seen = await lookout.look(1)
+    seen = await lookout.poll(1)
     assert sorted(each.partitions for each in seen.gateways) == [4, 5]
     for text in (
         "Kafka: 2 gateways, 2 topics, 1 group",
@@ -63,7 +63,7 @@ async def test_reader_sees_rates_and_lag_even_when_all_gateways_are_dead(scene):
         host.kill()
     await stream.append(b"x")
     await asyncio.sleep(4)
-    seen = await lookout.look(1)
+    seen = await lookout.poll(1)
     assert [each.up for each in seen.gateways] == [False, False]
     assert "no leader for 9 partitions" in shown(seen)
     assert set(metrics(seen)) >= {
@@ -76,25 +76,25 @@ async def test_reader_sees_rates_and_lag_even_when_all_gateways_are_dead(scene):
 
 @played()
 async def test_following_ends_unwatched_and_what_cannot_be_known_is_not_told(scene, monkeypatch):
-    monkeypatch.setattr(sight, "UNWATCHED_S", 5)
+    monkeypatch.setattr(sight, "IDLE_TIMEOUT_S", 5)
     lookout, log, (host,) = await lookout_of(scene), await scene.log(), scene.gateways
     await scene.create("clicks")
-    assert (await lookout.look(1)).topics
+    assert (await lookout.poll(1)).topics
     host.kill()
     await asyncio.sleep(7)
-    assert lookout._following.done()
+    assert lookout._replay_task.done()
     await log.trim(await log.tail())
-    seen = await lookout.look(1)
+    seen = await lookout.poll(1)
     assert "checkpoint" in shown(seen)
     assert metrics(seen) == ["corfu_kafka_known 0"]
     host.start()
     await scene.settled()
-    assert "corfu_kafka_gateways 1" in metrics(await lookout.look(1))
+    assert "corfu_kafka_gateways 1" in metrics(await lookout.poll(1))
 
 
 def test_very_many_partitions_are_told_as_sums():
-    seen = Sight(
-        topics=tuple(SeenTopic(f"t{n}", n, False, (1,) * 100, (1,) * 100, n) for n in range(300))
+    seen = GatewaySnapshot(
+        topics=tuple(TopicStatus(f"t{n}", n, False, (1,) * 100, (1,) * 100, n) for n in range(300))
     )
     assert len(metrics(seen)) == 3 + 2 * 300
     assert len(json.dumps(seen.as_json())) < 250_000
@@ -110,9 +110,9 @@ async def test_cluster_without_gateways_is_asked_and_told_nothing():
 @played()
 async def test_what_ends_the_following_is_told_at_every_look(scene):
     lookout, log = await lookout_of(scene), await scene.log()
-    assert (await lookout.look(1)).gateways
+    assert (await lookout.poll(1)).gateways
     scene.gateways[0].kill()
-    note = encode_note(TopicConfigured(1, {}, False))
+    note = encode_command(ConfigureTopic(1, {}, False))
     await log._new_stream(COMMANDS_STREAM).append(note[:2] + b"\xff" + note[3:])
     for _ in range(3):
-        assert "upgrade" in (await lookout.look(1)).problem
+        assert "upgrade" in (await lookout.poll(1)).problem

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from corfu.entry import encode_entry
 from corfu.gateway.core import commit_copier as copies
-from corfu.gateway.core.commit_copier import Copier
+from corfu.gateway.core.commit_copier import CommitCopier
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.handlers import transactions as transaction_desk
 from corfu.gateway.state import transactions
@@ -109,7 +109,7 @@ async def test_producer_that_announces_offsets_and_sends_none_is_disconnected(sc
 @played(gateways=2)
 async def test_next_coordinator_aborts_on_time_and_forgets_the_idle_id(scene, monkeypatch):
     monkeypatch.setattr(transactions, "IDLE_MS", 4000)
-    monkeypatch.setattr(transaction_desk, "_LOOKS_PER_SWEEP", 2)
+    monkeypatch.setattr(transaction_desk, "_CHECKS_PER_SWEEP", 2)
     producer = await started(scene, timeout_ms=3000)
     await producer.write(0, b"x")
     await producer.commit_offset(1)
@@ -133,7 +133,7 @@ async def test_transaction_commits_what_a_trim_has_left_of_it(scene, caplog):
     await asyncio.sleep(3)
     await producer.end(commits=True)
     assert (await consumed(scene), await native(scene)) == ({1: b"left"}, [b"left"])
-    assert not scene.gateways[0].gateway.books.ledger.transactions.uncopied
+    assert not scene.gateways[0].gateway.broker.state.transactions.uncopied
     assert "no copy of 1 committed" in caplog.text
 
 
@@ -146,14 +146,14 @@ async def test_malformed_entry_in_a_transaction_stops_no_copies(scene):
     headers = encode_batch_headers([replace(label, partition=1)])
     await log.append_entry(encode_entry(value.records, value.timestamp_us + 1, headers)[:-1])
     await producer.write(0, b"after")
-    assert scene.gateways[0].gateway.books.ledger.topic(TOPIC).partitions[1].open
+    assert scene.gateways[0].gateway.broker.state.topic(TOPIC).partitions[1].open
     await producer.end(commits=True)
     assert await native(scene) == [b"before", b"after"]
 
 
 @played(gateways=2)
 async def test_next_leader_copies_the_rest_of_a_large_transaction(scene, monkeypatch):
-    producer, copy = await started(scene), Copier._copy
+    producer, copy = await started(scene), CommitCopier._copy
     records = [b"1", b"2", b"3"]
     leader = await scene.leader(TOPIC)
 
@@ -163,7 +163,7 @@ async def test_next_leader_copies_the_rest_of_a_large_transaction(scene, monkeyp
         await asyncio.Event().wait()
 
     monkeypatch.setattr(copies, "_READS_MAX", 1)
-    monkeypatch.setattr(Copier, "_copy", copy_and_hang)
+    monkeypatch.setattr(CommitCopier, "_copy", copy_and_hang)
     for record in records:
         await producer.write(0, record)
     await producer.end(commits=True)

@@ -154,9 +154,9 @@ def kafka(
     require_extra()
     # Here: `corfu --help` loads this module, and these take long.
     from corfu.gateway.kafka.handlers.configs import TopicDefaults
-    from corfu.gateway.server import ListenError, Options, Tls, serve
+    from corfu.gateway.server import GatewayOptions, ListenError, TlsContext, serve
 
-    options = Options(
+    options = GatewayOptions(
         cluster=cluster,
         connect_timeout_s=TIMEOUT_S,
         listen=address,
@@ -166,7 +166,7 @@ def kafka(
         dictionaries=dictionaries,
         anonymous=role,
         mechanisms=mechanisms,
-        tls=None if tls_cert is None else Tls(tls_cert, tls_key, tls_client_ca),
+        tls=None if tls_cert is None else TlsContext(tls_cert, tls_key, tls_client_ca),
     )
     try:
         serve(options)

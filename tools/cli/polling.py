@@ -26,7 +26,7 @@ from .options import STATUS_TIMEOUT_S
 from .status import DepartedUnit, missing_units
 
 if TYPE_CHECKING:
-    from corfu.gateway.core.monitor import Lookout, Sight
+    from corfu.gateway.core.monitor import GatewayMonitor, GatewaySnapshot
 
 
 DROPPED = "dropped_"
@@ -168,11 +168,13 @@ class GatewayPoller:
         """Store the cluster string and the zstd dictionaries that the gateways use."""
         self._cluster = cluster
         self._dictionaries = dictionaries
-        self._open: tuple[tuple[ClusterId, AccessKey | None], LogClient, Lookout] | None = None
+        self._open: tuple[tuple[ClusterId, AccessKey | None], LogClient, GatewayMonitor] | None = (
+            None
+        )
 
     async def poll(
         self, at: ClusterSnapshot, key: AccessKey | None, timeout_s: float
-    ) -> Sight | None:
+    ) -> GatewaySnapshot | None:
         """Return the gateway state of the cluster in snapshot `at`; None if it has no gateways.
 
         Calls must not overlap.
@@ -181,10 +183,10 @@ class GatewayPoller:
             await self.close()
         if self._open is None and not at.has_gateways:
             return None
-        from corfu.gateway.core.monitor import Lookout, Sight
+        from corfu.gateway.core.monitor import GatewayMonitor, GatewaySnapshot
 
         if at.health.leader is None:
-            return Sight(problem="no replica leads")
+            return GatewaySnapshot(problem="no replica leads")
         if self._open is None:
             connecting = corfu.connect(
                 self._cluster,
@@ -195,9 +197,9 @@ class GatewayPoller:
             try:
                 log = await connecting.__aenter__()
             except CorfuError as error:
-                return Sight(problem=str(error))
-            self._open = (at.cluster_id, key), log, Lookout(log)
-        return await self._open[2].look(timeout_s)
+                return GatewaySnapshot(problem=str(error))
+            self._open = (at.cluster_id, key), log, GatewayMonitor(log)
+        return await self._open[2].poll(timeout_s)
 
     async def close(self) -> None:
         """Close the gateway monitor and its log client."""

@@ -50,7 +50,7 @@ from .tables import chain_text, counted, gigabytes, plain_table, table_console
 from .unit import snapshot_json
 
 if TYPE_CHECKING:
-    from corfu.gateway.core.monitor import Sight
+    from corfu.gateway.core.monitor import GatewaySnapshot
 
 _SCROLL_LINES = 5
 _KAFKA_ROWS = 20
@@ -111,7 +111,7 @@ class Viewport:
 
 
 def screen(
-    snapshots: Sequence[ClusterSnapshot], view: View, kafka: Sight | None = None
+    snapshots: Sequence[ClusterSnapshot], view: View, kafka: GatewaySnapshot | None = None
 ) -> RenderableType:
     """Render the newest snapshot, with rates computed since the previous one."""
     after = snapshots[-1]
@@ -248,7 +248,7 @@ def _servers(
     return table
 
 
-def _kafka_summary(kafka: Sight) -> Text:
+def _kafka_summary(kafka: GatewaySnapshot) -> Text:
     if kafka.problem:
         return Text(f"Kafka: {kafka.problem}", "yellow")
     up = sum(each.up for each in kafka.gateways)
@@ -259,7 +259,7 @@ def _kafka_summary(kafka: Sight) -> Text:
     return Text(text)
 
 
-def _kafka_tables(kafka: Sight) -> tuple[Table, ...]:
+def _kafka_tables(kafka: GatewaySnapshot) -> tuple[Table, ...]:
     gateways = _table("gateway", "address", "state", "partitions>", "groups>")
     for each in kafka.gateways:
         state = "up" if each.up else "down"
@@ -324,7 +324,9 @@ def top(
     )
 
 
-async def _poll(poller: ClusterPoller, gateways: GatewayPoller, timeout_s: float) -> Sight | None:
+async def _poll(
+    poller: ClusterPoller, gateways: GatewayPoller, timeout_s: float
+) -> GatewaySnapshot | None:
     return await gateways.poll(await poller.poll(), (await poller.client()).key, timeout_s)
 
 

@@ -19,7 +19,7 @@ from corfu.tools.cli.chain import chain_units
 from corfu.tools.cli.polling import DROPPED, ClusterSnapshot
 
 if TYPE_CHECKING:
-    from corfu.gateway.core.monitor import Sight
+    from corfu.gateway.core.monitor import GatewaySnapshot
 
 PARTITION_SERIES_MAX = 10_000
 """Most series of a per-partition metric. Above it, only the per-topic sums are exported."""
@@ -57,7 +57,7 @@ def exposition(
     snapshot: ClusterSnapshot,
     listing: Listing | None = None,
     keys: KeysAre | None = None,
-    kafka: Sight | None = None,
+    kafka: GatewaySnapshot | None = None,
 ) -> str:
     """Return all metrics in the text format. `listing` is None if no leader provided it."""
     gauges = [
@@ -263,7 +263,7 @@ def _key_gauges(keys: KeysAre | None) -> list[tuple[str, str, list[Sample]]]:
     ]
 
 
-def _gateway_gauges(kafka: Sight) -> list[tuple[str, str, list[Sample]]]:
+def _gateway_gauges(kafka: GatewaySnapshot) -> list[tuple[str, str, list[Sample]]]:
     gateways = [({"gateway": str(g.id), "address": g.address}, g) for g in kafka.gateways if g.up]
     topics = [({"topic": each.name}, each) for each in kafka.topics]
     ends = (
@@ -310,7 +310,7 @@ def _gateway_gauges(kafka: Sight) -> list[tuple[str, str, list[Sample]]]:
     ]
 
 
-def _consumer_gauges(kafka: Sight) -> list[tuple[str, str, list[Sample]]]:
+def _consumer_gauges(kafka: GatewaySnapshot) -> list[tuple[str, str, list[Sample]]]:
     lags = [(each.name, *at, lag) for each in kafka.groups for at, lag in each.lag.items()]
     sums: Counter[tuple[str, str]] = Counter()
     for group, topic, _, lag in lags:

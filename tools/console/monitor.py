@@ -36,7 +36,7 @@ from corfu.types import Address, ClusterId, Offset
 from .metrics import Listing
 
 if TYPE_CHECKING:
-    from corfu.gateway.core.monitor import Sight
+    from corfu.gateway.core.monitor import GatewaySnapshot
 
 
 _FRESH_S = 0.9
@@ -65,7 +65,7 @@ class ClusterMonitor:
         self._dictionaries = dictionaries
         self._gateways = GatewayPoller(cluster, dictionaries)
         self._kafka_lock = asyncio.Lock()
-        self._kafka: Sight | None = None
+        self._kafka: GatewaySnapshot | None = None
         self._kafka_until = 0.0
 
     async def snapshots(self) -> tuple[ClusterSnapshot, ...]:
@@ -125,7 +125,7 @@ class ClusterMonitor:
                 self._listing_until = time.monotonic() + max(_FRESH_S, count / _SHOWN_MAX)
             return self._listing
 
-    async def kafka(self) -> Sight | None:
+    async def kafka(self) -> GatewaySnapshot | None:
         """Return the Kafka gateways, their topics and groups; None if none has ever run."""
         async with self._kafka_lock:
             if time.monotonic() >= self._kafka_until:

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from corfu.gateway.core.broker import Books
-from corfu.gateway.core.read_cache import Led, Shelf
+from corfu.gateway.core.broker import Broker
+from corfu.gateway.core.read_cache import LedPartition, ReadCache
 from corfu.gateway.kafka.messages import (
-    Caller,
     ConsumerGroupDescribeRequest,
     ConsumerGroupDescribeResponse,
     DeleteGroupsRequest,
@@ -18,80 +17,87 @@ from corfu.gateway.kafka.messages import (
     ListGroupsResponse,
     OffsetDeleteRequest,
     OffsetDeleteResponse,
+    RequestContext,
 )
-from corfu.gateway.kafka.rebalance.assignors import favourite
+from corfu.gateway.kafka.rebalance.assignors import preferred_assignor
 from corfu.gateway.kafka.rebalance.subscriptions import read_subscription
 from corfu.gateway.state.errors import Code, RefusedError
 from corfu.gateway.state.groups import (
     CONSUMER,
-    Commit,
-    Group,
-    Member,
-    Phase,
+    CommittedOffset,
+    GroupPhase,
+    KafkaGroup,
+    KafkaMember,
+    OffsetsDeleted,
+    PartitionAssignment,
     Roster,
-    Share,
-    Uncommitted,
 )
 from corfu.gateway.state.model import slot_of_name
 from corfu.keys import Role
 
-from .groups import Coordinator, OpenGroup, named
+from .groups import CoordinatedGroup, GroupHandler, require_group_id
 
-SWEEP_S = 600.0
+SWEEP_INTERVAL_S = 600.0
 """How often groups are looked for that have neither a member nor a commit of any use."""
 
 _READ, _DELETE, _DESCRIBE, _DESCRIBE_CONFIGS, _ALTER_CONFIGS = (1 << n for n in (3, 6, 8, 10, 11))
 
 
-class GroupAdmin:
+class GroupAdminHandler:
     """See the module. As in Kafka, each gateway answers for the groups that it coordinates."""
 
-    def __init__(self, books: Books, coordinator: Coordinator, shelf: Shelf) -> None:
-        self._books, self._coordinator, self._shelf = books, coordinator, shelf
+    def __init__(self, broker: Broker, coordinator: GroupHandler, cache: ReadCache) -> None:
+        self._broker, self._coordinator, self._cache = broker, coordinator, cache
 
-    def _own(self) -> dict[str, Group]:
-        books = self._books
-        groups = books.ledger.groups.named
+    def _own_groups(self) -> dict[str, KafkaGroup]:
+        broker = self._broker
+        groups = broker.state.groups.named
         return {
-            name: groups[name] for name in groups if books.fence(slot_of_name(name)) is not None
+            name: groups[name] for name in groups if broker.fence(slot_of_name(name)) is not None
         }
 
     async def run(self) -> None:
         """Forget the groups that two sweeps in a row find useless."""
-        suspects: set[str] = set()
+        candidates: set[str] = set()
         while True:
-            await self._books.log.endpoint.sleep(SWEEP_S)
-            before, suspects = suspects, set()
-            for name in filter(self._useless, self._own()):
-                suspects.add(name)
+            await self._broker.log.endpoint.sleep(SWEEP_INTERVAL_S)
+            before, candidates = candidates, set()
+            for name in filter(self._is_obsolete, self._own_groups()):
+                candidates.add(name)
                 if name in before:
                     # If another gateway has taken it over, that one's sweeps will find it.
                     with suppress(RefusedError):
-                        async with self._coordinator.deciding(name) as group:
-                            if group.live.rules.deserted and not group.busy:
-                                group.disband()
+                        async with self._coordinator.use_group(name) as group:
+                            if group.rebalancer.protocol.is_empty and not group.busy:
+                                group.delete()
 
-    def _useless(self, name: str) -> bool:
-        ledger = self._books.ledger
-        group = ledger.groups.named.get(name)
-        if group is None or group.roster.members or ledger.transactions.unstable(name):
+    def _is_obsolete(self, name: str) -> bool:
+        state = self._broker.state
+        group = state.groups.named.get(name)
+        if group is None or group.roster.members or state.transactions.unstable_offsets(name):
             return False
-        return all(self._gone(each) for topic in group.commits.values() for each in topic.values())
+        return all(
+            self._is_before_start(each)
+            for topic in group.commits.values()
+            for each in topic.values()
+        )
 
-    def _gone(self, commit: Commit) -> bool:
+    def _is_before_start(self, commit: CommittedOffset) -> bool:
         """Tell if the record at which a group would go on is known to be trimmed or deleted."""
-        topic, number = self._books.ledger.topics[commit.topic], commit.partition
+        topic, number = self._broker.state.topics[commit.topic], commit.partition
         if not 0 <= number < len(topic.partitions):
             return True
-        led = Led((commit.topic, number), topic, topic.partitions[number], fence=0)
-        return 0 <= commit.offset < self._shelf.start(led)
+        led = LedPartition((commit.topic, number), topic, topic.partitions[number], fence=0)
+        return 0 <= commit.offset < self._cache.start(led)
 
-    async def list_groups(self, request: ListGroupsRequest, caller: Caller) -> ListGroupsResponse:
+    async def list_groups(
+        self, request: ListGroupsRequest, context: RequestContext
+    ) -> ListGroupsResponse:
         """Answer ListGroups."""
         states = {each.strip().lower() for each in request.states_filter}
         kinds = {each.lower() for each in request.types_filter}
         listed = []
-        for name, group in self._own().items():
+        for name, group in self._own_groups().items():
             state, kind = group.roster.state, group.roster.kind
             if (not states or state.lower() in states) and (not kinds or kind in kinds):
                 listed.append(
@@ -100,53 +106,59 @@ class GroupAdmin:
         return ListGroupsResponse(groups=listed)
 
     async def describe(
-        self, request: DescribeGroupsRequest, caller: Caller
+        self, request: DescribeGroupsRequest, context: RequestContext
     ) -> DescribeGroupsResponse:
         """Answer DescribeGroups, which is for classic groups."""
-        answers = [DescribeGroupsResponse.Group(group_id=name) for name in request.groups]
-        for answer in answers:
+        responses = [DescribeGroupsResponse.Group(group_id=name) for name in request.groups]
+        for response in responses:
             try:
-                roster = await self._roster(answer.group_id, "classic")
+                roster = await self._roster(response.group_id, "classic")
             except RefusedError as error:
                 missing = error.code is Code.GROUP_ID_NOT_FOUND
-                answer.group_state = "Dead" if missing else ""
-                if not missing or caller.version >= 6:
-                    answer.error_code, answer.error_message = error.code, error.text or None
+                response.group_state = "Dead" if missing else ""
+                if not missing or context.version >= 6:
+                    response.error_code, response.error_message = error.code, error.text or None
             else:
-                answer.group_state, answer.protocol_type = roster.state, roster.protocol_type
-                answer.protocol_data = roster.protocol if roster.phase is Phase.STABLE else ""
-                answer.members = [_classic_member(roster, each) for each in roster.members.values()]
-            if request.include_authorized_operations and not answer.error_code:
-                answer.authorized_operations = _operations(caller)
-        return DescribeGroupsResponse(groups=answers)
+                response.group_state, response.protocol_type = roster.state, roster.protocol_type
+                response.protocol_data = (
+                    roster.protocol if roster.phase is GroupPhase.STABLE else ""
+                )
+                response.members = [
+                    _classic_member(roster, each) for each in roster.members.values()
+                ]
+            if request.include_authorized_operations and not response.error_code:
+                response.authorized_operations = _operations(context)
+        return DescribeGroupsResponse(groups=responses)
 
     async def describe_consumers(
-        self, request: ConsumerGroupDescribeRequest, caller: Caller
+        self, request: ConsumerGroupDescribeRequest, context: RequestContext
     ) -> ConsumerGroupDescribeResponse:
         """Answer ConsumerGroupDescribe, which is for groups whose coordinator assigns."""
-        answers = [ConsumerGroupDescribeResponse.Group(group_id=name) for name in request.group_ids]
-        for answer in answers:
+        responses = [
+            ConsumerGroupDescribeResponse.Group(group_id=name) for name in request.group_ids
+        ]
+        for response in responses:
             try:
-                roster = await self._roster(named(answer.group_id), "consumer")
+                roster = await self._roster(require_group_id(response.group_id), "consumer")
             except RefusedError as error:
-                answer.error_code, answer.error_message = error.code, error.text or None
+                response.error_code, response.error_message = error.code, error.text or None
                 continue
-            answer.group_state, answer.group_epoch = roster.state, roster.epoch
-            answer.assignment_epoch = roster.epoch - (roster.phase is Phase.ASSIGNING)
-            answer.assignor_name = favourite(roster.members.values())
-            answer.members = [self._consumer(each) for each in roster.members.values()]
+            response.group_state, response.group_epoch = roster.state, roster.epoch
+            response.assignment_epoch = roster.epoch - (roster.phase is GroupPhase.ASSIGNING)
+            response.assignor_name = preferred_assignor(roster.members.values())
+            response.members = [self._consumer(each) for each in roster.members.values()]
             if request.include_authorized_operations:
-                answer.authorized_operations = _operations(caller)
-        return ConsumerGroupDescribeResponse(groups=answers)
+                response.authorized_operations = _operations(context)
+        return ConsumerGroupDescribeResponse(groups=responses)
 
     async def _roster(self, name: str, kind: str) -> Roster:
-        async with self._coordinator.deciding(name) as group:
+        async with self._coordinator.use_group(name) as group:
             _check_exists(group)
             if group.roster.kind != kind:
                 raise RefusedError(Code.GROUP_ID_NOT_FOUND, f"Group {name} is not a {kind} group.")
             return group.roster
 
-    def _consumer(self, member: Member) -> ConsumerGroupDescribeResponse.Member:
+    def _consumer(self, member: KafkaMember) -> ConsumerGroupDescribeResponse.Member:
         return ConsumerGroupDescribeResponse.Member(
             member_id=member.id,
             instance_id=member.instance,
@@ -161,37 +173,43 @@ class GroupAdmin:
             member_type=0 if member.protocols else 1,
         )
 
-    def _assignment(self, share: Share) -> ConsumerGroupDescribeResponse.Assignment:
-        topics = filter(None, map(self._books.ledger.topic_by_id, share))
+    def _assignment(
+        self, assignment: PartitionAssignment
+    ) -> ConsumerGroupDescribeResponse.Assignment:
+        topics = filter(None, map(self._broker.state.topic_by_id, assignment))
         return ConsumerGroupDescribeResponse.Assignment(
-            [ConsumerGroupDescribeResponse.Topic(t.id, t.name, share[t.id]) for t in topics]
+            [ConsumerGroupDescribeResponse.Topic(t.id, t.name, assignment[t.id]) for t in topics]
         )
 
-    async def delete(self, request: DeleteGroupsRequest, caller: Caller) -> DeleteGroupsResponse:
+    async def delete(
+        self, request: DeleteGroupsRequest, context: RequestContext
+    ) -> DeleteGroupsResponse:
         """Answer DeleteGroups."""
         results = [
             DeleteGroupsResponse.Result(name) for name in dict.fromkeys(request.groups_names)
         ]
         for result in results:
             try:
-                async with self._coordinator.deciding(result.group_id) as group:
+                async with self._coordinator.use_group(result.group_id) as group:
                     _check_exists(group)
-                    group.disband()
+                    group.delete()
             except RefusedError as error:
                 result.error_code = error.code
         return DeleteGroupsResponse(results=results)
 
-    async def uncommit(self, request: OffsetDeleteRequest, caller: Caller) -> OffsetDeleteResponse:
+    async def delete_offsets(
+        self, request: OffsetDeleteRequest, context: RequestContext
+    ) -> OffsetDeleteResponse:
         """Answer OffsetDelete."""
         await self._coordinator.catch_up()
         deleted, topics = [], []
-        async with self._coordinator.deciding(named(request.group_id)) as group:
-            await self._coordinator.study(group)
+        async with self._coordinator.use_group(require_group_id(request.group_id)) as group:
+            await self._coordinator.refresh_catalog(group)
             _check_exists(group)
             subscribed = _subscribed(group)
-            for asked in request.topics:
-                topic, partitions = self._books.ledger.topic(asked.name), []
-                for each in asked.partitions:
+            for requested in request.topics:
+                topic, partitions = self._broker.state.topic(requested.name), []
+                for each in requested.partitions:
                     number, code = each.partition_index, Code.NONE
                     if topic is None or not 0 <= number < len(topic.partitions):
                         code = Code.UNKNOWN_TOPIC_OR_PARTITION
@@ -200,42 +218,44 @@ class GroupAdmin:
                     else:
                         deleted.append((topic.generation, number))
                     partitions.append(OffsetDeleteResponse.Partition(number, code))
-                topics.append(OffsetDeleteResponse.Topic(asked.name, partitions))
+                topics.append(OffsetDeleteResponse.Topic(requested.name, partitions))
             if deleted:
-                group.decide(Uncommitted(tuple(deleted)))
+                group.enqueue(OffsetsDeleted(tuple(deleted)))
         return OffsetDeleteResponse(topics=topics)
 
 
-def _check_exists(group: OpenGroup) -> None:
+def _check_exists(group: CoordinatedGroup) -> None:
     if not group.exists:
         raise RefusedError(Code.GROUP_ID_NOT_FOUND, f"Group {group.name} not found.")
 
 
-def _subscribed(group: OpenGroup) -> set[str]:
+def _subscribed(group: CoordinatedGroup) -> set[str]:
     """Return the topics that a group's members read; refuse if that cannot be known."""
     roster = group.roster
     members = roster.members.values()
     if not roster.classic:
-        return {name for each in members for name in group.live.catalog.names(each)}
+        return {name for each in members for name in group.rebalancer.catalog.names(each)}
     if members and roster.protocol_type != CONSUMER:
         raise RefusedError(Code.NON_EMPTY_GROUP)
     try:
-        said = [read_subscription(data) for each in members for _, data in each.protocols[:1]]
+        subscriptions = [
+            read_subscription(data) for each in members for _, data in each.protocols[:1]
+        ]
     except RefusedError as error:
         raise RefusedError(Code.NON_EMPTY_GROUP) from error
-    return {name for subscription in said for name in subscription.topics}
+    return {name for subscription in subscriptions for name in subscription.topics}
 
 
-def _classic_member(roster: Roster, member: Member) -> DescribeGroupsResponse.Member:
+def _classic_member(roster: Roster, member: KafkaMember) -> DescribeGroupsResponse.Member:
     shown = DescribeGroupsResponse.Member(member.id, member.instance, member.client)
     shown.client_host = f"/{member.host}"
-    if roster.phase is Phase.STABLE:
+    if roster.phase is GroupPhase.STABLE:
         shown.member_metadata = member.metadata(roster.protocol)
         shown.member_assignment = member.assignment
     return shown
 
 
-def _operations(caller: Caller) -> int:
+def _operations(context: RequestContext) -> int:
     """Return what a caller may do with groups, as Kafka's bits."""
-    admin = (caller.session.role or Role.READER) >= Role.ADMIN
+    admin = (context.session.role or Role.READER) >= Role.ADMIN
     return _READ | _DESCRIBE | _DESCRIBE_CONFIGS | (_DELETE | _ALTER_CONFIGS if admin else 0)

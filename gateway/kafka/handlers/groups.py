@@ -14,9 +14,8 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 
 from corfu.errors import UnavailableError
-from corfu.gateway.core.broker import Books
+from corfu.gateway.core.broker import Broker
 from corfu.gateway.kafka.messages import (
-    Caller,
     ConsumerGroupHeartbeatRequest,
     ConsumerGroupHeartbeatResponse,
     HeartbeatRequest,
@@ -29,366 +28,400 @@ from corfu.gateway.kafka.messages import (
     OffsetCommitResponse,
     OffsetFetchRequest,
     OffsetFetchResponse,
+    RequestContext,
     SyncGroupRequest,
     SyncGroupResponse,
 )
-from corfu.gateway.kafka.rebalance.classic import Join
-from corfu.gateway.kafka.rebalance.consumer import JOINS, Beat, LiveGroup, check_beat
-from corfu.gateway.kafka.rebalance.subscriptions import Listed
-from corfu.gateway.state.commands import GroupChanged
+from corfu.gateway.kafka.rebalance.classic import JoinAttempt
+from corfu.gateway.kafka.rebalance.consumer import (
+    JOIN_EPOCH,
+    ConsumerHeartbeat,
+    GroupRebalancer,
+    check_heartbeat,
+)
+from corfu.gateway.kafka.rebalance.subscriptions import TopicInfo
+from corfu.gateway.state.commands import UpdateGroup
 from corfu.gateway.state.errors import Code, RefusedError
 from corfu.gateway.state.groups import (
     INTERVAL_CONFIG,
     METADATA_MAX,
     SESSION_CONFIG,
-    Change,
-    Commit,
-    Committed,
-    Disbanded,
-    Group,
-    Member,
-    Phase,
-    Regrouped,
+    CommittedOffset,
+    GroupChange,
+    GroupDeleted,
+    GroupPhase,
+    KafkaGroup,
+    KafkaMember,
+    OffsetsCommitted,
     Roster,
+    RosterChange,
 )
-from corfu.gateway.state.model import Ledger, slot_of_name
+from corfu.gateway.state.model import GatewayState, slot_of_name
 
 _TICK_S = 0.25
 _STALLED_S = 1.0
-_GATHER_S = 0.1
+_INITIAL_REBALANCE_DELAY_S = 0.1
 _BURST_S = 0.1
 _ID_PREFIX_MAX = 255
 
 
-class OpenGroup:
+class CoordinatedGroup:
     """A group that has members or requests at this coordinator, and its way into the ledger."""
 
-    def __init__(self, books: Books, name: str) -> None:
+    def __init__(self, broker: Broker, name: str) -> None:
         self.name, self.slot = name, slot_of_name(name)
         self.requests = 0
         self.regexes: list[str] = []
         """Of the requests under way."""
         self.closed = False
-        self._books = books
-        self._queued_roster = books.ledger.groups.roster(name)
-        self._queue: list[Change] = []
-        self._decided = self._noted = 0
-        self._turn = asyncio.Lock()
-        self._writing_since, self._stood_s = math.inf, 0.0
-        self.live = LiveGroup(self._queued_roster, self.now())
+        self._broker = broker
+        self._queued_roster = broker.state.groups.roster(name)
+        self._queue: list[GroupChange] = []
+        self._enqueued = self._flushed = 0
+        self._write_lock = asyncio.Lock()
+        self._writing_since, self._paused_s = math.inf, 0.0
+        self.rebalancer = GroupRebalancer(self._queued_roster, self.now())
 
     @property
     def roster(self) -> Roster:
         """As decided so far."""
-        return self.live.rules.roster
+        return self.rebalancer.protocol.roster
 
     @property
     def busy(self) -> bool:
         """Whether something is decided that the ledger does not have yet."""
-        return self._noted < self._decided or self.roster is not self._queued_roster
+        return self._flushed < self._enqueued or self.roster is not self._queued_roster
 
     @property
     def exists(self) -> bool:
         """Whether clients are to hear of it."""
-        return bool(self.roster.members) or self.name in self._books.ledger.groups.named
+        return bool(self.roster.members) or self.name in self._broker.state.groups.named
 
     def now(self) -> float:
         """Return the time by which its members' sessions end."""
-        return self._books.now() - self._stood_s
+        return self._broker.now() - self._paused_s
 
     @property
     def stalled(self) -> bool:
         """Whether its clock stands, because members cannot be heard while the log is away."""
-        return self._books.is_cut_off or self._books.now() - self._writing_since > _STALLED_S
+        return self._broker.is_disconnected or self._broker.now() - self._writing_since > _STALLED_S
 
     def tick(self) -> bool:
         """Let `_TICK_S` pass; returns whether that has changed the roster."""
         before = self.roster
         if self.stalled:
-            self._stood_s += _TICK_S
+            self._paused_s += _TICK_S
         else:
-            self.live.rules.tick(self.now())
+            self.rebalancer.protocol.tick(self.now())
         return self.roster is not before
 
-    def decide(self, *changes: Change) -> None:
+    def enqueue(self, *changes: GroupChange) -> None:
         """Queue changes for the next note, behind what has become of the roster."""
         if self.roster is not self._queued_roster:
-            changes = (Regrouped.between(self._queued_roster, self.roster), *changes)
+            changes = (RosterChange.between(self._queued_roster, self.roster), *changes)
             self._queued_roster = self.roster
         self._queue += changes
-        self._decided += len(changes)
+        self._enqueued += len(changes)
 
-    def disband(self) -> None:
+    def delete(self) -> None:
         """Delete the group; raises RefusedError if it has members."""
         if self.roster.members:
             raise RefusedError(Code.NON_EMPTY_GROUP)
-        self.decide(Disbanded())
+        self.enqueue(GroupDeleted())
         self._queued_roster = Roster()
-        self.live = LiveGroup(self._queued_roster, self.now())
+        self.rebalancer = GroupRebalancer(self._queued_roster, self.now())
 
-    async def noted(self) -> None:
+    async def flush(self) -> None:
         """Wait until the ledger has all that is decided now, or raise RefusedError."""
-        self.decide()
-        wanted = self._decided
-        if self._noted < wanted:
-            async with self._turn:
-                if self._noted < wanted and not self.closed:
+        self.enqueue()
+        wanted = self._enqueued
+        if self._flushed < wanted:
+            async with self._write_lock:
+                if self._flushed < wanted and not self.closed:
                     await self._write()
-        if self._noted < wanted:
+        if self._flushed < wanted:
             raise RefusedError(Code.NOT_COORDINATOR)
 
     async def _write(self) -> None:
         changes, self._queue = tuple(self._queue), []
-        self._writing_since = self._books.now()
+        self._writing_since = self._broker.now()
         try:
-            await self._books.write(GroupChanged(self.name, changes), self.slot)
+            await self._broker.write(UpdateGroup(self.name, changes), self.slot)
         except UnavailableError as error:
             self.close()
             raise RefusedError(Code.NOT_COORDINATOR, str(error)) from error
         self._writing_since = math.inf
-        self._noted += len(changes)
+        self._flushed += len(changes)
 
     def close(self) -> None:
         """Write no more, and send away all that wait."""
         self.closed = True
-        self.live.close()
+        self.rebalancer.close()
 
 
-class Coordinator:
+class GroupHandler:
     """See the module."""
 
-    def __init__(self, books: Books) -> None:
-        self._books = books
-        self._open: dict[str, OpenGroup] = {}
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+        self._open: dict[str, CoordinatedGroup] = {}
         self._has_groups = asyncio.Event()
-        self._topics: Mapping[str, Listed] = {}
+        self._topics: Mapping[str, TopicInfo] = {}
         self._topics_revision: int | None = None
-        books.on_slots.append(self._slots_changed)
+        broker.on_slots.append(self._slots_changed)
 
     async def run(self) -> None:
         """End sessions and rebalances when their time is up."""
-        noting: list[asyncio.Task[None]] = []
+        flush_tasks: list[asyncio.Task[None]] = []
         try:
             while True:
                 await self._has_groups.wait()
-                await self._books.log.endpoint.sleep(_TICK_S)
-                while noting and noting[0].done():
-                    noting.pop(0).result()
+                await self._broker.log.endpoint.sleep(_TICK_S)
+                while flush_tasks and flush_tasks[0].done():
+                    flush_tasks.pop(0).result()
                 for name in list(self._open):
                     group = self._group(name)
                     if group.tick():
-                        noting.append(asyncio.create_task(self._note_unasked(group)))
-                    elif group.live.rules.deserted and not group.requests and not group.busy:
+                        flush_tasks.append(asyncio.create_task(self._flush_in_background(group)))
+                    elif (
+                        group.rebalancer.protocol.is_empty and not group.requests and not group.busy
+                    ):
                         del self._open[name]
                 if not self._open:
                     self._has_groups.clear()
         finally:
-            for task in noting:
+            for task in flush_tasks:
                 task.cancel()
 
-    async def _note_unasked(self, group: OpenGroup) -> None:
+    async def _flush_in_background(self, group: CoordinatedGroup) -> None:
         # Whoever opens the group next finds the same members silent.
         with suppress(RefusedError):
-            await group.noted()
+            await group.flush()
 
     def _slots_changed(self, gained: frozenset[int], lost: frozenset[int]) -> None:
         self._topics_revision = None
         for name in [name for name, group in self._open.items() if group.slot in lost]:
             self._open.pop(name).close()
-        for name, kept in self._books.ledger.groups.named.items():
-            if kept.roster.members and slot_of_name(name) in gained:
+        for name, stored in self._broker.state.groups.named.items():
+            if stored.roster.members and slot_of_name(name) in gained:
                 self._group(name)
 
-    def _group(self, name: str) -> OpenGroup:
+    def _group(self, name: str) -> CoordinatedGroup:
         group = self._open.get(name)
         if group is None or group.closed:
-            if self._books.fence(slot_of_name(name)) is None:
+            if self._broker.fence(slot_of_name(name)) is None:
                 raise RefusedError(Code.NOT_COORDINATOR)
-            group = self._open[name] = OpenGroup(self._books, name)
+            group = self._open[name] = CoordinatedGroup(self._broker, name)
             self._has_groups.set()
         return group
 
     @asynccontextmanager
-    async def deciding(self, name: str) -> AsyncIterator[OpenGroup]:
+    async def use_group(self, name: str) -> AsyncIterator[CoordinatedGroup]:
         """Give a group to a request. What is returned or refused inside waits for the ledger.
 
         Raises:
             RefusedError: This gateway is not its coordinator, or no longer.
         """
         # Heartbeats need no log. Answered, they would keep members from the next coordinator.
-        if self._books.is_cut_off:
+        if self._broker.is_disconnected:
             raise RefusedError(Code.NOT_COORDINATOR)
         group = self._group(name)
         if not group.stalled:
-            group.live.rules.tick(group.now())
+            group.rebalancer.protocol.tick(group.now())
         group.requests += 1
         try:
             yield group
         except RefusedError:
-            await group.noted()
+            await group.flush()
             raise
         else:
-            await group.noted()
+            await group.flush()
         finally:
             group.requests -= 1
 
-    async def study(self, group: OpenGroup, regex: str = "") -> None:
+    async def refresh_catalog(self, group: CoordinatedGroup, regex: str = "") -> None:
         """Bring a group's catalog up to date; it is so until the caller's next await."""
         group.regexes.append(regex)
         try:
             while not group.closed:
                 regexes = [regex, *(each.regex for each in group.roster.members.values())]
-                if not group.live.catalog.study(self._listed(), regexes):
-                    group.live.catalog.keep(regexes + group.regexes)
+                if not group.rebalancer.catalog.refresh(self._topic_infos(), regexes):
+                    group.rebalancer.catalog.retain(regexes + group.regexes)
                     return
                 await asyncio.sleep(0)
         finally:
             group.regexes.remove(regex)
         raise RefusedError(Code.NOT_COORDINATOR)
 
-    def _listed(self) -> Mapping[str, Listed]:
-        ledger = self._books.ledger
-        if self._topics_revision != ledger.topics_revision:
-            self._topics_revision = ledger.topics_revision
-            self._topics = {t.name: Listed(t.id, len(t.partitions)) for t in ledger.topics.values()}
+    def _topic_infos(self) -> Mapping[str, TopicInfo]:
+        state = self._broker.state
+        if self._topics_revision != state.topics_revision:
+            self._topics_revision = state.topics_revision
+            self._topics = {
+                t.name: TopicInfo(t.id, len(t.partitions)) for t in state.topics.values()
+            }
         return self._topics
 
     async def catch_up(self) -> None:
         """Learn what other gateways have answered for, or raise RefusedError."""
         try:
-            await self._books.catch_up()
+            await self._broker.catch_up()
         except UnavailableError as error:
             raise RefusedError(Code.COORDINATOR_NOT_AVAILABLE, str(error)) from error
 
     # Members.
 
-    async def join(self, request: JoinGroupRequest, caller: Caller) -> JoinGroupResponse:
+    async def join(self, request: JoinGroupRequest, context: RequestContext) -> JoinGroupResponse:
         """Answer JoinGroup, once all members have joined."""
         instance, session_ms = request.group_instance_id, request.session_timeout_ms
-        member = Member(
-            id=request.member_id or self._new_id(instance or caller.client_id),
+        member = KafkaMember(
+            id=request.member_id or self._new_id(instance or context.client_id),
             instance=instance,
-            client=caller.client_id,
-            host=caller.host,
-            rebalance_ms=request.rebalance_timeout_ms if caller.version else session_ms,
+            client=context.client_id,
+            host=context.host,
+            rebalance_ms=request.rebalance_timeout_ms if context.version else session_ms,
             session_ms=session_ms,
             protocols=tuple((each.name, each.metadata) for each in request.protocols),
         )
-        join = Join(member, request.protocol_type, not request.member_id, caller.version, _GATHER_S)
-        answer: asyncio.Queue[JoinGroupResponse] = asyncio.Queue()
+        join = JoinAttempt(
+            member,
+            request.protocol_type,
+            not request.member_id,
+            context.version,
+            _INITIAL_REBALANCE_DELAY_S,
+        )
+        response: asyncio.Queue[JoinGroupResponse] = asyncio.Queue()
         try:
-            async with self.deciding(named(request.group_id)) as group:
+            async with self.use_group(require_group_id(request.group_id)) as group:
                 if not group.roster.classic:
-                    await self.study(group)
-                group.live.join(join, answer.put_nowait, group.now())
-                await group.noted()
-                return await answer.get()
+                    await self.refresh_catalog(group)
+                group.rebalancer.join(join, response.put_nowait, group.now())
+                await group.flush()
+                return await response.get()
         except RefusedError as error:
             # Some clients go on with whatever id an answer has.
             return JoinGroupResponse(error_code=error.code, member_id=request.member_id)
 
-    async def sync(self, request: SyncGroupRequest, caller: Caller) -> SyncGroupResponse:
+    async def sync(self, request: SyncGroupRequest, context: RequestContext) -> SyncGroupResponse:
         """Answer SyncGroup, once the leader has assigned."""
-        answer: asyncio.Queue[SyncGroupResponse] = asyncio.Queue()
-        async with self.deciding(named(request.group_id)) as group:
-            group.live.rules.sync(request, answer.put_nowait, group.now())
-            return await answer.get()
+        response: asyncio.Queue[SyncGroupResponse] = asyncio.Queue()
+        async with self.use_group(require_group_id(request.group_id)) as group:
+            group.rebalancer.protocol.sync(request, response.put_nowait, group.now())
+            return await response.get()
 
-    async def heartbeat(self, request: HeartbeatRequest, caller: Caller) -> HeartbeatResponse:
+    async def heartbeat(
+        self, request: HeartbeatRequest, context: RequestContext
+    ) -> HeartbeatResponse:
         """Answer Heartbeat."""
-        async with self.deciding(named(request.group_id)) as group:
+        async with self.use_group(require_group_id(request.group_id)) as group:
             sender = request.member_id, request.group_instance_id, request.generation_id
-            return HeartbeatResponse(error_code=group.live.heartbeat(*sender, group.now()))
+            return HeartbeatResponse(error_code=group.rebalancer.heartbeat(*sender, group.now()))
 
-    async def leave(self, request: LeaveGroupRequest, caller: Caller) -> LeaveGroupResponse:
+    async def leave(
+        self, request: LeaveGroupRequest, context: RequestContext
+    ) -> LeaveGroupResponse:
         """Answer LeaveGroup."""
-        told = [
+        members = [
             LeaveGroupResponse.Member(m.member_id, m.group_instance_id) for m in request.members
         ]
-        async with self.deciding(named(request.group_id)) as group:
-            for member in told:
+        async with self.use_group(require_group_id(request.group_id)) as group:
+            for member in members:
                 try:
-                    group.live.rules.leave(member.member_id, member.group_instance_id, group.now())
+                    group.rebalancer.protocol.leave(
+                        member.member_id, member.group_instance_id, group.now()
+                    )
                 except RefusedError as error:
                     member.error_code = error.code
-        return LeaveGroupResponse(members=told)
+        return LeaveGroupResponse(members=members)
 
-    async def beat(
-        self, request: ConsumerGroupHeartbeatRequest, caller: Caller
+    async def consumer_heartbeat(
+        self, request: ConsumerGroupHeartbeatRequest, context: RequestContext
     ) -> ConsumerGroupHeartbeatResponse:
         """Answer ConsumerGroupHeartbeat."""
-        if caller.version == 0 and request.member_epoch == JOINS and not request.member_id:
-            request.member_id = self._new_id(caller.client_id)
-        check_beat(request)
-        async with self.deciding(request.group_id) as group:
-            await self.study(group, request.subscribed_topic_regex or "")
-            groups = self._books.ledger.groups
+        if context.version == 0 and request.member_epoch == JOIN_EPOCH and not request.member_id:
+            request.member_id = self._new_id(context.client_id)
+        check_heartbeat(request)
+        async with self.use_group(request.group_id) as group:
+            await self.refresh_catalog(group, request.subscribed_topic_regex or "")
+            groups = self._broker.state.groups
             session_ms = groups.config(group.name, SESSION_CONFIG)
             interval_ms = min(groups.config(group.name, INTERVAL_CONFIG), session_ms // 3)
-            beat = Beat(request, caller.client_id, caller.host, session_ms, interval_ms)
-            answer = group.live.beat(beat, group.now())
+            consumer_heartbeat = ConsumerHeartbeat(
+                request, context.client_id, context.host, session_ms, interval_ms
+            )
+            response = group.rebalancer.consumer_heartbeat(consumer_heartbeat, group.now())
         subscribes = request.subscribed_topic_names or request.subscribed_topic_regex
-        if subscribes and request.member_epoch > JOINS and answer.assignment is not None:
+        if subscribes and request.member_epoch > JOIN_EPOCH and response.assignment is not None:
             # Changes of a subscription come in bursts, and librdkafka hangs if it unsubscribes
             # while it lets partitions go. Kafka, which is slower, answers after the burst.
-            await self._books.log.endpoint.sleep(_BURST_S)
-        return answer
+            await self._broker.log.endpoint.sleep(_BURST_S)
+        return response
 
     def _new_id(self, prefix: str) -> str:
-        return f"{prefix[:_ID_PREFIX_MAX]}-{uuid.UUID(int=self._books.rng.getrandbits(128))}"
+        return f"{prefix[:_ID_PREFIX_MAX]}-{uuid.UUID(int=self._broker.rng.getrandbits(128))}"
 
     # Commits.
 
-    async def commit(self, request: OffsetCommitRequest, caller: Caller) -> OffsetCommitResponse:
+    async def commit(
+        self, request: OffsetCommitRequest, context: RequestContext
+    ) -> OffsetCommitResponse:
         """Answer OffsetCommit."""
-        commits, response = _commits(self._books.ledger, request)
+        commits, response = _validate_commits(self._broker.state, request)
         if len(commits) < sum(len(topic.partitions) for topic in request.topics):
             await self.catch_up()
-            commits, response = _commits(self._books.ledger, request)
+            commits, response = _validate_commits(self._broker.state, request)
         try:
-            async with self.deciding(request.group_id) as group:
-                _check_committer(group, request, caller.version)
+            async with self.use_group(request.group_id) as group:
+                _check_committer(group, request, context.version)
                 if commits:
-                    group.decide(Committed(commits))
+                    group.enqueue(OffsetsCommitted(commits))
         except RefusedError as error:
             for topic in response.topics:
                 for partition in topic.partitions:
                     partition.error_code = partition.error_code or error.code
         return response
 
-    async def committed(self, request: OffsetFetchRequest, caller: Caller) -> OffsetFetchResponse:
+    async def fetch_offsets(
+        self, request: OffsetFetchRequest, context: RequestContext
+    ) -> OffsetFetchResponse:
         """Answer OffsetFetch."""
         await self.catch_up()
-        answers = []
-        for asked in request.groups:
+        responses = []
+        for requested in request.groups:
             try:
-                async with self.deciding(asked.group_id) as group:
-                    if not group.roster.classic and (asked.member_id or asked.member_epoch >= 0):
-                        group.roster.current(asked.member_id or "", None, asked.member_epoch)
-                answer = _committed(self._books.ledger, asked, stable=request.require_stable)
+                async with self.use_group(requested.group_id) as group:
+                    if not group.roster.classic and (
+                        requested.member_id or requested.member_epoch >= 0
+                    ):
+                        group.roster.current_member(
+                            requested.member_id or "", None, requested.member_epoch
+                        )
+                response = _committed_offsets(
+                    self._broker.state, requested, require_stable=request.require_stable
+                )
             except RefusedError as error:
                 if len(request.groups) == 1:
                     raise
-                answer = OffsetFetchResponse.Group(asked.group_id, error_code=error.code)
-            answers.append(answer)
-        return OffsetFetchResponse(groups=answers)
+                response = OffsetFetchResponse.Group(requested.group_id, error_code=error.code)
+            responses.append(response)
+        return OffsetFetchResponse(groups=responses)
 
 
-def named(group_id: str) -> str:
+def require_group_id(group_id: str) -> str:
     """Return a group's id, or refuse the empty one, which is good for commits alone."""
     if not group_id:
         raise RefusedError(Code.INVALID_GROUP_ID)
     return group_id
 
 
-def _commits(
-    ledger: Ledger, request: OffsetCommitRequest
-) -> tuple[tuple[Commit, ...], OffsetCommitResponse]:
+def _validate_commits(
+    state: GatewayState, request: OffsetCommitRequest
+) -> tuple[tuple[CommittedOffset, ...], OffsetCommitResponse]:
     """Return the commits that can be kept, and the response if they are."""
     commits, topics = [], []
-    for asked in request.topics:
-        topic, partitions = ledger.topic(asked.name), []
-        for each in asked.partitions:
+    for requested in request.topics:
+        topic, partitions = state.topic(requested.name), []
+        for each in requested.partitions:
             number, metadata, code = each.partition_index, each.committed_metadata or "", Code.NONE
             if topic is None or not 0 <= number < len(topic.partitions):
                 code = Code.UNKNOWN_TOPIC_OR_PARTITION
@@ -396,45 +429,47 @@ def _commits(
                 code = Code.OFFSET_METADATA_TOO_LARGE
             else:
                 offset, epoch = each.committed_offset, each.committed_leader_epoch
-                commits.append(Commit(topic.generation, number, offset, epoch, metadata))
+                commits.append(CommittedOffset(topic.generation, number, offset, epoch, metadata))
             partitions.append(OffsetCommitResponse.Partition(number, code))
-        topics.append(OffsetCommitResponse.Topic(asked.name, partitions))
+        topics.append(OffsetCommitResponse.Topic(requested.name, partitions))
     return tuple(commits), OffsetCommitResponse(topics=topics)
 
 
-def _check_committer(group: OpenGroup, request: OffsetCommitRequest, version: int) -> None:
+def _check_committer(group: CoordinatedGroup, request: OffsetCommitRequest, version: int) -> None:
     """Let the members of today commit, and anybody if there are none."""
     roster, epoch = group.roster, request.generation_id_or_member_epoch
     if epoch < 0 and not roster.members:
         return
     if not group.exists:
         raise RefusedError(Code.GROUP_ID_NOT_FOUND if version >= 9 else Code.ILLEGAL_GENERATION)
-    member = roster.current(request.member_id, request.group_instance_id, epoch)
-    if roster.phase is Phase.SYNCING:
+    member = roster.current_member(request.member_id, request.group_instance_id, epoch)
+    if roster.phase is GroupPhase.SYNCING:
         raise RefusedError(Code.REBALANCE_IN_PROGRESS)
     if roster.classic:
-        group.live.rules.heard(member, group.now())
+        group.rebalancer.protocol.renew_session(member, group.now())
 
 
-def _committed(
-    ledger: Ledger, asked: OffsetFetchRequest.Group, *, stable: bool
+def _committed_offsets(
+    state: GatewayState, requested: OffsetFetchRequest.Group, *, require_stable: bool
 ) -> OffsetFetchResponse.Group:
-    kept = ledger.groups.named.get(asked.group_id, Group()).commits
-    unstable = ledger.transactions.unstable(asked.group_id) if stable else ()
-    wanted = asked.topics
+    stored = state.groups.named.get(requested.group_id, KafkaGroup()).commits
+    unstable_offsets = (
+        state.transactions.unstable_offsets(requested.group_id) if require_stable else ()
+    )
+    wanted = requested.topics
     if wanted is None:
-        wanted = [OffsetFetchRequest.Topic(ledger.topics[t].name, sorted(kept[t])) for t in kept]
+        wanted = [OffsetFetchRequest.Topic(state.topics[t].name, sorted(stored[t])) for t in stored]
     topics = []
     for each in wanted:
-        answers = [OffsetFetchResponse.Partition(n, metadata="") for n in each.partition_indexes]
-        topics.append(OffsetFetchResponse.Topic(each.name, answers))
-        if (topic := ledger.topic(each.name)) is None:
+        responses = [OffsetFetchResponse.Partition(n, metadata="") for n in each.partition_indexes]
+        topics.append(OffsetFetchResponse.Topic(each.name, responses))
+        if (topic := state.topic(each.name)) is None:
             continue
-        for answer in answers:
-            commit = kept.get(topic.generation, {}).get(answer.partition_index)
-            if (topic.generation, answer.partition_index) in unstable:
-                answer.error_code = Code.UNSTABLE_OFFSET_COMMIT
+        for response in responses:
+            commit = stored.get(topic.generation, {}).get(response.partition_index)
+            if (topic.generation, response.partition_index) in unstable_offsets:
+                response.error_code = Code.UNSTABLE_OFFSET_COMMIT
             elif commit is not None:
-                answer.committed_offset, answer.metadata = commit.offset, commit.metadata
-                answer.committed_leader_epoch = commit.leader_epoch
-    return OffsetFetchResponse.Group(asked.group_id, topics)
+                response.committed_offset, response.metadata = commit.offset, commit.metadata
+                response.committed_leader_epoch = commit.leader_epoch
+    return OffsetFetchResponse.Group(requested.group_id, topics)

@@ -25,19 +25,24 @@ from corfu.batches import (
     stamped,
 )
 from corfu.errors import UnavailableError
-from corfu.gateway.core.broker import Books
-from corfu.gateway.core.read_cache import Led, Shelf, find_led
-from corfu.gateway.core.replay import first_of
-from corfu.gateway.kafka.messages import Caller, ProduceRequest, ProduceResponse, Session
-from corfu.gateway.state.commands import Applied, IndexNote, due_note
+from corfu.gateway.core.broker import Broker
+from corfu.gateway.core.read_cache import LedPartition, ReadCache, find_led_partition
+from corfu.gateway.core.replay import run_until_first
+from corfu.gateway.kafka.messages import (
+    ClientSession,
+    ProduceRequest,
+    ProduceResponse,
+    RequestContext,
+)
+from corfu.gateway.state.commands import AppliedEntry, CreateIndexPage, next_index_command
 from corfu.gateway.state.errors import Code, RefusedError
-from corfu.gateway.state.model import partition_at
-from corfu.gateway.state.partitions import NO_TIME, Key, sequence_after
+from corfu.gateway.state.model import find_partition
+from corfu.gateway.state.partitions import NO_TIME, PartitionKey, sequence_after
 from corfu.labels import BATCH_JOINS, BATCH_TRANSACTIONAL, BatchLabel, first_slot
 
 from .configs import TOPIC_CONFIGS
 
-_FLIGHTS = 8
+_ENTRIES_IN_FLIGHT_MAX = 8
 """Entries under way at most."""
 
 _SHARED_BYTES = 256 << 10
@@ -49,12 +54,12 @@ _ZSTD_SINCE, _JOINS_SINCE = 7, 12
 """Versions of Produce."""
 
 
-class _Rules(NamedTuple):
+class _BatchLimits(NamedTuple):
     """What a topic's configs ask of its batches."""
 
     bytes_max: int
     needs_keys: bool
-    stamps: bool
+    uses_append_time: bool
     before_ms_max: int
     after_ms_max: int
 
@@ -67,7 +72,7 @@ class _BadRecordsError(RefusedError):
         self.indexes = indexes
 
 
-class _Call(Struct):
+class _PendingRequest(Struct):
     """A request, and how many of its batches have no verdict yet."""
 
     done: asyncio.Future[ProduceResponse]
@@ -75,69 +80,75 @@ class _Call(Struct):
     left: int = 0
 
 
-class _Waiting(Struct):
-    """A batch without a verdict. `is_fresh`: the ledger has caught up since it came."""
+class _QueuedBatch(Struct):
+    """A batch without a verdict. `is_caught_up`: the ledger has caught up since it came."""
 
     label: BatchLabel
     batch: bytes
-    answer: ProduceResponse.Partition
-    call: _Call
-    is_fresh: bool = False
+    response: ProduceResponse.Partition
+    pending: _PendingRequest
+    is_caught_up: bool = False
 
-    def settle(self, verdict: int | Code) -> None:
-        if isinstance(verdict, Code):
-            self.answer.error_code, self.answer.log_append_time_ms = verdict, NO_TIME
+    def complete(self, result: int | Code) -> None:
+        if isinstance(result, Code):
+            self.response.error_code, self.response.log_append_time_ms = result, NO_TIME
         else:
-            self.answer.base_offset = verdict
-        self.call.left -= 1
-        if not self.call.left and not self.call.done.done():
-            self.call.done.set_result(self.call.response)
+            self.response.base_offset = result
+        self.pending.left -= 1
+        if not self.pending.left and not self.pending.done.done():
+            self.pending.done.set_result(self.pending.response)
 
 
-class ProduceDesk:
+class ProduceHandler:
     """Answers Produce."""
 
-    def __init__(self, books: Books, shelf: Shelf) -> None:
-        self._books = books
-        self._shelf = shelf
-        self._queues: dict[Key, deque[_Waiting]] = {}
+    def __init__(self, broker: Broker, cache: ReadCache) -> None:
+        self._broker = broker
+        self._cache = cache
+        self._queues: dict[PartitionKey, deque[_QueuedBatch]] = {}
         """Of the partitions that are ready, or have an entry in flight."""
-        self._ready: deque[Key] = deque()
+        self._ready: deque[PartitionKey] = deque()
         self._idle: list[asyncio.Future[None]] = []
         self._is_waking = False
-        self._held: dict[Session, asyncio.Event] = {}
+        self._delayed: dict[ClientSession, asyncio.Event] = {}
         """Set once the connection's last request has queued its batches."""
-        self._due: dict[Key, None] = {}
+        self._due: dict[PartitionKey, None] = {}
         self._is_due = asyncio.Event()
-        books.on_applied.append(self._mind_growth)
-        books.on_slots.append(self._mind_slots)
+        broker.on_applied.append(self._on_applied)
+        broker.on_slots.append(self._on_slots_changed)
 
     async def run(self) -> None:
         """Append what is queued, until cancelled."""
-        await first_of(self._index_on(), *[self._append_on() for _ in range(_FLIGHTS)])
+        await run_until_first(
+            self._index_loop(), *[self._append_loop() for _ in range(_ENTRIES_IN_FLIGHT_MAX)]
+        )
 
-    def produce(self, request: ProduceRequest, caller: Caller) -> asyncio.Future[ProduceResponse]:
+    def produce(
+        self, request: ProduceRequest, context: RequestContext
+    ) -> asyncio.Future[ProduceResponse]:
         """Answer once every batch is durable or refused, whichever `acks` was asked for."""
-        found, before = self._find(request), self._held.get(caller.session)
+        found, before = self._find(request), self._delayed.get(context.session)
         if before is None and Code not in map(type, found):
-            return self._begin(request, caller, found)
-        own = self._held[caller.session] = asyncio.Event()
-        return asyncio.get_running_loop().create_task(self._hold(request, caller, before, own))
+            return self._begin(request, context, found)
+        own = self._delayed[context.session] = asyncio.Event()
+        return asyncio.get_running_loop().create_task(
+            self._catch_up_and_produce(request, context, before, own)
+        )
 
-    def _find(self, request: ProduceRequest) -> list[Led | Code]:
-        is_sound = request.acks in (-1, 0, 1)
+    def _find(self, request: ProduceRequest) -> list[LedPartition | Code]:
+        is_valid = request.acks in (-1, 0, 1)
         return [
-            find_led(self._books, topic.name, each.index)
-            if is_sound
+            find_led_partition(self._broker, topic.name, each.index)
+            if is_valid
             else Code.INVALID_REQUIRED_ACKS
             for topic in request.topic_data
             for each in topic.partition_data
         ]
 
-    async def _hold(
+    async def _catch_up_and_produce(
         self,
         request: ProduceRequest,
-        caller: Caller,
+        context: RequestContext,
         before: asyncio.Event | None,
         own: asyncio.Event,
     ) -> ProduceResponse:
@@ -146,183 +157,204 @@ class ProduceDesk:
             if Code in map(type, self._find(request)):
                 # Else the ledger is taken as it is, and the client tries again.
                 with suppress(UnavailableError):
-                    await self._books.catch_up()
+                    await self._broker.catch_up()
             if before is not None:
                 await before.wait()
         finally:
             own.set()
-            if self._held.get(caller.session) is own:
-                del self._held[caller.session]
-        return await self._begin(request, caller, self._find(request))
+            if self._delayed.get(context.session) is own:
+                del self._delayed[context.session]
+        return await self._begin(request, context, self._find(request))
 
     def _begin(
-        self, request: ProduceRequest, caller: Caller, found: list[Led | Code]
+        self, request: ProduceRequest, context: RequestContext, found: list[LedPartition | Code]
     ) -> asyncio.Future[ProduceResponse]:
         topics: list[ProduceResponse.Topic] = []
-        call = _Call(asyncio.get_running_loop().create_future(), ProduceResponse(topics))
-        leds = iter(found)
+        pending = _PendingRequest(
+            asyncio.get_running_loop().create_future(), ProduceResponse(topics)
+        )
+        led_partitions = iter(found)
         for topic in request.topic_data:
-            answers = [self._queue(next(leds), each, caller, call) for each in topic.partition_data]
-            topics.append(ProduceResponse.Topic(topic.name, answers))
-        if call.left:
+            responses = [
+                self._queue(next(led_partitions), each, context, pending)
+                for each in topic.partition_data
+            ]
+            topics.append(ProduceResponse.Topic(topic.name, responses))
+        if pending.left:
             self._wake()
         else:
-            call.done.set_result(call.response)
-        return call.done
+            pending.done.set_result(pending.response)
+        return pending.done
 
     def _queue(
-        self, led: Led | Code, asked: ProduceRequest.Partition, caller: Caller, call: _Call
+        self,
+        led: LedPartition | Code,
+        requested: ProduceRequest.Partition,
+        context: RequestContext,
+        pending: _PendingRequest,
     ) -> ProduceResponse.Partition:
         """Return a partition's answer; that of a sound batch is completed by its verdict."""
         if isinstance(led, Code):
-            return ProduceResponse.Partition(asked.index, led)
-        answer = ProduceResponse.Partition(asked.index, log_start_offset=self._shelf.start(led))
-        batch = bytes(asked.records or b"")
-        rules = _rules_in(led.topic.configs) if led.topic.configs else _USUAL_RULES
-        now_ms = self._books.wall_ms()
+            return ProduceResponse.Partition(requested.index, led)
+        response = ProduceResponse.Partition(
+            requested.index, log_start_offset=self._cache.start(led)
+        )
+        batch = bytes(requested.records or b"")
+        limits = _limits_from(led.topic.configs) if led.topic.configs else _DEFAULT_LIMITS
+        now_ms = self._broker.wall_ms()
         try:
-            checked = _checked(batch, rules, caller.version, now_ms)
+            checked = _validate_batch(batch, limits, context.version, now_ms)
         except RefusedError as error:
-            answer.error_code, answer.error_message = error.code, error.text
+            response.error_code, response.error_message = error.code, error.text
             if isinstance(error, _BadRecordsError):
                 indexes = error.indexes[:_RECORD_ERRORS_MAX]
-                answer.record_errors = [ProduceResponse.RecordError(n, error.text) for n in indexes]
-            return answer
-        if rules.stamps:
+                response.record_errors = [
+                    ProduceResponse.RecordError(n, error.text) for n in indexes
+                ]
+            return response
+        if limits.uses_append_time:
             batch, checked = stamped(batch, now_ms), replace(checked, newest_ms=now_ms)
-            answer.log_append_time_ms = now_ms
+            response.log_append_time_ms = now_ms
         if led.key not in self._queues:
             self._queues[led.key] = deque()
             self._ready.append(led.key)
-        label = _label_of(led, checked, len(batch), caller.version)
-        self._queues[led.key].append(_Waiting(label, batch, answer, call))
-        call.left += 1
-        return answer
+        label = _label_of(led, checked, len(batch), context.version)
+        self._queues[led.key].append(_QueuedBatch(label, batch, response, pending))
+        pending.left += 1
+        return response
 
     def _wake(self) -> None:
         if self._ready and self._idle and not self._is_waking and not self._idle[-1].cancelled():
             self._is_waking = True
             self._idle.pop().set_result(None)
 
-    async def _append_on(self) -> None:
+    async def _append_loop(self) -> None:
         while True:
             while not self._ready:
                 self._idle.append(asyncio.get_running_loop().create_future())
                 await self._idle[-1]
                 self._is_waking = False
-            keys, entry = self._cut()
+            keys, entry = self._build_entry()
             self._wake()
             if entry:
-                verdicts = await self._books.append([(each.label, each.batch) for each in entry])
-                for each, verdict in zip(entry, verdicts, strict=True):
-                    each.settle(verdict)
-            elif doubted := [key for key in keys if self._queues[key]]:
-                await self._freshen(doubted)
+                results = await self._broker.append([(each.label, each.batch) for each in entry])
+                for each, result in zip(entry, results, strict=True):
+                    each.complete(result)
+            elif unverified := [key for key in keys if self._queues[key]]:
+                await self._catch_up_for(unverified)
             for key in keys:
                 if self._queues[key]:
                     self._ready.append(key)
                 else:
                     del self._queues[key]
 
-    def _cut(self) -> tuple[list[Key], list[_Waiting]]:
+    def _build_entry(self) -> tuple[list[PartitionKey], list[_QueuedBatch]]:
         """Take the batches of the next entry, and the partitions that have to wait for it."""
-        keys: list[Key] = []
-        entry: list[_Waiting] = []
+        keys: list[PartitionKey] = []
+        entry: list[_QueuedBatch] = []
         size = 0
         while self._ready and size < _SHARED_BYTES:
             key = self._ready[0]
             if entry and not self._can_join(key, len(entry), size):
                 break
             keys.append(self._ready.popleft())
-            size = self._take(key, entry, size)
+            size = self._drain_partition(key, entry, size)
             if not entry and self._queues[key]:
-                # Its first batch waits for `_freshen`, which is to hold up no other partition.
+                # Its first batch waits for `_catch_up_for`, which is to hold up no other partition.
                 break
         return keys, entry
 
-    def _can_join(self, key: Key, count: int, size: int) -> bool:
+    def _can_join(self, key: PartitionKey, count: int, size: int) -> bool:
         label = self._queues[key][0].label
-        return fit_entry(count + 1, size + label.size) and self._books.ledger.judge(label) is None
+        return (
+            fit_entry(count + 1, size + label.size) and self._broker.state.validate(label) is None
+        )
 
-    def _take(self, key: Key, entry: list[_Waiting], size: int) -> int:
+    def _drain_partition(self, key: PartitionKey, entry: list[_QueuedBatch], size: int) -> int:
         """Move a partition's new batches to `entry`, and answer the others; return its size."""
-        queue, is_led = self._queues[key], self._books.leads(key)
+        queue, is_led = self._queues[key], self._broker.leads(key)
         last: dict[int, BatchLabel] = {}
         while queue and fit_entry(len(entry) + 1, size + queue[0].label.size):
             label = queue[0].label
             if label.producer >= 0 and label.producer in last:
                 if not _follows(label, last[label.producer]):
                     break
-                verdict = None
+                result = None
             else:
-                verdict = self._books.ledger.judge(label) if is_led else Code.NOT_LEADER_OR_FOLLOWER
-            if verdict is None:
+                result = (
+                    self._broker.state.validate(label) if is_led else Code.NOT_LEADER_OR_FOLLOWER
+                )
+            if result is None:
                 entry.append(queue.popleft())
                 last[label.producer] = label
                 size += label.size
-            elif is_led and isinstance(verdict, Code) and not queue[0].is_fresh:
+            elif is_led and isinstance(result, Code) and not queue[0].is_caught_up:
                 break
             else:
-                self._turn_away(key, queue.popleft(), verdict)
+                self._respond_without_append(key, queue.popleft(), result)
         return size
 
-    def _turn_away(self, key: Key, waiting: _Waiting, verdict: int | Code) -> None:
+    def _respond_without_append(
+        self, key: PartitionKey, waiting: _QueuedBatch, result: int | Code
+    ) -> None:
         """Answer a batch that is not appended: a repeat as the first time, or a refusal."""
-        if waiting.answer.log_append_time_ms != NO_TIME and not isinstance(verdict, Code):
-            partition = self._books.ledger.topics[key[0]].partitions[key[1]]
+        if waiting.response.log_append_time_ms != NO_TIME and not isinstance(result, Code):
+            partition = self._broker.state.topics[key[0]].partitions[key[1]]
             for *_, offset, newest_ms in partition.producers[waiting.label.producer].batches:
-                if offset == verdict:
-                    waiting.answer.log_append_time_ms = newest_ms
-        waiting.settle(verdict)
+                if offset == result:
+                    waiting.response.log_append_time_ms = newest_ms
+        waiting.complete(result)
 
-    async def _freshen(self, keys: list[Key]) -> None:
+    async def _catch_up_for(self, keys: list[PartitionKey]) -> None:
         """Catch up before a refusal: one from an outdated ledger could end a sound producer."""
         waiting = [each for key in keys for each in self._queues[key]]
         try:
-            await self._books.catch_up()
+            await self._broker.catch_up()
         except UnavailableError:
             for key in keys:
                 while self._queues[key]:
-                    self._queues[key].popleft().settle(Code.NOT_LEADER_OR_FOLLOWER)
+                    self._queues[key].popleft().complete(Code.NOT_LEADER_OR_FOLLOWER)
         for each in waiting:
-            each.is_fresh = True
+            each.is_caught_up = True
 
     # Index notes.
 
-    def _mind_growth(self, applied: Applied) -> None:
-        enough = self._books.settings.page_pieces
+    def _on_applied(self, applied: AppliedEntry) -> None:
+        enough = self._broker.settings.page_extents
         for key in applied.grown:
-            partition = partition_at(self._books.ledger, *key)
-            if partition and len(partition.levels[0]) >= enough and self._books.leads(key):
+            partition = find_partition(self._broker.state, *key)
+            if partition and len(partition.levels[0]) >= enough and self._broker.leads(key):
                 self._due[key] = None
                 self._is_due.set()
 
-    def _mind_slots(self, gained: frozenset[int], _lost: frozenset[int]) -> None:
-        for topic in self._books.ledger.topics.values():
+    def _on_slots_changed(self, gained: frozenset[int], _lost: frozenset[int]) -> None:
+        for topic in self._broker.state.topics.values():
             for number in range(len(topic.partitions)):
                 if topic.slot(number) in gained:
                     self._due[topic.generation, number] = None
                     self._is_due.set()
 
-    async def _index_on(self) -> None:
+    async def _index_loop(self) -> None:
         while True:
             await self._is_due.wait()
             self._is_due.clear()
             keys, self._due = self._due, {}
-            await asyncio.gather(*map(self._write, filter(None, map(self._due_note, keys))))
+            await asyncio.gather(
+                *map(self._write, filter(None, map(self._next_index_command, keys)))
+            )
 
-    def _due_note(self, key: Key) -> IndexNote | None:
-        partition, settings = partition_at(self._books.ledger, *key), self._books.settings
-        if partition is None or not self._books.leads(key):
+    def _next_index_command(self, key: PartitionKey) -> CreateIndexPage | None:
+        partition, settings = find_partition(self._broker.state, *key), self._broker.settings
+        if partition is None or not self._broker.leads(key):
             return None
-        return due_note(partition, key, settings.page_pieces, settings.part_bytes)
+        return next_index_command(partition, key, settings.page_extents, settings.part_bytes)
 
-    async def _write(self, note: IndexNote) -> None:
+    async def _write(self, command: CreateIndexPage) -> None:
         # After a failure the pieces stay in the ledger, and the next batch makes them due again.
         with suppress(UnavailableError):
-            if page := await self._books.write(note):
-                self._shelf.keep_page(note.key, page, note.pieces)
-            self._due[note.key] = None
+            if page := await self._broker.write(command):
+                self._cache.put_page(command.key, page, command.pieces)
+            self._due[command.key] = None
             self._is_due.set()
 
 
@@ -333,9 +365,9 @@ def _follows(label: BatchLabel, before: BatchLabel) -> bool:
     return label.sequence == sequence_after(before.sequence, before.count)
 
 
-def _rules_in(own: dict[str, str]) -> _Rules:
+def _limits_from(own: dict[str, str]) -> _BatchLimits:
     configs = TOPIC_CONFIGS | own
-    return _Rules(
+    return _BatchLimits(
         int(configs["max.message.bytes"]),
         "compact" in configs["cleanup.policy"],
         configs["message.timestamp.type"] == "LogAppendTime",
@@ -344,13 +376,13 @@ def _rules_in(own: dict[str, str]) -> _Rules:
     )
 
 
-_USUAL_RULES = _rules_in({})
+_DEFAULT_LIMITS = _limits_from({})
 
 
-def _checked(batch: bytes, rules: _Rules, version: int, now_ms: int) -> BatchInfo:
+def _validate_batch(batch: bytes, limits: _BatchLimits, version: int, now_ms: int) -> BatchInfo:
     """Return what a batch holds; raises RefusedError if its topic does not take it."""
-    if len(batch) > rules.bytes_max:
-        text = f"a batch of {len(batch):,} bytes; max.message.bytes is {rules.bytes_max:,}"
+    if len(batch) > limits.bytes_max:
+        text = f"a batch of {len(batch):,} bytes; max.message.bytes is {limits.bytes_max:,}"
         raise RefusedError(Code.MESSAGE_TOO_LARGE, text)
     try:
         checked = check_batch(batch)
@@ -360,20 +392,22 @@ def _checked(batch: bytes, rules: _Rules, version: int, now_ms: int) -> BatchInf
         raise RefusedError(Code.UNSUPPORTED_COMPRESSION_TYPE, "zstd needs a newer client")
     if checked.is_transactional and checked.producer < 0:
         raise RefusedError(Code.INVALID_RECORD, "a transactional batch of no producer")
-    oldest_ms, newest_ms = now_ms - rules.before_ms_max, now_ms + rules.after_ms_max
-    if not rules.stamps and (checked.oldest_ms < oldest_ms or checked.newest_ms > newest_ms):
+    oldest_ms, newest_ms = now_ms - limits.before_ms_max, now_ms + limits.after_ms_max
+    if not limits.uses_append_time and (
+        checked.oldest_ms < oldest_ms or checked.newest_ms > newest_ms
+    ):
         times = enumerate([record.time_ms for record in open_batch(batch)])
         if bad := [n for n, ms in times if ms != NO_TIME and not oldest_ms <= ms <= newest_ms]:
             text = f"a time outside of [{oldest_ms}, {newest_ms}]: see message.timestamp.*.max.ms"
             raise _BadRecordsError(Code.INVALID_TIMESTAMP, text, bad)
-    if checked.keyless and rules.needs_keys:
+    if checked.keyless and limits.needs_keys:
         bad = [n for n, record in enumerate(open_batch(batch)) if record.key is None]
         text = "Compacted topic cannot accept message without key"
         raise _BadRecordsError(Code.INVALID_RECORD, text, bad)
     return checked
 
 
-def _label_of(led: Led, checked: BatchInfo, size: int, version: int) -> BatchLabel:
+def _label_of(led: LedPartition, checked: BatchInfo, size: int, version: int) -> BatchLabel:
     (generation, number), stream = led.key, led.topic.stream
     flags = BATCH_TRANSACTIONAL | BATCH_JOINS * (version >= _JOINS_SINCE)
     return BatchLabel(

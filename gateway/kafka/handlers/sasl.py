@@ -21,12 +21,12 @@ from msgspec import Struct
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError, UsageError
 from corfu.gateway.kafka.messages import (
-    Caller,
+    ClientSession,
+    RequestContext,
     SaslAuthenticateRequest,
     SaslAuthenticateResponse,
     SaslHandshakeRequest,
     SaslHandshakeResponse,
-    Session,
 )
 from corfu.gateway.state.errors import Code
 from corfu.keys import SCRAM_ITERATIONS, TEXT_PREFIX, KeyName, ScramHash, parse_key, role_of
@@ -35,11 +35,11 @@ from corfu.messages import GetLogins, Login, LoginsAre, name_problem
 CHECK_EVERY_S = 1.0
 """While clients are logged in, the leader is asked so often whether keys were revoked."""
 
-_FAILURE_S = 0.1
+_FAILURE_DELAY_S = 0.1
 """A refusal waits so long, as Kafka's does: some clients try again without a pause."""
 
-_ASK_S = 5.0
-_ASKING_MAX = 4
+_LOOKUP_TIMEOUT_S = 5.0
+_LOOKUPS_MAX = 4
 """Strangers can start logins; the leader gets only so many at a time."""
 
 _HASHES = {"SCRAM-SHA-256": ScramHash.SHA256, "SCRAM-SHA-512": ScramHash.SHA512}
@@ -52,7 +52,9 @@ _FIRST = re.compile(
 )
 _FINAL = re.compile(rb"(?P<bare>c=(?P<header>[^,]+),r=(?P<nonce>[^,]+)(,.*)?),p=(?P<proof>[^,]+)")
 
-_WRONG = "wrong user or password. The user is a key's name (corfu key ls), the password its text"
+_BAD_CREDENTIALS = (
+    "wrong user or password. The user is a key's name (corfu key ls), the password its text"
+)
 _MALFORMED = "the message does not fit the SASL mechanism"
 
 
@@ -63,16 +65,16 @@ class SaslSettings(Struct, frozen=True):
     entropy: Callable[[int], bytes]
 
 
-class _FailedError(Exception):
+class _LoginError(Exception):
     """Why a login failed. It quotes nothing of the client's: that might be a password."""
 
 
 class _Challenge(Struct, frozen=True):
-    """SCRAM after its first two messages, which are `said`."""
+    """SCRAM after its first two messages, which are `auth_message`."""
 
     header: bytes
     nonce: bytes
-    said: bytes
+    auth_message: bytes
 
 
 class _Exchange(Struct):
@@ -87,66 +89,66 @@ class _Exchange(Struct):
     key: KeyName | None = None
 
 
-class SaslDesk:
+class SaslHandler:
     """Lets clients in, and shuts them out again when their key is revoked."""
 
     def __init__(
         self,
         log: LogClient,
         settings: SaslSettings,
-        sessions: Callable[[], Iterable[Session]],
-        complain: Callable[[str, str], None],
+        sessions: Callable[[], Iterable[ClientSession]],
+        log_close: Callable[[str, str], None],
     ) -> None:
-        """`sessions` are those of open connections; `complain` logs a host, and why it is out."""
+        """`sessions` are those of open connections; `log_close` logs a host, and why it is out."""
         self._log = log
         self._settings = settings
         self._sessions = sessions
-        self._complain = complain
-        self._exchanges: WeakKeyDictionary[Session, _Exchange] = WeakKeyDictionary()
-        self._asking = asyncio.Semaphore(_ASKING_MAX)
+        self._log_close = log_close
+        self._exchanges: WeakKeyDictionary[ClientSession, _Exchange] = WeakKeyDictionary()
+        self._lookups = asyncio.Semaphore(_LOOKUPS_MAX)
         self._has_logins = asyncio.Event()
 
     async def handshake(
-        self, request: SaslHandshakeRequest, caller: Caller
+        self, request: SaslHandshakeRequest, context: RequestContext
     ) -> SaslHandshakeResponse:
         """Agree on a mechanism, once for a connection."""
-        session, offered = caller.session, self._settings.mechanisms
+        session, offered = context.session, self._settings.mechanisms
         if session in self._exchanges:
             return SaslHandshakeResponse(Code.ILLEGAL_SASL_STATE)
         if request.mechanism not in offered:
-            taken = ", ".join(offered) or "none: it has no key"
-            self._shut_out(
-                session, caller.host, f"wrong SASL mechanism; this gateway takes {taken}"
+            supported = ", ".join(offered) or "none: it has no key"
+            self._disconnect(
+                session, context.host, f"wrong SASL mechanism; this gateway takes {supported}"
             )
             return SaslHandshakeResponse(Code.UNSUPPORTED_SASL_MECHANISM, offered)
-        self._exchanges[session] = _Exchange(request.mechanism, caller.host)
-        session.sends_bare_sasl = caller.version == 0
+        self._exchanges[session] = _Exchange(request.mechanism, context.host)
+        session.sends_bare_sasl = context.version == 0
         return SaslHandshakeResponse(Code.NONE, offered)
 
     async def authenticate(
-        self, request: SaslAuthenticateRequest, caller: Caller
+        self, request: SaslAuthenticateRequest, context: RequestContext
     ) -> SaslAuthenticateResponse:
         """Take the client's next message.
 
         Raises:
             UnavailableError: No leader answers. Clients try again then, but not after a refusal.
         """
-        session, message = caller.session, bytes(request.auth_bytes)
+        session, message = context.session, bytes(request.auth_bytes)
         exchange = self._exchanges.get(session)
         if exchange is None or exchange.key is not None:
             return SaslAuthenticateResponse(Code.ILLEGAL_SASL_STATE, "no login is under way")
         try:
             if exchange.mechanism not in _HASHES:
-                answer = await self._check_plain(exchange, message)
+                response = await self._check_plain(exchange, message)
             elif exchange.challenge is None:
-                answer = await self._challenge(exchange, message)
+                response = await self._challenge(exchange, message)
             else:
                 # Asked anew: a client may take its time, and its key be revoked meanwhile.
-                told = await self._look_up(exchange)
-                answer = _check_proof(exchange, exchange.challenge, told.logins, message)
-        except _FailedError as error:
-            await self._log.endpoint.sleep(_FAILURE_S)
-            self._shut_out(session, caller.host, f"its login failed: {error}")
+                reply = await self._look_up(exchange)
+                response = _check_proof(exchange, exchange.challenge, reply.logins, message)
+        except _LoginError as error:
+            await self._log.endpoint.sleep(_FAILURE_DELAY_S)
+            self._disconnect(session, context.host, f"its login failed: {error}")
             return SaslAuthenticateResponse(
                 Code.SASL_AUTHENTICATION_FAILED, f"Authentication failed: {error}"
             )
@@ -154,7 +156,7 @@ class SaslDesk:
             session.role, session.user = role_of(exchange.key), exchange.user
             session.sends_bare_sasl = False
             self._has_logins.set()
-        return SaslAuthenticateResponse(auth_bytes=answer)
+        return SaslAuthenticateResponse(auth_bytes=response)
 
     async def run(self) -> None:
         """Close the connections of revoked keys."""
@@ -166,82 +168,82 @@ class SaslDesk:
                 await self._check_keys()
 
     async def _check_keys(self) -> None:
-        revision = (await self._ask("")).revision
-        inside = [each for each in self._sessions() if each.user]
-        if not inside:
+        revision = (await self._get_logins("")).revision
+        logged_in = [each for each in self._sessions() if each.user]
+        if not logged_in:
             self._has_logins.clear()
-        told: dict[str, LoginsAre] = {}
-        for session in inside:
+        reply: dict[str, LoginsAre] = {}
+        for session in logged_in:
             exchange, user = self._exchanges[session], session.user
             if exchange.revision != revision:
-                told[user] = told.get(user) or await self._ask(user)
-                exchange.revision = told[user].revision
-                if all(login.name != exchange.key for login in told[user].logins):
-                    self._shut_out(session, exchange.host, f"its key {user} was revoked")
+                reply[user] = reply.get(user) or await self._get_logins(user)
+                exchange.revision = reply[user].revision
+                if all(login.name != exchange.key for login in reply[user].logins):
+                    self._disconnect(session, exchange.host, f"its key {user} was revoked")
 
-    def _shut_out(self, session: Session, host: str, why: str) -> None:
+    def _disconnect(self, session: ClientSession, host: str, reason: str) -> None:
         session.role, session.user = None, ""
         session.close()
-        self._complain(host, why)
+        self._log_close(host, reason)
 
     async def _check_plain(self, exchange: _Exchange, message: bytes) -> bytes:
-        found = _parts(_PLAIN, message)
+        found = _parse(_PLAIN, message)
         try:
             # Spares the leader, and the hash below, all that is no key.
             parse_key(found["password"].decode("latin-1"))
         except UsageError:
-            raise _FailedError(_WRONG) from None
+            raise _LoginError(_BAD_CREDENTIALS) from None
         exchange.user = _user(found)
-        told = await self._look_up(exchange)
-        stored, _ = ScramHash.SHA256.verifiers(found["password"].strip(), told.salt)
-        for login in told.logins:
+        reply = await self._look_up(exchange)
+        stored, _ = ScramHash.SHA256.verifiers(found["password"].strip(), reply.salt)
+        for login in reply.logins:
             if hmac.compare_digest(stored, login.stored_key):
                 exchange.key = login.name
                 return b""
-        raise _FailedError(_WRONG)
+        raise _LoginError(_BAD_CREDENTIALS)
 
     async def _challenge(self, exchange: _Exchange, message: bytes) -> bytes:
         """Answer SCRAM's first message; for an unknown user just as for a known one."""
-        found = _parts(_FIRST, message)
+        found = _parse(_FIRST, message)
         exchange.user = _user(found)
-        told = await self._look_up(exchange)
+        reply = await self._look_up(exchange)
         nonce = found["nonce"] + self._settings.entropy(18).hex().encode()
-        answer = b"r=%b,s=%b,i=%d" % (nonce, b64encode(told.salt), SCRAM_ITERATIONS)
-        said = found["bare"] + b"," + answer
-        exchange.challenge = _Challenge(b64encode(found["header"]), nonce, said)
-        return answer
+        response = b"r=%b,s=%b,i=%d" % (nonce, b64encode(reply.salt), SCRAM_ITERATIONS)
+        auth_message = found["bare"] + b"," + response
+        exchange.challenge = _Challenge(b64encode(found["header"]), nonce, auth_message)
+        return response
 
     async def _look_up(self, exchange: _Exchange) -> LoginsAre:
         hash_ = _HASHES.get(exchange.mechanism, ScramHash.SHA256)
-        deadline = self._log.endpoint.now() + _ASK_S
-        async with self._asking:
-            told = await self._ask(exchange.user, hash_, deadline)
-        exchange.revision = told.revision
-        return told
+        deadline = self._log.endpoint.now() + _LOOKUP_TIMEOUT_S
+        async with self._lookups:
+            reply = await self._get_logins(exchange.user, hash_, deadline)
+        exchange.revision = reply.revision
+        return reply
 
-    async def _ask(
+    async def _get_logins(
         self, user: str, hash_: ScramHash = ScramHash.SHA256, deadline: float | None = None
     ) -> LoginsAre:
         endpoint = self._log.endpoint
         message = GetLogins(endpoint.new_request(), user, hash_)
         return await self._log.directory.expect(
-            LoginsAre, message, deadline or endpoint.now() + _ASK_S, "check a login"
+            LoginsAre, message, deadline or endpoint.now() + _LOOKUP_TIMEOUT_S, "check a login"
         )
 
 
-def _parts(pattern: re.Pattern[bytes], message: bytes) -> re.Match[bytes]:
+def _parse(pattern: re.Pattern[bytes], message: bytes) -> re.Match[bytes]:
     found = pattern.fullmatch(message) if len(message) <= _MESSAGE_BYTES_MAX else None
     if found is None:
-        raise _FailedError(_MALFORMED)
+        raise _LoginError(_MALFORMED)
     return found
 
 
 def _user(found: re.Match[bytes]) -> str:
     user = found["user"].decode("latin-1")
     if found["acts_as"] and found["acts_as"] != found["user"]:
-        raise _FailedError("the authorization id differs from the user")
+        raise _LoginError("the authorization id differs from the user")
     if name_problem(user) or TEXT_PREFIX in user:
-        raise _FailedError(_WRONG)
+        raise _LoginError(_BAD_CREDENTIALS)
     return user
 
 
@@ -249,20 +251,20 @@ def _check_proof(
     exchange: _Exchange, challenge: _Challenge, logins: Iterable[Login], message: bytes
 ) -> bytes:
     """Answer SCRAM's last message (RFC 5802 section 3)."""
-    found, hash_ = _parts(_FINAL, message), _HASHES[exchange.mechanism]
+    found, hash_ = _parse(_FINAL, message), _HASHES[exchange.mechanism]
     # Older librdkafka puts its own part before the nonce once more, and Kafka takes that.
     if found["header"] != challenge.header or not found["nonce"].endswith(challenge.nonce):
-        raise _FailedError(_MALFORMED)
+        raise _LoginError(_MALFORMED)
     try:
         proof = b64decode(found["proof"], validate=True)
     except binascii.Error:
-        raise _FailedError(_MALFORMED) from None
-    said = challenge.said + b"," + found["bare"]
+        raise _LoginError(_MALFORMED) from None
+    auth_message = challenge.auth_message + b"," + found["bare"]
     for login in logins:
-        signature = hash_.sign(login.stored_key, said)
+        signature = hash_.sign(login.stored_key, auth_message)
         if len(proof) == len(signature):
             client_key = bytes(a ^ b for a, b in zip(proof, signature, strict=True))
             if hmac.compare_digest(hash_.of(client_key), login.stored_key):
                 exchange.key = login.name
-                return b"v=" + b64encode(hash_.sign(login.server_key, said))
-    raise _FailedError(_WRONG)
+                return b"v=" + b64encode(hash_.sign(login.server_key, auth_message))
+    raise _LoginError(_BAD_CREDENTIALS)

@@ -9,14 +9,14 @@ from itertools import count
 from typing import TypeVar
 
 from corfu.errors import UnavailableError
-from corfu.gateway.core.broker import Books, FencedError
+from corfu.gateway.core.broker import Broker, FencedError
 from corfu.gateway.core.replay import LOG
 from corfu.gateway.kafka.messages import (
     AddOffsetsToTxnRequest,
     AddOffsetsToTxnResponse,
     AddPartitionsToTxnRequest,
     AddPartitionsToTxnResponse,
-    Caller,
+    ClientSession,
     DescribeTransactionsRequest,
     DescribeTransactionsResponse,
     EndTxnRequest,
@@ -25,41 +25,41 @@ from corfu.gateway.kafka.messages import (
     InitProducerIdResponse,
     ListTransactionsRequest,
     ListTransactionsResponse,
-    Session,
+    RequestContext,
     TxnOffsetCommitRequest,
     TxnOffsetCommitResponse,
 )
 from corfu.gateway.kafka.rebalance.subscriptions import compile_regex
 from corfu.gateway.state.commands import (
-    Announce,
-    Applied,
-    End,
-    Expire,
-    HoldOffsets,
-    NewProducer,
-    Note,
-    TakeId,
+    AddToTransaction,
+    AddTransactionOffsets,
+    AllocateProducerId,
+    AppliedEntry,
+    EndTransaction,
+    ExpireTransaction,
+    GatewayCommand,
+    InitTransactionalId,
 )
 from corfu.gateway.state.errors import Code, RefusedError
-from corfu.gateway.state.groups import METADATA_MAX, Commit
+from corfu.gateway.state.groups import METADATA_MAX, CommittedOffset
 from corfu.gateway.state.model import slot_of_name
-from corfu.gateway.state.transactions import Identity, Phase, Transaction
+from corfu.gateway.state.transactions import ProducerIdentity, Transaction, TransactionPhase
 
 V = TypeVar("V")
 
-_SECOND_VERSION = 5
+_TRANSACTION_V2_SINCE = 5
 """From this version of EndTxn and TxnOffsetCommit on, transactions are of the second version."""
 
-_LOOK_S = 1.0
+_EXPIRY_CHECK_S = 1.0
 """Between two looks for transactions whose time is over."""
 
-_LOOKS_PER_SWEEP = 600
+_CHECKS_PER_SWEEP = 600
 """Idle ids are looked for less often: Flink leaves one behind at each checkpoint."""
 
-_OFFSETS_S = 4.0
+_OFFSETS_TIMEOUT_S = 4.0
 """Announced offsets are expected within so long: a little more than a failover takes."""
 
-_STATES = {each.value for each in Phase} | {
+_STATES = {each.value for each in TransactionPhase} | {
     "PrepareCommit",
     "PrepareAbort",
     "PrepareEpochFence",
@@ -68,7 +68,7 @@ _STATES = {each.value for each in Phase} | {
 """All that Kafka has."""
 
 
-class Stragglers:
+class StaleRequestDetector:
     """Tells the requests that a client has given up on, by the age of their connections.
 
     In the first version nothing in a request says which transaction it means: a commit that was
@@ -78,72 +78,85 @@ class Stragglers:
     """
 
     def __init__(self) -> None:
-        self._led_since: dict[int, int] = {}
-        self._newest: dict[tuple[str, str | None], tuple[Identity, int]] = {}
+        self._leader_since: dict[int, int] = {}
+        self._newest: dict[tuple[str, str | None], tuple[ProducerIdentity, int]] = {}
 
-    def lead(self, slots: Iterable[int], accepted: int) -> None:
+    def on_slots_gained(self, slots: Iterable[int], accepted: int) -> None:
         """Note that this gateway leads these slots, after it has `accepted` so many connections."""
-        self._led_since.update(dict.fromkeys(slots, accepted))
+        self._leader_since.update(dict.fromkeys(slots, accepted))
 
-    def hear(self, name: str, by: Identity, opened: int, group: str | None = None) -> bool:
+    def is_stale(
+        self, name: str, by: ProducerIdentity, connection_number: int, group: str | None = None
+    ) -> bool:
         """Note a request, and tell if it may be a straggler.
 
         Args:
             name: Its transactional id.
             by: Who signed it.
-            opened: The number of its connection.
+            connection_number: The number of its connection.
             group: Whose offsets it has; these have a connection of their own.
         """
-        newest = max(self._newest.get((name, group), (by, opened)), (by, opened))
+        newest = max(
+            self._newest.get((name, group), (by, connection_number)), (by, connection_number)
+        )
         self._newest[name, group] = newest
-        led_since = self._led_since.get(slot_of_name(name if group is None else group), 0)
-        return opened <= led_since or (by == newest[0] and opened < newest[1])
+        led_since = self._leader_since.get(slot_of_name(name if group is None else group), 0)
+        return connection_number <= led_since or (by == newest[0] and connection_number < newest[1])
 
-    def keep(self, names: Container[str]) -> None:
+    def retain(self, names: Container[str]) -> None:
         """Forget all other transactional ids."""
         self._newest = {key: each for key, each in self._newest.items() if key[0] in names}
 
 
-class TransactionDesk:
+class TransactionHandler:
     """Answers for the transactional ids whose slots this gateway leads."""
 
-    def __init__(self, books: Books, accepted: Callable[[], int]) -> None:
+    def __init__(self, broker: Broker, accepted: Callable[[], int]) -> None:
         """`accepted` returns the number of the newest connection."""
-        self._books = books
-        self._stragglers = Stragglers()
-        self._expected: dict[str, tuple[float, Session]] = {}
+        self._broker = broker
+        self._stale_requests = StaleRequestDetector()
+        self._expected: dict[str, tuple[float, ClientSession]] = {}
         """By transactional id: until when offsets should come, and where they were announced."""
-        books.on_applied.append(self._applied)
-        books.on_slots.append(lambda gained, _: self._stragglers.lead(gained, accepted()))
+        broker.on_applied.append(self._on_applied)
+        broker.on_slots.append(
+            lambda gained, _: self._stale_requests.on_slots_gained(gained, accepted())
+        )
 
     async def init_producer_id(
-        self, request: InitProducerIdRequest, caller: Caller
+        self, request: InitProducerIdRequest, context: RequestContext
     ) -> InitProducerIdResponse:
         """Give a producer its id and epoch."""
-        name, had = request.transactional_id, Identity(request.producer_id, request.producer_epoch)
+        name, had = (
+            request.transactional_id,
+            ProducerIdentity(request.producer_id, request.producer_epoch),
+        )
         if (had.producer < 0) != (had.epoch < 0):
             raise RefusedError(Code.INVALID_REQUEST)
-        verdict: Identity | Code
+        result: ProducerIdentity | Code
         if name is None:
-            verdict = await self._write(NewProducer(), None)
+            result = await self._write(AllocateProducerId(), None)
         else:
-            note = TakeId(name, request.transaction_timeout_ms, None if had.epoch < 0 else had)
-            verdict = await self._write(note, self._slot(name))
-        if isinstance(verdict, Code):
-            return InitProducerIdResponse(_told(verdict, knows_fenced=caller.version >= 4))
-        return InitProducerIdResponse(Code.NONE, *verdict)
+            command = InitTransactionalId(
+                name, request.transaction_timeout_ms, None if had.epoch < 0 else had
+            )
+            result = await self._write(command, self._slot(name))
+        if isinstance(result, Code):
+            return InitProducerIdResponse(
+                _code_for_version(result, knows_fenced=context.version >= 4)
+            )
+        return InitProducerIdResponse(Code.NONE, *result)
 
     async def add_partitions(
-        self, request: AddPartitionsToTxnRequest, caller: Caller
+        self, request: AddPartitionsToTxnRequest, context: RequestContext
     ) -> AddPartitionsToTxnResponse:
         """Announce partitions: all of them, or none."""
         name, topics = request.v3_and_below_transactional_id, request.v3_and_below_topics
-        by = Identity(request.v3_and_below_producer_id, request.v3_and_below_producer_epoch)
+        by = ProducerIdentity(request.v3_and_below_producer_id, request.v3_and_below_producer_epoch)
         wanted = tuple((each.name, number) for each in topics for number in each.partitions)
         known = await self._generations(wanted)
         code = Code.OPERATION_NOT_ATTEMPTED
         if all(each in known for each in wanted):
-            code = await self._announce(Announce(name, by, wanted), caller)
+            code = await self._add_to_transaction(AddToTransaction(name, by, wanted), context)
         response = AddPartitionsToTxnResponse
 
         def result(topic: str, number: int) -> AddPartitionsToTxnResponse.Partition:
@@ -155,23 +168,23 @@ class TransactionDesk:
         )
 
     async def add_offsets(
-        self, request: AddOffsetsToTxnRequest, caller: Caller
+        self, request: AddOffsetsToTxnRequest, context: RequestContext
     ) -> AddOffsetsToTxnResponse:
         """Announce a group."""
-        by = Identity(request.producer_id, request.producer_epoch)
-        note = Announce(request.transactional_id, by, groups=(request.group_id,))
-        code = await self._announce(note, caller)
+        by = ProducerIdentity(request.producer_id, request.producer_epoch)
+        command = AddToTransaction(request.transactional_id, by, groups=(request.group_id,))
+        code = await self._add_to_transaction(command, context)
         if not code:
-            self._expected[note.name] = self._books.now() + _OFFSETS_S, caller.session
+            self._expected[command.name] = self._broker.now() + _OFFSETS_TIMEOUT_S, context.session
         return AddOffsetsToTxnResponse(code)
 
     async def commit_offsets(
-        self, request: TxnOffsetCommitRequest, caller: Caller
+        self, request: TxnOffsetCommitRequest, context: RequestContext
     ) -> TxnOffsetCommitResponse:
         """Give a transaction a group's offsets. Clients ask the group's coordinator for this."""
         wanted = {(t.name, p.partition_index): p for t in request.topics for p in t.partitions}
         known = await self._generations(wanted)
-        commits: list[Commit] = []
+        commits: list[CommittedOffset] = []
         refused: dict[tuple[str, int], Code] = {}
         for key, each in wanted.items():
             metadata = each.committed_metadata or ""
@@ -181,44 +194,53 @@ class TransactionDesk:
                 refused[key] = Code.OFFSET_METADATA_TOO_LARGE
             else:
                 offset, epoch = each.committed_offset, each.committed_leader_epoch
-                commits.append(Commit(known[key], each.partition_index, offset, epoch, metadata))
-        code = await self._hold(request, tuple(commits), caller) if commits else Code.NONE
+                commits.append(
+                    CommittedOffset(known[key], each.partition_index, offset, epoch, metadata)
+                )
+        code = (
+            await self._add_offsets_to_transaction(request, tuple(commits), context)
+            if commits
+            else Code.NONE
+        )
         response = TxnOffsetCommitResponse
         topics: dict[str, list[TxnOffsetCommitResponse.Partition]] = {}
         for key in wanted:
             topics.setdefault(key[0], []).append(response.Partition(key[1], refused.get(key, code)))
         return response([response.Topic(*each) for each in topics.items()])
 
-    async def end(self, request: EndTxnRequest, caller: Caller) -> EndTxnResponse:
+    async def end(self, request: EndTxnRequest, context: RequestContext) -> EndTxnResponse:
         """Commit or abort."""
-        name, by = request.transactional_id, Identity(request.producer_id, request.producer_epoch)
-        slot, bumps = self._slot(name), caller.version >= _SECOND_VERSION
+        name, by = (
+            request.transactional_id,
+            ProducerIdentity(request.producer_id, request.producer_epoch),
+        )
+        slot, bumps = self._slot(name), context.version >= _TRANSACTION_V2_SINCE
         if not bumps:
-            self._refuse_straggler(name, by, caller.session)
-        verdict = await self._write(End(name, by, request.committed, bumps), slot)
-        if isinstance(verdict, Code):
-            return EndTxnResponse(_told(verdict, knows_fenced=caller.version >= 2))
-        return EndTxnResponse(Code.NONE, *verdict)
+            self._reject_if_stale(name, by, context.session)
+        result = await self._write(EndTransaction(name, by, request.committed, bumps), slot)
+        if isinstance(result, Code):
+            return EndTxnResponse(_code_for_version(result, knows_fenced=context.version >= 2))
+        return EndTxnResponse(Code.NONE, *result)
 
     async def describe(
-        self, request: DescribeTransactionsRequest, _: Caller
+        self, request: DescribeTransactionsRequest, _: RequestContext
     ) -> DescribeTransactionsResponse:
         """Describe transactional ids, whoever coordinates them."""
         await self._catch_up()
-        return DescribeTransactionsResponse([*map(self._described, request.transactional_ids)])
+        return DescribeTransactionsResponse([*map(self._describe_one, request.transactional_ids)])
 
     async def list_all(
-        self, request: ListTransactionsRequest, _: Caller
+        self, request: ListTransactionsRequest, _: RequestContext
     ) -> ListTransactionsResponse:
         """List the ids that this gateway coordinates: clients ask each one, and add up."""
         pattern = request.transactional_id_pattern
         regex = compile_regex(pattern, "TransactionalIdPattern") if pattern else None
         await self._catch_up()
         states, producers = {*request.state_filters}, {*request.producer_id_filters}
-        began_before_ms = self._books.wall_ms() - request.duration_filter
+        began_before_ms = self._broker.wall_ms() - request.duration_filter
         found = [
             ListTransactionsResponse.Transaction(name, each.identity.producer, each.phase.value)
-            for name, each in self._books.ledger.transactions.transactors.items()
+            for name, each in self._broker.state.transactions.transactors.items()
             if self._coordinates(name)
             and (not states or each.phase.value in states)
             and (not producers or each.identity.producer in producers)
@@ -230,21 +252,21 @@ class TransactionDesk:
                 if regex.fullmatch(candidate.transactional_id):
                     found.append(candidate)
                 # A costly regex and many ids must not hold up the gateway.
-                await self._books.log.endpoint.sleep(0)
+                await self._broker.log.endpoint.sleep(0)
         return ListTransactionsResponse(Code.NONE, sorted(states - _STATES), found)
 
     async def run(self) -> None:
         """Abort the transactions whose time is over, and forget the ids that are idle."""
-        for look in count():
-            await self._books.log.endpoint.sleep(_LOOK_S)
+        for check in count():
+            await self._broker.log.endpoint.sleep(_EXPIRY_CHECK_S)
             self._wake_producers()
-            transactions, now_ms = self._books.ledger.transactions, self._books.wall_ms()
+            transactions, now_ms = self._broker.state.transactions, self._broker.wall_ms()
             names: Iterable[str] = transactions.open
-            if look % _LOOKS_PER_SWEEP == 0:
+            if check % _CHECKS_PER_SWEEP == 0:
                 names = transactions.transactors
-                self._stragglers.keep(names)
-            overdue = [name for name in names if transactions.transactors[name].is_overdue(now_ms)]
-            await asyncio.gather(*map(self._expire, filter(self._coordinates, overdue)))
+                self._stale_requests.retain(names)
+            expired = [name for name in names if transactions.transactors[name].is_expired(now_ms)]
+            await asyncio.gather(*map(self._expire, filter(self._coordinates, expired)))
 
     def _wake_producers(self) -> None:
         """Close the connection of each producer that has announced offsets, and sends none.
@@ -253,68 +275,76 @@ class TransactionDesk:
         timeout, until any of its connections changes. Other clients just connect again.
         """
         for name, (due, session) in list(self._expected.items()):
-            if self._books.now() >= due:
+            if self._broker.now() >= due:
                 del self._expected[name]
                 session.close()
 
-    def _applied(self, applied: Applied) -> None:
-        for note in applied.notes:
-            if isinstance(note, HoldOffsets | End):
-                self._expected.pop(note.name, None)
+    def _on_applied(self, applied: AppliedEntry) -> None:
+        for command in applied.commands:
+            if isinstance(command, AddTransactionOffsets | EndTransaction):
+                self._expected.pop(command.name, None)
 
     async def _expire(self, name: str) -> None:
         # If the note does not count, the next look finds the id again, here or elsewhere.
         with suppress(UnavailableError):
-            if await self._books.write(Expire(name), slot_of_name(name)):
+            if await self._broker.write(ExpireTransaction(name), slot_of_name(name)):
                 LOG.warning("aborted the transaction of %r: its time is over", name)
 
-    async def _announce(self, note: Announce, caller: Caller) -> Code:
-        slot = self._slot(note.name)
-        self._refuse_straggler(note.name, note.by, caller.session)
-        return _told(await self._write(note, slot), knows_fenced=caller.version >= 2)
+    async def _add_to_transaction(self, command: AddToTransaction, context: RequestContext) -> Code:
+        slot = self._slot(command.name)
+        self._reject_if_stale(command.name, command.by, context.session)
+        return _code_for_version(
+            await self._write(command, slot), knows_fenced=context.version >= 2
+        )
 
-    async def _hold(
-        self, request: TxnOffsetCommitRequest, commits: tuple[Commit, ...], caller: Caller
+    async def _add_offsets_to_transaction(
+        self,
+        request: TxnOffsetCommitRequest,
+        commits: tuple[CommittedOffset, ...],
+        context: RequestContext,
     ) -> Code:
-        name, by = request.transactional_id, Identity(request.producer_id, request.producer_epoch)
-        group, joins = request.group_id, caller.version >= _SECOND_VERSION
+        name, by = (
+            request.transactional_id,
+            ProducerIdentity(request.producer_id, request.producer_epoch),
+        )
+        group, joins = request.group_id, context.version >= _TRANSACTION_V2_SINCE
         if not group:
             return Code.INVALID_GROUP_ID
         slot = self._slot(group)
         if not joins:
-            self._refuse_straggler(name, by, caller.session, group)
+            self._reject_if_stale(name, by, context.session, group)
         member = request.member_id, request.group_instance_id, request.generation_id
-        note = HoldOffsets(name, by, group, commits, joins, *member)
-        return _told(await self._write(note, slot), knows_fenced=False)
+        command = AddTransactionOffsets(name, by, group, commits, joins, *member)
+        return _code_for_version(await self._write(command, slot), knows_fenced=False)
 
-    def _described(self, name: str) -> DescribeTransactionsResponse.Transaction:
-        response, transactions = DescribeTransactionsResponse, self._books.ledger.transactions
-        transactor = transactions.transactors.get(name)
-        if transactor is None:
+    def _describe_one(self, name: str) -> DescribeTransactionsResponse.Transaction:
+        response, transactions = DescribeTransactionsResponse, self._broker.state.transactions
+        txn_producer = transactions.transactors.get(name)
+        if txn_producer is None:
             code = Code.TRANSACTIONAL_ID_NOT_FOUND if name else Code.INVALID_REQUEST
             return response.Transaction(code, name)
         topics = transactions.open.get(name, Transaction()).topics
         return response.Transaction(
             Code.NONE,
             name,
-            transactor.phase.value,
-            transactor.timeout_ms,
-            transactor.began_ms,
-            *transactor.identity,
+            txn_producer.phase.value,
+            txn_producer.timeout_ms,
+            txn_producer.began_ms,
+            *txn_producer.identity,
             [response.Topic(topic, sorted(numbers)) for topic, numbers in topics.items()],
         )
 
-    def _refuse_straggler(
-        self, name: str, by: Identity, session: Session, group: str | None = None
+    def _reject_if_stale(
+        self, name: str, by: ProducerIdentity, session: ClientSession, group: str | None = None
     ) -> None:
         """Nothing may be awaited between this and the note: the repeat could overtake it."""
-        if self._stragglers.hear(name, by, session.opened, group):
+        if self._stale_requests.is_stale(name, by, session.connection_number, group):
             # A client that is still there asks again, over a new connection.
             session.close()
             raise RefusedError(Code.NOT_COORDINATOR)
 
     def _coordinates(self, name: str) -> bool:
-        return self._books.fence(slot_of_name(name)) is not None
+        return self._broker.fence(slot_of_name(name)) is not None
 
     def _slot(self, name: str) -> int:
         if not name:
@@ -330,7 +360,7 @@ class TransactionDesk:
             return {
                 (name, number): topic.generation
                 for name, number in wanted
-                if (topic := self._books.ledger.topic(name)) and 0 <= number < len(topic.partitions)
+                if (topic := self._broker.state.topic(name)) and 0 <= number < len(topic.partitions)
             }
 
         if len(known()) < len(wanted):
@@ -339,13 +369,13 @@ class TransactionDesk:
 
     async def _catch_up(self) -> None:
         try:
-            await self._books.catch_up()
+            await self._broker.catch_up()
         except UnavailableError as error:
             raise RefusedError(Code.COORDINATOR_LOAD_IN_PROGRESS, str(error)) from error
 
-    async def _write(self, note: Note[V], slot: int | None) -> V:
+    async def _write(self, command: GatewayCommand[V], slot: int | None) -> V:
         try:
-            return await self._books.write(note, slot)
+            return await self._broker.write(command, slot)
         except FencedError as error:
             raise RefusedError(Code.NOT_COORDINATOR, str(error)) from error
         except UnavailableError as error:
@@ -353,7 +383,7 @@ class TransactionDesk:
             raise RefusedError(Code.COORDINATOR_LOAD_IN_PROGRESS, str(error)) from error
 
 
-def _told(code: Code, *, knows_fenced: bool) -> Code:
+def _code_for_version(code: Code, *, knows_fenced: bool) -> Code:
     """Return a verdict as the request's version says it."""
     is_unknown = code is Code.PRODUCER_FENCED and not knows_fenced
     return Code.INVALID_PRODUCER_EPOCH if is_unknown else code

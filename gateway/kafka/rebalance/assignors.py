@@ -9,47 +9,53 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 
-from corfu.gateway.state.groups import Member, Share
+from corfu.gateway.state.groups import KafkaMember, PartitionAssignment
 
-from .subscriptions import Catalog, Listed, Place, share_of
+from .subscriptions import TopicCatalog, TopicInfo, TopicPartition, assignment_of
 
-_Readers = tuple[int, ...]
+_Subscribers = tuple[int, ...]
 """The members that subscribe to a topic, by their place in the list of members."""
 
 
-def assign(members: Collection[Member], catalog: Catalog) -> dict[str, Share]:
+def assign(
+    members: Collection[KafkaMember], catalog: TopicCatalog
+) -> dict[str, PartitionAssignment]:
     """Return each member's target: every partition that any of them wants goes to one."""
     # Static members first, by name: a restart, which changes the id, then moves nothing.
     order = sorted(members, key=lambda each: (each.instance is None, each.instance or each.id))
-    readers: dict[Listed, list[int]] = {}
+    subscribers: dict[TopicInfo, list[int]] = {}
     for index, member in enumerate(order):
         for name in catalog.names(member):
-            readers.setdefault(catalog.topics[name], []).append(index)
-    topics = {topic: tuple(each) for topic, each in readers.items()}
-    targets = ASSIGNORS[favourite(members)](order, topics)
-    return {member.id: share_of(target) for member, target in zip(order, targets, strict=True)}
+            subscribers.setdefault(catalog.topics[name], []).append(index)
+    topics = {topic: tuple(each) for topic, each in subscribers.items()}
+    targets = ASSIGNORS[preferred_assignor(members)](order, topics)
+    return {member.id: assignment_of(target) for member, target in zip(order, targets, strict=True)}
 
 
-def favourite(members: Collection[Member]) -> str:
+def preferred_assignor(members: Collection[KafkaMember]) -> str:
     """Return the name of the assignor that most members ask for."""
     votes = Counter(member.assignor for member in members)
     return max(ASSIGNORS, key=votes.__getitem__)
 
 
-def _range(members: list[Member], topics: Mapping[Listed, _Readers]) -> list[list[Place]]:
+def _range(
+    members: list[KafkaMember], topics: Mapping[TopicInfo, _Subscribers]
+) -> list[list[TopicPartition]]:
     """Give neighbouring partitions to each; of topics of equal size, the same numbers."""
-    targets: list[list[Place]] = [[] for _ in members]
-    for topic, readers in topics.items():
-        each, extra = divmod(topic.partitions, len(readers))
+    targets: list[list[TopicPartition]] = [[] for _ in members]
+    for topic, subscribers in topics.items():
+        each, extra = divmod(topic.partitions, len(subscribers))
         start = 0
-        for turn, reader in enumerate(readers):
+        for turn, subscriber in enumerate(subscribers):
             end = start + each + (turn < extra)
-            targets[reader] += [(topic.id, number) for number in range(start, end)]
+            targets[subscriber] += [(topic.id, number) for number in range(start, end)]
             start = end
     return targets
 
 
-def _uniform(members: list[Member], topics: Mapping[Listed, _Readers]) -> list[list[Place]]:
+def _uniform(
+    members: list[KafkaMember], topics: Mapping[TopicInfo, _Subscribers]
+) -> list[list[TopicPartition]]:
     """Give each as many as the others, as far as subscriptions allow, and move few."""
     before = {
         (topic, number): index
@@ -58,46 +64,51 @@ def _uniform(members: list[Member], topics: Mapping[Listed, _Readers]) -> list[l
         for number in numbers
     }
     # Partitions with the same readers are interchangeable, and form a pool.
-    pools: dict[_Readers, list[Place]] = {}
-    for topic, readers in topics.items():
-        pools.setdefault(readers, []).extend((topic.id, n) for n in range(topic.partitions))
-    hands: list[dict[int, list[Place]]] = []
+    pools: dict[_Subscribers, list[TopicPartition]] = {}
+    for topic, subscribers in topics.items():
+        pools.setdefault(subscribers, []).extend((topic.id, n) for n in range(topic.partitions))
+    assigned: list[dict[int, list[TopicPartition]]] = []
     loads = [0] * len(members)
     free = []
-    for readers in sorted(pools, key=len):
-        hand: dict[int, list[Place]] = {reader: [] for reader in readers}
-        hands.append(hand)
-        for place in pools[readers]:
-            if before.get(place) in hand:
-                hand[before[place]].append(place)
-                loads[before[place]] += 1
+    for subscribers in sorted(pools, key=len):
+        pool: dict[int, list[TopicPartition]] = {subscriber: [] for subscriber in subscribers}
+        assigned.append(pool)
+        for partition in pools[subscribers]:
+            if before.get(partition) in pool:
+                pool[before[partition]].append(partition)
+                loads[before[partition]] += 1
             else:
-                free.append((hand, place))
+                free.append((pool, partition))
         # What is given away comes off the end: some of each topic, not one topic whole.
-        for held in hand.values():
-            held.sort(key=lambda place: place[1])
-    for hand, place in free:
-        taker = min(hand, key=loads.__getitem__)
-        hand[taker].append(place)
-        loads[taker] += 1
-    while sum(_level(hand, loads) for hand in hands):
+        for owned in pool.values():
+            owned.sort(key=lambda partition: partition[1])
+    for pool, partition in free:
+        receiver = min(pool, key=loads.__getitem__)
+        pool[receiver].append(partition)
+        loads[receiver] += 1
+    while sum(_move_one(pool, loads) for pool in assigned):
         pass
-    return [[place for hand in hands for place in hand.get(i, ())] for i in range(len(members))]
+    return [
+        [partition for pool in assigned for partition in pool.get(i, ())]
+        for i in range(len(members))
+    ]
 
 
-def _level(hand: dict[int, list[Place]], loads: list[int]) -> bool:
+def _move_one(pool: dict[int, list[TopicPartition]], loads: list[int]) -> bool:
     """Move one partition of a pool from its busiest holder to its idlest reader, if that helps."""
-    giver = max(filter(hand.__getitem__, hand), key=loads.__getitem__)
-    taker = min(hand, key=loads.__getitem__)
-    if loads[giver] - loads[taker] < 2:
+    donor = max(filter(pool.__getitem__, pool), key=loads.__getitem__)
+    receiver = min(pool, key=loads.__getitem__)
+    if loads[donor] - loads[receiver] < 2:
         return False
-    hand[taker].append(hand[giver].pop())
-    loads[giver] -= 1
-    loads[taker] += 1
+    pool[receiver].append(pool[donor].pop())
+    loads[donor] -= 1
+    loads[receiver] += 1
     return True
 
 
-ASSIGNORS: dict[str, Callable[[list[Member], Mapping[Listed, _Readers]], list[list[Place]]]] = {
+ASSIGNORS: dict[
+    str, Callable[[list[KafkaMember], Mapping[TopicInfo, _Subscribers]], list[list[TopicPartition]]]
+] = {
     "uniform": _uniform,
     "range": _range,
 }

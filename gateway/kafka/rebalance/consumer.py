@@ -19,29 +19,43 @@ from corfu.gateway.kafka.messages import (
     SyncGroupRequest,
 )
 from corfu.gateway.state.errors import Code, RefusedError
-from corfu.gateway.state.groups import CONSUMER, SESSIONS_MS, Member, Phase, Roster
+from corfu.gateway.state.groups import (
+    CONSUMER,
+    SESSION_TIMEOUT_RANGE_MS,
+    GroupPhase,
+    KafkaMember,
+    Roster,
+)
 
 from .assignors import ASSIGNORS, assign
-from .classic import Classic, Join, Rules, TellJoined, TellSynced, check_sync, synced
+from .classic import (
+    ClassicProtocol,
+    GroupProtocol,
+    JoinAttempt,
+    JoinCallback,
+    SyncCallback,
+    check_sync,
+    sync_response,
+)
 from .subscriptions import (
-    Catalog,
-    Listed,
-    Place,
-    places,
+    TopicCatalog,
+    TopicInfo,
+    TopicPartition,
+    assignment_of,
+    partitions_of,
     read_assignment,
     read_subscription,
-    share_of,
     write_assignment,
 )
 
-JOINS, LEAVES, RESTARTS = 0, -1, -2
+JOIN_EPOCH, LEAVE_EPOCH, STATIC_LEAVE_EPOCH = 0, -1, -2
 """Epochs with a meaning. A static member that restarts keeps its partitions for a session."""
 
 WAITING_HEARTBEAT_MS = 500
 """How soon a member asks again while another still holds a partition of its target."""
 
 
-class Beat(Struct, frozen=True):
+class ConsumerHeartbeat(Struct, frozen=True):
     """A heartbeat, who sent it, and the group's configs."""
 
     request: ConsumerGroupHeartbeatRequest
@@ -51,61 +65,80 @@ class Beat(Struct, frozen=True):
     interval_ms: int
 
 
-class Consumers(Rules):
+class ConsumerProtocol(GroupProtocol):
     """A group whose coordinator assigns. Some members may still speak the classic protocol."""
 
-    def __init__(self, roster: Roster, catalog: Catalog, now: float) -> None:
+    def __init__(self, roster: Roster, catalog: TopicCatalog, now: float) -> None:
         super().__init__(roster, now)
         self._catalog = catalog
-        self._assigned_from: Mapping[str, Listed] | None = None
+        self._assigned_from: Mapping[str, TopicInfo] | None = None
         for member in roster.members.values():
             if member.revoking:
-                self._oblige(member, now)
+                self._start_rebalance_timer(member, now)
 
-    def beat(self, beat: Beat, now: float) -> ConsumerGroupHeartbeatResponse:
+    def consumer_heartbeat(
+        self, consumer_heartbeat: ConsumerHeartbeat, now: float
+    ) -> ConsumerGroupHeartbeatResponse:
         """Take a ConsumerGroupHeartbeat."""
-        request = beat.request
+        request = consumer_heartbeat.request
         epoch = request.member_epoch
-        if epoch < JOINS:
+        if epoch < JOIN_EPOCH:
             member = self.roster.member(request.member_id, request.instance_id)
-            if epoch == RESTARTS:
-                self._put(replace(member, epoch=RESTARTS, previous_epoch=RESTARTS, revoking={}))
-                self._duties.pop(member.id, None)
+            if epoch == STATIC_LEAVE_EPOCH:
+                self._put_members(
+                    replace(
+                        member,
+                        epoch=STATIC_LEAVE_EPOCH,
+                        previous_epoch=STATIC_LEAVE_EPOCH,
+                        revoking={},
+                    )
+                )
+                self._rebalance_deadlines.pop(member.id, None)
             else:
-                self._expel([member.id], now)
+                self._remove_members([member.id], now)
             return ConsumerGroupHeartbeatResponse(member_id=member.id, member_epoch=epoch)
         owned = None
         if request.topic_partitions is not None:
             owned = {(t.topic_id, n) for t in request.topic_partitions for n in t.partitions}
-        before = self._sender(request, owned)
-        member = self._lead(_updated(before, beat), epoch, owned, now)
-        answer = ConsumerGroupHeartbeatResponse(
-            member_id=member.id, member_epoch=member.epoch, heartbeat_interval_ms=beat.interval_ms
+        before = self._find_sender(request, owned)
+        member = self._advance_member(_updated(before, consumer_heartbeat), epoch, owned, now)
+        response = ConsumerGroupHeartbeatResponse(
+            member_id=member.id,
+            member_epoch=member.epoch,
+            heartbeat_interval_ms=consumer_heartbeat.interval_ms,
         )
         if member.given != member.target:
-            answer.heartbeat_interval_ms = min(beat.interval_ms, WAITING_HEARTBEAT_MS)
+            response.heartbeat_interval_ms = min(
+                consumer_heartbeat.interval_ms, WAITING_HEARTBEAT_MS
+            )
         # A client that has missed an answer says everything again, its timeout too.
         if request.rebalance_timeout_ms >= 0 or member.given != before.given:
-            answer.assignment = answer.Assignment([answer.Topic(*t) for t in member.given.items()])
-        return answer
+            response.assignment = response.Assignment(
+                [response.Topic(*t) for t in member.given.items()]
+            )
+        return response
 
-    def _sender(self, request: ConsumerGroupHeartbeatRequest, owned: set[Place] | None) -> Member:
-        if request.member_epoch == JOINS:
-            holder = self.roster.static(request.instance_id)
+    def _find_sender(
+        self, request: ConsumerGroupHeartbeatRequest, owned: set[TopicPartition] | None
+    ) -> KafkaMember:
+        if request.member_epoch == JOIN_EPOCH:
+            holder = self.roster.static_member(request.instance_id)
             if holder is not None and not (
-                holder.id == request.member_id or holder.epoch == RESTARTS or holder.protocols
+                holder.id == request.member_id
+                or holder.epoch == STATIC_LEAVE_EPOCH
+                or holder.protocols
             ):
                 raise RefusedError(
                     Code.UNRELEASED_INSTANCE_ID, f"member {holder.id} still is {holder.instance}"
                 )
             return self._admit(request.member_id, request.instance_id)
         member = self.roster.member(request.member_id, request.instance_id)
-        missed_answer = (
+        missed_response = (
             request.member_epoch == member.previous_epoch
             and owned is not None
-            and owned <= places(member.given) | places(member.revoking)
+            and owned <= partitions_of(member.given) | partitions_of(member.revoking)
         )
-        if request.member_epoch != member.epoch and not missed_answer:
+        if request.member_epoch != member.epoch and not missed_response:
             raise RefusedError(
                 Code.FENCED_MEMBER_EPOCH,
                 f"the member's epoch is {member.epoch}, not {request.member_epoch}: "
@@ -113,105 +146,109 @@ class Consumers(Rules):
             )
         return member
 
-    def _admit(self, member_id: str, instance: str | None) -> Member:
+    def _admit(self, member_id: str, instance: str | None) -> KafkaMember:
         """Return the member that joins: as it is known, as its last process left it, or new."""
         if member_id in self.roster.members:
             return self.roster.member(member_id, instance)
-        if (before := self.roster.static(instance)) is not None:
+        if (before := self.roster.static_member(instance)) is not None:
             self._drop(before.id)
-            self._put(replace(before, id=member_id, epoch=JOINS))
+            self._put_members(replace(before, id=member_id, epoch=JOIN_EPOCH))
         else:
-            self._check_room()
-            self._put(Member(member_id, instance))
-            self._outdate()
+            self._check_size()
+            self._put_members(KafkaMember(member_id, instance))
+            self._invalidate_assignment()
         return self.roster.members[member_id]
 
-    def _lead(self, member: Member, epoch: int, owned: set[Place] | None, now: float) -> Member:
+    def _advance_member(
+        self, member: KafkaMember, epoch: int, owned: set[TopicPartition] | None, now: float
+    ) -> KafkaMember:
         """Take in what a member says, and bring it one step nearer to its target."""
-        if _wishes(member) != _wishes(self.roster.members[member.id]):
-            self._outdate()
-        self._put(member)
+        if _assignment_inputs(member) != _assignment_inputs(self.roster.members[member.id]):
+            self._invalidate_assignment()
+        self._put_members(member)
         self._assign()
         member = self._reconciled(self.roster.members[member.id], epoch, owned, now)
-        self._put(member)
-        self.heard(member, now)
+        self._put_members(member)
+        self.renew_session(member, now)
         return member
 
     def _reconciled(
-        self, member: Member, epoch: int, owned: set[Place] | None, now: float
-    ) -> Member:
-        if _may_hold(owned, places(member.revoking)):
+        self, member: KafkaMember, epoch: int, owned: set[TopicPartition] | None, now: float
+    ) -> KafkaMember:
+        if _may_own(owned, partitions_of(member.revoking)):
             return member
-        self._duties.pop(member.id, None)
+        self._rebalance_deadlines.pop(member.id, None)
         if member.given != member.target:
-            given, target = places(member.given), places(member.target)
-            if _may_hold(owned, given - target):
+            given, target = partitions_of(member.given), partitions_of(member.target)
+            if _may_own(owned, given - target):
                 # It keeps its epoch, with which it commits what it lets go of.
-                self._oblige(member, now)
-                revoking = share_of(given - target)
-                return replace(member, given=share_of(given & target), revoking=revoking)
-            free = self._free(member)
-            if epoch == JOINS and member.topics and member.regex:
+                self._start_rebalance_timer(member, now)
+                revoking = assignment_of(given - target)
+                return replace(member, given=assignment_of(given & target), revoking=revoking)
+            free = self._available_partitions(member)
+            if epoch == JOIN_EPOCH and member.topics and member.regex:
                 # As in Kafka, the topics that it names come first, the regex's a heartbeat later.
                 topics = self._catalog.topics
                 named = {topics[name].id for name in member.topics if name in topics}
                 free = {place for place in free if place[0] in named}
-            member = replace(member, given=share_of((given & target) | free))
+            member = replace(member, given=assignment_of((given & target) | free))
         if member.epoch != self.roster.epoch:
             member = replace(member, epoch=self.roster.epoch, previous_epoch=epoch)
         return replace(member, revoking={})
 
-    def _free(self, member: Member) -> set[Place]:
+    def _available_partitions(self, member: KafkaMember) -> set[TopicPartition]:
         """Return what a member lacks of its target and no other member holds."""
-        lacking = places(member.target) - places(member.given)
+        lacking = partitions_of(member.target) - partitions_of(member.given)
         for other in self.roster.members.values():
             if lacking and other.id != member.id:
-                lacking -= places(other.given) | places(other.revoking)
+                lacking -= partitions_of(other.given) | partitions_of(other.revoking)
         return lacking
 
     def _assign(self) -> None:
         """Bring the targets up to date with the members and the topics."""
-        if self.roster.phase is Phase.ASSIGNED and self._assigned_from is self._catalog.topics:
+        if self.roster.phase is GroupPhase.ASSIGNED and self._assigned_from is self._catalog.topics:
             return
         self._assigned_from = self._catalog.topics
         members = self.roster.members.values()
         targets = assign(members, self._catalog)
         if any(each.target != targets[each.id] for each in members):
-            self._outdate()
-            self._put(*(replace(each, target=targets[each.id]) for each in members))
-        if self.roster.phase is Phase.ASSIGNING:
-            self.roster = replace(self.roster, phase=Phase.ASSIGNED)
+            self._invalidate_assignment()
+            self._put_members(*(replace(each, target=targets[each.id]) for each in members))
+        if self.roster.phase is GroupPhase.ASSIGNING:
+            self.roster = replace(self.roster, phase=GroupPhase.ASSIGNED)
 
-    def _outdate(self) -> None:
-        if self.roster.phase is Phase.ASSIGNED:
-            self.roster = replace(self.roster, phase=Phase.ASSIGNING, epoch=self.roster.epoch + 1)
+    def _invalidate_assignment(self) -> None:
+        if self.roster.phase is GroupPhase.ASSIGNED:
+            self.roster = replace(
+                self.roster, phase=GroupPhase.ASSIGNING, epoch=self.roster.epoch + 1
+            )
 
-    def _oblige(self, member: Member, now: float) -> None:
-        self._duties.setdefault(member.id, now + member.rebalance_ms / 1000)
+    def _start_rebalance_timer(self, member: KafkaMember, now: float) -> None:
+        self._rebalance_deadlines.setdefault(member.id, now + member.rebalance_ms / 1000)
 
-    def _expel(self, member_ids: list[str], now: float) -> None:
+    def _remove_members(self, member_ids: list[str], now: float) -> None:
         for member_id in member_ids:
             self._drop(member_id)
-        self._outdate()
+        self._invalidate_assignment()
 
     # Members that speak the classic protocol take each step in a rebalance of their own.
 
-    def join(self, join: Join, tell: TellJoined, now: float) -> None:
+    def join(self, join: JoinAttempt, respond: JoinCallback, now: float) -> None:
         """Take a JoinGroup. Nobody is told that it leads."""
         self._check_protocols(join)
-        asking = join.member
-        if join.learns_id_first:
-            tell(JoinGroupResponse(error_code=Code.MEMBER_ID_REQUIRED, member_id=asking.id))
+        joining = join.member
+        if join.needs_member_id:
+            respond(JoinGroupResponse(error_code=Code.MEMBER_ID_REQUIRED, member_id=joining.id))
             return
-        protocol, metadata = asking.protocols[0]
+        protocol, metadata = joining.protocols[0]
         subscription = read_subscription(metadata)
         owned = self._catalog.by_id(subscription.owned)
         # One that was dropped must hear of it, or it would keep partitions that others have now.
-        if not join.new and (asking.instance is not None or owned):
-            self.roster.member(asking.id, asking.instance)
-        known = self._admit(asking.id, asking.instance)
+        if not join.new and (joining.instance is not None or owned):
+            self.roster.member(joining.id, joining.instance)
+        known = self._admit(joining.id, joining.instance)
         member = replace(
-            asking,
+            joining,
             instance=known.instance,
             topics=subscription.topics,
             epoch=known.epoch,
@@ -219,10 +256,12 @@ class Consumers(Rules):
             given=known.given,
             revoking=known.revoking,
         )
-        member = self._lead(member, known.epoch, owned, now)
-        self._put(replace(member, assignment=write_assignment(self._catalog.by_name(member.given))))
-        self._oblige(member, now)
-        tell(
+        member = self._advance_member(member, known.epoch, owned, now)
+        self._put_members(
+            replace(member, assignment=write_assignment(self._catalog.by_name(member.given)))
+        )
+        self._start_rebalance_timer(member, now)
+        respond(
             JoinGroupResponse(
                 generation_id=member.epoch,
                 protocol_type=CONSUMER,
@@ -231,9 +270,9 @@ class Consumers(Rules):
             )
         )
 
-    def sync(self, request: SyncGroupRequest, tell: TellSynced, now: float) -> None:
+    def sync(self, request: SyncGroupRequest, respond: SyncCallback, now: float) -> None:
         """Take a SyncGroup."""
-        member = self.roster.current(
+        member = self.roster.current_member(
             request.member_id, request.group_instance_id, request.generation_id
         )
         if not member.protocols:
@@ -243,40 +282,40 @@ class Consumers(Rules):
         protocol, _ = member.protocols[0]
         check_sync(request, CONSUMER, protocol)
         if not member.revoking:
-            self._duties.pop(member.id, None)
-        self.heard(member, now)
-        tell(synced(CONSUMER, protocol, member))
+            self._rebalance_deadlines.pop(member.id, None)
+        self.renew_session(member, now)
+        respond(sync_response(CONSUMER, protocol, member))
 
-    def heartbeat(self, member: Member, now: float) -> Code:
+    def heartbeat(self, member: KafkaMember, now: float) -> Code:
         """Take a Heartbeat, and tell the member to join if there is a step for it to take."""
-        self.heard(member, now)
-        if member.epoch == self.roster.epoch and not self._free(member):
+        self.renew_session(member, now)
+        if member.epoch == self.roster.epoch and not self._available_partitions(member):
             return Code.NONE
-        self._oblige(member, now)
+        self._start_rebalance_timer(member, now)
         return Code.REBALANCE_IN_PROGRESS
 
 
-def _may_hold(owned: set[Place] | None, partitions: set[Place]) -> bool:
+def _may_own(owned: set[TopicPartition] | None, partitions: set[TopicPartition]) -> bool:
     """Tell if a member may have any of these. None: it has not said what it owns."""
     return bool(partitions if owned is None else partitions & owned)
 
 
-def _wishes(member: Member) -> object:
+def _assignment_inputs(member: KafkaMember) -> object:
     return member.topics, member.regex, member.assignor
 
 
-def _updated(member: Member, beat: Beat) -> Member:
+def _updated(member: KafkaMember, consumer_heartbeat: ConsumerHeartbeat) -> KafkaMember:
     """Return a member with what its heartbeat says. What that leaves out stays as it is."""
-    request = beat.request
-    if request.member_epoch == JOINS:
+    request = consumer_heartbeat.request
+    if request.member_epoch == JOIN_EPOCH:
         member = replace(member, topics=(), regex="", assignor="", protocols=(), assignment=b"")
     names, regex = request.subscribed_topic_names, request.subscribed_topic_regex
     rebalance_ms = request.rebalance_timeout_ms
     return replace(
         member,
-        client=beat.client,
-        host=beat.host,
-        session_ms=beat.session_ms,
+        client=consumer_heartbeat.client,
+        host=consumer_heartbeat.host,
+        session_ms=consumer_heartbeat.session_ms,
         rebalance_ms=member.rebalance_ms if rebalance_ms < 0 else rebalance_ms,
         rack=request.rack_id or member.rack,
         topics=member.topics if names is None else tuple(sorted(set(names))),
@@ -285,24 +324,32 @@ def _updated(member: Member, beat: Beat) -> Member:
     )
 
 
-def check_beat(request: ConsumerGroupHeartbeatRequest) -> None:
+def check_heartbeat(request: ConsumerGroupHeartbeatRequest) -> None:
     """Refuse a heartbeat that no group could take."""
     epoch = request.member_epoch
-    silent = request.subscribed_topic_names is None and request.subscribed_topic_regex is None
+    has_no_subscription = (
+        request.subscribed_topic_names is None and request.subscribed_topic_regex is None
+    )
     owns = request.topic_partitions is None or bool(request.topic_partitions)
-    for wrong, why in (
+    for is_invalid, reason in (
         (not request.group_id.strip(), "the group id is empty"),
         (not request.member_id, "the member id is empty"),
         (request.instance_id == "", "the instance id is empty"),
         (request.rack_id == "", "the rack id is empty"),
-        (epoch < RESTARTS, f"{epoch} is no epoch"),
-        (epoch == RESTARTS and request.instance_id is None, "epoch -2 needs an instance id"),
-        (epoch == JOINS and request.rebalance_timeout_ms < 0, "joining needs a rebalance timeout"),
-        (epoch == JOINS and owns, "joining needs an empty list of partitions"),
-        (epoch == JOINS and silent, "joining needs topics or a regex"),
+        (epoch < STATIC_LEAVE_EPOCH, f"{epoch} is no epoch"),
+        (
+            epoch == STATIC_LEAVE_EPOCH and request.instance_id is None,
+            "epoch -2 needs an instance id",
+        ),
+        (
+            epoch == JOIN_EPOCH and request.rebalance_timeout_ms < 0,
+            "joining needs a rebalance timeout",
+        ),
+        (epoch == JOIN_EPOCH and owns, "joining needs an empty list of partitions"),
+        (epoch == JOIN_EPOCH and has_no_subscription, "joining needs topics or a regex"),
     ):
-        if wrong:
-            raise RefusedError(Code.INVALID_REQUEST, why)
+        if is_invalid:
+            raise RefusedError(Code.INVALID_REQUEST, reason)
     if request.server_assignor not in (None, *ASSIGNORS):
         raise RefusedError(
             Code.UNSUPPORTED_ASSIGNOR,
@@ -310,57 +357,61 @@ def check_beat(request: ConsumerGroupHeartbeatRequest) -> None:
         )
 
 
-class LiveGroup:
+class GroupRebalancer:
     """A group at its coordinator, under the rules of the protocol that its members need."""
 
     def __init__(self, roster: Roster, now: float) -> None:
-        self.catalog = Catalog()
-        """Must have studied the group's regexes, and the request's, before `join` and `beat`."""
-        self.rules = (
-            Classic(roster, now) if roster.classic else Consumers(roster, self.catalog, now)
+        self.catalog = TopicCatalog()
+        """Must have studied the group's regexes, and the request's, before `join` and `consumer_heartbeat`."""
+        self.protocol = (
+            ClassicProtocol(roster, now)
+            if roster.classic
+            else ConsumerProtocol(roster, self.catalog, now)
         )
 
-    def join(self, join: Join, tell: TellJoined, now: float) -> None:
-        """Take a JoinGroup; `tell` is called once, maybe much later."""
-        if join.member.session_ms not in SESSIONS_MS:
+    def join(self, join: JoinAttempt, respond: JoinCallback, now: float) -> None:
+        """Take a JoinGroup; `respond` is called once, maybe much later."""
+        if join.member.session_ms not in SESSION_TIMEOUT_RANGE_MS:
             raise RefusedError(Code.INVALID_SESSION_TIMEOUT)
-        roster = self.rules.roster
+        roster = self.protocol.roster
         if not roster.classic and not roster.members:
-            self.rules = Classic(replace(roster, phase=Phase.EMPTY), now)
-        self.rules.join(join, tell, now)
+            self.protocol = ClassicProtocol(replace(roster, phase=GroupPhase.EMPTY), now)
+        self.protocol.join(join, respond, now)
 
     def heartbeat(self, member_id: str, instance: str | None, epoch: int, now: float) -> Code:
         """Take a Heartbeat. A group that has only classic members left becomes classic again."""
-        roster = self.rules.roster
+        roster = self.protocol.roster
         if not roster.member(member_id, instance).protocols:
             raise RefusedError(Code.UNKNOWN_MEMBER_ID)
-        member = roster.current(member_id, instance, epoch)
+        member = roster.current_member(member_id, instance, epoch)
         # Only once all have the same epoch: then none loses its partitions or a commit over it.
-        if roster.settled and all(each.protocols for each in roster.members.values()):
-            self.rules = Classic(replace(roster, phase=Phase.JOINING), now)
-        return self.rules.heartbeat(member, now)
+        if roster.is_stable and all(each.protocols for each in roster.members.values()):
+            self.protocol = ClassicProtocol(replace(roster, phase=GroupPhase.JOINING), now)
+        return self.protocol.heartbeat(member, now)
 
-    def beat(self, beat: Beat, now: float) -> ConsumerGroupHeartbeatResponse:
-        """Take a ConsumerGroupHeartbeat that `check_beat` has passed."""
-        old = self.rules
-        if isinstance(old, Consumers):
-            return old.beat(beat, now)
-        if beat.request.member_epoch != JOINS:
+    def consumer_heartbeat(
+        self, consumer_heartbeat: ConsumerHeartbeat, now: float
+    ) -> ConsumerGroupHeartbeatResponse:
+        """Take a ConsumerGroupHeartbeat that `check_heartbeat` has passed."""
+        old = self.protocol
+        if isinstance(old, ConsumerProtocol):
+            return old.consumer_heartbeat(consumer_heartbeat, now)
+        if consumer_heartbeat.request.member_epoch != JOIN_EPOCH:
             raise RefusedError(Code.UNKNOWN_MEMBER_ID, "the member is not in the group")
-        new = Consumers(self._converted(old.roster), self.catalog, now)
-        answer = new.beat(beat, now)
+        new = ConsumerProtocol(self._converted(old.roster), self.catalog, now)
+        response = new.consumer_heartbeat(consumer_heartbeat, now)
         old.close(Code.REBALANCE_IN_PROGRESS)
-        self.rules = new
-        return answer
+        self.protocol = new
+        return response
 
     def close(self) -> None:
         """Send all that wait to the next coordinator."""
-        if isinstance(self.rules, Classic):
-            self.rules.close(Code.NOT_COORDINATOR)
+        if isinstance(self.protocol, ClassicProtocol):
+            self.protocol.close(Code.NOT_COORDINATOR)
 
     def _converted(self, roster: Roster) -> Roster:
         """Return a classic roster as one whose coordinator assigns."""
-        refusal = RefusedError(
+        incompatible = RefusedError(
             Code.GROUP_ID_NOT_FOUND,
             "the group's members use the classic protocol with an assignor of their own: "
             "stop them first, or join with group.protocol=classic",
@@ -368,23 +419,23 @@ class LiveGroup:
         members = {}
         for member in roster.members.values():
             if roster.protocol_type != CONSUMER or not member.protocols:
-                raise refusal
+                raise incompatible
             try:
                 subscription = read_subscription(member.protocols[0][1])
                 assigned, user_data = read_assignment(member.assignment)
             except RefusedError as error:
-                raise refusal from error
+                raise incompatible from error
             if user_data:
-                raise refusal
+                raise incompatible
             given = self.catalog.by_id(assigned)
             members[member.id] = replace(
                 member,
                 epoch=roster.epoch,
                 assignment=b"",
                 topics=subscription.topics,
-                target=share_of(given),
-                given=share_of(given),
+                target=assignment_of(given),
+                given=assignment_of(given),
                 # A cooperative member holds what it joined with until it joins without.
-                revoking=share_of(self.catalog.by_id(subscription.owned) - given),
+                revoking=assignment_of(self.catalog.by_id(subscription.owned) - given),
             )
-        return Roster(Phase.ASSIGNING, roster.epoch + 1, CONSUMER, members=members)
+        return Roster(GroupPhase.ASSIGNING, roster.epoch + 1, CONSUMER, members=members)

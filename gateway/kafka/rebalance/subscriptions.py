@@ -12,24 +12,24 @@ from typing import NamedTuple
 import re2
 
 from corfu.gateway.state.errors import Code, RefusedError
-from corfu.gateway.state.groups import Member, Share
+from corfu.gateway.state.groups import KafkaMember, PartitionAssignment
 
 REGEX_BYTES_MAX = 256 << 10
 """Of a compiled regex. RE2 takes time in proportion to this and to the length of the name."""
-_STEPS_AT_ONCE = 500_000
+_STEPS_PER_BATCH = 500_000
 """Instructions times characters: some milliseconds at worst."""
-_STEPS_OF_A_CALL = 1000
+_STEPS_PER_MATCH = 1000
 
-Place = tuple[bytes, int]
+TopicPartition = tuple[bytes, int]
 """A partition: the id of its topic, and its number."""
 
 
-def places(share: Share) -> set[Place]:
+def partitions_of(assignment: PartitionAssignment) -> set[TopicPartition]:
     """Return the partitions of a share, one by one."""
-    return {(topic, number) for topic, numbers in share.items() for number in numbers}
+    return {(topic, number) for topic, numbers in assignment.items() for number in numbers}
 
 
-def share_of(partitions: Iterable[Place]) -> Share:
+def assignment_of(partitions: Iterable[TopicPartition]) -> PartitionAssignment:
     """Return the share that has these partitions."""
     numbers: dict[bytes, list[int]] = {}
     for topic, number in sorted(partitions):
@@ -37,7 +37,7 @@ def share_of(partitions: Iterable[Place]) -> Share:
     return {topic: tuple(each) for topic, each in numbers.items()}
 
 
-class Listed(NamedTuple):
+class TopicInfo(NamedTuple):
     """What assigning needs to know of a topic."""
 
     id: bytes
@@ -51,46 +51,46 @@ def compile_regex(text: str, field: str) -> re2._Regexp:
     try:
         return re2.compile(text, options)
     except re2.error as error:
-        why = error.args[0].decode(errors="replace")
+        reason = error.args[0].decode(errors="replace")
         raise RefusedError(
             Code.INVALID_REGULAR_EXPRESSION,
-            f"{field} `{text}` is not a valid regular expression: {why}.",
+            f"{field} `{text}` is not a valid regular expression: {reason}.",
         ) from None
 
 
-class _Regex:
+class _RegexMatcher:
     """A client's regex, and what is known of the names that it matches."""
 
     def __init__(self, text: str) -> None:
         self._compiled = compile_regex(text, "SubscribedTopicRegex")
         self.matching: set[str] = set()
-        self._topics: Mapping[str, Listed] = {}
+        self._topics: Mapping[str, TopicInfo] = {}
         self._untried: list[str] = []
 
-    def study(self, topics: Mapping[str, Listed]) -> bool:
+    def refresh(self, topics: Mapping[str, TopicInfo]) -> bool:
         """Try some of the names that are new; returns whether there were any."""
         if topics is not self._topics:
             self._untried += [name for name in topics if name not in self._topics]
             self.matching &= topics.keys()
             self._topics = topics
         steps = 0
-        while self._untried and steps < _STEPS_AT_ONCE:
+        while self._untried and steps < _STEPS_PER_BATCH:
             name = self._untried.pop()
-            steps += _STEPS_OF_A_CALL + len(name) * self._compiled.programsize
+            steps += _STEPS_PER_MATCH + len(name) * self._compiled.programsize
             if name in topics and self._compiled.fullmatch(name):
                 self.matching.add(name)
         return steps > 0
 
 
-class Catalog:
+class TopicCatalog:
     """The topics as one group sees them."""
 
     def __init__(self) -> None:
-        self.topics: Mapping[str, Listed] = {}
+        self.topics: Mapping[str, TopicInfo] = {}
         """By name. Another object whenever a topic has come or gone."""
-        self._regexes: dict[str, _Regex] = {}
+        self._regexes: dict[str, _RegexMatcher] = {}
 
-    def study(self, topics: Mapping[str, Listed], regexes: Iterable[str]) -> bool:
+    def refresh(self, topics: Mapping[str, TopicInfo], regexes: Iterable[str]) -> bool:
         """Match a few more names. Call it until it returns False, and let others work between.
 
         Raises:
@@ -99,21 +99,21 @@ class Catalog:
         self.topics = topics
         for text in filter(None, regexes):
             if text not in self._regexes:
-                self._regexes[text] = _Regex(text)
-            if self._regexes[text].study(topics):
+                self._regexes[text] = _RegexMatcher(text)
+            if self._regexes[text].refresh(topics):
                 return True
         return False
 
-    def keep(self, regexes: Iterable[str]) -> None:
+    def retain(self, regexes: Iterable[str]) -> None:
         """Forget all other regexes."""
         self._regexes = {text: self._regexes[text] for text in regexes if text in self._regexes}
 
-    def names(self, member: Member) -> list[str]:
+    def names(self, member: KafkaMember) -> list[str]:
         """Return the topics that a member subscribes to. Its regex must have been studied."""
         names = {*member.topics, *(self._regexes[member.regex].matching if member.regex else ())}
         return sorted(name for name in names if name in self.topics)
 
-    def by_id(self, named: Mapping[str, Sequence[int]]) -> set[Place]:
+    def by_id(self, named: Mapping[str, Sequence[int]]) -> set[TopicPartition]:
         """Return the partitions that a classic member means, as far as their topics exist."""
         return {
             (self.topics[name].id, number)
@@ -122,9 +122,11 @@ class Catalog:
             for number in numbers
         }
 
-    def by_name(self, share: Share) -> dict[str, tuple[int, ...]]:
+    def by_name(self, assignment: PartitionAssignment) -> dict[str, tuple[int, ...]]:
         """Return a share as a classic member is told it."""
-        return {name: share[each.id] for name, each in self.topics.items() if each.id in share}
+        return {
+            name: assignment[each.id] for name, each in self.topics.items() if each.id in assignment
+        }
 
 
 # Kafka's ConsumerProtocolSubscription and ConsumerProtocolAssignment. Newer versions only add

@@ -7,19 +7,19 @@ from msgspec.structs import replace
 
 from corfu.gateway.kafka.rebalance.assignors import ASSIGNORS, assign
 from corfu.gateway.kafka.rebalance.subscriptions import (
-    Catalog,
-    Listed,
-    places,
+    TopicCatalog,
+    TopicInfo,
+    partitions_of,
     read_assignment,
     write_assignment,
 )
 from corfu.gateway.state.errors import Code, RefusedError
-from corfu.gateway.state.groups import Member
+from corfu.gateway.state.groups import KafkaMember
 
 
 def assigned(members, **sizes):
-    catalog = Catalog()
-    catalog.study({name: Listed(name.encode(), size) for name, size in sizes.items()}, ())
+    catalog = TopicCatalog()
+    catalog.refresh({name: TopicInfo(name.encode(), size) for name, size in sizes.items()}, ())
     targets = assign(members, catalog)
     return [replace(each, target=targets[each.id]) for each in members]
 
@@ -29,46 +29,52 @@ def test_every_wanted_partition_goes_to_one_subscriber_and_stays_there(assignor)
     rng, members = random.Random(1), []
     for step in range(300):
         sizes = {name: rng.randint(1, 12) for name in "tuvw"}
-        new = Member(str(step), topics=rng.sample("tuvw", rng.randint(0, 4)), assignor=assignor)
+        new = KafkaMember(
+            str(step), topics=rng.sample("tuvw", rng.randint(0, 4)), assignor=assignor
+        )
         members = assigned([new, *(each for each in members if rng.random() < 0.8)], **sizes)
         wanted = {(t.encode(), n) for each in members for t in each.topics for n in range(sizes[t])}
-        assert sorted(place for each in members for place in places(each.target)) == sorted(wanted)
+        assert sorted(place for each in members for place in partitions_of(each.target)) == sorted(
+            wanted
+        )
         assert assigned(members[::-1], **sizes) == members[::-1]
         for member in members:
             for topic in map(bytes.decode, member.target):
                 assert topic in member.topics
-                least = min(len(places(each.target)) for each in members if topic in each.topics)
-                assert assignor == "range" or len(places(member.target)) <= least + 1
+                least = min(
+                    len(partitions_of(each.target)) for each in members if topic in each.topics
+                )
+                assert assignor == "range" or len(partitions_of(member.target)) <= least + 1
 
 
 def test_uniform_moves_only_what_the_new_member_gets():
-    members = assigned([Member("0", topics=("t", "u"))], t=40, u=21)
+    members = assigned([KafkaMember("0", topics=("t", "u"))], t=40, u=21)
     for count in range(2, 20):
         before = members
-        members = assigned([*before, Member(str(count), topics=("t", "u"))], t=40, u=21)
-        assert len(places(members[-1].target)) == 61 // count
+        members = assigned([*before, KafkaMember(str(count), topics=("t", "u"))], t=40, u=21)
+        assert len(partitions_of(members[-1].target)) == 61 // count
         for old, new in zip(before, members, strict=False):
-            assert places(new.target) <= places(old.target)
+            assert partitions_of(new.target) <= partitions_of(old.target)
 
 
 def test_range_gives_the_same_numbers_of_each_topic_by_instance_id():
-    members = [Member(*ids, topics=("t", "u"), assignor="range") for ids in ("zA", "aB")]
+    members = [KafkaMember(*ids, topics=("t", "u"), assignor="range") for ids in ("zA", "aB")]
     targets = [each.target for each in assigned(members, t=3, u=3)]
     assert targets == [{b"t": (0, 1), b"u": (0, 1)}, {b"t": (2,), b"u": (2,)}]
 
 
 def test_costly_regex_is_matched_a_few_names_at_a_time_and_each_name_once():
-    regex, catalog = "(a*)*(a|aa){1,200}7", Catalog()
-    topics = {f"{'a' * 240}{n}": Listed(bytes([n]), 1) for n in range(100)}
-    assert sum(iter(lambda: catalog.study(topics, [regex]), False)) > 20
-    assert catalog.names(Member("", regex=regex)) == ["a" * 240 + "7"]
-    assert not catalog.study(dict(topics), [regex])
+    regex, catalog = "(a*)*(a|aa){1,200}7", TopicCatalog()
+    topics = {f"{'a' * 240}{n}": TopicInfo(bytes([n]), 1) for n in range(100)}
+    assert sum(iter(lambda: catalog.refresh(topics, [regex]), False)) > 20
+    assert catalog.names(KafkaMember("", regex=regex)) == ["a" * 240 + "7"]
+    assert not catalog.refresh(dict(topics), [regex])
 
 
 @pytest.mark.parametrize("regex", ["[", r"(a)\1", r"\pL{1000}"])
 def test_regex_that_is_malformed_or_too_large_is_refused(regex):
     with pytest.raises(RefusedError) as refused:
-        Catalog().study({}, [regex])
+        TopicCatalog().refresh({}, [regex])
     assert refused.value.code is Code.INVALID_REGULAR_EXPRESSION
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from corfu.gateway.kafka import connection, wire
 from corfu.gateway.kafka import messages as m
-from corfu.gateway.kafka.connection import PATIENCE_S, Connection, Connections
+from corfu.gateway.kafka.connection import CLIENT_TIMEOUT_S, ClientConnection, ConnectionManager
 from corfu.gateway.state.errors import Code, RefusedError
 from corfu.keys import Role
 from corfu.tools.lab.sim.gateways import SimConnection
@@ -20,7 +20,7 @@ LARGE = 200_000
 class Front:
     def __init__(self, loop):
         self.loop = loop
-        self.all = Connections(m.RESPONSES, self._take)
+        self.all = ConnectionManager(m.RESPONSES, self._take)
         self.started = []
         self.answers = []
         self.lines = []
@@ -32,7 +32,7 @@ class Front:
 
     def connect(self, role=Role.ADMIN):
         async def opened():
-            return SimConnection(Connection(self.all, role), self.loop.group("gateway"), "")
+            return SimConnection(ClientConnection(self.all, role), self.loop.group("gateway"), "")
 
         self.lines.append(self.loop.run(opened()))
         return self.lines[-1]
@@ -54,7 +54,7 @@ class Front:
 @pytest.fixture
 def front(monkeypatch):
     """Has room for two large requests. Whatever a test does, nothing is held in the end."""
-    monkeypatch.setattr(connection, "HELD_BYTES_MAX", 2 * LARGE + 10_000)
+    monkeypatch.setattr(connection, "RESERVED_BYTES_MAX", 2 * LARGE + 10_000)
     with contextlib.closing(VirtualLoop()) as loop:
         front = Front(loop)
         yield front
@@ -63,7 +63,7 @@ def front(monkeypatch):
         front.wait()
         while numbers := front.unanswered():
             front.answer(*numbers)
-        assert (front.all.open, front.all.held_bytes, front.all.unsent_bytes) == ({}, 0, 0)
+        assert (front.all.open, front.all.reserved_bytes, front.all.unsent_bytes) == ({}, 0, 0)
 
 
 def produce(records=b"", acks=-1):
@@ -101,7 +101,7 @@ def test_requests_cut_anywhere_start_whole_in_order_and_within_the_bound(front, 
             front.answer(chance.choice(numbers))
         if front.wait(0.001) == 48:
             break
-        assert front.all.held_bytes <= connection.HELD_BYTES_MAX
+        assert front.all.reserved_bytes <= connection.RESERVED_BYTES_MAX
     came = [bytes(each.topic_data[0].partition_data[0].records) for each in front.started]
     assert [[each for each in came if each[0] == n] for n in range(4)] == records
 
@@ -113,7 +113,7 @@ def test_stalled_large_requests_hold_up_no_heartbeat_and_are_closed(front):
     assert front.wait() == 0
     front.connect().send(sent(m.HeartbeatRequest()))
     assert front.wait() == 1
-    assert front.wait(PATIENCE_S) == 2
+    assert front.wait(CLIENT_TIMEOUT_S) == 2
     assert [line.is_closing() for line in front.lines] == [False, True, True, False, False]
 
 
@@ -196,7 +196,7 @@ def test_client_that_has_not_logged_in_gets_little_time_and_memory(front):
     known.connection.session.role = Role.READER
     assert front.wait() == 0
     assert [line.is_closing() for line in front.lines] == [False, True, False]
-    front.wait(PATIENCE_S)
+    front.wait(CLIENT_TIMEOUT_S)
     assert [line.is_closing() for line in front.lines] == [True, True, False]
 
 

@@ -11,21 +11,21 @@ from corfu.compression import Compression, EntryCodec, dictionary_id
 from corfu.entry import encode_entry
 from corfu.errors import MissingCodecError
 from corfu.gateway.state.commands import (
+    COMMAND_TYPES,
     FENCED,
-    KINDS,
     SERIAL,
-    Chunk,
-    Claimed,
-    Joined,
-    Left,
-    TopicDeleted,
-    TopicMade,
+    ClaimSlots,
+    CommandChunk,
+    CreateTopic,
+    DeleteTopic,
+    RegisterNode,
+    ReleaseSlots,
     apply_entry,
-    encode_note,
+    encode_command,
 )
 from corfu.gateway.state.errors import Code
-from corfu.gateway.state.model import Ledger, OwnStreams
-from corfu.gateway.state.partitions import At
+from corfu.gateway.state.model import GatewayState, InternalStreams
+from corfu.gateway.state.partitions import ApplyContext
 from corfu.labels import BatchLabel, Label, encode_batch_headers, encode_headers
 from corfu.types import Position
 from tests.size import sized
@@ -35,21 +35,23 @@ STREAM = 9
 TOPIC = (1 << 32) + STREAM
 
 
-def apply(ledger, entry, codec=CODEC):
-    opened = ledger.open(data_value(ledger.at, entry, codec), codec)
-    most = ledger.highest + opened.offsets
-    applied = apply_entry(ledger, opened)
-    ends = [each.end for topic in ledger.topics.values() for each in topic.partitions]
-    assert max(ends, default=0) <= ledger.highest <= most
+def apply(state, entry, codec=CODEC):
+    opened = state.parse_entry(data_value(state.at, entry, codec), codec)
+    most = state.highest + opened.offsets
+    applied = apply_entry(state, opened)
+    ends = [each.end for topic in state.topics.values() for each in topic.partitions]
+    assert max(ends, default=0) <= state.highest <= most
     return applied
 
 
-def note_entry(note, slot=None, fence=0, key=None):
-    return encode_entry([encode_note(note, slot, fence)], 0, encode_headers([Label(1, key=key)]))
+def note_entry(command, slot=None, fence=0, key=None):
+    return encode_entry(
+        [encode_command(command, slot, fence)], 0, encode_headers([Label(1, key=key)])
+    )
 
 
-def write(ledger, *note, **more):
-    return apply(ledger, note_entry(*note, **more)).verdicts[0]
+def write(state, *command, **more):
+    return apply(state, note_entry(*command, **more)).results[0]
 
 
 def batch_entry(fence, partition=0, **more):
@@ -58,58 +60,62 @@ def batch_entry(fence, partition=0, **more):
 
 
 @pytest.fixture
-def ledger():
-    made = Ledger(streams=OwnStreams(1, 2, 3))
+def state():
+    made = GatewayState(streams=InternalStreams(1, 2, 3))
     for node in (1, 2):
-        assert write(made, Joined(node, "host", 9090 + node, 10 + node, made.at, ()))
-    assert write(made, TopicMade("t", TOPIC, 2))
+        assert write(made, RegisterNode(node, "host", 9090 + node, 10 + node, made.at, ()))
+    assert write(made, CreateTopic("t", TOPIC, 2))
     return made
 
 
-def test_claim_shuts_out_older_claims_notes_and_batches(ledger):
-    write(ledger, Claimed(2, 12, ((0, 1000, 5),)))
-    write(ledger, Claimed(1, 11, ((0, 1024, 4),)))
-    assert [ledger.leader(slot).id for slot in (999, 1000)] == [2, 1]
-    assert apply(ledger, batch_entry(4)).verdicts == [Code.NOT_LEADER_OR_FOLLOWER]
-    assert write(ledger, TopicDeleted(TOPIC), 999, 4) is FENCED
-    assert [apply(ledger, batch_entry(5)).verdicts for _ in range(2)] == [[0], [3]]
+def test_claim_shuts_out_older_claims_notes_and_batches(state):
+    write(state, ClaimSlots(2, 12, ((0, 1000, 5),)))
+    write(state, ClaimSlots(1, 11, ((0, 1024, 4),)))
+    assert [state.leader(slot).id for slot in (999, 1000)] == [2, 1]
+    assert apply(state, batch_entry(4)).results == [Code.NOT_LEADER_OR_FOLLOWER]
+    assert write(state, DeleteTopic(TOPIC), 999, 4) is FENCED
+    assert [apply(state, batch_entry(5)).results for _ in range(2)] == [[0], [3]]
 
 
-def test_process_whose_node_id_was_taken_changes_nothing(ledger):
-    assert write(ledger, Joined(1, "host", 9091, 13, ledger.at, ()))
-    write(ledger, Claimed(1, 13, ((0, 1, 1),)))
-    for late in (Joined(1, "host", 9091, 11, 0, ()), Claimed(1, 11, ((0, 9, 2),)), Left(1, 11)):
-        write(ledger, late)
-    assert (ledger.leader(0).member, ledger.leader(1)) == (13, None)
+def test_process_whose_node_id_was_taken_changes_nothing(state):
+    assert write(state, RegisterNode(1, "host", 9091, 13, state.at, ()))
+    write(state, ClaimSlots(1, 13, ((0, 1, 1),)))
+    for late in (
+        RegisterNode(1, "host", 9091, 11, 0, ()),
+        ClaimSlots(1, 11, ((0, 9, 2),)),
+        ReleaseSlots(1, 11),
+    ):
+        write(state, late)
+    assert (state.leader(0).member, state.leader(1)) == (13, None)
 
 
-def test_gateways_that_come_and_go_take_bounded_room(ledger):
-    write(ledger, Claimed(1, 11, ((0, 1, 1),)))
+def test_gateways_that_come_and_go_take_bounded_room(state):
+    write(state, ClaimSlots(1, 11, ((0, 1, 1),)))
     for n in range(100, 400):
-        write(ledger, Joined(n, "host", n, n, ledger.at, ()), key=SERIAL.pack(n, 1))
-    assert max(len(ledger.nodes), len(ledger.writers)) < 260
-    assert ledger.leader(0).id == 1
+        write(state, RegisterNode(n, "host", n, n, state.at, ()), key=SERIAL.pack(n, 1))
+    assert max(len(state.nodes), len(state.writers)) < 260
+    assert state.leader(0).id == 1
 
 
-def test_long_note_counts_across_a_checkpoint_but_not_without_a_chunk(ledger):
-    whole = encode_note(TopicDeleted(TOPIC))
-    chunks = [Chunk(n, 3, whole[8 * n : 8 * n + 8]) for n in range(3)]
+def test_long_note_counts_across_a_checkpoint_but_not_without_a_chunk(state):
+    whole = encode_command(DeleteTopic(TOPIC))
+    chunks = [CommandChunk(n, 3, whole[8 * n : 8 * n + 8]) for n in range(3)]
     for serial, number in enumerate((0, 2, 1, 0, 1), 1):
-        write(ledger, chunks[number], key=SERIAL.pack(11, serial))
-    assert write(Ledger.unpack(ledger.pack()), chunks[2], key=SERIAL.pack(11, 6)) is True
+        write(state, chunks[number], key=SERIAL.pack(11, serial))
+    assert write(GatewayState.unpack(state.pack()), chunks[2], key=SERIAL.pack(11, 6)) is True
 
 
-def test_entry_under_a_dictionary_counts_alike_with_and_without_it(ledger):
+def test_entry_under_a_dictionary_counts_alike_with_and_without_it(state):
     dictionary = zstandard.train_dictionary(
         1024, [b"key %d " % n * 9 for n in range(200)]
     ).as_bytes()
     codec = EntryCodec(Compression("zstd", dictionaries=(dictionary,)))
     entry = codec.encode_labelled([b"x"] * 9, 0, [Label(STREAM, key=dictionary)] * 9)
-    assert all("dictionary" in apply(ledger, entry, each).problem for each in (CODEC, codec))
-    write(ledger, Joined(3, "host", 1, 13, ledger.at, (dictionary_id(dictionary),)))
+    assert all("dictionary" in apply(state, entry, each).problem for each in (CODEC, codec))
+    write(state, RegisterNode(3, "host", 1, 13, state.at, (dictionary_id(dictionary),)))
     with pytest.raises(MissingCodecError):
-        apply(ledger, entry)
-    assert apply(ledger, entry, codec).grown == [(TOPIC, 0)]
+        apply(state, entry)
+    assert apply(state, entry, codec).grown == [(TOPIC, 0)]
 
 
 NUMBERS = (*(0, 1, TOPIC) * 6, -1, 2, 3, 11, STREAM, 1024, 2**15, 2**31, 2**63, 2**64 - 1, -(2**63))
@@ -139,8 +145,11 @@ def arbitrary(kind, rng):
 
 
 @pytest.mark.parametrize("seed", range(sized(4, 20, 1000)))
-def test_any_entries_do_the_same_to_a_ledger_and_to_its_checkpoint(ledger, seed):
-    rng, kinds = random.Random(seed), [inspect.type_info(KINDS[n]) for n in sorted(KINDS)]
+def test_any_entries_do_the_same_to_a_ledger_and_to_its_checkpoint(state, seed):
+    rng, kinds = (
+        random.Random(seed),
+        [inspect.type_info(COMMAND_TYPES[n]) for n in sorted(COMMAND_TYPES)],
+    )
     for _ in range(150):
         entry = note_entry(arbitrary(rng.choice(kinds), rng))
         if rng.random() < 0.3:
@@ -150,7 +159,7 @@ def test_any_entries_do_the_same_to_a_ledger_and_to_its_checkpoint(ledger, seed)
                 at = rng.randrange(20, len(entry) - 5)
                 entry = entry[:at] + rng.randbytes(1) + entry[at + 1 :]
         if rng.random() < 0.01:
-            ledger.jump(ledger.highest + 9, At(Position(ledger.at, 0), 0))
-        restarted = Ledger.unpack(ledger.pack())
-        assert repr(apply(ledger, entry)) == repr(apply(restarted, entry))
-        assert ledger.pack() == restarted.pack()
+            state.skip_to_floor(state.highest + 9, ApplyContext(Position(state.at, 0), 0))
+        restarted = GatewayState.unpack(state.pack())
+        assert repr(apply(state, entry)) == repr(apply(restarted, entry))
+        assert state.pack() == restarted.pack()

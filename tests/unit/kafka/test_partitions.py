@@ -4,22 +4,27 @@ import pytest
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from corfu.gateway.state.commands import IndexNote, due_note, encode_note, take_note
+from corfu.gateway.state.commands import (
+    CreateIndexPage,
+    encode_command,
+    next_index_command,
+    replace_with_page,
+)
 from corfu.gateway.state.errors import Code
 from corfu.gateway.state.partitions import (
     ALL_PRODUCERS,
     NEVER,
-    PAGE_PIECES_MAX,
+    PAGE_EXTENTS_MAX,
     PRODUCER_IDLE_MS,
     PRODUCERS_MAX,
-    Gap,
-    Native,
-    Page,
+    BatchExtent,
+    GapExtent,
+    IndexPage,
+    NativeExtent,
+    NativeSlice,
     Partition,
-    Produced,
-    Share,
-    page_of,
-    recounted,
+    make_page,
+    reconstruct_page,
 )
 from corfu.labels import BATCH_TRANSACTIONAL, BatchLabel
 from corfu.types import Position
@@ -30,7 +35,7 @@ OUT_OF_ORDER = Code.OUT_OF_ORDER_SEQUENCE_NUMBER
 
 def count(partition, sequence=0, records=1, *, producer=7, epoch=0, flags=0, now_ms=0):
     label = BatchLabel(1, 0, 1, *KEY, 1, records, 100, 5, producer, epoch, sequence, flags)
-    return partition.count(label, HERE, now_ms)
+    return partition.append_batch(label, HERE, now_ms)
 
 
 def test_batches_of_no_producer_all_count():
@@ -86,7 +91,7 @@ def test_producers_are_bounded():
 def test_jump_keeps_repeats_known_and_takes_one_gap_in_sequences():
     partition = Partition()
     count(partition)
-    partition.jump(1000)
+    partition.skip_to_floor(1000)
     assert [count(partition, n) for n in (0, 8, 10, 9)] == [0, 1000, OUT_OF_ORDER, 1001]
 
 
@@ -95,12 +100,12 @@ def test_stable_offset_waits_for_the_oldest_open_transaction():
     for producer in (1, 2):
         count(partition, producer=producer, flags=BATCH_TRANSACTIONAL)
     assert count(partition, 1, producer=1) is Code.INVALID_TXN_STATE
-    assert partition.stable == 0
-    partition.mark(1, 0, True, 9, 0)
-    assert partition.stable == 1
-    partition.mark(2, 1, False, 9, 0)
-    assert partition.stable == partition.end == 4
-    assert [piece.aborted_from for piece in partition.pieces()[2:]] == [NEVER, 1]
+    assert partition.last_stable_offset == 0
+    partition.append_marker(1, 0, True, 9, 0)
+    assert partition.last_stable_offset == 1
+    partition.append_marker(2, 1, False, 9, 0)
+    assert partition.last_stable_offset == partition.end == 4
+    assert [piece.aborted_from for piece in partition.extents()[2:]] == [NEVER, 1]
     assert count(partition, 1, producer=2) is Code.INVALID_PRODUCER_EPOCH
 
 
@@ -108,12 +113,12 @@ def test_index_notes_keep_a_partition_small_and_its_pieces_without_gaps():
     partition = Partition()
     for sequence in range(999):
         count(partition, sequence)
-        while note := due_note(partition, KEY, 10, 10**6):
-            assert take_note(partition, note, HERE)
-            assert take_note(partition, note, HERE) is None
-    pieces = partition.pieces()
+        while command := next_index_command(partition, KEY, 10, 10**6):
+            assert replace_with_page(partition, command, HERE)
+            assert replace_with_page(partition, command, HERE) is None
+    extents = partition.extents()
     assert [len(level) for level in partition.levels] == [9, 9, 9]
-    assert [0, *(each.end for each in pieces)] == [*(each.offset for each in pieces), 999]
+    assert [0, *(each.end for each in extents)] == [*(each.offset for each in extents), 999]
     assert msgpack.decode(msgpack.encode(partition), type=Partition) == partition
 
 
@@ -122,30 +127,36 @@ def test_untrue_index_note_changes_nothing(level, listed):
     partition = Partition()
     for sequence in range(3):
         count(partition, sequence)
-    before = partition.pieces()
-    assert take_note(partition, IndexNote(*KEY, level, before[listed]), HERE) is None
+    before = partition.extents()
+    assert replace_with_page(partition, CreateIndexPage(*KEY, level, before[listed]), HERE) is None
     assert partition.levels == [before]
 
 
 def test_index_note_of_the_largest_pieces_fits_its_room():
-    partition = Partition(levels=[[Page(*[NEVER] * 7, Position(NEVER, 4095))] * 200])
-    assert 4000 < len(encode_note(due_note(partition, (NEVER, 1023), 2, 5000))) <= 5000
+    partition = Partition(levels=[[IndexPage(*[NEVER] * 7, Position(NEVER, 4095))] * 200])
+    assert 4000 < len(encode_command(next_index_command(partition, (NEVER, 1023), 2, 5000))) <= 5000
 
 
 def test_native_pieces_are_folded_while_nobody_writes_index_notes():
     partition = Partition()
     count(partition)
-    for at in range(10, 3 * PAGE_PIECES_MAX + 11):
-        partition.count_native(Share([0, 1], 5, 10), at)
-    assert [type(each) for each in partition.pieces()] == [Produced, Page, Page, Page, Native]
+    for at in range(10, 3 * PAGE_EXTENTS_MAX + 11):
+        partition.append_native(NativeSlice([0, 1], 5, 10), at)
+    assert [type(each) for each in partition.extents()] == [
+        BatchExtent,
+        IndexPage,
+        IndexPage,
+        IndexPage,
+        NativeExtent,
+    ]
 
 
-NATIVES = [Native(100 + 2 * n, 102 + 2 * n, 10 * n, 5, 9) for n in range(1, 6)]
+NATIVES = [NativeExtent(100 + 2 * n, 102 + 2 * n, 10 * n, 5, 9) for n in range(1, 6)]
 
 
-def found(pieces, gone=()):
-    there = [replace(each, offset=0, end=2) for each in pieces if each.at not in gone]
-    return sorted([*there, *(Gap(0, 0, at, -1) for at in gone)], key=lambda each: each.at)
+def found(extents, gone=()):
+    there = [replace(each, offset=0, end=2) for each in extents if each.at not in gone]
+    return sorted([*there, *(GapExtent(0, 0, at, -1) for at in gone)], key=lambda each: each.at)
 
 
 @pytest.mark.parametrize(
@@ -153,17 +164,17 @@ def found(pieces, gone=()):
     [
         ([], NATIVES),
         ([15, 35], NATIVES),
-        ([10, 20], [Gap(102, 106, 20, -1), *NATIVES[2:]]),
-        ([20, 40], [NATIVES[0], Gap(104, 110, 40, -1), NATIVES[4]]),
-        ([10, 20, 30, 40, 50], [Gap(102, 112, 50, -1)]),
+        ([10, 20], [GapExtent(102, 106, 20, -1), *NATIVES[2:]]),
+        ([20, 40], [NATIVES[0], GapExtent(104, 110, 40, -1), NATIVES[4]]),
+        ([10, 20, 30, 40, 50], [GapExtent(102, 112, 50, -1)]),
     ],
 )
 def test_folded_page_is_counted_again_from_both_ends(gone, expected):
-    assert recounted(page_of(NATIVES, None), found(NATIVES, gone)) == expected
+    assert reconstruct_page(make_page(NATIVES, None), found(NATIVES, gone)) == expected
 
 
 def test_page_whose_note_is_lost_is_counted_again_only_if_the_sums_agree():
-    page, refused = page_of(NATIVES, HERE), Produced(0, 2, 15, 5, 0, 9)
-    assert recounted(page, found(NATIVES)) == NATIVES
+    page, refused = make_page(NATIVES, HERE), BatchExtent(0, 2, 15, 5, 0, 9)
+    assert reconstruct_page(page, found(NATIVES)) == NATIVES
     for doubtful in (found([*NATIVES, refused]), found([*NATIVES, refused], gone=[30])):
-        assert recounted(page, doubtful) == [Gap(102, 112, 50, -1)]
+        assert reconstruct_page(page, doubtful) == [GapExtent(102, 112, 50, -1)]

@@ -4,8 +4,8 @@ from pathlib import Path
 
 from msgspec import inspect
 
-from corfu.gateway.state.commands import KINDS
-from corfu.gateway.state.model import Ledger
+from corfu.gateway.state.commands import COMMAND_TYPES
+from corfu.gateway.state.model import GatewayState
 
 TEXT = (Path(__file__).parents[3] / "docs" / "formats.md").read_text()
 
@@ -30,8 +30,6 @@ def named(kind, values):
         case _:
             return type(kind).__name__.removesuffix("Type").lower()
     name = kind.cls.__name__
-    if name == "Phase":
-        name = f"{kind.cls.__module__.rpartition('.')[2]}.{name}"
     values.add(f"| {name} | {form} | {parts} |")
     return name
 
@@ -42,12 +40,12 @@ def fields(kind, values):
 
 def tables():
     values = set()
-    named(inspect.type_info(Ledger), values)
-    notes = [
+    named(inspect.type_info(GatewayState), values)
+    commands = [
         f"| {number} | {kind.__name__} | {fields(inspect.type_info(kind), values)} |"
-        for number, kind in sorted(KINDS.items())
+        for number, kind in sorted(COMMAND_TYPES.items())
     ]
-    return {"Kinds of note": notes, "Values in notes and checkpoints": sorted(values)}
+    return {"Kinds of note": commands, "Values in notes and checkpoints": sorted(values)}
 
 
 def test_tables_are_those_of_the_code():

@@ -111,7 +111,9 @@ def read(kind, frame):
 
 
 def answered(kind, version, response):
-    buffers = wire.write_response(kind, wire.Header(kind.api_key, version, 7, "", 0), response)
+    buffers = wire.write_response(
+        kind, wire.RequestHeader(kind.api_key, version, 7, "", 0), response
+    )
     return read_by_kio(load_response_schema(kind.api_key, version), b"".join(buffers))
 
 
@@ -142,7 +144,7 @@ def test_refusal_of_each_version_carries_the_code(kind):
         asked = arbitrary(load_request_schema(kind.api_key, version), chance)
         if getattr(asked, "topics", ()) is not None:
             error = RefusedError(Code.POLICY_VIOLATION, "no")
-            refusal = wire.refusal(read(kind, written_by_kio(asked)), error)
+            refusal = wire.error_response(read(kind, written_by_kio(asked)), error)
             if kind is not m.DescribeLogDirsRequest or version >= 3:
                 assert "policy_violation" in repr(answered(kind, version, refusal))
 
@@ -158,7 +160,9 @@ def test_api_versions_tell_the_features(version):
 def test_refusal_names_each_partition():
     topic = m.FetchRequest.Topic("t", [m.FetchRequest.Partition(3)])
     code = Code.TOPIC_AUTHORIZATION_FAILED
-    assert wire.refusal(m.FetchRequest(topics=[topic]), RefusedError(code)) == m.FetchResponse(
+    assert wire.error_response(
+        m.FetchRequest(topics=[topic]), RefusedError(code)
+    ) == m.FetchResponse(
         responses=[m.FetchResponse.Topic("t", [m.FetchResponse.Partition(3, code)])]
     )
 
@@ -203,7 +207,7 @@ def test_large_records_are_not_copied():
     frame = wire.write_request(m.ProduceRequest(topic_data=[topic]), 9, 7, "")[4:]
     assert read(m.ProduceRequest, frame).topic_data[0].partition_data[0].records.obj is frame
     topic = m.FetchResponse.Topic("t", [m.FetchResponse.Partition(records=[records])])
-    header = wire.Header(1, 12, 7, "", 0)
+    header = wire.RequestHeader(1, 12, 7, "", 0)
     assert (
         wire.write_response(m.FetchRequest, header, m.FetchResponse(responses=[topic]))[1]
         is records

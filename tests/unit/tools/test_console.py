@@ -12,7 +12,7 @@ import pytest
 import yaml
 from msgspec import structs
 
-from corfu.gateway.core.monitor import Sight
+from corfu.gateway.core.monitor import GatewaySnapshot
 from corfu.messages import RebuildStatus
 from corfu.tools.cli.hole_search import Age, Diagnosis, HoleRun, HoleState
 from corfu.tools.cli.snapshot_json import snapshot_json
@@ -104,7 +104,7 @@ def test_alerts_and_dashboard_use_metrics_that_exist() -> None:
     panels = json.loads((folder / "grafana.json").read_text())["panels"]
     wanted = [rule["expr"] for rule in rules]
     wanted += [target["expr"] for panel in panels for target in panel["targets"]]
-    text = exposition(look_at(1.0, 300, {}), kafka=Sight())
+    text = exposition(look_at(1.0, 300, {}), kafka=GatewaySnapshot())
     there = set(re.findall(r"^# TYPE (\S+)", text, re.MULTILINE))
     used = {name for each in wanted for name in re.findall(r"corfu_\w+", each)}
     assert {name.removesuffix("_bucket") for name in used} <= there
@@ -114,7 +114,9 @@ def test_alerts_and_dashboard_use_metrics_that_exist() -> None:
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="needs promtool: install prometheus")
 def test_prometheus_takes_metrics_and_rules() -> None:
     counts = {"datagrams_in": 7, "dropped_late": 2, "version_0.1.0": 1, "commit_total_us": 9}
-    text = exposition(look_at(1.0, 300, {**counts, "commit_within_us_inf": 1}), kafka=Sight())
+    text = exposition(
+        look_at(1.0, 300, {**counts, "commit_within_us_inf": 1}), kafka=GatewaySnapshot()
+    )
     for arguments in (
         ["check", "metrics"],
         ["check", "rules", str(ROOT / "deploy" / "prometheus" / "alerts.yaml")],

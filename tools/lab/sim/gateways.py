@@ -9,14 +9,14 @@ from collections.abc import Callable
 from typing import Any
 
 from corfu.errors import UnavailableError
-from corfu.gateway.core.broker import Books
-from corfu.gateway.core.recovery import BooksSettings
+from corfu.gateway.core.broker import Broker
+from corfu.gateway.core.recovery import BrokerSettings
 from corfu.gateway.kafka import wire
-from corfu.gateway.kafka.connection import Connection
+from corfu.gateway.kafka.connection import ClientConnection
 from corfu.gateway.kafka.handlers.configs import TopicDefaults
 from corfu.gateway.kafka.handlers.sasl import SaslSettings
 from corfu.gateway.kafka.messages import Buffer, ProduceRequest, Request
-from corfu.gateway.kafka.router import Gateway
+from corfu.gateway.kafka.router import RequestRouter
 from corfu.keys import Role
 from corfu.tools.cli.gateway import MECHANISMS
 from corfu.types import Address
@@ -37,26 +37,26 @@ class GatewayHost:
         self,
         world: World,
         name: str,
-        settings: BooksSettings | None = None,
+        settings: BrokerSettings | None = None,
         defaults: TopicDefaults | None = None,
     ) -> None:
         self.world = world
         self.name = name
-        self.settings = settings or BooksSettings()
+        self.settings = settings or BrokerSettings()
         self.defaults = defaults or TopicDefaults()
-        self.gateway: Gateway | None = None
+        self.gateway: RequestRouter | None = None
         self.group: ProcessTasks | None = None
         self.address: Address | None = None
         """Address of the gateway's log client in the simulated network."""
         self.connections: dict[SimConnection, None] = {}
-        self.on_broker: Callable[[Books], None] = lambda broker: None
+        self.on_broker: Callable[[Broker], None] = lambda broker: None
         """Hook called with the broker of each new process, before the broker runs."""
         self._starts = 0
 
     @property
     def serves(self) -> bool:
         """Whether the gateway accepts connections."""
-        return self.gateway is not None and self.gateway.books.ready.is_set()
+        return self.gateway is not None and self.gateway.broker.ready.is_set()
 
     def start(self) -> None:
         """Start the process, unless it is already running."""
@@ -72,7 +72,7 @@ class GatewayHost:
         log, _ = world.open_client(ordered=False)
         self.address = world.client_addresses[-1]
         await log.open()
-        broker = Books(
+        broker = Broker(
             log,
             self.name,
             PORT,
@@ -81,7 +81,7 @@ class GatewayHost:
             settings=self.settings,
         )
         self.on_broker(broker)
-        self.gateway = Gateway(broker, self.defaults, SaslSettings(MECHANISMS, world.entropy))
+        self.gateway = RequestRouter(broker, self.defaults, SaslSettings(MECHANISMS, world.entropy))
         await self.gateway.run()
 
     def _ended(self, task: asyncio.Task[None]) -> None:
@@ -96,7 +96,7 @@ class GatewayHost:
         """Stop the process gracefully, as with SIGTERM."""
         if self.group is not None and self.gateway is not None and self.serves:
             self.world.note(self.name, "stops")
-            self.group.run(self.world.loop.call_soon, self.gateway.books.stop)
+            self.group.run(self.world.loop.call_soon, self.gateway.broker.stop)
         else:
             self.kill()
 
@@ -141,7 +141,7 @@ class SimConnection(asyncio.Transport):
     The client calls `ask`, `send` and `close`. The gateway uses the `asyncio.Transport` methods.
     """
 
-    def __init__(self, connection: Connection, process: ProcessTasks, client_id: str) -> None:
+    def __init__(self, connection: ClientConnection, process: ProcessTasks, client_id: str) -> None:
         super().__init__({"peername": ("10.0.9.1", 0)})
         self.connection = connection
         self._process = process

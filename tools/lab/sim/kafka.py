@@ -20,11 +20,11 @@ import xxhash
 
 from corfu.client.log_client import LogClient
 from corfu.errors import AppendError, UnavailableError
-from corfu.gateway.core.broker import Books
-from corfu.gateway.core.recovery import BooksSettings
-from corfu.gateway.state.commands import FENCED, Applied, Claimed, decode_note
+from corfu.gateway.core.broker import Broker
+from corfu.gateway.core.recovery import BrokerSettings
+from corfu.gateway.state.commands import FENCED, AppliedEntry, ClaimSlots, decode_command
 from corfu.gateway.state.errors import Code
-from corfu.gateway.state.model import Ledger
+from corfu.gateway.state.model import GatewayState
 from corfu.gateway.state.partitions import ALL_PRODUCERS
 from corfu.labels import BATCH_COPY, batch_labels
 from corfu.tools.lab.history.operations import FinalLog
@@ -64,13 +64,13 @@ class SimulatedGateways:
     def __init__(self, world: World) -> None:
         self._world = world
         rng = random.Random(f"gateways-{world.seed}")  # noqa: S311
-        settings = BooksSettings(
+        settings = BrokerSettings(
             floor_step=rng.choice((50, 1 << 22)),
             part_bytes=rng.choice((500, 5000, 30_000)),
             checkpoint_work=rng.choice((20, 200, 20_000)),
-            chores_s=rng.choice((1.0, 30.0)),
-            look_s=0.3,
-            page_pieces=rng.choice((3, 16, 128)),
+            maintenance_s=rng.choice((1.0, 30.0)),
+            checkpoint_poll_s=0.3,
+            page_extents=rng.choice((3, 16, 128)),
         )
         names = [f"gateway{n}" for n in range(1, world.options.gateways + 1)]
         self.hosts = [GatewayHost(world, name, settings) for name in names]
@@ -175,15 +175,15 @@ class SimulatedGateways:
 
     # Checks of the gateway state.
 
-    def _watch(self, broker: Books) -> None:
-        def audit(applied: Applied) -> None:
+    def _watch(self, broker: Broker) -> None:
+        def audit(applied: AppliedEntry) -> None:
             detect_jump()
-            if violation := self._find_violation(broker.ledger, applied):
+            if violation := self._find_violation(broker.state, applied):
                 where = f"at offset {applied.value.offset} of {broker.host}"
                 self._world.fail(RuleBroken(f"{violation}, {where}"))
 
         def detect_jump(*_slots: object) -> None:
-            topic = broker.ledger.topic(TOPIC)
+            topic = broker.state.topic(TOPIC)
             self.observed.has_jumped |= bool(
                 topic and topic.partitions[0].forgotten == ALL_PRODUCERS
             )
@@ -191,13 +191,13 @@ class SimulatedGateways:
         broker.on_applied.append(audit)
         broker.on_slots.append(detect_jump)
 
-    def _find_violation(self, state: Ledger, applied: Applied) -> str | None:
+    def _find_violation(self, state: GatewayState, applied: AppliedEntry) -> str | None:
         place, digest = (state.era, state.at), xxhash.xxh3_64_intdigest(state.pack())
         if place in self._digests:
             return None if self._digests[place] == digest else "ledger: another gateway's differs"
         self._digests[place] = digest
         before = self._fences.get(state.era, [0] * len(state.fences))
-        if any(isinstance(note, Claimed) for note in applied.notes):
+        if any(isinstance(note, ClaimSlots) for note in applied.commands):
             self._fences[state.era] = list(state.fences)
             if any(map(lt, state.fences, before)):
                 return "claim: a fence has fallen"
@@ -288,7 +288,7 @@ class SimulatedGateways:
         """Pick a random gateway, and wait up to 0.2 s for it to have an append in flight."""
         host = rng.choice(self.hosts)
         for _ in range(200):
-            if host.gateway is None or host.gateway.books._sent:
+            if host.gateway is None or host.gateway.broker._in_flight:
                 break
             await asyncio.sleep(0.001)
         return host
@@ -306,18 +306,16 @@ def _absence_s(rng: random.Random) -> float:
     return rng.uniform(*rng.choice(((0, 0.5), (1.5, 3.2), (3.2, 5))))
 
 
-def _applied_fences(state: Ledger, applied: Applied) -> list[tuple[int, int]]:
+def _applied_fences(state: GatewayState, applied: AppliedEntry) -> list[tuple[int, int]]:
     """Return the hash slot and fence of each batch or command of an entry that took effect."""
-    if applied.notes:
-        notes = zip(map(decode_note, applied.value.records), applied.verdicts, strict=True)
+    if applied.commands:
+        notes = zip(map(decode_command, applied.value.records), applied.results, strict=True)
         return [
             (e.slot, e.fence) for e, result in notes if e.slot is not None and result is not FENCED
         ]
     return [
         (state.topics[label.generation].slot(label.partition), label.fence)
-        for label, result in zip(
-            batch_labels(applied.value.headers), applied.verdicts, strict=False
-        )
+        for label, result in zip(batch_labels(applied.value.headers), applied.results, strict=False)
         if not isinstance(result, Code) and not label.flags & BATCH_COPY
     ]
 

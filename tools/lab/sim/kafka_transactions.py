@@ -150,7 +150,7 @@ async def read_committed(client: Client, partition: int, offset: int = 0) -> dic
 
 
 def _is_copying(host: GatewayHost) -> bool:
-    return host.gateway is not None and bool(host.gateway.books.ledger.transactions.uncopied)
+    return host.gateway is not None and bool(host.gateway.broker.state.transactions.uncopied)
 
 
 class CounterWorkload:
