@@ -1,7 +1,7 @@
 """A shared log: one totally ordered, write-once, durable log that many clients append to.
 
-`connect` opens the log of a cluster, `local` one in a folder, for one process. `corfu.sync` has
-the same without an event loop.
+`connect` opens the log of a cluster. `local` opens an embedded log, which lives in a folder and is
+used by one process. `corfu.sync` offers the same API for programs without an event loop.
 """
 
 from __future__ import annotations
@@ -121,12 +121,12 @@ _HOMES = {
     "Record": "corfu.types",
     "State": "corfu.types",
 }
-"""Where each public name is, imported when it is first used.
+"""The module that provides each public name. It is imported when the name is first used.
 
-Servers and commands import this package, too, and most need no client.
+Servers and commands also import this package, and most of them do not need the client.
 """
 
-if not TYPE_CHECKING:  # a type checker would take any name for one that is there
+if not TYPE_CHECKING:  # a type checker would accept any attribute name if it saw __getattr__
 
     def __getattr__(name):
         """Import a public name; see PEP 562."""
@@ -140,5 +140,5 @@ if not TYPE_CHECKING:  # a type checker would take any name for one that is ther
 
 
 def __dir__() -> list[str]:
-    """Return the public names, imported or not."""
+    """Return the public names, including those that have not been imported yet."""
     return sorted({*globals(), *__all__})

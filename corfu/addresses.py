@@ -1,4 +1,4 @@
-"""Addresses as people write them. Pure."""
+"""Parsing and classification of `HOST:PORT` addresses. No I/O."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ _NAME_CHARACTERS_MAX = 253
 
 
 def parse_address(text: str, *, port_min: int = 1) -> Address:
-    """Return the address in "HOST:PORT"; the host is a name, or numeric (IPv6 in brackets).
+    """Parse "HOST:PORT". The host is a name or an IP address, with IPv6 in brackets.
 
-    `port_min` is 0 where "any free one" makes sense.
+    Pass `port_min=0` where port 0, meaning any free port, is allowed.
 
     Raises:
-        UsageError: The text names no such address; its bad part is quoted.
+        UsageError: The text is not a valid address. The message quotes the invalid part.
     """
     host, colon, port = text.strip().rpartition(":")
     if not colon or not host:
@@ -44,10 +44,10 @@ def parse_address(text: str, *, port_min: int = 1) -> Address:
 
 
 def parse_addresses(text: str) -> tuple[Address, ...]:
-    """Return the addresses in "HOST:PORT,HOST:PORT,...", at least one, none twice.
+    """Parse "HOST:PORT,HOST:PORT,...", which must have at least one address and no duplicates.
 
     Raises:
-        UsageError: See `parse_address`.
+        UsageError: The list is empty, or an address is invalid or repeated.
     """
     if not isinstance(text, str):
         raise UsageError(f"a cluster is given as text, not as {type(text).__name__}")
@@ -61,9 +61,9 @@ def parse_addresses(text: str) -> tuple[Address, ...]:
 
 
 def parse_server_address(text: str, *, port_min: int = 1) -> Address:
-    """Return what `parse_address` does; an IPv6 address may also stand without brackets.
+    """Like `parse_address`, but also accept an IPv6 address without brackets.
 
-    The servers have always taken it so.
+    The servers have always accepted that form.
     """
     host, _, port = text.strip().rpartition(":")
     bare = ":" in host and not host.startswith("[")
@@ -71,10 +71,10 @@ def parse_server_address(text: str, *, port_min: int = 1) -> Address:
 
 
 def parse_reachable(text: str) -> Address:
-    """Return the address at which others are to find a server.
+    """Parse the address that a server advertises to other processes.
 
     Raises:
-        UsageError: See `parse_address`; or it says only where a server may listen.
+        UsageError: The address is invalid, or is a wildcard such as 0.0.0.0.
     """
     address = parse_server_address(text)
     if is_unspecified(address):
@@ -86,7 +86,7 @@ def parse_reachable(text: str) -> Address:
 
 
 def format_tried(tried: Iterable[Address], resolve: Callable[[Address], Address | None]) -> str:
-    """Return where nobody has answered, for an error; `resolve` looks up where names lead."""
+    """List unresponsive addresses for an error message, marking names that did not resolve."""
     return ", ".join(
         str(address) if resolve(address) else f"{address} (no address is known for this name)"
         for address in tried
@@ -94,18 +94,18 @@ def format_tried(tried: Iterable[Address], resolve: Callable[[Address], Address 
 
 
 def is_name(address: Address) -> bool:
-    """Tell whether the host is a name, which has to be looked up."""
+    """Return True if the host is a name that must be resolved."""
     return _numeric(address) is None
 
 
 def is_loopback(address: Address) -> bool:
-    """Tell whether the address is this very machine's, by its number."""
+    """Return True if the host is a numeric loopback address."""
     numeric = _numeric(address)
     return numeric is not None and numeric.is_loopback
 
 
 def is_unspecified(address: Address) -> bool:
-    """Tell whether it stands for all addresses of a machine: 0.0.0.0 or ::."""
+    """Return True if the host is a wildcard address: 0.0.0.0 or ::."""
     numeric = _numeric(address)
     return numeric is not None and numeric.is_unspecified
 
@@ -119,7 +119,7 @@ def _numeric(address: Address) -> ipaddress.IPv4Address | ipaddress.IPv6Address 
 
 def _is_host_name(host: str) -> bool:
     labels = host.lower().removesuffix(".").split(".")
-    # One that ends in a number is a mistyped address, such as 10.0.0.256: no name does.
+    # A host whose last label is numeric is a mistyped IP address, such as 10.0.0.256.
     return (
         len(host) <= _NAME_CHARACTERS_MAX
         and all(_LABEL.fullmatch(label) for label in labels)

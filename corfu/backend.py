@@ -20,88 +20,91 @@ from corfu.types import Offset, Position, State, StreamId
 
 
 class Edges(NamedTuple):
-    """Where a log begins, and the first offset not yet granted."""
+    """The two ends of a log: its trim mark, and the first offset not yet granted."""
 
     trim_mark: Offset
     tail: Offset
 
 
 class KnownEdges(Protocol):
-    """The edges as far as they are known without asking: they may have risen since."""
+    """The trim mark and tail as known locally. The true values may be higher."""
 
     @property
     def trim_mark(self) -> Offset:
-        """Every offset below it is trimmed."""
+        """All offsets below this one are trimmed."""
 
     @property
     def tail(self) -> Offset:
-        """Every offset below it is granted."""
+        """All offsets below this one are granted."""
 
 
 class Backend(abc.ABC):
-    """Entries and values by their offsets, as `Log` asks for them.
+    """Storage behind a `Log`: appends entries and reads values by offset.
 
-    It is asked in its own event loop, only while the log is open, and for what can be. Whatever
-    waits ends with an error of `corfu.errors` at its deadline, and when the log is closed.
+    `Log` calls it only from its own event loop, while the log is open, and with validated
+    arguments. A call that waits raises an error from `corfu.errors` at its deadline, or when the
+    log is closed.
     """
 
     known: KnownEdges
     codec: EntryCodec
     cache: ValueCache
-    """Final values that were read or appended lately."""
+    """Final values that were recently read or appended."""
 
     @property
     @abc.abstractmethod
     def appends(self) -> AppendStats:
-        """What was appended since the log was opened, and how that went."""
+        """Statistics of the appends since the log was opened."""
 
     @abc.abstractmethod
     async def stream_ids(
         self, names: Sequence[str], deadline: float, *, create: bool
     ) -> tuple[StreamId, ...]:
-        """Return the ids of streams; one that is not there is created, or an UnknownStreamError."""
+        """Return the ids of streams. Create missing ones, or raise UnknownStreamError."""
 
     @abc.abstractmethod
     async def append(self, records: tuple[AnyRecord, ...], deadline: float) -> tuple[Position, ...]:
-        """Append records that fit one entry, as one entry; see `Log.append`."""
+        """Append records that fit in one entry, as one entry. See `Log.append`."""
 
     @abc.abstractmethod
     def submit(self, record: AnyRecord, deadline: float) -> Submitted:
-        """Queue a record for an entry; see `Log.submit`."""
+        """Queue a record for appending. See `Log.submit`."""
 
     @abc.abstractmethod
     async def drain(self) -> None:
-        """Wait until what is queued and under way is less than it may be."""
+        """Wait until the queued and in-flight bytes are below their limit."""
 
     @abc.abstractmethod
     def scan(
         self, start: Offset, end: Offset | None, timeout_s: float, only: Filter | None = None
     ) -> AsyncGenerator[list[Value], None]:
-        """Yield what the offsets of `[start, end)`, below the tail, hold, in order.
+        """Yield the values of `[start, end)`, a range below the tail, in order.
 
-        Without an end it follows the log for ever. An empty list then says nothing: `Log` looks
-        whether it is still open, and comes again.
+        Without an end, it follows the log forever. It may then yield an empty list, which lets
+        `Log` check that it is still open.
 
-        With `only` it may leave out junk, unwanted entries, and all trimmed offsets but the first.
-        The last value of a list tells how far it has looked: if need be, it is one without records.
+        With `only`, it may omit junk, entries that the filter rejects, and all trimmed offsets but
+        the first. The last value of each list marks how far the scan has advanced. If necessary,
+        that is a value without records.
         """
 
     @abc.abstractmethod
     async def trim(self, end: Offset, deadline: float) -> Offset:
-        """Give up every offset below `end`, at most the tail; return the trim mark."""
+        """Delete all offsets below `end`, which is at most the tail. Return the trim mark."""
 
     @abc.abstractmethod
     async def close(self, timeout_s: float) -> None:
-        """Bring appends to their end, for so long; then end all that waits, and free all."""
+        """Wait up to `timeout_s` for appends, then fail all waiting calls and free resources."""
 
-    # A log that others write, too, has to ask them. For any other these follow from the above.
+    # The defaults below are correct for a log with a single writer. A shared log overrides them to
+    # ask the cluster.
 
     async def edges(self, deadline: float, *, linearizable: bool = True) -> Edges:
-        """Return the edges, the tail confirmed after the call; else perhaps of a moment ago."""
+        """Return the trim mark and tail. Unless `linearizable`, the tail may be stale."""
         return Edges(self.known.trim_mark, self.known.tail)
 
     async def read(self, offset: Offset, deadline: float) -> Value:
-        """Return what an offset holds; raises UnwrittenError at or above the tail."""
+        """Return the value at an offset. Raises UnwrittenError at or above the tail."""
         if offset >= self.known.tail:
             raise UnwrittenError(offset)
         left = deadline - asyncio.get_running_loop().time()
@@ -109,5 +112,5 @@ class Backend(abc.ABC):
         return values[0]
 
     async def fill(self, offset: Offset, deadline: float) -> State:
-        """Settle an offset below the tail, and return what it holds from now on."""
+        """Fill an offset below the tail if it is unwritten, and return its final state."""
         return (await self.read(offset, deadline)).state

@@ -1,6 +1,6 @@
-"""Constants of the protocol, and the settings that clients and both servers share.
+"""Protocol constants, and the settings that clients and servers share.
 
-Settings are frozen, carry their unit in each name, and are checked once, when they are made.
+Settings are immutable, have their unit in their name, and are validated on construction.
 """
 
 from __future__ import annotations
@@ -11,65 +11,70 @@ from collections.abc import Iterable
 from msgspec import Struct, structs
 
 ENTRY_BYTES_MAX = 1 << 20
-"""Largest entry: its encoded body, records and all."""
+"""The maximum size of an encoded entry, including its records."""
 
 BURST_BYTES_MAX = 64 << 10
-"""A message up to this size leaves in one burst, unacknowledged; larger ones are transferred."""
+"""A message up to this size is sent in one burst. Larger ones use an acknowledged transfer."""
 
 PART_BYTES_MAX = BURST_BYTES_MAX - 256
-"""What one part of an answer to a Read takes, beside its head: it leaves in one burst. A Read that
-asks for more is answered in parts: a request for each part would cost a client as much as its bytes
-do, and a larger message is a transfer, with an acknowledgement for each 16 KB."""
+"""The maximum payload of one part of a Read reply, so that the part fits in one burst.
+
+A larger Read is answered in several parts. A separate request per part would cost the client as
+much as the data does, and a larger message would be a transfer, acknowledged every 16 KB.
+"""
 
 CIPHER_OVERHEAD_BYTES = 52
-"""What the seal adds to a datagram: its head, and the tag."""
+"""The bytes that encryption adds to a datagram: its header and authentication tag."""
 
 HELD_MAX = 1024
-"""Most held offsets in one fill list, and most offsets in one Copy or Inspect."""
+"""The maximum number of held offsets in a fill list, and of offsets in a Copy or Inspect."""
 
 NOTICE_ENTRIES_MAX = 40
-"""Most entries in one `Durable`: it fits a datagram of 1,200 bytes, so it is never a transfer."""
+"""The maximum entries in one `Durable`, so that it always fits in a 1,200-byte datagram."""
 
 BLOCK_OFFSETS = 1024
-"""Offsets per block in a unit's report of what it holds."""
+"""Offsets per block in a unit's report of the offsets that it holds."""
 
 WINDOW_OFFSETS_MAX = 1 << 20
-"""Largest window a leader reserves at once. A unit believes a token one such window ahead."""
+"""The largest window a leader reserves at once. A unit accepts tokens up to one window ahead."""
 
 
 class LinkSettings(Struct, frozen=True, kw_only=True):
-    """How requests travel over datagrams. Sources: RFC 6298 (timers), RFC 8085 (UDP usage)."""
+    """Settings for requests over UDP. See RFC 6298 (timers) and RFC 8085 (UDP usage)."""
 
     datagram_bytes_max: int = 1200
-    """Largest UDP payload sent. 1,200 passes every path; larger only where the MTU is known."""
+    """The largest UDP payload to send. 1,200 works on every path. Raise it only for a known MTU."""
 
     retransmit_s_initial: float = 0.1
-    """Timeout before the first round trip to a peer was measured."""
+    """The retransmission timeout until the first round trip to a peer has been measured."""
 
     retransmit_s_min: float = 0.03
-    """For peers that are near; see `corfu.link.peers.FAR_S`."""
+    """The minimum retransmission timeout for nearby peers. See `corfu.link.peers.FAR_S`."""
 
     retransmit_s_max: float = 2.0
     window_bytes_initial: int = 512 << 10
     window_bytes_min: int = 64 << 10
     window_bytes_max: int = 8 << 20
-    """Bytes of requests in flight to one peer; what makes it grow and shrink is in `Peer`."""
+    """The limit on request bytes in flight to one peer. `Peer` adjusts the window."""
 
     retry_budget_ratio: float = 0.1
-    """Retransmissions per first send allowed in the long run, beyond a small allowance."""
+    """The long-run limit on retransmissions per first send, beyond `retry_budget_burst`."""
 
     retry_budget_burst: int = 64
     reassembly_bytes_max: int = 32 << 20
     reassembly_s_max: float = 10.0
     transfer_s_max: float = 5.0
-    """A large one-way message (a forwarded entry) is given up after this time."""
+    """The time after which a large one-way message, such as a forwarded entry, is dropped."""
 
     transfers_bytes_max: int = 64 << 20
-    """Bytes of large one-way messages that are held until they have arrived. Answers may take half
-    of it, and those to one address an eighth; what finds no room is asked for again."""
+    """The limit on bytes of large one-way messages that are buffered until they are delivered.
+
+    Replies may use half of it, and the replies to one address an eighth. A reply that does not fit
+    is dropped, and the peer requests it again.
+    """
 
     asks_max: int = 65536
-    """Most requests waiting for an answer; more are refused to the caller."""
+    """The maximum number of requests awaiting a reply. Further requests are refused."""
 
     def __post_init__(self) -> None:
         if not 256 <= self.datagram_bytes_max <= 65507:
@@ -79,25 +84,24 @@ class LinkSettings(Struct, frozen=True, kw_only=True):
 
 
 LOOPBACK_DATAGRAM_BYTES_MAX = 65_000
-"""Default of `datagram_bytes_max` where every peer is on loopback, whose MTU is 65,536.
+"""The default `datagram_bytes_max` if all peers are on loopback, whose MTU is 65,536.
 
-An entry of the usual size and all that stands beside it is one datagram.
+An entry of the usual size then fits in one datagram, with all its headers.
 """
 
 
-# Settings of any role as text, for the options of commands: `--set linger_s=0.01`.
+# Parsing of settings from command-line options, such as `--set linger_s=0.01`.
 
 Scalar = bool | int | float | str
 
 
 def parse_settings(defaults: Struct, texts: Iterable[str]) -> dict[str, Scalar]:
-    """Return what texts like `name=value` set in `defaults`, for `msgspec.structs.replace`.
+    """Parse `name=value` texts into keyword arguments for `msgspec.structs.replace`.
 
-    Values are JSON, of the type that the default has; the later text of one name counts.
+    Each value is JSON and must have the type of its default. If a name repeats, the last one wins.
 
     Raises:
-        ValueError: A text names no setting, or the settings refuse the values. The message is
-            for the user.
+        ValueError: A name is unknown or a value is invalid. The message is written for the user.
     """
     names = {
         name: value for name, value in structs.asdict(defaults).items() if isinstance(value, Scalar)

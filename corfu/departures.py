@@ -13,7 +13,7 @@ from corfu.types import Epoch, UnitId
 
 @dataclass(frozen=True, slots=True)
 class Departure:
-    """A unit that the layouts before `epoch` had; `abandoned`: an operator abandoned its chain."""
+    """A unit that left the layout in `epoch`. `abandoned`: an operator abandoned its chain."""
 
     unit: Unit
     epoch: Epoch
@@ -21,18 +21,19 @@ class Departure:
 
 
 def departures(past: Sequence[Layout], gone: Collection[UnitId]) -> tuple[Departure, ...]:
-    """Return how these units left, as far as the layouts that are kept can tell.
+    """Return the departures of these units, as far as the retained layouts show them.
 
     Args:
-        past: Activated layouts, ascending.
-        gone: Which units are looked for.
+        past: Activated layouts, oldest first.
+        gone: The units to look for.
     """
     found: dict[UnitId, Departure] = {}
     for before, after in pairwise(past):
         stayed = {unit.id for unit in after.units}
         for unit in before.units:
             if unit.id in gone and unit.id not in stayed:
-                # A later one takes its place: it may have come back and left again.
+                # A later departure replaces an earlier one: the unit may have returned and left
+                # again.
                 abandoned = _was_abandoned(before, after, unit.id)
                 found[unit.id] = Departure(unit, after.epoch, abandoned)
     return tuple(found[id_] for id_ in sorted(found))
@@ -48,7 +49,7 @@ def _was_abandoned(before: Layout, after: Layout, id_: UnitId) -> bool:
 
 
 def departure_text(departure: Departure, at: float | None) -> str:
-    """Say when a unit left, and what to do now; `at`: seconds since 1970, None if nobody knows."""
+    """Describe a departure and its remedy. `at` is its Unix time, or None if unknown."""
     unit = departure.unit
     when = "" if at is None else f" at {timestamp_text(at)}"
     left = f"unit {unit.id}, at {unit.address}, left the layout{when} (epoch {departure.epoch})"

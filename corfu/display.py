@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 
 
 def size_text(count: int) -> str:
-    """Return a number of bytes, in powers of 1,000."""
+    """Format a number of bytes, in powers of 1,000."""
     for unit, factor in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
         if count >= factor:
             return f"{round(count / factor, 1):g} {unit}"
@@ -14,7 +14,7 @@ def size_text(count: int) -> str:
 
 
 def retention_text(time_s: int, size_bytes: int) -> str:
-    """Return what a log keeps that has these bounds; 0 is none."""
+    """Describe what a log retains under these limits. 0 means no limit."""
     units = (("d", 86400), ("h", 3600), ("min", 60), ("s", 1))
     last = next(f"the last {time_s // each} {unit}" for unit, each in units if not time_s % each)
     if time_s:
@@ -23,12 +23,12 @@ def retention_text(time_s: int, size_bytes: int) -> str:
 
 
 def timestamp_text(seconds: float) -> str:
-    """Return a moment, in seconds since 1970, in this machine's time zone."""
+    """Format a Unix time in the local time zone."""
     return f"{datetime.fromtimestamp(seconds, UTC).astimezone():%Y-%m-%d %H:%M:%S}"
 
 
 def duration_text(seconds: float) -> str:
-    """Return how long something took, as exactly as it matters."""
+    """Format a duration, with less precision the longer it is."""
     if seconds < 60:
         return f"{seconds:.1f} s"
     minutes = int(seconds // 60)

@@ -1,10 +1,9 @@
-"""Every error a user can meet, sorted by what the caller can do next.
+"""The errors that users can encounter, grouped by what the caller can do next.
 
-Each error carries fields; its text is built from them. `outcome` says whether the operation
-may have happened: `not_applied` (certainly not) or `unknown`
-(it may have, or may still happen).
-
-All of them can be copied and pickled, so they pass from a pool's worker to its parent.
+Each error has fields, from which its message is built. `outcome` indicates whether the operation
+may have taken effect: `not_applied` means it certainly has not, and `unknown` means it may have, or
+still may. All errors can be copied and pickled, so they pass from a pool's worker process to its
+parent.
 """
 
 from __future__ import annotations
@@ -17,10 +16,10 @@ Outcome = Literal["not_applied", "unknown"]
 
 
 class PortableError(Exception):
-    """An exception that copies and pickles come back from as it was: its text and its fields.
+    """An exception that keeps its message and fields when it is copied or pickled.
 
-    By itself Python makes a copy by calling the class with the text, which is right only where
-    `__init__` takes nothing else. Base of every exception whose own does.
+    By default Python copies an exception by calling its class with the message, which is wrong if
+    `__init__` takes other arguments. All such exceptions derive from this class.
     """
 
     def __reduce__(self) -> tuple[object, ...]:
@@ -28,33 +27,35 @@ class PortableError(Exception):
 
 
 def _bare(kind: type[PortableError], *args: object) -> PortableError:
-    """Make an exception without its `__init__`, whose work `args` and the fields already show."""
+    """Create an exception without calling `__init__`. The caller restores its fields."""
     return kind.__new__(kind, *args)
 
 
 class CorfuError(PortableError):
-    """Base of all errors of this package."""
+    """Base class of all errors of this package."""
 
     outcome: Outcome = "not_applied"
-    """Whether the operation may have happened: `not_applied` is certain, `unknown` is not."""
+    """`not_applied` if the operation certainly had no effect, or `unknown` if it may have."""
 
 
 class UsageError(CorfuError):
-    """The caller's mistake: a bad argument, a closed log, a record too large, use after fork.
+    """A mistake by the caller, such as an invalid argument or use of a closed log.
 
-    Nothing was done.
+    Also raised for a record that is too large, and for use after a fork. Nothing was done.
     """
 
 
 class AccessError(UsageError):
-    """The key is missing, unknown or revoked, or its role does not allow the call."""
+    """The access key is missing, unknown or revoked, or its role does not allow the call."""
 
 
 class MissingCodecError(UsageError):
-    """An entry is sound, and this process lacks what reads it: a library, or a dictionary.
+    """An intact entry cannot be decompressed, because a library or dictionary is missing.
 
-    `library` names the package that is not installed, "" if none; else `dictionary_id` names the
-    dictionary to open the log with.
+    Attributes:
+        offset: The entry's offset.
+        library: The package to install, or "" if a dictionary is missing instead.
+        dictionary_id: The id of the zstd dictionary to open the log with.
     """
 
     def __init__(self, offset: Offset, library: str, dictionary_id: int) -> None:
@@ -72,7 +73,7 @@ class MissingCodecError(UsageError):
 
 
 class UnknownStreamError(UsageError):
-    """No stream has this `name`; `nearest` is the name most like it, None if none is."""
+    """The stream `name` does not exist. `nearest` is the most similar name, or None."""
 
     def __init__(self, name: str, nearest: str | None) -> None:
         hint = f"append to it first, or run: corfu stream create {name}"
@@ -84,7 +85,10 @@ class UnknownStreamError(UsageError):
 
 
 class LimitError(UsageError):
-    """A log has at most `most` of `what`: "streams", "groups" or "runs"."""
+    """The log has reached a limit: it can have at most `most` of `what`.
+
+    `what` is "streams", "groups" or "runs" (the slot ranges of all consumer groups).
+    """
 
     def __init__(self, what: str, most: int) -> None:
         hints = {
@@ -99,7 +103,7 @@ class LimitError(UsageError):
 
 
 class LogStateError(CorfuError):
-    """A definite answer about an offset; asking again gives no value."""
+    """The state of `offset` is known, and it has no record to return. Retrying does not help."""
 
     def __init__(self, offset: Offset, text: str) -> None:
         super().__init__(text)
@@ -107,21 +111,21 @@ class LogStateError(CorfuError):
 
 
 class UnwrittenError(LogStateError):
-    """Nothing is at this place: it is at or above the tail, or the entry has no such record."""
+    """The offset is at or above the tail, or its entry has no record with this index."""
 
     def __init__(self, offset: Offset, detail: str = "it is at or above the tail") -> None:
         super().__init__(offset, f"nothing is written at {offset}: {detail}")
 
 
 class JunkError(LogStateError):
-    """The offset was filled: it holds no records, and never will."""
+    """The offset was filled with junk: it holds no records, and never will."""
 
     def __init__(self, offset: Offset) -> None:
         super().__init__(offset, f"offset {offset} was filled: it holds no records")
 
 
 class TrimmedError(LogStateError):
-    """The offset lies below the trim mark: its value is gone, as asked for."""
+    """The offset is below the trim mark, so its entry has been deleted."""
 
     def __init__(self, offset: Offset, trim_mark: Offset) -> None:
         super().__init__(offset, f"offset {offset} was trimmed: the log begins at {trim_mark}")
@@ -129,17 +133,17 @@ class TrimmedError(LogStateError):
 
 
 class LostError(LogStateError):
-    """No sound copy of this offset is left on any unit of its chain. A scan can step over it."""
+    """No unit of the offset's chain has an intact copy. A scan can skip such offsets."""
 
     def __init__(self, offset: Offset) -> None:
         super().__init__(offset, f"offset {offset} is lost: no unit holds a sound copy of it")
 
 
 class AppendError(CorfuError):
-    """An append that did not end with its position.
+    """An append failed, or its outcome is unknown.
 
-    `appended` holds the positions of the records of the same call that were appended before
-    it (a call of several entries goes entry by entry, in order).
+    A large call is appended entry by entry, in order. `appended` holds the positions of the call's
+    records that were appended before the failure.
     """
 
     def __init__(self, text: str, appended: tuple[Position, ...] = ()) -> None:
@@ -148,20 +152,21 @@ class AppendError(CorfuError):
 
 
 class NotAppendedError(AppendError):
-    """The record is certainly not in the log and never will be; appending it again is safe."""
+    """The record is not in the log and never will be. It is safe to append it again."""
 
 
 class AppendUnknownError(AppendError):
-    """The record may be in the log, or still get there: the wait ended before its fate was known.
+    """The record may be in the log, or may still arrive there.
 
-    Also raised when the offset it may stand at was trimmed or lost meanwhile.
+    Raised if the call timed out before the outcome was known, or if the offset that may hold the
+    record was trimmed or lost in the meantime.
     """
 
     outcome: Outcome = "unknown"
 
 
 class UnavailableError(CorfuError):
-    """No answer in time from enough of the cluster; `outcome` says if it may have happened."""
+    """Too few servers responded in time. `outcome` indicates if the call may have applied."""
 
     def __init__(self, text: str, outcome: Outcome = "not_applied") -> None:
         super().__init__(text)
@@ -169,7 +174,7 @@ class UnavailableError(CorfuError):
 
 
 class OldReplicaError(UnavailableError):
-    """What is asked for is refused until the `replicas` named are upgraded."""
+    """The request needs a newer version of the sequencer replicas listed in `replicas`."""
 
     def __init__(
         self, replicas: tuple[str, ...], lacking: str = "streams, groups and retention"
@@ -183,13 +188,13 @@ class OldReplicaError(UnavailableError):
 
 
 class ConflictError(CorfuError):
-    """A rule of the protocol was seen broken; an operator is needed, retrying is no use."""
+    """A protocol violation was detected. Retrying does not help: an operator must act."""
 
     outcome: Outcome = "unknown"
 
 
 class CorruptionError(CorfuError):
-    """A local file fails its checksum or does not belong here; never retried by itself."""
+    """A local file fails its checksum or belongs elsewhere. Never retried automatically."""
 
     def __init__(self, path: str, text: str) -> None:
         super().__init__(f"{path}: {text}")
@@ -197,4 +202,4 @@ class CorruptionError(CorfuError):
 
 
 class WireError(Exception):
-    """Internal: bytes that are no message. Counted and dropped, never shown to a user."""
+    """Internal: malformed bytes. They are counted and dropped, and users never see this error."""

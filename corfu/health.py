@@ -1,4 +1,4 @@
-"""What the replicas' answers say about a cluster. Pure."""
+"""Cluster health, derived from the status replies of the sequencer replicas. No I/O."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from corfu.messages import RebuildStatus, ReplicaRole, StatusIs, UnitStatus
 from corfu.types import Address, Range, ReplicaId, UnitId
 
 SILENT_MS = 2000
-"""A unit or replica not heard for longer counts as down; probes go out several times a second."""
+"""A server that is silent for longer counts as down. Probes are sent several times a second."""
 
 FREE_BYTES_MIN = 256 << 20
-"""A unit refuses writes one journal file (32 MiB) before its disk is full: time to act sooner."""
+"""Free space below which to warn. A unit refuses writes at one journal file (32 MiB) of space."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicaHealth:
-    """One replica: what it answered to us, or None."""
+    """One sequencer replica and its status reply, which is None if it did not respond."""
 
     id: ReplicaId
     address: Address
@@ -29,10 +29,15 @@ class ReplicaHealth:
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """A cluster as one look showed it. `best` is the answer the rest is taken from.
+    """A snapshot of a cluster's health.
 
-    `problems` say what is degraded, of which `lost` stays until it is trimmed; `remarks`, what the
-    caller should know all the same.
+    Attributes:
+        best: The status reply that the assessment is based on.
+        leader: The reply of the replica that grants tokens, or None.
+        replicas: All replicas in the layout.
+        problems: Descriptions of everything that is degraded, including `lost`.
+        remarks: Other things that the operator should know.
+        lost: Descriptions of lost offsets. These problems last until the offsets are trimmed.
     """
 
     best: StatusIs
@@ -44,28 +49,29 @@ class Health:
 
     @property
     def missing(self) -> tuple[str, ...]:
-        """What is to come back: as long as something is, no other server should be stopped."""
+        """The recoverable problems. While there are any, no other server should be stopped."""
         return tuple(problem for problem in self.problems if problem not in self.lost)
 
     @property
     def leader_address(self) -> Address | None:
-        """Where the replica that grants was asked; None: none grants."""
+        """The address of the replica that grants tokens, or None if none does."""
         if self.leader is None:
             return None
         return next(each.address for each in self.replicas if each.answer is self.leader)
 
 
 def leader_of(answers: Sequence[StatusIs]) -> StatusIs | None:
-    """Return the answer of the replica that grants; of two, the one in the newer epoch.
+    """Return the reply of the replica that grants tokens, preferring the newest epoch.
 
-    Two can say so: a deposed leader that does not know it yet is harmless, its epoch is sealed.
+    Two replicas may claim to grant. A deposed leader that has not noticed yet is harmless, because
+    its epoch is sealed.
     """
     granting = [answer for answer in answers if answer.granting]
     return max(granting, key=lambda answer: answer.layout.epoch, default=None)
 
 
 def assess(asked: Sequence[Address], answers: Sequence[StatusIs]) -> Health:
-    """Judge a cluster by the answers of its replicas; `answers` must not be empty."""
+    """Assess a cluster from the status replies of its replicas. There must be at least one."""
     leader = leader_of(answers)
     best = leader or max(answers, key=lambda answer: answer.applied)
     replicas = _replicas(answers, best)
@@ -98,7 +104,7 @@ def _rebuild_text(rebuild: RebuildStatus) -> str:
 
 
 def rebuild_problems(best: StatusIs) -> list[str]:
-    """Return which units lack old entries, and how far each has come."""
+    """Describe each rebuild in progress, and how far it has advanced."""
     return [_rebuild_text(each) for each in best.rebuilds]
 
 
@@ -113,7 +119,7 @@ def _no_grants_problem(answers: Sequence[StatusIs]) -> str:
 
 
 def with_refused(health: Health, refused: Mapping[Address, str]) -> Health:
-    """Add the servers that can make no new journal file, and why; replicas do not see that."""
+    """Add a problem for each server that cannot create a journal file. Replicas cannot see this."""
     replicas = [(f"replica {each.id}", each.address, "gives no votes") for each in health.replicas]
     units = [
         (f"storage unit {each.unit}", each.address, "takes no entries")
@@ -130,15 +136,16 @@ def with_refused(health: Health, refused: Mapping[Address, str]) -> Health:
 
 
 SLOW_S, SLOW_TIMES = 0.05, 5
-"""A unit is slow that takes longer, and so many times as long as half of the others."""
+"""A unit is slow if it takes over `SLOW_S`, and over `SLOW_TIMES` the median of the others."""
 
 
 def with_slow(
     health: Health, answer_s: Mapping[Address, float], commit_s: Mapping[Address, float]
 ) -> Health:
-    """Add the units that answer, or write to their disks, much later than others.
+    """Add a remark for each unit that responds or commits much more slowly than the others.
 
-    Replicas see only who is silent. Appends wait for nobody else than who stands in their chains.
+    Replicas detect only silent units. Only units in the open segment delay appends, so only those
+    are reported.
     """
     waited_for = {id_ for chain in health.best.layout.open_segment.chains for id_ in chain}
     found = [
@@ -158,7 +165,7 @@ def with_slow(
 def _slow(
     units: Sequence[UnitStatus], times: Mapping[Address, float]
 ) -> Iterator[tuple[UnitStatus, float, float]]:
-    """Yield the units that take much longer than others, with both times."""
+    """Yield each slow unit, with its time and the median time of the others."""
     known = [(unit, times[unit.address]) for unit in units if unit.address in times]
     for unit, took_s in known:
         others = [other_s for other, other_s in known if other is not unit]
@@ -168,12 +175,12 @@ def _slow(
 
 
 DISK_WARNING_PERCENT = 60
-"""From here on a disk is mentioned: there is still time to set a retention, or to add disks."""
+"""The disk usage from which to warn, while there is still time to set retention or add disks."""
 
 
 def with_disk_usage(health: Health, counts: Mapping[Address, Mapping[str, int]]) -> Health:
-    """Add the disks that fill, and what holds them; `counts` are what each server has counted."""
-    # Units on one machine whose disks have one size and are equally full most likely share it.
+    """Add a remark for each disk that is filling up. `counts` has the counters of each server."""
+    # Units on one host that report the same disk size and usage probably share the disk.
     disks: dict[tuple[str, int, int], dict[UnitId, int]] = {}
     for unit in health.best.units:
         counters = counts.get(unit.address, {})
@@ -203,7 +210,7 @@ def with_disk_usage(health: Health, counts: Mapping[Address, Mapping[str, int]])
 
 
 def is_up(unit: UnitStatus) -> bool:
-    """Tell whether a unit answered its replica lately."""
+    """Return True if the unit has recently responded to the replica's probes."""
     return unit.heard_ms is not None and unit.heard_ms <= SILENT_MS
 
 
@@ -216,7 +223,7 @@ def _replicas(answers: Sequence[StatusIs], best: StatusIs) -> tuple[ReplicaHealt
 
 
 def _stale_addresses(asked: Sequence[Address], best: StatusIs) -> tuple[str, ...]:
-    """Return that the caller's list is old: the cluster itself lacks nothing for that."""
+    """Return a remark if the caller's cluster string has addresses that are no longer replicas."""
     members = [replica.address for replica in best.layout.replicas]
     old = [str(address) for address in asked if address not in members]
     if not old:
@@ -226,7 +233,7 @@ def _stale_addresses(asked: Sequence[Address], best: StatusIs) -> tuple[str, ...
 
 
 def _spares(best: StatusIs) -> list[UnitStatus]:
-    """Return the units that answer and wait for a place."""
+    """Return the spares: responsive units that are neither in the layout nor drained."""
     listed = {unit.id for unit in best.layout.units}
     return [
         each
@@ -236,9 +243,9 @@ def _spares(best: StatusIs) -> list[UnitStatus]:
 
 
 def _colocated_copies(best: StatusIs) -> list[str]:
-    """Return which chains have copies on one machine while a spare is on another one.
+    """Describe each chain that has two copies on one host while a spare is on another host.
 
-    Where no other spare was there, one took the place of a unit that died beside another copy.
+    This happens when a failed unit had to be replaced by a spare on the same host as another copy.
     """
     layout, spares = best.layout, _spares(best)
     found = []
@@ -257,7 +264,7 @@ def _colocated_copies(best: StatusIs) -> list[str]:
 
 
 def is_retired(best: StatusIs, unit: UnitStatus) -> bool:
-    """Tell whether nothing is lacking without a unit: it was drained, and no chain has it."""
+    """Return True if the unit was drained and is in no chain, so that it may be shut down."""
     return unit.unit in best.drained and all(each.id != unit.unit for each in best.layout.units)
 
 
@@ -266,14 +273,14 @@ def _unit_problems(best: StatusIs, unit: UnitStatus) -> list[str]:
         return []
     name = f"storage unit {unit.unit} at {unit.address}"
     if unit.heard_ms is None:
-        # One of another cluster, or with another folder, runs and is not heard either.
+        # A running unit is also silent if it belongs to another cluster or has another folder.
         return [
             f"{name} has not answered since replica {best.replica} started: start it; if it runs,"
             f" the log of replica {best.replica} says what is wrong with it"
         ]
     if not is_up(unit):
         return [f"{name} has been silent for {duration_text(unit.heard_ms / 1000)}: start it again"]
-    # A spare is in no epoch before it gets a place, and none is made for it.
+    # A spare has no epoch until it joins a chain, and its restart causes no new epoch.
     listed = any(each.id == unit.unit for each in best.layout.units)
     conditions = {
         "has restarted and waits for a new epoch": unit.restarted and listed,
@@ -287,9 +294,9 @@ def _unit_problems(best: StatusIs, unit: UnitStatus) -> list[str]:
 
 
 def _unreachable_chains(best: StatusIs, *, granting: bool) -> list[str]:
-    """Return what it means, and what to do, that no unit of a chain answers.
+    """Describe each chain in which no unit responds, with the consequences and the remedy.
 
-    What is closed needs nobody's seal: without the units that hold only that, the rest goes on.
+    Closed offsets need no seal, so the cluster continues without a chain that holds only those.
     """
     layout = best.layout
     up = {unit.unit for unit in best.units if is_up(unit)}
@@ -324,7 +331,7 @@ def _unreachable_chains(best: StatusIs, *, granting: bool) -> list[str]:
 
 
 def _short_chains(best: StatusIs) -> list[str]:
-    """Return what the open segment lacks of full redundancy."""
+    """Describe what the open segment lacks for full redundancy."""
     chains, wanted = best.layout.open_segment.chains, best.wanted_replicas
     lacking_units = best.wanted_chains * wanted - sum(map(len, chains))
     remedy = "start the units that left again, or add spares"
@@ -343,12 +350,12 @@ def _short_chains(best: StatusIs) -> list[str]:
 
 
 def percent(done: int, all_: int) -> int:
-    """Return how many of a hundred are done, rounded down: 100 only when all is."""
+    """Return a percentage, rounded down so that it is 100 only when everything is done."""
     return 100 * done // all_ if all_ else 100
 
 
 def _abandoned(best: StatusIs) -> list[str]:
-    """Return what was lost with chains that were abandoned, as far as it is not trimmed."""
+    """Describe the untrimmed offsets that were lost when chains were abandoned."""
     return [
         f"lost: {_range_text(Range(max(segment.start, best.trim_mark), segment.end))}, those of chain "
         f"{number} of {len(segment.chains)}, which was abandoned"

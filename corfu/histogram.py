@@ -14,14 +14,14 @@ from collections.abc import Iterable, Mapping
 from msgspec import Struct, field
 
 SUB_BITS = 8
-"""Buckets in a power of two, as a power of two: a bucket's width is below 1/256 of its values."""
+"""log2 of the buckets per power of two. A bucket is narrower than 1/256 of its values."""
 
 EXACT_BELOW = 2 << SUB_BITS
-"""Every value below has a bucket of its own."""
+"""Each value below this one has its own bucket."""
 
 
 def bucket_of(value: int) -> int:
-    """Return the number of the bucket that holds `value`, which is not negative."""
+    """Return the index of the bucket for `value`, which must not be negative."""
     if value < EXACT_BELOW:
         return value
     shift = value.bit_length() - (SUB_BITS + 1)
@@ -37,14 +37,14 @@ def highest_of(bucket: int) -> int:
 
 
 class Histogram(Struct):
-    """How often each value came. Values are integers from 0 on, of whatever unit.
+    """A histogram of non-negative integers, in any unit.
 
     Attributes:
-        counts: How many values fell into each bucket that is not empty.
-        count: How many values there were.
-        total: Their sum.
-        lowest: The lowest, exactly; 0 if there was none.
-        highest: The highest, exactly; 0 if there was none.
+        counts: The number of values in each non-empty bucket.
+        count: The number of values.
+        total: The sum of the values.
+        lowest: The exact minimum, or 0 if the histogram is empty.
+        highest: The exact maximum, or 0 if the histogram is empty.
     """
 
     counts: dict[int, int] = field(default_factory=dict)
@@ -54,20 +54,20 @@ class Histogram(Struct):
     highest: int = 0
 
     def record(self, value: int, times: int = 1) -> None:
-        """Count a value; one below 0 counts as 0."""
+        """Record a value `times` times. A negative value counts as 0."""
         value = max(value, 0)
         bucket = bucket_of(value)
         self.counts[bucket] = self.counts.get(bucket, 0) + times
         self._add_summary(value, value, times, value * times)
 
     def record_all(self, values: Iterable[int]) -> None:
-        """Count many values; cheaper than one by one."""
+        """Record many values. This is faster than calling `record` for each."""
         known = [max(value, 0) for value in values]
         if not known:
             return
         counts, sub_bits, exact = self.counts, SUB_BITS, EXACT_BELOW
         for value in known:
-            # `bucket_of`, written out: the call would be half of the cost.
+            # `bucket_of`, inlined: the call would be half of the cost.
             if value < exact:
                 bucket = value
             else:
@@ -77,7 +77,7 @@ class Histogram(Struct):
         self._add_summary(min(known), max(known), len(known), sum(known))
 
     def merge(self, other: Histogram) -> None:
-        """Count all that `other` has counted."""
+        """Add all values of `other` to this histogram."""
         if not other.count:
             return
         for bucket, times in other.counts.items():
@@ -85,14 +85,14 @@ class Histogram(Struct):
         self._add_summary(other.lowest, other.highest, other.count, other.total)
 
     def percentile(self, percent: float) -> int:
-        """Return a value that `percent` % of all do not exceed, at most one bucket too high.
+        """Return the given percentile, overestimated by at most one bucket.
 
-        100 gives the highest value exactly. 0 if nothing was recorded.
+        The 100th percentile is the exact maximum. An empty histogram returns 0.
         """
         assert 0 < percent <= 100
         if percent == 100:
             return self.highest
-        # Rounded: 99.9 % of 1,000 is 999, and not the 999.0000000000001 that floats make of it.
+        # Round first: 99.9 % of 1,000 must be 999, not the floating-point 999.0000000000001.
         wanted = math.ceil(round(self.count * percent / 100, 6))
         seen = 0
         for bucket in sorted(self.counts):
@@ -103,11 +103,11 @@ class Histogram(Struct):
 
     @property
     def mean(self) -> float:
-        """The mean, exactly; 0 if nothing was recorded."""
+        """The exact mean, or 0 if the histogram is empty."""
         return self.total / self.count if self.count else 0.0
 
     def as_json(self) -> dict[str, object]:
-        """Return what `from_json` takes, for another process."""
+        """Return a JSON-compatible form for another process. See `from_json`."""
         return {
             "counts": [[bucket, self.counts[bucket]] for bucket in sorted(self.counts)],
             "total": self.total,
@@ -117,10 +117,10 @@ class Histogram(Struct):
 
     @classmethod
     def from_json(cls, stored: Mapping[str, object]) -> Histogram:
-        """Return the histogram that `as_json` wrote.
+        """Restore a histogram from the result of `as_json`.
 
         Raises:
-            ValueError: It is something else.
+            ValueError: A field is missing or has the wrong type.
         """
         counts, total = stored.get("counts"), stored.get("total")
         lowest, highest = stored.get("lowest"), stored.get("highest")

@@ -1,7 +1,8 @@
-"""The log as users see it: one API for a cluster's client and for the embedded log.
+"""`Log`: the public API, shared by the cluster client and the embedded log.
 
-What is common stands here: checking arguments, cutting calls into entries, turning what offsets
-hold into records and errors. What differs, a `Backend` provides.
+This module validates arguments, splits appends into entries, and converts the values at offsets
+into records and errors. A `corfu.backend.Backend` provides everything that differs between the two
+kinds of log.
 """
 
 # ruff: noqa: ASYNC109 - a timeout says what became of the call; asyncio.timeout cannot.
@@ -69,19 +70,23 @@ OTHER_LOOP = (
     "this log was opened in another event loop: open one in each (each asyncio.run() makes a new "
     "one), or use corfu.sync"
 )
-"""Its socket and its timers are the other loop's: a call would wait for ever."""
+"""The log's socket and timers belong to the other loop, so a call would wait forever."""
 
 _TRIM_MARK_WAIT_S = 1.0
-"""How long the newest trim mark is waited for, where nothing else of the sequencer's is wanted."""
+"""Time to wait for the latest trim mark when nothing else is needed from the sequencer."""
 
 
 class Log:
-    """A shared log: append records, read them back in one order, for everybody the same.
+    """A shared log: append records, and read them back in the same order as every other client.
 
-    Every method may raise `UsageError` (a bad argument, a closed log, another process after a
-    fork, another event loop than the one it was opened in) and `UnavailableError` (no answer
-    before `timeout` seconds; None: the default). Made by `corfu.connect` or `corfu.local`; leave
-    it with `async with` or `close()`.
+    Open one with `corfu.connect` or `corfu.local`, and close it with `async with` or `close()`. A
+    `timeout` argument is in seconds, and None selects the log's default.
+
+    Every method may raise:
+
+    - `UsageError`, for an invalid argument, a closed log, use in a forked process, or use from an
+      event loop other than the one that opened the log.
+    - `UnavailableError`, if the cluster does not respond within the timeout.
     """
 
     def __init__(
@@ -95,23 +100,23 @@ class Log:
         pid: Callable[[], int],
         here: Callable[[], bool],
     ) -> None:
-        """Make an open log; its two kinds do.
+        """Initialize an open log. Called by the cluster client and the embedded log.
 
         Args:
-            backend: What is particular to the kind of log.
-            client_id: Names this opened log.
-            now: The clock of its deadlines.
-            timeout_s: What a call may take that names no timeout.
-            close_s: The same for `close`.
-            pid: The id of the process that runs this: a copy made by fork shares the socket, or
-                the folder, with the one that opened the log, so it is refused.
-            here: Whether the caller runs in the event loop of the log.
+            backend: The implementation for this kind of log.
+            client_id: The id of this opened log.
+            now: The clock used for deadlines.
+            timeout_s: The default timeout of calls.
+            close_s: The default timeout of `close`.
+            pid: Returns the current process id. A forked copy of the log shares its socket or
+                folder with the parent, so calls on the copy are refused.
+            here: Returns True if the caller runs in the log's event loop.
         """
         self._backend = backend
         self._client_id = client_id
         self._now = now
         self._opened = 0.0
-        """When it was, by that clock: set by who opens it."""
+        """The time at which the log was opened, by `now`. Set by the code that opens it."""
         self._read = ThroughputCounter()
         self._timeout_s = timeout_s
         self._close_s = close_s
@@ -122,12 +127,12 @@ class Log:
         self._members: list[Member] = []
         self._closed = False
         self._fatal_error: CorfuError | None = None
-        """What every call raises from now on, if something else than `close` has ended the log."""
+        """The error that every call raises after the log has ended other than by `close`."""
 
     def stream(self, name: str) -> Stream:
-        """Return a named part of the log, to append to and to read. Nobody is asked yet.
+        """Return a handle for appending to and reading a stream: a named subset of the log.
 
-        A name has 1 to 249 letters, digits, dots, underscores and hyphens.
+        This sends no request. A name has 1 to 249 letters, digits, dots, underscores and hyphens.
         """
         self._check()
         if not isinstance(name, str) or name not in self._streams:
@@ -138,14 +143,15 @@ class Log:
         return Stream(self, name)
 
     async def append(self, data: bytes, *, timeout: float | None = None) -> Position:
-        """Append one record; return its position once it is durable on every unit of its chain.
+        """Append one record, and return its position once it is durable on its whole chain.
 
-        Cancelling ends the waiting, not always the append: a record that has not been packed
-        into an entry yet is taken out, another one may still be appended.
+        Cancelling the call stops the wait, but does not always stop the append. A record that has
+        not yet been packed into an entry is withdrawn. Any other record may still be appended.
 
         Raises:
-            NotAppendedError: It is certainly not in the log and never will be.
-            AppendUnknownError: It may be in the log: time was over before its fate was known.
+            NotAppendedError: The record is not in the log and never will be.
+            AppendUnknownError: The record may be in the log: the call timed out before the outcome
+                was known.
         """
         records = (checked_record(data),)
         return (await self._backend.append(records, self._deadline(timeout)))[0]
@@ -153,21 +159,22 @@ class Log:
     async def append_many(
         self, records: Sequence[bytes | NewRecord], *, timeout: float | None = None
     ) -> list[Position]:
-        """Append records in order; all or none of them, if they fit one entry (1 MiB).
+        """Append records in order, and return their positions.
 
-        More than that go entry by entry, in order: an error then carries in `appended` the
-        positions of the records before the entry that failed.
+        Records that fit in one entry (1 MiB, and 64 KB of keys and headers) are appended
+        atomically. A larger call is appended entry by entry, in order. If it fails, the error's
+        `appended` attribute holds the positions of the records before the entry that failed.
 
-        A record is data, or what `Stream.record` returns; an entry holds 64 KB of their keys and
-        headers. Records of several streams are always appended all or none: if they do not fit
-        one entry, that is a UsageError.
+        Each record is either bytes or a value returned by `Stream.record`. A call with records of
+        several streams is always atomic, so it must fit in one entry.
 
         Raises:
-            NotAppendedError: The rest is certainly not in the log.
-            AppendUnknownError: The records of one entry may be in the log, later ones are not.
+            UsageError: The records belong to several streams and do not fit in one entry.
+            NotAppendedError: The remaining records are not in the log.
+            AppendUnknownError: The records of one entry may be in the log. Later records are not.
         """
         deadline = self._deadline(timeout)
-        # All are checked before the first is packed: a bad one fails the call, nobody else.
+        # Validate all records before packing any, so that an invalid one fails only this call.
         return await self._append_all(checked_records(records), deadline)
 
     async def _append_all(self, records: tuple[AnyRecord, ...], deadline: float) -> list[Position]:
@@ -187,11 +194,12 @@ class Log:
         return appended
 
     def submit(self, data: bytes, *, timeout: float | None = None) -> Submitted:
-        """Queue one record to be appended and return at once: the cheapest way to append many.
+        """Queue one record for appending, and return immediately.
 
-        Await what is returned, now or later, for the record's position; it raises what `append`
-        raises. Log order is the order of the calls, as far as nothing fails. Nothing bounds what
-        is queued but `drain`:
+        This is the fastest way to append many records. Await the result, now or later, to get the
+        record's position. Awaiting raises the same errors as `append`. Unless an append fails,
+        records appear in the log in the order of the calls. The queue is unbounded, so call `drain`
+        for backpressure:
 
             for record in records:
                 submitted.append(log.submit(record))
@@ -201,10 +209,10 @@ class Log:
         return self._backend.submit(checked_record(data), deadline)
 
     async def drain(self) -> None:
-        """Wait while too many bytes of records have no verdict yet (`queue_bytes_max`).
+        """Wait while the bytes of unfinished appends exceed the limit `queue_bytes_max`.
 
-        It also lets full entries leave, which otherwise happens when the program next waits: a
-        long run of `submit` without it keeps the cluster idle.
+        This also lets the client send full entries, which it otherwise does only when the program
+        next awaits something. A long loop of `submit` without `drain` leaves the cluster idle.
         """
         self._enter()
         await self._backend.drain()
@@ -220,16 +228,17 @@ class Log:
     ) -> Record | tuple[Record, ...]:
         """Return the record at a position, or all records of the entry at an offset.
 
-        Of an entry from Kafka's producers those are its batches, unopened. The positions that
-        readers of streams see give the records inside them.
+        If a Kafka producer wrote the entry, its records are raw Kafka record batches. To read a
+        record inside such a batch, pass the position that a stream reader reported for it.
 
         Raises:
-            UnwrittenError: Nothing is there, by a tail confirmed after the call began; or the
-                entry has no such record.
+            UnwrittenError: The offset is at or above a tail that was confirmed after the call
+                began, or the entry has no record with this index.
             JunkError: The offset was filled.
             TrimmedError: The offset was trimmed.
-            LostError: No sound copy of it is left.
-            MissingCodecError: It is compressed, and a library or dictionary for that is missing.
+            LostError: No intact copy of the entry is left.
+            MissingCodecError: The entry is compressed, and the required library or dictionary is
+                missing.
         """
         offset = offset_of(place)
         value = await self._read_value(offset, self._deadline(timeout))
@@ -278,29 +287,30 @@ class Log:
         on_lost: OnLost = "raise",
         timeout: float | None = None,
     ) -> AsyncGenerator[Record | StreamRecord, None]:
-        """Iterate over the records in `[start, end)`, in order; junk is stepped over.
+        """Iterate over the records in `[start, end)` in log order, skipping junk.
 
-        Ends at `end` or at the tail confirmed when the scan began, whichever comes first. While no
-        majority of the sequencer can confirm it, what units hold can be read all the same:
-        `scan(start, await log.tail(linearizable=False))`. Where a whole chain does not answer, the
-        records before its first one come, then UnavailableError.
+        The scan ends at `end` or at the tail that was confirmed when it began, whichever comes
+        first. If no majority of sequencer replicas is available to confirm the tail, you can still
+        read what the storage units hold with `scan(start, await log.tail(linearizable=False))`. If
+        a whole chain does not respond, the scan yields the records before that chain's first offset
+        and then raises UnavailableError.
 
         Args:
-            start: Where to begin.
-            end: Where to stop; None or LATEST: at the tail.
-            streams: Names: only the records of these, each as a `StreamRecord`. None: all records
-                of the log, each as a `Record`.
-            on_lost: "skip" steps over offsets of which no sound copy is left.
-            timeout: Seconds that the next records may take each time.
+            start: The position or offset to start at, or EARLIEST or LATEST.
+            end: The position or offset to stop before. None and LATEST mean the tail.
+            streams: Names of the streams to read, whose records are yielded as `StreamRecord`. With
+                None, all records of the log are yielded as `Record`.
+            on_lost: What to do at an offset with no intact copy: "raise" or "skip".
+            timeout: The maximum time to wait for the next records, in seconds.
 
         Raises:
-            UnknownStreamError: One of the streams was never created.
-            TrimmedError: A record of the range was trimmed before it was read (what EARLIEST
-                never saw does not count).
-            UnwrittenError: `start` is above the tail, and no place to stop is given: it is of
-                another log, or of one that is made anew.
-            LostError: No sound copy of an offset is left, and `on_lost` is "raise".
-            MissingCodecError: An entry is compressed, and a library or dictionary for that is
+            UnknownStreamError: One of the streams does not exist.
+            TrimmedError: A record in the range was trimmed before it was read. A scan from EARLIEST
+                skips offsets that are trimmed before it reaches its first record.
+            UnwrittenError: `start` is above the tail and the scan would stop at the tail. Such a
+                position belongs to another log, or to one that has since been recreated.
+            LostError: An offset has no intact copy, and `on_lost` is "raise".
+            MissingCodecError: An entry is compressed, and the required library or dictionary is
                 missing.
         """
         if streams is None:
@@ -340,7 +350,7 @@ class Log:
         on_lost: OnLost = "raise",
         timeout: float | None = None,
     ) -> AsyncGenerator[Batch | list[StreamRecord], None]:
-        """Like `scan`, in batches of the records that came together: less work for each."""
+        """Like `scan`, but yield records in the batches they arrive in, which is faster."""
         self._check()
         check_start(start)
         if end is not None:
@@ -371,11 +381,12 @@ class Log:
         streams: Iterable[str] | None = None,
         on_lost: OnLost = "raise",
     ) -> AsyncGenerator[Record | StreamRecord, None]:
-        """Iterate over the records from `start` on, in order, waiting for new ones, for ever.
+        """Iterate over the records from `start` in log order, waiting for new ones.
 
-        Ends when it is cancelled, or with UsageError when the log is closed. While the cluster
-        cannot be reached it waits. Errors are those of `scan`, and UnwrittenError if `start` is
-        above the tail: what is appended below it would be missed.
+        The iteration ends only when it is cancelled, or with UsageError when the log is closed.
+        While the cluster is unreachable, it waits. The arguments and errors are those of `scan`. It
+        raises UnwrittenError if `start` is above the tail, because the records appended below
+        `start` would be missed.
         """
         return _one_by_one(self.follow_batches(start, streams=streams, on_lost=on_lost))
 
@@ -396,7 +407,7 @@ class Log:
         streams: Iterable[str] | None = None,
         on_lost: OnLost = "raise",
     ) -> AsyncGenerator[Batch | list[StreamRecord], None]:
-        """Like `follow`, in batches of the records that came together."""
+        """Like `follow`, but yield records in the batches they arrive in, which is faster."""
         self._check()
         check_start(start)
         check_on_lost(on_lost)
@@ -416,29 +427,32 @@ class Log:
         on_trimmed: OnLost = "raise",
         name: str | None = None,
     ) -> Member:
-        """Return a member of a group: readers that share streams, and whose cursors are kept.
+        """Return a member of a consumer group: readers that share streams and stored cursors.
 
             async with log.group("mailer", streams=["orders"]) as member:
                 async for record in member:
                     ...
 
-        Each key is with one member at a time, in log order. After a crash the records since the
-        last stored cursor come again; after a clean stop or a change of hands none does.
+        Record keys hash to slots, and each slot is assigned to one member at a time, which receives
+        its records in log order. After a crash, the records since the last stored cursor are
+        delivered again. After a clean stop or a rebalance, none are.
 
         Args:
-            group: Its name. The first member makes it.
-            streams: What it reads. They must exist, and every member must name the same.
-            start: Where it begins, if this member makes it.
-            on_slots: Called as `on_slots(gained, lost)`: before the first record of a gained slot,
-                and after the last of a lost one. Unless the lease ran out, no other member has a
-                lost slot before the call returns. One that begins anew, as by a reset, may be in
-                both: drop the lost first.
-            on_lost: "skip" steps over offsets of which no sound copy is left.
-            on_trimmed: "skip" steps over what was trimmed before the group had read it.
-            name: What `corfu group show` calls this member; by default its host and process.
+            group: The group's name. The first member creates the group.
+            streams: The streams to read. They must exist, and all members must pass the same ones.
+            start: Where the group starts reading. Used only if this member creates the group.
+            on_slots: Called as `on_slots(gained, lost)`, before the first record of a gained slot
+                and after the last record of a lost one. Unless this member's lease has expired, no
+                other member gets a lost slot before the callback returns. A slot that restarts, for
+                example after a reset, may be in both sets, so process `lost` first.
+            on_lost: What to do at an offset with no intact copy: "raise" or "skip".
+            on_trimmed: What to do if records were trimmed before the group read them: "raise" or
+                "skip".
+            name: This member's name in `corfu group show`. The default is its host and process id.
 
         Raises:
-            UsageError: The log is embedded; or, on entering, the group reads other streams.
+            UsageError: The log is embedded. Also raised on entering the `async with` block, if the
+                group exists and reads different streams.
         """
         self._check()
         if not isinstance(start, datetime):
@@ -460,18 +474,20 @@ class Log:
         )
 
     async def seek(self, time: float | datetime, *, timeout: float | None = None) -> Offset:
-        """Return where the log crosses a time: the first entry there that is not older.
+        """Return the offset of the first entry that is not older than `time`.
 
-        To be used as `scan(await log.seek(time))`. The tail, if all entries are older. An entry
-        carries the clock of the client that appended it, from when its records were packed; so
-        this is exact if the clients' clocks agree, and among entries whose times are not in the
-        log's order it finds one place where older ones end and others begin. It takes O(log n)
-        reads. In a run of more than some thousand offsets without entries (filled or lost), the
-        answer may be the run's begin, or before: never behind what is wanted.
+        Use it as `scan(await log.seek(time))`. It returns the tail if all entries are older, and
+        takes O(log n) reads.
+
+        An entry's timestamp comes from the clock of the appending client, at the time the records
+        were packed. The result is therefore exact if the clients' clocks agree. If timestamps are
+        out of order, it is one of the offsets where an older entry is followed by one that is not
+        older. In a gap of more than a few thousand filled or lost offsets, the result may be the
+        start of the gap or an earlier offset. It is never later than the correct one.
 
         Args:
-            time: Seconds since 1970, or a datetime with its time zone.
-            timeout: Seconds.
+            time: Unix seconds, or a timezone-aware datetime.
+            timeout: The timeout in seconds.
         """
         deadline = self._deadline(timeout)
         wanted_us = time_us(time)
@@ -490,77 +506,80 @@ class Log:
                 start, known_tail, wanted_us, read_one=read_one, read_range=read_range
             )
             if found < known_tail:
-                # An entry that is there is the answer, wherever the log ends.
+                # The search found an entry, so the answer does not depend on the confirmed tail.
                 return found
             edges = await self._backend.edges(deadline)
         return await seek_time(*edges, wanted_us, read_one=read_one, read_range=read_range)
 
     @property
     def client_id(self) -> str:
-        """What names this opened log, as hex: drawn when it was opened, and never used again.
+        """The id of this opened log, in hex. It is chosen at random on each open.
 
-        Of a cluster's log it tells which entries were appended here: `corfu entry OFFSET` says it.
+        In a cluster it identifies the entries that this client appended: `corfu entry OFFSET`
+        prints it.
         """
         return self._client_id.hex()
 
     @property
     def stats(self) -> LogStats:
-        """What this log has done since it was opened, and how fast it was lately."""
+        """Totals since the log was opened, and recent rates and latencies."""
         cache = self._backend.cache
         known = (cache.hits, cache.misses, cache.bytes)
-        # A copy made by fork appends nothing.
+        # A forked copy of the log appends nothing.
         appends = self._backend.appends if self._pid() == self._own_pid else AppendStats()
         return stats_of(appends, self._read, known, self._now(), self._opened)
 
     async def tail(self, *, linearizable: bool = True, timeout: float | None = None) -> Offset:
-        """Return the first offset not yet granted: every append that has ended lies below.
+        """Return the tail: the first offset not yet granted. All completed appends are below it.
 
         Args:
-            linearizable: Confirmed by a majority after the call began. False: perhaps of a
-                moment ago; without a leader, behind the last entry that a replica has heard of.
-            timeout: Seconds.
+            linearizable: If True, a majority of sequencer replicas confirms the tail after the call
+                begins. If False, the result may be slightly stale, and without a leader it is the
+                offset after the last entry that a replica knows of.
+            timeout: The timeout in seconds.
         """
         deadline = self._deadline(timeout)
         return (await self._backend.edges(deadline, linearizable=linearizable)).tail
 
     async def fill(self, offset: int, *, timeout: float | None = None) -> State:
-        """Settle an offset below the tail: junk if nothing is written there.
+        """Fill an offset below the tail with junk, unless it is already written.
 
-        Returns what it holds from now on: DATA, JUNK, TRIMMED or LOST.
+        Returns:
+            The offset's final state: DATA, JUNK, TRIMMED or LOST.
 
         Raises:
             UsageError: The offset is at or above the confirmed tail.
         """
         deadline = self._deadline(timeout)
         place = checked_offset(offset)
-        # A unit cannot know the tail. What was filled above it would be taken from an append that
-        # has not begun.
+        # Storage units do not know the tail, so check it here. A fill above the tail would take the
+        # offset of a future append.
         tail = (await self._backend.edges(deadline)).tail
         if place >= tail:
             raise UsageError(f"offset {place} is not below the tail, {tail}: not filled")
         return await self._backend.fill(place, deadline)
 
     async def trim(self, offset: int | Edge, *, timeout: float | None = None) -> Offset:
-        """Give up every offset below `offset`; return the trim mark that every unit has.
+        """Delete all offsets below `offset`, and return the trim mark that every unit has.
 
-        LATEST gives up all that was appended before the call. The mark never goes back.
+        LATEST deletes everything that was appended before the call. The trim mark never decreases.
 
         Raises:
-            UsageError: The offset is above the confirmed tail; nothing was trimmed.
+            UsageError: The offset is above the confirmed tail. Nothing was trimmed.
         """
         deadline = self._deadline(timeout)
         return await self._backend.trim(await self._trim_end(offset, deadline), deadline)
 
     async def close(self, *, timeout: float | None = None) -> None:
-        """Bring appends in flight to their end, for up to `timeout` seconds; then close.
+        """Wait up to `timeout` seconds for in-flight appends, then close the log.
 
-        What is not settled then raises AppendUnknownError where it is awaited. Iterators and
-        other calls end with UsageError. Closing twice is harmless.
+        Appends that are still unresolved raise AppendUnknownError where they are awaited. Iterators
+        and other calls raise UsageError. Closing a closed log does nothing.
         """
         if self._closed:
             return
         if self._pid() != self._own_pid:
-            # The parent's socket or folder, and its appends: not ours to end.
+            # After a fork, the socket or folder and the pending appends belong to the parent.
             self._closed = True
             return
         if not self._in_own_loop():
@@ -587,7 +606,7 @@ class Log:
     ) -> None:
         await self.close()
 
-    # Whether and for how long anything may be asked.
+    # Usage checks and deadlines.
 
     def _check(self) -> None:
         """Raise UsageError if the log is closed or belongs to another process."""
@@ -596,17 +615,17 @@ class Log:
         if self._closed and not isinstance(self._fatal_error, UsageError):
             raise UsageError("the log is closed")
         if self._fatal_error is not None:
-            # Another one each time: a traceback belongs to one call.
+            # Raise a copy, so that each call gets its own traceback.
             raise copy(self._fatal_error)
 
     def _enter(self) -> None:
-        """Begin what needs the event loop; raises UsageError if that cannot be."""
+        """Like `_check`, and also raise UsageError if called from another event loop."""
         self._check()
         if not self._in_own_loop():
             raise UsageError(OTHER_LOOP)
 
     def _timeout_seconds(self, timeout: float | None) -> float:
-        """Return the seconds that `timeout` means; raises UsageError if it cannot be one."""
+        """Validate `timeout`, and return it or the default. Raises UsageError if invalid."""
         seconds = checked_timeout(timeout)
         return self._timeout_s if seconds is None else seconds
 
@@ -614,7 +633,7 @@ class Log:
         self._enter()
         return self._now() + self._timeout_seconds(timeout)
 
-    # From values to records.
+    # Reading values and converting them to records.
 
     async def _trim_end(self, offset: int | Edge, deadline: float) -> Offset:
         wanted = offset if isinstance(offset, Edge) else checked_offset(offset)
@@ -631,12 +650,12 @@ class Log:
         return value
 
     async def _next(self, values: AsyncGenerator[list[Value], None]) -> list[Value] | None:
-        """Return the next list, None after the last; UsageError once the log is closed."""
+        """Return the next list, or None at the end. Raises UsageError if the log is closed."""
         self._enter()
         return await anext(values, None)
 
     def _range_reader(self, deadline: float) -> ReadRange:
-        """Return what reads all values of a range before `deadline`."""
+        """Return a function that reads all values of a range before `deadline`."""
 
         async def read_range(start: Offset, end: Offset) -> list[Value]:
             found: list[Value] = []
@@ -666,19 +685,19 @@ class Log:
     async def _scan_range(
         self, start: Place | Edge, end: Place | Edge | None, timeout_s: float
     ) -> tuple[Offset, Offset]:
-        """Return the offset at which a scan begins, and that before which it stops."""
+        """Return the start offset and the exclusive end offset of a scan."""
         wanted = None if end is None or isinstance(end, Edge) else end_of(end)
         trim_mark, tail = await self._edges_for(wanted, timeout_s)
         begin = begin_of(start, trim_mark, tail)
         if begin > tail and not isinstance(start, Edge) and end in (None, LATEST):
-            # Nothing would look as if nothing had been appended since.
+            # An empty result would wrongly suggest that nothing has been appended since.
             raise UnwrittenError(begin, f"the tail is {tail}")
         if end is EARLIEST:
             return begin, trim_mark
         return begin, tail if wanted is None else min(tail, wanted)
 
     async def _edges_for(self, end: Offset | None, timeout_s: float) -> Edges:
-        """Return the edges for a scan to `end`, None: to the tail."""
+        """Return the trim mark and tail for a scan up to `end`, or up to the tail if None."""
         backend = self._backend
         deadline = self._now() + timeout_s
         if end is None:
@@ -691,7 +710,7 @@ class Log:
                     await backend.edges(deadline, linearizable=False)
             if end > backend.known.tail:
                 return await backend.edges(deadline)
-            # All of it was granted: it can be read without a majority's word of the tail.
+            # The whole range is known to be granted, so no majority has to confirm the tail.
             return Edges(backend.known.trim_mark, backend.known.tail)
 
     async def _follow(self, start: Place | Edge, on_lost: OnLost) -> AsyncGenerator[Batch, None]:
@@ -705,7 +724,7 @@ class Log:
 
     async def _follow_begin(self, start: Place | Edge) -> Offset:
         if isinstance(start, Edge):
-            # Where the log begins is known without anybody's word of the tail.
+            # EARLIEST needs only the trim mark, not a confirmed tail.
             end = Offset(0) if start is EARLIEST else None
             return begin_of(start, *await self._edges_for(end, self._timeout_s))
         await self._check_granted(offset_of(start))
@@ -722,7 +741,7 @@ class Log:
         on_lost: OnLost = "raise",
         timeout: float | None = None,
     ) -> AsyncGenerator[StreamBatch, None]:
-        """Scan or follow streams, or some slots of them; also tell how far nothing was found."""
+        """Scan or follow streams, or some of their slots. Each batch reports its progress."""
         self._enter()
         timeout_s = self._timeout_seconds(timeout)
         begin, stop = (
@@ -748,7 +767,7 @@ class Log:
                         while not selector.take(value):
                             yield selector.batch(self._read, self._now())
                     except CorfuError:
-                        # What comes before the bad offset is good, and comes first.
+                        # Yield the valid records before the failing offset first.
                         if value is not found[0] or selector.has_found:
                             yield selector.batch(self._read, self._now())
                         raise
@@ -758,7 +777,7 @@ class Log:
     async def _ids_of(
         self, names: Sequence[str], timeout_s: float, *, waits: bool
     ) -> tuple[StreamId, ...]:
-        """Return the ids of streams that are there; who `waits` goes on while nobody answers."""
+        """Return the ids of existing streams. With `waits`, retry while the cluster is down."""
         while True:
             try:
                 return await self._backend.stream_ids(
@@ -772,12 +791,12 @@ class Log:
         self._read.add(self._now(), batch.entries, len(batch), batch.bytes)
 
     async def _check_granted(self, begin: Offset) -> None:
-        """Raise UnwrittenError if `begin` is above the tail: a place in a log that is made anew."""
+        """Raise UnwrittenError if `begin` is above the tail, as when the log was recreated."""
         while begin > self._backend.known.tail:
             try:
                 tail = (await self._edges_for(begin, self._timeout_s)).tail
             except UnavailableError:
-                # It took the whole patience; who follows waits on.
+                # The attempt used up a whole timeout. A following reader keeps waiting.
                 continue
             if begin > tail:
                 raise UnwrittenError(begin, f"the tail is {tail}")
@@ -786,9 +805,9 @@ class Log:
     async def _batches(
         self, values: AsyncGenerator[list[Value], None], start: Place | Edge, on_lost: OnLost
     ) -> AsyncGenerator[Batch, None]:
-        """Turn values into records; never yields an empty batch."""
+        """Convert values to batches of records. Never yields an empty batch."""
         first = start if isinstance(start, Position) else None
-        # EARLIEST is wherever the log begins, also if that moves before the first record comes.
+        # EARLIEST tracks the trim mark, even if that advances before the first record is read.
         may_skip_trimmed = start is EARLIEST
         async with aclosing(values):
             while (found := await self._next(values)) is not None:
@@ -802,7 +821,7 @@ class Log:
                         elif not _is_skipped(value.state, on_lost, may_skip_trimmed):
                             self._require_data(value)
                 except (TrimmedError, LostError, MissingCodecError):
-                    # What comes before the bad offset is good, and comes first.
+                    # Yield the valid records before the failing offset first.
                     if batch := Batch(parts):
                         yield batch
                     raise
@@ -828,7 +847,7 @@ class Log:
 
 
 async def close_with_loop(log: Log) -> None:
-    """Close a log whose event loop ends, if nobody has; calls from another one then say so."""
+    """Close a log that is still open when its event loop ends. Later calls report the cause."""
     if not log._closed:
         await log.close()
         log._fatal_error = log._fatal_error or UsageError(OTHER_LOOP)

@@ -1,6 +1,7 @@
-"""A member of a group, as users see it: it joins, reads its slots, hands out records, and leaves.
+"""`Member`: the public handle of a consumer group member, and the workers that serve it.
 
-What is whose, and what is done, `corfu/client/assignment.py` decides.
+A member joins its group, reads its slots, delivers records to the program, and leaves.
+`corfu.client.assignment` tracks which slots it owns and which records are done.
 """
 
 from __future__ import annotations
@@ -42,23 +43,23 @@ if TYPE_CHECKING:
     from corfu.client.log_client import LogClient
 
 RecordHandler = Callable[[StreamRecord], object]
-"""Does what is to be done with a record; it may be `async`."""
+"""A function that processes one record. It may be `async`."""
 
 OnSlots = Callable[[frozenset[int], frozenset[int]], object]
-"""Is told the slots that were gained, and those that were lost; it may be `async`."""
+"""A callback that receives the gained slots and the lost slots. It may be `async`."""
 
 _YIELD_INTERVAL_S = 0.002
-"""Handlers that never wait keep the event loop, and so the readers, waiting no longer than this."""
+"""The longest time that handlers which never await can block the event loop and the readers."""
 
 _RETRY_S_MIN, _RETRY_S_MAX = 0.1, 5.0
 _POLL_S = 0.025
-"""Between two tries it is looked this often whether the slot is wanted elsewhere."""
+"""Between retries, how often a worker checks whether its slot is being reassigned."""
 
 _ERROR_BYTES_MAX = 1000
 
 
 class GroupOptions(NamedTuple):
-    """The arguments of `Log.group`, checked."""
+    """The validated arguments of `Log.group`."""
 
     group: str
     streams: tuple[str, ...]
@@ -70,11 +71,11 @@ class GroupOptions(NamedTuple):
 
 
 class Member:
-    """One of the readers that share streams under a group's name; made by `Log.group`.
+    """A member of a consumer group. Created by `Log.group`.
 
-    It belongs to the group inside `async with`. Leaving that block stores its cursors and gives its
-    slots to the others at once; UnavailableError says that no leader confirmed it, so that what was
-    done last may come again.
+    The member belongs to the group inside its `async with` block. Leaving the block stores its
+    cursors and immediately hands its slots to the other members. If no leader confirms that, the
+    exit raises UnavailableError, and the most recently processed records may be delivered again.
     """
 
     def __init__(
@@ -98,13 +99,17 @@ class Member:
 
     @property
     def slots(self) -> frozenset[int]:
-        """The slots that it has now; `on_slots` of `Log.group` tells of each change."""
+        """The slots that this member owns now. `on_slots` of `Log.group` reports each change."""
         return self._assignment.slots
 
     def cursor(self, slot: int) -> Position:
-        """Return where one of its slots goes on: all records of it below are done.
+        """Return the cursor of an owned slot. All records of the slot below it are done.
 
-        In `on_slots`, a worker can rebuild its state of a gained slot by a scan up to here.
+        In `on_slots`, a program can rebuild its state for a gained slot by scanning up to the
+        cursor.
+
+        Raises:
+            UsageError: This member does not own the slot.
         """
         cursor = self._assignment.cursor(slot)
         if cursor is None:
@@ -112,48 +117,51 @@ class Member:
         return cursor
 
     def __aiter__(self) -> AsyncIterator[StreamRecord]:
-        """Iterate over the records of its slots, each slot in log order, until `stop`.
+        """Iterate over the records of this member's slots until `stop` is called.
 
-        A record is done when the same loop asks for the next. One at which the loop is left, by an
-        exception or by `break`, comes again, unless `done` was called. While the cluster cannot be
-        reached it waits. Errors are those of `Log.follow`.
+        The records of each slot arrive in log order. A record is done when the loop asks for the
+        next one. If the loop exits by an exception or `break`, the current record is delivered
+        again, unless `done` was called. While the cluster is unreachable, the iterator waits. It
+        raises the same errors as `Log.follow`.
         """
         self._log._enter()
         return self._loop_with(Worker(self, ThreadSafeEvent()))
 
     def done(self) -> None:
-        """Count the record that the loop has in hand as done, before a `break`."""
+        """Mark the loop's current record as done. Call this before `break`."""
         if self._loop_worker is None:
             raise UsageError("done() is for the record of a loop over the member: there is none")
         self._assignment.release(self._loop_worker.hand)
 
     def stop(self) -> None:
-        """Let the loop, or `run`, end after the records in hand; the other slots go at once.
+        """End the loop or `run` after the records in progress, and release idle slots now.
 
-        It may be called from a handler, another thread or a signal handler.
+        This may be called from a record handler, another thread or a signal handler.
         """
         self._stopped = True
         if self._heartbeat_task is not None:
-            # Not here: a signal may have come while this thread has the share's lock.
+            # Defer the call: a signal may have interrupted this thread while it held the
+            # assignment's lock.
             call_soon_if_open(self._heartbeat_task.get_loop(), self._assignment.leave)
 
     async def run(
         self, handle: RecordHandler, *, parallel: int = 1, tries: int = 1, dead: str | None = None
     ) -> None:
-        """Call `handle` for each record until `stop`; a record is done when the call returns.
+        """Call `handle` for each record until `stop`. A record is done when the call returns.
 
-        Cancelling cancels the handlers, and their records come again. A handler is also cancelled
-        when `corfu group skip` passes its record.
+        Cancelling `run` cancels the handlers, and their records are delivered again. A handler is
+        also cancelled when `corfu group skip` skips its record.
 
         Args:
-            handle: An `async` function; or a plain one, during which the event loop waits.
-            parallel: How many records may be in hand, each of another slot.
-            tries: How often `handle` is called for a record while it raises. The pause between
-                doubles from 0.1 s to 5 s.
-            dead: The stream for records that failed every try; their slots then go on. They keep
-                key, data and headers, and get the headers `corfu.group`, `corfu.stream`,
-                `corfu.position` and `corfu.error`. Without it `run` finishes the other records in
-                hand and raises the handler's error; that record is not done.
+            handle: An `async` function, or an ordinary one, which blocks the event loop.
+            parallel: The maximum number of records in progress, each from a different slot.
+            tries: The maximum number of calls of `handle` for one record while it raises. The delay
+                between attempts doubles from 0.1 s up to 5 s.
+            dead: The dead-letter stream. A record that fails every attempt is appended to it, and
+                its slot continues. The record keeps its key, data and headers, and gains the
+                headers `corfu.group`, `corfu.stream`, `corfu.position` and `corfu.error`. Without a
+                dead-letter stream, `run` finishes the other records in progress and raises the
+                handler's error, and the failed record is not done.
         """
         self._log._enter()
         self._begin_run(handle, parallel, tries, dead)
@@ -222,11 +230,12 @@ class Member:
         finally:
             await self._exit(failed=error is not None)
 
-    # Inside, and for its twin in `corfu.sync`.
+    # Internal methods, also used by `corfu.sync.SyncMember`.
 
     async def _open_group(self, deadline: float) -> GroupId:
         directory, name, streams = self._log._backend.directory, *self._options[:2]
-        # For its error, which names the nearest stream; the readers need the ids, too.
+        # Resolve the streams first: this error suggests a similar name, and the readers need the
+        # ids anyway.
         await directory.stream_ids(streams, deadline, create=False)
         start = await self._start()
         message = OpenGroup(self._cluster.endpoint.new_request(), name, streams, start)
@@ -243,7 +252,7 @@ class Member:
             return Position(await self._log.seek(start), 0)
         if isinstance(start, Edge):
             return None if start is EARLIEST else Position(await self._log.tail(), 0)
-        # A group that began above the tail would miss what is appended below.
+        # A group that started above the tail would miss the records appended below its start.
         await self._log._check_granted(offset_of(start))
         return start if isinstance(start, Position) else Position(offset_of(start), 0)
 
@@ -285,7 +294,7 @@ class Member:
         self._running = True
 
     async def _release_slots(self, worker: Worker) -> None:
-        """Hand out nothing more, and tell the program that all its slots go."""
+        """Stop delivering records, and notify the program that it loses all its slots."""
         self._stopped = True
         self._end_loop()
         await worker.release_idle_slots()
@@ -296,12 +305,13 @@ class Member:
             raise UnavailableError(problem, "unknown")
 
     async def _leave(self, timeout_s: float) -> str:
-        """Give up all slots and end all tasks; return what there is to say if time ran out."""
+        """Release all slots and end all tasks. Return a warning on timeout, otherwise ""."""
         heartbeat_task, reading = self._heartbeat_task, self._reader_task
         if heartbeat_task is None or reading is None:
             return ""
         self._stopped = True
-        # The workers of a `run` in another task still tell of the slots that they have in hand.
+        # If `run` is active in another task, its workers still report the slots that they are
+        # processing.
         self._assignment.leave(reports_changes=self._running)
         try:
             await asyncio.wait((heartbeat_task,), timeout=timeout_s)
@@ -328,7 +338,7 @@ class Member:
         self._assignment.leave()
 
     async def _supervise_readers(self) -> None:
-        """Keep a task at each reading that the share wants."""
+        """Keep one reader task running for each read that the assignment needs."""
         assignment, changed = self._assignment, ThreadSafeEvent()
         assignment.wake_readers = changed.notify
         readers: dict[ReaderState, tuple[ReadPlan, asyncio.Task[None]]] = {}
@@ -378,7 +388,7 @@ class Member:
                 self._assignment.put(feed, reading, *await anext(batches))
 
     async def _dead_letter(self, record: StreamRecord, error: Exception, dead: str) -> None:
-        """Append a record that failed to the stream `dead`."""
+        """Append a failed record to the dead-letter stream `dead`."""
         stream = self._log.stream(dead)
         text = f"{type(error).__name__}: {error}".encode(errors="replace")[:_ERROR_BYTES_MAX]
         origin = (
@@ -390,27 +400,28 @@ class Member:
         try:
             letter = stream.record(record.data, key=record.key, headers=(*record.headers, *origin))
         except UsageError:
-            # With these headers it fits no entry. Its position says where to find it.
+            # The added headers make the record too large. Send only them: they include its
+            # position.
             letter = stream.record(None, headers=origin)
         await stream.append_many([letter])
 
 
 class NotAwaitedError(UsageError):
-    """A function of the program is `async` where nothing can await it: no record's fault."""
+    """A callback is `async` where it cannot be awaited. The record is not retried."""
 
 
 class Waker(Protocol):
-    """What a worker waits at; see `ThreadSafeEvent`."""
+    """A thread-safe event on which a worker waits for records."""
 
     def notify(self) -> None:
-        """Wake it, from any thread."""
+        """Wake the worker. May be called from any thread."""
 
     async def wait_and_clear(self) -> None:
-        """Wait until it was rung since the last time."""
+        """Wait until the event has been signalled since the previous wait."""
 
 
 class HandlerJob(NamedTuple):
-    """One call of `run`."""
+    """The arguments and shared state of one call of `Member.run`."""
 
     handle: RecordHandler
     tries: int
@@ -419,14 +430,14 @@ class HandlerJob(NamedTuple):
     failures: list[BaseException]
 
     def halt(self) -> None:
-        """Let each worker end after its record in hand."""
+        """Make each worker exit after its current record."""
         for worker in self.workers:
             worker.halted = True
             worker.hand.wake()
 
 
 class Worker:
-    """Takes a member's records one at a time. `corfu.sync` has one that blocks where this waits."""
+    """Processes a member's records one at a time. `corfu.sync` has a blocking subclass."""
 
     def __init__(
         self, member: Member, event: Waker, yield_interval_s: float = _YIELD_INTERVAL_S
@@ -440,7 +451,7 @@ class Worker:
         self._yield_at = 0.0
         self._in_next = False
         self._handling: asyncio.Task[object] | None = None
-        """The task of `work`, while it waits for a handler."""
+        """The task that runs `work`, while it awaits a handler."""
         self._interrupted = False
 
     def __aiter__(self) -> Self:
@@ -460,7 +471,7 @@ class Worker:
         return record
 
     async def work(self, job: HandlerJob) -> None:
-        """Handle records until the member stops, or this or another worker of the job fails."""
+        """Process records until the member stops or a worker of the job fails."""
         try:
             while (record := await self._next()) is not None:
                 if await self._handle(record, job):
@@ -470,19 +481,19 @@ class Worker:
         except Exception as error:  # noqa: BLE001 - `run` raises it
             job.failures.append(error)
         finally:
-            # First, or another worker would be handed the record that has just failed.
+            # Halt first, or another worker would receive the record that has just failed.
             if not self.halted and (job.failures or not self._member._stopped):
                 job.halt()
             self._assignment.give_back(self.hand)
 
     async def release_idle_slots(self) -> None:
-        """Let go of all slots that have no record in hand, and tell the program so."""
+        """Release all slots that have no record in progress, and notify the program."""
         self._assignment.leave()
         while isinstance(change := self._assignment.take(self.hand), AssignmentChange):
             await self._notify_slots(change)
 
     async def _notify_slots(self, change: AssignmentChange) -> None:
-        """Tell the program of the change in hand."""
+        """Call `on_slots` with the change that this worker has taken."""
         on_slots = self._member._options.on_slots
         assert on_slots is not None
         try:
@@ -503,14 +514,14 @@ class Worker:
             if member._stopped:
                 await self.release_idle_slots()
                 return None
-            # Nothing may wait between this look at the lease and the handler.
+            # `take` checks the lease, so nothing may wait between this call and the handler.
             taken = assignment.take(self.hand)
             if isinstance(taken, StreamRecord):
                 return taken
             await (self._event.wait_and_clear() if taken is None else self._notify_slots(taken))
 
     async def _handle(self, record: StreamRecord, job: HandlerJob) -> bool:
-        """Try a record as often as the job says; tell whether it is done."""
+        """Call the handler, with retries. Return True if the record is done."""
         pause_s, tried = _RETRY_S_MIN, 0
         while True:
             try:
@@ -545,14 +556,14 @@ class Worker:
             call_soon_if_open(task.get_loop(), self._interrupt)
 
     def _interrupt(self) -> None:
-        # The handler may have ended by itself meanwhile, and something else be in hand.
+        # The handler may have finished meanwhile, and the worker may have taken other work.
         if self._handling is not None and self.hand.slot is None and self.hand.change is None:
             self._interrupted = self._handling.cancel()
 
-    # How it waits.
+    # Waiting primitives, which the blocking subclass overrides.
 
     async def _await_result(self, result: object) -> None:
-        """Wait for what a function of the program has returned, if that is not its end."""
+        """Await the result of a program's callback, if it is awaitable."""
         if not inspect.isawaitable(result):
             return
         task = self._handling = asyncio.current_task()

@@ -11,13 +11,13 @@ from corfu.addresses import is_name
 from corfu.types import Address
 
 TTL_S = 5.0
-"""So long a look-up is believed though nobody answers at what it found."""
+"""How long a lookup result is used even though the address does not respond."""
 
 NEGATIVE_TTL_S = 0.5
-"""The same where it found nothing: a machine may just be starting, and its name with it."""
+"""The retry interval after a failed lookup. It is short, because the host may be starting."""
 
 SILENT_S = 1.0
-"""Who was heard within this time needs no other address."""
+"""A name is not looked up again if its address has responded within this time."""
 
 _NUMERIC_MAX = 65536
 _NAMES_MAX = 4096
@@ -25,7 +25,7 @@ _NEVER = -1e9
 
 
 class _CachedName(Struct):
-    """What is known of a name; `at` is where it is, if it was ever found."""
+    """The lookup state of one name. `at` is its address, or None if it never resolved."""
 
     at: Address | None = None
     looked_up_at: float = _NEVER
@@ -34,11 +34,11 @@ class _CachedName(Struct):
 
 
 class NameCache:
-    """The names that one process sends to.
+    """The resolved addresses of the host names that one process sends to.
 
     Attributes:
-        found_any: Whether any name was ever found; else there is nobody to be `heard`.
-        numeric: Addresses that are no names, each by itself, among those that were asked for.
+        found_any: True once any name has resolved. Until then, callers can skip `record_response`.
+        numeric: The numeric addresses seen so far, each mapped to itself.
     """
 
     def __init__(self) -> None:
@@ -46,16 +46,16 @@ class NameCache:
         self.numeric: dict[Address, Address] = {}
         self._by_name: dict[Address, _CachedName] = {}
         self._by_address: dict[Address, _CachedName] = {}
-        """By the address that was found."""
+        """The same entries, keyed by resolved address."""
 
     def resolve(self, to: Address) -> Address | None:
-        """Return where to send what is for `to`: itself if it is numeric. None: not known yet."""
+        """Return the numeric address for `to`, or None if its name has not resolved yet."""
         if to in self.numeric:
             return to
         cached = self._by_name.get(to)
         if cached is not None:
             return cached.at
-        # Both are bounded, for addresses come from others' messages, too.
+        # Both tables are bounded, because addresses also arrive in other processes' messages.
         if is_name(to):
             if len(self._by_name) < _NAMES_MAX:
                 self._by_name[to] = _CachedName()
@@ -66,7 +66,7 @@ class NameCache:
         return to
 
     def claim_lookup(self, to: Address, now: float) -> bool:
-        """Tell whether the caller is to look up a name now: at first, and when it is silent."""
+        """Return True if the caller must look the name up now: it is new, or has gone silent."""
         cached = self._by_name.get(to)
         if cached is None or cached.in_flight or now - cached.responded_at < SILENT_S:
             return False
@@ -76,12 +76,12 @@ class NameCache:
         return True
 
     def record_lookup(self, to: Address, addresses: tuple[Address, ...]) -> None:
-        """Note what a look-up found; what was known stays if it found nothing."""
+        """Record the result of a lookup. An empty result keeps the previous address."""
         cached = self._by_name[to]
         cached.in_flight = False
         if not addresses:
             return
-        # One name may stand for several machines. Nobody answers at the last one: the next.
+        # A name may resolve to several hosts. The previous one did not respond, so try the next.
         last = addresses.index(cached.at) if cached.at in addresses else -1
         if cached.at is not None:
             self._by_address.pop(cached.at, None)
@@ -90,7 +90,7 @@ class NameCache:
         self.found_any = True
 
     def record_response(self, sender: Address, now: float) -> None:
-        """Note that somebody answers at an address."""
+        """Record that a datagram arrived from an address."""
         cached = self._by_address.get(sender)
         if cached is not None:
             cached.responded_at = now

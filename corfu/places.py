@@ -1,6 +1,6 @@
-"""What callers pass (places, times, records, timeouts): one rule for each, for all calls.
+"""Validation of the arguments of the public API: positions, times, records and timeouts.
 
-Pure; what looks for a time in the log is a procedure over reads.
+Each kind of argument has one rule, which all calls share. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -16,28 +16,28 @@ from corfu.labels import NewRecord
 from corfu.types import OFFSET_MAX, Offset, Position
 
 Place = Position | int
-"""A record's position, or an offset: then its entry's first record."""
+"""A record's position, or an offset, which stands for the first record of its entry."""
 
 OnLost = Literal["raise", "skip"]
-"""What a scan does at an offset of which no sound copy is left."""
+"""What a reader does at an offset that has no intact copy left."""
 
 
 class Edge(enum.Enum):
-    """A moving end of the log."""
+    """One of the two ends of the log, which move as it is trimmed and appended to."""
 
     EARLIEST = "earliest"
     LATEST = "latest"
 
 
 EARLIEST = Edge.EARLIEST
-"""The first record that is not trimmed."""
+"""The first record that has not been trimmed."""
 
 LATEST = Edge.LATEST
-"""Behind the last record: only what is appended from now on."""
+"""The position after the last record: read only what is appended from now on."""
 
 
 def begin_of(start: Place | Edge, trim_mark: Offset, tail: Offset) -> Offset:
-    """Return the offset that `start` means now."""
+    """Return the offset that `start` refers to, given the current trim mark and tail."""
     match start:
         case Edge.EARLIEST:
             return trim_mark
@@ -48,7 +48,7 @@ def begin_of(start: Place | Edge, trim_mark: Offset, tail: Offset) -> Offset:
 
 
 def end_of(end: Place) -> Offset:
-    """Return the first offset of which nothing lies before `end`."""
+    """Return the exclusive end offset of a scan that stops before `end`."""
     offset = offset_of(end)
     return Offset(offset + 1) if isinstance(end, Position) and end.index else offset
 
@@ -57,7 +57,8 @@ def trim_end(offset: int | Edge, trim_mark: Offset, tail: Offset) -> Offset:
     """Return the offset below which a trim to `offset` deletes everything.
 
     Raises:
-        UsageError: It is above the tail: a mistake, most likely, that would delete the whole log.
+        UsageError: The offset is above the tail. That is probably a mistake, and would delete the
+            whole log.
     """
     end = begin_of(offset, trim_mark, tail)
     if end > tail:
@@ -68,12 +69,12 @@ def trim_end(offset: int | Edge, trim_mark: Offset, tail: Offset) -> Offset:
 
 
 def checked_timeout(timeout: float | None, *, at_once: bool = False) -> float | None:
-    """Return `timeout` if it can be one: seconds above 0, or None for the default.
+    """Validate and return a timeout: a positive number of seconds, or None for the default.
 
-    `at_once` also takes 0 and less, for what can be done without waiting.
+    With `at_once`, zero and negative values are allowed too, for calls that need not wait.
 
     Raises:
-        UsageError: It is no number, or no time to do anything in.
+        UsageError: The timeout is not a number, or not positive.
     """
     if timeout is None:
         return None
@@ -85,15 +86,15 @@ def checked_timeout(timeout: float | None, *, at_once: bool = False) -> float | 
 
 
 def check_on_lost(on_lost: OnLost) -> None:
-    """Raise UsageError if `on_lost` names nothing that can be done."""
+    """Raise UsageError unless `on_lost` is "raise" or "skip"."""
     if on_lost not in ("raise", "skip"):
         raise UsageError(f'on_lost is "raise" or "skip", not {on_lost!r}')
 
 
 def checked_record(data: bytes) -> bytes:
-    """Return a record as bytes; raises UsageError if it is none, or too large."""
+    """Return a record as bytes. Raises UsageError if it is not bytes-like, or is too large."""
     if not isinstance(data, bytes):
-        # Lists of numbers and the like would be taken by bytes(), and be nobody's intention.
+        # bytes() would also accept a list of integers, which is never what the caller means.
         if not isinstance(data, bytearray | memoryview):
             raise UsageError(f"a record must be bytes, not {type(data).__name__}")
         data = bytes(data)
@@ -103,7 +104,7 @@ def checked_record(data: bytes) -> bytes:
 
 
 def checked_records(records: Iterable[bytes | NewRecord]) -> tuple[bytes | NewRecord, ...]:
-    """Return several records as `checked_record` does; raises UsageError if it is only one."""
+    """Apply `checked_record` to each record. Raises UsageError if given a single record."""
     if isinstance(records, str | bytes | bytearray | memoryview) or not isinstance(
         records, Iterable
     ):
@@ -112,13 +113,13 @@ def checked_records(records: Iterable[bytes | NewRecord]) -> tuple[bytes | NewRe
 
 
 def check_start(start: Place | Edge) -> None:
-    """Raise UsageError if `start` is no place and no edge."""
+    """Raise UsageError unless `start` is a valid position, offset or `Edge`."""
     if not isinstance(start, Edge):
         offset_of(start)
 
 
 def offset_of(place: Place) -> Offset:
-    """Return the offset of a place; raises UsageError if it cannot be one."""
+    """Return the offset of a position or offset. Raises UsageError if it is invalid."""
     offset = checked_offset(place.offset if isinstance(place, Position) else place)
     if isinstance(place, Position) and place.index < 0:
         raise UsageError(f"a position's index is negative: {place}")
@@ -126,10 +127,10 @@ def offset_of(place: Place) -> Offset:
 
 
 def checked_offset(offset: int) -> Offset:
-    """Return `offset` if it can be one.
+    """Validate and return an offset.
 
     Raises:
-        UsageError: It is no integer, or out of range.
+        UsageError: The offset is not an integer, or is out of range.
     """
     if not isinstance(offset, int) or isinstance(offset, bool):
         raise UsageError(f"an offset is an integer, not {type(offset).__name__}")
@@ -139,10 +140,10 @@ def checked_offset(offset: int) -> Offset:
 
 
 def time_us(time: float | datetime) -> int:
-    """Return a time in microseconds since 1970.
+    """Convert Unix seconds or a datetime to microseconds since 1970.
 
     Raises:
-        UsageError: It is no time, or a datetime that does not say in which zone.
+        UsageError: The time has the wrong type, is out of range, or has no time zone.
     """
     if isinstance(time, datetime):
         if time.tzinfo is None:

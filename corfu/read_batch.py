@@ -11,9 +11,9 @@ from corfu.types import Offset, Position, Record, set_record_dict
 
 
 class EntrySlice(NamedTuple):
-    """Records of one entry, at `offset`; the first of them has the index `first` in it.
+    """Consecutive records of the entry at `offset`, starting at index `first`.
 
-    `packed` is how many bytes they take there.
+    `packed` is the number of bytes that they occupy in the entry.
     """
 
     offset: Offset
@@ -23,7 +23,7 @@ class EntrySlice(NamedTuple):
     packed: int = 0
 
     def only(self, start: int, end: int | None = None) -> EntrySlice:
-        """Return some of them, by their places among these."""
+        """Return the records `[start, end)` of this slice."""
         data = self.data[start:end]
         return self._replace(
             first=self.first + start, data=data, packed=sum(map(packed_bytes, data))
@@ -31,17 +31,17 @@ class EntrySlice(NamedTuple):
 
 
 class Batch(Sequence[Record]):
-    """What a scan or a follower gives at once: records in order, as a sequence.
+    """A sequence of records in log order, as yielded by `scan_batches` and `follow_batches`.
 
-    A record that is not kept lives only for its turn of a loop. Made all at once, records would
-    cost more than the way from the storage unit: measured, 1 us for each of 1 KB, half of it in
-    Python's collector of cycles, which looks at all that were made lately.
+    `Record` objects are created on access, so one that the program does not keep is freed at once.
+    Creating them all up front would cost more than receiving them: about 1 us per 1 KB record, half
+    of it in Python's cycle collector, which visits all recently created objects.
     """
 
     __slots__ = ("_length", "_parts")
 
     def __init__(self, parts: Sequence[EntrySlice]) -> None:
-        """Hold the records of `parts`, which are in order."""
+        """Wrap the records of `parts`, which must be in log order."""
         self._parts = parts
         self._length = sum([len(part.data) for part in parts])
 
@@ -82,25 +82,25 @@ class Batch(Sequence[Record]):
 
     @property
     def entries(self) -> int:
-        """How many entries they are of."""
+        """The number of entries that the records come from."""
         return len(self._parts)
 
     @property
     def bytes(self) -> int:
-        """How many bytes they have in all."""
+        """The total size of the records in bytes."""
         return sum([part.packed for part in self._parts]) - RECORD_LENGTH_BYTES * self._length
 
     def times(self) -> Iterator[float]:
-        """Return when each record was appended, in seconds since 1970.
+        """Return the append time of each record, in Unix seconds.
 
-        It is what each one has as its `time`, without a look at the records themselves.
+        This gives the same values as each record's `time`, without creating the records.
         """
         return chain.from_iterable(
             repeat(part.timestamp_us / 1e6, len(part.data)) for part in self._parts
         )
 
     def before(self, end: Position) -> Batch:
-        """Return the part of it that stands before a position."""
+        """Return the records that are before the position `end`."""
         kept: list[EntrySlice] = []
         for part in self._parts:
             if part.offset > end.offset:
@@ -117,13 +117,13 @@ _MakeRecords = Callable[[Offset, int, dict[str, float]], Iterator[Record]]
 
 def _records(part: EntrySlice) -> Iterator[Record]:
     offset, first, data, timestamp_us, _ = part
-    # One for all of them.
+    # All records of the entry share this dictionary.
     details = {"time": timestamp_us / 1e6}
     placed: _MakeRecords | None = getattr(data, "placed", None)
     if placed is not None:
-        # Records of the compiled module, which makes this cheapest.
+        # The data comes from the fast path, which creates the records most cheaply.
         return placed(offset, first, details)
-    # All but the last step in C: 0.2 us a record, against 0.8 by calling the two classes.
+    # All but the last step runs in C: 0.2 us per record, against 0.8 us with the constructors.
     places = zip(repeat(offset), range(first, first + len(data)), strict=False)
     positions = map(tuple.__new__, repeat(Position), places)
     records = map(tuple.__new__, repeat(Record), zip(positions, data, strict=False))

@@ -8,11 +8,13 @@ from corfu.client.chain_reader import Value
 from corfu.types import Offset, State
 
 _RANGE_OFFSETS = 8
-"""So few offsets are read at once; each step of the search would cost as much as all of them."""
+"""A range this small is read in one request, which costs about as much as one search step."""
 
 _PROBE_RADII = (4, 32, 256, 2048)
-"""How far on both sides of the middle is read, step by step, until there is an entry: where a
-reach has none, there are few in the next one, however large they are."""
+"""Growing distances to read on both sides of the middle until an entry is found.
+
+If one radius has no entries, the next has few, so a read stays small even if entries are large.
+"""
 
 ReadOne = Callable[[Offset], Awaitable[Value]]
 ReadRange = Callable[[Offset, Offset], Awaitable[list[Value]]]
@@ -21,14 +23,14 @@ ReadRange = Callable[[Offset, Offset], Awaitable[list[Value]]]
 async def seek_time(
     start: Offset, end: Offset, wanted_us: int, *, read_one: ReadOne, read_range: ReadRange
 ) -> Offset:
-    """Return an offset of `[start, end]` where timestamps cross `wanted_us`.
+    """Return an offset in `[start, end]` at which the timestamps cross `wanted_us`.
 
-    What holds at each step: the last entry known before `start`, if any, is older than wanted,
-    and the first known from `end` on is not. An offset without a time (junk, trimmed, lost) says
-    nothing, so its neighbours are looked at: ranges that grow, then single offsets in distances
-    that double. So a step takes O(log n) reads at most, and one of offsets with entries takes
-    one. Where none of these has a time the search ends at `start`, the early side: nothing that
-    is wanted lies before it.
+    Invariant: the last known entry before `start`, if any, is older than the target, and the first
+    known entry from `end` on is not. A junk, trimmed or lost offset has no timestamp, so its
+    neighbours are probed: first in growing ranges, then as single offsets at doubling distances. A
+    step therefore takes at most O(log n) reads, and one read if the offsets hold entries. If no
+    probe finds an entry, the search returns `start`, which is safe because no wanted entry lies
+    before it.
     """
     while end - start > _RANGE_OFFSETS:
         found, all_seen = await _near_middle(start, end, read_one, read_range)
@@ -45,9 +47,9 @@ async def seek_time(
 
 
 async def span_times(start: Offset, end: Offset, read_range: ReadRange) -> tuple[int, int] | None:
-    """Return the timestamps of the first and the last entry of `[start, end)`.
+    """Return the timestamps of the first and the last entry in `[start, end)`.
 
-    None if the offsets near one of the ends hold no entries.
+    Returns None if there is no entry near one of the two ends.
     """
     first: list[Value] = []
     last: list[Value] = []
@@ -62,7 +64,7 @@ async def span_times(start: Offset, end: Offset, read_range: ReadRange) -> tuple
 async def _near_middle(
     start: Offset, end: Offset, read_one: ReadOne, read_range: ReadRange
 ) -> tuple[list[Value], bool]:
-    """Return entries of `[start, end)` near its middle, and whether they are all it has."""
+    """Return entries near the middle of `[start, end)`, and whether it has no others."""
     middle = Offset((start + end) // 2)
     value = await read_one(middle)
     if value.state is State.DATA:
@@ -89,5 +91,5 @@ def _entries(values: list[Value]) -> list[Value]:
 
 
 def _first_from(entries: list[Value], wanted_us: int, end: Offset) -> Offset:
-    """Return the offset of the first entry that is not older than wanted, `end` if all are."""
+    """Return the offset of the first entry not older than `wanted_us`, or `end` if none."""
     return next((e.offset for e in entries if e.timestamp_us >= wanted_us), end)

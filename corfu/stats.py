@@ -1,8 +1,9 @@
-"""What an opened log counts of its own work: totals, and what the last minute was like.
+"""Client statistics: totals, and the rates and latencies of the last minute.
 
-Counted once for each entry, never for each record, so that nobody pays for numbers that nobody
-asks for. What the compiled path appends it counts itself (`corfu/fastpath/src/client/stats.rs`); both are put
-together when somebody looks, on whatever thread: so what may grow meanwhile is copied first. Pure.
+Counters are updated once per entry, never per record, so that they cost almost nothing. The fast
+path counts its own appends (`corfu/fastpath/src/client/stats.rs`), and the two are merged when the
+statistics are read. That can happen on any thread, so collections that may grow meanwhile are
+copied first.
 """
 
 from __future__ import annotations
@@ -15,32 +16,34 @@ from msgspec import Struct, field
 from corfu.histogram import Histogram
 
 INTERVAL_S = 5.0
-"""A rate is that of the last one to two such spans."""
+"""The length of a counting interval. Rates cover the last one to two intervals."""
 
 _INTERVALS = 12
-"""So many are looked back for latencies: the last minute."""
+"""The number of intervals that latencies cover: one minute."""
 
 _PRECISION_BITS = 6
-"""So many binary digits of a time are kept: a minute has some thousand different ones then, all of
-which are looked at when somebody asks."""
+"""The significant bits kept of a latency.
+
+This limits a minute to a few thousand distinct values, all of which are visited on each read.
+"""
 
 
 class Interval(Struct):
-    """What was done in one span of `INTERVAL_S` seconds, of which it is the `number`-th."""
+    """The counts of one interval of `INTERVAL_S` seconds. `number` is the interval's index."""
 
     number: int
     records: int = 0
     bytes: int = 0
     times: dict[int, int] = field(default_factory=dict)
-    """How long entries took, in microseconds, and how often each time came."""
+    """The number of entries for each append latency, in microseconds."""
 
 
 IntervalFields = tuple[int, int, int, list[tuple[int, int]]]
-"""The same of the compiled path."""
+"""The fields of an `Interval`, as the fast path reports them."""
 
 
 class ThroughputCounter:
-    """Entries of one kind: appended, or read."""
+    """Totals and recent rates of either appended or read entries."""
 
     def __init__(self) -> None:
         self.entries = 0
@@ -49,7 +52,7 @@ class ThroughputCounter:
         self._intervals: deque[Interval] = deque(maxlen=_INTERVALS)
 
     def add(self, now: float, entries: int, records: int, size: int) -> Interval:
-        """Count entries that are done, and how many bytes their records have."""
+        """Count completed entries, whose records have `size` bytes in total."""
         self.entries += entries
         self.records += records
         self.bytes += size
@@ -62,12 +65,12 @@ class ThroughputCounter:
         return interval
 
     def add_append(self, now: float, began: float, records: int, size: int) -> None:
-        """Count an entry that was appended; the first of its calls began at `began`."""
+        """Count an appended entry, whose earliest append call started at `began`."""
         times, took_us = self.add(now, 1, records, size).times, _rounded(int((now - began) * 1e6))
         times[took_us] = times.get(took_us, 0) + 1
 
     def rates(self, now: float, opened: float) -> tuple[float, float]:
-        """Return records and bytes a second, lately; the log was opened at `opened`."""
+        """Return the recent records/s and bytes/s of a log that was opened at `opened`."""
         first = int(now // INTERVAL_S) - 1
         intervals = [interval for interval in list(self._intervals) if interval.number >= first]
         seconds = now - max(first * INTERVAL_S, opened)
@@ -80,7 +83,7 @@ class ThroughputCounter:
         return records / seconds, size / seconds
 
     def times(self, now: float) -> Histogram:
-        """Return how long the appends of the last minute took, in microseconds."""
+        """Return the append latencies of the last minute, in microseconds."""
         first, times = int(now // INTERVAL_S) - _INTERVALS + 1, dict[int, int]()
         for interval in list(self._intervals):
             if interval.number >= first:
@@ -94,7 +97,7 @@ class ThroughputCounter:
     def plus(
         self, entries: int, records: int, size: int, intervals: Iterable[IntervalFields]
     ) -> ThroughputCounter:
-        """Return this together with what the compiled path has counted."""
+        """Return a new counter that adds the fast path's counts to these."""
         both = ThroughputCounter()
         both.entries, both.records = self.entries + entries, self.records + records
         both.bytes = self.bytes + size
@@ -104,12 +107,12 @@ class ThroughputCounter:
 
 
 def _rounded(time_us: int) -> int:
-    """Return a time to within 3 %, never a shorter one."""
+    """Round a latency up by at most 3 %."""
     return time_us | ((1 << max(0, time_us.bit_length() - _PRECISION_BITS)) - 1)
 
 
 class AppendStats(Struct, frozen=True, kw_only=True):
-    """What a log knows of its appends, and of what went wrong with them and with reads."""
+    """A backend's append counters, and its counts of retries and failovers."""
 
     done: ThroughputCounter = field(default_factory=ThroughputCounter)
     entries_in_flight: int = 0
@@ -120,36 +123,35 @@ class AppendStats(Struct, frozen=True, kw_only=True):
 
 
 class LogStats(Struct, frozen=True, kw_only=True):
-    """What one opened log has done. Totals only rise; all else is of now or of lately.
+    """Statistics of one opened log. Totals only increase. Other values are current or recent.
 
-    Bytes are those of records, as the program has them. A rate is that of the last 5 to 10 seconds,
-    and a latency that of the appends that ended in the last minute, from the call to its position:
-    each entry counts once, with the call in it that waited longest. Latencies are told to within
-    3 %; both are 0 where there was nothing.
+    Byte counts are of record data, as the program sees it. Rates cover the last 5 to 10 seconds.
+    Latencies cover the appends that completed in the last minute, measured from the call to its
+    result and accurate to 3 %. Each entry counts once, with the latency of its longest-waiting
+    call. Rates and latencies are 0 if there was no activity.
 
     Attributes:
-        cache_hits: Offsets that were read out of this process's memory.
-        cache_misses: Offsets that were looked for there and had to be read elsewhere.
-        cache_bytes: What is kept there now.
-        records_appended: Records that were appended.
-        entries_appended: Entries in which they are.
-        bytes_appended: Their bytes.
-        records_read: Records that were read, scanned or followed.
-        entries_read: Entries of which they are.
-        bytes_read: Their bytes.
-        records_appended_per_s: The rate.
-        bytes_appended_per_s: The rate.
-        records_read_per_s: The rate.
-        bytes_read_per_s: The rate.
-        append_p50_s: Half of the appends took no longer.
-        append_p99_s: 99 % of the appends took no longer.
-        append_max_s: The longest append.
-        entries_under_way: Entries that are on their way into the log.
-        bytes_under_way: Bytes of records that have no verdict yet, queued ones among them: what
-            `drain` bounds.
-        retries: How often an entry had to be written at another offset, or a read begun anew.
-        retransmissions: Requests, and parts of them, that were sent again for want of an answer.
-        failovers: How often another epoch took over: after a change of leader or of units.
+        cache_hits: Offsets that were read from this process's cache.
+        cache_misses: Offsets that were not in the cache and had to be fetched.
+        cache_bytes: The current size of the cache.
+        records_appended: Records appended.
+        entries_appended: Entries that hold the appended records.
+        bytes_appended: Bytes of the appended records.
+        records_read: Records read, scanned or followed.
+        entries_read: Entries that hold the records read.
+        bytes_read: Bytes of the records read.
+        records_appended_per_s: The recent rate of appended records.
+        bytes_appended_per_s: The recent rate of appended bytes.
+        records_read_per_s: The recent rate of records read.
+        bytes_read_per_s: The recent rate of bytes read.
+        append_p50_s: The median append latency.
+        append_p99_s: The 99th percentile of append latency.
+        append_max_s: The highest append latency.
+        entries_under_way: Entries in flight.
+        bytes_under_way: Bytes of queued and in-flight records. `drain` limits this value.
+        retries: How often an entry was rewritten at another offset, or a read was restarted.
+        retransmissions: Requests and fragments that were sent again because no reply arrived.
+        failovers: Epoch changes seen, which follow a change of leader or of storage units.
     """
 
     cache_hits: int = 0
@@ -176,7 +178,7 @@ class LogStats(Struct, frozen=True, kw_only=True):
 
     @property
     def cache_hit_ratio(self) -> float:
-        """The share of offsets that were read out of memory; 0 before anything was read."""
+        """The fraction of offsets read from the cache, or 0 before the first read."""
         lookups = self.cache_hits + self.cache_misses
         return self.cache_hits / lookups if lookups else 0.0
 
@@ -188,7 +190,7 @@ def stats_of(
     now: float,
     opened: float,
 ) -> LogStats:
-    """Return what a log tells that was opened at `opened`; `cache` is what it says of its cache."""
+    """Build the `LogStats` of a log opened at `opened`. `cache` is (hits, misses, bytes)."""
     done, times = appends.done, appends.done.times(now)
     appended_rates, read_rates = done.rates(now, opened), read.rates(now, opened)
     return LogStats(

@@ -31,26 +31,29 @@ from corfu.stats import ThroughputCounter
 from corfu.types import OFFSET_MAX, Offset, Position, StreamId
 
 TIME_RANGE_US = range(-62_135_596_800 * 10**6, 253_402_300_799 * 10**6)
-"""The years 1 to 9999: every reader can make a datetime of a record's time."""
+"""Valid timestamps: the years 1 to 9999, so that every reader can convert them to a datetime."""
 
 _ALL_SLOTS = b"\1" * SLOTS
 
 _EXPANDED_BYTES_PER_BATCH = 4 << 20
-"""Once batches were opened to so much, a reader gets their records before another is opened."""
+"""After expanding this many bytes of Kafka batches, deliver their records before expanding more."""
 
 
 class StreamRecord(Struct, frozen=True, gc=False):
-    """A record of a stream, as readers get it.
+    """A record of a stream, as returned to readers.
 
     Attributes:
-        stream: The name of its stream.
-        position: Its place in the log, which all streams share.
-        data: None: it was appended as null.
-        key: What it is about; None: it has no key.
-        headers: Names and values, in the order in which they were given.
-        time: Seconds since 1970: what its writer gave, else when it was appended, by that clock.
-        slot: 0 to 1023, the same for all records of a key: groups share their work by it.
-        fence: Where a member of a group hands it out: rises each time its slot changes hands.
+        stream: The name of the stream.
+        position: The record's position in the log, which all streams share.
+        data: The record's value, or None for a null record.
+        key: The record key, or None if it has none.
+        headers: (name, value) pairs, in the order in which they were given.
+        time: Unix seconds. This is the time that the writer gave, or else the append time by the
+            writer's clock.
+        slot: The hash slot, from 0 to 1023, which is the same for all records of a key. Consumer
+            groups divide their work by slot.
+        fence: A fencing token, set when a group member delivers the record. It increases each time
+            the slot is reassigned.
     """
 
     stream: str
@@ -64,14 +67,14 @@ class StreamRecord(Struct, frozen=True, gc=False):
 
 
 class StreamBatch(NamedTuple):
-    """Records that came together, perhaps none; every wanted one below `reached` has come."""
+    """Zero or more records. All selected records below `reached` have now been delivered."""
 
     records: list[StreamRecord]
     reached: Position
 
 
 class RecordSelector:
-    """Picks out of values, in their order, the records that one reader wants."""
+    """Extracts the records that one stream reader wants from a sequence of values."""
 
     def __init__(
         self,
@@ -81,7 +84,7 @@ class RecordSelector:
         end: Place | Edge | None,
         codec: EntryCodec,
     ) -> None:
-        """Want the records of these streams and slots (None: all) in `[start, end)`."""
+        """Select the records of these streams and slots (None: all) in `[start, end)`."""
         self._names = names
         self._slots = _ALL_SLOTS if slots is None else bytes(n in slots for n in range(SLOTS))
         self._start = start if isinstance(start, Position) else Position(Offset(0), 0)
@@ -94,15 +97,17 @@ class RecordSelector:
 
     @property
     def has_found(self) -> bool:
-        """Whether `batch` would give records."""
+        """True if `batch` would return records."""
         return bool(self._found)
 
     def take(self, value: Value) -> bool:
-        """Look at the next value. False: too much was found; call `batch`, then give it again.
+        """Select the records of the next value. Return False if the output buffer is full.
+
+        After False, call `batch` and then pass the same value again.
 
         Raises:
-            MissingCodecError: It may have wanted records, and this process cannot expand it.
-            ConflictError: Its labels or batches are malformed, or of a later version.
+            MissingCodecError: The entry may contain wanted records, and cannot be decompressed.
+            ConflictError: The entry's labels or batches are malformed, or from a newer version.
         """
         offset = value.offset
         if value.headers:
@@ -117,7 +122,7 @@ class RecordSelector:
         return True
 
     def batch(self, read: ThroughputCounter, now: float) -> StreamBatch:
-        """Return what was found since the last time, and count it in `read`."""
+        """Return the records selected since the last call, and count them in `read`."""
         found, self._found = self._found, []
         if found:
             size = sum(map(len, filter(None, map(attrgetter("data"), found))))
@@ -136,7 +141,7 @@ class RecordSelector:
             return self._select_from_batches(value, labels)
         args, native = (value, summary, columns, names, self._slots), self._codec.native
         found = None if native is None else native.stream_records(*args)
-        # Python also says what is wrong, where the compiled module has found something.
+        # If the fast path rejects the entry, the Python fallback runs to produce the error.
         self._keep(value.offset, stream_records(*args) if found is None else found)
         return True
 
@@ -165,10 +170,10 @@ class RecordSelector:
 def stream_records(
     value: Value, summary: Summary, packed: bytes, names: dict[StreamId, str], slots: bytes
 ) -> list[StreamRecord]:
-    """Return an entry's records of these streams; `slots` has a 1 for each slot that is wanted.
+    """Return an entry's records of these streams. `slots` has a 1 for each wanted slot.
 
     Raises:
-        WireError: Its columns, `packed`, are malformed.
+        WireError: The columns in `packed` are malformed.
     """
     columns = decode_columns(summary, packed, len(value.records))
     data: list[bytes | None] = list(value.records)
@@ -183,7 +188,7 @@ def stream_records(
     for stream, count in columns.runs:
         start, end = end, end + count
         if stream in names:
-            # No step of Python for a record.
+            # These calls run no Python code per record.
             positions = _positions(value.offset, range(start, end))
             own = [field[start:end] for field in fields]
             found += map(StreamRecord, repeat(names[stream]), positions, *own)
@@ -194,13 +199,13 @@ def _positions(offset: Offset, indexes: range) -> Iterator[Position]:
     return map(tuple.__new__, repeat(Position), zip(repeat(offset), indexes, strict=False))
 
 
-# The records inside the batches that a gateway for Kafka's clients has appended.
+# Records inside the Kafka record batches that a gateway has appended.
 
 
 def record_in_batch(value: Value, index: int) -> StreamRecord | None:
-    """Return the record of an index, without its stream's name, if a batch of this entry has it.
+    """Return the record with this index from an entry's Kafka batches, or None.
 
-    Raises what `RecordSelector.take` does.
+    The record's stream name is left empty. Raises the same errors as `RecordSelector.take`.
     """
     try:
         labels = batch_labels(value.headers)
@@ -217,7 +222,7 @@ def record_in_batch(value: Value, index: int) -> StreamRecord | None:
 def _batches_in(
     value: Value, labels: list[BatchLabel]
 ) -> Iterator[tuple[bytes, BatchLabel, range]]:
-    """Return an entry's batches, each with its label and the indexes of its records."""
+    """Return an entry's Kafka batches, each with its label and its range of record indexes."""
     if len(labels) != len(value.records):
         raise WireError(f"{len(labels)} labels for {len(value.records)} batches")
     return zip(value.records, labels, batch_indexes(labels), strict=True)
@@ -226,7 +231,7 @@ def _batches_in(
 def _expand_records(
     value: Value, batch: bytes, indexes: range, stream: str, slot: int
 ) -> tuple[list[StreamRecord], int]:
-    """Return the records of a batch, and how many bytes they were expanded to."""
+    """Return the records of a Kafka batch, and its size after decompression."""
     try:
         expanded = expand_batch(batch)
         keys, data, headers, times_ms = fields_of(expanded)
@@ -236,7 +241,7 @@ def _expand_records(
         raise ConflictError(f"offset {value.offset} holds {error}") from error
     if len(data) != len(indexes):
         raise WireError(f"{len(indexes)} records are told of a batch that has {len(data)}")
-    # Kafka's -1 says that there is none; and producers may send what is no time at all.
+    # In Kafka, -1 means no timestamp. Producers may also send out-of-range values.
     appended, end_ms = value.timestamp_us / 1e6, TIME_RANGE_US.stop // 1000
     times = [ms / 1e3 if 0 <= ms < end_ms else appended for ms in times_ms]
     fields = (_positions(value.offset, indexes), data, keys, headers, times, repeat(slot))

@@ -1,4 +1,4 @@
-"""Streams as users see them: named parts of a log, whose records have keys, headers and times."""
+"""`Stream`: a named subset of the log, whose records have keys, headers and timestamps."""
 
 # ruff: noqa: ASYNC109 - a timeout says what became of the call; asyncio.timeout cannot.
 
@@ -36,22 +36,22 @@ if TYPE_CHECKING:
     from corfu.log import Log
 
 GivenHeaders = Iterable[tuple[str, bytes | None]] | Mapping[str, bytes | None] | None
-"""Names and values: pairs, in which names may repeat, or a mapping."""
+"""Record headers as callers pass them: a mapping, or (name, value) pairs that may repeat a name."""
 
 _SMALL_BYTES = HEADERS_BYTES_MAX // 2
-"""A record of so few bytes, label and all, fits an entry without counting."""
+"""A record of at most this size, including its label, always fits in an entry."""
 
 
 class Stream:
-    """A named part of a log; made by `Log.stream`. The first append to it creates it.
+    """A named subset of a log. Created by `Log.stream`. The first append creates the stream.
 
-    Its calls promise and raise what those of `Log` do, and its records keep the order of their
-    calls as those do. While more than an entry's worth waits, records of different streams that
-    are under way together may change places, unless the log was opened with `ordered=True`.
+    Its methods have the same guarantees and errors as those of `Log`, and its records are appended
+    in the order of the calls. When more than one entry's worth of records is queued, concurrent
+    records of different streams may be reordered, unless the log was opened with `ordered=True`.
     """
 
     def __init__(self, log: Log, name: str) -> None:
-        """Stand for the stream of a name that was checked; nobody is asked."""
+        """Create a handle for a validated name. This sends no request."""
         self._log = log
         self._name = name
 
@@ -60,11 +60,11 @@ class Stream:
 
     @property
     def name(self) -> str:
-        """What it is called."""
+        """The stream's name."""
         return self._name
 
     async def create(self, *, timeout: float | None = None) -> None:
-        """Create the stream if it is not there, so that it can be read before its first record."""
+        """Create the stream if it does not exist, so it can be read before the first append."""
         deadline = self._log._deadline(timeout)
         await self._log._backend.stream_ids((self._name,), deadline, create=True)
 
@@ -76,17 +76,19 @@ class Stream:
         headers: GivenHeaders = None,
         time: float | datetime | None = None,
     ) -> NewRecord:
-        """Return a record of this stream, for `append_many`; nothing is appended.
+        """Build a record of this stream for `append_many`, without appending it.
 
         Args:
-            data: None is a null record, which is not an empty one.
-            key: What it is about. A group hands the records of a key to one member, in order.
-            headers: Names (text) with values (bytes or None). With the key, about 64 KB at most.
-            time: When it happened: seconds since 1970, or a datetime with its time zone. Default:
-                when it is appended. `Log.seek` goes by the latter in any case.
+            data: The record's value. None is a null record, which differs from an empty one.
+            key: The record key. A consumer group delivers all records of a key to one member, in
+                order.
+            headers: Names (str) with values (bytes or None). The key and headers together may have
+                about 64 KB.
+            time: The event time, as Unix seconds or a timezone-aware datetime. The default is the
+                append time. `Log.seek` always uses the append time.
 
         Raises:
-            UsageError: Something is of a wrong type, or too large.
+            UsageError: An argument has the wrong type or is too large.
         """
         record = new_record(
             self._name,
@@ -108,14 +110,17 @@ class Stream:
         time: float | datetime | None = None,
         timeout: float | None = None,
     ) -> Position:
-        """Append one record; return its position once it is durable. See `record`, `Log.append`."""
+        """Append one record, and return its position once it is durable.
+
+        See `record` for the arguments, and `Log.append` for the guarantees and errors.
+        """
         records = (self.record(data, key=key, headers=headers, time=time),)
         return (await self._log._backend.append(records, self._log._deadline(timeout)))[0]
 
     async def append_many(
         self, records: Sequence[bytes | NewRecord], *, timeout: float | None = None
     ) -> list[Position]:
-        """Append records to this stream: data, or what `record` returns. See `Log.append_many`."""
+        """Append bytes or results of `record` to this stream. See `Log.append_many`."""
         deadline = self._log._deadline(timeout)
         own = [
             each if isinstance(each, NewRecord) else self.record(each)
@@ -137,7 +142,7 @@ class Stream:
         time: float | datetime | None = None,
         timeout: float | None = None,
     ) -> Submitted:
-        """Queue one record to be appended and return at once. See `record`, `Log.submit`."""
+        """Queue one record for appending, and return immediately. See `Log.submit`."""
         record = self.record(data, key=key, headers=headers, time=time)
         return self._log._backend.submit(record, self._log._deadline(timeout))
 
@@ -149,7 +154,7 @@ class Stream:
         on_lost: OnLost = "raise",
         timeout: float | None = None,
     ) -> AsyncGenerator[StreamRecord, None]:
-        """Iterate over its records in `[start, end)` of the log; see `Log.scan`."""
+        """Iterate over this stream's records in the log range `[start, end)`. See `Log.scan`."""
         return self._log.scan(start, end, streams=[self._name], on_lost=on_lost, timeout=timeout)
 
     def scan_batches(
@@ -160,7 +165,7 @@ class Stream:
         on_lost: OnLost = "raise",
         timeout: float | None = None,
     ) -> AsyncGenerator[list[StreamRecord], None]:
-        """Like `scan`, in lists of the records that came together."""
+        """Like `scan`, but yield lists of records as they arrive."""
         return self._log.scan_batches(
             start, end, streams=[self._name], on_lost=on_lost, timeout=timeout
         )
@@ -168,21 +173,21 @@ class Stream:
     def follow(
         self, start: Place | Edge = LATEST, *, on_lost: OnLost = "raise"
     ) -> AsyncGenerator[StreamRecord, None]:
-        """Iterate over its records from `start` on, waiting for new ones; see `Log.follow`."""
+        """Iterate over this stream's records, waiting for new ones. See `Log.follow`."""
         return self._log.follow(start, streams=[self._name], on_lost=on_lost)
 
     def follow_batches(
         self, start: Place | Edge = LATEST, *, on_lost: OnLost = "raise"
     ) -> AsyncGenerator[list[StreamRecord], None]:
-        """Like `follow`, in lists of the records that came together."""
+        """Like `follow`, but yield lists of records as they arrive."""
         return self._log.follow_batches(start, streams=[self._name], on_lost=on_lost)
 
 
-# What callers pass.
+# Argument validation.
 
 
 def checked_streams(names: Iterable[str]) -> tuple[str, ...]:
-    """Return the names of streams, each once; raises UsageError if they are none."""
+    """Return the stream names without duplicates. Raises UsageError if invalid or empty."""
     if isinstance(names, str | bytes) or not isinstance(names, Iterable):
         raise UsageError(f'streams are given as a list of names, such as ["a"], not as {names!r}')
     found = tuple(dict.fromkeys(map(checked_name, names)))

@@ -1,15 +1,15 @@
-"""The same log without an event loop: every call blocks, iterators are plain ones.
+"""The blocking API, for programs without an event loop.
 
     with corfu.sync.connect("127.0.0.1:9700") as log:
         position = log.append(b"hello")
         for record in log.scan():
             ...
 
-Each log has one background thread with an event loop; calls may come from any thread. Ctrl-C in a
-waiting call ends the waiting, as cancelling does.
+Each log runs an event loop in one background thread, and may be called from any thread. Ctrl-C
+during a call has the same effect as cancelling the async call.
 
-A program may end without closing its logs: what it submitted is then brought to its end, for as
-long as `close` takes at most, and what was not appended is said on the standard error.
+A program may exit without closing its logs. They are then closed at exit, which waits for submitted
+records up to the timeout of `close`, and reports on stderr any that were not appended.
 """
 
 from __future__ import annotations
@@ -55,14 +55,12 @@ from corfu.runtime.program import print_error
 from corfu.streams import GivenHeaders, Stream, StreamRecord
 from corfu.types import Offset, Position, Record, State
 
-# What `submit` of the log without an event loop returns.
-
 
 class SubmittedFuture(concurrent.futures.Future[Position]):
-    """The position of a record that is being appended; tells of a failure that nobody asked for."""
+    """The future that `SyncLog.submit` returns. Reports a failure that was never retrieved."""
 
     def __init__(self, on_unobserved: Callable[[BaseException], None]) -> None:
-        """Make one; `on_unobserved` is told of a failure when nobody can ask for it any more."""
+        """`on_unobserved` is called if the future is destroyed with an unretrieved failure."""
         super().__init__()
         self._on_unobserved = on_unobserved
         self._failure: BaseException | None = None
@@ -70,7 +68,7 @@ class SubmittedFuture(concurrent.futures.Future[Position]):
     def begin(
         self, loop: asyncio.AbstractEventLoop, appending: Coroutine[object, object, Position]
     ) -> None:
-        """Append, in the loop's thread."""
+        """Start the append. Must be called in the event loop's thread."""
         task = loop.create_task(appending)
         task.add_done_callback(self._complete)
 
@@ -113,24 +111,24 @@ class SubmittedFuture(concurrent.futures.Future[Position]):
 T = TypeVar("T")
 
 _STOP_S = 1.0
-"""At the end of the program a log's thread has so long to end, when all else is done."""
+"""Time to wait for a log's thread at program exit, after the log has been closed."""
 
 _open_logs: set[SyncLog] = set()
-"""Those that are closed when the program ends."""
+"""The logs to close at program exit."""
 
 
 class SyncLog:
-    """A log whose methods block; see `corfu.Log` for what each promises and raises."""
+    """A log with blocking methods. See `corfu.Log` for their guarantees and errors."""
 
     def __init__(self, open_log: Callable[[], Awaitable[Log]]) -> None:
-        """Open a log on a thread of its own; made by `connect` and `local`."""
+        """Open a log in a new background thread. Called by `connect` and `local`."""
         self._pid = os.getpid()
         self._closed = False
         self._exiting_thread: threading.Thread | None = None
-        """The thread in which the program ends, once it does."""
+        """The thread that runs the exit handlers, once the program is exiting."""
         self._close_lock = threading.Lock()
         self._submitted: set[concurrent.futures.Future[Position]] = set()
-        """Those that have not ended."""
+        """The futures of submitted records that are still pending."""
         self._reported_unobserved = False
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._serve, name="corfu", daemon=True)
@@ -160,10 +158,11 @@ class SyncLog:
     def submit(
         self, data: bytes, *, timeout: float | None = None
     ) -> concurrent.futures.Future[Position]:
-        """Begin to append one record; return a future of its position.
+        """Start appending one record, and return a future of its position.
 
-        See `Log.submit`; here cancelling the future is cancelling an `append`. If nobody asks a
-        future for its failure, the log's first one is said on the standard error.
+        See `Log.submit`. Cancelling the future has the same effect as cancelling `Log.append`. If
+        the program never retrieves a future's failure, the first such failure of the log is printed
+        on stderr.
         """
         self._check()
         return self._begin(self._log.append(data, timeout=timeout))
@@ -284,7 +283,7 @@ class SyncLog:
         streams: Iterable[str] | None = None,
         on_lost: OnLost = "raise",
     ) -> Generator[Record | StreamRecord, None, None]:
-        """See `Log.follow`. Where LATEST is, the first `next` decides."""
+        """See `Log.follow`. LATEST is resolved at the first call of `next`."""
         return _one_by_one(self.follow_batches(start, streams=streams, on_lost=on_lost))
 
     @overload
@@ -359,7 +358,7 @@ class SyncLog:
         return self._call(self._log.trim(offset, timeout=timeout))
 
     def close(self, *, timeout: float | None = None) -> None:
-        """See `Log.close`; ends the thread, too."""
+        """See `Log.close`. This also stops the background thread."""
         self._close(timeout, None)
 
     def _close(self, timeout: float | None, stop_s: float | None) -> None:
@@ -369,7 +368,7 @@ class SyncLog:
             self._closed = True
         _open_logs.discard(self)
         if os.getpid() != self._pid:
-            # The thread stayed in the parent; there is nothing here to end.
+            # After a fork, the background thread exists only in the parent.
             return
         try:
             self._wait(self._log.close(timeout=timeout))
@@ -377,12 +376,12 @@ class SyncLog:
             self._stop(stop_s)
 
     def _close_at_exit(self) -> None:
-        """Close at the end of the program; say what was submitted and is not in the log.
+        """Close the log at program exit, and report submitted records that were not appended.
 
-        After it no thread runs any more: who waits for the log's then would wait for ever.
+        Background threads stop after the exit handlers, so a later close would wait forever.
         """
         if os.getpid() != self._pid:
-            # What the parent submitted is the parent's.
+            # After a fork, the parent is responsible for the records that it submitted.
             return
         self._exiting_thread = threading.current_thread()
         submitted = list(self._submitted)
@@ -404,7 +403,7 @@ class SyncLog:
             )
 
     def _report_unobserved(self, failure: BaseException) -> None:
-        """Say what nobody has asked for: once, since others may fail for the same reason."""
+        """Print an unretrieved failure. Only once, since later ones may have the same cause."""
         if not self._reported_unobserved:
             self._reported_unobserved = True
             print_error(
@@ -430,9 +429,9 @@ class SyncLog:
             raise UsageError("the log is closed")
 
     def _block_if_exiting(self) -> None:
-        """Never return, if the program ends and this is a thread that it leaves behind.
+        """Block forever if the program is exiting and this is not the exiting thread.
 
-        Python stops such a thread wherever it is. An error would only be a traceback.
+        Python is about to stop this thread anyway. Raising an error would only print a traceback.
         """
         if self._exiting_thread not in (None, threading.current_thread()):
             threading.Event().wait()
@@ -450,7 +449,7 @@ class SyncLog:
         try:
             return future.result()
         except BaseException:
-            # Ctrl-C, mostly; harmless if the call itself failed.
+            # Usually Ctrl-C. Cancelling is harmless if the call itself failed.
             future.cancel()
             self._block_if_exiting()
             raise
@@ -468,7 +467,7 @@ class SyncLog:
         asyncio.set_event_loop(self._loop)
         try:
             self._loop.run_forever()
-            # What the log left: generators that were not closed, and their tasks.
+            # Clean up unclosed generators and their tasks.
             shut_down_loop(self._loop)
             self._loop.run_until_complete(self._loop.shutdown_default_executor())
         finally:
@@ -480,7 +479,7 @@ class SyncLog:
 
 
 class SyncStream:
-    """A stream whose methods block; see `corfu.Stream`. Made by `SyncLog.stream`."""
+    """A stream with blocking methods. Created by `SyncLog.stream`. See `corfu.Stream`."""
 
     def __init__(self, log: SyncLog, stream: Stream) -> None:
         self._log = log
@@ -540,7 +539,7 @@ class SyncStream:
     ) -> concurrent.futures.Future[Position]:
         """See `Stream.submit` and `SyncLog.submit`."""
         self._log._check()
-        # Copied in the caller's thread, who may change its headers or its buffer right afterwards.
+        # Copy in the caller's thread: the caller may change its headers or buffer right away.
         own = self._stream.record(data, key=key, headers=headers, time=time)
         return self._log._begin(
             self._stream.append(
@@ -575,7 +574,7 @@ class SyncStream:
     def follow(
         self, start: Place | Edge = LATEST, *, on_lost: OnLost = "raise"
     ) -> Generator[StreamRecord, None, None]:
-        """See `Stream.follow`. Where LATEST is, the first `next` decides."""
+        """See `Stream.follow`. LATEST is resolved at the first call of `next`."""
         return _one_by_one(self.follow_batches(start, on_lost=on_lost))
 
     def follow_batches(
@@ -586,9 +585,10 @@ class SyncStream:
 
 
 class SyncMember:
-    """A member of a group whose methods block; see `corfu.Member`.
+    """A consumer group member with blocking methods. See `corfu.Member`.
 
-    Handlers and `on_slots` run in the program's threads, never in the log's: they may call the log.
+    Handlers and `on_slots` run in the program's threads, never in the log's background thread, so
+    they may call the log.
     """
 
     def __init__(self, log: SyncLog, member: Member) -> None:
@@ -620,10 +620,10 @@ class SyncMember:
     def run(
         self, handle: RecordHandler, *, parallel: int = 1, tries: int = 1, dead: str | None = None
     ) -> None:
-        """See `Member.run`. It calls `handle` in this thread and in `parallel - 1` more.
+        """See `Member.run`. Calls `handle` in this thread and in `parallel - 1` other threads.
 
-        A thread cannot be cancelled: one whose record is skipped stays in its handler, and Ctrl-C
-        waits for the other threads' handlers.
+        Threads cannot be cancelled. A handler whose record is skipped keeps running, and Ctrl-C
+        waits for the handlers in the other threads.
         """
         self._member._begin_run(handle, parallel, tries, dead)
         job = HandlerJob(handle, tries, dead, [self._worker() for _ in range(parallel)], [])
@@ -686,7 +686,7 @@ class _BlockingEvent:
 
 
 class _BlockingWorker(Worker):
-    """Blocks its thread where a `Worker` waits, so that its coroutines need no event loop."""
+    """A `Worker` that blocks its thread instead of awaiting, so it needs no event loop."""
 
     def __init__(self, log: SyncLog, member: Member) -> None:
         super().__init__(member, _BlockingEvent(), math.inf)
@@ -727,9 +727,9 @@ def _blocking(work: Coroutine[object, object, T]) -> T:
 
 
 class _Cursor(Generic[T]):
-    """An async iterator in the loop's thread, of which one step at a time is under way.
+    """Serializes the calls on an async iterator that runs in the event loop's thread.
 
-    A step that was cancelled is still ending when the next one, or the closing, comes.
+    A cancelled step may still be unwinding when the next step or the close arrives.
     """
 
     def __init__(self, batches: AsyncGenerator[T, None]) -> None:
@@ -758,7 +758,7 @@ def connect(
     link: LinkSettings | None = None,
     tracing: Tracing = False,
 ) -> SyncLog:
-    """Open the log of a running cluster; see `corfu.connect`."""
+    """Open the log of a running cluster. See `corfu.connect`."""
     opening = corfu.client.connecting.connect(
         cluster,
         key=key,
@@ -782,7 +782,7 @@ def local(
     dictionary: Dictionary | Sequence[Dictionary] | None = None,
     tracing: Tracing = False,
 ) -> SyncLog:
-    """Open the embedded log in a folder; see `corfu.local`."""
+    """Open the embedded log in a folder. See `corfu.local`."""
     opening = corfu.embedded.opening.local(
         path,
         file_bytes=file_bytes,
@@ -802,7 +802,7 @@ def _close_open_logs() -> None:
         log._close_at_exit()
 
 
-# Before Python ends its threads; after what the program registers itself, if it does so later.
+# Runs before Python stops daemon threads, and after exit handlers that the program registers later.
 atexit.register(_close_open_logs)
 
 

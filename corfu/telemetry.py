@@ -1,8 +1,8 @@
-"""Spans of OpenTelemetry for what a program asks of a log.
+"""OpenTelemetry spans for the calls that a program makes on a log.
 
-Loaded only where `tracing` is asked for, and in nobody else's way: only the calls of the log that
-is traced are replaced, by such as make a span around them. Names and attributes are those of the
-semantic conventions for messaging; what only a log has is named `messaging.corfu.*`.
+This module is imported only if `tracing` is enabled. It wraps the methods of the traced log
+instance, so other logs pay nothing. Span names and attributes follow the semantic conventions for
+messaging, and log-specific attributes are named `messaging.corfu.*`.
 """
 
 from __future__ import annotations
@@ -34,19 +34,19 @@ _COUNT = "messaging.batch.message_count"
 _SIZE = "messaging.message.body.size"
 
 _TYPES = {"append": "send", "append_many": "send", "submit": "send", "read": "receive"}
-"""What a call is for the conventions; the others are none of the kinds that they know."""
+"""The `messaging.operation.type` of each call. The conventions have no type for other calls."""
 
 _CALLS_WITH_OFFSET = ("read", "fill", "trim")
-"""These say first where: what they fail at is told as well."""
+"""Calls that take an offset. It is recorded up front, so that failed spans have it too."""
 
 
 def trace_calls(log: Log, name: str, provider: TracerProvider | None) -> None:
-    """Make spans of the calls of an open log from now on.
+    """Wrap the methods of an open log so that each call creates a span.
 
     Args:
-        log: The log, which nobody uses yet.
-        name: What it is called in spans. Those of appends to a stream have the name of that.
-        provider: Makes the tracer; None: that of the program.
+        log: The log, which must not be in use yet.
+        name: The destination name in spans. Appends to a stream use the stream's name instead.
+        provider: The tracer provider, or None for the global one.
     """
     tracer = trace.get_tracer("corfu", tracer_provider=provider)
     ending: set[asyncio.Task[None]] = set()
@@ -105,7 +105,7 @@ def _filled(state: State) -> Attributes:
 
 
 class _Spans:
-    """Makes the spans of one log, or of one of its streams."""
+    """Creates the spans of one log, or of one of its streams."""
 
     def __init__(
         self, log: Log, name: str, tracer: Tracer, ending: set[asyncio.Task[None]]
@@ -115,12 +115,12 @@ class _Spans:
         self._tracer = tracer
         self._batch: _Batch | None = None
         self._ending = ending
-        """The tasks of the whole log's batches without a verdict."""
+        """Tasks that wait for unfinished batches, shared by the log and all its streams."""
 
     def around(
         self, call: Callable[P, Awaitable[T]], found: Callable[[T], Attributes]
     ) -> Callable[P, Awaitable[T]]:
-        """Return a call that does the same within a span; `found` says what its result tells."""
+        """Wrap `call` in a span. `found` converts the call's result to span attributes."""
 
         @wraps(call)
         async def traced(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -128,7 +128,7 @@ class _Spans:
             if call.__name__ in _CALLS_WITH_OFFSET:
                 place = args[0] if args else kwargs.get("place", kwargs.get("offset"))
                 span.set_attributes(_place_attributes(place))
-            # What the call does is done in its context, but an error is noted here, in one way.
+            # The call runs in the span's context. Errors are recorded only by `ending`.
             current = trace.use_span(span, record_exception=False, set_status_on_exception=False)
             with current, self.ending(span):
                 result = await call(*args, **kwargs)
@@ -138,7 +138,7 @@ class _Spans:
         return traced
 
     def around_submit(self, submit: Callable[..., Submitted]) -> Callable[..., _Submitted]:
-        """Return a `submit` that makes one span for all records of one turn of the event loop."""
+        """Wrap `submit` so that all records of one event loop iteration share one span."""
 
         @wraps(submit)
         def traced(data: bytes | None, **options: object) -> _Submitted:
@@ -152,12 +152,12 @@ class _Spans:
         return traced
 
     def around_close(self, close: Callable[P, Awaitable[None]]) -> Callable[P, Awaitable[None]]:
-        """Return a `close` after which all spans have ended."""
+        """Wrap `close` so that it also waits for all spans to end."""
 
         @wraps(close)
         async def closing(*args: P.args, **kwargs: P.kwargs) -> None:
             await close(*args, **kwargs)
-            # All records have their verdict now.
+            # Every record has an outcome by now.
             await asyncio.gather(*self._ending)
 
         return closing
@@ -174,7 +174,7 @@ class _Spans:
             await batch.settled()
 
     def begin(self, operation: str) -> Span:
-        """Begin the span of a call, with that of its caller as its parent."""
+        """Start the span of a call, as a child of the caller's span."""
         attributes: dict[str, AttributeValue] = {
             "messaging.system": "corfu",
             "messaging.operation.name": operation,
@@ -191,7 +191,7 @@ class _Spans:
 
     @contextmanager
     def ending(self, span: Span) -> Iterator[None]:
-        """End a span with what is done in it, and note an error."""
+        """End the span when the block exits, and record an error if it raised one."""
         try:
             yield
         except BaseException as error:
@@ -210,26 +210,26 @@ def _fail(span: Span, error: BaseException) -> None:
 
 
 class _Batch:
-    """Records that were submitted in one turn of the event loop, by one caller."""
+    """The records that one caller submitted in one event loop iteration."""
 
     def __init__(self, span: Span, context: context.Context) -> None:
         self.span = span
         self.context = context
         self.awaited = False
-        """Whether the program has asked what became of any of them."""
+        """True if the program has awaited any of the records."""
         self._submitted: list[Submitted] = []
         self._size = 0
         self._failure: CorfuError | None = None
         self._loop = asyncio.get_running_loop()
 
     def add(self, submitted: Submitted, size: int) -> _Submitted:
-        """Add a record; return what the program awaits."""
+        """Add a record, and return the awaitable for the program."""
         self._submitted.append(submitted)
         self._size += size
         return _Submitted(submitted, self)
 
     async def settled(self) -> None:
-        """Wait until each record has its verdict, and note what became of them."""
+        """Wait for the outcome of every record, and record the results in the span."""
         submitted, self._submitted = self._submitted, []
         self.span.set_attributes({_COUNT: len(submitted), _SIZE: self._size})
         first: Position | None = None
@@ -240,13 +240,14 @@ class _Batch:
             except CorfuError as error:
                 if self._failure is None:
                     _fail(self.span, error)
-                    # With its traceback it would hold this object, and be told of late.
+                    # The traceback would keep this object alive, and delay the report in `__del__`.
                     self._failure = error.with_traceback(None)
         if first is not None:
             self.span.set_attributes(_appended(first))
 
     def __del__(self) -> None:
-        # To await a record is to have heard of its failure. It was done here, not by the program.
+        # Awaiting a record marks its failure as observed. `settled` did that in place of the
+        # program, so report the failure here.
         if self._failure is not None and not self.awaited and not self._loop.is_closed():
             self._loop.call_exception_handler(
                 {

@@ -1,4 +1,4 @@
-"""The timers of a core, in one heap. Pure: the time is passed in."""
+"""The timers of a sans-I/O core, kept in one heap. The caller passes in the time."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from collections.abc import Callable
 from corfu.ports import Effect
 
 TimerCallback = Callable[[float], list[Effect] | None]
-"""Does what is due at the given time, and returns its effects unless it has put them elsewhere."""
+"""A timer's action. It receives the time, and returns any effects it has not queued itself."""
 
 DueTime = Callable[[], float | None]
-"""Works out from a part's state when it is due; None or infinity: never."""
+"""Computes a timer's due time from its owner's state. None or infinity means never."""
 
 
 class Timer:
-    """One thing that waits for its time, `at`. Made by `Timers.add`."""
+    """A timer that is due at the time `at`. Created by `Timers.add`."""
 
     def __init__(
         self, heap: list[Timer], run: TimerCallback, when: DueTime | None, *, early: bool
@@ -31,16 +31,16 @@ class Timer:
         return self.at < other.at
 
     def set(self, at: float | None) -> None:
-        """Be due at this time instead; None or infinity: never."""
+        """Set the due time. None or infinity means never."""
         if at is None:
             at = math.inf
         if at != self.at:
             self.at = at
-            # A core has a handful: cheaper than to keep track of old entries.
+            # A core has only a few timers, so this is cheaper than tracking stale heap entries.
             heapq.heapify(self._heap)
 
     def move(self) -> None:
-        """Follow `when`; to be called wherever the state that it reads has changed."""
+        """Recompute the due time. Call this whenever the state that `when` reads changes."""
         if self.when is not None:
             self.set(self.when())
 
@@ -52,15 +52,16 @@ class Timers:
         self._added: list[Timer] = []
         self._heap: list[Timer] = []
         self.checked = False
-        """Whether each look at `deadline` runs `check`, as in the simulator."""
+        """If True, each read of `deadline` runs `check`. The simulator enables this."""
 
     def add(self, run: TimerCallback, when: DueTime | None = None, *, early: bool = False) -> Timer:
-        """Register a timer, once.
+        """Register a timer for the lifetime of the core.
 
         Args:
-            run: What it does.
-            when: Its time, where that follows from other state; else it is `set`, also by `run`.
-            early: It also runs whenever another timer has woken the core.
+            run: The action to run when the timer is due.
+            when: Computes the due time from other state. Without it, the owner or `run` calls
+                `set`.
+            early: Also run the action whenever another timer wakes the core.
         """
         timer = Timer(self._heap, run, when, early=early)
         self._added.append(timer)
@@ -70,14 +71,14 @@ class Timers:
 
     @property
     def deadline(self) -> float | None:
-        """When the first one is due; None: none ever is."""
+        """The earliest due time, or None if no timer is set."""
         if self.checked:
             self.check()
         at = self._heap[0].at if self._heap else math.inf
         return None if at == math.inf else at
 
     def run_due(self, now: float) -> list[Effect]:
-        """Run and then move each one that is due: once, in the order in which they were added."""
+        """Run each due timer once, in registration order, and recompute its due time."""
         effects: list[Effect] = []
         for timer in self._added:
             if timer.at <= now or timer.early:
@@ -86,7 +87,7 @@ class Timers:
         return effects
 
     def check(self) -> None:
-        """Raise AssertionError if a part's state has changed and its timer was not moved."""
+        """Raise AssertionError if a timer's due time is stale because `move` was not called."""
         for timer in self._added:
             if timer.when is not None:
                 due = timer.when()
