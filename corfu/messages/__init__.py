@@ -1,9 +1,14 @@
-"""Every message between processes: one frozen value each, with its number.
+"""All messages between processes. Each is an immutable struct with a fixed number.
 
-Requests are imperatives, replies participles or nouns. Every message begins with the id of the
-request it is or answers; a reply's id equals its request's. `data` holds what clients and units
-exchange per entry, `units` what the sequencer tells units, `sequencer` what clients and tools ask
-the sequencer and what replicas tell each other. All that these files define is offered here.
+Requests are named as imperatives, and replies as participles or nouns. Every message starts with a
+request id, and a reply has the id of its request. This package re-exports its modules:
+
+- `data`: reads and writes between clients and storage units.
+- `units`: control of the storage units by the sequencer and tools.
+- `sequencer`: requests to the sequencer.
+- `paxos`: messages between sequencer replicas.
+- `directory`, `groups`, `gateways`, `keys`: streams and retention, consumer groups, gateway
+  metadata and access keys.
 """
 
 from corfu.messages.data import *
@@ -19,11 +24,11 @@ from corfu.messages.sequencer import *
 from corfu.messages.units import *
 
 KINDS: dict[int, type[Message]] = dict(sorted(NUMBERED.items()))
-"""Every message by its number, ascending."""
+"""All message classes by number, in ascending order."""
 
 KIND_OF: dict[type[Message], int] = {message: number for number, message in KINDS.items()}
 
 
 def members_of(family: type[Message]) -> tuple[type[Message], ...]:
-    """Return the messages of a family, such as `PaxosMessage`."""
+    """Return the message classes that derive from `family`, such as `PaxosMessage`."""
     return tuple(message for message in KINDS.values() if issubclass(message, family))

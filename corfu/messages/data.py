@@ -1,7 +1,7 @@
-"""What clients and units exchange about entries. Each carries its epoch and (first) offset.
+"""Messages that read and write entries. Each carries an epoch and its (first) offset.
 
-"Offsets of a range" always means: the offsets of the asked unit's chain in that range, which
-lies within one segment.
+A range always lies within one segment, and means only those offsets in it that belong to the
+receiving unit's chain.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from corfu.types import Address, Digest, EntryId, Epoch, Offset, Range, State, S
 
 
 class DataMessage(Message, frozen=True):
-    """What every message of this file begins with. Their numbers are 1 to 31."""
+    """Base class of the data messages, numbered 1 to 31."""
 
     epoch: Epoch
     offset: Offset
@@ -25,10 +25,10 @@ class DataMessage(Message, frozen=True):
 
 @numbered(1, Role.WRITER)
 class Write(DataMessage, frozen=True):
-    """Client to head: store `entry` at `offset` and pass it down the chain.
+    """Client to head: store `entry` at `offset` and forward it down the chain.
 
-    `window_end` is the end of the window the token came from. Answered by `Written` from the
-    tail unit, or by the head: `AlreadyWritten`, `WrongEpoch`, `Refused`.
+    `window_end` is the end of the window that the token came from. The tail unit replies `Written`,
+    or the head replies `AlreadyWritten`, `WrongEpoch` or `Refused`.
     """
 
     entry_id: EntryId
@@ -38,12 +38,12 @@ class Write(DataMessage, frozen=True):
 
 @numbered(2, Role.SERVER)
 class Forward(DataMessage, frozen=True):
-    """Unit to the next unit of the chain: the entry that the head chose for `offset`.
+    """Unit to its successor in the chain: the entry that the head accepted at `offset`.
 
-    `durable_above`: every unit above the receiver holds it durably. Without, it is tentative
-    there until a `Durable`, or the same Forward with the flag, says so. The tail unit answers
-    `client` with `Written`. A separate message, so that a client's Write is never accepted in
-    mid-chain.
+    `durable_above` means that every unit above the receiver holds the entry durably. Otherwise the
+    entry is tentative until a `Durable`, or the same Forward with the flag set, confirms it. The
+    tail unit replies `Written` to `client`. This is a separate message from `Write` so that a
+    client's write is never accepted in the middle of a chain.
     """
 
     entry_id: EntryId
@@ -54,10 +54,11 @@ class Forward(DataMessage, frozen=True):
 
 @numbered(14, Role.SERVER)
 class Durable(DataMessage, frozen=True):
-    """Unit to the next unit: it and every unit above it hold these entries durably.
+    """Unit to its successor: the sender and all units above it hold these entries durably.
 
-    `entries` are (offset, entry id), at most `NOTICE_ENTRIES_MAX`; `offset` is the first one's.
-    Nobody repeats it: the Forward of a retransmitted Write carries what a lost one said.
+    `entries` has at most `NOTICE_ENTRIES_MAX` pairs of (offset, entry id), and `offset` is the
+    first of them. It is never retransmitted: if it is lost, the Forward of a retransmitted Write
+    carries the same information.
     """
 
     entries: tuple[tuple[Offset, EntryId], ...]
@@ -65,10 +66,10 @@ class Durable(DataMessage, frozen=True):
 
 @numbered(15, Role.WRITER)
 class FanOutWrite(DataMessage, frozen=True):
-    """Client to head: as `Write`, but the client sends the entry to the later units itself.
+    """Client to head: like `Write`, but the client itself sends the entry to the other units.
 
-    So it is not forwarded: a `Durable` goes down the chain instead. Answered by `Stored`, or as a
-    Write by `AlreadyWritten`, `WrongEpoch`, `Refused`.
+    The head therefore sends only a `Durable` down the chain. It replies `Stored`, `AlreadyWritten`,
+    `WrongEpoch` or `Refused`.
     """
 
     entry_id: EntryId
@@ -78,10 +79,10 @@ class FanOutWrite(DataMessage, frozen=True):
 
 @numbered(16, Role.WRITER)
 class Offer(DataMessage, frozen=True):
-    """Client to a later unit, beside a `FanOutWrite`: the entry, ahead of the word of the unit above.
+    """Client to a non-head unit: the entry of a `FanOutWrite`, before the head confirms it.
 
-    Answered by `Stored`, `WrongEpoch` or `Refused`; by nothing where the unit has something else,
-    for what stands there the head tells.
+    The unit replies `Stored`, `WrongEpoch` or `Refused`. If it holds a different value it does not
+    reply, because only the head reports what an offset holds.
     """
 
     entry_id: EntryId
@@ -91,23 +92,26 @@ class Offer(DataMessage, frozen=True):
 
 @numbered(17, reply=True)
 class Stored(DataMessage, frozen=True):
-    """Unit to client: the entry is durable at this unit, whoever else has it."""
+    """Unit to client: the entry is durable at this unit. This says nothing about other units."""
 
     entry_id: EntryId
     unit: UnitId
 
 
 RELAY_OFFSETS_MAX = 1024
-"""A leader sends a carried entry on only to one of so many offsets from the first that it may get:
-if the leader is lost with its answer, the entry can be nowhere else."""
+"""A leader relays an entry only to an offset within this distance of the request's `offset`.
+
+If the leader fails and its reply is lost, the client has to search only that range.
+"""
 
 
 @numbered(18, Role.WRITER)
 class RelayAppend(DataMessage, frozen=True):
-    """Client to leader: a token for this entry, please, and send it on in my name.
+    """Client to leader: grant a token for this entry, and relay the entry to its chain.
 
-    `offset` is the first that it may get: a tail that its client knew. The rest is as in
-    `GetToken`. Answered by `Relayed`; by `Grant`, if the client has to send the entry itself.
+    `offset` is the lowest offset that the entry may get: a tail that the client has seen. The other
+    fields are as in `GetToken`. The leader replies `Relayed`, or `Grant` if the client must send
+    the entry itself.
     """
 
     oldest: int
@@ -120,7 +124,7 @@ class RelayAppend(DataMessage, frozen=True):
 
 @numbered(19, reply=True)
 class Relayed(DataMessage, frozen=True):
-    """Leader to client: the entry has this offset, and is on its way to all units of its chain."""
+    """Leader to client: the entry has this offset, and was sent to all units of its chain."""
 
     window_end: Offset
     write_p99_us: int
@@ -129,9 +133,10 @@ class Relayed(DataMessage, frozen=True):
 
 @numbered(20, Role.SERVER)
 class Deliver(DataMessage, frozen=True):
-    """Leader to each unit of a chain: what `client` would send as a `FanOutWrite` or an `Offer`.
+    """Leader to each unit of a chain: a relayed entry, on behalf of `client`.
 
-    Answered to the client, as that would be, with the id of its `RelayAppend`.
+    The unit treats it as that client's `FanOutWrite` or `Offer`, and replies to the client with the
+    request id of its `RelayAppend`.
     """
 
     entry_id: EntryId
@@ -149,9 +154,9 @@ class Written(DataMessage, frozen=True):
 
 @numbered(4, reply=True)
 class AlreadyWritten(DataMessage, frozen=True):
-    """Head to client: the offset holds another entry, or junk, or is trimmed or lost.
+    """Head to client: the offset holds another entry or junk, or is trimmed or lost.
 
-    `state` is DATA, JUNK, TRIMMED or LOST; what it speaks of is durable at the head.
+    `state` is DATA, JUNK, TRIMMED or LOST, and is durable at the head.
     """
 
     entry_id: EntryId
@@ -160,11 +165,11 @@ class AlreadyWritten(DataMessage, frozen=True):
 
 @numbered(5, Role.READER)
 class Fill(DataMessage, frozen=True):
-    """Client or leader to head: settle every offset of `[offset, end)`.
+    """Client or leader to head: decide the final value of every offset in `[offset, end)`.
 
-    What the head holds is passed down; where it is EMPTY it stores junk. With
-    `only_if_written` (single offsets) an EMPTY head answers `NotWritten` instead and stores
-    nothing.
+    The head passes the values that it holds down the chain, and stores junk at EMPTY offsets. With
+    `only_if_written`, which is for a single offset, an EMPTY head stores nothing and replies
+    `NotWritten`.
     """
 
     end: Offset
@@ -172,7 +177,7 @@ class Fill(DataMessage, frozen=True):
 
 
 class HeldOffset(Struct, frozen=True):
-    """What one offset holds: DATA with its id and digest, or JUNK, TRIMMED, LOST."""
+    """The value at one offset: DATA with its id and digest, or JUNK, TRIMMED or LOST."""
 
     offset: Offset
     state: State
@@ -182,11 +187,11 @@ class HeldOffset(Struct, frozen=True):
 
 @numbered(6, Role.SERVER)
 class FillList(DataMessage, frozen=True):
-    """Unit to the next unit: the head's decision for `[offset, end)`, offset by offset.
+    """Unit to its successor: the head's decision for each offset in `[offset, end)`.
 
-    In every range of `junk` each offset of the chain is junk; `held` names all the others that
-    are not trimmed. At most 1,024 held offsets. A unit applies exactly this list: it copies
-    from the unit before it what it lacks, and never junks "where it is EMPTY".
+    All of the chain's offsets in the `junk` ranges are junk. `held` lists all other untrimmed
+    offsets, at most 1,024. A unit applies exactly this list: it copies missing entries from its
+    predecessor, and never stores junk merely because an offset is EMPTY locally.
     """
 
     end: Offset
@@ -197,10 +202,11 @@ class FillList(DataMessage, frozen=True):
 
 @numbered(7, reply=True)
 class Filled(DataMessage, frozen=True):
-    """Tail unit to the asker of a `Fill`: what each offset of `[offset, end)` holds, for ever.
+    """Tail unit's reply to `Fill`: the final value of each offset in `[offset, end)`.
 
-    `end` may be lower than asked (at most 1,024 values a list, or a damaged offset ahead): go
-    on from there. Offsets of the chain neither in `junk` nor in `held` are trimmed.
+    `end` may be lower than requested, because a list has at most 1,024 values and stops before a
+    damaged offset. The requester continues from there. Offsets of the chain that are in neither
+    `junk` nor `held` are trimmed.
     """
 
     end: Offset
@@ -210,19 +216,19 @@ class Filled(DataMessage, frozen=True):
 
 @numbered(8, reply=True)
 class NotWritten(DataMessage, frozen=True):
-    """Head to the asker of an only-if-written `Fill`: EMPTY here at this moment.
+    """Head's reply to an only-if-written `Fill`: the offset is EMPTY at the moment.
 
-    It settles nothing.
+    The offset may still be written later.
     """
 
 
 @numbered(9, Role.READER)
 class Read(DataMessage, frozen=True):
-    """Client to tail unit: what `[offset, end)` holds, up to `bytes_max` bytes of entries.
+    """Client to tail unit: read `[offset, end)`, up to `bytes_max` bytes of entries.
 
-    With `wait_ms` the unit may hold the request up to that long for the first value in range.
-    Answered by `Entries`; by several ones if `bytes_max` is above `PART_BYTES_MAX`. With both, the
-    unit keeps sending each new value until `wait_ms` is over, even out of offset order.
+    With `wait_ms`, the unit may hold the request that long until the range has a value. The reply
+    is `Entries`, in several parts if `bytes_max` exceeds `PART_BYTES_MAX`. If both apply, the unit
+    keeps sending each new value until `wait_ms` has passed, even out of offset order.
     """
 
     end: Offset
@@ -233,23 +239,25 @@ class Read(DataMessage, frozen=True):
 FILTER_STREAMS_MAX = 64
 
 READ_HEADS = 1
-"""A flag of `ReadFiltered`: entries of any stream pass, and `streams` names those that are needed
-whole. Of others the unit may send `corfu.entry.head_of`, with the digest of that."""
+"""A `ReadFiltered` flag: entries of all streams pass, but only `streams` are needed in full.
+
+For other entries, the unit may send only `corfu.entry.head_of`, with the digest of that.
+"""
 
 READ_BURST = 2
-"""Another: the reader has room for a long entry in one burst, and copes if that is lost."""
+"""A `ReadFiltered` flag: the reader can buffer a large entry in one burst, and handles its loss."""
 
 
 @numbered(21, Role.READER)
 class ReadFiltered(Read, frozen=True):
-    """Client to tail unit: a `Read` that leaves out junk and what `corfu.filters` does not pass.
+    """Client to tail unit: a `Read` that omits junk and entries that fail `corfu.filters`.
 
-    Its `Entries` end before the first offset that is not decided at the unit, so none that they do
-    not list is EMPTY. With `wait_ms` it is held while there is nothing to list and its `end` is not
-    reached; it gets one answer. Where `end` is `OFFSET_MAX`, a wanted entry behind an undecided
-    offset ends the wait, too: its offset is listed as EMPTY, beyond the answer's end.
+    The reply ends before the unit's first undecided offset, so no omitted offset is EMPTY. With
+    `wait_ms`, the unit holds the request while there is nothing to return and `end` has not been
+    reached, and then replies once. If `end` is `OFFSET_MAX`, a matching entry after an undecided
+    offset also ends the wait: its offset is listed as EMPTY, beyond the end of the reply.
 
-    A unit refuses `flags` that it does not know.
+    A unit refuses unknown `flags`.
     """
 
     flags: Annotated[int, U32]
@@ -259,19 +267,20 @@ class ReadFiltered(Read, frozen=True):
 
 @numbered(10, Role.READER)
 class Copy(DataMessage, frozen=True):
-    """To any unit of the chain: its soundly held values at exactly these offsets (<= 1,024).
+    """To any unit of a chain: return the intact values at exactly these offsets (<= 1,024).
 
-    Answered by `Entries`; used to repair and to complete, never to tell what was appended.
+    The reply is `Entries`. It is used to repair and complete writes, never to determine what was
+    appended.
     """
 
     offsets: Annotated[tuple[Offset, ...], U16]
 
 
 class Entry(NamedTuple):
-    """One offset in `Entries`. `entry` is the value for DATA, b"" otherwise.
+    """One offset in `Entries`. `entry` is the value for DATA, and b"" otherwise.
 
-    A tuple, not a dataclass: a reply lists many. DAMAGED carries id and digest when they are
-    known, else `JUNK_ID` and 0.
+    This is a tuple because a reply lists many. A DAMAGED offset has its id and digest if they are
+    known, and otherwise `JUNK_ID` and 0.
     """
 
     offset: Offset
@@ -283,10 +292,10 @@ class Entry(NamedTuple):
 
 @numbered(11, reply=True)
 class Entries(DataMessage, frozen=True):
-    """What a unit holds durably at the chain's offsets in `[offset, end)`.
+    """Reply to `Read` and `Copy`: the durable values of the chain's offsets in `[offset, end)`.
 
-    Answer to `Read` (`end` is where the byte limit ended it) and to `Copy`. Offsets of the
-    chain that are not listed are EMPTY, or TRIMMED if below `trim_mark`; EMPTY is only a hint.
+    For a Read, the byte limit may make `end` lower than requested. Unlisted offsets of the chain
+    are TRIMMED below `trim_mark`, and otherwise EMPTY. EMPTY is only a hint.
     """
 
     end: Offset
@@ -296,11 +305,11 @@ class Entries(DataMessage, frozen=True):
 
 @numbered(12, reply=True)
 class WrongEpoch(DataMessage, frozen=True):
-    """The unit serves another epoch (`epoch`, its sealed one), or waits for that one's layout."""
+    """Unit's reply: it is sealed at a different `epoch`, or still awaits that epoch's layout."""
 
 
 class Reason(enum.IntEnum):
-    """Why a unit or replica refuses. A refusal settles nothing."""
+    """The reason for a `Refused`. A refusal does not decide the value of any offset."""
 
     BUSY = 1
     NO_SPACE = 2
@@ -308,26 +317,26 @@ class Reason(enum.IntEnum):
     DAMAGED = 4
     CONFLICT = 5
     WRONG_UNIT = 6
-    """The layout gives this unit (id, incarnation) no such role for the offset."""
+    """The layout does not give this unit (id, incarnation) that role for the offset."""
     BELOW_FIRST_OFFSET = 7
-    """A Write below T: older offsets change only by fills."""
+    """A Write below the epoch's first offset T. Older offsets can change only by fills."""
     ABOVE_WINDOW = 8
     WRONG_INCARNATION = 9
     OTHER_LAYOUT = 10
-    """A second layout with another digest for one epoch: an alarm."""
+    """A second layout with a different digest for the same epoch. This must never happen."""
     STALE_EPOCH = 11
     SYNC_MODE = 12
     MALFORMED = 13
     TOO_OLD = 14
-    """A token request older than the answers that are kept."""
+    """A token request that is older than the replies that the leader retains."""
     LOST_STATE = 15
-    """The unit knows only an older epoch than it was once sealed for: its folder is an old copy."""
+    """The unit's epoch is older than one it was sealed at before: its folder is a stale copy."""
     RESTARTED = 16
-    """The order was for a process of this unit that has ended."""
+    """The request was addressed to an earlier process of this unit."""
 
 
 @numbered(13, reply=True)
 class Refused(DataMessage, frozen=True):
-    """The request was not done, for `reason`. It settles nothing about any offset."""
+    """Reply: the request was not executed. This does not decide the value of any offset."""
 
     reason: Reason

@@ -1,4 +1,4 @@
-"""What is asked of the sequencer's directory: streams, retention, and copies of all of it."""
+"""Messages about the sequencer's directory: streams, retention and snapshot transfer."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ GROUPS_MAX = 10_000
 SLOT_RANGES_MAX = 50_000
 
 NAMES_PER_MESSAGE_MAX = 200
-"""So many of the longest names leave in one burst."""
+"""This many names of maximum length fit in one burst."""
 
 MEASURE_OFFSETS = 8192
-"""A `Measure` lies within one block of so many offsets."""
+"""A `Measure` covers at most one aligned block of this many offsets."""
 
 DIRECTORY_VERSION = 1
-"""Of the commands that change the directory."""
+"""The first version of the commands that change the directory."""
 
 _NAME = re.compile(r"[A-Za-z0-9._-]{1,249}")
 
 
 def name_problem(name: str, what: str = "stream") -> str | None:
-    """Return why a stream, or a group, cannot have this name; None if it can."""
+    """Return why `name` is not a valid stream or group name, or None if it is valid."""
     if _NAME.fullmatch(name) and name not in (".", ".."):
         return None
     shown = name if len(name) <= 40 else f"{name[:40]}..."
@@ -37,12 +37,15 @@ def name_problem(name: str, what: str = "stream") -> str | None:
 
 @numbered(130, Role.READER)
 class GetDirectory(SequencerMessage, frozen=True):
-    """Anybody to any replica: do you know the directory? One that does not says nothing."""
+    """To any replica: check for directory support. A replica without it does not reply."""
 
 
 @numbered(131, reply=True)
 class DirectoryIs(SequencerMessage, frozen=True):
-    """The replica knows the commands of `version`; `is_open`: it has applied the first of them."""
+    """Reply to `GetDirectory`: the replica supports the directory commands of `version`.
+
+    `is_open` is True once it has applied the first of them.
+    """
 
     incarnation: Incarnation
     version: int
@@ -51,9 +54,10 @@ class DirectoryIs(SequencerMessage, frozen=True):
 
 @numbered(132, Role.ADMIN)
 class GetImage(SequencerMessage, frozen=True):
-    """To a replica that has offered its state and directory as of `slot`: the bytes from `at` on.
+    """To a replica: fetch part of its snapshot image as of `slot`, starting at byte `at`.
 
-    Not answered once it has offered a later one.
+    The image holds the state and the directory. The replica does not reply once it has offered a
+    later image.
     """
 
     slot: Slot
@@ -62,7 +66,7 @@ class GetImage(SequencerMessage, frozen=True):
 
 @numbered(133, reply=True)
 class ImagePart(SequencerMessage, frozen=True):
-    """Some bytes, from `at` on, of an image of `total` bytes."""
+    """Reply to `GetImage`: the bytes starting at `at`, of an image of `total` bytes."""
 
     at: int
     total: int
@@ -71,7 +75,7 @@ class ImagePart(SequencerMessage, frozen=True):
 
 @numbered(134, Role.READER)
 class FindStreams(SequencerMessage, frozen=True):
-    """Client to leader: the ids of these streams; `create`: make those that do not exist."""
+    """Client to leader: look up the ids of streams. With `create`, create missing ones."""
 
     names: tuple[str, ...]
     create: bool
@@ -79,13 +83,13 @@ class FindStreams(SequencerMessage, frozen=True):
 
 @numbered(135, Role.READER)
 class ListStreams(SequencerMessage, frozen=True):
-    """Client to leader: the streams in the order in which they were made, but the first `skip`."""
+    """Client to leader: list the streams in creation order, omitting the first `skip`."""
 
     skip: int
 
 
 class NamedStream(Struct, frozen=True):
-    """A stream's name, and the id by which entries name it."""
+    """A stream's name, and the id by which entries refer to it."""
 
     name: str
     id: StreamId
@@ -93,11 +97,12 @@ class NamedStream(Struct, frozen=True):
 
 @numbered(136, reply=True)
 class StreamsAre(SequencerMessage, frozen=True):
-    """Leader to client: the streams asked for, of `total` in all.
+    """Leader to client: the requested streams, and the `total` number of streams.
 
-    One that is left out does not exist: if it was to be made, then because there are too many.
-    In a cluster with gateways every answer to `FindStreams` also names `COMMANDS_STREAM`: so clients
-    ask for shapes only where there can be any, and never of a leader that is too old to answer.
+    An omitted stream does not exist. If it was to be created, the stream limit has been reached. In
+    a cluster with gateways, every reply to `FindStreams` also lists `COMMANDS_STREAM`. Clients
+    therefore request shapes only if there can be any, and never from a leader that is too old to
+    reply.
     """
 
     streams: tuple[NamedStream, ...]
@@ -105,9 +110,9 @@ class StreamsAre(SequencerMessage, frozen=True):
 
 
 class Retention(Struct, frozen=True):
-    """What is older than `time_s` goes, and what lies beyond the newest `size_bytes`; 0: no bound.
+    """The retention policy: trim entries older than `time_s`, or beyond the newest `size_bytes`.
 
-    `revision` counts how often it was set.
+    0 means no limit. `revision` counts how often the policy has been set.
     """
 
     revision: int
@@ -116,15 +121,16 @@ class Retention(Struct, frozen=True):
 
     @property
     def trims(self) -> bool:
-        """Whether it has a bound."""
+        """True if the policy has a time or size limit."""
         return bool(self.time_s or self.size_bytes)
 
 
 @numbered(137, Role.READER)
 class GetRetention(SequencerMessage, frozen=True):
-    """Tool to leader: what the retention does now, or what `trial` would do in its place.
+    """Tool to leader: report the effect of the current retention policy, or of `trial`.
 
-    Without `measure` no unit is asked: all sizes are 0, and the mark is that by time.
+    Without `measure`, no unit is queried: all sizes are 0, and the mark reflects only the time
+    limit.
     """
 
     trial: Retention | None
@@ -133,17 +139,17 @@ class GetRetention(SequencerMessage, frozen=True):
 
 @numbered(138, Role.ADMIN)
 class SetRetention(SequencerMessage, frozen=True):
-    """Tool to leader: the next revision of the retention; any other is rejected."""
+    """Tool to leader: set the retention policy. Rejected unless it has the next revision."""
 
     retention: Retention
 
 
 @numbered(139, reply=True)
 class RetentionIs(SequencerMessage, frozen=True):
-    """Leader to tool: by `retention` the offsets `[trim_mark, mark)` are to go.
+    """Leader to tool: under `retention`, the offsets `[trim_mark, mark)` are to be trimmed.
 
-    Sizes, and the age of the oldest entry, are lower bounds. `unmeasured` are the units of chains
-    that did not tell their part.
+    The sizes and the age of the oldest entry are lower bounds. `unmeasured` lists the units of
+    chains that did not report their size.
     """
 
     retention: Retention
@@ -157,9 +163,10 @@ class RetentionIs(SequencerMessage, frozen=True):
 
 @numbered(140, Role.SERVER)
 class Measure(SequencerMessage, frozen=True):
-    """Leader to unit, in any epoch: the size of what chain `chain` of `chains` has in a range.
+    """Leader to unit, in any epoch: measure the entries of one chain in `[start, end)`.
 
-    What of `[start, end)` lies beyond the block of `start` is not counted.
+    The chain has the index `chain` among `chains`. Offsets beyond the block that contains `start`
+    are not counted.
     """
 
     start: Offset
@@ -170,6 +177,6 @@ class Measure(SequencerMessage, frozen=True):
 
 @numbered(141, reply=True)
 class Measured(SequencerMessage, frozen=True):
-    """Unit to leader: those entries have at least so many bytes."""
+    """Reply to `Measure`: a lower bound on the size of the entries."""
 
     size_bytes: int

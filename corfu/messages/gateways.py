@@ -1,6 +1,6 @@
-"""What Kafka gateways keep in the directory, and ask of the leader. The numbers are 190 to 209.
+"""Messages about the metadata that gateways keep in the directory, numbered 190 to 209.
 
-A replica below `GATEWAYS_VERSION` answers none of these.
+A replica older than `GATEWAYS_VERSION` does not reply to them.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from corfu.messages.kinds import numbered
 from corfu.messages.sequencer import SequencerMessage
 
 GATEWAYS_VERSION = 3
-"""Of the directory's commands, once they include those for gateways."""
+"""The version of the directory commands that added gateway support."""
 
 COMMANDS_STREAM = "kafka:notes"
 GATEWAYS_GROUP = "kafka:gateways"
@@ -33,12 +33,12 @@ RETENTION_IS_SET = (
 
 
 def is_internal(name: str) -> bool:
-    """Tell if this names a stream or group of the gateways; users cannot give such a name."""
+    """Return True for the name of a gateway's own stream or group, which users cannot create."""
     return name.startswith("kafka:") and name_problem(name.replace(":", ".", 1)) is None
 
 
 class KeyHash(enum.IntEnum):
-    """How writers get from a key to its partition. NATIVE: by its slot, as in any stream."""
+    """The hash that maps a record key to its partition. NATIVE uses the key's hash slot."""
 
     NATIVE = 0
     MURMUR2 = 1
@@ -46,7 +46,10 @@ class KeyHash(enum.IntEnum):
 
 
 class Shape(Struct, frozen=True):
-    """What a gateway has said of a stream. No shape replaces one of a higher `revision`."""
+    """A stream's partitioning and compaction settings, as set by a gateway.
+
+    A shape never replaces one with a higher `revision`.
+    """
 
     partitions: int
     hash: KeyHash
@@ -63,9 +66,9 @@ class ShapedStream(Struct, frozen=True):
 
 @numbered(190, Role.WRITER)
 class ShapeStreams(SequencerMessage, frozen=True):
-    """Gateway to leader: give streams these shapes, and make those that do not exist.
+    """Gateway to leader: set the shapes of streams, and create the streams if necessary.
 
-    Even without any it opens the directory to gateways.
+    Even with an empty list, this enables gateway support in the directory.
     """
 
     streams: tuple[ShapedStream, ...]
@@ -73,16 +76,16 @@ class ShapeStreams(SequencerMessage, frozen=True):
 
 @numbered(191, Role.READER)
 class GetShapes(SequencerMessage, frozen=True):
-    """Client to leader: the shapes of these streams."""
+    """Client to leader: look up the shapes of these streams."""
 
     names: tuple[str, ...]
 
 
 @numbered(192, reply=True)
 class ShapesAre(SequencerMessage, frozen=True):
-    """Leader to client: those of the streams that exist, and the shapes of those that have one.
+    """Leader to client: the requested streams that exist, and the shapes of those with one.
 
-    `reshaped` rises whenever an existing stream gets other partitions or another hash.
+    `reshaped` increases whenever an existing stream's partition count or hash changes.
     """
 
     streams: tuple[NamedStream, ...]
@@ -91,7 +94,7 @@ class ShapesAre(SequencerMessage, frozen=True):
 
 
 class Cell(Struct, frozen=True):
-    """A few bytes of the gateways that no trim takes away, under a number that only rises."""
+    """A small named value that gateways store safe from trims. Its `number` only increases."""
 
     name: str
     number: int
@@ -100,33 +103,33 @@ class Cell(Struct, frozen=True):
 
 @numbered(193, Role.WRITER)
 class RaiseCell(SequencerMessage, frozen=True):
-    """Gateway to leader: store this cell, if it is new or has a higher number."""
+    """Gateway to leader: store this cell if it is new or has a higher number."""
 
     cell: Cell
 
 
 @numbered(194, Role.READER)
 class GetCells(SequencerMessage, frozen=True):
-    """Gateway or tool to leader: all cells."""
+    """Gateway or tool to leader: return all cells."""
 
 
 @numbered(195, reply=True)
 class CellsAre(SequencerMessage, frozen=True):
-    """Leader to gateway: the cells asked about, as they are now."""
+    """Leader to gateway: the current values of the requested cells."""
 
     cells: tuple[Cell, ...]
 
 
 @numbered(196, Role.WRITER)
 class GetLogins(SequencerMessage, frozen=True):
-    """Gateway to leader: what checks the text of the key that people call `label`."""
+    """Gateway to leader: return the SCRAM verifiers of the access key named `label`."""
 
     label: str
     hash: ScramHash
 
 
 class Login(Struct, frozen=True):
-    """A key that is not revoked, and `ScramHash.verifiers` of its text."""
+    """An unrevoked access key, and the `ScramHash.verifiers` of its text."""
 
     name: KeyName
     stored_key: bytes
@@ -135,9 +138,9 @@ class Login(Struct, frozen=True):
 
 @numbered(197, reply=True)
 class LoginsAre(SequencerMessage, frozen=True):
-    """Leader to gateway: up to one for each cluster key, as of this `KeyRules.revision`.
+    """Reply to `GetLogins`: at most one login per cluster key, as of this `KeyRules.revision`.
 
-    None if the request came without a key.
+    The list is empty if the request was not authenticated.
     """
 
     revision: int

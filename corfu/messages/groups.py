@@ -1,7 +1,8 @@
-"""What the members of a group, and tools, say to the leader. Their numbers are 145 to 159.
+"""Messages about consumer groups, numbered 145 to 159.
 
-A slot is here one of the 1,024 parts into which keys fall; slots are named as `[first, end)`. Each
-has a member, a fence and a cursor, and neighbours that agree in all three are a run.
+Here a slot is one of the 1,024 hash slots of record keys, and slot ranges are half-open: `[first,
+end)`. Each slot has an owner, a fence (a fencing token) and a cursor. Adjacent slots that agree in
+all three are stored as one range.
 """
 
 from __future__ import annotations
@@ -16,29 +17,29 @@ from corfu.messages.kinds import Message, numbered
 from corfu.types import Offset, Position
 
 GroupId = NewType("GroupId", int)
-"""Of a group, u32, from the same numbers as the ids of streams; never used again."""
+"""The id of a consumer group: a u32 from the same sequence as stream ids, never reused."""
 
 MemberId = NewType("MemberId", int)
-"""64 random bits, made each time a member joins."""
+"""The id of a group member: 64 random bits, generated each time it joins."""
 
 NO_MEMBER = MemberId(0)
 
 GROUP_SLOTS = 1024
 GROUP_STREAMS_MAX = 64
 IN_PROGRESS_MAX = 16
-"""Most records in hand that one word tells of."""
+"""The maximum number of in-progress records that one heartbeat reports."""
 MEMBER_LABEL_MAX = 100
 
 
 class SlotRange(NamedTuple):
-    """Neighbouring slots, `[first, end)`."""
+    """The hash slots `[first, end)`."""
 
     first: int
     end: int
 
 
 class RangeCursor(NamedTuple):
-    """Neighbouring slots with one fence; every record of theirs below `cursor` is done."""
+    """A slot range with its fence and cursor. All its records below `cursor` are done."""
 
     first: int
     end: int
@@ -47,7 +48,7 @@ class RangeCursor(NamedTuple):
 
 
 class InProgressRecord(NamedTuple):
-    """A record that a member has handed out `for_ms` ago, and that is not done."""
+    """A record that a member delivered to its program `for_ms` ago, and that is not done."""
 
     slot: int
     position: Position
@@ -55,12 +56,15 @@ class InProgressRecord(NamedTuple):
 
 
 class GroupMessage(Message, frozen=True):
-    """A request about groups. Only the leader answers it; others say `NotLeader`."""
+    """Base class of group requests. Replicas other than the leader reply `NotLeader`."""
 
 
 @numbered(145, Role.READER)
 class OpenGroup(GroupMessage, frozen=True):
-    """Make the group unless it is there. `start` counts only then; None: the log's beginning."""
+    """Create the group if it does not exist.
+
+    `start` is used only on creation. None means the beginning of the log.
+    """
 
     name: str
     streams: tuple[str, ...]
@@ -69,13 +73,13 @@ class OpenGroup(GroupMessage, frozen=True):
 
 @numbered(146, reply=True)
 class GroupDone(Message, frozen=True):
-    """The group is there, reset or removed, as was asked; a majority has that on disk."""
+    """Reply: the group was opened, reset or removed, and a majority has that on disk."""
 
     group: GroupId
 
 
 class GroupRefusal(enum.IntEnum):
-    """Why the leader refuses a request about a group."""
+    """The reason for a `GroupRefused`."""
 
     NO_GROUP = 1
     NO_STREAM = 2
@@ -90,7 +94,7 @@ class GroupRefusal(enum.IntEnum):
 
 @numbered(147, reply=True)
 class GroupRefused(Message, frozen=True):
-    """Nothing was done; `detail` is a whole sentence for the user."""
+    """Reply: the group request was not executed. `detail` is a full sentence for the user."""
 
     reason: GroupRefusal
     detail: str
@@ -140,18 +144,18 @@ class GroupHeartbeatReply(Message, frozen=True):
 
 @numbered(150, reply=True)
 class GroupHeartbeatWanted(Message, frozen=True):
-    """A further reply to a member's last word: there is news, say the next word now."""
+    """An extra reply to a member's last heartbeat: send the next one now, to get an update."""
 
 
 @numbered(151, Role.READER)
 class ListGroups(GroupMessage, frozen=True):
-    """The groups whose names sort after `after`, as many as fit into one answer."""
+    """Tool to leader: list the groups whose names sort after `after`, up to one reply's worth."""
 
     after: str
 
 
 class GroupSummary(Struct, frozen=True):
-    """A group at a glance. `cursor` is its lowest; the lag is from there to the tail."""
+    """Summary of a group. `cursor` is its lowest cursor, and lag is measured from there."""
 
     name: str
     group: GroupId
@@ -166,7 +170,7 @@ class GroupSummary(Struct, frozen=True):
 
 @numbered(152, reply=True)
 class GroupsAre(Message, frozen=True):
-    """Groups by name, ascending; `more`: ask again, after the last."""
+    """Reply to `ListGroups`, sorted by name. If `more`, request the groups after the last."""
 
     groups: tuple[GroupSummary, ...]
     more: bool
@@ -175,13 +179,13 @@ class GroupsAre(Message, frozen=True):
 
 @numbered(153, Role.READER)
 class GetGroup(GroupMessage, frozen=True):
-    """All about one group."""
+    """Tool to leader: return the full status of one group."""
 
     name: str
 
 
 class RangeStatus(Struct, frozen=True):
-    """A run, who has it, and how far it is behind the tail."""
+    """A slot range, its owner, and its lag behind the tail."""
 
     run: RangeCursor
     member: MemberId
@@ -190,7 +194,7 @@ class RangeStatus(Struct, frozen=True):
 
 
 class MemberStatus(Struct, frozen=True):
-    """A member as the leader knows it; without a label if this leader has not heard it yet."""
+    """A member as the leader sees it. `label` is empty until this leader gets a heartbeat."""
 
     member: MemberId
     label: str
@@ -201,7 +205,7 @@ class MemberStatus(Struct, frozen=True):
 
 @numbered(154, reply=True)
 class GroupIs(Message, frozen=True):
-    """Answer to `GetGroup`; `fence` is the highest that the group has given out."""
+    """Reply to `GetGroup`. `fence` is the highest fence that the group has issued."""
 
     summary: GroupSummary
     fence: int
@@ -213,10 +217,12 @@ class GroupIs(Message, frozen=True):
 
 @numbered(155, Role.ADMIN)
 class ResetGroup(GroupMessage, frozen=True):
-    """Set the cursor of the slots of `to`, unless one of them has a fence above `to.fence`.
+    """Tool to leader: set the cursor of the slots in `to`.
 
-    They keep their members and get a new fence. `nonce` is random and not 0: by it a repeated
-    request is known. `forward_only` spares slots that are there already, as a skip wants.
+    The request is refused if one of the slots has a fence above `to.fence`. The slots keep their
+    owners and get a new fence. `nonce` is random and non-zero, and identifies a retransmitted
+    request. `forward_only`, which a skip uses, leaves slots unchanged that have already reached the
+    cursor.
     """
 
     name: str
@@ -228,7 +234,7 @@ class ResetGroup(GroupMessage, frozen=True):
 
 @numbered(156, Role.ADMIN)
 class RemoveGroup(GroupMessage, frozen=True):
-    """Forget a group that has no members, with its cursors."""
+    """Tool to leader: delete a group that has no members, and its cursors."""
 
     name: str
     group: GroupId

@@ -1,4 +1,4 @@
-"""What tools and servers say about keys. Their numbers are 160 to 189."""
+"""Messages about access keys and cluster keys, numbered 160 to 189."""
 
 from __future__ import annotations
 
@@ -12,13 +12,16 @@ from corfu.messages.sequencer import SequencerMessage
 from corfu.types import Address, Incarnation
 
 KEYS_MAX = 1000
-"""Revoked keys count until their cluster key is revoked and gone from the servers' files."""
+"""The limit on access keys.
+
+A revoked key counts until its cluster key is revoked and removed from the servers' key files.
+"""
 
 
 class KeyRules(Struct, frozen=True):
-    """Whom servers let in. Each change that the replicas agree on has a higher `revision`.
+    """The access rules that servers enforce. Each committed change raises `revision`.
 
-    `current` is the cluster key in use; `revoked` holds key names, and ids of cluster keys.
+    `current` is the cluster key in use. `revoked` holds access key names and cluster key ids.
     """
 
     revision: int
@@ -29,7 +32,10 @@ class KeyRules(Struct, frozen=True):
 
 @numbered(160, Role.SERVER)
 class SetKeyRules(SequencerMessage, frozen=True):
-    """Leader to server. Signed under each cluster key, because an open cluster sends it plainly."""
+    """Leader to server: enforce these rules.
+
+    They are signed with each cluster key, because an open cluster sends this message unencrypted.
+    """
 
     rules: KeyRules
     signatures: tuple[bytes, ...]
@@ -37,7 +43,7 @@ class SetKeyRules(SequencerMessage, frozen=True):
 
 @numbered(161, reply=True)
 class KeyRulesStored(SequencerMessage, frozen=True):
-    """Server to leader: the rules that it now follows and has on disk, and its cluster keys."""
+    """Server to leader: the rules that it now enforces and has on disk, and its cluster keys."""
 
     incarnation: Incarnation
     cluster_keys: tuple[ClusterKeyId, ...]
@@ -46,7 +52,7 @@ class KeyRulesStored(SequencerMessage, frozen=True):
 
 
 class KeyUse(Struct, frozen=True):
-    """When and where a key was last heard; `name` is None for a program without one."""
+    """When and from where a key was last used. `name` is None for a client without a key."""
 
     name: KeyName | None
     address: Address
@@ -55,12 +61,12 @@ class KeyUse(Struct, frozen=True):
 
 @numbered(162, Role.SERVER)
 class GetKeyUses(SequencerMessage, frozen=True):
-    """Replica to server: which cluster keys do you have, and whom have you heard?"""
+    """Replica to server: report your cluster keys, and which access keys have been used."""
 
 
 @numbered(163, reply=True)
 class KeyUsesAre(SequencerMessage, frozen=True):
-    """Server to replica: whom it has heard since it started, `watched_s` ago."""
+    """Reply to `GetKeyUses`: the keys used since the server started, `watched_s` ago."""
 
     incarnation: Incarnation
     cluster_keys: tuple[ClusterKeyId, ...]
@@ -70,7 +76,7 @@ class KeyUsesAre(SequencerMessage, frozen=True):
 
 
 class Presence(enum.IntEnum):
-    """How a server answers questions about keys."""
+    """Whether a server replies to requests about keys."""
 
     ANSWERS = 0
     AWAY = 1
@@ -78,7 +84,7 @@ class Presence(enum.IntEnum):
 
 
 class ServerKeys(Struct, frozen=True):
-    """Which cluster keys a server has, oldest first. `server` reads "unit 4" or "replica 2"."""
+    """The cluster keys of one server, oldest first. `server` is like "unit 4" or "replica 2"."""
 
     server: str
     address: Address
@@ -88,7 +94,7 @@ class ServerKeys(Struct, frozen=True):
 
 
 class ListedKey(Struct, frozen=True):
-    """A key that was made. `label` is its name for people, `maker` that of the key that made it."""
+    """An issued access key. `label` is its display name, and `maker` that of its issuer."""
 
     label: str
     name: KeyName
@@ -99,26 +105,26 @@ class ListedKey(Struct, frozen=True):
 
 @numbered(164, Role.READER)
 class GetKeyStatus(SequencerMessage, frozen=True):
-    """Tool to any replica, which asks all servers. The answer lists no keys."""
+    """Tool to any replica: collect the key status of all servers, without listing access keys."""
 
 
 @numbered(165, Role.ADMIN)
 class ListKeys(SequencerMessage, frozen=True):
-    """Tool to leader: the same, with the keys."""
+    """Tool to leader: like `GetKeyStatus`, but also list the access keys."""
 
 
 @numbered(166, reply=True)
 class KeysAre(SequencerMessage, frozen=True):
-    """Replica to tool: the state of the cluster's keys.
+    """Replica to tool: the status of the cluster's keys.
 
     Attributes:
-        required: Whether programs without a key are refused.
-        current: The cluster key that new keys are derived from; None before the first order.
+        required: True if clients without a key are refused.
+        current: The cluster key that new keys are derived from, or None before the first change.
         retired: Revoked cluster keys.
-        servers: Replicas, then units.
-        keyless: Programs without a key, one for each host, the most recent first.
-        watched_s: How far back that goes: servers forget it when they restart.
-        keys: Oldest first.
+        servers: The replicas, followed by the units.
+        keyless: Clients without a key, one per host, most recent first.
+        watched_s: The period that `keyless` covers. Servers forget it when they restart.
+        keys: The access keys, oldest first.
     """
 
     required: bool
@@ -132,7 +138,7 @@ class KeysAre(SequencerMessage, frozen=True):
 
 @numbered(167, Role.ADMIN)
 class CreateKey(SequencerMessage, frozen=True):
-    """Tool to leader: make a key. The same request again gets the same key."""
+    """Tool to leader: create an access key. A repeated request returns the same key."""
 
     role: Role
     label: str
@@ -141,7 +147,7 @@ class CreateKey(SequencerMessage, frozen=True):
 
 @numbered(168, Role.ADMIN)
 class RequireKeys(SequencerMessage, frozen=True):
-    """Tool to leader: refuse programs without a key; with `undo`, let them in again."""
+    """Tool to leader: refuse clients without a key. With `undo`, accept them again."""
 
     undo: bool
     dry_run: bool
@@ -149,7 +155,7 @@ class RequireKeys(SequencerMessage, frozen=True):
 
 @numbered(169, Role.ADMIN)
 class RevokeKey(SequencerMessage, frozen=True):
-    """Tool to leader: refuse a key, or accept it again. `label` may be a cluster key's id."""
+    """Tool to leader: revoke a key, or restore it with `undo`. `label` may be a cluster key id."""
 
     label: str
     undo: bool
@@ -158,14 +164,14 @@ class RevokeKey(SequencerMessage, frozen=True):
 
 @numbered(170, reply=True)
 class KeysChanged(SequencerMessage, frozen=True):
-    """Leader to tool: what an order did, or in a dry run would do.
+    """Leader to tool: the effect of a key command, or its expected effect in a dry run.
 
     Attributes:
-        refusal: Why nothing was done; "" if the order was accepted.
-        steps: What changes, in words; none if all was as ordered already.
-        warnings: Whom it locks out, and what else the operator should know.
-        pending: Servers that have not confirmed it yet. The leader keeps telling them.
-        key: The text of the key that was made; else "".
+        refusal: Why the command was refused, or "" if it was accepted.
+        steps: Descriptions of the changes. Empty if there was nothing to change.
+        warnings: Clients that the change locks out, and other warnings for the operator.
+        pending: Servers that have not confirmed the change. The leader keeps retrying them.
+        key: The text of the created key, or "".
     """
 
     refusal: str

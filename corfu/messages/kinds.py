@@ -1,4 +1,4 @@
-"""What makes a message: a request id, a number, and who may send it."""
+"""The `Message` base class, and the registry of message numbers and required roles."""
 
 from __future__ import annotations
 
@@ -11,29 +11,29 @@ from corfu.keys import Role
 from corfu.types import RequestId
 
 U16, U32 = "H", "I"
-"""Mark a field, as `Annotated[int, U32]`: the number in its place has so many bits, and not 64.
+"""Field annotations, as in `Annotated[int, U32]`, that encode a number in 16 or 32 bits.
 
-Of a list or of bytes that number is their count; see `corfu.codec`.
+The default is 64 bits. For a list or bytes, the number is the length. See `corfu.codec`.
 """
 
 
 class Message(Struct, frozen=True):
-    """What one process tells another. `request` is the id of the request that it is or answers."""
+    """Base class of all messages. `request` is the id of this request, or of the one answered."""
 
     request: RequestId
 
 
 NUMBERED: dict[int, type[Message]] = {}
-"""What `numbered` was told, in the order of the definitions."""
+"""All registered message classes by number, in order of definition."""
 
 REPLIES: set[type[Message]] = set()
-"""Messages that answer a request: they complete the ask with the same request id.
+"""The reply messages. A reply completes the pending request with the same request id.
 
-Paxos messages are not asked but sent; their roles match answers by ballot and slot.
+Paxos messages are one-way: the Paxos roles match responses by ballot and slot.
 """
 
 ROLES: dict[type[Message], Role] = {}
-"""The least role that may send each message."""
+"""The minimum role needed to send each message."""
 
 AnyMessage = TypeVar("AnyMessage", bound=Message)
 
@@ -41,10 +41,10 @@ AnyMessage = TypeVar("AnyMessage", bound=Message)
 def numbered(
     number: int, role: Role | None = None, *, reply: bool = False
 ) -> Callable[[type[AnyMessage]], type[AnyMessage]]:
-    """Give a message the number that stands for it in frames; `reply`: it answers a request.
+    """Return a decorator that registers a message class under its wire number.
 
-    `role` is the least that may send it. Every message has one but replies, which are servers'.
-    Numbers are for ever: a message that goes leaves its number unused.
+    `role` is the minimum role needed to send it. Replies pass `reply=True` instead, and only
+    servers may send them. Numbers are permanent: a removed message leaves its number unused.
     """
     assert number not in NUMBERED
     assert reply == (role is None)

@@ -20,7 +20,7 @@ from corfu.types import (
 
 
 class PaxosMessage(Message, frozen=True):
-    """What every message of this file begins with: its sender. Their numbers are 96 to 127."""
+    """Base class of the Paxos messages, numbered 96 to 127. Its fields identify the sender."""
 
     replica: ReplicaId
     incarnation: Incarnation
@@ -28,9 +28,10 @@ class PaxosMessage(Message, frozen=True):
 
 @numbered(96, Role.SERVER)
 class PreVote(PaxosMessage, frozen=True):
-    """Would you promise `ballot`? Changes nothing anywhere.
+    """Pre-vote request: would the receiver promise `ballot`? This changes no state.
 
-    `formatted`, here and below, is the digest of the state that the group was formatted with.
+    In this and the other messages, `formatted` is the digest of the initial state that the replicas
+    were formatted with.
     """
 
     formatted: int
@@ -39,7 +40,7 @@ class PreVote(PaxosMessage, frozen=True):
 
 @numbered(97, Role.SERVER)
 class PreVoted(PaxosMessage, frozen=True):
-    """`granted`: yes, I have heard no leader for an election timeout either."""
+    """Reply to `PreVote`. `granted` if the sender has heard no leader for an election timeout."""
 
     ballot: Ballot
     granted: bool
@@ -48,7 +49,7 @@ class PreVoted(PaxosMessage, frozen=True):
 
 @numbered(98, Role.SERVER)
 class Prepare(PaxosMessage, frozen=True):
-    """Phase 1a, for every slot from `from_slot` on."""
+    """Phase 1a, for all slots starting at `from_slot`."""
 
     formatted: int
     ballot: Ballot
@@ -56,7 +57,7 @@ class Prepare(PaxosMessage, frozen=True):
 
 
 class OpenSlot(Struct, frozen=True):
-    """The highest accepted ballot and its value in one slot: never the promised ballot."""
+    """An acceptor's vote in one slot: its highest accepted (not promised) ballot, and the value."""
 
     slot: Slot
     ballot: Ballot
@@ -65,12 +66,12 @@ class OpenSlot(Struct, frozen=True):
 
 @numbered(99, Role.SERVER)
 class Promise(PaxosMessage, frozen=True):
-    """Phase 1b, durable before it leaves.
+    """Phase 1b. The promise is durable before this message is sent.
 
-    `snapshot` is the acceptor's snapshot slot: what is at or below it is chosen and its votes
-    are forgotten, so the proposer must install that snapshot first. `chosen_until`: every
-    slot up to it is known chosen by the sender. With `doubt` it is no promise and no vote: the
-    sender does not know all that it once answered, and only tells what it still holds.
+    `snapshot` is the acceptor's snapshot slot. Slots up to it are chosen and their votes are
+    discarded, so the proposer must install that snapshot first. The sender knows that all slots up
+    to `chosen_until` are chosen. With `doubt`, this is neither a promise nor a vote: the sender may
+    have lost earlier promises and votes, and only reports what it still has.
     """
 
     ballot: Ballot
@@ -91,7 +92,7 @@ class Accept(PaxosMessage, frozen=True):
 
 @numbered(101, Role.SERVER)
 class Accepted(PaxosMessage, frozen=True):
-    """Phase 2b, durable before it leaves."""
+    """Phase 2b. The vote is durable before this message is sent."""
 
     ballot: Ballot
     slot: Slot
@@ -99,16 +100,17 @@ class Accepted(PaxosMessage, frozen=True):
 
 @numbered(102, Role.SERVER)
 class Nack(PaxosMessage, frozen=True):
-    """A ballot lower than the promised one was refused."""
+    """Rejection of a `ballot` that is lower than the `promised` one."""
 
     ballot: Ballot
     promised: Ballot
 
 
 class UnitView(Struct, frozen=True):
-    """How long ago a replica last heard a unit, for the leader's decision; None: not yet.
+    """A replica's view of a unit's liveness, sent to the leader for failure detection.
 
-    `dead`: it has missed the unit for so long that, for its part, the unit may be dropped.
+    `heard_ms` is the time since the unit's last reply, or None if it has not replied yet. `dead` is
+    this replica's vote that the unit has been silent long enough to be removed.
     """
 
     unit: UnitId
@@ -121,11 +123,11 @@ class UnitView(Struct, frozen=True):
 
 @numbered(103, Role.SERVER)
 class Heartbeat(PaxosMessage, frozen=True):
-    """Leader to replicas: I lead with `ballot`; all slots up to `chosen_until` are chosen.
+    """Leader's heartbeat: it leads with `ballot`, and all slots up to `chosen_until` are chosen.
 
-    A notice counts for a slot only where the receiver accepted it at exactly `ballot`; other
-    values are fetched. `round` is echoed: a majority of acks confirms that no higher ballot was
-    promised by it when the round began.
+    The receiver treats its value for a slot as chosen only if it accepted it at exactly `ballot`,
+    and fetches the other values. `round` is echoed in the ack. Acks from a majority confirm that it
+    had promised no higher ballot when the round began.
     """
 
     formatted: int
@@ -136,10 +138,11 @@ class Heartbeat(PaxosMessage, frozen=True):
 
 @numbered(104, Role.SERVER)
 class HeartbeatAck(PaxosMessage, frozen=True):
-    """Replica to leader: my promised ballot is exactly `ballot`; and how I see the units.
+    """Reply to `Heartbeat`: the sender's promised ballot is exactly `ballot`.
 
-    `digest` is that of its state as of `digest_slot`, for comparison between replicas. With no
-    units it says: I wait longer than usual for the next heartbeat, so take your time.
+    `digest` is the digest of its state as of `digest_slot`, for comparison between replicas.
+    `units` is its view of the units. An empty `units` means that the sender is idle and waits
+    longer than usual for the next heartbeat, so the leader may slow down.
     """
 
     ballot: Ballot
@@ -152,9 +155,9 @@ class HeartbeatAck(PaxosMessage, frozen=True):
 
 @numbered(107, Role.SERVER)
 class TakeOver(PaxosMessage, frozen=True):
-    """Leader to a follower: begin phase 1 now, with a ballot above `ballot`, the leader's own.
+    """Leader to a follower: start phase 1 now, with a ballot above the leader's `ballot`.
 
-    Others would not grant a pre-vote while they hear the leader; it is the leader that asks.
+    The follower skips the pre-vote, which the others would refuse while they hear the leader.
     """
 
     ballot: Ballot
@@ -162,14 +165,14 @@ class TakeOver(PaxosMessage, frozen=True):
 
 @numbered(108, Role.SERVER)
 class Expelled(PaxosMessage, frozen=True):
-    """Member to a replica that another one has replaced: you are no member any more."""
+    """Notice to a replica that it has been replaced and is no longer part of the cluster."""
 
     expelled: Incarnation
 
 
 @numbered(105, Role.SERVER)
 class Catchup(PaxosMessage, frozen=True):
-    """Replica to replica: send me what is chosen from `from_slot` on."""
+    """Replica to replica: request the chosen values starting at `from_slot`."""
 
     from_slot: Slot
 
@@ -183,10 +186,11 @@ class ChosenValue(Struct, frozen=True):
 
 @numbered(106, Role.SERVER)
 class Chosen(PaxosMessage, frozen=True):
-    """Answer to `Catchup`: chosen values in slot order, after a snapshot if older ones are gone.
+    """Reply to `Catchup`: chosen values in slot order, after a snapshot if older ones are gone.
 
-    `snapshot` is the encoded state as of `snapshot_slot` (0 if none is needed). Once the
-    directory is open it is b"" all the same, and both are fetched with `GetImage`.
+    `snapshot` is the encoded state as of `snapshot_slot`, which is 0 if none is needed. Once the
+    directory is open, `snapshot` is always b"", and both state and directory are fetched with
+    `GetImage`.
     """
 
     snapshot_slot: Slot

@@ -1,4 +1,4 @@
-"""What clients, units and tools ask the sequencer, and what its replicas tell each other."""
+"""Requests from clients, storage units and tools to the sequencer, and their replies."""
 
 from __future__ import annotations
 
@@ -26,16 +26,16 @@ from corfu.types import (
 
 
 class SequencerMessage(Message, frozen=True):
-    """A message of this file. Their numbers are 64 to 95."""
+    """Base class of the requests to the sequencer and their replies."""
 
 
 @numbered(64, Role.WRITER)
 class GetToken(SequencerMessage, frozen=True):
-    """Client to leader: `count` tokens of `epoch`, for complete entries that could leave now.
+    """Client to leader: request `count` tokens in `epoch`, for entries that are ready to send.
 
-    `oldest` is the lowest sequence the client still waits for: older answers may be forgotten.
-    Reports what the client saw since its last request: p99 of its write times, how many of its
-    tokens ended as junk, of how many.
+    `oldest` is the lowest request sequence that the client still waits for, so the leader may
+    discard older replies. The other fields cover the time since the client's last request: its p99
+    write latency, and how many of the tokens that it used ended as junk.
     """
 
     epoch: Epoch
@@ -48,7 +48,7 @@ class GetToken(SequencerMessage, frozen=True):
 
 @numbered(65, reply=True)
 class Grant(SequencerMessage, frozen=True):
-    """Leader to client: offsets `[offset, offset + count)`, granted once, for `epoch` only."""
+    """Leader to client: the offsets `[offset, offset + count)`, granted once, for `epoch` only."""
 
     epoch: Epoch
     offset: Offset
@@ -60,7 +60,7 @@ class Grant(SequencerMessage, frozen=True):
 
 @numbered(66, Role.READER)
 class GetTail(SequencerMessage, frozen=True):
-    """Client to leader: the tail; `linearizable`: confirmed by a majority round begun later."""
+    """Client to leader: return the tail. If `linearizable`, confirm it in a new quorum round."""
 
     linearizable: bool
 
@@ -79,17 +79,18 @@ class TailIs(SequencerMessage, frozen=True):
 
 @numbered(68, Role.READER)
 class GetLayout(SequencerMessage, frozen=True):
-    """Anybody to any replica: the newest activated layout, if newer than `newer_than` (0: any)."""
+    """To any replica: return the newest activated layout, if newer than `newer_than` (0: any)."""
 
     newer_than: Epoch
 
 
 @numbered(69, reply=True)
 class LayoutIs(SequencerMessage, frozen=True):
-    """Replica's answer: its newest activated layout, None if that is not newer than asked.
+    """Reply to `GetLayout`. `layout` is None if the replica has no newer one.
 
-    `leader` is the address of the replica it takes for the leader, if any. `lost` are single
-    offsets declared lost (an empty chain in the layout says the same of its segment).
+    `leader` is the address of the presumed leader, if any. `lost` lists the offsets that were
+    declared lost individually. An empty chain in the layout means the same for all its offsets in
+    that segment.
     """
 
     epoch: Epoch
@@ -102,32 +103,32 @@ class LayoutIs(SequencerMessage, frozen=True):
 
 @numbered(70, reply=True)
 class NotLeader(SequencerMessage, frozen=True):
-    """Replica to client: ask the replica at `leader` (None: unknown, perhaps an election)."""
+    """Replica to client: retry at `leader`. None means unknown, as during an election."""
 
     epoch: Epoch
     leader: Address | None
 
 
 class Rejection(enum.IntEnum):
-    """Why the leader rejects a request; definite, nothing was done."""
+    """The reason for a `Rejected`. A rejected request had no effect."""
 
     WRONG_EPOCH = 1
-    """The request names an epoch that is not the active one: get the layout."""
+    """The request's epoch is not the active one. The client must fetch the layout."""
     TOO_OLD = 2
-    """Older than the answers kept for this client: never granted a second time."""
+    """The request is older than the replies retained for this client, so is not granted again."""
     NO_CHAINS = 3
-    """No chain has enough units: appends are refused until units are back or added."""
+    """No chain has enough units. Appends are rejected until units return or are added."""
     BUSY = 4
-    """The window is used up and the next one not chosen yet: come back."""
+    """The window is used up, and Paxos has not chosen the next one yet. Retry later."""
     MALFORMED = 5
     UNKNOWN_UNIT = 6
     FOREIGN = 7
-    """Another cluster, or an incarnation that is not expected."""
+    """The sender belongs to another cluster, or has an unexpected incarnation."""
 
 
 @numbered(71, reply=True)
 class Rejected(SequencerMessage, frozen=True):
-    """Leader or replica to the asker: refused for `reason`; nothing was done."""
+    """Reply: the request was rejected for `reason`, and had no effect."""
 
     epoch: Epoch
     reason: Rejection
@@ -136,19 +137,22 @@ class Rejected(SequencerMessage, frozen=True):
 
 @numbered(72, Role.SERVER)
 class Register(SequencerMessage, frozen=True):
-    """A unit, at its start, to any replica: here is my identity and address."""
+    """Unit to any replica, at startup: the unit's identity and address."""
 
     unit: Unit
 
 
 @numbered(73, reply=True)
 class Registered(SequencerMessage, frozen=True):
-    """Answer to `Register`. `member` tells if the active layout lists exactly this unit.
+    """Reply to `Register`.
 
-    `address_differs`: the layout has it at another address. `left`: this incarnation stood in a
-    layout and does no more; then `bound` is the offset below which its records count, None if
-    none do. `replicas`: where the members are, so that a unit finds them though others have taken
-    the places of those that it was started with.
+    Attributes:
+        member: The active layout lists exactly this unit.
+        address_differs: The layout lists the unit at another address.
+        left: This incarnation was in an earlier layout, and is not in the active one.
+        bound: If `left`, the offset below which its records are still valid, or None if none are.
+        replicas: The addresses of the current replicas, so that the unit finds them even after
+            those that it was started with have been replaced.
     """
 
     epoch: Epoch
@@ -161,16 +165,17 @@ class Registered(SequencerMessage, frozen=True):
 
 @numbered(92, Role.SERVER)
 class Moved(SequencerMessage, frozen=True):
-    """Replica to the others: I am a member, and am found at another address than you know."""
+    """Replica to the other replicas: announce this replica's new address."""
 
     member: Replica
 
 
 @numbered(74, Role.ADMIN)
 class Trim(SequencerMessage, frozen=True):
-    """Client to leader: raise the trim mark to `mark`, no further than closed_until can follow.
+    """Client to leader: raise the trim mark to `mark`, as far as closed_until can follow.
 
-    `count_freed`: answer only when the units have freed what they can, or after some seconds.
+    With `count_freed`, the leader delays its reply until the units have freed what they can, or for
+    a few seconds at most.
     """
 
     mark: Offset
@@ -179,15 +184,15 @@ class Trim(SequencerMessage, frozen=True):
 
 @numbered(75, reply=True)
 class TrimReached(SequencerMessage, frozen=True):
-    """Leader to client: every unit of the active layout has durably this mark.
+    """Reply to `Trim`: every unit of the active layout has stored this trim mark durably.
 
     Attributes:
-        mark: The mark reached.
-        mark_before: The mark when the leader took the request.
-        freed_files: Journal files that the units have freed since then.
-        freed_bytes: Their length.
-        units: How many units that is about.
-        at_least: More may have been freed, or will be; always so if it was not asked for.
+        mark: The trim mark reached.
+        mark_before: The trim mark when the leader received the request.
+        freed_files: The number of journal files that the units have freed since then.
+        freed_bytes: The total size of those files.
+        units: The number of units that these counts cover.
+        at_least: The counts are lower bounds. Always True without `count_freed`.
     """
 
     epoch: Epoch
@@ -201,14 +206,14 @@ class TrimReached(SequencerMessage, frozen=True):
 
 @numbered(82, Role.ADMIN)
 class Transfer(SequencerMessage, frozen=True):
-    """Tool to leader: have the replica `to` lead."""
+    """Tool to leader: transfer leadership to the replica `to`."""
 
     to: ReplicaId
 
 
 @numbered(83, reply=True)
 class Transferring(SequencerMessage, frozen=True):
-    """Leader to tool: `to` was asked to begin an election. Whether it wins, the status tells."""
+    """Reply to `Transfer`: `to` was asked to start an election. The status shows the result."""
 
     epoch: Epoch
     to: ReplicaId
@@ -216,14 +221,15 @@ class Transferring(SequencerMessage, frozen=True):
 
 @numbered(86, Role.ADMIN)
 class GetState(SequencerMessage, frozen=True):
-    """Tool to any replica: its applied state, for the folder of a replica that is to join."""
+    """Tool to any replica: return its applied state, to format the folder of a new replica."""
 
 
 @numbered(87, reply=True)
 class StateIs(SequencerMessage, frozen=True):
-    """The state as of `slot`, encoded as in a snapshot, and whose it is.
+    """Reply to `GetState`: the cluster id, and the state as of `slot` in snapshot encoding.
 
-    Once the directory is open it is b"", and both are fetched with `GetImage`.
+    Once the directory is open, `state` is b"", and both state and directory are fetched with
+    `GetImage`.
     """
 
     cluster: ClusterId
@@ -233,58 +239,59 @@ class StateIs(SequencerMessage, frozen=True):
 
 @numbered(76, Role.READER)
 class GetStatus(SequencerMessage, frozen=True):
-    """Tool to any replica: what it knows."""
+    """Tool to any replica: return its view of the cluster."""
 
 
 @numbered(88, Role.READER)
 class GetServer(SequencerMessage, frozen=True):
-    """Tool to any replica or unit: how it runs."""
+    """Tool to any replica or unit: report whether it uses the fast path."""
 
 
 @numbered(89, reply=True)
 class ServerIs(SequencerMessage, frozen=True):
-    """Answer to `GetServer`; `compiled`: the compiled path does its plain case."""
+    """Reply to `GetServer`. `compiled` is True if the server uses the fast path."""
 
     compiled: bool
 
 
 @numbered(93, Role.READER)
 class GetSpace(SequencerMessage, frozen=True):
-    """Tool to any replica or unit: whether it can make room for more."""
+    """Tool to any replica or unit: report whether it can create a new journal file."""
 
 
 @numbered(94, reply=True)
 class SpaceIs(SequencerMessage, frozen=True):
-    """Answer to `GetSpace`; `refused`: why no new journal file can be made, "" if one can."""
+    """Reply to `GetSpace`. `refused` is why no journal file can be created, or "" if one can."""
 
     refused: str
 
 
 @numbered(95, Role.WRITER)
 class ReportLatency(SequencerMessage, frozen=True):
-    """Client to leader, every few seconds while it appends: the median of its newest writes.
+    """Client to leader, every few seconds while it appends: its recent median write latency.
 
-    For whoever watches the cluster; nothing is decided by it, and nobody answers.
+    This is used only for monitoring, and has no reply.
     """
 
     write_p50_us: int
 
 
 class ReplicaRole(enum.IntEnum):
-    """What a replica is doing about leadership."""
+    """A replica's current role in leader election."""
 
     LEADS = 1
     FOLLOWS = 2
     ELECTING = 3
-    """It asks for promises, or has them and catches up."""
+    """The replica is collecting promises, or has them and is catching up."""
     IN_DOUBT = 4
-    """Its journal may lack votes: it asks the others what they hold, and votes for nobody."""
+    """The replica's journal may have lost votes. It queries the others, and does not vote."""
 
 
 class UnitStatus(Struct, frozen=True):
-    """One unit as a replica sees it; `heard_ms` ago it last answered (None: never).
+    """A storage unit as one replica sees it.
 
-    `sync` is the mode of its folder; None if it never answered.
+    `heard_ms` is the time since its last reply, and `sync` is the sync mode of its folder. Both are
+    None if it has never replied.
     """
 
     unit: UnitId
@@ -301,7 +308,7 @@ class UnitStatus(Struct, frozen=True):
 
 
 class ReplicaStatus(Struct, frozen=True):
-    """One replica as the answering one sees it."""
+    """A replica as the reporting replica sees it."""
 
     replica: ReplicaId
     incarnation: Incarnation
@@ -310,7 +317,7 @@ class ReplicaStatus(Struct, frozen=True):
 
 
 class RebuildStatus(Struct, frozen=True):
-    """A rebuild of `[start, end)` of one chain at a unit; `reached`: all below is copied."""
+    """Progress of a unit's rebuild of one chain in `[start, end)`: copied up to `reached`."""
 
     unit: UnitId
     start: Offset
@@ -320,19 +327,20 @@ class RebuildStatus(Struct, frozen=True):
 
 @numbered(77, reply=True)
 class StatusIs(SequencerMessage, frozen=True):
-    """A replica's answer to `GetStatus`; `granting` tells if it is a leader that grants tokens.
-
-    `wanted_chains` and `wanted_replicas`: what full redundancy would be. `drained` are units that
-    are not to be used.
+    """Reply to `GetStatus`: one replica's view of the cluster.
 
     Attributes:
-        incarnation: Of the answering replica's folder.
-        role: What it is doing about leadership.
-        votes: Its promises and votes count.
-        leader: Whom it takes for the leader, itself included; heard `leader_heard_ms` ago.
-        chosen_until: Every slot up to it is chosen, as far as it has heard.
-        snapshot: What its snapshot on disk covers.
-        gone: Units that left the layout and have not come back, at most `GONE_SHOWN_MAX`.
+        incarnation: The incarnation of the replica's folder.
+        role: Its role in leader election.
+        votes: True if its promises and votes count.
+        granting: True if it is a leader that grants tokens.
+        leader: The presumed leader, possibly itself, last heard from `leader_heard_ms` ago.
+        chosen_until: All Paxos slots up to this one are known to be chosen.
+        snapshot: The last slot that its snapshot on disk covers.
+        gone: Units that left the layout and have not returned, at most `GONE_SHOWN_MAX`.
+        wanted_chains: The number of chains at full redundancy.
+        wanted_replicas: The number of units per chain at full redundancy.
+        drained: Units that must not be used.
     """
 
     replica: ReplicaId
@@ -365,11 +373,11 @@ class StatusIs(SequencerMessage, frozen=True):
 
 @numbered(78, Role.READER)
 class GetHoles(SequencerMessage, frozen=True):
-    """Tool to leader: which offsets may not be whole, and when they were granted."""
+    """Tool to leader: report which offsets may be holes, and when they were granted."""
 
 
 class TailSample(Struct, frozen=True):
-    """`ago_ms` ago the tail was `tail`: what lies below was granted before, the rest after."""
+    """The tail as it was `ago_ms` ago. Lower offsets were granted before that, the rest after."""
 
     tail: Offset
     ago_ms: int
@@ -377,10 +385,10 @@ class TailSample(Struct, frozen=True):
 
 @numbered(79, reply=True)
 class HolesAre(SequencerMessage, frozen=True):
-    """Leader to tool: only offsets in `[closed_until, tail)` can be holes or half-written.
+    """Reply to `GetHoles`: only offsets in `[closed_until, tail)` can be holes or half-written.
 
-    `samples` ascend in tail and in time. What lies below the first was granted before this
-    leader can tell.
+    `samples` are in ascending order of tail and time. This leader does not know when the offsets
+    below the first sample were granted.
     """
 
     epoch: Epoch
@@ -391,14 +399,14 @@ class HolesAre(SequencerMessage, frozen=True):
 
 @numbered(84, Role.READER)
 class GetHistory(SequencerMessage, frozen=True):
-    """Tool to any replica: the layouts that were active before."""
+    """Tool to any replica: return the history of activated layouts."""
 
 
 @numbered(85, reply=True)
 class HistoryIs(SequencerMessage, frozen=True):
-    """Replica's answer: activated layouts, ascending, the active one last. Old ones are left out.
+    """Reply to `GetHistory`: the recent activated layouts, ending with the active one.
 
-    Empty before the first activation.
+    The list is empty before the first activation.
     """
 
     layouts: tuple[Layout, ...]
@@ -406,7 +414,7 @@ class HistoryIs(SequencerMessage, frozen=True):
 
 @numbered(90, Role.READER)
 class GetTimes(SequencerMessage, frozen=True):
-    """Tool to any replica: when epochs became active."""
+    """Tool to any replica: report when epochs became active."""
 
 
 class EpochTime(Struct, frozen=True):
@@ -418,18 +426,18 @@ class EpochTime(Struct, frozen=True):
 
 @numbered(91, reply=True)
 class TimesAre(SequencerMessage, frozen=True):
-    """Replica's answer: the newest epochs that became active while it ran, ascending."""
+    """Reply to `GetTimes`: the latest epochs activated while this replica ran, oldest first."""
 
     epochs: tuple[EpochTime, ...]
 
 
 @numbered(128, Role.READER)
 class GetReasons(SequencerMessage, frozen=True):
-    """Tool to any replica: why epochs were made."""
+    """Tool to any replica: report why epochs were created."""
 
 
 class EpochReason(Struct, frozen=True):
-    """Why an epoch was made, in words."""
+    """A description of why an epoch was created."""
 
     epoch: Epoch
     text: str
@@ -437,14 +445,14 @@ class EpochReason(Struct, frozen=True):
 
 @numbered(129, reply=True)
 class ReasonsAre(SequencerMessage, frozen=True):
-    """Replica's answer: the newest epochs that it made itself while it ran, ascending."""
+    """Reply to `GetReasons`: the latest epochs that this process created, oldest first."""
 
     reasons: tuple[EpochReason, ...]
 
 
 @numbered(80, Role.ADMIN)
 class SetGoal(SequencerMessage, frozen=True):
-    """Tool to leader: state a goal; `dry_run`: only tell what would be done; `undo`: lift it."""
+    """Tool to leader: set a goal, or cancel it with `undo`. `dry_run` only reports the plan."""
 
     goal: Goal
     dry_run: bool
@@ -453,11 +461,11 @@ class SetGoal(SequencerMessage, frozen=True):
 
 @numbered(81, reply=True)
 class GoalIs(SequencerMessage, frozen=True):
-    """Leader's answer to `SetGoal`.
+    """Reply to `SetGoal`.
 
-    Not `accepted`: nothing was done, for `reason`. `steps` say, in words, what will be done, or
-    would be. `record` is the goal as it stands, perhaps one stated before that wants the same;
-    None if it was not stated.
+    If not `accepted`, nothing was done, and `reason` explains why. `steps` describes the plan.
+    `record` is the goal's current state, which may belong to an equivalent earlier goal, or None if
+    no goal was set.
     """
 
     accepted: bool

@@ -1,4 +1,4 @@
-"""What the sequencer (and tools) and the units tell each other: epochs, trim, health, repair."""
+"""Control messages of the storage units: epoch changes, trims, health checks and repair."""
 
 from __future__ import annotations
 
@@ -23,16 +23,17 @@ from corfu.types import (
 
 
 class UnitMessage(Message, frozen=True):
-    """A message of this file. Their numbers are 32 to 63."""
+    """Base class of the unit control messages, numbered 32 to 63."""
 
 
 @numbered(32, Role.SERVER)
 class Seal(UnitMessage, frozen=True):
-    """Leader to unit: refuse every epoch below `epoch`, for ever.
+    """Leader to unit: permanently refuse all epochs below `epoch`.
 
-    Carries what the sequencer knows (trim mark, closed_until, lost offsets); the unit raises its
-    own first. `session` names the unit's process, as it answered a probe: no other one obeys.
-    Answered by `Sealed`, or `Refused(WRONG_INCARNATION | RESTARTED | STALE_EPOCH | LOST_STATE)`.
+    It carries the sequencer's trim mark, closed_until and lost offsets, which the unit adopts first
+    if they are ahead of its own. `session` identifies the unit process that answered the last
+    probe, and no other process obeys the seal. The reply is `Sealed`, or `Refused(WRONG_INCARNATION
+    | RESTARTED | STALE_EPOCH | LOST_STATE)`.
     """
 
     epoch: Epoch
@@ -46,11 +47,11 @@ class Seal(UnitMessage, frozen=True):
 
 
 class Block(Struct, frozen=True):
-    """Which of 1,024 consecutive offsets a unit soundly holds (data, junk or lost).
+    """The offsets that a unit holds intact (data, junk or lost) in a block of 1,024.
 
-    Bit i of `bitmap` (little-endian, 128 bytes) is offset `1024 * number + i`. `digest` is the
-    xor over the held offsets of xxh3_64(offset u64 big-endian, entry id). `named` are offsets
-    it holds damaged or in doubt, but can name.
+    Bit i of `bitmap` (little-endian, 128 bytes) is offset `1024 * number + i`. `digest` is the xor,
+    over the held offsets, of xxh3_64(offset u64 big-endian, entry id). `named` lists offsets that
+    are damaged or in doubt, but whose entries the unit can identify.
     """
 
     number: int
@@ -61,12 +62,12 @@ class Block(Struct, frozen=True):
 
 @numbered(33, reply=True)
 class Sealed(UnitMessage, frozen=True):
-    """Unit to leader: sealed at `epoch`, durably, and what was admitted before is in here.
+    """Reply to `Seal`: the unit is durably sealed at `epoch`.
 
-    `epoch_before` is the epoch held before the first Seal with this epoch came. `blocks` tell
-    what it holds at and above its closed_until. `doubt` tells whether there may be more that
-    it can neither read nor name. `local_tail` is 1 + the highest offset held (at least the
-    trim mark).
+    The reply reflects every request that was admitted before the seal. `epoch_before` is the unit's
+    epoch before the first Seal for this epoch arrived. `blocks` lists what it holds at and above
+    its closed_until. `doubt` means that it may hold more, which it can neither read nor identify.
+    `local_tail` is 1 + the highest offset held, and at least the trim mark.
     """
 
     epoch: Epoch
@@ -83,9 +84,9 @@ class Sealed(UnitMessage, frozen=True):
 
 @numbered(34, Role.SERVER)
 class Install(UnitMessage, frozen=True):
-    """Leader to unit: the activated layout of exactly the sealed epoch.
+    """Leader to unit: install the activated layout of exactly the sealed epoch.
 
-    Answered by `Installed`, or `Refused(OTHER_LAYOUT | STALE_EPOCH | SYNC_MODE |
+    The reply is `Installed`, or `Refused(OTHER_LAYOUT | STALE_EPOCH | SYNC_MODE |
     WRONG_INCARNATION)`.
     """
 
@@ -100,7 +101,7 @@ class Install(UnitMessage, frozen=True):
 
 @numbered(35, reply=True)
 class Installed(UnitMessage, frozen=True):
-    """Unit to leader: the layout is durably installed; data requests of its epoch are served."""
+    """Reply to `Install`: the layout is durable, and the unit serves requests of its epoch."""
 
     epoch: Epoch
     unit: UnitId
@@ -109,7 +110,7 @@ class Installed(UnitMessage, frozen=True):
 
 @numbered(36, Role.SERVER)
 class TrimTo(UnitMessage, frozen=True):
-    """Leader to unit: the chosen trim mark; everything below it is gone."""
+    """Leader to unit: delete everything below the trim mark that Paxos has chosen."""
 
     unit: UnitId
     incarnation: Incarnation
@@ -119,10 +120,10 @@ class TrimTo(UnitMessage, frozen=True):
 
 @numbered(37, reply=True)
 class Trimmed(UnitMessage, frozen=True):
-    """Unit to leader: its trim mark is durably `mark`.
+    """Reply to `TrimTo`: the unit's durable trim mark is `mark`.
 
-    `freed_files` and `freed_bytes`: what the process has freed since its start, for whatever
-    reason. `freeing`: more will follow for this mark.
+    `freed_files` and `freed_bytes` are totals since the process started, whatever the cause.
+    `freeing` means that the unit will free more for this mark.
     """
 
     unit: UnitId
@@ -135,9 +136,9 @@ class Trimmed(UnitMessage, frozen=True):
 
 @numbered(38, Role.SERVER)
 class Probe(UnitMessage, frozen=True):
-    """Replica to unit: are you well? Passes through the unit's commit queue.
+    """Replica to unit: a health check, which passes through the unit's commit queue.
 
-    Carries what the sequencer knows, for the unit to raise its own.
+    It carries the sequencer's marks, which the unit adopts if they are ahead of its own.
     """
 
     unit: UnitId
@@ -148,7 +149,7 @@ class Probe(UnitMessage, frozen=True):
 
 
 class SilentUnit(Struct, frozen=True):
-    """A next unit that has not answered pings for `silent_ms`."""
+    """A successor unit that has not answered pings for `silent_ms`."""
 
     unit: UnitId
     silent_ms: int
@@ -156,11 +157,13 @@ class SilentUnit(Struct, frozen=True):
 
 @numbered(39, reply=True)
 class Probed(UnitMessage, frozen=True):
-    """Unit to replica. `session`: 16 bytes that no other process of any unit has.
+    """Reply to `Probe`.
 
-    `restarted`: it serves no data before it is sealed at a newer epoch. `doubt`: it holds damaged
-    or doubtful offsets that a new epoch should settle. `frozen`: it saw a Conflict and takes no
-    writes.
+    Attributes:
+        session: 16 bytes that uniquely identify this unit process.
+        restarted: The unit serves no data until it is sealed at a newer epoch.
+        doubt: It holds damaged or doubtful offsets, which a new epoch should resolve.
+        frozen: It has seen a Conflict, and accepts no writes.
     """
 
     unit: UnitId
@@ -182,9 +185,9 @@ class Probed(UnitMessage, frozen=True):
 
 @numbered(40, Role.READER)
 class Inspect(UnitMessage, frozen=True):
-    """Tool or leader to any unit, in any epoch: what it holds in `[start, end)` (<= 1,024 offsets).
+    """Tool or leader to unit, in any epoch: list its offsets in `[start, end)` (<= 1,024).
 
-    Ranges here are of all offsets; the unit lists those it knows anything of.
+    The range is not limited to one chain: the unit lists every offset that it knows anything about.
     """
 
     start: Offset
@@ -192,11 +195,11 @@ class Inspect(UnitMessage, frozen=True):
 
 
 class InspectedOffset(Struct, frozen=True):
-    """State, id, digest and entry length of one offset at one unit.
+    """The state, id, digest and entry length of one offset at one unit.
 
-    `tentative`: a whole copy of the one entry ever written there, which the unit counts as EMPTY
-    since it does not know it to be durable above. Its state is DATA. `doubtful`: its record is not
-    whole, and was perhaps never durable here. Its state is DAMAGED.
+    `tentative` (state DATA) is an intact copy of the only entry ever written there, which the unit
+    treats as EMPTY because it does not know that the entry is durable above. `doubtful` (state
+    DAMAGED) is an incomplete record that may never have been durable here.
     """
 
     offset: Offset
@@ -210,7 +213,7 @@ class InspectedOffset(Struct, frozen=True):
 
 @numbered(41, reply=True)
 class Inspected(UnitMessage, frozen=True):
-    """Unit's answer to `Inspect` for `[start, end)`; `end` may be lower than asked."""
+    """Reply to `Inspect`, for `[start, end)`. `end` may be lower than requested."""
 
     unit: UnitId
     incarnation: Incarnation
@@ -222,10 +225,10 @@ class Inspected(UnitMessage, frozen=True):
 
 
 class Resolution(Struct, frozen=True):
-    """How one doubtful or damaged offset at a head is settled.
+    """The leader's decision for one doubtful or damaged offset at a head.
 
-    DATA: the unit at `source` holds a sound copy with this id and digest (junk: JUNK, no copy
-    needed). EMPTY: it was never acknowledged. LOST: no sound copy exists.
+    DATA: the unit at `source` has an intact copy with this id and digest. JUNK: no copy is needed.
+    EMPTY: the entry was never acknowledged. LOST: no intact copy exists.
     """
 
     offset: Offset
@@ -237,10 +240,10 @@ class Resolution(Struct, frozen=True):
 
 @numbered(42, Role.SERVER)
 class Resolve(UnitMessage, frozen=True):
-    """Leader to a head in doubt, at the epoch that its restart caused.
+    """Leader to a head in doubt: resolve these offsets, in the epoch that its restart caused.
 
-    With `all_known`, every sound value of the other units of its chain is among `items`, so
-    the doubt that cannot name its offsets ends too.
+    With `all_known`, `items` includes every intact value of the other units of its chain, which
+    also ends the doubt about offsets that the head cannot identify.
     """
 
     epoch: Epoch
@@ -252,7 +255,7 @@ class Resolve(UnitMessage, frozen=True):
 
 @numbered(43, reply=True)
 class Resolved(UnitMessage, frozen=True):
-    """Unit to leader: the resolutions are durably applied; `doubt` tells if any is left."""
+    """Reply to `Resolve`: the resolutions are durable. `doubt` is True if doubt remains."""
 
     unit: UnitId
     incarnation: Incarnation
@@ -260,10 +263,10 @@ class Resolved(UnitMessage, frozen=True):
 
 
 class RebuildItem(Struct, frozen=True):
-    """What a chain holds at one offset.
+    """The value of one offset in a chain, as input for a rebuild.
 
-    DATA with its id and digest, and a unit of the layout to copy it from; JUNK or LOST with
-    `JUNK_ID`, 0, None.
+    For DATA, it has the id, the digest and a unit of the layout to copy from. For JUNK and LOST,
+    those fields are `JUNK_ID`, 0 and None.
     """
 
     offset: Offset
@@ -275,10 +278,10 @@ class RebuildItem(Struct, frozen=True):
 
 @numbered(46, Role.SERVER)
 class Rebuild(UnitMessage, frozen=True):
-    """Leader to a unit that is being rebuilt: make what you hold equal to `items`.
+    """Leader to a unit that is being rebuilt: make the stored values equal to `items`.
 
-    They are all that a chain holds in some closed range below `closed_until` and not below
-    `trim_mark`. Answered by `RebuildDone`, or `Refused`, or `WrongEpoch`.
+    The items are everything that a chain holds in some range between `trim_mark` and
+    `closed_until`. The reply is `RebuildDone`, `Refused` or `WrongEpoch`.
     """
 
     epoch: Epoch
@@ -291,9 +294,9 @@ class Rebuild(UnitMessage, frozen=True):
 
 @numbered(47, reply=True)
 class RebuildDone(UnitMessage, frozen=True):
-    """Unit to leader: each item of the `Rebuild` was compared with what is held here, durably.
+    """Reply to `Rebuild`: every item was compared with what the unit holds durably.
 
-    `copied_bytes` were copied for it.
+    `copied_bytes` is the amount that had to be copied.
     """
 
     unit: UnitId
@@ -303,9 +306,9 @@ class RebuildDone(UnitMessage, frozen=True):
 
 @numbered(48, Role.READER)
 class Scrub(UnitMessage, frozen=True):
-    """Tool or leader to unit: what is damaged; with `start`, begin a pass over everything now.
+    """Tool or leader to unit: report damage. With `start`, begin a full scrub now.
 
-    Answered by `ScrubIs`. The same request again begins nothing anew.
+    The reply is `ScrubIs`. A retransmitted request does not start another scrub.
     """
 
     unit: UnitId
@@ -315,11 +318,12 @@ class Scrub(UnitMessage, frozen=True):
 
 @numbered(49, reply=True)
 class ScrubIs(UnitMessage, frozen=True):
-    """Unit's answer to `Scrub`. All counts are since its process began.
+    """Reply to `Scrub`. All counts are since the unit's process started.
 
-    `running` and the bytes are about the pass under way, else the last one; `passes` have ended.
-    Of `damaged` offsets `repaired` were stored soundly again, and `left` are damaged now, the
-    lowest of them in `offsets`. `doubt`: there may be more that it cannot name.
+    `running` and the byte counts describe the current pass, or else the last one. `passes` counts
+    completed passes. Of the `damaged` offsets, `repaired` have been restored and `left` are still
+    damaged. `offsets` lists the lowest of those. `doubt` means that there may be more damage that
+    the unit cannot identify.
     """
 
     unit: UnitId
@@ -337,55 +341,55 @@ class ScrubIs(UnitMessage, frozen=True):
 
 @numbered(44, Role.SERVER)
 class Ping(UnitMessage, frozen=True):
-    """Unit to the next unit of one of its chains."""
+    """Unit to its successor in a chain: check that the link between them works."""
 
     unit: UnitId
 
 
 @numbered(45, reply=True)
 class Pong(UnitMessage, frozen=True):
-    """Answer to `Ping`."""
+    """Reply to `Ping`."""
 
     unit: UnitId
 
 
 FEATURE_FAN_OUT = 1
-"""Of `FeaturesAre`: the unit takes `FanOutWrite`, `Offer` and `Deliver`."""
+"""A `FeaturesAre` bit: the unit accepts `FanOutWrite`, `Offer` and `Deliver`."""
 
 FEATURE_RELAY = 2
-"""Of `FeaturesAre`: the replica takes `RelayAppend`, while it leads."""
+"""A `FeaturesAre` bit: the replica accepts `RelayAppend` while it is the leader."""
 
 FEATURE_FILTERS = 4
-"""Of `FeaturesAre`: the unit takes `ReadFiltered`."""
+"""A `FeaturesAre` bit: the unit accepts `ReadFiltered`."""
 
 FEATURE_HEADS = 8
-"""Of `FeaturesAre`: the unit knows the flags `READ_HEADS` and `READ_BURST`."""
+"""A `FeaturesAre` bit: the unit supports the flags `READ_HEADS` and `READ_BURST`."""
 
 
 @numbered(50, Role.READER)
 class GetFeatures(UnitMessage, frozen=True):
-    """Client to unit or leader: which other ways than `Write` and `Read` do you know?
+    """Client to unit or leader: report the optional features beyond `Write` and `Read`.
 
-    Who does not know this message says nothing, and takes none of them.
+    A server that does not know this message does not reply, and supports none of them.
     """
 
 
 @numbered(51, reply=True)
 class FeaturesAre(UnitMessage, frozen=True):
-    """The answer: the sum of the ways that it takes; unknown ones are of a later version."""
+    """Reply to `GetFeatures`: a set of `FEATURE_*` bits. Newer versions may add bits."""
 
     features: int
 
 
 @numbered(52, Role.READER)
 class GetCounts(UnitMessage, frozen=True):
-    """Tool to any server: what have you counted since your start?"""
+    """Tool to any server: return its counters since startup."""
 
 
 class Count(Struct, frozen=True):
-    """A total, or how long a commit takes, by a name that stays.
+    """A counter or a commit latency, under a stable name.
 
-    A reader of an earlier version passes over new ones.
+    An older reader ignores names that it does not know.
     """
 
     name: str
@@ -394,7 +398,7 @@ class Count(Struct, frozen=True):
 
 @numbered(53, reply=True)
 class CountsAre(UnitMessage, frozen=True):
-    """Answer to `GetCounts`; `since_ms` ago the server began."""
+    """Reply to `GetCounts`. The server started `since_ms` ago."""
 
     since_ms: int
     counts: tuple[Count, ...]
