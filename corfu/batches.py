@@ -1,13 +1,14 @@
-"""Records as Kafka's clients pack them, in batches of format 2: to check, to open, to make.
+"""Kafka record batches (message format 2): validation, decoding and encoding.
 
-Pure, but for the import of libraries when they are first needed. A gateway keeps each batch as it
-came, as one record of an entry. The head is big-endian and never compressed:
+This module does no I/O, except that it imports compression libraries on first use. A gateway stores
+each batch unchanged, as one record of an entry. The batch header is big-endian and never
+compressed:
 
     offset i64, length of the rest i32, leader epoch i32, format i8, CRC-32C of the rest u32,
     attributes u16, count - 1 i32, first time i64, newest time i64, producer i64, epoch i16,
     sequence i32, count i32
 
-The records follow, compressed together. Their numbers are zigzag varints, and a length of -1 is
+The records follow, compressed together. Their numbers are zigzag varints, and a length of -1 means
 null:
 
     length, one unused byte, time since the first, number in the batch, key, data,
@@ -50,17 +51,17 @@ _OFFSET_FIELDS = struct.Struct(">qii")
 BATCH_HEAD_BYTES = _HEAD.size
 
 BATCH_BYTES_MAX = 1_048_000
-"""Largest batch: with its label it fits an entry."""
+"""The maximum size of a batch, so that it fits in an entry together with its label."""
 
 EXPANDED_BYTES_MAX = 64 << 20
-"""Most that the records of one batch take when they are expanded."""
+"""The maximum decompressed size of the records of one batch."""
 
 _HEADERS_MAX = 1 << 22
-"""Of all records of a batch. Empty ones compress to nothing, and take a reader 64 bytes each."""
+"""The maximum headers in a batch. Empty ones compress to nothing, but cost a reader 64 bytes."""
 
 _FORMAT, _FORMAT_AT = 2, 16
 _UNCOUNTED_BYTES = 12
-"""Offset and length, which the length leaves out."""
+"""The size of the offset and length fields, which the length does not include."""
 
 _CODEC, _APPEND_TIME, _TRANSACTIONAL, _CONTROL = 7, 8, 16, 32
 
@@ -68,11 +69,11 @@ _XERIAL, _XERIAL_HEAD_BYTES = b"\x82SNAPPY\0", 16
 _CHUNK_BYTES = 256 << 10
 
 _ZSTD_FEED_BYTES = 1024
-"""zstandard cannot be told to stop; but so many bytes make no more than 32 MiB."""
+"""Input per zstd call. zstandard has no output limit, but this expands to at most 32 MiB."""
 
 
 class Codec(enum.IntEnum):
-    """What compressed a batch, by Kafka's numbers."""
+    """The compression codec of a batch, with Kafka's numbering."""
 
     NONE = 0
     GZIP = 1
@@ -85,7 +86,7 @@ _CODECS = tuple(Codec)
 
 
 class BatchErrorCode(enum.IntEnum):
-    """What is wrong with a batch, as the code that Kafka answers."""
+    """The Kafka error code for an invalid batch."""
 
     CORRUPT_MESSAGE = 2
     MESSAGE_TOO_LARGE = 10
@@ -94,7 +95,7 @@ class BatchErrorCode(enum.IntEnum):
 
 
 class BadBatchError(WireError):
-    """Bytes that are no batch, or none that a producer may send."""
+    """The bytes are not a valid batch, or not one that a producer may send."""
 
     def __init__(
         self, text: str, error_code: BatchErrorCode = BatchErrorCode.INVALID_RECORD
@@ -104,7 +105,7 @@ class BadBatchError(WireError):
 
 
 class BatchRecord(NamedTuple):
-    """A record of a batch. `time_ms` counts from 1970; -1: it has none."""
+    """One record of a batch. `time_ms` is in Unix milliseconds, or -1 if it has no timestamp."""
 
     key: bytes | None
     data: bytes | None
@@ -113,16 +114,17 @@ class BatchRecord(NamedTuple):
 
 
 Row = tuple[bytes | None, bytes | None, Headers, int]
-"""A `BatchRecord`, or a plain tuple of the same."""
+"""A `BatchRecord`, or an ordinary tuple with the same fields."""
 
 Fields = tuple[list[bytes | None], list[bytes | None], list[Headers], list[int]]
-"""Records as lists of their keys, their data, their headers and their times."""
+"""Records in columnar form: lists of keys, data, headers and timestamps."""
 
 
 class BatchInfo(Struct, frozen=True, gc=False):
-    """What a sound batch holds. The times are those of its records, whatever its head says.
+    """Metadata of a validated batch. The timestamps come from its records, not its header.
 
-    `keyless` counts the records without a key. `producer` is negative unless it is idempotent.
+    `keyless` counts the records without a key. `producer` is negative unless the producer is
+    idempotent.
     """
 
     count: int
@@ -137,9 +139,10 @@ class BatchInfo(Struct, frozen=True, gc=False):
 
 
 class ExpandedBatch(NamedTuple):
-    """The `records` of a batch: they stand in `data` from `at` on, timed from `first_ms`.
+    """A decompressed batch: `records` records, which start at index `at` of `data`.
 
-    `stamp_ms`, if the batch was `stamped`, is the time of all of them instead.
+    Their timestamps are relative to `first_ms`. If the batch has LogAppendTime (see `stamped`),
+    `stamp_ms` is the timestamp of all records instead.
     """
 
     data: bytes
@@ -166,10 +169,10 @@ class _Head(Struct, frozen=True, gc=False):
 
 
 def check_batch(batch: bytes | memoryview) -> BatchInfo:
-    """Look at all that a producer sent for one partition; what passes, every reader can open.
+    """Validate a producer's data for one partition. Any reader can decode a batch that passes.
 
     Raises:
-        BadBatchError: It is not exactly one sound batch, or none that a producer may send.
+        BadBatchError: The data is not exactly one valid batch that a producer may send.
     """
     batch = bytes(batch)
     head = _head_of(batch)
@@ -198,22 +201,22 @@ def check_batch(batch: bytes | memoryview) -> BatchInfo:
 
 
 def expand_batch(batch: bytes) -> ExpandedBatch:
-    """Return the bytes of a batch's records. Its checksum is not looked at: entries have digests.
+    """Decompress a batch's records. The CRC is not checked, because entries have digests.
 
     Raises:
-        BadBatchError: It is no batch, or too much would come out.
-        ImportError: The library of its codec is not installed.
+        BadBatchError: The batch is malformed, or expands beyond the limit.
+        ImportError: The codec's library is not installed.
     """
     return _expanded(batch, _head_of(batch))
 
 
 def open_batch(batch: bytes) -> list[BatchRecord]:
-    """Return the records of a batch; raises what `expand_batch` does."""
+    """Decode the records of a batch. Raises the same errors as `expand_batch`."""
     return list(map(BatchRecord, *fields_of(expand_batch(batch))))
 
 
 def fields_of(expanded: ExpandedBatch) -> Fields:
-    """Return the records of an expanded batch; raises BadBatchError if they are malformed."""
+    """Decode a decompressed batch into columns. Raises BadBatchError if it is malformed."""
     fields = _call_native(record_fields, *expanded[:4])
     if expanded.stamp_ms is None:
         return fields
@@ -231,7 +234,7 @@ def make_batch(
     is_transactional: bool = False,
     is_control: bool = False,
 ) -> bytes:
-    """Return the batch that holds `records`, at least one, the first of them at `offset`."""
+    """Encode one or more records as a batch whose first record has `offset`."""
     raw, newest_ms = _call_native(encode_records, records)
     data, count = _compress(codec, raw), len(records)
     attributes = codec | _TRANSACTIONAL * is_transactional | _CONTROL * is_control
@@ -241,8 +244,8 @@ def make_batch(
 
 
 def make_marker(offset: int, producer: int, epoch: int, time_ms: int, *, commits: bool) -> bytes:
-    """Return the control batch that tells consumers how a producer's transaction has ended."""
-    # The key: version 0 and the outcome. The data: version 0 and a coordinator's epoch of 0.
+    """Encode the control batch that marks the commit or abort of a producer's transaction."""
+    # The key is version 0 and the outcome. The data is version 0 and coordinator epoch 0.
     rows = [(struct.pack(">hh", 0, commits), bytes(6), (), time_ms)]
     return make_batch(
         rows, offset=offset, producer=producer, epoch=epoch, is_transactional=True, is_control=True
@@ -250,12 +253,12 @@ def make_marker(offset: int, producer: int, epoch: int, time_ms: int, *, commits
 
 
 def make_empty() -> bytes:
-    """Return a batch of one offset and no record, as compaction leaves them in Kafka."""
+    """Encode a batch that spans one offset and has no records, as Kafka's compaction leaves."""
     return _with_crc(0, _AFTER_CRC.pack(0, 0, -1, -1, -1, -1, -1, 0), b"")
 
 
 def stamped(batch: bytes, time_ms: int) -> bytes:
-    """Return a sound batch with one time for all its records: Kafka's LogAppendTime."""
+    """Return a valid batch with one timestamp for all its records: Kafka's LogAppendTime."""
     attributes, last, first_ms, _, *rest = _AFTER_CRC.unpack_from(batch, _THROUGH_CRC.size)
     after_crc = _AFTER_CRC.pack(attributes | _APPEND_TIME, last, first_ms, time_ms, *rest)
     return _with_crc(0, after_crc, batch[BATCH_HEAD_BYTES:])
@@ -269,19 +272,22 @@ def _with_crc(offset: int, after_crc: bytes, data: bytes) -> bytes:
 
 
 def at_offset(batch: bytes, offset: int) -> tuple[bytes, memoryview]:
-    """Return a sound batch as consumers get it, uncopied: at its offset, of no leader's epoch."""
+    """Return a valid batch in two parts for a consumer, without copying it.
+
+    The first part is a new prefix, with the given offset and no leader epoch.
+    """
     return _OFFSET_FIELDS.pack(offset, len(batch) - _UNCOUNTED_BYTES, -1), memoryview(batch)[
         _OFFSET_FIELDS.size :
     ]
 
 
 def is_transactional(batch: bytes) -> bool:
-    """Tell whether a sound batch belongs to a transaction."""
+    """Return True if a valid batch belongs to a transaction."""
     return bool(batch[_THROUGH_CRC.size + 1] & _TRANSACTIONAL)
 
 
 def fit_entry(count: int, size: int) -> bool:
-    """Tell whether so many batches, of `size` bytes in all, fit one entry."""
+    """Return True if `count` batches of `size` bytes in total fit in one entry."""
     headers = batch_headers_bytes(count)
     whole = ENTRY_HEAD_BYTES + headers + count * packed_bytes(b"") + size
     return headers <= HEADERS_BYTES_MAX and whole <= ENTRY_BYTES_MAX
@@ -290,7 +296,7 @@ def fit_entry(count: int, size: int) -> bool:
 def encode_batches(
     batches: Sequence[bytes], labels: Sequence[BatchLabel], timestamp_us: int
 ) -> bytes:
-    """Return the entry whose records are these batches, which were checked and fit it."""
+    """Encode an entry whose records are these batches, which must be valid and fit in it."""
     assert len(batches) == len(labels)
     return encode_entry(batches, timestamp_us, encode_batch_headers(labels))
 
@@ -344,32 +350,32 @@ def _too_large(limit: int, what: str) -> BadBatchError:
     )
 
 
-# The records. `corfu/fastpath/src/batches.rs` is the twin of this part.
+# Record encoding. These functions are the Python fallback of the fast path's `batches.rs`.
 
 
 def _call_native(function: Callable[[*Args], T], *args: *Args) -> T:
-    """Call the compiled twin of a function, or without the compiled module the function itself."""
+    """Call the fast path's version of `function`, or `function` itself if it is not built."""
     found: T | None = getattr(native(), function.__name__, function)(*args)
     if found is None:
-        # Python would say more, but might take seconds to come to the place.
+        # The Python fallback would give a more precise error, but could take seconds to find it.
         raise BadBatchError("a batch whose records are malformed, or not as many as it says")
     return found
 
 
 def survey_records(data: bytes, at: int, count: int, first_ms: int) -> tuple[int, int, int]:
-    """Return the oldest and the newest time of records, and how many of them have no key."""
+    """Return the oldest and newest timestamps of the records, and how many have no key."""
     keys, _, _, times = record_fields(data, at, count, first_ms)
     return min(times), max(times), keys.count(None)
 
 
 def record_fields(data: bytes, at: int, count: int, first_ms: int) -> Fields:
-    """Return all that `decode_records` yields."""
+    """Return the records of `decode_records` as columns."""
     keys, values, headers, times = zip(*decode_records(data, at, count, first_ms), strict=True)
     return list(keys), list(values), list(headers), list(times)
 
 
 def decode_records(data: bytes, at: int, count: int, first_ms: int) -> Iterator[BatchRecord]:
-    """Yield records; raises BadBatchError unless every byte and every record is accounted for."""
+    """Yield the records. Raises BadBatchError unless exactly `count` fill the data exactly."""
     headers_left = _HEADERS_MAX
     for number in range(count):
         length, at = _read_varint(data, at)
@@ -388,7 +394,7 @@ def decode_records(data: bytes, at: int, count: int, first_ms: int) -> Iterator[
 
 
 def _read_varint(data: bytes, at: int, bits: int = 32) -> tuple[int, int]:
-    """Return a number and where it ends."""
+    """Decode a zigzag varint. Return its value and the index after it."""
     found = shift = 0
     while shift < bits and at < len(data):
         byte = data[at]
@@ -420,13 +426,13 @@ def _read_headers(data: bytes, at: int, limit: int) -> tuple[Headers, int]:
         value, at = _read_bytes(data, at)
         if name is None:
             raise BadBatchError("a batch with a header whose name is null")
-        # Kafka takes any bytes for a name, and Java reads them so.
+        # Kafka accepts any bytes as a header name, and Java replaces invalid UTF-8 in the same way.
         headers.append((name.decode(errors="replace"), value))
     return tuple(headers), at
 
 
 def encode_records(records: Sequence[Row]) -> tuple[bytes, int]:
-    """Return the bytes of records, and their newest time."""
+    """Return the encoded records and their newest timestamp."""
     first_ms = records[0][3]
     parts: list[bytes] = []
     for number, (key, data, headers, time_ms) in enumerate(records):
@@ -451,7 +457,7 @@ def _sized(value: bytes | None) -> bytes:
     return _varint(-1) if value is None else _varint(len(value)) + value
 
 
-# The codecs. Each expands piece by piece, so that its caller can stop a bomb.
+# Compression. Each codec decompresses in chunks, so that the caller can stop a decompression bomb.
 
 
 @cache
@@ -468,7 +474,7 @@ def _compress(codec: Codec, raw: bytes) -> bytes:
         case Codec.SNAPPY:
             return bytes(_library("cramjam").snappy.compress_raw(raw))
         case Codec.LZ4:
-            # Java reads no linked blocks.
+            # Java clients cannot read linked blocks.
             return bytes(_library("lz4.frame").compress(raw, block_linked=False))
         case Codec.ZSTD:
             return bytes(_library("zstandard").compress(raw))
@@ -484,7 +490,7 @@ def _gzip_chunks(data: bytes) -> Iterator[bytes]:
         yield frame.decompress(data, EXPANDED_BYTES_MAX + 1)
     except zlib.error as error:
         raise _decompression_error("gzip", error) from error
-    # librdkafka would miss the records of a second member.
+    # librdkafka would miss the records in a second gzip member.
     if not frame.eof or frame.unused_data:
         raise _decompression_error("gzip", "it is not exactly one member")
 
@@ -492,7 +498,7 @@ def _gzip_chunks(data: bytes) -> Iterator[bytes]:
 def _snappy_chunks(data: bytes) -> Iterator[bytes]:
     cramjam = _library("cramjam")
     try:
-        # Java frames its blocks as the library xerial does; librdkafka sends one bare block.
+        # Java clients use xerial framing. librdkafka sends one unframed block.
         for block in _xerial_blocks(data) if data.startswith(_XERIAL) else (data,):
             if cramjam.snappy.decompress_raw_len(block) > EXPANDED_BYTES_MAX:
                 raise _too_large(EXPANDED_BYTES_MAX, "bytes")

@@ -1,21 +1,21 @@
-"""Bytes to messages and back: the frame every datagram is made of, and the bodies inside.
+"""The wire codec: converts messages to bodies and frames, and back.
 
-A frame is a fixed header and a payload, which is a message's body or one fragment of it. A datagram
-holds one or more frames, each telling its own length. `decode_untrusted` checks each frame's
-digest; `decode_body` is total: a message or WireError, nothing else. xxh3 finds accidents, it
-authenticates nobody: the header has room for a tag that would.
+A datagram holds one or more frames, each of which states its own length. A frame is a fixed header
+and a payload, which is a message body or one fragment of it. `decode_untrusted` verifies each
+frame's digest. `decode_body` either returns a message or raises WireError, for any input. The xxh3
+digest detects accidental corruption, but does not authenticate the sender.
 
-A body is what is left of a message beside the fields of the frame header. What writes and reads it
-is made from the fields of its class. It is packed if that can be, else CBOR (`corfu.schema`).
+A body holds the fields of a message that are not in the frame header. It is packed if its fields
+allow that, and is CBOR otherwise (`corfu.schema`). Packed fields are consecutive and big-endian,
+without names or padding, and nested values are inlined. Fields have a fixed width, except for
+addresses, which encode their own, and for lists and bytes. A list or bytes in the last field
+extends to the end of the body. Elsewhere it must be annotated with `U16` or `U32`: its length takes
+its place, and its contents follow the fixed fields.
 
-Packed fields stand one after the other, big-endian, without names or gaps; those of a value inside
-stand in its place. Each has one width, but for an address, which tells its own, and for lists and
-bytes. Such a one goes on to the end of the body if it is the last field. Else it is marked, with
-`U16` or `U32`: its count stands in its place, and what it counts follows behind.
-
-The functions are made as source, as `NamedTuple` makes its own: to go through a list of fields for
-each message takes twice as long. So one description does for all, also for what each append needs.
-For a Fill it is about this, `_1` being a `struct.Struct`, and `wrong` raising WireError:
+Encoders and decoders are generated as source code from the fields of each class, as `NamedTuple`
+does, because looping over the fields for each message takes twice as long. One definition thus
+serves all messages, including those on the append path. For a Fill the result is roughly this,
+where `_1` is a `struct.Struct` and `wrong` raises WireError:
 
     def encode(message):
         parts = (_1.pack(message.end, message.only_if_written),)
@@ -71,10 +71,10 @@ from corfu.types import OFFSET_MAX, Address, ClusterId, Epoch, Offset, RequestId
 
 
 class Encoded(NamedTuple):
-    """A message as bytes, before it is cut into frames.
+    """An encoded message, before it is split into frames.
 
-    Its body has `size` bytes. It is in `parts`, so that an entry is copied once: into the frame
-    that it leaves in.
+    The body has `size` bytes. It is kept in `parts`, so that an entry is copied only once, into the
+    outgoing frame.
     """
 
     kind: int
@@ -86,47 +86,47 @@ class Encoded(NamedTuple):
 
     @property
     def body(self) -> bytes:
-        """The body in one piece: a copy, if it has several."""
+        """The body as one byte string. This copies it if it has several parts."""
         return self.parts[0] if len(self.parts) == 1 else b"".join(self.parts)
 
 
 IN_HEADER = ("request", "epoch", "offset")
-"""Fields that stand in a frame's header."""
+"""The message fields that are stored in the frame header."""
 
 _ORDERS = {
     Forward: ("entry_id", "durable_above", "client", "entry"),
     FillList: ("client", "end", "junk", "held"),
 }
-"""Whose fields stand in another order in the body than in the class."""
+"""Messages whose field order on the wire differs from the order in the class."""
 
 
 def fields_of(kind: Any) -> dict[str, Any]:
-    """Return the types of a struct's or named tuple's fields, in order, with their marks."""
+    """Return the annotated types of a struct's or named tuple's fields, in order."""
     hints = get_type_hints(kind, include_extras=True)
     return {name: hints[name] for name in field_names(kind)}
 
 
 def body_fields(message: type[Message]) -> dict[str, Any]:
-    """Return the fields of a message's body, in the order in which they stand there."""
+    """Return the fields of a message's body, in wire order."""
     fields = fields_of(message)
     inner = [name for name in fields if name not in IN_HEADER]
     return {name: fields[name] for name in _ORDERS.get(message, inner)}
 
 
 Check = Callable[[Any], None]
-"""Raises WireError for a message that breaks a rule of its kind."""
+"""A validator that raises WireError if a message violates a constraint of its type."""
 
 
 class BodyShape(NamedTuple):
-    """How messages of one kind are written and read.
+    """The encoder, decoder and validators of one message type.
 
     Attributes:
-        packed: Their bodies are; else they are CBOR.
-        encode: Returns one as bytes.
-        decode: Returns the message of what a frame's header carried, and a body. Raises WireError,
-            `struct.error` or LookupError for all but the one encoding of such a message.
-        check: What was decoded must pass it.
-        check_own: And what is to be encoded this: a message of ours that would be refused is a bug.
+        packed: True if the body is packed, and False if it is CBOR.
+        encode: Encodes a message.
+        decode: Builds a message from the frame header's fields and a body. Raises WireError,
+            `struct.error` or LookupError unless the input is the canonical encoding.
+        check: The validator for decoded messages.
+        check_own: The validator for outgoing messages. A failure here is a bug in the sender.
     """
 
     packed: bool
@@ -138,7 +138,7 @@ class BodyShape(NamedTuple):
 
 @cache
 def shape_of(message: type[Message]) -> BodyShape:
-    """Return how a message is written and read; made when it is first needed, for a quick start."""
+    """Return the codec of a message type. It is generated on first use, to keep startup fast."""
     fields = body_fields(message)
     source = _Source()
     try:
@@ -156,17 +156,17 @@ def shape_of(message: type[Message]) -> BodyShape:
         encode=names["encode"],
         decode=names["decode"],
         check=check,
-        # Of Entries that would cost a fifth of the encoding.
+        # Validating an outgoing Entries would add a fifth to the cost of encoding it.
         check_own=None if message is Entries else check,
     )
 
 
 class _NeedsCborError(Exception):
-    """A field cannot stand in a packed body."""
+    """A field has no packed encoding."""
 
 
 class _Source:
-    """The source of two functions, and the `names` that they refer to."""
+    """Builds the source code of an encoder and a decoder, and the globals (`names`) they use."""
 
     def __init__(self) -> None:
         self.names: dict[str, Any] = {
@@ -181,20 +181,20 @@ class _Source:
         self._trailing: list[str] = []
         self._reads: list[str] = []
         self._at = "0"
-        """Where the body goes on."""
+        """An expression for the current position in the body."""
         self._values: dict[str, str] = {}
-        """What each field is, once the body is taken apart."""
+        """An expression for the decoded value of each field."""
 
     def name(self, value: object = None) -> str:
-        """Return a new name: of a value that the functions know, or of one that they find."""
+        """Return a fresh identifier, for a global with this value or for a local variable."""
         name = f"_{len(self.names)}"
         self.names[name] = value
         return name
 
     def text(self, kind: int, fields: tuple[str, ...]) -> str:
-        """Return the source for messages of these fields."""
+        """Return the source code of both functions for a message with these fields."""
         head = [f"message.{name}" if name in fields else "0" for name in IN_HEADER]
-        # One message, one encoding: fields that it has not got are zero.
+        # Each message has exactly one encoding, so header fields that it lacks must be zero.
         bounds = [f"if offset > {'OFFSET_MAX' if 'offset' in fields else 0}: wrong(offset)"]
         if "epoch" not in fields:
             bounds.append("if epoch: wrong(epoch)")
@@ -211,7 +211,7 @@ class _Source:
         return "\n".join(lines)
 
     def use_cbor(self, fields: dict[str, Any]) -> None:
-        """Write and read the array of these fields."""
+        """Generate code that encodes these fields as a CBOR array."""
         kind: Any = tuple[tuple(fields.values())]  # type: ignore[misc]
         self._head = [f"{self.name(schema.packer(kind, list(fields)))}(message)"]
         found = self.name()
@@ -219,10 +219,10 @@ class _Source:
         self._values = {name: f"{found}[{place}]" for place, name in enumerate(fields)}
 
     def pack(self, fields: dict[str, Any]) -> None:
-        """Write and read these fields one after the other.
+        """Generate code that encodes these fields consecutively.
 
         Raises:
-            _NeedsCborError: That cannot be.
+            _NeedsCborError: A field has no packed encoding.
         """
         row = _Row(self)
         trailing: list[tuple[str, Any, str | None]] = []
@@ -279,7 +279,7 @@ class _Source:
 
 
 class _Row:
-    """Fields of one width each, as `struct` has them."""
+    """A sequence of fixed-width fields that one `struct.Struct` encodes."""
 
     def __init__(self, source: _Source) -> None:
         self._source = source
@@ -287,37 +287,37 @@ class _Row:
         self._packed: list[str] = []
         self._found: list[str] = []
         self.checks: list[str] = []
-        """Statements about what is packed."""
+        """Assertions to run before packing."""
         self.trailing: list[str] = []
-        """Bytes that follow the rows, of which the count stands here."""
+        """Expressions for the byte strings that follow the rows, whose lengths are in the row."""
 
     @property
     def size(self) -> int:
-        """How many bytes a row has."""
+        """The size of a row in bytes."""
         return struct.calcsize(self._codes)
 
     @property
     def layout(self) -> str:
-        """The name of its `struct.Struct`."""
+        """The identifier of the row's `struct.Struct`."""
         return self._source.name(struct.Struct(self._codes))
 
     @property
     def packed(self) -> str:
-        """What makes its bytes."""
+        """An expression that packs the row."""
         return f"{self.layout}.pack({', '.join(self._packed)})"
 
     @property
     def found(self) -> str:
-        """The names of what unpacking gives."""
+        """The variables that unpacking assigns to."""
         return "".join(f"{name}, " for name in self._found)
 
     def add(self, path: str, kind: Any) -> str:
-        """Add what stands at `path`; return what makes it of what is found.
+        """Add the field at `path`, and return an expression for its decoded value.
 
-        That is a LookupError for what stands for nothing.
+        The expression raises LookupError for an invalid enum or boolean.
 
         Raises:
-            _NeedsCborError: It has not one width.
+            _NeedsCborError: The field does not have a fixed width.
         """
         if is_composite(kind):
             inner = [self.add(f"{path}.{name}", of) for name, of in fields_of(kind).items()]
@@ -332,7 +332,7 @@ class _Row:
         return constructor.format(self._found[-1])
 
     def _form(self, path: str, kind: Any) -> tuple[str, str, str]:
-        """Return the code of a field, what is packed, and what makes the field of what is found."""
+        """Return a field's struct code, its encoding expression and its decoding template."""
         if get_origin(kind) is Annotated:
             base, mark = get_args(kind)
             if base is bytes:
@@ -340,7 +340,7 @@ class _Row:
                 return mark, f"len({path})", "bytes(body[at : (at := at + {})])"
             return mark, path if without_alias(base) is int else f"len({path})", "{}"
         if kind in BYTE_LENGTHS:
-            # Else `pack` would cut it, or fill it up.
+            # Otherwise `pack` would silently truncate or pad the value.
             self.checks.append(f"assert len({path}) == {BYTE_LENGTHS[kind]}")
             return f"{BYTE_LENGTHS[kind]}s", path, "{}"
         if kind is Offset:
@@ -356,13 +356,13 @@ class _Row:
             each = self._source.name(tuple(kind))
             return "B", f"{each}.index({path})", f"{each}[{{}}]"
         if types.NoneType in get_args(kind) and int in map(without_alias, get_args(kind)):
-            # None is 0, and every number the next one.
+            # None is encoded as 0, and n as n + 1.
             return "Q", f"(0 if {path} is None else {path} + 1)", "({0} - 1 if {0} else None)"
         raise _NeedsCborError
 
 
 def _element(kind: Any) -> Any:
-    """Return what a list holds, marked or not; None if this is no list."""
+    """Return the element type of a list type, annotated or not, or None for other types."""
     base = get_args(kind)[0] if get_origin(kind) is Annotated else kind
     return get_args(base)[0] if get_args(base)[1:] == (Ellipsis,) else None
 
@@ -371,12 +371,12 @@ def _wrong(value: int) -> NoReturn:
     raise WireError(f"{value} stands for nothing there")
 
 
-# What the types of the fields cannot refuse: the bounds that messages state in words.
+# Validators for the constraints that field types cannot express.
 
 BLOCK_BITMAP_BYTES = 128
 
 RUNS_MAX = 2 * HELD_MAX
-"""Most junk runs of one list: between two runs stands a held offset, or the trim mark."""
+"""The maximum junk ranges in a fill list. A held offset or the trim mark separates any two."""
 
 _SETTLED = frozenset({State.DATA, State.JUNK, State.TRIMMED, State.LOST})
 
@@ -454,10 +454,10 @@ _PORT = struct.Struct(">BH")
 
 @lru_cache(maxsize=4096)
 def pack_address(address: Address) -> bytes:
-    """Encode an address: family (4 or 6), port, then 4 or 16 bytes.
+    """Encode an address as family (4 or 6), port, and 4 or 16 bytes of host.
 
     Raises:
-        ValueError: The host is no numeric address without a scope, or the port no UDP port.
+        ValueError: The host is not an unscoped IP address, or the port is out of range.
     """
     host = ipaddress.ip_address(address.host)
     if isinstance(host, ipaddress.IPv6Address) and host.scope_id:
@@ -473,11 +473,11 @@ def _host(packed: bytes) -> str:
 
 
 def unpack_address(body: memoryview, position: int) -> tuple[Address, int]:
-    """Decode an address at `position`; returns it and where it ends.
+    """Decode the address at `position`. Return it and the position after it.
 
     Raises:
-        WireError: No address stands there.
-        struct.error: The body ends there.
+        WireError: The address is malformed.
+        struct.error: The body is too short.
     """
     family, port = _PORT.unpack_from(body, position)
     if family not in (4, 6):
@@ -501,22 +501,22 @@ _DIGEST = struct.Struct(">Q")
 HEADER_BYTES = _HEAD.size + _DIGEST.size
 
 BODY_BYTES_MAX = ENTRY_BYTES_MAX + (64 << 10)
-"""Largest body of any message: an entry, and what stands beside it."""
+"""The maximum size of a message body: one entry plus the other fields."""
 
 FRAGMENTS_MAX = 0xFFFF
 
 NO_CLUSTER = ClusterId(bytes(8))
-"""Cluster id of a sender that has yet to learn it."""
+"""The cluster id that a sender uses until it has learned the real one."""
 
 OPEN_KINDS = frozenset({KIND_OF[GetLayout], KIND_OF[GetStatus], KIND_OF[GetState]})
-"""What may be asked without knowing the cluster id: the answers tell it."""
+"""Requests that are allowed without the cluster id. Their replies provide it."""
 
 
 class Frame(NamedTuple):
-    """One frame. A tuple, not a dataclass: it is made for every datagram, and costs half.
+    """One frame. This is a tuple because every datagram needs one, and a dataclass costs double.
 
-    `total` is the length of the whole body, of which `payload` is number `fragment` of `fragments`.
-    All fragments but the last have the same length.
+    `payload` is fragment number `fragment` of `fragments`, and `total` is the length of the whole
+    body. All fragments but the last have the same length.
     """
 
     kind: int
@@ -532,25 +532,25 @@ class Frame(NamedTuple):
 
 
 class Decoded(NamedTuple):
-    """The sound frames of a datagram; `fault` says why the rest of it was dropped, "" if none."""
+    """The valid frames of a datagram. `fault` is why the rest was dropped, or "" if none was."""
 
     frames: list[Frame]
     fault: str
 
 
 def encode_frame(frame: Frame) -> bytes:
-    """Return header and payload. The digest is xxh3_64(payload, seed=xxh3_64(header before it))."""
+    """Encode a frame. Its digest is xxh3_64(payload, seed=xxh3_64(preceding header bytes))."""
     kind, flags, index, count, total, cluster, request, epoch, offset, payload = frame
     head = _HEAD.pack(
         *(MAGIC, VERSION, kind, flags, index, count, 0, len(payload), total),
         *(cluster, *request, epoch, offset),
     )
-    # Seeding with the header's digest binds both without copying the payload once more.
+    # Seeding with the header's digest covers both parts without copying the payload again.
     return b"".join((head, xxh3_64_digest(payload, xxh3_64_intdigest(head)), payload))
 
 
 def encode_whole(wire: Encoded, cluster: ClusterId) -> bytes:
-    """Return the one frame that holds a whole body: like `encode_frame`, with one copy less."""
+    """Encode a whole body as one frame. This makes one copy fewer than `encode_frame`."""
     kind, request, epoch, offset, parts, size = wire
     head = _HEAD.pack(
         *(MAGIC, VERSION, kind, 0, 0, 1, 0, size, size),
@@ -563,9 +563,9 @@ def encode_whole(wire: Encoded, cluster: ClusterId) -> bytes:
 
 
 def decode_untrusted(datagram: bytes) -> Decoded:
-    """Take a datagram apart. The first bad frame drops all that follows: its length is not known.
+    """Split a datagram into frames. An invalid frame drops the rest, as its length is unknown.
 
-    Payloads are views into `datagram`. The cluster id is not judged here.
+    Payloads are views into `datagram`. The cluster id is not checked here.
     """
     view = memoryview(datagram)
     frames: list[Frame] = []
@@ -601,7 +601,7 @@ def encode(message: Message) -> Encoded:
     """Encode a message.
 
     Raises:
-        ValueError: Its body would be larger than any message may be.
+        ValueError: The body would exceed `BODY_BYTES_MAX`.
     """
     shape = shape_of(type(message))
     if shape.check_own is not None:
@@ -615,10 +615,10 @@ def encode(message: Message) -> Encoded:
 def decode_body(
     kind: int, request: RequestId, epoch: Epoch, offset: Offset, body: bytes | memoryview
 ) -> Message:
-    """Decode a whole body, with the fields that its frames' headers carried.
+    """Decode a message from its complete body and the fields of its frame header.
 
     Raises:
-        WireError: Anything else than the one encoding of a message of this kind.
+        WireError: The input is not the canonical encoding of a message of this kind.
     """
     message = KINDS.get(kind)
     if message is None:

@@ -1,9 +1,9 @@
-"""Compressing entries, each by itself: which codec, how hard, with which dictionaries.
+"""Per-entry compression: the choice of codec, level and dictionaries.
 
-Pure, but for the import of the codecs' libraries, which come with the extra `compression` and are
-imported when they are first needed. Whoever reads goes by the entry's own head, whatever the
-reader's settings are. Units never look inside, and an entry's digest is over the bytes that
-they hold: an entry is compressed once, when it is made.
+This module does no I/O, except that it imports the codec libraries on first use. They are installed
+with the `compression` extra. A reader uses the codec that the entry's header names, regardless of
+its own settings. An entry is compressed once, by the client that creates it. Storage units never
+decompress it, and its digest covers the stored bytes.
 """
 
 from __future__ import annotations
@@ -51,8 +51,11 @@ DICTIONARY_BYTES_MAX = 1 << 20
 LEVELS_MAX = {"zstd": 22, "lz4": 12}
 
 ZSTD_LEVEL = 1
-"""The default. Level 3, zstd's own, takes a third longer, and packs JSON and text to within 5 % of
-the same size, for better or worse."""
+"""The default level.
+
+Level 3, zstd's own default, takes a third longer, and its output for JSON and text is within 5 % of
+the same size.
+"""
 
 _BYTES_MIN = 256
 _BYTES_MIN_DICTIONARY = 64
@@ -68,19 +71,19 @@ Expand = Callable[[Compressed], bytes]
 
 @dataclass(frozen=True, slots=True)
 class Compression:
-    """How a client compresses the entries it appends, and what it can read."""
+    """Compression settings of a client: how it compresses entries, and which it can read."""
 
     codec: CodecName | None = None
-    """None: entries stand as they are."""
+    """The codec for appended entries, or None for no compression."""
 
     level: int | None = None
-    """zstd: 1 to 22, default 1. lz4: 1 to 12 for its slow mode; default: the fast one."""
+    """For zstd, 1 to 22 (default 1). For lz4, 1 to 12 selects high compression over fast mode."""
 
     bytes_min: int | None = None
-    """Shorter entries stay as they are. Default: 256 bytes, 64 with a dictionary."""
+    """Smaller entries are not compressed. The default is 256 bytes, or 64 with a dictionary."""
 
     dictionaries: tuple[bytes, ...] = field(default=(), repr=False)
-    """Trained zstd dictionaries: the first is used for appending by zstd, all for reading."""
+    """Trained zstd dictionaries. All are used for reading, and the first for zstd appends."""
 
     def __post_init__(self) -> None:
         if self.codec not in (None, *get_args(CodecName)):
@@ -104,43 +107,42 @@ class Compression:
 
 
 class MissingCodec(Struct, frozen=True):
-    """What this process lacks to read an entry, which is sound."""
+    """The library or dictionary that this process lacks to read an intact entry."""
 
     library: str = ""
-    """Which library is not installed; "" if none is lacking."""
+    """The library that is not installed, or "" if a dictionary is missing instead."""
 
     dictionary: int = 0
-    """The id of the dictionary that was not given."""
+    """The id of the missing dictionary."""
 
 
 def dictionary_id(dictionary: bytes) -> int:
-    """Return the id by which entries name a dictionary: a digest, so one id means one dictionary.
+    """Return the id by which entries refer to a dictionary: a digest of its contents.
 
-    Not the number that zstd writes into a dictionary: that one can be chosen, and two
-    dictionaries of one number would give wrong records without an error.
+    zstd's own dictionary id is not used, because it can be chosen freely. Two dictionaries with the
+    same id would silently decode to wrong records.
     """
     return xxhash.xxh3_64_intdigest(dictionary)
 
 
 class EntryCodec:
-    """Packs and unpacks entries by one client's settings. For one thread at a time."""
+    """Encodes and decodes entries with one client's compression settings. Not thread-safe."""
 
     encode: Callable[[Sequence[bytes], int], bytes]
-    """Records and a timestamp in microseconds to an entry's bytes, as `encode_entry` does."""
+    """Encodes records and a timestamp in microseconds as an entry, like `encode_entry`."""
 
     def __init__(self, compression: Compression, native: ModuleType | None = None) -> None:
-        """Get ready; `native` is the compiled module, which then takes entries apart.
+        """Load the codec and dictionaries. `native` is the fast path module, used for decoding.
 
         Raises:
-            UsageError: The library that `compression` needs is not installed, or a dictionary is
-                none.
+            UsageError: The required library is not installed, or a dictionary is invalid.
         """
         self.native = native
         self._decode: Callable[[bytes], EntryBody] = (
             decode_entry if native is None else native.decode_entry
         )
         self._expand: dict[tuple[int, int], Expand] = {}
-        """What expands the entries of a codec and a dictionary; made when it is needed."""
+        """The decompressor for each (codec, dictionary id), created on first use."""
         for dictionary in compression.dictionaries:
             zstandard = _require_library(CODEC_ZSTD)
             expand = _zstd_expand(zstandard, _load_dictionary(zstandard, dictionary, ZSTD_LEVEL))
@@ -151,19 +153,19 @@ class EntryCodec:
     def encode_labelled(
         self, records: Sequence[bytes], timestamp_us: int, labels: Sequence[Label]
     ) -> bytes:
-        """Return the entry that holds `records`, with what is said of each of them."""
+        """Encode an entry that holds `records` and their labels."""
         if self._compressor is None:
             return encode_entry(records, timestamp_us, encode_headers(labels))
         headers = encode_headers(labels, self._compressor.pack)
         return self._compressor.encode(records, timestamp_us, headers)
 
     def decode(self, data: bytes) -> EntryBody | MissingCodec:
-        """Return what an entry holds, or what lacks to tell.
+        """Decode an entry, or return what is missing to decompress it.
 
-        Whatever `data` is, no entry of more than ENTRY_BYTES_MAX is made of it.
+        No input can expand to more than ENTRY_BYTES_MAX.
 
         Raises:
-            WireError: It is no entry of this format, every byte accounted for.
+            WireError: The data is not exactly one valid entry.
         """
         if data[1:2] == b"\0":
             return self._decode(data)
@@ -176,10 +178,10 @@ class EntryCodec:
         )
 
     def decode_labels(self, data: bytes) -> tuple[Label, ...] | MissingCodec:
-        """Return what the headers of a sound entry say of its records, or what lacks to tell.
+        """Decode the labels of a valid entry, or return what is missing to decompress them.
 
         Raises:
-            WireError: They are malformed, or a later version has made them.
+            WireError: The headers are malformed, or from a newer version.
         """
         headers, count = headers_of(data), record_count_of(data)
         if not headers:
@@ -190,7 +192,7 @@ class EntryCodec:
         return decode_labels(summary, columns, count)
 
     def columns(self, headers: bytes) -> bytes | MissingCodec:
-        """Return the columns of headers whose beginning is sound, expanded; raises WireError."""
+        """Decompress the columns of headers whose summary is valid. May raise WireError."""
         packed = columns_of(headers)
         return bytes(packed.data) if packed.codec == CODEC_NONE else self._expanded(packed)
 
@@ -213,7 +215,7 @@ class EntryCodec:
         except ImportError:
             return MissingCodec(library.partition(".")[0])
         if packed.codec == CODEC_ZSTD_DICTIONARY:
-            # Those given were made ready when the client was opened.
+            # All supplied dictionaries were loaded when the client was opened.
             return MissingCodec(dictionary=packed.dictionary)
         expand = _zstd_expand(module) if packed.codec == CODEC_ZSTD else _lz4_expand(module)
         self._expand[packed.codec, 0] = expand
@@ -221,7 +223,7 @@ class EntryCodec:
 
 
 class _Compressor:
-    """Compresses entries by one codec."""
+    """Compresses entries with one codec."""
 
     def __init__(self, compression: Compression) -> None:
         with_dictionary = compression.codec == "zstd" and bool(compression.dictionaries)
@@ -244,14 +246,14 @@ class _Compressor:
         self._compress = zstandard.ZstdCompressor(
             level=level,
             dict_data=loaded,
-            # The entry's head names the dictionary, and entries have a digest.
+            # The entry's header already names the dictionary, and entries have their own digest.
             write_dict_id=False,
             write_checksum=False,
             write_content_size=True,
         ).compress
 
     def encode(self, records: Sequence[bytes], timestamp_us: int, headers: bytes = b"") -> bytes:
-        """Return the entry that holds `records`: plain if it does not get smaller otherwise."""
+        """Encode an entry that holds `records`, compressed only if that makes it smaller."""
         uncompressed = encode_entry(records, timestamp_us, headers)
         if len(uncompressed) - len(headers) < self._bytes_min:
             return uncompressed
@@ -260,7 +262,7 @@ class _Compressor:
         return packed if len(packed) < len(uncompressed) else uncompressed
 
     def pack(self, columns: bytes) -> tuple[int, int, bytes]:
-        """Return columns compressed, with codec and dictionary; as they are if that is smaller."""
+        """Compress label columns if that makes them smaller. Return codec, dictionary and data."""
         if len(columns) >= self._bytes_min:
             data = self._compress(memoryview(columns))
             if len(data) + len(encode_sizes(self._codec, 0, 0)) < len(columns):
@@ -280,10 +282,10 @@ def _require_library(codec: int) -> Any:
 
 
 def _load_dictionary(zstandard: Any, dictionary: bytes, level: int) -> Any:
-    """Return a dictionary as zstd wants it; raises UsageError if it was not trained as one."""
+    """Load a zstd dictionary. Raises UsageError if it is not a trained dictionary."""
     try:
         loaded = zstandard.ZstdCompressionDict(dictionary, dict_type=zstandard.DICT_TYPE_FULLDICT)
-        # Else a wrong file would be found out by the first entry, or never.
+        # Without this, a wrong file would be detected only at the first entry, or never.
         loaded.precompute_compress(level=level)
     except zstandard.ZstdError as error:
         raise UsageError(
@@ -297,7 +299,7 @@ def _zstd_expand(zstandard: Any, dictionary: Any = None) -> Expand:
 
     def expand(packed: Compressed) -> bytes:
         try:
-            # What the frame says is what the library makes room for, so it is looked at first.
+            # The library allocates the size that the frame declares, so check that size first.
             frame = zstandard.get_frame_parameters(packed.data)
             declared = frame.content_size
             if declared != packed.expanded_bytes or frame.window_size > ENTRY_BYTES_MAX:
@@ -343,10 +345,10 @@ def compression_of(
     compression: CodecName | Compression | None,
     dictionaries: Sequence[bytes],
 ) -> Compression:
-    """Return what arguments of `corfu.connect` make of a client's settings.
+    """Merge the compression arguments of `corfu.connect` into a client's settings.
 
     Raises:
-        UsageError: They are nonsense, or need a library that is not installed.
+        UsageError: The arguments are invalid, or need a library that is not installed.
     """
     if isinstance(compression, Compression):
         base, compression = compression, compression.codec

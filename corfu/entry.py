@@ -1,18 +1,19 @@
-"""What an entry's bytes and its id mean: a batch of records, as clients pack and unpack it.
+"""The byte format of an entry: a batch of records, as clients encode and decode it.
 
-Pure. Units and the sequencer never look inside. All integers are big-endian:
+Storage units and the sequencer do not decode records. All integers are big-endian:
 
     version u8, codec u8, reserved u16, header bytes u16, reserved u16, record count u32,
     client timestamp u64 (microseconds since 1970), headers, one u32 length a record, records
 
-`headers` say of the records to which streams they belong, and more (`corfu.labels`); whoever wants
-the records alone skips them.
+The fixed fields before `headers` are the entry's head. `headers` holds the records' streams and
+other metadata (`corfu.labels`), and a reader that wants only the records skips it.
 
-In a compressed entry lengths and records stand together in what a codec made of them, behind
-their length u32 and, if the codec needed one, the id u64 of a dictionary. What compresses and
-expands is `corfu.compression`; here are only the bytes around it. The head stays plain, so who
-looks for a time expands nothing. The entry itself says how long it gets, whatever the codec says of
-that: one rule bounds what a forged entry costs. LZ4 has no frame: entries have lengths and digests.
+In a compressed entry, the lengths and records are compressed together. They are preceded by their
+uncompressed size (u32) and, if the codec uses one, a dictionary id (u64). `corfu.compression` runs
+the codecs, and this module handles only the surrounding bytes. The head is never compressed, so a
+search by time decompresses nothing. The entry's own size field overrides whatever the codec
+declares, so one check bounds the cost of a forged entry. LZ4 is used without its frame format,
+because entries already have lengths and digests.
 """
 
 from __future__ import annotations
@@ -30,14 +31,14 @@ from corfu.errors import WireError
 FORMAT_VERSION = 1
 
 CODEC_NONE = 0
-"""Records stand as they are. Codecs without a number here are refused, never guessed."""
+"""No compression. An entry with a codec number that is not listed here is rejected."""
 
 CODEC_ZSTD = 1
 CODEC_LZ4 = 2
 CODEC_ZSTD_DICTIONARY = 3
 
 _CODEC_HEAD_ONLY = b"\xff"
-"""Stands for the codec in what `head_of` makes. No stored entry has it."""
+"""The codec byte in the result of `head_of`. No stored entry has it."""
 
 _HEAD = struct.Struct(">BBHHHIQ")
 _EXPANDED = struct.Struct(">I")
@@ -47,32 +48,32 @@ _SIZES = {
     CODEC_LZ4: _EXPANDED,
     CODEC_ZSTD_DICTIONARY: _EXPANDED_DICTIONARY,
 }
-"""What stands before the compressed bytes, by codec."""
+"""The fields that precede the compressed bytes, for each codec."""
 
 RECORD_LENGTH_BYTES = 4
 
 _EQUAL_MAX = 4096
-"""Records of an entry that are cut apart by one format: it takes memory for each of them."""
+"""The maximum records to split with one struct format, which needs memory for each record."""
 
 ENTRY_HEAD_BYTES = _HEAD.size
 
 RECORD_BYTES_MAX = ENTRY_BYTES_MAX - ENTRY_HEAD_BYTES - RECORD_LENGTH_BYTES
-"""Largest record: it fills an entry alone."""
+"""The maximum size of a record, which then fills an entry by itself."""
 
 
 class EntryBody(Struct, frozen=True):
-    """A decoded entry. `timestamp_us` is the appending client's clock: a remark, no order."""
+    """A decoded entry. `timestamp_us` is from the appender's clock, and does not define order."""
 
     timestamp_us: int
     records: Sequence[bytes]
 
 
 class Compressed(NamedTuple):
-    """A compressed entry taken apart, as far as that needs no codec.
+    """The parts of a compressed entry, before decompression.
 
-    `uncompressed_head` is the head, and headers, of the same entry without a codec. `expanded_bytes` is
-    how long lengths and records are together, as the entry says: enough for its record count, and
-    no more than a plain entry could hold. `dictionary` is 0 for none.
+    `uncompressed_head` is the head and headers that the entry would have without compression.
+    `expanded_bytes` is the declared size of the lengths and records: large enough for the record
+    count, and no larger than an uncompressed entry allows. `dictionary` is 0 if none is used.
     """
 
     codec: int
@@ -83,12 +84,12 @@ class Compressed(NamedTuple):
 
 
 def packed_bytes(record: bytes) -> int:
-    """Return how many bytes a record adds to its entry."""
+    """Return the number of bytes that a record adds to an entry."""
     return RECORD_LENGTH_BYTES + len(record)
 
 
 def encode_entry(records: Sequence[bytes], timestamp_us: int, headers: bytes = b"") -> bytes:
-    """Return the entry that holds `records`, at least one, in their order."""
+    """Encode one or more records as an uncompressed entry."""
     assert records
     count = len(records)
     head = _HEAD.pack(FORMAT_VERSION, CODEC_NONE, 0, len(headers), 0, count, timestamp_us)
@@ -113,7 +114,7 @@ def encode_compressed(uncompressed: bytes, codec: int, dictionary: int, data: by
 
 
 def encode_sizes(codec: int, expanded: int, dictionary: int) -> bytes:
-    """Return what stands before compressed bytes; nothing before plain ones."""
+    """Encode the fields that precede compressed bytes. They are empty for CODEC_NONE."""
     if codec == CODEC_NONE:
         return b""
     if codec == CODEC_ZSTD_DICTIONARY:
@@ -122,10 +123,10 @@ def encode_sizes(codec: int, expanded: int, dictionary: int) -> bytes:
 
 
 def decode_entry(data: bytes) -> EntryBody:
-    """Return what `data` holds.
+    """Decode an uncompressed entry.
 
     Raises:
-        WireError: It is no plain entry of this format, every byte accounted for.
+        WireError: The data is not exactly one valid uncompressed entry.
     """
     if not ENTRY_HEAD_BYTES < len(data) <= ENTRY_BYTES_MAX:
         raise WireError(f"an entry of {len(data)} bytes")
@@ -134,7 +135,7 @@ def decode_entry(data: bytes) -> EntryBody:
         raise WireError(f"an entry of format {version}, codec {codec}")
     lengths_at = ENTRY_HEAD_BYTES + headers
     at = lengths_at + RECORD_LENGTH_BYTES * count
-    # The count is checked against the bytes there are before anything of its size is made.
+    # Check the count against the available bytes before allocating anything of that size.
     if reserved or reserved_too or not count or at > len(data):
         raise WireError("an entry whose head is malformed")
     lengths = struct.unpack_from(f">{count}I", data, lengths_at)
@@ -152,22 +153,22 @@ def decode_entry(data: bytes) -> EntryBody:
 
 @lru_cache(maxsize=64)
 def _equal_lengths_format(length: int, count: int) -> struct.Struct:
-    """Return what cuts records of one length apart.
+    """Return a struct format that splits `count` records of equal length.
 
-    Many logs hold records of one size. Measured, 590 records of 100 bytes: 27 us, against 142 by
-    slicing; 59 of 1,000 bytes: 9.3 against 10.9.
+    Many logs hold records of one size. Measured: 590 records of 100 bytes take 27 us, against 142
+    us by slicing. 59 records of 1,000 bytes take 9.3 us, against 10.9 us.
     """
     return struct.Struct(f"{length}s" * count)
 
 
 def decode_compressed(data: bytes) -> Compressed:
-    """Return the parts of a compressed entry.
+    """Split a compressed entry into its parts.
 
-    Who has expanded them puts what came out behind `uncompressed_head` and has it decoded: that is a
-    plain entry, and all that is not looked at here is looked at then.
+    The caller decompresses the data, appends it to `uncompressed_head`, and passes the result to
+    `decode_entry`, which validates everything that is not validated here.
 
     Raises:
-        WireError: It is none of this format, or says of itself what cannot be.
+        WireError: The entry is malformed, or declares impossible sizes.
     """
     if not ENTRY_HEAD_BYTES < len(data) <= ENTRY_BYTES_MAX:
         raise WireError(f"an entry of {len(data)} bytes")
@@ -176,17 +177,19 @@ def decode_compressed(data: bytes) -> Compressed:
     if version != FORMAT_VERSION or codec == CODEC_NONE:
         raise WireError(f"an entry of format {version}, codec {codec}")
     packed = decode_sizes(codec, data, at)
-    # Checked before anything of that size is made: this bounds what a forged entry can cost.
+    # Check before allocating anything of that size. This bounds the cost of a forged entry.
     if not 0 < RECORD_LENGTH_BYTES * count <= packed.expanded_bytes <= ENTRY_BYTES_MAX - at:
         raise WireError(f"an entry of {count} records in {packed.expanded_bytes} bytes")
     return packed._replace(uncompressed_head=b"".join((data[:1], bytes((CODEC_NONE,)), data[2:at])))
 
 
 def decode_sizes(codec: int, data: bytes, at: int) -> Compressed:
-    """Return what a codec made, with its sizes, which stand at `at`; without a codec all the rest.
+    """Decode the size fields at `at`, and return them with the data that follows.
+
+    With CODEC_NONE there are no size fields, and the data starts at `at`.
 
     Raises:
-        WireError: The codec is unknown, the sizes are cut short, or too much would come out.
+        WireError: The codec is unknown, the fields are truncated, or the size exceeds the limit.
     """
     if codec == CODEC_NONE:
         return Compressed(codec, b"", len(data) - at, 0, memoryview(data)[at:])
@@ -200,17 +203,17 @@ def decode_sizes(codec: int, data: bytes, at: int) -> Compressed:
 
 
 def records_at(data: bytes) -> int:
-    """Return where the headers of a sound entry end."""
+    """Return the index at which the headers of a valid entry end."""
     return ENTRY_HEAD_BYTES + int.from_bytes(data[4:6], "big")
 
 
 def headers_of(data: bytes) -> bytes:
-    """Return the headers of a sound entry."""
+    """Return the headers of a valid entry."""
     return data[ENTRY_HEAD_BYTES : records_at(data)]
 
 
 def head_of(data: bytes) -> bytes:
-    """Return an entry without its records: like a compressed one that ends behind their length."""
+    """Strip an entry's records, keeping its head, its headers and the size of the records."""
     at = records_at(data)
     return b"".join(
         (data[:1], _CODEC_HEAD_ONLY, data[2:at], _EXPANDED.pack(uncompressed_bytes(data) - at))
@@ -218,7 +221,7 @@ def head_of(data: bytes) -> bytes:
 
 
 def has_valid_head(data: bytes) -> bool:
-    """Tell whether what the head says could be true. The same for an entry and its `head_of`."""
+    """Return True if the head is plausible. An entry and its `head_of` give the same result."""
     at = records_at(data)
     if len(data) < at + _EXPANDED.size:
         return False
@@ -231,23 +234,23 @@ def has_valid_head(data: bytes) -> bool:
 
 
 def timestamp_us_of(data: bytes) -> int:
-    """Return the timestamp of a sound entry, which stands in its head whatever its codec is."""
+    """Return the timestamp of a valid entry, without decompressing it."""
     return int.from_bytes(data[12:ENTRY_HEAD_BYTES], "big")
 
 
 def record_count_of(data: bytes) -> int:
-    """Return how many records a sound entry holds, whatever its codec is."""
+    """Return the record count of a valid entry, without decompressing it."""
     return int.from_bytes(data[8:12], "big")
 
 
 def contents_of(data: bytes) -> tuple[int, int]:
-    """Return how many records a sound entry holds, and how many bytes these have in all."""
+    """Return the record count of a valid entry, and the total size of its records."""
     count = record_count_of(data)
     return count, uncompressed_bytes(data) - records_at(data) - RECORD_LENGTH_BYTES * count
 
 
 def uncompressed_bytes(data: bytes) -> int:
-    """Return how long a sound entry is as a plain one: what its records take in memory, about."""
+    """Return the uncompressed size of a valid entry: roughly the memory its records need."""
     if data[1] == CODEC_NONE:
         return len(data)
     at = records_at(data)

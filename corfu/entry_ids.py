@@ -15,7 +15,7 @@ from typing import NewType
 from corfu.types import JUNK_ID, EntryId
 
 ClientId = NewType("ClientId", bytes)
-"""Random bytes with which all entry ids of one opened log begin."""
+"""The random bytes with which all entry ids of one opened log begin."""
 
 _CLIENT_BYTES = 6
 _RANDOM_BYTES = 4
@@ -23,25 +23,25 @@ _COUNT_BYTES = 6
 
 
 def new_client_id(entropy: Callable[[int], bytes]) -> ClientId:
-    """Return the name of a log that is being opened."""
+    """Generate the client id for a log that is being opened."""
     return ClientId(entropy(_CLIENT_BYTES))
 
 
 class EntryIds:
-    """Makes the entry ids of one client."""
+    """Generates the entry ids of one client."""
 
     def __init__(self, client: ClientId, entropy: Callable[[int], bytes]) -> None:
-        """Begin to count; `entropy` returns so many random bytes."""
+        """`entropy(n)` must return n random bytes."""
         self._client = client
         self._entropy = entropy
         self._count = 0
 
     def new(self) -> EntryId:
-        """Return an id that no entry has."""
+        """Return a new unique entry id."""
         return EntryId(self.several(1))
 
     def several(self, count: int) -> bytes:
-        """Return so many of them in a row."""
+        """Return `count` new entry ids, concatenated."""
         drawn, step = self._entropy(_RANDOM_BYTES * count), _RANDOM_BYTES
         parts: list[bytes] = []
         for at in range(0, len(drawn), step):
@@ -51,10 +51,11 @@ class EntryIds:
 
 
 def client_of(id_: EntryId) -> ClientId | None:
-    """Return which client made an entry's id; None if it does not tell.
+    """Return the id of the client that created an entry id, or None if it is unknown.
 
-    Ids of older clients are random throughout. Only a count below 2 ** 32 is taken for one: else
-    they would name clients that there never were. One in 65,536 of them does.
+    Older clients generated fully random ids. To avoid reporting clients that never existed, an id
+    is attributed only if its counter is below 2 ** 32. One in 65,536 random ids still passes that
+    test.
     """
     is_counted = id_[-_COUNT_BYTES:-4] == bytes(2) and id_ != JUNK_ID
     return ClientId(id_[:_CLIENT_BYTES]) if is_counted else None

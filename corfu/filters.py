@@ -1,7 +1,7 @@
-"""Which entries a reader of streams wants. Pure; clients and storage units judge alike.
+"""Entry filters for stream readers. Clients and storage units apply the same logic.
 
-A filter is coarse: it sees only the plain part of an entry's headers (`corfu.labels`), and in doubt
-it lets an entry pass. The reader picks the records.
+A filter is coarse. It sees only the uncompressed summary in an entry's headers (`corfu.labels`),
+and passes the entry when in doubt. The reader then selects the individual records.
 """
 
 from __future__ import annotations
@@ -17,13 +17,14 @@ from corfu.types import StreamId
 ALL_SLOTS = 2**64 - 1
 
 _KEPT_BYTES_MAX = 1024
-"""So few bytes of records are never left out: to send them costs nothing."""
+"""Records up to this total size are never stripped, because sending them costs almost nothing."""
 
 
 class Filter(NamedTuple):
-    """Streams, and a bit for each 16 neighbouring slots. No streams at all stand for any stream.
+    """A set of streams and hash slots. An empty `streams` matches every stream.
 
-    With `whole`, only entries of those streams are needed whole: of others the head will do.
+    `slots` has one bit for each 16 adjacent slots. If `whole` is set, only entries of those streams
+    are needed in full, and the head is enough for others.
     """
 
     streams: frozenset[StreamId]
@@ -31,17 +32,17 @@ class Filter(NamedTuple):
     whole: frozenset[StreamId] | None = None
 
     def overlaps(self, other: Filter) -> bool:
-        """Tell whether a record may belong to both."""
+        """Return True if a record could match both filters."""
         if not self.slots & other.slots:
             return False
         return not (self.streams and other.streams and self.streams.isdisjoint(other.streams))
 
     def wants(self, headers: bytes) -> bool:
-        """Tell whether an entry with these headers may have a wanted record."""
+        """Return True if an entry with these headers may contain a matching record."""
         return self.overlaps(_filter_from_headers(headers))
 
     def strip_if_unneeded(self, entry: bytes) -> bytes:
-        """Return an entry itself, or its head if that will do. Takes any bytes."""
+        """Return the entry, or only its head if that is enough. Accepts malformed entries."""
         if self.whole is None or len(entry) <= records_at(entry) + _KEPT_BYTES_MAX:
             return entry
         streams = streams_in(entry).streams
@@ -53,12 +54,12 @@ _NOTHING = Filter(frozenset(), 0)
 
 
 def slot_bits(slots: Iterable[int]) -> int:
-    """Return the bits of a filter that lets these slots pass."""
+    """Return the `Filter.slots` bits that match these slots."""
     return sum({1 << (slot * 64 // SLOTS) for slot in slots})
 
 
 def streams_in(entry: bytes) -> Filter:
-    """Return the streams and slots that an entry may have records of. Takes any bytes."""
+    """Return the streams and slots that an entry may contain. Accepts malformed entries."""
     if len(entry) <= ENTRY_HEAD_BYTES or entry[0] != FORMAT_VERSION:
         return _ANYTHING
     return _filter_from_headers(headers_of(entry))
@@ -70,6 +71,6 @@ def _filter_from_headers(headers: bytes) -> Filter:
     try:
         runs, slots = summary_of(headers)
     except WireError:
-        # Perhaps of a later version: the reader is to meet it, and say so.
+        # The entry may be from a newer version. Pass it, so that the reader reports the error.
         return _ANYTHING
     return Filter(frozenset([stream for stream, _ in runs or ()]), slots)

@@ -21,22 +21,22 @@ NO_REPLICA = ReplicaId(0)
 
 
 class GoalKind(enum.IntEnum):
-    """What is wanted; the numbers are on the wire and on disk for ever."""
+    """The kind of a goal. The numbers are on the wire and on disk, and must never change."""
 
     DRAIN_UNIT = 1
-    """`units[0]` is to stand in no chain any more, and not to be used again."""
+    """Remove `units[0]` from all chains, and do not use it again."""
     REPLACE_UNIT = 2
-    """The same for `units[0]`, and `units[1]` takes its place."""
+    """Drain `units[0]`, and put `units[1]` in its place."""
     ADD_CHAIN = 3
-    """The open segment gets one more chain, of `units`."""
+    """Add a chain of `units` to the open segment."""
     ABANDON_CHAIN = 4
-    """The disks of `units` are gone: what they alone held is LOST."""
+    """The disks of `units` are gone: declare LOST what only they held."""
     REPLACE_REPLICA = 5
-    """`replica` takes the place of the member `replaced`."""
+    """Replace the sequencer replica `replaced` with `replica`."""
 
 
 class GoalStatus(enum.IntEnum):
-    """How far a goal has come."""
+    """Whether a goal is in progress, done or cancelled."""
 
     ACTIVE = 1
     DONE = 2
@@ -44,7 +44,7 @@ class GoalStatus(enum.IntEnum):
 
 
 class Goal(Struct, frozen=True):
-    """What one command asked for. `replica` and `replaced` are for REPLACE_REPLICA alone."""
+    """The change that one command requested. Only REPLACE_REPLICA uses the last two fields."""
 
     id: GoalId
     kind: GoalKind
@@ -53,9 +53,9 @@ class Goal(Struct, frozen=True):
     replaced: ReplicaId = NO_REPLICA
 
     def same_request(self, other: Goal) -> bool:
-        """Tell whether another command asked for the same."""
+        """Return True if `other` requests the same change."""
         if self.kind is GoalKind.REPLACE_UNIT:
-            # Who goes and who comes is told by the place.
+            # Order matters here: the first unit leaves and the second joins.
             units_agree = self.units == other.units
         else:
             units_agree = set(self.units) == set(other.units)
@@ -82,7 +82,7 @@ class Goal(Struct, frozen=True):
 
 
 class GoalRecord(Struct, frozen=True):
-    """A goal, and what has become of it; `detail` says why it ended as it did."""
+    """A goal and its status. `detail` explains how it ended."""
 
     goal: Goal
     status: GoalStatus

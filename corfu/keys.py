@@ -1,6 +1,6 @@
-"""Keys: their roles and names, how each is derived from the cluster key, and their text.
+"""Access keys and cluster keys: their roles, names, derivation and text form.
 
-`corfu.runtime.key_files` reads and writes them; `corfu.link.cipher` uses them.
+`corfu.runtime.key_files` reads and writes key files, and `corfu.link.cipher` uses the keys.
 """
 
 from __future__ import annotations
@@ -21,28 +21,28 @@ from corfu.types import ClusterId
 SECRET_BYTES = 32
 KEY_NAME_BYTES = 9
 CLUSTER_KEYS_MAX = 8
-"""Lines of one file."""
+"""The maximum number of cluster keys in one key file."""
 
 TEXT_PREFIX = "corfu-key-"
 
 SCRAM_ITERATIONS = 4096
-"""The least that clients take. A key's text is random: more would protect nothing."""
+"""The minimum that clients accept. A key's text is random, so more would add no protection."""
 
 ClusterKeyId = NewType("ClusterKeyId", bytes)
-"""4 bytes that name a cluster key and tell nothing about it."""
+"""4 bytes that identify a cluster key and reveal nothing about its secret."""
 
 KeyName = NewType("KeyName", bytes)
-"""9 bytes in the clear: the cluster key's id, the role, and the key's number (big-endian)."""
+"""The public 9-byte id of an access key: cluster key id, role, and key number (big-endian)."""
 
 OWN_NUMBER = 0
-"""Of the servers' key, and of the admin's key that a cluster key stands for."""
+"""The number of the servers' key, and of the admin key that a cluster key acts as."""
 
 FIRST_ADMIN_NUMBER = 1
-"""Of the admin's key that is made together with a cluster key. Higher numbers are random."""
+"""The number of the admin key that is created with a cluster key. Higher numbers are random."""
 
 
 class Role(enum.IntEnum):
-    """What a key allows. Each role includes the lower ones."""
+    """The permissions of an access key. Each role includes the lower ones."""
 
     READER = 1
     WRITER = 2
@@ -54,11 +54,11 @@ class Role(enum.IntEnum):
 
 
 def derive(secret: bytes, label: bytes, fields: bytes, length: int = SECRET_BYTES) -> bytes:
-    """Return HKDF-SHA256 (RFC 5869) of a secret: no salt, info = label, a zero byte, fields.
+    """Derive a key by HKDF-SHA256 (RFC 5869), with no salt and info = label, zero byte, fields.
 
-    Each use has a label of its own, and fields of fixed length.
+    Each purpose has its own label, and fields of fixed length.
     """
-    # Only those who use keys pay for this import.
+    # Imported here, so that programs without keys do not pay for it.
     from cryptography.hazmat.primitives.hashes import SHA256
     from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
@@ -66,17 +66,17 @@ def derive(secret: bytes, label: bytes, fields: bytes, length: int = SECRET_BYTE
 
 
 def key_name(cluster_key: ClusterKeyId, role: Role, number: int) -> KeyName:
-    """Put a key name together."""
+    """Build a key name from its parts."""
     return KeyName(cluster_key + bytes([role]) + number.to_bytes(4))
 
 
 def cluster_key_of(name: KeyName) -> ClusterKeyId:
-    """Return which cluster key a key is derived from."""
+    """Return the id of the cluster key that an access key is derived from."""
     return ClusterKeyId(name[:4])
 
 
 def role_of(name: KeyName) -> Role:
-    """Return a key's role; raise ValueError if these bytes name none."""
+    """Return a key's role. Raises ValueError if the role byte is invalid."""
     return Role(name[4])
 
 
@@ -86,12 +86,12 @@ def number_of(name: KeyName) -> int:
 
 
 def show_key_name(name: KeyName) -> str:
-    """Return a key name as people see it: `writer-1a2b3c4d-9f00e1c7`."""
+    """Format a key name for display, as in `writer-1a2b3c4d-9f00e1c7`."""
     return f"{role_of(name)}-{name[:4].hex()}-{name[5:].hex()}"
 
 
 class ScramHash(enum.IntEnum):
-    """With which hash a client of the Kafka gateway proves that it has a key's text (RFC 5802)."""
+    """The hash with which a Kafka client proves knowledge of a key's text (SCRAM, RFC 5802)."""
 
     SHA256 = 1
     SHA512 = 2
@@ -105,13 +105,13 @@ class ScramHash(enum.IntEnum):
         return hmac.digest(key, data, self.name.lower())
 
     def verifiers(self, password: bytes, salt: bytes) -> tuple[bytes, bytes]:
-        """Return StoredKey and ServerKey (section 3): they check a password, and do not tell it."""
+        """Return StoredKey and ServerKey (section 3), which verify a password but hide it."""
         salted = hashlib.pbkdf2_hmac(self.name.lower(), password, salt, SCRAM_ITERATIONS)
         return self.of(self.sign(salted, b"Client Key")), self.sign(salted, b"Server Key")
 
 
 class _Secret(Struct, frozen=True):
-    """Prints as its name, also in tracebacks and pretty printers."""
+    """Base class of keys. It prints only the key's name, even in tracebacks and pretty printers."""
 
     cluster: ClusterId
     secret: bytes
@@ -124,17 +124,17 @@ class _Secret(Struct, frozen=True):
 
 
 class AccessKey(_Secret, frozen=True):
-    """What a program or a person holds."""
+    """The key that a program or person authenticates with."""
 
     name: KeyName
 
     @property
     def role(self) -> Role:
-        """What it allows."""
+        """The key's role."""
         return role_of(self.name)
 
     def text(self) -> str:
-        """Return its line in a key file. This is the secret."""
+        """Return the key's line in a key file. The text contains the secret."""
         return _text(str(self.role), self.cluster + self.secret + self.name)
 
     def __str__(self) -> str:
@@ -142,7 +142,7 @@ class AccessKey(_Secret, frozen=True):
 
 
 class ClusterKey(_Secret, frozen=True):
-    """What every server holds. All other keys are derived from it."""
+    """The root key that every server holds. All access keys are derived from it."""
 
     id: ClusterKeyId
 
@@ -153,7 +153,7 @@ class ClusterKey(_Secret, frozen=True):
 
     @classmethod
     def new(cls, cluster: ClusterId, entropy: Callable[[int], bytes]) -> ClusterKey:
-        """Draw one."""
+        """Generate a random cluster key."""
         return cls.of(cluster, entropy(SECRET_BYTES))
 
     def key(self, role: Role, number: int = OWN_NUMBER) -> AccessKey:
@@ -163,11 +163,11 @@ class ClusterKey(_Secret, frozen=True):
         return AccessKey(self.cluster, secret, name)
 
     def first_admin(self) -> AccessKey:
-        """Derive the admin's key that servers know without being told."""
+        """Derive the initial admin key, which servers accept without registration."""
         return self.key(Role.ADMIN, FIRST_ADMIN_NUMBER)
 
     def text(self) -> str:
-        """Return its line in a key file. This is the secret."""
+        """Return the key's line in a key file. The text contains the secret."""
         return _text("cluster", self.cluster + self.secret)
 
     def __str__(self) -> str:
@@ -180,7 +180,7 @@ def _text(kind: str, body: bytes) -> str:
 
 
 def _parse_line(line: str) -> AccessKey | ClusterKey | None:
-    """Return the key whose text is exactly this line; None if there is none."""
+    """Parse one line of a key file. Return None unless it is exactly the text of a key."""
     try:
         kind, digits, _ = line.removeprefix(TEXT_PREFIX).split("-")
         body = base64.b32decode(digits.upper() + "=" * (-len(digits) % 8))
@@ -194,12 +194,13 @@ def _parse_line(line: str) -> AccessKey | ClusterKey | None:
 
 
 def parse_keys(text: str, source: str) -> AccessKey | tuple[ClusterKey, ...]:
-    """Return what a key file holds: one key, or any number of cluster keys, oldest first.
+    """Parse a key file, which holds one access key, or cluster keys from oldest to newest.
 
-    Empty lines and those that begin with `#` are skipped.
+    Empty lines and lines that begin with `#` are skipped.
 
     Raises:
-        UsageError: It holds something else. The error names `source` and quotes none of the text.
+        UsageError: The file holds anything else. The message names `source`, and never quotes the
+            text.
     """
     keys: list[AccessKey | ClusterKey] = []
     for number, line in enumerate(map(str.strip, text.splitlines()), 1):
@@ -226,10 +227,10 @@ def parse_keys(text: str, source: str) -> AccessKey | tuple[ClusterKey, ...]:
 
 
 def parse_key(text: str, source: str = "the text") -> AccessKey:
-    """Return a program's key. Of cluster keys the newest stands for an admin's.
+    """Parse a client's key. Given cluster keys, derive an admin key from the newest.
 
     Raises:
-        UsageError: See `parse_keys`; or there is no key.
+        UsageError: The text is invalid (see `parse_keys`), or holds no key.
     """
     found = parse_keys(text, source)
     if isinstance(found, AccessKey):

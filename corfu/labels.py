@@ -1,18 +1,20 @@
-"""What the headers of an entry say of its records: streams, slots, keys, headers, times.
+"""Record labels: the streams, slots, keys, headers and timestamps in an entry's headers.
 
-Pure. Every version reads the records themselves without this. All integers are big-endian. First
-comes what tells a storage unit whether a reader wants the entry; it is never compressed:
+Every version can read the records themselves without the labels. All integers are big-endian. The
+headers start with a summary, from which a storage unit decides whether a reader wants the entry. It
+is never compressed. A run is a sequence of adjacent records of one stream.
 
     form u8, run count u8, length of this part u16, slot groups u64,
     runs: stream u32, record count u32
 
-Then a codec u8, as in the head of an entry, and the columns: as they are, or behind their length
-u32 and the id u64 of a dictionary, if the codec needed one, what the codec made of them:
+A codec u8 follows, as in the head of an entry, and then the columns. Compressed columns are
+preceded by their uncompressed size (u32) and, if the codec uses one, a dictionary id (u64). Each
+column is:
 
     column number u8, its length u32, its bytes
 
-Columns of unknown numbers are skipped, and so is what stands behind the runs: both are room for
-later versions. Column 7 says that the records are batches of Kafka's clients (`corfu.batches`).
+Readers skip unknown columns and any bytes after the runs, which leaves room for later versions.
+Column 7 marks the records as Kafka record batches (`corfu.batches`).
 """
 
 from __future__ import annotations
@@ -35,18 +37,18 @@ from corfu.messages import KeyHash, Shape
 from corfu.types import StreamId
 
 SLOTS = 1024
-"""A group of readers shares a stream by slots; all records of a key are in one."""
+"""The number of hash slots. Each record key maps to one, and consumer groups divide them."""
 
 HEADERS_BYTES_MAX = 2**16 - 1
-"""What the head of an entry can say. Whoever packs records cuts an entry before it has more."""
+"""The maximum size of an entry's headers, set by the u16 in its head. Writers split before it."""
 
 RUNS_MAX = 64
-"""Most runs that are told before the columns; a reader takes an entry of more for any stream's."""
+"""The maximum runs in the summary. An entry with more may contain records of any stream."""
 
 NO_STREAM = StreamId(0)
 
 BATCH_RECORDS_MAX = 1 << 20
-"""Most records of one batch: the indexes of a whole entry's then fit the u32 of a cursor."""
+"""The maximum records in a Kafka batch, so that an entry's record indexes fit a cursor's u32."""
 
 BATCH_TRANSACTIONAL, BATCH_COPY, BATCH_JOINS = 1, 2, 4
 
@@ -57,11 +59,11 @@ _RUN = struct.Struct(">II")
 _COLUMN = struct.Struct(">BI")
 _BATCH = struct.Struct(">IHIQHQIIqqhiBQ")
 _NULL = 2**32 - 1
-"""The length of a key or value that is not there, which is not the same as an empty one."""
+"""The length that encodes a null key or value, which differs from an empty one."""
 
 
 class _Column(enum.IntEnum):
-    """On disk for ever."""
+    """Column numbers. They are stored on disk and must never change."""
 
     RUNS = 1
     SLOTS = 2
@@ -77,24 +79,24 @@ _WIDTHS = [
     6 * bool(columns & _KEYED) + 4 * bool(columns & _HEADED) + 8 * bool(columns & _TIMED)
     for columns in range(16)
 ]
-"""Bytes for every record of an entry, once any of them has a key, headers or a time."""
+"""Bytes per record for each combination of key, header and time columns in an entry."""
 
 _FIXED_BYTES = _PLAIN.size + 1 + (len(_Column) - 1) * _COLUMN.size + 2
-"""The beginning, the codec, the heads of all columns but BATCHES, and one slot for all records."""
+"""The size of the summary, the codec, all column headers but BATCHES, and one shared slot."""
 
 Headers = tuple[tuple[str, bytes | None], ...]
 
 
 class Label(Struct, frozen=True, gc=False):
-    """What is said of one record.
+    """The metadata of one record.
 
     Attributes:
-        stream: Which one it belongs to.
-        slot: By which readers share it; `slot_of` the key, or any if there is none.
-        key: What it is about.
-        headers: Names and values, in order; names may repeat.
-        time_us: Microseconds since 1970, if it is not when its entry was packed.
-        is_null: It has no data, which is not the same as empty data.
+        stream: The record's stream.
+        slot: Its hash slot: `slot_of` the key, or any slot if it has no key.
+        key: The record key.
+        headers: (name, value) pairs, in order. Names may repeat.
+        time_us: Microseconds since 1970, or None to use the entry's timestamp.
+        is_null: True if the record has no data, which differs from empty data.
     """
 
     stream: StreamId = NO_STREAM
@@ -106,23 +108,23 @@ class Label(Struct, frozen=True, gc=False):
 
 
 class BatchLabel(Struct, frozen=True, gc=False):
-    """What is said of a record that is a batch: all that it takes to count it unopened.
+    """The metadata of a Kafka batch: enough to assign its offsets without decoding it.
 
     Attributes:
-        stream: Which one it stands in: its topic's, unless it waits for a transaction's end.
-        slot: The first of its partition.
+        stream: The stream that holds it: the topic's, unless it awaits the end of a transaction.
+        slot: The first hash slot of its partition.
         topic: The stream of its topic.
-        generation: Tells its topic from deleted ones of the same name.
-        partition: Which one of the topic.
-        fence: By which its gateway led the partition.
-        count: How many records it holds.
-        size: How many bytes it has.
-        newest_ms: The newest time of its records.
-        producer: Its id, if it is idempotent.
-        epoch: The producer's.
-        sequence: The producer's number for the first record.
-        flags: BATCH_TRANSACTIONAL; BATCH_COPY: of a committed batch, for native readers.
-        origin: Which batch it is a copy of.
+        generation: Distinguishes the topic from deleted topics of the same name.
+        partition: The partition index.
+        fence: The fencing token with which the gateway led the partition.
+        count: The number of records.
+        size: The size in bytes.
+        newest_ms: The newest timestamp of its records.
+        producer: The producer id, if the producer is idempotent.
+        epoch: The producer epoch.
+        sequence: The producer's sequence number for the first record.
+        flags: BATCH_TRANSACTIONAL, or BATCH_COPY for a committed batch's copy for native readers.
+        origin: For a copy, identifies the original batch.
     """
 
     stream: StreamId
@@ -143,16 +145,16 @@ class BatchLabel(Struct, frozen=True, gc=False):
 
 @final
 class NewRecord(Struct, frozen=True, gc=False):
-    """A record for a stream, checked and not yet appended. `Stream.record` makes it.
+    """A validated stream record that has not been appended yet. Created by `Stream.record`.
 
     Attributes:
-        stream: The name of its stream.
-        data: None: it is null.
-        key: What it is about.
-        headers: Names and values, in order.
-        time_us: Microseconds since 1970; None: when its entry is packed.
-        columns: Which columns it needs; see `frame_bytes`.
-        label_bytes: What it takes in them, beside what every record does.
+        stream: The name of the stream.
+        data: The record's value, or None for a null record.
+        key: The record key, or None.
+        headers: (name, value) pairs, in order.
+        time_us: Microseconds since 1970, or None to use the time at which its entry is packed.
+        columns: A bit set of the label columns that it needs. See `frame_bytes`.
+        label_bytes: Its size in those columns, beyond the fixed size per record.
     """
 
     stream: str
@@ -165,7 +167,7 @@ class NewRecord(Struct, frozen=True, gc=False):
 
 
 class Columns(NamedTuple):
-    """The labels of an entry, column by column; `times` is None where all have the entry's."""
+    """The labels of an entry, by column. `times` is None if all use the entry's timestamp."""
 
     runs: tuple[tuple[StreamId, int], ...]
     slots: Sequence[int]
@@ -176,10 +178,10 @@ class Columns(NamedTuple):
 
 
 class Summary(NamedTuple):
-    """What stands before the columns.
+    """The uncompressed start of an entry's headers: its streams and slots.
 
-    `runs` are neighbouring records of one stream, None if they are too many; of `slots`, bit n says
-    that there are records in the slots from 16 n on.
+    `runs` has (stream, record count) pairs, or is None if there are too many. Bit n of `slots` is
+    set if the entry has records in the 16 slots that start at 16 n.
     """
 
     runs: tuple[tuple[StreamId, int], ...] | None
@@ -187,20 +189,20 @@ class Summary(NamedTuple):
 
 
 Pack = Callable[[bytes], tuple[int, int, bytes]]
-"""Compresses columns: returns codec, dictionary and bytes."""
+"""Compresses columns, and returns the codec, the dictionary id and the bytes."""
 
 
 def slot_of(key: bytes, shape: Shape | None = None) -> int:
-    """Return the slot of a key in a stream of this shape: the same for everybody, for ever."""
+    """Return a key's hash slot in a stream of this shape. This mapping must never change."""
     if shape is None or shape.hash == KeyHash.NATIVE:
         return xxhash.xxh3_64_intdigest(key) % SLOTS
-    # As Kafka's producers do: librdkafka by CRC32, the others by murmur2.
+    # Match Kafka's producers: librdkafka uses CRC32, and the others use murmur2.
     number = zlib.crc32(key) if shape.hash == KeyHash.CRC32 else _murmur2(key) & 0x7FFF_FFFF
     return first_slot(number % shape.partitions, shape.partitions)
 
 
 def first_slot(partition: int, partitions: int) -> int:
-    """Return where the slots of a partition begin."""
+    """Return the first hash slot of a partition."""
     return -(-partition * SLOTS // partitions)
 
 
@@ -210,7 +212,7 @@ def partition_of(slot: int, partitions: int) -> int:
 
 
 def _murmur2(key: bytes) -> int:
-    """Return MurmurHash2 of 32 bits, with Kafka's seed."""
+    """Return the 32-bit MurmurHash2, with Kafka's seed."""
     factor, mask, words = 0x5BD1_E995, 0xFFFF_FFFF, len(key) // 4
     state = 0x9747_B28C ^ len(key)
     for word in struct.unpack_from(f"<{words}I", key):
@@ -225,7 +227,7 @@ def _murmur2(key: bytes) -> int:
 def new_record(
     stream: str, data: bytes | None, key: bytes | None, headers: Headers, time_us: int | None
 ) -> NewRecord:
-    """Return a record together with the room that its label needs."""
+    """Build a `NewRecord`, and compute the columns and bytes that its label needs."""
     columns, size = _LABELLED, 4 if data is None else 0
     if key is not None:
         columns |= _KEYED
@@ -239,12 +241,12 @@ def new_record(
 
 
 def frame_bytes(columns: int, count: int, runs: int) -> int:
-    """Return how long an entry's headers are at most, without the `label_bytes` of its records.
+    """Return the maximum size of an entry's headers, excluding its records' `label_bytes`.
 
     Args:
-        columns: Those of all its records, joined by `|`; 0: none is of a stream.
-        count: How many records it has.
-        runs: How many runs, at most.
+        columns: The bitwise or of the records' `columns`, or 0 if no record has a stream.
+        count: The number of records.
+        runs: An upper bound on the number of runs.
     """
     return _FIXED_BYTES + _WIDTHS[columns] * count + _RUN.size * runs if columns else 0
 
@@ -256,7 +258,7 @@ def labels_of(
     slot: int,
     now_us: int,
 ) -> list[Label]:
-    """Return the labels of an entry's records; `slot` and `now_us` are for those that have none."""
+    """Return the labels of an entry's records. `slot` and `now_us` are the default values."""
     is_timed = any(isinstance(each, NewRecord) and each.time_us is not None for each in records)
     time_us = now_us if is_timed else None
     bare = Label(slot=slot, time_us=time_us)
@@ -276,30 +278,30 @@ def labels_of(
 
 
 def encode_headers(labels: Sequence[Label], pack: Pack | None = None) -> bytes:
-    """Return the headers of the entry whose records have these labels, in their order."""
+    """Encode the headers of an entry whose records have these labels."""
     return _encode(labels, _columns(labels), pack)
 
 
 def encode_batch_headers(labels: Sequence[BatchLabel]) -> bytes:
-    """Return the headers of the entry whose records are batches; they are never compressed."""
+    """Encode the headers of an entry of Kafka batches. They are never compressed."""
     rows = b"".join([_BATCH.pack(*astuple(label)) for label in labels])
     return _encode(labels, [(_Column.BATCHES, bytes((_BATCH.size,)) + rows)], None)
 
 
 def batch_headers_bytes(count: int) -> int:
-    """Return how long the headers of an entry of so many batches are at most."""
+    """Return the maximum size of the headers of an entry with `count` Kafka batches."""
     return _FIXED_BYTES + (_RUN.size + 2 + _BATCH.size) * count
 
 
 def _encode(
     labels: Sequence[Label | BatchLabel], more: list[tuple[_Column, bytes]], pack: Pack | None
 ) -> bytes:
-    """Return headers that tell streams and slots, and `more`; an empty column is left out."""
+    """Encode the streams, the slots and the columns in `more`, omitting empty columns."""
     streams = groupby(labels, attrgetter("stream"))
     runs = [_RUN.pack(stream, len([*same])) for stream, same in streams]
     listed = runs if len(runs) <= RUNS_MAX else []
     slots = [label.slot for label in labels]
-    # One for all, where all are the same.
+    # If all slots are equal, store only one.
     slots = slots[:1] if len({*slots}) == 1 else slots
     length = _PLAIN.size + _RUN.size * len(listed)
     summary = _PLAIN.pack(_FORM, len(listed), length, _slot_groups(slots))
@@ -349,10 +351,10 @@ def _slot_groups(slots: Iterable[int]) -> int:
 
 
 def summary_of(headers: bytes) -> Summary:
-    """Return what is said before the columns.
+    """Decode the summary at the start of an entry's headers.
 
     Raises:
-        WireError: It is no sound beginning of headers, or that of a later form.
+        WireError: The summary is malformed, or from a newer version.
     """
     if len(headers) < _PLAIN.size:
         raise WireError(f"entry headers of {len(headers)} bytes")
@@ -367,17 +369,17 @@ def summary_of(headers: bytes) -> Summary:
 
 
 def columns_of(headers: bytes) -> Compressed:
-    """Return the columns of sound headers, as far as that needs no codec.
+    """Return the columns of headers with a valid summary, without decompressing them.
 
     Raises:
-        WireError: They say of themselves what cannot be.
+        WireError: The headers declare an unknown codec or an impossible size.
     """
     (length,) = struct.unpack_from(">H", headers, 2)
     return decode_sizes(headers[length], headers, length + 1)
 
 
 def decode_labels(summary: Summary, columns: bytes, count: int) -> tuple[Label, ...]:
-    """Return what `decode_columns` does, record by record."""
+    """Like `decode_columns`, but return one `Label` per record."""
     runs, slots, keys, headers, times, nulls = decode_columns(summary, columns, count)
     streams = chain.from_iterable(repeat(stream, records) for stream, records in runs)
     rows = zip(streams, slots, keys, headers, times or repeat(None, count), strict=True)
@@ -385,15 +387,15 @@ def decode_labels(summary: Summary, columns: bytes, count: int) -> tuple[Label, 
 
 
 def decode_columns(summary: Summary, columns: bytes, count: int) -> Columns:
-    """Return the labels of an entry's records, in their order.
+    """Decode the labels of an entry's records, by column.
 
     Args:
-        summary: What stands before the columns.
-        columns: What `columns_of` gives, expanded.
-        count: How many records the entry has.
+        summary: The summary of the entry's headers.
+        columns: The result of `columns_of`, decompressed.
+        count: The number of records in the entry.
 
     Raises:
-        WireError: The columns are malformed, or do not fit the rest.
+        WireError: The columns are malformed, or inconsistent with the summary or the count.
     """
     found = _by_number(columns)
     runs = _runs(found.get(_Column.RUNS, b"")) if summary.runs is None else summary.runs
@@ -412,10 +414,10 @@ def decode_columns(summary: Summary, columns: bytes, count: int) -> Columns:
 
 
 def batch_labels(headers: bytes) -> list[BatchLabel]:
-    """Return the labels of an entry's batches, in their order; none if its records are native.
+    """Decode the labels of an entry's Kafka batches. Return [] for native records.
 
     Raises:
-        WireError: The headers are malformed, or of a later form.
+        WireError: The headers are malformed, or from a newer version.
     """
     if not headers:
         return []
@@ -427,7 +429,7 @@ def batch_labels(headers: bytes) -> list[BatchLabel]:
     column = _by_number(headers[at + 1 :]).get(_Column.BATCHES)
     if column is None:
         return []
-    # Rows say their width: a later version may add to them.
+    # The first byte is the row width, so that a later version can add fields.
     if len(column) < 2 or column[0] < _BATCH.size or (len(column) - 1) % column[0]:
         raise WireError("labels of batches that are cut short")
     labels = []
@@ -440,9 +442,10 @@ def batch_labels(headers: bytes) -> list[BatchLabel]:
 
 
 def batch_indexes(labels: Sequence[BatchLabel]) -> list[range]:
-    """Return, for each batch of an entry, the indexes of the records inside it."""
-    # To readers of the whole log, and to earlier versions, the batches are the records. Counting
-    # on behind them lets no position mean two things, and no cursor of theirs pass a record.
+    """Return the range of record indexes for each Kafka batch of an entry."""
+    # Whole-log readers and older versions see the batches themselves as the records. Numbering the
+    # inner records after them keeps positions unambiguous, and ensures that such a reader's cursor
+    # skips no record.
     ends = accumulate([label.count for label in labels], initial=len(labels))
     return [range(*span) for span in pairwise(ends)]
 
@@ -472,7 +475,7 @@ def _runs(data: bytes) -> tuple[tuple[StreamId, int], ...]:
 
 
 def _numbers(form: str, data: bytes, count: int) -> Sequence[int]:
-    """Return a number for each record; one that stands alone is that of all."""
+    """Decode one number per record. A single stored number applies to all records."""
     size = struct.calcsize(f">{form}")
     if len(data) not in (size, size * count):
         raise WireError(f"a column of {len(data)} bytes, in an entry of {count} records")

@@ -1,8 +1,7 @@
-"""The layout: one epoch's configuration, and which chain an offset belongs to.
+"""The layout: the configuration of one epoch, which maps each offset to a chain.
 
-Pure. What makes a proposed layout a valid successor is decided by the sequencer's state
-machine, out of the functions here. "Layout" is the CORFU paper's projection (NSDI 2012,
-section 2.2).
+A layout is what the CORFU paper calls a projection (NSDI 2012, section 2.2). The sequencer's state
+machine uses the functions here to decide whether a proposed layout is a valid successor.
 """
 
 from __future__ import annotations
@@ -26,9 +25,9 @@ from corfu.types import (
 
 
 class Unit(Struct, frozen=True):
-    """One storage unit process: its id, the incarnation of its data folder, its address.
+    """A storage unit: its id, the incarnation of its data folder, and its address.
 
-    The address is always numeric, so that no append waits for DNS. A returning unit gets a new
+    The address is always numeric, so that appends never wait for DNS. A returning unit causes a new
     epoch, which lists its new address.
     """
 
@@ -38,10 +37,10 @@ class Unit(Struct, frozen=True):
 
 
 class Replica(Struct, frozen=True):
-    """One sequencer replica: its id, the incarnation of its data folder, its address.
+    """A sequencer replica: its id, the incarnation of its data folder, and its address.
 
-    The address is a host name if the replica is known by one: when all replicas have moved, only
-    DNS can tell where they are.
+    The address may be a host name, because only DNS can locate the replicas after all of them have
+    moved.
     """
 
     id: ReplicaId
@@ -50,17 +49,17 @@ class Replica(Struct, frozen=True):
 
 
 class Leader(Struct, frozen=True):
-    """Who may grant tokens in an epoch: the process that won exactly this ballot."""
+    """The process that may grant tokens in an epoch: the one that won exactly this ballot."""
 
     replica: ReplicaId
     ballot: Ballot
 
 
 class Segment(Struct, frozen=True):
-    """An offset range `[start, end)` and its chains; `end` is None for the open segment.
+    """An offset range `[start, end)` and its chains. `end` is None for the open segment.
 
-    A chain lists unit ids from head to tail unit. An empty chain in a closed segment was
-    abandoned: its offsets from the trim mark on are LOST.
+    A chain lists unit ids from head to tail unit. An empty chain in a closed segment was abandoned,
+    and its untrimmed offsets are LOST.
     """
 
     start: Offset
@@ -68,24 +67,24 @@ class Segment(Struct, frozen=True):
     chains: tuple[tuple[UnitId, ...], ...]
 
     def holds(self, offset: Offset) -> bool:
-        """Tell whether `offset` lies in this segment."""
+        """Return True if `offset` is in this segment."""
         return self.start <= offset and (self.end is None or offset < self.end)
 
     def chain_of(self, offset: Offset) -> tuple[UnitId, ...]:
-        """Return the chain of an offset of this segment; () if it has none.
+        """Return the chain of an offset in this segment, or () if it has none.
 
-        The index is absolute (offset modulo the number of chains), so merging neighbours with
-        equal chains moves no offset to another chain.
+        The chain index is the absolute offset modulo the number of chains, so merging adjacent
+        segments with equal chains moves no offset to another chain.
         """
         return self.chains[offset % len(self.chains)] if self.chains else ()
 
 
 class Layout(Struct, frozen=True):
-    """One epoch's configuration; immutable, activated at most once, never changed.
+    """The configuration of one epoch. It is immutable, and activated at most once.
 
-    `first_offset` is T: the first offset of this epoch. Tokens of the epoch lie at or above it,
-    Writes below it are refused. `replicas` are those of the sequencer, but `min_replicas` counts
-    the units of a chain: with fewer it takes no appends.
+    `first_offset` is T, the epoch's first offset: its tokens are at or above T, and Writes below T
+    are refused. `replicas` lists the sequencer replicas. `min_replicas`, in contrast, is the
+    minimum number of units that a chain needs to accept appends.
     """
 
     cluster: ClusterId
@@ -99,8 +98,8 @@ class Layout(Struct, frozen=True):
     segments: tuple[Segment, ...]
 
     def segment_of(self, offset: Offset) -> Segment:
-        """Return the segment that holds `offset` (every offset from 0 on has one)."""
-        # From the end: nearly every request is about the open segment.
+        """Return the segment that contains `offset`. Every offset has one."""
+        # Search from the end, because nearly every request is for the open segment.
         for segment in reversed(self.segments):
             if segment.start <= offset:
                 return segment
@@ -108,29 +107,29 @@ class Layout(Struct, frozen=True):
 
     @property
     def open_segment(self) -> Segment:
-        """The last segment: the one that grows."""
+        """The last segment, which receives new entries."""
         return self.segments[-1]
 
     def chain_of(self, offset: Offset) -> tuple[Unit, ...]:
-        """Return the units of an offset's chain, head first; () if its chain is gone."""
+        """Return the units of an offset's chain, head first, or () if it has none."""
         return tuple(map(self.unit, self.segment_of(offset).chain_of(offset)))
 
     def unit(self, id_: UnitId) -> Unit:
-        """Return the unit of this id; raises KeyError."""
+        """Return the unit with this id. Raises KeyError if there is none."""
         for unit in self.units:
             if unit.id == id_:
                 return unit
         raise KeyError(id_)
 
     def replica(self, id_: ReplicaId) -> Replica:
-        """Return the replica of this id; raises KeyError."""
+        """Return the replica with this id. Raises KeyError if there is none."""
         for replica in self.replicas:
             if replica.id == id_:
                 return replica
         raise KeyError(id_)
 
     def chain_units(self, from_offset: Offset) -> tuple[Unit, ...]:
-        """Return each unit that stands in a chain of a segment reaching above `from_offset`."""
+        """Return the units in the chains of all segments that extend above `from_offset`."""
         ids = {
             id_
             for segment in self.segments
@@ -141,7 +140,7 @@ class Layout(Struct, frozen=True):
         return tuple(unit for unit in self.units if unit.id in ids)
 
     def units_of(self, start: Offset, end: Offset) -> set[UnitId]:
-        """Return the units whose chains have an offset of `[start, end)`."""
+        """Return the units whose chains contain an offset in `[start, end)`."""
         found: set[UnitId] = set()
         for segment in self.segments:
             first = max(start, segment.start)
@@ -151,12 +150,12 @@ class Layout(Struct, frozen=True):
         return found
 
     def digest(self) -> int:
-        """Return xxh3_64 of the canonical encoding: equal layouts, equal digest."""
+        """Return the xxh3_64 of the canonical encoding. Equal layouts have equal digests."""
         return xxhash.xxh3_64_intdigest(schema.pack(self))
 
 
 def merged(segments: tuple[Segment, ...]) -> tuple[Segment, ...]:
-    """Join neighbours with equal chains and leave out empty segments. No offset changes chains."""
+    """Merge adjacent segments with equal chains, and drop empty ones. No offset changes chain."""
     result: list[Segment] = []
     for segment in segments:
         if segment.end is not None and segment.end == segment.start:
@@ -176,7 +175,7 @@ def overlap(segment: Segment, offsets: Range) -> Range:
 
 
 def problems(layout: Layout) -> list[str]:
-    """Return what is wrong with a layout by itself; [] for a well-formed one."""
+    """Return the structural problems of a layout, or [] if it is well-formed."""
     found: list[str] = []
     ids = [unit.id for unit in layout.units]
     if len(set(ids)) != len(ids):

@@ -1,9 +1,10 @@
-"""Frozen values to CBOR and back, exactly: what is decoded is the shape asked for, or WireError.
+"""Strict, canonical CBOR encoding of immutable values. Decoding validates the exact type.
 
-A value is encoded as the array of its fields in order. Only integers, booleans, floats, text,
-byte strings, null and arrays appear; tags, maps, indefinite lengths, trailing bytes and
-non-shortest forms are refused (the decoded value is encoded again and compared), so equal
-values have equal bytes and a digest of them is a digest of the value.
+A value is encoded as the array of its fields, in order. Only integers, booleans, floats, text, byte
+strings, null and arrays are allowed. Tags, maps, indefinite lengths, trailing bytes and
+non-shortest forms raise WireError, which is enforced by encoding the decoded value again and
+comparing. Equal values therefore have equal bytes, and a digest of the bytes is a digest of the
+value.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from corfu.types import OFFSET_MAX, ClusterId, EntryId, GoalId, Incarnation, Off
 T = TypeVar("T")
 
 DEPTH_MAX = 16
-"""Deepest nesting accepted; our deepest value (a layout inside a command) has 8."""
+"""The maximum nesting depth. The deepest real value, a layout inside a command, has 8."""
 
 INTEGER_MAX = 2**64 - 1
 
@@ -40,15 +41,15 @@ BYTE_LENGTHS: dict[object, int] = {
     ClusterKeyId: 4,
     KeyName: 9,
 }
-"""Byte strings that have one length only."""
+"""The byte string types that have a fixed length."""
 
 
 def _refuse_tag(*_: object) -> object:
     raise WireError("a CBOR tag")
 
 
-# The decoder builds dates, regular expressions, big numbers ... from tags by itself; each tag
-# it knows is overridden here, and all others come to the tag hook.
+# By default, cbor2 builds dates, regular expressions, big numbers and more from tags. Every tag
+# that it knows is overridden here, and all others go to the tag hook.
 _TAGS_KNOWN_TO_CBOR2 = (
     *(0, 1, 2, 3, 4, 5, 25, 28, 29, 30, 35, 36, 37, 52, 54),
     *(100, 256, 258, 260, 261, 1004, 43000, 55799),
@@ -62,7 +63,7 @@ def pack(value: object) -> bytes:
 
 
 def packer(kind: Any, names: Sequence[str]) -> Callable[[object], bytes]:
-    """Return what encodes those attributes of a value as the fields of `kind`, a tuple type."""
+    """Return an encoder for the attributes `names` of a value, as the tuple type `kind`."""
     encode = _fields_encoder(picker(names), [_encoder(k) for k in get_args(kind)])
     return lambda value: cbor2.dumps(encode(value))
 
@@ -71,7 +72,7 @@ def unpack(kind: type[T], data: bytes) -> T:
     """Decode exactly one `kind` from `data`.
 
     Raises:
-        WireError: anything else than the one canonical encoding of a `kind`.
+        WireError: The data is not the canonical encoding of a `kind`.
     """
     value: T = unpacker(cast("Any", kind))(data)
     return value
@@ -79,7 +80,7 @@ def unpack(kind: type[T], data: bytes) -> T:
 
 @cache
 def unpacker(kind: Any) -> Callable[[bytes], Any]:
-    """Return `unpack` for one kind: to keep it is quicker than to look it up for each message."""
+    """Return `unpack` for one type. Keeping the result avoids a lookup for each message."""
     decode = _decoder(kind)
 
     def unpack_one(data: bytes) -> Any:
@@ -103,7 +104,7 @@ def unpacker(kind: Any) -> Callable[[bytes], Any]:
 
 
 def without_alias(kind: Any) -> Any:
-    """Return the type that a NewType stands for."""
+    """Return the underlying type of a NewType."""
     while isinstance(kind, typing.NewType):
         kind = kind.__supertype__
     return kind
@@ -114,12 +115,12 @@ def _is_named_tuple(kind: Any) -> bool:
 
 
 def is_struct(kind: Any) -> bool:
-    """Tell whether a type is one of our frozen values, with fields by name."""
+    """Return True if the type is a msgspec Struct."""
     return isinstance(kind, type) and issubclass(kind, Struct)
 
 
 def is_composite(kind: Any) -> bool:
-    """Tell whether a type is a struct or a named tuple."""
+    """Return True if the type is a struct or a named tuple."""
     return is_struct(kind) or _is_named_tuple(kind)
 
 
@@ -136,12 +137,12 @@ def members(kind: Any) -> list[Any]:
 
 
 def _identity(value: Any) -> Any:
-    """Encode what is plain already."""
+    """The encoder of values that need no conversion."""
     return value
 
 
 def _fields_encoder(pick: _Convert, encoders: list[_Convert]) -> _Convert:
-    """Return what makes a list of the fields that `pick` returns; plain ones cost no call."""
+    """Return an encoder for the fields that `pick` returns. Primitive fields cost no call."""
     special = [(at, encode) for at, encode in enumerate(encoders) if encode is not _identity]
 
     def encode_fields(value: Any) -> list[Any]:
@@ -154,7 +155,7 @@ def _fields_encoder(pick: _Convert, encoders: list[_Convert]) -> _Convert:
 
 
 def picker(names: Sequence[str]) -> _Convert:
-    """Return what takes so many attributes of a value, as a sequence."""
+    """Return a function that gets these attributes of a value, as a sequence."""
     if len(names) > 1:
         return attrgetter(*names)
     return lambda value: [getattr(value, name) for name in names]
@@ -215,14 +216,14 @@ def _decoder(kind: Any) -> _Convert:
     raise AssertionError(f"no schema for {kind}")
 
 
-# Each check is one call: half of what a control message costs is spent here.
+# Each check is a single call, because half of a control message's cost is spent here.
 
 
 def _exactly(kind: type) -> _Convert:
-    """Return what lets values of one type through."""
+    """Return a decoder that accepts only values of exactly this type."""
 
     def check(raw: Any) -> Any:
-        # `type is`, not isinstance: True is no integer here.
+        # Compare types exactly, not with isinstance: True must not pass as an integer.
         if type(raw) is not kind:
             raise WireError(f"{type(raw).__name__} where {kind.__name__} is wanted")
         return raw
@@ -231,7 +232,7 @@ def _exactly(kind: type) -> _Convert:
 
 
 def _bytes_of(length: int) -> _Convert:
-    """Return what lets byte strings of one length through."""
+    """Return a decoder that accepts only byte strings of this length."""
 
     def check(raw: Any) -> Any:
         if type(raw) is not bytes or len(raw) != length:
@@ -254,7 +255,7 @@ def _decode_int(raw: Any) -> int:
 
 
 def _fields_decoder(decoders: list[_Convert]) -> Callable[[Any], list[Any]]:
-    """Return what decodes the fields of one value, in their order."""
+    """Return a decoder for the fields of one value, in order."""
     count = len(decoders)
 
     def decode_fields(raw: Any) -> list[Any]:
