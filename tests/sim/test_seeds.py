@@ -155,7 +155,7 @@ def test_simulate_log_that_stops_with_a_minority_is_found_out(
     monkeypatch.setattr(failure_detector, "droppable", lambda *_, **__: frozenset())
     options = Options(kinds=("late",), fault_gap_s=5.0, seconds=1.0, minority_stops=True)
     problems = [str(simulate(seed, options).problem) for seed in range(3)]
-    assert any("liveness: clients did not go on" in problem for problem in problems)
+    assert any("liveness: clients made no progress" in problem for problem in problems)
 
 
 @pytest.mark.rule("torn-everywhere-empty")

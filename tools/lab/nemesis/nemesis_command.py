@@ -47,7 +47,7 @@ KINDS_TEXT = "\n".join(
 
 EPILOG = f"""\
 \b
-Kinds of fault (kill: SIGKILL, stop: SIGSTOP for 2 to 10 s, members 5 to 16, restart: SIGTERM):
+Fault kinds (kill: SIGKILL; restart: SIGTERM; stop: SIGSTOP for 2-10 s, or 5-16 s for members):
 {KINDS_TEXT}
 
 \b
@@ -56,18 +56,19 @@ Examples:
   corfu nemesis --cycles 60 --seed 7 --resume-leader-s 1 --resume-unit-s 2
   corfu nemesis --kind kill-leader --cycles 10    one kind of fault only
   corfu nemesis --members 0                       without streams and a group
-  corfu nemesis --keys                            every datagram sealed, keys required
+  corfu nemesis --keys                            encrypt all traffic and require keys
   corfu nemesis --data run --history run.jsonl    keep the folder and the history
-  corfu nemesis --set unit_dead_s=3               how a setting of the replicas does
-  corfu nemesis --check run.jsonl                 judge a kept history again
+  corfu nemesis --set unit_dead_s=3               test a sequencer setting
+  corfu nemesis --check run.jsonl                 check a saved history again
 
-The same seed draws the same faults; whom they hit follows from who leads and who stands where.
-A cycle is one fault. Only faults are made that the log promises to survive. What was killed is
-started again and what was wiped is formatted, by the nemesis, and nothing else is done for the
-cluster. In the end redundancy must be full, the group at the end of the log, and the history of all
-clients and members free of violations.
+A seed always produces the same faults. Their victims depend on the current leader and layout.
+Each cycle injects one fault that the log guarantees to survive. The nemesis restarts killed
+processes and formats wiped units; the cluster must do all other recovery itself. At the end,
+redundancy must be full, the consumer group must have caught up, and the history of all clients and
+members must be free of violations.
 
-Exit status 1: a rule was broken, or the cluster did not heal; folder and history are kept then.
+Exit status 1 means that a rule was violated or the cluster did not recover. The folder and the
+history are then kept.
 
 {STATUS_HELP}"""
 
@@ -94,29 +95,45 @@ class NemesisOptions:
     default=20,
     show_default=True,
     metavar="N",
-    help="How many faults to make, one after the other.",
+    help="Inject this many faults, one after another.",
 )
-@click.option("--seed", type=click.IntRange(0), metavar="N", help="Draws the faults.  [random]")
+@click.option(
+    "--seed", type=click.IntRange(0), metavar="N", help="Draw the faults from this seed.  [random]"
+)
 @click.option(
     "--kind",
     "kinds",
     multiple=True,
     type=click.Choice([kind.value for kind in FaultKind]),
     metavar="KIND",
-    help="Only faults of this kind; may be given several times.  [default: all but replace]",
+    help="Inject only faults of this kind; can be repeated.  [default: all]",
 )
-@click.option("--sequencers", type=int, default=3, show_default=True, metavar="N", help="Replicas.")
-@click.option("--chains", type=int, default=2, show_default=True, metavar="N", help="Chains.")
 @click.option(
-    "--replicas", type=int, default=3, show_default=True, metavar="N", help="Units in each chain."
+    "--sequencers",
+    type=int,
+    default=3,
+    show_default=True,
+    metavar="N",
+    help="Run N sequencer replicas.",
 )
-@click.option("--spares", type=int, default=2, show_default=True, metavar="N", help="Spare units.")
+@click.option("--chains", type=int, default=2, show_default=True, metavar="N", help="Run N chains.")
+@click.option(
+    "--replicas",
+    type=int,
+    default=3,
+    show_default=True,
+    metavar="N",
+    help="Put N units in each chain.",
+)
+@click.option(
+    "--spares", type=int, default=2, show_default=True, metavar="N", help="Run N spare units."
+)
 @click.option(
     "--sync",
     type=click.Choice([mode.value for mode in SyncMode]),
     default=SyncMode.ALWAYS.value,
     show_default=True,
-    help="What an acknowledged append has reached.",
+    help="Acknowledge appends after fsync (always) or once they are in the page cache (os).",
 )
 @click.option(
     "--clients",
@@ -124,8 +141,8 @@ class NemesisOptions:
     default=4,
     show_default=True,
     metavar="N",
-    help="Processes that append, read, follow, fill and trim; every second one in call order, half "
-    "of each kind as between hosts that are far apart.",
+    help="Run N client processes that append, read, follow, fill and trim. Half of them use "
+    "ordered appends, and half use the append paths for distant hosts.",
 )
 @click.option(
     "--members",
@@ -133,25 +150,28 @@ class NemesisOptions:
     default=3,
     show_default=True,
     metavar="N",
-    help="Processes that share the records of two streams as a group.",
+    help="Run N consumer group members that share the records of two streams.",
 )
 @click.option(
-    "--base-port", type=click.IntRange(1, 65535), metavar="N", help="First UDP port.  [free ones]"
+    "--base-port",
+    type=click.IntRange(1, 65535),
+    metavar="N",
+    help="Use UDP ports from N upwards.  [free ports]",
 )
-@click.option("--keys", is_flag=True, help="Give the cluster keys, and require them.")
+@click.option("--keys", is_flag=True, help="Create keys for the cluster and require them.")
 @set_option
 @click.option(
     "--data",
     "folder",
     type=click.Path(path_type=Path),
     metavar="DIR",
-    help="New folder for the cluster, which stays.  [a temporary one]",
+    help="Create the cluster in DIR and keep it.  [a temporary folder]",
 )
 @click.option(
     "--history",
     type=click.Path(path_type=Path, dir_okay=False),
     metavar="FILE",
-    help="Where to keep what all clients did, as JSON lines.",
+    help="Save the history of all clients to FILE, as JSON lines.",
 )
 @click.option(
     "--resume-leader-s",
@@ -163,14 +183,14 @@ class NemesisOptions:
     "--resume-unit-s",
     type=click.FloatRange(min=0, min_open=True),
     metavar="SECONDS",
-    help="The same for a storage unit.",
+    help="Fail if appends take longer (p99) to resume when a storage unit is lost.",
 )
 @click.option(
     "--check",
     "kept",
     type=click.Path(path_type=Path, exists=True, dir_okay=False),
     metavar="FILE",
-    help="Make no faults: judge the history in FILE.",
+    help="Check the history in FILE instead of running a cluster.",
 )
 @output_option
 def nemesis(
@@ -240,7 +260,8 @@ def _kinds(names: tuple[str, ...], shape: Shape, members: int) -> tuple[FaultKin
     if not found or (names and len(found) < len(set(wanted))):
         excluded = sorted(set(wanted) - set(found))
         raise CommandError(
-            f"a cluster of this shape cannot be asked to survive {', '.join(excluded)}",
+            f"a cluster of this shape cannot survive or does not support {', '.join(excluded)}: "
+            "increase --sequencers, --replicas, --spares or --members",
             Status.USAGE,
         )
     return found
@@ -295,7 +316,9 @@ def _run(folder: Path, shape: Shape, options: NemesisOptions) -> NemesisReport:
 def _require_new_cluster(folder: Path, known: Shape | None, shape: Shape) -> Shape:
     if known is not None:
         raise CommandError(
-            f"{folder} holds a cluster already: its records would count as invented", Status.USAGE
+            f"{folder} already contains a cluster, whose records would fail the check: "
+            "pass a new folder to --data",
+            Status.USAGE,
         )
     return shape
 
@@ -306,7 +329,8 @@ def _announcement(cluster: LocalCluster, options: NemesisOptions) -> str:
         f"seed {options.seed}: {len(options.cycles)} cycles, {shape.sequencers} replicas, "
         f"{shape.chains} chains of {shape.replicas} units, {shape.spares} spares, "
         f"{'keys required, ' if shape.keys else ''}"
-        f"sync {shape.sync}, {options.clients} clients, {options.members} members, in {cluster.folder}"
+        f"sync {shape.sync}, {options.clients} clients, {options.members} members, "
+        f"in {cluster.folder}"
     )
 
 
@@ -330,8 +354,8 @@ def _show(report: NemesisReport, options: NemesisOptions) -> None:
         console.print(f"folder: {report.kept}", soft_wrap=True)
     if not report.violations:
         console.print(
-            f"{len(report.faults)} faults in {report.seconds:.0f} s: nothing lost, nothing twice, "
-            "nothing out of order, redundancy full",
+            f"{len(report.faults)} faults in {report.seconds:.0f} s: no records lost, duplicated "
+            "or reordered; redundancy is full",
             style="bold green",
             soft_wrap=True,
         )

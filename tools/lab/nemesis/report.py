@@ -138,11 +138,11 @@ def cycle_line(result: FaultResult, cycles: int) -> str:
 
 def totals_line(totals: Totals) -> str:
     """Return the totals as one line of text."""
-    handled = f"; {totals.handled:,} done by members, {totals.again:,} of them again"
+    handled = f"; {totals.handled:,} processed by members, including {totals.again:,} repeats"
     return (
         f"{totals.operations:,} operations; {totals.appended:,} records acknowledged, "
-        f"{totals.found:,} found in the end ({totals.trimmed_below:,} of {totals.tail:,} offsets "
-        f"trimmed), {totals.read:,} read on the way{handled if totals.handled else ''}"
+        f"{totals.found:,} in the final log ({totals.trimmed_below:,} of {totals.tail:,} offsets "
+        f"trimmed), {totals.read:,} read during the run{handled if totals.handled else ''}"
     )
 
 
@@ -151,7 +151,7 @@ def delay_table(faults: Sequence[FaultResult]) -> Table:
 
     The columns "next", "resumed" and "longest" are the fields of `AppendDelays`.
     """
-    table = Table(title="seconds from a fault on", title_justify="left", box=None, pad_edge=False)
+    table = Table(title="seconds after the fault", title_justify="left", box=None, pad_edge=False)
     table.add_column("fault", no_wrap=True)
     for heading in ("count", "next p50", "max", "resumed p50", "p99", "max", "longest"):
         table.add_column(heading, justify="right", no_wrap=True)

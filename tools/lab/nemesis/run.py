@@ -23,7 +23,7 @@ from corfu.tools.lab.workload.clients import GROUP, Clients, Load
 from corfu.tools.lab.workload.members import Overseer
 from corfu.tools.lab.workload.workload import FinalLogError, Recorder, compare_units, read_whole
 
-from .delays import delays
+from .delays import measure_delays
 from .injector import FaultInjector, describe, inject_group_fault
 from .plan import GROUP_KINDS, Cycle
 from .report import (
@@ -52,7 +52,7 @@ STATUS_S = 0.5
 POLL_S = 0.25
 
 
-class ViolationError(Exception):  # noqa: N818 - a finding, not an error of the nemesis
+class ViolationError(Exception):
     """The cluster violated a rule or did not recover, which ends the run."""
 
 
@@ -216,7 +216,8 @@ class NemesisRun:
                 return found[int(cycle.draw * len(found))]
             await asyncio.sleep(POLL_S)
         raise ViolationError(
-            f"no {cycle.kind} was possible for {REDUNDANCY_S_MAX:.0f} s: {await self._describe_missing()}"
+            f"{cycle.kind} could not be injected safely within {REDUNDANCY_S_MAX:.0f} s: "
+            f"{await self._describe_missing()}"
         )
 
     async def _wait_for_appends(self, since: float, budget_s: float) -> None:
@@ -225,7 +226,7 @@ class NemesisRun:
                 await self._load.resumed(since)
         except TimeoutError:
             raise ViolationError(
-                f"a client's appends had not gone on after {budget_s:.0f} s"
+                f"a client's appends had not resumed after {budget_s:.0f} s"
             ) from None
         except CommandError as error:
             raise ViolationError(str(error)) from error
@@ -239,7 +240,8 @@ class NemesisRun:
                 return
             await asyncio.sleep(POLL_S)
         raise ViolationError(
-            f"redundancy was not full after {REDUNDANCY_S_MAX:.0f} s: {await self._describe_missing()}"
+            f"redundancy was not full after {REDUNDANCY_S_MAX:.0f} s: "
+            f"{await self._describe_missing()}"
         )
 
     async def _snapshot(self) -> ClusterSnapshot | None:
@@ -278,13 +280,13 @@ class NemesisRun:
         return (
             "no replica answers"
             if health is None
-            else self._missing_redundancy(health) or "nothing lacks"
+            else self._missing_redundancy(health) or "redundancy is full"
         )
 
     def _result(self, hit: _ActiveFault, until: float) -> FaultResult:
         """Return a fault with the append delays that it caused up to `until`."""
         samples = self._load.samples[hit.first_sample :]
-        measured = delays(samples, hit.at, until)
+        measured = measure_delays(samples, hit.at, until)
         return FaultResult(
             hit.cycle.number, hit.cycle.kind, hit.text, hit.clock, measured, hit.redundancy_s
         )

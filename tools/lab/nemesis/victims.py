@@ -163,7 +163,7 @@ def missing_redundancy(health: Health, *, units: int, chains: int, replicas: int
     known = [unit.unit for unit in best.units]
     if len(set(known)) < units:
         gone = sorted(set(range(1, units + 1)) - set(known))
-        return f"units {', '.join(map(str, gone))} have not come back"
+        return f"units {', '.join(map(str, gone))} have not rejoined"
     return f"unit {max(known, key=known.count)} is known twice" if len(known) > units else None
 
 

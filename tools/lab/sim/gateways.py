@@ -209,7 +209,7 @@ class SimConnection(asyncio.Transport):
             frame, rest = rest[4:end], rest[end:]
             number, kind, version, response = self._pending.popleft()
             if int.from_bytes(frame[:4]) != number:
-                raise RuleBroken(f"the answer to request {number} is another one's")
+                raise RuleBroken(f"the response to request {number} has the wrong correlation id")
             if not response.done():
                 response.set_result(wire.read_response(kind, version, frame))
 

@@ -66,9 +66,9 @@ def check_range_change(old: RangeTable, new: RangeTable, *, by_reset: bool) -> s
     """Return the rule violated by a command that changed `old` into `new`, or None."""
     edges = [(0, 0), *(run[:2] for run in new.ranges), (GROUP_SLOTS, math.inf)]
     if not all(left[1] == right[0] < right[1] for left, right in pairwise(edges)):
-        return f"fence: not every slot is in one run: {new.ranges}"
+        return f"fence: the ranges do not cover each slot exactly once: {new.ranges}"
     if new.fence < max(old.fence, *(run.fence for run in new.ranges)):
-        return f"fence: the group's highest is only {new.fence}"
+        return f"fence: the group's fence {new.fence} is below an earlier one or that of a range"
     for slot in sorted({run.first for run in (*old.ranges, *new.ranges)}):
         was, now = _range_at(old, slot), _range_at(new, slot)
         is_new = now.fence > old.fence
@@ -325,7 +325,7 @@ class MemberHost(HeartbeatRunner):
 
     def _check_delivery(self, record: StreamRecord) -> None:
         if violation := self._find_violation(record):
-            what = f"{self.label} hands out {record.position} (slot {record.slot})"
+            what = f"{self.label} delivers {record.position} (slot {record.slot})"
             self._world.fail(
                 RuleBroken(f"{violation[0]}: {what} at {self._world.loop.now:.6f}, {violation[1]}")
             )
@@ -335,18 +335,18 @@ class MemberHost(HeartbeatRunner):
         if self._world.loop.now >= self._lease_until:
             return "lease", f"but its lease ended at {self._lease_until:.6f}"
         if any(run.first <= slot < run.end and fence <= run.fence for run in self._released):
-            return "fence", f"but has let go of it under fence {fence}"
+            return "fence", f"but has released the slot under fence {fence}"
         if not groups.leases_hold:
             return None
         if (run := _range_at(groups.tables[self._group], slot)).member != self._id:
-            return "lease", f"which is another's: {run}"
+            return "lease", f"but another member owns the slot: {run}"
         processor, old = groups.done_by.get((self._group, place_of(record.position)), (None, 0))
         if (
             processor is not None
             and not processor.lease_expired
             and old >= groups.reset_fences[self._group]
         ):
-            return "cursor", f"though {processor.label} has done it, and has never lost its lease"
+            return "cursor", f"though {processor.label} has processed it and never lost its lease"
         return None
 
 

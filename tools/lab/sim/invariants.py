@@ -49,9 +49,9 @@ def unit_without_mark(
     for name, state in unit_states:
         serves = state.sealed == newest and state.serving and state.seats
         if serves and state.trim_mark < mark:
-            return f"{name} has the mark {state.trim_mark}, though a trim has returned {mark}"
+            return f"{name} has trim mark {state.trim_mark}, but a trim has returned {mark}"
     return None
 
 
-class RuleBroken(Exception):  # noqa: N818 - a finding, not an error of the simulator
+class RuleBroken(Exception):  # noqa: N818 - reports print this name
     """An invariant of the system under test was violated. The message names it."""

@@ -38,20 +38,20 @@ from .kafka_transactions import CounterWorkload
 from .world import Host, World
 
 RULES = {
-    "ledger": "all ledgers of an era are equal at equal offsets, from a checkpoint or not",
-    "claim": "a slot's fence never falls, and nothing counts behind a newer claim",
-    "one-offset": "an offset is one record for ever, at every gateway",
+    "ledger": "gateways of one era have equal state at equal offsets, also after a checkpoint",
+    "claim": "a slot's fence never decreases, and no write takes effect after a newer claim",
+    "one-offset": "an offset always refers to the same record, at every gateway",
     "once": "a record has one offset, however often it was sent",
-    "order": "a producer's records are in its order in each partition",
-    "dense": "a fetch leaves no record out; offsets jump only after a trim or a loss",
-    "end": "a partition's end is never told lower than before",
+    "order": "each partition has a producer's records in the order in which they were sent",
+    "dense": "a fetch skips no record; offsets jump only after a trim or a loss",
+    "end": "a partition's reported end offset never decreases",
     "commit": "a group's offset is its newest commit, and no older generation commits",
-    "deleted": "nothing of a deleted topic stays",
-    "key": "native writers put a key where Kafka's producers do",
-    "native": "native readers and Kafka's get the same records",
-    "answer": "clients meet no error but those that they retry",
-    "aborted": "nobody who reads what is committed gets a record of any other transaction",
-    "whole": "a committed transaction is there once, with all its records and offsets",
+    "deleted": "no state of a deleted topic remains",
+    "key": "native writers and Kafka producers map a key to the same partition",
+    "native": "native readers and Kafka consumers get the same records",
+    "answer": "clients get only retriable errors",
+    "aborted": "read_committed consumers get no records of aborted or open transactions",
+    "whole": "a committed transaction appears once, with all its records and offsets",
     "copy": "native readers get each committed record once",
 }
 
@@ -97,7 +97,7 @@ class SimulatedGateways:
                 await retry(create)
         except TimeoutError:
             self._world.check()
-            raise RuleBroken("liveness: no gateway made the topic") from None
+            raise RuleBroken("liveness: no gateway created the topic") from None
         log = await self._world.client()[0].open()
         programs = [*[Client.producing, Client.consuming] * 2, Client.watching, Client.remaking]
         for number, program in enumerate(programs):
@@ -157,9 +157,9 @@ class SimulatedGateways:
         ):
             raise RuleBroken(f"dense: {len(fetched)} records, but the ends are {observed.ends}")
         missed, extra = list(fetched - scanned), list(scanned - fetched)
-        observed.expect(not missed, f"native: only Kafka's readers get {missed[:3]}")
+        observed.expect(not missed, f"native: only Kafka consumers get {missed[:3]}")
         if leases_held:
-            observed.expect(not extra, f"native: native readers get {extra[:3]} once more")
+            observed.expect(not extra, f"native: native readers get extra records {extra[:3]}")
 
     def _client(self, name: str) -> Client:
         self._clients.append(Client(name, self.hosts, self.observed))
@@ -194,19 +194,19 @@ class SimulatedGateways:
     def _find_violation(self, state: GatewayState, applied: AppliedEntry) -> str | None:
         place, digest = (state.era, state.at), xxhash.xxh3_64_intdigest(state.pack())
         if place in self._digests:
-            return None if self._digests[place] == digest else "ledger: another gateway's differs"
+            return None if self._digests[place] == digest else "ledger: two gateways differ"
         self._digests[place] = digest
         before = self._fences.get(state.era, [0] * len(state.fences))
         if any(isinstance(note, ClaimSlots) for note in applied.commands):
             self._fences[state.era] = list(state.fences)
             if any(map(lt, state.fences, before)):
-                return "claim: a fence has fallen"
+                return "claim: a fence has decreased"
         for slot, fence in _applied_fences(state, applied):
             if fence < before[slot]:
-                return f"claim: fence {fence} counts behind {before[slot]}"
+                return f"claim: a write with fence {fence} took effect after fence {before[slot]}"
         for name, group in state.groups.named.items():
             if not group.commits.keys() <= state.topics.keys():
-                return f"deleted: {name} has commits for a topic that is gone"
+                return f"deleted: {name} has commits for a deleted topic"
         return None
 
     # Faults.
@@ -341,11 +341,13 @@ async def _read_partition(client: Client, partition: int) -> list[bytes]:
     offset, end = await client.offset(partition, EARLIEST), await client.offset(partition, LATEST)
     names: list[bytes] = []
     while offset < end:
-        extra, offset = await client.fetch(partition, offset)
-        names += more
+        fetched, offset = await client.fetch(partition, offset)
+        names += fetched
     last: dict[bytes, int] = {}
     for name in names:
         producer, number = name.split(b"-")
-        client.observed.expect(int(number) > last.get(producer, -1), f"order: {name!r} comes late")
+        client.observed.expect(
+            int(number) > last.get(producer, -1), f"order: {name!r} is out of order"
+        )
         last[producer] = int(number)
     return names

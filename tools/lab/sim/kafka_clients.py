@@ -49,7 +49,7 @@ Target = tuple[str, int] | str | None
 """Destination of a request: a partition's leader, a group's coordinator, or any gateway."""
 
 
-class RetriableError(Exception):  # noqa: N818 - a turn of a client's loop
+class RetriableError(Exception):
     """A request got no response or a retriable error. The client must look up the gateway again."""
 
 
@@ -187,7 +187,9 @@ class Client:
         )
         if (topic, which) == (TOPIC, LATEST):
             if found.offset < known:
-                raise RuleBroken(f"end: {partition} ends at {found.offset}, after {known} was told")
+                raise RuleBroken(
+                    f"end: {partition} ends at {found.offset}, below the earlier {known}"
+                )
             self.observed.ends[partition] = max(self.observed.ends[partition], found.offset)
         return int(found.offset)
 
@@ -346,7 +348,7 @@ class Client:
                 await self.create(topic)
                 found = await self.offset(0, LATEST, topic), await self.committed(0, topic, topic)
                 self.observed.expect(
-                    found == (0, -1), f"deleted: {topic} is made again with {found}"
+                    found == (0, -1), f"deleted: {topic} is recreated with {found}"
                 )
             await asyncio.sleep(self.rng.uniform(0, 2))
 

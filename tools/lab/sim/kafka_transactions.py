@@ -37,7 +37,7 @@ _CONTROL = 0x20
 _READ_S = 20.0
 
 
-class FencedError(Exception):  # noqa: N818
+class FencedError(Exception):
     """Another producer has taken over the transactional id, or the transaction timed out."""
 
 
@@ -245,7 +245,7 @@ class CounterWorkload:
             return
         for records in self._fetched:
             if missing := sorted(self._committed - {*records}):
-                raise RuleBroken(f"whole: a partition lacks {missing[:3]}")
+                raise RuleBroken(f"whole: a partition is missing {missing[:3]}")
             for name, count in self._counts.items():
                 counted = [int(e.split()[1]) for e in records if e.startswith(name.encode())]
                 if count is None or counted != list(range(count)):

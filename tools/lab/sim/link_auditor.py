@@ -114,13 +114,13 @@ class LinkAuditor:
             start, clock = (0, 0.0) if host is None else (host.starts, host.clock)
             original = _Original(data, source, target, start, clock)
             if self._originals.setdefault(_key_and_nonce(data), original).data != data:
-                self._fail(f"nonce: {source} sealed two texts under one key and nonce")
+                self._fail(f"nonce: {source} encrypted two plaintexts with one key and nonce")
         elif self._requires_encryption(source) and not _may_be_plaintext(data):
-            self._fail(f"plain: {source} sent a frame of kind {data[3]} to {target} unsealed")
+            self._fail(f"plain: {source} sent a frame of kind {data[3]} to {target} unencrypted")
         if target in self._allowance:
             self._allowance[target] -= len(data)
             if self._allowance[target] < 0:
-                self._fail(f"three-times: {source} sent too much to an address that is silent")
+                self._fail(f"three-times: {source} sent too many bytes to an unverified address")
         else:
             for listener in self.listeners:
                 listener(Captured(world.loop.now, source, target, data))
@@ -136,7 +136,7 @@ class LinkAuditor:
             table_size = _table_size(driver)
             receive(data, source)
             if _frames_in(driver) > frames or _table_size(driver) > table_size:
-                self._fail(f"tag: {target} kept something of a datagram that nobody had sealed")
+                self._fail(f"tag: {target} accepted or stored data from a forged datagram")
             return
         if (
             original
@@ -150,10 +150,10 @@ class LinkAuditor:
         if name != PLAINTEXT:
             assert original is not None
             if (violation := self._find_violation(original, source, target)) is not None:
-                self._fail(f"{violation}, from {source}, counted at {target}")
+                self._fail(f"{violation}, from {source}, was accepted by {target}")
             original.accepted = True
         elif self._requires_encryption(target):
-            self._fail(f"plain: an unsealed datagram from {source} counted at {target}")
+            self._fail(f"plain: {target} accepted an unencrypted datagram from {source}")
 
     def _find_violation(self, original: _Original, source: Address, target: Address) -> str | None:
         """Return the rule that forbids accepting an encrypted datagram, or None."""
@@ -162,22 +162,22 @@ class LinkAuditor:
         if host is None:
             # Clients match replies by request id, so they may accept duplicates.
             is_own = direction == _TO_CLIENT and self._world.key_at.get(target) == name
-            return None if is_own else "role: what was no answer under the program's key"
+            return None if is_own else "role: a datagram that is not a reply under its key"
         other_target, other_source = target != original.target, source != original.source
         is_direct = (original.source, original.target) not in self._translated
         from_server = original.source in self._world.host_at
         is_old = host.starts != original.start or host.clock > original.clock + AGE_S_MAX
         rules = (
-            (direction != _TO_SERVER, "role: an answer under a program's key"),
+            (direction != _TO_SERVER, "role: a reply under a client's key"),
             (source in self.role_violators, "role: a frame beyond its sender's role"),
             (other_target and is_direct, "pass: a datagram for another server"),
-            (other_source and is_direct, "pass: a datagram of another address"),
+            (other_source and is_direct, "pass: a datagram with another source address"),
             (
                 other_target and other_source and from_server,
                 "pass: a datagram with both ends changed",
             ),
             (is_old and not other_target, "pass: a datagram for an earlier process or minute"),
-            (original.accepted, "copy: the same datagram again"),
+            (original.accepted, "copy: a replayed datagram"),
             (self._refuses(target, name), "revoked: a datagram under a revoked key"),
             (self._refuses(target, name[:4]), "revoked: a datagram under a revoked cluster key"),
         )

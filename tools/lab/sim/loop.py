@@ -137,7 +137,7 @@ class SimulationError(PortableError, RuntimeError):
     """The simulated program did something that cannot be simulated, or does not terminate."""
 
 
-class SimulationStalled(SimulationError):  # noqa: N818 - a state of the program, named as such
+class SimulationStalled(SimulationError):  # noqa: N818 - reports print this name
     """Deadlock: nothing is scheduled, but the main task has not finished.
 
     Attributes:
@@ -145,7 +145,7 @@ class SimulationStalled(SimulationError):  # noqa: N818 - a state of the program
     """
 
     def __init__(self, now: float, pending: list[str]) -> None:
-        super().__init__(f"at {now:.6f} s nothing can happen; waiting tasks: {', '.join(pending)}")
+        super().__init__(f"deadlock at {now:.6f} s; waiting tasks: {', '.join(pending)}")
         self.pending = pending
 
 
@@ -257,7 +257,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
     ) -> asyncio.Handle:
         """Like `call_soon`, but raise SimulationError if called from another thread."""
         if self._own_thread != threading.get_ident():
-            raise SimulationError("another thread calls into a simulation")
+            raise SimulationError("a simulation must not be called from another thread")
         return self.call_soon(callback, *args, context=context)
 
     def call_later(
@@ -360,7 +360,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
             self._collect_due()
             events_max = self.events_max
             if events_max is not None and self.events >= events_max:
-                raise SimulationError(f"{self.events} events have run, at {self.now:.6f} s")
+                raise SimulationError(f"limit reached: {self.events} events at {self.now:.6f} s")
             # As in asyncio, callbacks scheduled during an iteration run in the next one.
             for _ in range(len(queue)):
                 handle = queue.popleft()

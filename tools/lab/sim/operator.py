@@ -122,7 +122,7 @@ class Operator:
                 and layout.segment_of(start).chains[index]
             ]
             if not abandoned:
-                raise RuleBroken(f"chain {index} of [{start}, {end}) is lost, given up by nobody")
+                raise RuleBroken(f"chain {index} of [{start}, {end}) is lost but was not abandoned")
             since, until = abandoned[0]
             until = end if until is None else min(until, end)
             found.append(LostChain(start, until, chains, index, since))

@@ -235,9 +235,9 @@ class Options:
 
     def __post_init__(self) -> None:
         if self.keys not in KEYS:
-            raise ValueError(f"keys is one of {', '.join(KEYS)}")
+            raise ValueError(f"invalid keys {self.keys!r}: expected one of {', '.join(KEYS)}")
         if not set(self.key_steps) <= set(KEY_STEPS):
-            raise ValueError(f"key_steps are of {', '.join(KEY_STEPS)}")
+            raise ValueError(f"invalid key_steps {self.key_steps}: expected {', '.join(KEY_STEPS)}")
 
     @property
     def workload(self) -> WorkloadOptions:

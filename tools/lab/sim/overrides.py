@@ -22,7 +22,7 @@ def parse_overrides(texts: Iterable[str]) -> dict[str, object]:
     for text in texts:
         name, sign, value = text.partition("=")
         if not sign or name not in _DEFAULTS:
-            raise OverrideError(f"{text}: not of the form NAME=VALUE with the name of an option")
+            raise OverrideError(f"{text}: expected NAME=VALUE, where NAME is a simulator option")
         found[name] = _value(name, value)
     return found
 
@@ -72,4 +72,4 @@ def _value(name: str, text: str) -> object:
         value, int | float if isinstance(default, float) else type(default)
     ):
         return value
-    raise OverrideError(f"{name}={text}: not a value of that option; some are only `default`")
+    raise OverrideError(f"{name}={text}: wrong type for this option (some accept only `default`)")

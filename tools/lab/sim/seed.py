@@ -112,7 +112,7 @@ def simulate(seed: int, options: Options | None = None) -> SeedReport:
         world.loop.run(_run(world, nemesis, groups, keys, gateways, history))
     except (RuleBroken, FinalLogError, SimulationError) as error:
         problem = f"{type(error).__name__}: {error}"
-    except Exception as error:  # noqa: BLE001 - the boundary: whatever escapes is the finding
+    except Exception as error:  # noqa: BLE001 - any escaping exception fails the seed
         problem = f"{type(error).__name__}: {error}"
         world.note("escaped", repr(error))
     report = SeedReport(
@@ -179,9 +179,9 @@ async def _run(
     except TimeoutError:
         # Prefer reporting a process failure, which is the likely cause of the timeout.
         world.check()
-        missing = _missing_redundancy(world) or "all redundant"
+        missing = _missing_redundancy(world) or "redundancy is full"
         pending = ", ".join([*world.loop.pending(), missing, *nemesis.bit_rot.unrepaired()])
-        raise RuleBroken(f"liveness: not settled in {options.settle_s} s: {pending}") from None
+        raise RuleBroken(f"liveness: not recovered in {options.settle_s} s: {pending}") from None
     _compare_replicas(world)
     _check_history(history, final, groups, operator)
     if gateways is not None:
@@ -309,7 +309,7 @@ async def _check_progress_without_minority(
     except TimeoutError:
         names = ", ".join(host.name for host in stopped)
         raise RuleBroken(
-            f"liveness: clients did not go on in {PROGRESS_TIMEOUT_S} s without {names}"
+            f"liveness: clients made no progress in {PROGRESS_TIMEOUT_S} s without {names}"
         ) from None
     world.network.heal()
     for host in stopped:
@@ -362,7 +362,7 @@ def _newest_state(world: World) -> ReplicaState:
     states = world.states()
     if not states:
         world.check()
-        raise RuleBroken("liveness: no replica runs")
+        raise RuleBroken("liveness: no replica is running")
     return max(states, key=lambda state: state.active.epoch)
 
 
@@ -399,7 +399,7 @@ def _missing_redundancy(world: World) -> str | None:
         return waits
     # A wiped unit is a new incarnation. The leader takes a while to miss the old one.
     if gone := sorted({(u.id, u.incarnation) for u in layout.units} - _serving(world)):
-        return f"units {[id_ for id_, _ in gone]} are not there"
+        return f"units {[id_ for id_, _ in gone]} are not serving"
     for segment in layout.segments:
         for chain in segment.chains:
             # An abandoned chain stays empty. The history checker is given the lost ranges.
@@ -417,7 +417,7 @@ def _waiting_unit(world: World) -> str | None:
             return f"{host.name} waits to be dropped"
         # The unit has just restarted and awaits their notices, or the writes never completed.
         if host.process.core.store.tentative.offsets():
-            return f"{host.name} has entries that may not be on all units above"
+            return f"{host.name} still has tentative entries"
     return None
 
 

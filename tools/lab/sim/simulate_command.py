@@ -110,43 +110,51 @@ Examples:
   corfu simulate --seeds 1000
   corfu simulate --seeds 100 --start 5000 --jobs 1
   corfu simulate --seeds 1 --start 17 --trace         replay seed 17, with its event list
-  corfu simulate --set keys=on                        or off, half-way, open; else drawn
+  corfu simulate --set keys=on                        or off, half-way, open (default: random)
   corfu simulate --kafka                              with Kafka gateways and their clients
-  corfu simulate --hours 2                            until the time is over
-  corfu simulate --shrink 17                          the least of seed 17 that still fails
+  corfu simulate --hours 2                            run seeds for two hours
+  corfu simulate --shrink 17                          minimize the failing seed 17
 
 \b
-Modes: in safety runs any number of faults goes on at once; then all is healed, and
-everything must end, be redundant and be as the clients saw it. In liveness runs after
-that a minority stops for good, and all that clients ask for must end within 10 virtual
-seconds. Both draws the mode from the seed.
+Modes:
+  safety    Inject any number of concurrent faults, then heal them. All operations must
+            finish, redundancy must return, and the log must match what clients saw.
+  liveness  After that, also stop a minority of the servers. All client operations must
+            finish within 10 virtual seconds.
+  both      Let each seed choose one of the two.
 
-The same seed gives the same run, in any process. Exit status 1: a rule was broken; the first seed
-that broke one is shrunk to the fewest faults, machines and knobs that still break it.
+A seed always produces the same run. Exit status 1 means that a rule was violated. The first
+failing seed is then shrunk to the fewest faults, machines and settings that still fail.
 
 {STATUS_HELP}"""
 )
-@click.option("--seeds", type=click.IntRange(1), help="How many seeds to run (default 100).")
-@click.option("--start", type=click.IntRange(0), default=0, show_default=True, help="First seed.")
-@click.option("--hours", type=click.FloatRange(0, min_open=True), help="Run for so long instead.")
-@click.option("--jobs", type=click.IntRange(1), help="Processes (default: one a processor).")
+@click.option("--seeds", type=click.IntRange(1), help="Run this many seeds (default: 100).")
+@click.option(
+    "--start", type=click.IntRange(0), default=0, show_default=True, help="Start at this seed."
+)
+@click.option(
+    "--hours", type=click.FloatRange(0, min_open=True), help="Run for this many hours instead."
+)
+@click.option(
+    "--jobs", type=click.IntRange(1), help="Use this many processes (default: one per CPU)."
+)
 @click.option(
     "--mode",
     type=click.Choice(["safety", "liveness", "both"]),
     default="both",
     show_default=True,
-    help="What the runs end with.",
+    help="Choose the final check of each run (see below).",
 )
 @click.option(
     "--set",
     "sets",
     multiple=True,
     metavar="NAME=VALUE",
-    help="Set an option of every seed; VALUE is JSON, or `default`.",
+    help="Override an option of every seed; VALUE is JSON, or `default`.",
 )
 @click.option("--kafka", is_flag=True, help="Add Kafka gateways, their clients and their faults.")
-@click.option("--shrink", "to_shrink", type=int, metavar="SEED", help="Make a failing seed small.")
-@click.option("--no-shrink", is_flag=True, help="Leave a seed that fails as it is.")
+@click.option("--shrink", "to_shrink", type=int, metavar="SEED", help="Minimize a failing seed.")
+@click.option("--no-shrink", is_flag=True, help="Do not minimize a failing seed.")
 @click.option("--trace", is_flag=True, help="Print every run's event list and trace hash.")
 @click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text")
 def simulate(
@@ -164,7 +172,7 @@ def simulate(
 ) -> None:
     """Simulate whole clusters with faults in virtual time, and check the log's guarantees."""
     if seeds is not None and hours is not None:
-        raise click.UsageError("--seeds and --hours exclude each other")
+        raise click.UsageError("--seeds and --hours cannot be used together")
     if kafka:
         require_extra()
     choices = SeedChoices(mode, sets, kafka)
@@ -192,7 +200,7 @@ def simulate(
         if not no_shrink:
             _shrink(seed, choices)
         raise CommandError(
-            f"{len(totals.failures)} of {totals.seeds} seeds broke a rule; replay:"
+            f"{len(totals.failures)} of {totals.seeds} seeds failed; replay:"
             f" corfu simulate --seeds 1 --start {seed}{choices.arguments()} --trace",
             Status.NO,
         )
@@ -234,7 +242,7 @@ def _shrink(seed: int, choices: SeedChoices) -> None:
 
         shrunk = shrink(seed, choices.options(seed), progress=show_progress)
     if shrunk is None:
-        raise CommandError(f"seed {seed} breaks no rule", Status.NO)
+        raise CommandError(f"seed {seed} does not fail, so there is nothing to shrink", Status.NO)
     for line in _describe_shrunk(seed, shrunk, choices):
         click.echo(line)
 
@@ -245,7 +253,7 @@ def _describe_shrunk(seed: int, shrunk: ShrinkResult, choices: SeedChoices) -> I
     words = shlex.join(["--kafka"] * choices.kafka + _set_arguments(sets))
     yield f"seed {seed}, shrunk in {shrunk.runs} runs to {len(report.injected)} faults:"
     yield from report.event_list
-    yield f"broken: {report.problem}"
+    yield f"violation: {report.problem}"
     yield f"replay: corfu simulate --seeds 1 --start {seed} {words} --trace"
 
 
@@ -301,7 +309,7 @@ def _show(totals: Totals, seconds: float, output: str) -> None:
     click.echo(
         f"{totals.seeds} seeds, {len(totals.failures)} failed; {totals.events} events,"
         f" {totals.operations} operations, {totals.appended} records,"
-        f" {totals.handled} handed to members,"
+        f" {totals.handled} delivered to consumers,"
         f" {report['simulated_hours']} simulated hours in {seconds:.1f} s"
         f" ({totals.events / max(seconds, 1e-9):.0f} events/s)"
     )
