@@ -49,16 +49,16 @@ class Age:
 
 @dataclass(frozen=True, slots=True)
 class HoleRun:
-    """Offsets of one chain that follow each other in it and share a verdict.
+    """Consecutive offsets of one chain that have the same diagnosis.
 
     Attributes:
-        start: The first of them.
-        end: 1 + the last one.
-        count: How many they are.
-        chain: Number of their chain in its segment.
+        start: The first offset.
+        end: The last offset plus one.
+        count: Number of offsets in the run.
+        chain: Number of the chain within its segment.
         units: The units of the chain, head first.
-        diagnosis: What they are.
-        age: Of the first one: the oldest.
+        diagnosis: State of the offsets, and the unit they wait for.
+        age: Age of the first offset, which is the oldest.
     """
 
     start: Offset
@@ -146,11 +146,11 @@ class HoleSearch:
         """Prepare a search.
 
         Args:
-            client: Reaches the units.
-            layout: Says which chain an offset belongs to.
-            samples: Say how old it is.
-            older_than_ms: Younger offsets count as on their way.
-            silent: Units that are known not to answer: they are not asked.
+            client: Sends the requests to the units.
+            layout: Maps offsets to chains.
+            samples: The leader's tail samples, which give the age of an offset.
+            older_than_ms: Younger offsets are assumed to be in flight, and are skipped.
+            silent: Units that are known to be unresponsive, and are not queried.
         """
         self._client = client
         self._layout = layout

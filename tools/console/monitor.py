@@ -82,7 +82,7 @@ class ClusterMonitor:
             return tuple(snapshots)
 
     async def state(self) -> dict[str, Any]:
-        """Return what the page shows, also if nobody answers."""
+        """Return the state that the page shows, or an `error` if the cluster is unreachable."""
         try:
             state = snapshot_json(await self.snapshots())
             listing = await self.listing()
