@@ -112,7 +112,7 @@ class AdminClient:
                 for to, answer in zip(replicas, answers, strict=True)
                 if answer is not None
             )
-            raise UsageError(f"the addresses are those of several clusters: {owners}")
+            raise UsageError(f"the addresses must all belong to one cluster: {owners}")
         if found:
             self._driver.link.cluster = found[0].layout.cluster
         return found
@@ -194,7 +194,7 @@ class AdminClient:
             reply = await self.ask(replica.address, GetHistory(self.new_request()), budget_s)
             if isinstance(reply, HistoryIs):
                 return reply.layouts
-        raise CommandError("no replica tells the past layouts", Status.UNAVAILABLE)
+        raise CommandError("no replica returned the layout history", Status.UNAVAILABLE)
 
     async def epoch_times(self, health: Health) -> dict[Epoch, float]:
         """Return the Unix time at which each epoch became active, where a replica knows it."""

@@ -39,30 +39,32 @@ _RETRY_S = 0.5
 \b
 Examples:
   corfu alive 127.0.0.1:9710                  for a liveness probe
-  corfu alive 127.0.0.1:9710 --whole          before the next server is stopped
+  corfu alive 127.0.0.1:9710 --whole          before you stop the next server
 
-It sends a greeting, which a server answers out of its event loop, whatever state the cluster is in.
-With --whole the cluster must lack no server and no copy, too: as long as it does, no other server
-should be stopped. Exit status: 0 yes, 1 the cluster is degraded, 3 no answer.
+The probe is a handshake, which a server answers from its event loop regardless of the state of the
+cluster. With --whole, the cluster must also have all its servers and all copies of its data. Until
+it does, do not stop another server. Exit status: 0 alive, 1 the cluster is degraded, 3 no response.
 """
 )
 @click.argument("server", metavar="HOST:PORT")
-@click.option("--whole", is_flag=True, help="Is the cluster whole as well?")
+@click.option("--whole", is_flag=True, help="Also check that the cluster is not degraded.")
 @click.option(
     "--cluster",
     envvar="CORFU_CLUSTER",
     show_envvar=True,
     metavar="HOST:PORT,...",
-    help="Addresses of the sequencer replicas, for --whole.",
+    help="Connect to these sequencer replicas for --whole.",
 )
-@click.option("--key", metavar="FILE", help="Your key, for --whole.  [env var: CORFU_KEY]")
+@click.option(
+    "--key", metavar="FILE", help="Use this access key for --whole.  [env var: CORFU_KEY]"
+)
 @click.option(
     "--timeout",
     type=click.FloatRange(min=0, min_open=True),
     default=2.0,
     show_default=True,
     metavar="SECONDS",
-    help="Longest wait for the answer.",
+    help="Wait at most this long for a response.",
 )
 def alive(server: str, whole: bool, cluster: str | None, key: str | None, timeout: float) -> None:
     """Check whether one replica or storage unit responds."""

@@ -22,6 +22,7 @@ from corfu.types import Position
 
 from .failure import CommandError, Status, status_of
 from .splitting import Lines, Splitter
+from .tables import counted
 
 CALLS_MAX = 8
 """Append calls in flight: enough that the client always has the next entry ready."""
@@ -112,7 +113,8 @@ def keyed_record(stream: corfu.Stream, key_separator: bytes | None, line: bytes)
 def appended_text(totals: Totals) -> str:
     """Describe how many records were acknowledged, for error messages."""
     last = "" if totals.last is None else f", the last at {totals.last}"
-    return f"{totals.records:,} records are certainly in the log{last}"
+    verb = "is" if totals.records == 1 else "are"
+    return f"{counted(totals.records, 'record')} {verb} certainly in the log{last}"
 
 
 async def append_batches(
@@ -205,7 +207,7 @@ def _read_source(
 @contextmanager
 def _terminal_hint() -> Iterator[None]:
     """Print a hint for interactive input. No progress display is drawn over the typing."""
-    click.echo("each line you type is appended; Ctrl-D ends", err=True)
+    click.echo("each line you type is appended; press Ctrl-D to finish", err=True)
     yield
 
 

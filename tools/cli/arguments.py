@@ -24,7 +24,7 @@ def parse_place(text: str) -> PlaceArgument:
     """
     found = re.fullmatch(r"([0-9]{1,19})(?:\.([0-9]{1,9}))?", text)
     if found is None or int(found[1]) >= OFFSET_MAX:
-        raise ValueError(f"{text!r} is no offset (such as 17) or position (such as 17.3)")
+        raise ValueError(f"{text!r} is not an offset (such as 17) or position (such as 17.3)")
     offset = Offset(int(found[1]))
     return offset if found[2] is None else Position(offset, int(found[2]))
 
@@ -60,7 +60,7 @@ def parse_time(text: str) -> float:
         return datetime.fromisoformat(text).timestamp()
     except (ValueError, OverflowError):
         raise ValueError(
-            f"{text!r} is no time (such as 2026-05-01T12:00, 2026-05-01T12:00Z or -5m)"
+            f"{text!r} is not a time (such as 2026-05-01T12:00, 2026-05-01T12:00Z or -5m)"
         ) from None
 
 
@@ -89,7 +89,7 @@ class OffsetType(click.ParamType[Offset]):
     ) -> Offset:
         """Parse the argument. Only decimal digits are accepted."""
         if re.fullmatch(r"[0-9]{1,19}", str(value)) is None or int(str(value)) >= OFFSET_MAX:
-            self.fail(f"{value!r} is no offset (0, 1, 2 ...)", param, ctx)
+            self.fail(f"{value!r} is not an offset (0, 1, 2 ...)", param, ctx)
         return Offset(int(str(value)))
 
 

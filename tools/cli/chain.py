@@ -45,11 +45,11 @@ _ID = click.IntRange(0)
     epilog="""\
 \b
 Examples:
-  corfu chain ls                   all that take appends, head to tail
-  corfu chain show 0               one of them, unit by unit
-  corfu chain check                do its units hold the same?
-  corfu chain add 7 8 9            one more chain, of these spares
-  corfu chain abandon 4 5 6        their disks are gone: what they held is lost
+  corfu chain ls                   list the chains that accept appends
+  corfu chain show 0               show the units of chain 0
+  corfu chain check                compare the units of each chain
+  corfu chain add 7 8 9            add a chain of these spares
+  corfu chain abandon 4 5 6        declare the data of these units lost
 """
 )
 def chain() -> None:
@@ -99,8 +99,9 @@ Examples:
   corfu chain ls
   corfu chain ls -o json
 
-"Behind" is how many of the chain's offsets its slowest unit lacks, as the leader heard it last: a
-few while entries are on their way. `corfu layout show` has the chains of older offsets, too.
+"Behind" is the number of the chain's offsets that its slowest unit lacks, as last reported to the
+leader. A few are normal while writes are in flight. `corfu layout show` also lists the chains of
+older offsets.
 """,
 )
 @cluster_option
@@ -157,7 +158,7 @@ Examples:
   corfu chain show 0
   corfu chain show 0 -o json
 
-While a unit is being rebuilt this takes a second longer, to say how long that will last.
+During a rebuild, this command takes a second longer to estimate the remaining time.
 """,
 )
 @click.argument("number", type=click.IntRange(0), metavar="N")
@@ -169,7 +170,10 @@ def show(number: int, cluster: str, timeout: float, output: str) -> None:
     status, rebuilds = run(_status_with_rebuilds(cluster, min(timeout, STATUS_TIMEOUT_S)))
     chains = status.layout.open_segment.chains
     if number >= len(chains):
-        raise CommandError(f"there is no chain {number}: there are {len(chains)}", Status.NO)
+        raise CommandError(
+            f"there is no chain {number}: the cluster has {counted(len(chains), 'chain')}",
+            Status.NO,
+        )
     units = chain_units(status, number)
     if output == "json":
         members = set(chains[number])
@@ -204,9 +208,9 @@ def rebuild_text(rebuild: RebuildStatus, left: float | None) -> str:
     done = percent(rebuild.reached - rebuild.start, rebuild.end - rebuild.start)
     span = offsets_text(rebuild.start, rebuild.end)
     if rebuild.reached >= rebuild.end:
-        rest = "it waits for the next layout"
+        rest = "waiting for the next layout"
     elif left is None:
-        rest = "it does not get on just now"
+        rest = "no progress at the moment"
     else:
         rest = f"about {duration_text(left)} to go"
     return f"unit {rebuild.unit} is being rebuilt: offsets {span}, {done} %, {rest}"
@@ -232,16 +236,22 @@ CHECKED_OFFSETS = 100_000
 \b
 Examples:
   corfu chain check                        the newest {CHECKED_OFFSETS:,} closed offsets, all chains
-  corfu chain check 0 --from 0             everything that chain 0 holds
+  corfu chain check 0 --from 0             all offsets of chain 0
   corfu chain check --from 5000 --to 6000
 
-Units name the digests that they know, and read no records: `corfu scrub` has them read all. Exit
-status 1: they differ, or a unit holds something damaged; 3: a unit did not answer.
+Units report their stored digests without reading the records; `corfu scrub` reads them all. Exit
+status: 1 the units differ or one has a damaged entry, 3 a unit did not respond.
 """,
 )
 @click.argument("number", type=click.IntRange(0), metavar="[N]", required=False)
-@click.option("--from", "start", type=OFFSET, metavar="OFFSET")
-@click.option("--to", "end", type=OFFSET, metavar="OFFSET", help="[default: closed_until]")
+@click.option("--from", "start", type=OFFSET, metavar="OFFSET", help="Start at this offset.")
+@click.option(
+    "--to",
+    "end",
+    type=OFFSET,
+    metavar="OFFSET",
+    help="Stop before this offset.  [default: closed_until]",
+)
 @cluster_option
 @timeout_option
 @output_option
@@ -273,7 +283,9 @@ def check(
         raise SilentExit(Status.NO)
     if silent:
         names = ", ".join(map(str, silent))
-        raise CommandError(f"not all was compared: silent units: {names}", Status.UNAVAILABLE)
+        raise CommandError(
+            f"the comparison is incomplete; units that did not respond: {names}", Status.UNAVAILABLE
+        )
 
 
 async def _check(
@@ -288,7 +300,7 @@ async def _check(
         with Progress(
             console=Console(stderr=True), transient=True, disable=not sys.stderr.isatty()
         ) as progress:
-            task = progress.add_task("asking the units", total=span.end - span.start)
+            task = progress.add_task("querying the units", total=span.end - span.start)
             found, silent = await compare(
                 client, status.layout, span, number, lambda seen: progress.advance(task, seen)
             )
@@ -296,19 +308,19 @@ async def _check(
 
 
 @chain.command(
-    short_help="Spread new entries over one more chain.",
+    short_help="Add a chain for new entries.",
     epilog=f"""\
 \b
 Examples:
   corfu chain add 7 8 9 --dry-run
-  corfu chain add 7 8 9            entries go to one more chain from now on
+  corfu chain add 7 8 9            stripe new entries over this chain too
 
 {GOAL_HELP}
 """,
 )
 @click.argument("units", type=_ID, nargs=-1, required=True, metavar="UNIT...")
-@click.option("--force", is_flag=True, help="Also with fewer units than the other chains have.")
-@click.option("--undo", is_flag=True, help="Want the chain no more, while it is not there yet.")
+@click.option("--force", is_flag=True, help="Allow fewer units than the other chains have.")
+@click.option("--undo", is_flag=True, help="Cancel a pending chain addition.")
 @goal_options
 def add(
     units: tuple[int, ...],
@@ -328,25 +340,27 @@ def add(
     wanted = len(units) if force or undo else wanted_replicas(options)
     if len(units) < wanted:
         raise CommandError(
-            f"refused: a chain has {wanted} units here; with --force also fewer", Status.NO
+            f"refused: chains in this cluster have {wanted} units, not {len(units)}: "
+            "name more units, or add --force",
+            Status.NO,
         )
     run_goal(new_goal(GoalKind.ADD_CHAIN, *units), options)
 
 
 @chain.command(
-    short_help="Give up a chain whose disks are gone.",
+    short_help="Abandon a chain whose disks are lost.",
     epilog=f"""\
 \b
 Examples:
-  corfu chain abandon 4 5 6 --dry-run     which offsets would be lost
-  corfu chain abandon 4 5 6               asks for the ids once more
+  corfu chain abandon 4 5 6 --dry-run     show which offsets would be lost
+  corfu chain abandon 4 5 6               confirm by typing the ids again
   corfu chain abandon 4 5 6 --yes
 
 {GOAL_HELP}
 """,
 )
 @click.argument("units", type=_ID, nargs=-1, required=True, metavar="UNIT...")
-@click.option("--yes", is_flag=True, help="The units are off and their disks gone: do not ask.")
+@click.option("--yes", is_flag=True, help="Confirm that the units are off and their disks lost.")
 @goal_options
 def abandon(
     units: tuple[int, ...],
@@ -370,8 +384,8 @@ def abandon(
         if yes:
             return
         typed = prompt(
-            f"What they held is LOST for ever. To confirm that the units are off and will not "
-            f"come back, type their ids ({ids})"
+            f"Their data will be LOST permanently. To confirm that the units are off and will not "
+            f"return, type their ids ({ids})"
         )
         if typed.split() != ids.split():
             raise CommandError("not confirmed: nothing was done", Status.NO)

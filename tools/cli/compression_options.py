@@ -41,13 +41,13 @@ def compression_options(command: Command) -> Command:
         type=click.Choice(["none", *LEVELS_MAX]),
         default="none",
         show_default=True,
-        help="Compress entries: worth it where the network is the limit.",
+        help="Compress entries. This helps when the network is the bottleneck.",
     )
     level = click.option(
         "--level",
         type=click.IntRange(1, max(LEVELS_MAX.values())),
         metavar="N",
-        help="How hard: zstd 1 to 22, lz4 1 to 12.  [default: 1 of zstd, lz4's fast mode]",
+        help="Set the level: zstd 1 to 22, lz4 1 to 12.  [default: 1 for zstd, fast mode for lz4]",
     )
     return codec(level(command))
 
@@ -73,5 +73,5 @@ def dictionary_option(command: Command) -> Command:
         type=DictionaryFile(),
         multiple=True,
         metavar="FILE",
-        help="A trained zstd dictionary (`corfu dict train`); may be given several times.",
+        help="Use this zstd dictionary (see `corfu dict train`). Can be repeated.",
     )(command)

@@ -57,11 +57,12 @@ def debug() -> None:
 Examples:
   corfu debug bundle
   corfu debug bundle -o report.tar.gz --log /var/log/corfu/unit-1.log
-  corfu debug bundle --json | jq -r .file        for programs: where it is
+  corfu debug bundle --json | jq -r .file        print only the archive's path
 
-In it is what `status`, `unit ls`, `sequencer status`, `layout history`, `holes` and `top` say, the
-versions of what runs here, and of each --log the last {_LOG_BYTES >> 20} MiB. There are no records
-or keys in it, but addresses. While nothing answers it is made, too, and says so.
+The archive contains the output of `status`, `unit ls`, `sequencer status`, `layout history`,
+`holes` and `top`, the local software versions, and the last {_LOG_BYTES >> 20} MiB of each --log.
+It contains addresses, but no records or keys. If the cluster does not respond, the archive is still
+written and includes the errors.
 """
 )
 @click.option(
@@ -69,7 +70,7 @@ or keys in it, but addresses. While nothing answers it is made, too, and says so
     "--output",
     type=click.Path(dir_okay=False, path_type=Path),
     metavar="FILE",
-    help="[default: corfu-bundle-TIME.tar.gz]",
+    help="Write the archive to FILE.  [default: corfu-bundle-TIME.tar.gz]",
 )
 @click.option(
     "--log",
@@ -77,7 +78,7 @@ or keys in it, but addresses. While nothing answers it is made, too, and says so
     type=click.Path(dir_okay=False, path_type=Path),
     multiple=True,
     metavar="FILE",
-    help="The log of a server; may be given several times.",
+    help="Include this server log. Can be repeated.",
 )
 @json_option
 @cluster_option

@@ -52,35 +52,36 @@ PLATFORMS = ("systemd", "compose", "kubernetes")
     epilog="""\
 \b
 Examples:
-  corfu deploy init cluster.toml --dry-run            where everything would be
+  corfu deploy init cluster.toml --dry-run            show the placement only
   corfu deploy init cluster.toml                      ./cluster, with a folder for each machine
-  corfu deploy init cluster.toml --for compose        the same for Docker
+  corfu deploy init cluster.toml --for compose        the same for Docker Compose
   corfu deploy init cluster.toml --for kubernetes     ./cluster/kubernetes.yaml
-  corfu deploy init cluster.toml --json               for programs: all addresses, chains, folder
+  corfu deploy init cluster.toml --json               print addresses, chains and folder as JSON
 
 \b
 cluster.toml:
-  chains = 2            # more chains: more appends a second, and more space
-  copies = 3            # units of each chain, on as many machines: all but one may fail
-  keys = true           # nobody gets in without a key; yours will be cluster/admin.key
+  chains = 2            # more chains give more throughput and more space
+  copies = 3            # units per chain, on separate machines; all but one may fail
+  keys = true           # require access keys; yours will be cluster/admin.key
   [machines]
   "10.0.0.1" = {replica = true, units = 3}
   "10.0.0.2" = {replica = true, units = 2}
   "10.0.0.3" = {replica = true, units = 2}
 
-Units that no chain needs are spares. Also: sync = "os", journal_mb, together = true (units of a
-chain may share a machine), image = "corfu-log" (of containers). Hosts are names or numbers under
-which all others reach them; replicas get UDP port 9700, units 9710 and up.
+Units that are in no chain are spares. Other settings: sync = "os", journal_mb, together = true
+(units of a chain may share a machine), image = "corfu-log" (the container image). Hosts are names
+or IP addresses that all other machines can reach. Replicas use UDP port 9700, and units 9710 and
+up.
 
 \b
 Then copy each folder to its machine, and run there:
   systemd     sh install.sh                 as root, with corfu-log installed in /opt/corfu
   compose     docker compose up --detach    with the image that deploy/Dockerfile builds
-And for Kubernetes, which takes of the machines only how many there are:
+For Kubernetes, only the numbers of replicas and units in [machines] matter:
   kubectl apply -f cluster/kubernetes.yaml
   [kubernetes]          # in the file, after [machines]
   namespace = "default"
-  disk = "100Gi"        # of each unit; also: storage_class
+  disk = "100Gi"        # per unit; you can also set storage_class
 """
 )
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE")
@@ -90,16 +91,16 @@ And for Kubernetes, which takes of the machines only how many there are:
     type=click.Choice(PLATFORMS),
     default=PLATFORMS[0],
     show_default=True,
-    help="What starts the servers.",
+    help="Generate the files for this platform.",
 )
 @click.option(
     "-o",
     "--output",
     type=click.Path(file_okay=False, path_type=Path),
     metavar="DIR",
-    help="A new folder.  [default: FILE without its ending]",
+    help="Write into this new folder.  [default: FILE without its extension]",
 )
-@click.option("--dry-run", is_flag=True, help="Only say where everything would be.")
+@click.option("--dry-run", is_flag=True, help="Print the placement without writing files.")
 @json_option
 def init(file: Path, how: str, output: Path | None, dry_run: bool, as_json: bool) -> None:
     """Validate a cluster description and write the files that each machine needs."""
@@ -115,8 +116,8 @@ def init(file: Path, how: str, output: Path | None, dry_run: bool, as_json: bool
         raise CommandError(f"{file}: {error}", Status.USAGE) from error
     if plan.keys is None:
         click.echo(
-            "warning: whoever reaches this cluster can read and delete it: write keys = true "
-            f"at the top of {file}, or keys = false if you mean that",
+            "warning: anyone who can reach this cluster can read and delete its data: write "
+            f"keys = true at the top of {file}, or keys = false if that is intended",
             err=True,
         )
     if not as_json:
@@ -127,7 +128,7 @@ def init(file: Path, how: str, output: Path | None, dry_run: bool, as_json: bool
             click.echo(json.dumps(_as_json(plan, placement, None)))
         return
     if folder.exists():
-        raise CommandError(f"{folder} is there already: nothing was written", Status.LOCAL)
+        raise CommandError(f"{folder} already exists: nothing was written", Status.LOCAL)
     try:
         _WRITERS[how](plan, placement, folder)
     except BaseException:
@@ -173,14 +174,15 @@ Examples:
   corfu deploy format bootstrap.json sequencer-1 /data/server
   corfu deploy format -o json bootstrap.json storage-3 /data/server
 
-The manifests for Kubernetes run it before each server; a second run changes nothing. Units that the
-bootstrap does not list become spares, and so do all whose disk is empty once the cluster has begun.
+The Kubernetes manifests run this before each server starts. A second run changes nothing. Units
+that the bootstrap does not list become spares, as do units whose disk is empty after the cluster
+has started.
 """,
 )
 @click.argument("bootstrap", type=click.Path(dir_okay=False, path_type=Path), metavar="BOOTSTRAP")
 @click.argument("server", metavar="ROLE-ID")
 @click.argument("folder", type=click.Path(file_okay=False, path_type=Path), metavar="DIR")
-@click.option("--require-keys", is_flag=True, help="The server serves nobody without a key.")
+@click.option("--require-keys", is_flag=True, help="Make the server reject requests without a key.")
 @key_option
 @output_option
 def format_(bootstrap: Path, server: str, folder: Path, require_keys: bool, output: str) -> None:

@@ -41,7 +41,10 @@ def pods(plan: ClusterPlan, name: str) -> Placement:
         UsageError: `name` is not a valid Kubernetes name.
     """
     if not _NAME.fullmatch(name):
-        raise UsageError(f"{name!r} is no name for Kubernetes (a-z, 0-9 and -, up to 40): give -o")
+        raise UsageError(
+            f"{name!r} is not a valid Kubernetes name (up to 40 of a-z, 0-9 and -): "
+            "choose another with -o"
+        )
     domain = _domain(plan, name)
     found: dict[str, dict[int, Address]] = {"sequencer": {}, "storage": {}}
     for group in _stateful_sets(plan, name):
@@ -95,11 +98,11 @@ def _stateful_sets(plan: ClusterPlan, name: str) -> Iterator[_StatefulSet]:
     first = 1
     for number in range(plan.chains):
         ids = range(first, first + plan.copies)
-        about = f"The storage units of chain {number}, as the cluster begins."
+        about = f"The storage units of chain {number} in the initial layout."
         yield _StatefulSet(f"{name}-chain-{number}", "storage", ids, about)
         first = ids.stop
     ids = range(first, 1 + sum(machine.units for machine in plan.machines.values()))
-    about = "Spares, which take a lost unit's place. More: kubectl scale --replicas"
+    about = "Spares, which replace failed units. To add more: kubectl scale --replicas"
     yield _StatefulSet(f"{name}-spare", "storage", ids, about)
 
 

@@ -108,7 +108,10 @@ def place(plan: ClusterPlan) -> Placement:
     """
     hosts = [host for host, machine in plan.machines.items() if machine.replica]
     if len(hosts) not in (1, 3, 5):
-        raise UsageError(f"{counted(len(hosts), 'replica')}: there have to be 3 or 5 (1 for tests)")
+        raise UsageError(
+            f"{counted(len(hosts), 'replica')} configured: set replica = true on 3 or 5 machines "
+            "(1 for tests)"
+        )
     replicas = {id_: Address(host, REPLICA_PORT) for id_, host in enumerate(hosts, 1)}
     units: dict[int, Address] = {}
     for host, machine in plan.machines.items():
@@ -116,8 +119,8 @@ def place(plan: ClusterPlan) -> Placement:
             units[len(units) + 1] = Address(host, UNIT_PORT + number)
     if len(units) < plan.chains * plan.copies:
         raise UsageError(
-            f"{counted(plan.chains, 'chain')} of {counted(plan.copies, 'unit')} need "
-            f"{plan.chains * plan.copies} units, and there are {len(units)}"
+            f"too few units for {counted(plan.chains, 'chain')} of {counted(plan.copies, 'unit')}: "
+            f"{plan.chains * plan.copies} needed, {len(units)} configured"
         )
     left = dict(units)
     chains: list[tuple[int, ...]] = []
@@ -129,8 +132,9 @@ def place(plan: ClusterPlan) -> Placement:
             others = {id_: at for id_, at in left.items() if at.host not in taken}
             if not others and not plan.together:
                 raise UsageError(
-                    f"a chain of {plan.copies} units needs as many machines with units left: else "
-                    "one that fails takes several copies (together = true allows that)"
+                    f"a chain of {plan.copies} units needs {plan.copies} machines with unassigned "
+                    "units, so that a failure loses only one copy: add machines, or set "
+                    "together = true"
                 )
             # Spread the heads over machines: a head sends more than the other units.
             best = _best_unit(others or left, left, Counter() if chain else heads)

@@ -37,19 +37,19 @@ EPILOG = """\
 Examples:
   corfu dev                               3 replicas, 2 chains of 3 units, data in ./corfu-dev
   corfu dev --data /tmp/log --sync os     faster: acknowledged from the page cache
-  corfu dev --spares 2                    a dead unit's place is taken without your doing
-  corfu dev --keys                        nobody gets in without a key; yours is DIR/admin.key
-  corfu dev --kafka                       Kafka's clients connect to 127.0.0.1:9092
-  corfu dev --gateways 3                  the same with three gateways, from that port on
+  corfu dev --spares 2                    replace failed units automatically
+  corfu dev --keys                        require access keys; yours is DIR/admin.key
+  corfu dev --kafka                       Kafka clients connect to 127.0.0.1:9092
+  corfu dev --gateways 3                  the same with three gateways, on consecutive ports
   corfu dev --sequencers 1 --chains 1 --replicas 1
   corfu dev -- python my_program.py       run a program with CORFU_CLUSTER set, then stop
-  corfu dev -o json                       for programs: one line of JSON once the cluster serves
+  corfu dev -o json                       print one line of JSON once the cluster is ready
 
-Ctrl-C (or SIGTERM) stops every process in order and exits with 0. With a COMMAND the exit status
-is the command's (128 + the signal that ended it). A second run on the same folder continues with
-its data. DIR/cluster.json tells each process's id, address, folder, pid and command line; the
-output of each goes to DIR/<role>-<id>.log. With -o json that is what is printed, and DIR as
-`folder`; with a COMMAND it goes to stderr. So does, always, what happens later.
+Ctrl-C or SIGTERM stops every process cleanly and exits with 0. With a COMMAND, the exit status is
+the command's, or 128 plus the signal that ended it. A second run on the same folder continues with
+its data. DIR/cluster.json lists each process's id, address, folder, pid and command line, and each
+process logs to DIR/<role>-<id>.log. With -o json, the contents of cluster.json are printed, with
+DIR as `folder`; with a COMMAND they go to stderr. Later events always go to stderr.
 """
 
 
@@ -61,48 +61,50 @@ output of each goes to DIR/<role>-<id>.log. With -o json that is what is printed
     default=DEFAULT_FOLDER,
     show_default=True,
     metavar="DIR",
-    help="Folder of the cluster; made if it is not there.",
+    help="Keep the cluster in this folder, which is created if necessary.",
 )
 @click.option(
     "--base-port",
     type=click.IntRange(1, 65535),
     metavar="N",
-    help="First UDP port: replicas, then units, listen from here on.  [default: 9700]",
+    help="Use UDP ports from N upwards, for replicas and then units.  [default: 9700]",
 )
-@click.option("--sequencers", type=int, metavar="N", help="Replicas: 1, 3 or 5.  [default: 3]")
-@click.option("--chains", type=int, metavar="N", help="Chains.  [default: 2]")
-@click.option("--replicas", type=int, metavar="N", help="Units in each chain.  [default: 3]")
+@click.option(
+    "--sequencers", type=int, metavar="N", help="Run N replicas: 1, 3 or 5.  [default: 3]"
+)
+@click.option("--chains", type=int, metavar="N", help="Create N chains.  [default: 2]")
+@click.option("--replicas", type=int, metavar="N", help="Put N units in each chain.  [default: 3]")
 @click.option(
     "--spares",
     type=int,
     metavar="N",
-    help="Units that take the place of those that fail.  [default: 0]",
+    help="Run N spare units to replace failed ones.  [default: 0]",
 )
 @click.option(
     "--sync",
     type=click.Choice([mode.value for mode in SyncMode]),
-    help="What an acknowledged append has reached: fsynced disks, or page caches (os).  "
+    help="Acknowledge appends after fsync (always), or from the page cache (os).  "
     "[default: always]",
 )
 @click.option(
     "--journal-mb",
     type=int,
     metavar="MB",
-    help="Length of a unit's journal files, in MiB; an empty unit takes three.  [default: 8]",
+    help="Set the size of journal files in MiB. An empty unit uses three.  [default: 8]",
 )
-@click.option("--keys", is_flag=True, help="Make a cluster that requires keys (see corfu key).")
+@click.option("--keys", is_flag=True, help="Create a cluster that requires keys (see corfu key).")
 @click.option("--kafka", is_flag=True, help=f"Run a Kafka gateway too; sets {KAFKA_VARIABLE}.")
 @click.option(
     "--gateways",
     type=click.IntRange(1, 16),
     metavar="N",
-    help="Kafka gateways; implies --kafka.  [default: 1]",
+    help="Run N Kafka gateways; implies --kafka.  [default: 1]",
 )
 @click.option(
     "--kafka-port",
     type=click.IntRange(0, 65520),
     metavar="N",
-    help=f"First TCP port of the gateways, 0 for any; implies --kafka.  [default: {KAFKA_PORT}]",
+    help=f"Use gateway ports from N upwards, 0 for any; implies --kafka.  [default: {KAFKA_PORT}]",
 )
 @set_option
 @output_option

@@ -52,8 +52,8 @@ Examples:
   corfu append --compression zstd --dictionary clicks.zdict access.log
   corfu read --dictionary clicks.zdict
 
-A dictionary knows what records have in common, so that a small entry need not say it. Keep its
-file: entries that were compressed with it cannot be read without it.
+A dictionary holds the content that records have in common, so that small entries compress well.
+Keep the file: entries compressed with a dictionary cannot be read without it.
 """,
 )
 def dictionary_group() -> None:
@@ -68,15 +68,27 @@ Examples:
   corfu dict train -o clicks.zdict
   corfu dict train --from 1000 -n 5000         only say what it would gain
   corfu dict train --input clicks.jsonl -o clicks.zdict --size 65536
-  corfu dict train -o clicks.zdict --json      for programs: its id, and what it gains
+  corfu dict train -o clicks.zdict --json      print the id and the gain as JSON
 
-The first four fifths of the records are trained on, the last fifth is tried: what it says of the
-gain is about records that the dictionary has not seen. A file that is there is never overwritten:
-there may be entries that need it.
+The dictionary is trained on the first four fifths of the records and evaluated on the last fifth,
+so the reported gain is for unseen records. An existing file is never overwritten, because entries
+may depend on it.
 """,
 )
-@click.option("--from", "start", type=PlaceType(), metavar="P", help="[default: the earliest]")
-@click.option("--to", "end", type=PlaceType(), metavar="P", help="[default: the tail]")
+@click.option(
+    "--from",
+    "start",
+    type=PlaceType(),
+    metavar="P",
+    help="Start at this offset or position.  [default: the earliest]",
+)
+@click.option(
+    "--to",
+    "end",
+    type=PlaceType(),
+    metavar="P",
+    help="Stop before this offset or position.  [default: the tail]",
+)
 @click.option(
     "-n",
     "count",
@@ -84,14 +96,14 @@ there may be entries that need it.
     default=RECORDS_MAX,
     show_default=True,
     metavar="N",
-    help=f"At most N records, and {SAMPLE_BYTES_MAX >> 20} MiB.",
+    help=f"Use at most N records and {SAMPLE_BYTES_MAX >> 20} MiB.",
 )
 @click.option(
     "--input",
     "source",
     type=InputFile("rb"),
     metavar="FILE",
-    help="Take the lines of FILE (- for the standard input), not the records of a log.",
+    help="Train on the lines of FILE (- for standard input) instead of the log.",
 )
 @click.option(
     "-o",
@@ -99,7 +111,7 @@ there may be entries that need it.
     "target",
     type=click.Path(path_type=Path, dir_okay=False),
     metavar="FILE",
-    help="Where to write it, as a new file. Without: only say what it would gain.",
+    help="Write the dictionary to this new file. Without it, only the gain is reported.",
 )
 @click.option(
     "--size",
@@ -107,7 +119,7 @@ there may be entries that need it.
     default=16 << 10,
     show_default=True,
     metavar="BYTES",
-    help="Most bytes that it may have.",
+    help="Limit the dictionary to this size.",
 )
 @click.option(
     "--level",
@@ -115,14 +127,14 @@ there may be entries that need it.
     default=ZSTD_LEVEL,
     show_default=True,
     metavar="N",
-    help="zstd's level, of training and trying.",
+    help="Use this zstd level for training and evaluation.",
 )
 @click.option(
     "--cluster",
     envvar="CORFU_CLUSTER",
     show_envvar=True,
     metavar="HOST:PORT,...",
-    help="Addresses of the sequencer replicas.",
+    help="Connect to these sequencer replicas.",
 )
 @key_option
 @dictionary_option
@@ -143,7 +155,9 @@ def train_command(
 ) -> None:
     """Train a zstd dictionary on the records of a log or the lines of a file."""
     if source is not None and (start is not None or end is not None):
-        raise click.UsageError("--from and --to are places of a log: leave out --input")
+        raise click.UsageError(
+            "--from and --to apply to the log, and cannot be combined with --input"
+        )
     if target is not None and target.exists():
         raise CommandError(_exists_message(target), Status.LOCAL)
     if source is not None:
@@ -217,7 +231,7 @@ def _write(target: Path, dictionary: bytes) -> None:
 
 
 def _exists_message(target: Path) -> str:
-    return f"{target} is there: entries may need it, so it is not overwritten"
+    return f"{target} already exists and entries may depend on it: choose another file"
 
 
 def _as_json(trained: TrainedDictionary, target: Path | None) -> dict[str, object]:
@@ -242,10 +256,10 @@ def _as_json(trained: TrainedDictionary, target: Path | None) -> dict[str, objec
 
 def _show(trained: TrainedDictionary) -> None:
     click.echo(
-        f"trained on {counted(trained.records, 'record')} ({trained.record_bytes:,} bytes), tried "
-        f"on the {trained.held_out:,} that came next; bytes per record:"
+        f"trained on {counted(trained.records, 'record')} ({trained.record_bytes:,} bytes), "
+        f"evaluated on the next {trained.held_out:,}; bytes per record:"
     )
-    table = plain_table("entries of", "plain", "zstd", "with dictionary", "saved by it")
+    table = plain_table("entry size", "uncompressed", "zstd", "with dictionary", "saving")
     for gain in trained.gains:
         saved = 1 - gain.with_dictionary / gain.compressed
         table.add_row(
@@ -264,7 +278,7 @@ def _show(trained: TrainedDictionary) -> None:
     epilog="""\
 \b
 Example:
-  corfu dict show *.zdict      which of them is the one that an error names
+  corfu dict show *.zdict      find the dictionary that an error mentions
   corfu dict show -o json clicks.zdict
 """,
 )

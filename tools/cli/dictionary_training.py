@@ -70,7 +70,8 @@ def train(records: Sequence[bytes], dictionary_bytes: int, level: int) -> Traine
     """
     if len(records) < RECORDS_MIN:
         raise CommandError(
-            f"{len(records):,} records are too few to train on: at least {RECORDS_MIN}", Status.NO
+            f"too few records to train on: got {len(records):,}, need at least {RECORDS_MIN}",
+            Status.NO,
         )
     zstandard = _zstandard()
     cut = len(records) - len(records) // HELD_OUT
@@ -79,8 +80,9 @@ def train(records: Sequence[bytes], dictionary_bytes: int, level: int) -> Traine
         dictionary = zstandard.train_dictionary(dictionary_bytes, training, level=level).as_bytes()
     except zstandard.ZstdError as error:
         raise CommandError(
-            f"no dictionary comes of {len(training):,} records of {sum(map(len, training)):,} bytes: they "
-            f"are too few, too short or have too little in common ({error})",
+            f"cannot train a dictionary on {len(training):,} records of "
+            f"{sum(map(len, training)):,} bytes: they are too few, too short or have too little "
+            f"in common ({error})",
             Status.NO,
         ) from error
     without = EntryCodec(Compression("zstd", level=level, bytes_min=0))

@@ -55,7 +55,7 @@ _CODECS = {
 }
 
 
-_NO_CLIENT = "not told: the entry's id is one of an older release"
+_NO_CLIENT = "unknown: the entry was written by an older release"
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,11 +208,11 @@ def read_outcome_text(report: OffsetReport) -> str:
     offset, tail = report.offset, report.tail
     chain = [each.unit for each in report.units]
     if offset < report.trim_mark:
-        return f"nothing: all below {report.trim_mark:,} is trimmed"
+        return f"nothing: everything below {report.trim_mark:,} is trimmed"
     if tail is not None and offset >= tail:
         return f"nothing yet: the tail is {tail:,}; followers wait for it"
     if not chain:
-        return "an error: the chain that held it was given up, and it is lost (--skip-lost)"
+        return "an error: its chain was abandoned, so it is lost (--skip-lost)"
     states = [each.state for each in report.units]
     diagnosis = diagnose(chain, states)
     if diagnosis is not None:
@@ -221,11 +221,11 @@ def read_outcome_text(report: OffsetReport) -> str:
         case State.DATA:
             return f"the entry, from the tail unit {chain[-1]}"
         case State.JUNK:
-            return "nothing, and go on: it holds junk, and no entry will ever stand there"
+            return "nothing, and skip it: it holds junk and will never hold an entry"
         case State.TRIMMED:
             return "nothing: it is trimmed"
         case _:
-            return "an error: it is lost (--skip-lost steps over it)"
+            return "an error: it is lost (--skip-lost skips it)"
 
 
 def _incomplete_text(report: OffsetReport, diagnosis: Diagnosis) -> str:
@@ -234,27 +234,27 @@ def _incomplete_text(report: OffsetReport, diagnosis: Diagnosis) -> str:
         case HoleState.HOLE:
             since = "" if report.age is None else f", granted {age_text(report.age)} ago"
             no_leader = (
-                "" if report.tail is not None else " No replica leads: only readers fill it."
+                "" if report.tail is not None else " There is no leader: only readers fill it."
             )
             return (
-                f"nothing yet: no unit holds it{since}. It waits for its writer; a reader or the "
-                f"leader fills it with junk if that does not come.{no_leader}"
+                f"nothing yet: no unit holds it{since}. If its write does not arrive, a reader or "
+                f"the leader fills it with junk.{no_leader}"
             )
         case HoleState.HALF_WRITTEN:
             return (
-                f"the entry, a moment later: the head holds it, unit {unit} not yet. A reader has "
-                "it passed on"
+                f"the entry, after a short delay: the head holds it, but unit {unit} does not yet. "
+                "A reader completes the write"
             )
         case HoleState.DAMAGED:
             intact = [each.unit for each in report.units if each.state in (State.DATA, State.JUNK)]
             if not intact:
                 return f"nothing yet: it is damaged at unit {unit}, and no other unit holds it"
             return (
-                f"what unit {intact[0]} holds: it is damaged at unit {unit}, which is repaired from "
-                "there (corfu scrub tells how far that is)"
+                f"the copy of unit {intact[0]}: it is damaged at unit {unit}, which is repaired "
+                "from that copy (corfu scrub shows the progress)"
             )
         case HoleState.UNKNOWN:
-            return f"nothing yet: unit {unit}, the head, does not answer. Start it again"
+            return f"nothing yet: unit {unit}, the head, does not answer. Restart it"
 
 
 async def inspect_offset(
@@ -334,10 +334,11 @@ Examples:
   corfu entry 1042 -o json
   corfu entry $(($(corfu tail) - 1))       the newest offset
 
-Each unit of the chain is asked, from head to tail. Durable "here" means: on this unit's disk, and
-not known to be on those of all units above; readers do not see it yet. A time is what the appending
-client's clock said. The client is the one whose log says so when it is opened (`log.client_id`, and
-the logger corfu.client). Nothing is changed: `corfu fill` settles a hole.
+Each unit of the chain is queried, from head to tail. Durable "here" means that the entry is on this
+unit's disk, but not known to be on the disks of all earlier units, so readers do not see it yet.
+Times come from the appending client's clock. The client id matches `log.client_id`, which the
+logger corfu.client prints when a log is opened. This command changes nothing; use `corfu fill` to
+close a hole.
 """,
 )
 @click.argument("offset", type=OFFSET)

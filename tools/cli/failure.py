@@ -40,16 +40,15 @@ class Status(enum.IntEnum):
 
 STATUS_HELP = """\
 \b
-Exit statuses:
-  0    done
-  1    a definite no: nothing at that place, not appended, cluster degraded
-  2    wrong usage: an option, an argument, the cluster string or the key
-  3    no answer in time, and nothing was done
-  4    no answer in time, and it may have been done
+Exit statuses:  0    success
+  1    a definite no: nothing at that position, not appended, cluster degraded
+  2    invalid usage: an option, an argument, the cluster string or the key
+  3    timed out, and the operation was not applied
+  4    timed out, and the operation may have been applied
   5    a local file, folder or port is missing, in use, damaged or full
   130  interrupted by Ctrl-C
-  141  whoever read the output stopped reading
-  143  ended by SIGTERM
+  141  the reader of the output closed the pipe
+  143  terminated by SIGTERM
 """
 
 
@@ -61,7 +60,7 @@ class CommandError(PortableError):
         self.status = status
 
 
-class SilentExit(PortableError):  # noqa: N818 - not an error: somebody wants no more
+class SilentExit(PortableError):  # noqa: N818 - not necessarily an error
     """Ends a command with an exit status and no message, for example after a signal."""
 
     def __init__(self, status: Status) -> None:

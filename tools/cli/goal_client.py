@@ -70,5 +70,5 @@ async def watch(
             if known[0].status is not GoalStatus.ACTIVE:
                 return known[0]
         elif cluster.endpoint.now() - heard_at >= timeout_s:
-            raise UnavailableError("no replica that knows of it answers any more", "unknown")
+            raise UnavailableError("no replica that knows the goal is responding", "unknown")
         await cluster.endpoint.sleep(_POLL_S)

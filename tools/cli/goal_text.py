@@ -9,23 +9,23 @@ from corfu.messages import StatusIs
 def progress(status: StatusIs) -> str:
     """Describe briefly which reconfiguration step the cluster is at."""
     if status.pending_epoch is not None:
-        return f"epoch {status.pending_epoch} is being made"
+        return f"epoch {status.pending_epoch} is being activated"
     for each in status.rebuilds:
         if each.reached < each.end:
             percent = 100 * (each.reached - each.start) // (each.end - each.start)
-            return f"unit {each.unit} gets old entries: {percent} %"
-    return f"epoch {status.layout.epoch}: waits for the next change of the layout"
+            return f"unit {each.unit} is copying old entries: {percent} %"
+    return f"epoch {status.layout.epoch}: waiting for the next layout change"
 
 
 def outcome_text(record: GoalRecord) -> str:
     """Describe the status of a goal."""
     match record.status:
         case GoalStatus.ACTIVE:
-            return f"the {record.goal} is under way"
+            return f"the {record.goal} is in progress"
         case GoalStatus.DONE:
             return f"done: the {record.goal} ({record.detail})"
         case GoalStatus.CANCELLED:
-            return f"lifted: the {record.goal}"
+            return f"cancelled: the {record.goal}"
 
 
 def goal_as_json(record: GoalRecord) -> dict[str, object]:

@@ -33,8 +33,8 @@ WATCH_TIMEOUT_S = 30.0
 """How long to keep waiting for a goal while no replica responds. Elections take less."""
 
 GOAL_HELP = """\
-Exit status: 0 done (of a dry run: it can be done), 1 refused, or lifted by somebody, 2 wrong usage,
-3 no leader answers and nothing was done, 4 no leader answers and it may have been asked for."""
+Exit status: 0 done (for a dry run: possible), 1 refused or cancelled, 2 invalid usage, 3 no leader
+responded and nothing was done, 4 no leader responded and the request may have been accepted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,8 +59,10 @@ def goal_options(command: Command) -> Command:
     options = (
         cluster_option,
         timeout_option,
-        click.option("--dry-run", is_flag=True, help="Print the plan, and do nothing."),
-        click.option("--no-wait", is_flag=True, help="Return once the cluster has it as its goal."),
+        click.option("--dry-run", is_flag=True, help="Print the plan without applying it."),
+        click.option(
+            "--no-wait", is_flag=True, help="Return as soon as the cluster accepts the request."
+        ),
         output_option,
     )
     for option in reversed(options):
@@ -94,7 +96,7 @@ def run_goal(goal: Goal, options: GoalOptions, confirm: Callable[[], None] = lam
         record = _wait(record, options)
     _report(plan, options, record)
     if record.status is GoalStatus.CANCELLED and not options.undo:
-        raise CommandError(f"{record.goal}: called off: {record.detail}", Status.NO)
+        raise CommandError(f"{record.goal}: cancelled: {record.detail}", Status.NO)
 
 
 @contextlib.asynccontextmanager
@@ -138,7 +140,7 @@ def _submit(goal: Goal, options: GoalOptions) -> GoalIs:
         return run(_ask(goal, options, dry_run=False))
     except KeyboardInterrupt:
         click.echo(
-            f"the {goal} may have been asked for; `corfu status` shows whether it was, "
+            f"the {goal} may have been accepted; `corfu status` shows whether it was, "
             "and the same command waits for it",
             err=True,
         )
@@ -162,8 +164,8 @@ def _wait(record: GoalRecord, options: GoalOptions) -> GoalRecord:
             return run(wait())
     except KeyboardInterrupt:
         click.echo(
-            f"the cluster goes on with the {record.goal}; `corfu status` shows how far it is, "
-            "the same command waits again, and --undo lifts it where that is possible",
+            f"the cluster continues with the {record.goal}; `corfu status` shows the progress, "
+            "the same command waits again, and --undo cancels it where possible",
             err=True,
         )
         raise
@@ -176,7 +178,7 @@ def _print_plan(goal: Goal, plan: GoalIs, options: GoalOptions) -> None:
     elif record is None:
         click.echo(f"plan for the {goal}:")
     elif record.status is GoalStatus.ACTIVE:
-        click.echo(f"the {record.goal} is under way; what is left:")
+        click.echo(f"the {record.goal} is in progress; remaining steps:")
     else:
         return
     for number, step in enumerate(plan.steps, 1):

@@ -56,7 +56,10 @@ class _Options:
         plan = f"would {verbs[0]} {what}"
         if not self.dry_run:
             must_confirm = not self.yes and on_terminal()
-            if must_confirm and prompt(f"This {plan}.\nGo on? [y/N]").lower() not in ("y", "yes"):
+            if must_confirm and prompt(f"This {plan}.\nContinue? [y/N]").lower() not in (
+                "y",
+                "yes",
+            ):
                 raise CommandError("not confirmed: nothing was changed", Status.NO)
             self.run(work)
         self.print_result(plan if self.dry_run else f"{verbs[1]} {what}", result)
@@ -71,8 +74,8 @@ def _query_options(command: Command) -> Command:
 
 
 def _change_options(command: Command) -> Command:
-    dry = click.option("--dry-run", is_flag=True, help="Say what it would do, and change nothing.")
-    yes = click.option("--yes", is_flag=True, help="Do not ask, on a terminal either.")
+    dry = click.option("--dry-run", is_flag=True, help="Print the effect without applying it.")
+    yes = click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
     return dry(yes(_query_options(command)))
 
 
@@ -85,7 +88,7 @@ Examples:
   corfu group reset recommender --to -1h --dry-run
   corfu group skip recommender 1742.3
 
-A group is made by its first member: log.group(NAME, streams=[...]).
+A group is created by its first member: log.group(NAME, streams=[...]).
 """
 )
 def group() -> None:
@@ -115,8 +118,8 @@ def _lag_text(offsets: int, lag_ms: int) -> str:
 def _warn_if_trimmed(summary: GroupSummary, trim_mark: Offset) -> None:
     if summary.cursor.offset < trim_mark:
         click.echo(
-            f"group {summary.name} stands at {summary.cursor}, but the log is trimmed below "
-            f"{trim_mark}; to go on from there: corfu group reset {summary.name} --to beginning"
+            f"group {summary.name} is at {summary.cursor}, but the log is trimmed below "
+            f"{trim_mark}; to continue from there: corfu group reset {summary.name} --to beginning"
         )
 
 
@@ -138,9 +141,9 @@ def ls(**given: Any) -> None:
     if options.output == "json":
         click.echo(json.dumps([summary_json(each, trim_mark) for each in found]))
     elif not found:
-        click.echo("there is no group yet: log.group(NAME, streams=[...]) makes one", err=True)
+        click.echo("there is no group yet: log.group(NAME, streams=[...]) creates one", err=True)
     else:
-        table = plain_table("group", "streams", "members", "cursor", "lag", "longest in hand")
+        table = plain_table("group", "streams", "members", "cursor", "lag", "oldest in progress")
         for each in found:
             table.add_row(
                 *(each.name, ", ".join(each.streams), str(each.members), str(each.cursor)),
@@ -200,7 +203,7 @@ def _group_json(info: GroupIs) -> dict[str, object]:
 
 
 def _slots_text(first: int, end: int) -> str:
-    return {0: "none: it leaves", 1: str(first)}.get(end - first, f"{first}-{end - 1}")
+    return {0: "none (leaving)", 1: str(first)}.get(end - first, f"{first}-{end - 1}")
 
 
 def _print_group(info: GroupIs) -> None:
@@ -213,9 +216,9 @@ def _print_group(info: GroupIs) -> None:
         f"lag: {_lag_text(summary.lag_offsets, summary.lag_ms)}"
     )
     _warn_if_trimmed(summary, info.trim_mark)
-    members = plain_table("member", "its share of the slots", "last heard")
+    members = plain_table("member", "assigned slots", "last heartbeat")
     runs = plain_table("slots", "member", "fence", "cursor", "lag")
-    in_progress = plain_table("record in hand", "for", "slot", "member")
+    in_progress = plain_table("record in progress", "for", "slot", "member")
     names: dict[MemberId, str] = {}
     for each in info.members:
         label = escape("".join(filter(str.isprintable, each.label)))
@@ -226,7 +229,7 @@ def _print_group(info: GroupIs) -> None:
                 in_progress.add_row(str(position), duration_text(for_ms / 1000), str(slot), name)
     for one in info.ranges:
         first, end, fence, cursor = one.run
-        owner, lag = names.get(one.member, "nobody"), _lag_text(one.lag_offsets, one.lag_ms)
+        owner, lag = names.get(one.member, "unassigned"), _lag_text(one.lag_offsets, one.lag_ms)
         runs.add_row(_slots_text(first, end), owner, str(fence), str(cursor), lag)
     for table in (members, runs, in_progress):
         if table.rows:
@@ -260,9 +263,7 @@ async def _cursor_for(log: LogClient, info: GroupIs, target: _ResetTarget) -> Po
     if not isinstance(target, Position):
         return Position(await log.seek(target), 0)
     if not Position(info.trim_mark, 0) <= target <= Position(info.tail, 0):
-        text = (
-            f"{target} is not in the log, which goes from {info.trim_mark} to its tail {info.tail}"
-        )
+        text = f"{target} is outside the log, which spans {info.trim_mark} to its tail {info.tail}"
         raise CommandError(text, Status.USAGE)
     return target
 
@@ -283,7 +284,7 @@ Examples:
     required=True,
     callback=_parse_target,
     metavar="WHERE",
-    help="beginning, end, a position or a time: the first record to be handed out.",
+    help="Deliver records from here on: beginning, end, a position or a time.",
 )
 @_change_options
 def reset(name: str, to: _ResetTarget, **given: Any) -> None:
@@ -299,13 +300,13 @@ def reset(name: str, to: _ResetTarget, **given: Any) -> None:
 
     info, cursor = options.run(plan)
     lowest, highest = info.summary.cursor, max(each.run.cursor for each in info.ranges)
-    effects = [f"records from there up to {highest} come again"] if cursor < highest else []
+    effects = [f"records from there up to {highest} are redelivered"] if cursor < highest else []
     if lowest < cursor:
-        effects.append(f"records from {lowest} up to there are passed over")
+        effects.append(f"records from {lowest} up to there are skipped")
     options.execute(
         lambda groups: groups.reset(info, cursor),
         ("reset", "reset"),
-        f"group {name} to {cursor}: {'; '.join(effects) or 'that is where it stood'}",
+        f"group {name} to {cursor}: {'; '.join(effects) or 'no change'}",
         {
             "name": name,
             "cursor": str(cursor),
@@ -327,7 +328,7 @@ async def _skipped(log: LogClient, info: GroupIs, position: Position) -> tuple[i
     if position.offset < info.tail:
         slots = [record.slot async for record in log.scan(position, end, streams=streams)]
     if not slots:
-        raise CommandError(f"{position} is no record of {' or '.join(streams)}", Status.NO)
+        raise CommandError(f"{position} is not a record of {' or '.join(streams)}", Status.NO)
     cursor = next(each.run.cursor for each in info.ranges if slots[0] < each.run.end)
     count = 0
     if cursor < end:
@@ -341,7 +342,7 @@ async def _skipped(log: LogClient, info: GroupIs, position: Position) -> tuple[i
     epilog="""\
 \b
 Examples:
-  corfu group show recommender              names the records in hand
+  corfu group show recommender              list the records in progress
   corfu group skip recommender 1742.3
 """
 )
@@ -373,7 +374,7 @@ def skip(name: str, position: PlaceArgument, with_earlier: bool, **given: Any) -
     earlier = counted(count - 1, "earlier record")
     if count > 1 and not with_earlier:
         text = f"{earlier} of slot {slot} may not be done, and would be skipped too"
-        raise CommandError(f"{text}: add --with-earlier if that is meant", Status.NO)
+        raise CommandError(f"{text}: add --with-earlier if that is intended", Status.NO)
     options.execute(
         lambda groups: groups.reset(info, Position(at.offset, at.index + 1), slot),
         ("skip", "skipped"),
@@ -391,8 +392,8 @@ def rm(name: str, **given: Any) -> None:
     info = options.run(lambda groups: groups.one(name)).summary
     if info.members:
         raise CommandError(
-            f"group {name} has {counted(info.members, 'member')}: stop all first (one that was "
-            "killed counts until its lease is over)",
+            f"group {name} has {counted(info.members, 'member')}: stop all members first (a killed "
+            "member counts until its lease expires)",
             Status.NO,
         )
     options.execute(

@@ -74,7 +74,7 @@ class GroupClient:
                 expected(reply, GroupDone)
                 return
             current = await self.one(name)
-        raise CommandError(f"the slots of group {name} keep changing hands: try again", Status.NO)
+        raise CommandError(f"the slots of group {name} keep being reassigned: try again", Status.NO)
 
     async def remove(self, current: GroupSummary) -> None:
         """Remove a group."""
@@ -103,4 +103,4 @@ def expected(reply: Message, kind: type[Reply]) -> Reply:
         return reply
     if isinstance(reply, GroupRefused):
         raise CommandError(reply.detail, Status.NO)
-    raise CommandError(f"the leader answered {type(reply).__name__}", Status.NO)
+    raise CommandError(f"unexpected reply from the leader: {type(reply).__name__}", Status.NO)

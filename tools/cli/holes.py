@@ -23,7 +23,7 @@ from .failure import CommandError, Status
 from .hole_search import Age, HoleRun, HoleSearch, HoleState
 from .options import STATUS_TIMEOUT_S, cluster_option, output_option, timeout_option
 from .runner import run
-from .tables import chain_text, offset_range_text, offsets_text, plain_table, table_console
+from .tables import chain_text, counted, offset_range_text, offsets_text, plain_table, table_console
 
 SEARCH_OFFSETS_MAX = 1 << 18
 """Most offsets that one command searches, which takes a few seconds."""
@@ -49,15 +49,15 @@ class HoleReport:
 \b
 Examples:
   corfu holes
-  corfu holes --older-than 5             those that should be closed by now
+  corfu holes --older-than 5             only holes older than 5 seconds
   corfu holes --from 1000000 -n 20
   corfu holes -o json
 
-States: hole (empty on all units), half-written (the head holds it, a later unit does not yet),
-damaged (a unit holds it damaged or in doubt), unknown (the head does not answer). The age counts
-from the grant; "at least": an earlier leader granted it. Everything below closed_until is decided,
-so only what lies above it is looked at, at most 262,144 offsets a time. Entries that are being
-written show for a moment, too. Readers and the leader close holes by themselves.
+States: hole (empty on all units), half-written (the head has it, a later unit does not yet),
+damaged (a unit's copy is damaged or in doubt), unknown (the head does not respond). The age is the
+time since the offset was granted; "at least" means that an earlier leader granted it. Offsets below
+closed_until are final, so only those above it are searched, at most 262,144 per run. Writes in
+flight also appear briefly. Readers and the leader close holes automatically.
 """
 )
 @click.option(
@@ -65,10 +65,22 @@ written show for a moment, too. Readers and the leader close holes by themselves
     type=click.FloatRange(min=0),
     default=0.0,
     metavar="SECONDS",
-    help="Only those granted at least so long ago.",
+    help="List only offsets granted at least this long ago.",
 )
-@click.option("--from", "start", type=OFFSET, metavar="OFFSET", help="[default: closed_until]")
-@click.option("--to", "end", type=OFFSET, metavar="OFFSET", help="[default: the tail]")
+@click.option(
+    "--from",
+    "start",
+    type=OFFSET,
+    metavar="OFFSET",
+    help="Start at this offset.  [default: closed_until]",
+)
+@click.option(
+    "--to",
+    "end",
+    type=OFFSET,
+    metavar="OFFSET",
+    help="Stop before this offset.  [default: the tail]",
+)
 @click.option("-n", "count", type=click.IntRange(1), metavar="N", help="Print at most N lines.")
 @cluster_option
 @timeout_option
@@ -103,7 +115,7 @@ async def _search(
         with Progress(
             console=Console(stderr=True), transient=True, disable=not sys.stderr.isatty()
         ) as progress:
-            task = progress.add_task("asking the units", total=span.end - span.start)
+            task = progress.add_task("querying the units", total=span.end - span.start)
             runs = await search.run(span, lambda seen: progress.advance(task, seen))
     rest = Range(span.end, wanted.end)
     silent = tuple(sorted(search.silent))
@@ -124,7 +136,7 @@ async def _ask_leader(
             if isinstance(reply, HolesAre) and reply.epoch == health.best.layout.epoch:
                 return health.best.layout, reply
         await asyncio.sleep(_RETRY_S)
-    raise CommandError("no replica leads, so nobody knows the tail", Status.UNAVAILABLE)
+    raise CommandError("no replica leads, so the tail is unknown", Status.UNAVAILABLE)
 
 
 def wanted_span(leader_view: HolesAre, start: Offset | None, end: Offset | None) -> Range:
@@ -177,17 +189,17 @@ def _print(found: HoleReport, count: int | None) -> None:
             )
         console.print(table)
         if (more := len(found.runs[count:]) if count is not None else 0) > 0:
-            console.print(f"and {more:,} lines more")
+            console.print(f"and {counted(more, 'more line')}")
     else:
         console.print(f"no holes: closed below {found.closed_until:,}, the tail is {found.tail:,}")
     for line in advice(found.runs):
         console.print(line, soft_wrap=True)
     for id_ in found.silent:
-        console.print(f"unit {id_} does not answer: corfu status says what to do", style="red")
+        console.print(f"unit {id_} does not answer: see corfu status", style="red")
     if found.rest.start < found.rest.end:
         console.print(
-            f"not looked at: {offsets_text(found.rest.start, found.rest.end)} "
-            f"(go on with --from {found.rest.start})",
+            f"not searched: {offsets_text(found.rest.start, found.rest.end)} "
+            f"(continue with --from {found.rest.start})",
             soft_wrap=True,
         )
 
@@ -204,9 +216,9 @@ def advice(runs: Sequence[HoleRun]) -> list[str]:
     names = ", ".join(map(str, sorted({id_ for id_ in old if id_ is not None})))
     lines = ["nothing to do: readers and the leader close them, mostly within seconds"]
     if old:
-        lines = [f"open for long: corfu status says why{names and f', and look at unit {names}'}"]
+        lines = [f"open for too long: see corfu status{names and f', and check unit {names}'}"]
     if any(run.diagnosis.state is HoleState.DAMAGED for run in runs):
-        lines.append("damaged: units heal it from others of their chain, at once with corfu scrub")
+        lines.append("damaged: units repair it from their chain; corfu scrub starts that now")
     return lines
 
 

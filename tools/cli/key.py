@@ -43,8 +43,10 @@ from .tables import plain_table, table_console
 KeyChange = Callable[[KeyAdmin, float, bool], Awaitable[KeysChanged]]
 """A key change request. It is called with the admin, the deadline and the dry-run flag."""
 
-_dry_run_option = click.option("--dry-run", is_flag=True, help="Print the plan, and do nothing.")
-_yes_option = click.option("--yes", is_flag=True, help="Do not ask, on a terminal either.")
+_dry_run_option = click.option(
+    "--dry-run", is_flag=True, help="Print the plan without applying it."
+)
+_yes_option = click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
 
 
 def _change_options(command: Command) -> Command:
@@ -56,12 +58,12 @@ def _change_options(command: Command) -> Command:
 \b
 Examples:
   corfu key init                             cluster.key for every server, admin.key for you
-  export CORFU_KEY=$PWD/admin.key            once the servers were restarted with theirs
+  export CORFU_KEY=$PWD/admin.key            after restarting the servers with cluster.key
   corfu key create writer shop > shop.key    one file for each program
-  corfu key require                          from now on nobody gets in without a key
-  corfu key revoke shop                      that file was lost
+  corfu key require                          reject programs without a key from now on
+  corfu key revoke shop                      if that key file was lost
 
-corfu status tells the next step. On a server, cluster.key works in place of admin.key.
+corfu status shows the next step. On a server, cluster.key works in place of admin.key.
 """
 )
 def key() -> None:
@@ -77,9 +79,10 @@ def key() -> None:
 Examples:
   corfu key init                  for the running cluster of CORFU_CLUSTER
   corfu key init ~/keys/clicks    the same, into that folder
-  corfu key init --new            for a cluster that is yet to be formatted
+  corfu key init --new            for a cluster that is not formatted yet
 
-A cluster key fits one cluster only. This changes nothing in the cluster, and replaces no file.
+A cluster key is valid for one cluster only. This command changes neither the cluster nor any
+existing file.
 """
 )
 @click.argument(
@@ -90,9 +93,11 @@ A cluster key fits one cluster only. This changes nothing in the cluster, and re
     envvar="CORFU_CLUSTER",
     show_envvar=True,
     metavar="HOST:PORT,...",
-    help="Addresses of the sequencer replicas.",
+    help="Connect to these sequencer replicas.",
 )
-@click.option("--new", is_flag=True, help="For a new cluster; the default if none is named.")
+@click.option(
+    "--new", is_flag=True, help="Write keys for a new cluster (the default without --cluster)."
+)
 @_dry_run_option
 @timeout_option
 @output_option
@@ -141,8 +146,8 @@ Examples:
   corfu key rotate                           adds a line to ./cluster.key
   corfu key rotate /etc/corfu/cluster.key    on one server; copy the file to the others
 
-Run it once, not on each server. It writes a new admin's key beside the file, and prints the steps
-that follow. All keys work on until you revoke the old cluster key.
+Run this once, not on each server. It writes a new admin key next to the file and prints the next
+steps. All keys keep working until you revoke the old cluster key.
 """
 )
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path), default=CLUSTER_KEY_FILE)
@@ -179,7 +184,7 @@ def rotate(file: Path, dry_run: bool, output: str) -> None:
 def _distribution_steps(file: Path) -> list[str]:
     return [
         f"copy {file} to each server: as /etc/corfu/cluster.key for systemd, else give it --key",
-        "restart the servers one by one; corfu status says which are left",
+        "restart the servers one by one; corfu status shows which remain",
     ]
 
 
@@ -189,7 +194,7 @@ def _export(file: Path) -> str:
 
 def _require_absent(file: Path) -> None:
     if os.path.lexists(file):
-        raise CommandError(f"{file} is there already: nothing was written", Status.LOCAL)
+        raise CommandError(f"{file} already exists: nothing was written", Status.LOCAL)
 
 
 def _report_files(
@@ -223,11 +228,11 @@ Examples:
 
 \b
 Roles:
-  reader    reads, is a member of groups, sees the status
+  reader    reads, joins consumer groups and sees the status
   writer    also appends, fills holes and creates streams
   admin     also trims, changes the cluster and manages keys
 
-A key is handed out once. Only its owner can read the file.
+A key is issued only once. Its file is readable only by its owner.
 """
 )
 @click.argument("role", type=click.Choice(["reader", "writer", "admin"]))
@@ -235,7 +240,7 @@ A key is handed out once. Only its owner can read the file.
 @click.option(
     "--file",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="A new file for the key.  [default: the standard output; on a terminal NAME.key]",
+    help="Write the key to this new file.  [default: standard output; NAME.key on a terminal]",
 )
 @_change_options
 def create(role: str, name: str, file: Path | None, **options: Any) -> None:
@@ -293,7 +298,7 @@ Examples:
   corfu key ls -o json
 
 An "old" key stops working when the old cluster key is revoked: create it again, with the same name.
-Servers forget whom they have heard when they restart.
+A server forgets the last use of each key when it restarts.
 """
 )
 @cluster_option
@@ -310,7 +315,7 @@ def ls(**options: Any) -> None:
 
 
 def _print_keys(found: KeysAre) -> None:
-    table = plain_table("name", "role", "state", "last heard", "from", "made by", "id")
+    table = plain_table("name", "role", "state", "last used", "from", "created by", "id")
     for each in found.keys:
         use = each.last_use
         heard = ("", "") if use is None else (ago_text(use.ago_s), use.address.host)
@@ -325,14 +330,14 @@ def _print_keys(found: KeysAre) -> None:
     epilog="""\
 \b
 Examples:
-  corfu key require --dry-run    whom it would lock out
-  corfu key require              on a terminal it asks first, if that is anybody
-  corfu key require --undo       let programs without a key in again
+  corfu key require --dry-run    show who would be locked out
+  corfu key require              on a terminal, confirm first if anyone would be
+  corfu key require --undo       accept programs without a key again
 
 Until keys are required they protect nothing, and servers talk to each other unencrypted.
 """
 )
-@click.option("--undo", is_flag=True, help="Let programs without a key in again.")
+@click.option("--undo", is_flag=True, help="Accept programs without a key again.")
 @_yes_option
 @_change_options
 def require(yes: bool, **options: Any) -> None:
@@ -350,9 +355,9 @@ def require(yes: bool, **options: Any) -> None:
     epilog="""\
 \b
 Examples:
-  corfu key revoke shop              that key alone stops working
+  corfu key revoke shop              revoke only this key
   corfu key revoke shop --undo
-  corfu key revoke 1a2b3c4d          an old cluster key, and all keys made under it
+  corfu key revoke 1a2b3c4d          an old cluster key, and all keys issued under it
 
 No key can revoke itself: use another admin's, or cluster.key.
 """
@@ -380,10 +385,10 @@ def _plan_and_apply(change: KeyChange, opts: GoalOptions, outcome: str, *, yes: 
     )
     if must_confirm or not opts.json:
         click.echo(_plan_text(plan), err=opts.json)
-    if must_confirm and prompt("Go on? [y/N]").lower() not in ("y", "yes"):
+    if must_confirm and prompt("Continue? [y/N]").lower() not in ("y", "yes"):
         raise CommandError("not confirmed: nothing was changed", Status.NO)
     if not opts.dry_run:
-        advice = "it may have been done; the same command makes sure"
+        advice = "it may have been done; run the same command again to be sure"
         done = _apply(opts, lambda admin, deadline: change(admin, deadline, False), advice)
     if opts.json:
         click.echo(json.dumps(_as_json(done, opts)))
@@ -398,8 +403,8 @@ def _plan_and_apply(change: KeyChange, opts: GoalOptions, outcome: str, *, yes: 
 def _ask(opts: GoalOptions, call: Callable[[KeyAdmin, float], Awaitable[Result]]) -> Result:
     if own_key() is None:
         raise CommandError(
-            "this takes an admin's key: give --key FILE, or set CORFU_KEY "
-            "(corfu key init makes the first)",
+            "this command requires an admin's key: give --key FILE, or set CORFU_KEY "
+            "(corfu key init creates the first one)",
             Status.USAGE,
         )
 

@@ -20,7 +20,15 @@ from .failure import CommandError, Status
 from .layout_changes import changes
 from .options import STATUS_TIMEOUT_S, cluster_option, output_option, timeout_option
 from .runner import run
-from .tables import chain_text, offset_range_text, offsets_text, plain_table, short, table_console
+from .tables import (
+    chain_text,
+    counted,
+    offset_range_text,
+    offsets_text,
+    plain_table,
+    short,
+    table_console,
+)
 
 
 @click.group(
@@ -41,14 +49,19 @@ def layout() -> None:
 \b
 Examples:
   corfu layout show
-  corfu layout show --epoch 3      an earlier one, if the sequencer still has it
+  corfu layout show --epoch 3      an earlier layout, if the sequencer still has it
   corfu layout show -o json
 
-A chain lists its units from head to tail unit; an offset belongs to chain (offset modulo the number
-of chains) of its segment. LOST: the chain was abandoned, with all that it held.
+A chain lists its units from head to tail. Within a segment, an offset belongs to chain number
+(offset modulo the number of chains). LOST means that the chain and its data were abandoned.
 """,
 )
-@click.option("--epoch", type=click.IntRange(1), metavar="N", help="[default: the active one]")
+@click.option(
+    "--epoch",
+    type=click.IntRange(1),
+    metavar="N",
+    help="Show the layout of epoch N.  [default: the active one]",
+)
 @cluster_option
 @timeout_option
 @output_option
@@ -74,12 +87,14 @@ Examples:
   corfu layout history -n 5
   corfu layout history -o json
 
-Oldest first. The sequencer keeps the last 64 layouts, and fewer of large clusters. When each became
-active is known as long as a replica is a member that was there (in JSON: seconds since 1970, or
-null), why it was made as long as the replica is that made it.
+Layouts are listed oldest first. The sequencer keeps the last 64, or fewer in large clusters. A
+layout's activation time is known while a replica that saw it is still in the cluster (in JSON: Unix
+seconds, or null). Its reason is known while the replica that created it is still in the cluster.
 """,
 )
-@click.option("-n", "count", type=click.IntRange(1), metavar="N", help="The newest N only.")
+@click.option(
+    "-n", "count", type=click.IntRange(1), metavar="N", help="List only the newest N layouts."
+)
 @cluster_option
 @timeout_option
 @output_option
@@ -102,7 +117,7 @@ def history(count: int | None, cluster: str, timeout: float, output: str) -> Non
     console = table_console()
     console.print(table)
     if health.best.pending_epoch is not None:
-        console.print(f"epoch {health.best.pending_epoch} is being made", style="red")
+        console.print(f"epoch {health.best.pending_epoch} is being activated", style="red")
 
 
 def with_changes(past: tuple[Layout, ...]) -> list[tuple[Layout, tuple[str, ...]]]:
@@ -214,12 +229,13 @@ def _print(shown: Layout, status: StatusIs | None) -> None:
     console = table_console()
     console.print(
         f"epoch {shown.epoch}, from offset {shown.first_offset:,} on, leader: {_leader(shown)}, "
-        f"sync {shown.sync}, at least {shown.min_replicas} units a chain",
+        f"sync {shown.sync}, at least {counted(shown.min_replicas, 'unit')} per chain",
         soft_wrap=True,
     )
     if status is not None:
         console.print(
-            f"wanted: {status.wanted_chains} chains of {status.wanted_replicas} units; trimmed below "
+            f"wanted: {counted(status.wanted_chains, 'chain')} of "
+            f"{counted(status.wanted_replicas, 'unit')}; trimmed below "
             f"{status.trim_mark:,}, closed below {status.closed_until:,}",
             soft_wrap=True,
         )
@@ -235,6 +251,6 @@ def _print(shown: Layout, status: StatusIs | None) -> None:
     if status is None:
         return
     if status.pending_epoch is not None:
-        console.print(f"epoch {status.pending_epoch} is being made", style="red")
+        console.print(f"epoch {status.pending_epoch} is being activated", style="red")
     for lost in status.lost:
         console.print(f"lost: {offset_range_text(lost.start, lost.end)}", style="red")

@@ -18,7 +18,7 @@ def changes(before: Layout, after: Layout) -> tuple[str, ...]:
         *_old_chains(before, after),
         *_merges(before, after),
         *(
-            [f"at least {after.min_replicas} units a chain, not {before.min_replicas}"]
+            [f"minimum units per chain {before.min_replicas} -> {after.min_replicas}"]
             if before.min_replicas != after.min_replicas
             else []
         ),

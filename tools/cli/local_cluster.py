@@ -269,8 +269,8 @@ class LocalCluster:
         units = [process for process in self.processes if process.program.role == "storage"]
         if all(WAITING_LOG_TEXT in process.output() for process in units):
             raise CommandError(
-                f"{self.folder} was not stopped in order before the machine's last boot, and with "
-                "--sync os that may have lost acknowledged entries: begin anew with another --data",
+                f"{self.folder} was not stopped cleanly before the last reboot, so with --sync os "
+                "it may have lost acknowledged entries: start over with another --data",
                 Status.LOCAL,
             )
 
@@ -374,7 +374,7 @@ def open_cluster(
         CommandError: The folder is in use, has other contents, or cannot be written.
     """
     if folder.exists() and not folder.is_dir():
-        raise CommandError(f"cannot use {folder}: it is no folder", Status.LOCAL)
+        raise CommandError(f"cannot use {folder}: it is not a folder", Status.LOCAL)
     try:
         folder.mkdir(parents=True, exist_ok=True)
         others = {path.name for path in folder.iterdir()} - {"lock"}
@@ -413,7 +413,9 @@ def free_base_port(count: int, kind: socket.SocketKind = socket.SOCK_DGRAM) -> i
             for port in range(base, base + count):
                 _check_port(Address(HOST, port), "", kind)
             return base
-    raise CommandError(f"found no {count} free {_PROTOCOLS[kind]} ports in a row", Status.LOCAL)
+    raise CommandError(
+        f"found no free range of {count} consecutive {_PROTOCOLS[kind]} ports", Status.LOCAL
+    )
 
 
 def _acquire_lock(lock: IO[str], folder: Path) -> None:
@@ -442,7 +444,7 @@ def _read_shape(folder: Path) -> Shape | None:
         return Shape(**{**shape, "sync": SyncMode(shape["sync"])})
     except (ValueError, KeyError, TypeError) as error:
         raise CommandError(
-            f"{path} is not a development cluster's: {error}", Status.LOCAL
+            f"{path} is not a valid development cluster file: {error}", Status.LOCAL
         ) from error
 
 
@@ -505,7 +507,7 @@ def set_option(command: Command) -> Command:
         multiple=True,
         metavar="NAME=VALUE",
         callback=_checked,
-        help="A setting of the replicas, such as unit_dead_s=3, this time; may be given again.",
+        help="Override a replica setting for this run, such as unit_dead_s=3. Can be repeated.",
     )(command)
 
 

@@ -113,7 +113,7 @@ class Commands(LazyGroup):
                 rows.append((name, command.get_short_help_str()))
             with formatter.section(title):
                 formatter.write_dl(rows)
-        with formatter.section("To measure and test the log"):
+        with formatter.section("Benchmarks and tests"):
             formatter.write_text(", ".join(LAB) + " (each has --help)")
 
     def invoke(self, ctx: click.Context) -> object:

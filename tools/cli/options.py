@@ -29,7 +29,7 @@ def cluster_option(command: Command) -> Command:
         required=True,
         show_envvar=True,
         metavar="HOST:PORT,...",
-        help="Addresses of the sequencer replicas.",
+        help="Connect to these sequencer replicas.",
     )(key_option(command))
 
 
@@ -45,7 +45,7 @@ def key_option(command: Command) -> Command:
         metavar="FILE",
         expose_value=False,
         callback=take,
-        help=f"Your key, if the cluster has keys (see corfu key).  [env var: {KEY_VARIABLE}]",
+        help=f"Use this access key (see corfu key).  [env var: {KEY_VARIABLE}]",
     )(command)
 
 
@@ -63,8 +63,8 @@ def require_role(role: Role, doing: str) -> None:
     """Fail early if the access key's role is too low, instead of later or silently."""
     key = own_key()
     if key is not None and key.role < role:
-        whose = f"{'an' if role is Role.ADMIN else 'a'} {role}'s"
-        raise CommandError(f"{doing} takes {whose} key, not a {key.role}'s", Status.USAGE)
+        required = f"{'an' if role is Role.ADMIN else 'a'} {role}'s"
+        raise CommandError(f"{doing} requires {required} key, not a {key.role}'s", Status.USAGE)
 
 
 @functools.cache
@@ -81,7 +81,7 @@ def timeout_option(command: Command) -> Command:
         default=TIMEOUT_S,
         show_default=True,
         metavar="SECONDS",
-        help="Longest wait for one answer of the cluster.",
+        help="Wait at most this long for each reply from the cluster.",
     )(command)
 
 
@@ -93,7 +93,7 @@ def output_option(command: Command) -> Command:
         type=click.Choice(["text", "json"]),
         default="text",
         show_default=True,
-        help="How to print the result.",
+        help="Print the result in this format.",
     )(command)
 
 

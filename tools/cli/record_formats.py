@@ -78,7 +78,7 @@ def unescape(text: str) -> bytes:
         elif part[1:] in _ESCAPES:
             found += _ESCAPES[part[1:]]
         else:
-            raise UsageError(rf"{part} is no escape: \n, \t, \r, \0 and \\ are")
+            raise UsageError(rf"unknown escape {part}: use \n, \t, \r, \0 or \\")
     return found
 
 
@@ -101,7 +101,7 @@ def template(text: str, *, of_streams: bool = False) -> RecordEncoder:
             parts.append(cast("RecordEncoder", _STREAM_FIELDS[part[1:]]))
         else:
             names = " ".join(f"%{name}" for name in (*_FIELDS, *_STREAM_FIELDS))
-            raise UsageError(f"{part} is no field: {names} are")
+            raise UsageError(f"unknown field {part}: use one of {names}")
     return lambda record, time: b"".join([write(record, time) for write in parts])
 
 
@@ -151,7 +151,7 @@ def record_format(
     """
     if key_separator is not None:
         if text is not None or output != "text":
-            raise UsageError("--key-sep is for lines of text: leave it out, or -o and -f")
+            raise UsageError("--key-sep applies only to text lines: omit it, or omit -o and -f")
         return RecordFormat(partial(_keyed_line, key_separator, unescape(delimiter)))
     if text is not None:
         return RecordFormat(template(text, of_streams=of_streams))

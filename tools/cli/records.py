@@ -21,6 +21,7 @@ from .reading import ReadOptions, read_records
 from .record_formats import record_format, unescape
 from .runner import run
 from .splitting import Splitter, lines, split, split_frames
+from .tables import counted
 
 
 @click.command(
@@ -35,21 +36,21 @@ Examples:
   find . -print0 | corfu append --delimiter '\\0'
   corfu read -o frames --cluster A | corfu append --frames --cluster B
 
-Lines become records without their line end, in their order, each exactly once. If the command
-fails, it says on stderr how many are certainly in the log.
+Each line becomes one record, without its line ending, in input order and exactly once. If the
+command fails, it reports on stderr how many records are certainly in the log.
 """
 )
 @click.argument("file", type=InputFile("rb"), default="-")
-@click.option("--stream", metavar="NAME", help="Append to this stream; it is created if need be.")
+@click.option("--stream", metavar="NAME", help="Append to this stream, creating it if necessary.")
 @click.option(
     "--key-sep",
     metavar="S",
-    help="What stands before the first S is the key; a line without S has none.",
+    help="Use the text before the first S as the key. A line without S has no key.",
 )
 @click.option(
-    "--delimiter", metavar="D", help=r"What ends a record, such as \0.  [default: a line end]"
+    "--delimiter", metavar="D", help=r"Split records at D, such as \0.  [default: newline]"
 )
-@click.option("--frames", is_flag=True, help="Take what `corfu read -o frames` prints.")
+@click.option("--frames", is_flag=True, help="Read the output of `corfu read -o frames`.")
 @compression_options
 @dictionary_option
 @cluster_option
@@ -94,7 +95,7 @@ def _key_separator(key_sep: str | None, *, has_stream: bool) -> bytes | None:
     if not has_stream:
         raise click.UsageError("only the records of a stream have keys: add --stream")
     if not key_sep:
-        raise click.UsageError("--key-sep needs a character, or more")
+        raise click.UsageError("--key-sep must not be empty")
     return unescape(key_sep)
 
 
@@ -102,13 +103,13 @@ def _splitter(delimiter: str | None, *, frames: bool) -> Splitter:
     """Return the splitter that the options select."""
     if frames:
         if delimiter is not None:
-            raise click.UsageError("--delimiter and --frames exclude each other")
+            raise click.UsageError("--delimiter and --frames cannot be combined")
         return split_frames
     if delimiter is None:
         return lines
     end = unescape(delimiter)
     if not end:
-        raise click.UsageError("--delimiter needs a character, or more")
+        raise click.UsageError("--delimiter must not be empty")
     return lambda chunks: split(chunks, end)
 
 
@@ -116,7 +117,7 @@ def _summary(totals: Totals) -> str:
     if totals.first is None:
         return "appended nothing"
     return (
-        f"appended {totals.records:,} records ({totals.bytes:,} bytes) "
+        f"appended {counted(totals.records, 'record')} ({counted(totals.bytes, 'byte')}) "
         f"at {totals.first} to {totals.last} in {totals.seconds:.3f} s"
     )
 
@@ -125,32 +126,33 @@ def _summary(totals: Totals) -> str:
     epilog="""\
 \b
 Examples:
-  corfu read                         all that is there now
+  corfu read                         everything in the log now
   corfu read --from 100 --to 200     entries 100 to 199
   corfu read --from 17.3 -n 1        one record
-  corfu read --from-time -5m         what was appended in the last five minutes
-  corfu read --last 10 --follow      the last ten, then what comes, until Ctrl-C
+  corfu read --from-time -5m         records of the last five minutes
+  corfu read --last 10 --follow      the last ten, then new records, until Ctrl-C
   corfu read -o jsonl                objects with position, time and data
   corfu read -f '%o %t %s\\n'         offset, time and data
   corfu read --stream clicks         one stream; with -o jsonl keys and headers, too
   corfu read --stream a --stream b   two streams, in the order of the log
 
-Places are offsets (17) or positions (17.3); --to is exclusive. Times are in ISO 8601, in this
-machine's zone if they name none, or -30s, -5m, -2h, -1d: so long ago. They are compared with
-what the appending clients' clocks said: exact if those agree. Records are printed as lines.
+--from and --to take an offset (17) or a position (17.3); --to is exclusive. Times are ISO 8601, in
+the local zone by default, or relative: -30s, -5m, -2h, -1d. They are compared with the timestamps
+of the appending clients, so the result is exact if those clocks agree.
 
 \b
-Forms (-o):  text     the data, each record ended by --delimiter
-             jsonl    an object a line; data that is no text is in base64
+Output (-o): text     the data, each record ended by --delimiter
+             jsonl    one object per line; data that is not UTF-8 is in base64
              json     the same as one array
-             frames   the data behind its length, 4 bytes big-endian: for `corfu append --frames`
+             frames   the data after a 4-byte big-endian length, for `corfu append --frames`
 Fields (-f): %s data  %S its length  %p position  %o offset  %i index in the entry
              %t time  %T the same in milliseconds since 1970  %% a percent sign
              with --stream: %n its name  %k key  %K its length  %h headers, as a=1,b=2
-             what is null prints as nothing, and its length as -1
+             a null value prints as nothing, and its length as -1
 
-While a majority of the replicas is down, all that units hold is printed; while a whole chain is,
-what stands before its first entry. Exit status 3 says in both cases that there may be more.
+If a majority of the replicas is down, everything that the units have is printed. If a whole chain
+is down, the records before its first entry are printed. In both cases, exit status 3 indicates that
+there may be more.
 """
 )
 @click.option(
@@ -158,32 +160,54 @@ what stands before its first entry. Exit status 3 says in both cases that there 
     "streams",
     multiple=True,
     metavar="NAME",
-    help="Only this stream; may be given several times.",
+    help="Read only this stream. Can be repeated.",
 )
 @click.option("--key-sep", metavar="S", help="Print the key and S before the data.")
-@click.option("--from", "start", type=PlaceType(), metavar="P", help="[default: the earliest]")
 @click.option(
-    "--from-time", "since", type=TimeType(), metavar="T", help="From the first entry not older."
+    "--from",
+    "start",
+    type=PlaceType(),
+    metavar="P",
+    help="Start at this offset or position.  [default: the earliest]",
 )
-@click.option("--last", type=click.IntRange(0), metavar="N", help="From the N-th last record on.")
-@click.option("--to", "end", type=PlaceType(), metavar="P", help="[default: the tail]")
-@click.option("-n", "count", type=click.IntRange(0), metavar="N", help="At most N records.")
-@click.option("--follow", is_flag=True, help="Go on with new records as they come.")
+@click.option(
+    "--from-time",
+    "since",
+    type=TimeType(),
+    metavar="T",
+    help="Start at the first entry not older than T.",
+)
+@click.option(
+    "--last", type=click.IntRange(0), metavar="N", help="Start N records before the tail."
+)
+@click.option(
+    "--to",
+    "end",
+    type=PlaceType(),
+    metavar="P",
+    help="Stop before this offset or position.  [default: the tail]",
+)
+@click.option("-n", "count", type=click.IntRange(0), metavar="N", help="Print at most N records.")
+@click.option("--follow", is_flag=True, help="Keep printing new records as they are appended.")
 @click.option(
     "-o",
     "--output",
     type=click.Choice(["text", "jsonl", "json", "frames"]),
     default="text",
     show_default=True,
-    help="How to print records.",
+    help="Print records in this format.",
 )
-@click.option("-f", "--format", "template", metavar="F", help="Print each record by a template.")
 @click.option(
-    "--delimiter", default=r"\n", show_default=True, metavar="D", help="What ends a record."
+    "-f", "--format", "template", metavar="F", help="Print each record with this template."
 )
-@click.option("--skip-lost", is_flag=True, help="Step over lost offsets instead of failing.")
+@click.option(
+    "--delimiter", default=r"\n", show_default=True, metavar="D", help="Print D after each record."
+)
+@click.option("--skip-lost", is_flag=True, help="Skip lost offsets instead of failing.")
 @dictionary_option
-@click.option("-v", "--verbose", is_flag=True, help="Say on stderr what it took.")
+@click.option(
+    "-v", "--verbose", is_flag=True, help="Print the time and cache statistics on stderr."
+)
 @cluster_option
 @timeout_option
 def read(
@@ -206,11 +230,11 @@ def read(
 ) -> None:
     """Print records in log order, one per line."""
     if follow and end is not None:
-        raise click.UsageError("--follow has no end: leave out --to")
+        raise click.UsageError("--follow cannot be combined with --to")
     if sum(each is not None for each in (start, since, last)) > 1:
-        raise click.UsageError("--from, --from-time and --last exclude each other")
+        raise click.UsageError("--from, --from-time and --last cannot be combined")
     if follow and output == "json" and count is None:
-        raise click.UsageError("an array has an end, and --follow none: use -o jsonl")
+        raise click.UsageError("-o json prints one array, which --follow never ends: use -o jsonl")
     on_lost: OnLost = "skip" if skip_lost else "raise"
     streams = tuple(map(checked_name, streams))
     key_separator = _key_separator(key_sep, has_stream=bool(streams))
@@ -227,7 +251,7 @@ def read(
     epilog="""\
 \b
 Example:
-  corfu tail      prints 1042 if entries stand at 0 to 1041
+  corfu tail      prints 1042 if offsets 0 to 1041 have been granted
 """
 )
 @cluster_option
@@ -251,7 +275,7 @@ def tail(cluster: str, timeout: float, output: str) -> None:
 Example:
   corfu fill 17      prints data if an entry is at 17, else junk
 
-Readers fill holes by themselves; this is for people who look into one.
+Readers fill holes automatically. This command is for investigating one by hand.
 """,
 )
 @click.argument("offset", type=OFFSET)

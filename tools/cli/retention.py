@@ -36,10 +36,12 @@ class Amount(click.ParamType[int]):
         """Parse the argument."""
         found = re.fullmatch(r"([0-9]+(?:\.[0-9]+)?) ?([A-Za-z]*)", str(value))
         if found is None or found[2] not in self._units:
-            self.fail(f"{value!r} is no {self.name}: write it like {self._examples}", param, ctx)
+            self.fail(
+                f"{value!r} is not a {self.name}: use a value like {self._examples}", param, ctx
+            )
         amount = math.ceil(Decimal(found[1]) * self._units[found[2]])
         if not 0 < amount < 1 << 63:
-            self.fail(f"{value!r} is out of range: for no bound, leave the option out", param, ctx)
+            self.fail(f"{value!r} is out of range: for no limit, omit the option", param, ctx)
         return amount
 
 
@@ -83,22 +85,24 @@ def retention() -> None:
 Examples:
   corfu retention set --time 7d
   corfu retention set --time 7d --bytes 100G      whichever comes first
-  corfu retention set --bytes 100G --dry-run      what would go; changes nothing
+  corfu retention set --bytes 100G --dry-run      show what would be deleted
 
-It replaces the whole setting: an option that is left out is no bound. The leader looks once a
-minute, and always errs towards keeping. Age counts while the cluster runs, from the first use of
-streams or retention on. Sizes are rounded down, so about a quarter more than --bytes may stay.
+This replaces the whole setting: an omitted option means no limit. The leader checks once a minute,
+and keeps entries when in doubt. Age counts only while the cluster runs, starting at the first use
+of streams or retention. Sizes are rounded down, so about a quarter more than --bytes may remain.
 """,
 )
-@click.option("--time", "time_s", type=TIME, help="Delete what is older: 30m, 12h, 7d, 4w.")
+@click.option(
+    "--time", "time_s", type=TIME, help="Delete entries older than this: 30m, 12h, 7d, 4w."
+)
 @click.option(
     "--bytes",
     "size_bytes",
     type=SIZE,
-    help="Keep only so much of the newest entries (one copy, all chains): 500M, 100G, 2TiB.",
+    help="Keep only this much of the newest entries (one copy, all chains): 500M, 100G, 2TiB.",
 )
-@click.option("--dry-run", is_flag=True, help="Say what would go now, and change nothing.")
-@click.option("--yes", is_flag=True, help="Do not ask on a terminal before entries go.")
+@click.option("--dry-run", is_flag=True, help="Print what would be deleted, and change nothing.")
+@click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
 @cluster_option
 @timeout_option
 @output_option
@@ -121,9 +125,9 @@ def set_(
     if not yes and on_terminal():
         plan = run(_measure(cluster, timeout, Retention(0, *bounds)))
         if plan.mark > plan.trim_mark:
-            typed = prompt(f"This deletes for ever: {_expiring_text(plan)}.\nDelete them? [y/N]")
+            typed = prompt(f"This permanently deletes: {_expiring_text(plan)}.\nDelete them? [y/N]")
             if typed.lower() not in ("y", "yes"):
-                raise CommandError("not confirmed: the retention is as it was", Status.NO)
+                raise CommandError("not confirmed: the retention is unchanged", Status.NO)
     run(_change(cluster, timeout, *bounds, output))
 
 
@@ -155,7 +159,7 @@ async def _measure(cluster: str, timeout_s: float, trial: Retention | None) -> R
                 log.endpoint.now() + timeout_s, trial, measure=True
             )
         except UnavailableError as error:
-            why = f"the log was not measured in {timeout_s:g} s: the leader goes on, so try again"
+            why = f"the log was not measured in {timeout_s:g} s: the leader continues, so try again"
             raise CommandError(why, Status.UNAVAILABLE) from error
 
 
@@ -192,7 +196,7 @@ def _print(plan: RetentionIs, output: str, *, dry_run: bool) -> None:
         }
         click.echo(json.dumps(report))
         return
-    keeps, goes = ("would keep", "would go now") if dry_run else ("keeps", "goes now")
+    keeps, goes = ("would keep", "would delete now") if dry_run else ("keeps", "deletes now")
     click.echo(f"the log {keeps} {retention_text(time_s, size_bytes)}")
     holds = f"at least {size_text(plan.held_bytes)} from offset {plan.trim_mark:,} on"
     if plan.oldest_s:
@@ -204,6 +208,6 @@ def _print(plan: RetentionIs, output: str, *, dry_run: bool) -> None:
         click.echo("note: the age of these entries counts from now; corfu trim deletes them sooner")
     if plan.unmeasured:
         click.echo(
-            f"note: what units {', '.join(map(str, plan.unmeasured))} hold is not counted: "
-            "start them, or upgrade them"
+            "note: the size excludes these units, which must be started or upgraded: "
+            f"{', '.join(map(str, plan.unmeasured))}"
         )

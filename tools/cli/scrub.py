@@ -85,21 +85,21 @@ class ScrubProgress:
     epilog="""\
 \b
 Examples:
-  corfu scrub                  all units, and wait until they are through
-  corfu scrub 2 5              only the units 2 and 5
-  corfu scrub --no-wait        begin; the units do it in the background
+  corfu scrub                  scrub all units and wait until they finish
+  corfu scrub 2 5              scrub only units 2 and 5
+  corfu scrub --no-wait        start the scrub and return
   corfu scrub -o json
 
-A unit reads everything again in the background anyway, slowly. Damage is healed from the other
-units of the chain; what no unit holds soundly is declared lost. Ctrl-C ends the watching, not the
-scrub.
+Units also scrub continuously in the background, at a slow rate. Damage is repaired from the other
+units of the chain. An entry with no intact copy is declared lost. Ctrl-C stops the progress
+display, not the scrub.
 
-Exit status: 0 all is sound or was repaired, 1 damage is left or records are lost, 2 wrong usage,
-3 no replica answers, or a unit does not.
+Exit status: 0 all data is intact or was repaired, 1 damage remains or records are lost, 2 invalid
+usage, 3 no replica responds, or a unit does not.
 """
 )
 @click.argument("units", nargs=-1, type=click.IntRange(min=1), metavar="[UNIT]...")
-@click.option("--no-wait", is_flag=True, help="Begin the scrub, and do not watch it.")
+@click.option("--no-wait", is_flag=True, help="Start the scrub without waiting for it.")
 @cluster_option
 @timeout_option
 @output_option
@@ -109,7 +109,7 @@ def scrub(units: tuple[int, ...], no_wait: bool, cluster: str, timeout: float, o
     try:
         trackers, lost = run(_scrub(asked, units, timeout, wait=not no_wait))
     except KeyboardInterrupt:
-        click.echo("corfu: the units go on with the scrub; `corfu scrub` shows it", err=True)
+        click.echo("corfu: the units continue the scrub; `corfu scrub` shows it", err=True)
         raise
     if output == "json":
         click.echo(json.dumps(as_json(trackers, lost), indent=2))
@@ -241,14 +241,14 @@ def _print(trackers: Sequence[ScrubProgress], lost: Sequence[Range], *, begun: b
             table.add_row(number, "does not answer", "", "", "")
             continue
         size = f"{reply.bytes_done / 1e6:,.1f} MB"
-        checked = size if tracker.checked else "begun" if begun else f"{size}, not all"
-        left = f"{reply.left:,}{_listed(reply)}" + (" and what cannot be named" * reply.doubt)
+        checked = size if tracker.checked else "started" if begun else f"{size}, incomplete"
+        left = f"{reply.left:,}{_listed(reply)}" + (" and damage at unknown offsets" * reply.doubt)
         table.add_row(number, checked, f"{reply.damaged:,}", f"{reply.repaired:,}", left)
     console.print(table)
     for each in lost:
         console.print(f"lost: {offset_range_text(each.start, each.end)}", style="red")
     if not begun and _status(trackers, lost) is Status.OK:
-        console.print("all is sound", style="green")
+        console.print("all data is intact", style="green")
 
 
 def _listed(reply: ScrubIs) -> str:

@@ -54,9 +54,9 @@ class AddressType(click.ParamType[Address]):
     epilog="""\
 \b
 Examples:
-  corfu sequencer status                     who leads, how far each has come
-  corfu sequencer transfer 2                 have replica 2 lead
-  corfu sequencer replace 3 10.0.0.4:9700    the replica at that address takes the place of 3
+  corfu sequencer status                     show the leader and each replica's progress
+  corfu sequencer transfer 2                 make replica 2 the leader
+  corfu sequencer replace 3 10.0.0.4:9700    replace replica 3 with the one at that address
 """
 )
 def sequencer() -> None:
@@ -103,9 +103,9 @@ Examples:
   corfu sequencer status
   corfu sequencer status -o json | python -m json.tool
 
-Roles: leads, follows, electing (it asks for promises), in doubt (its journal may lack votes: it
-votes for nobody until it has fetched what the others hold), down. "behind" counts chosen slots
-that it has yet to apply.
+Roles: leads, follows, electing (requesting promises), in doubt (its journal may lack votes, so it
+does not vote until it has caught up from the others), down. "behind" is the number of chosen Paxos
+slots that the replica has not applied yet.
 """,
 )
 @cluster_option
@@ -167,7 +167,7 @@ def _print(health: Health) -> None:
     )
     table = plain_table(
         *("replica", "incarnation", "address", "role", "ballot", "chosen", "applied", "behind"),
-        *("snapshot", "hears"),
+        *("snapshot", "leader seen"),
     )
     for line in lines:
         member, answer = line.member, line.answer
@@ -190,7 +190,7 @@ def _print(health: Health) -> None:
 
 def _leader_text(leader: ReplicaId | None, heard_ms: int | None, own: ReplicaId) -> str:
     if leader is None or heard_ms is None:
-        return "nobody"
+        return "none"
     return "itself" if leader == own else f"{leader}, {heard_ms} ms ago"
 
 
@@ -204,16 +204,18 @@ Examples:
   corfu sequencer replace 3 10.0.0.4:9700 --dry-run
   corfu sequencer replace 3 10.0.0.4:9700
 
-The new replica must run already, formatted with --join and an id that was never used. One is
-replaced at a time. The old one, dead or alive, is a member no more: if it runs it ends by itself,
-with status 4. Give clients and units that name the old address in their options the new one.
+The new replica must already be running, formatted with --join and an id that has never been used.
+Only one replica can be replaced at a time. The old replica leaves the cluster; if it is still
+running, it exits with status 4. Update the options of clients and units that list the old address.
 
 {GOAL_HELP}
 """,
 )
 @click.argument("old", type=click.IntRange(1))
 @click.argument("address", type=AddressType(), metavar="NEW-ADDRESS")
-@click.option("--undo", is_flag=True, help="Leave it, as long as the new one is no member yet.")
+@click.option(
+    "--undo", is_flag=True, help="Cancel the replacement if the new replica has not joined."
+)
 @goal_options
 def replace(
     old: int,
@@ -250,15 +252,16 @@ Examples:
   corfu sequencer transfer 2 --dry-run
   corfu sequencer transfer 2
 
-The leader asks replica 2 to begin an election, and goes on until that one has won: appends pause
-for one change of the epoch. Before you stop a leader's machine this is quicker than its death.
+The leader asks replica 2 to start an election, and keeps serving until that replica has won.
+Appends pause for one epoch change. Use this before stopping the leader's machine: it is faster than
+a failover.
 
-Exit status: 0 it leads (of a dry run: it can be asked), 1 refused, 2 wrong usage, 3 no leader
-answers, 4 it was asked and does not lead in time.
+Exit status: 0 the replica leads (for a dry run: the transfer is possible), 1 refused, 2 invalid
+usage, 3 no leader responds, 4 the transfer was requested but did not finish in time.
 """,
 )
 @click.argument("replica", type=click.IntRange(1))
-@click.option("--dry-run", is_flag=True, help="Print the plan, and do nothing.")
+@click.option("--dry-run", is_flag=True, help="Print the plan without applying it.")
 @cluster_option
 @timeout_option
 @output_option
@@ -273,12 +276,12 @@ def transfer(replica: int, dry_run: bool, cluster: str, timeout: float, output: 
     elif dry_run:
         click.echo(f"plan: {transfer_plan(before, replica)}")
     else:
-        click.echo(f"replica {replica} leads, epoch {epoch}; before it was {before}")
+        click.echo(f"replica {replica} leads, epoch {epoch}; the previous leader was {before}")
 
 
 def transfer_plan(before: int, to: int) -> str:
     """Describe the steps of a leadership transfer."""
-    return f"replica {before} asks replica {to} to lead; a new epoch is made"
+    return f"replica {before} asks replica {to} to lead; a new epoch begins"
 
 
 async def transfer_leadership(
@@ -301,7 +304,9 @@ async def transfer_leadership(
             return before, leader.layout.epoch
         line = next((each for each in lines_of(health) if each.member.replica == to), None)
         if line is None:
-            raise CommandError(f"replica {to} is no member", Status.NO)
+            raise CommandError(
+                f"replica {to} is not a member: see corfu sequencer status", Status.NO
+            )
         if line.answer is None or not line.answer.votes:
             raise CommandError(f"replica {to} does not answer, or does not vote", Status.NO)
         if dry_run:

@@ -44,7 +44,7 @@ def reject_wide_text(chunks: Iterator[bytes]) -> Iterator[bytes]:
         text = codecs.getincrementaldecoder(name)("replace").decode(first)
         if "\n" in text and "\ufffd" not in text:
             raise CommandError(
-                f"this is {name} text, in which a line end is more than one byte: convert it "
+                f"the input is {name} text, whose line endings have more than one byte: convert it "
                 f"first (iconv -f {name} -t UTF-8 FILE | corfu append)",
                 Status.USAGE,
             )
@@ -73,8 +73,8 @@ def split_frames(chunks: Iterator[bytes]) -> Iterator[Lines]:
             if length > RECORD_BYTES_MAX:
                 yield from groups(found)
                 raise CommandError(
-                    f"record {seen + len(found) + 1:,} would have {length:,} bytes: these are no "
-                    "frames of `corfu read -o frames`",
+                    f"record {seen + len(found) + 1:,} would have {length:,} bytes: the input "
+                    "must be the output of `corfu read -o frames`",
                     Status.USAGE,
                 )
             if begin + length > len(rest):
@@ -104,7 +104,7 @@ def split(chunks: Iterator[bytes], delimiter: bytes = b"\n") -> Iterator[Lines]:
             yield from groups(fitting)
             raise CommandError(
                 f"line {yielded + len(fitting) + 1:,} has more than {RECORD_BYTES_MAX:,} "
-                "bytes, the most that a record can have",
+                "bytes, the maximum size of a record",
                 Status.USAGE,
             )
         yield from groups(lines)

@@ -60,10 +60,9 @@ Examples:
   corfu status
   corfu status -o json | python -m json.tool
 
-Each line that begins with "degraded" or "note" ends with what to do about it. Exit status:
-0 healthy, also with notes, 1 degraded (a replica or unit is down, or no leader), 2 wrong usage
-or key, 3 no replica answers. The tail shown is the leader's own word, not
-confirmed by a majority.
+Each "degraded" or "note" line ends with the remedy. The tail is as reported by the leader, and is
+not confirmed by a majority. Exit status: 0 healthy, possibly with notes, 1 degraded (a replica or
+unit is down, or there is no leader), 2 invalid usage or key, 3 no replica responds.
 """
 )
 @cluster_option

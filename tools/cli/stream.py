@@ -116,7 +116,9 @@ def show(name: str, count: bool, cluster: str, timeout: float, output: str) -> N
         click.echo(f"group {group['name']} reads it: {members}, {lag} behind")
     if not details["groups"]:
         click.echo(
-            "no native group reads it; `corfu top` shows Kafka's" if shape else "no group reads it"
+            "no native group reads it; `corfu top` shows Kafka groups"
+            if shape
+            else "no group reads it"
         )
 
 

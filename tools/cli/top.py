@@ -55,8 +55,8 @@ if TYPE_CHECKING:
 _SCROLL_LINES = 5
 _KAFKA_ROWS = 20
 
-_KEYS = "c chains  u units  s servers  p problems in full  j k scroll  space halt  q end"
-_KEYS_WITH_KAFKA = _KEYS.replace("p problems in full", "g Kafka  p problems")
+_KEYS = "c chains  u units  s servers  p full problems  j k scroll  space pause  q quit"
+_KEYS_WITH_KAFKA = _KEYS.replace("p full problems", "g Kafka  p problems")
 
 
 @dataclass(slots=True)
@@ -126,7 +126,7 @@ def screen(
         *_problems(after, in_full="problems" in view.sections),
         *(Text(rebuild_text(*each)) for each in rebuilds_of(before.health.best, best, elapsed_s)),
         *(
-            Text(f"under way: {each.goal}: {progress(best)}", style="yellow")
+            Text(f"in progress: {each.goal}: {progress(best)}", style="yellow")
             for each in best.goals
             if each.status is GoalStatus.ACTIVE
         ),
@@ -143,7 +143,7 @@ def screen(
 
 def _title(snapshot: ClusterSnapshot) -> Text:
     health = snapshot.health
-    leader = "nobody leads" if health.leader is None else f"replica {health.leader.replica} leads"
+    leader = "no leader" if health.leader is None else f"replica {health.leader.replica} leads"
     state = ("degraded", "bold red") if health.problems else ("healthy", "bold green")
     return Text.assemble((f"epoch {health.best.layout.epoch}, {leader}: ", "bold"), state)
 
@@ -151,13 +151,13 @@ def _title(snapshot: ClusterSnapshot) -> Text:
 def _appends(before: ClusterSnapshot, after: ClusterSnapshot) -> str:
     tail = after.tail
     if tail is None:
-        return "appends: none are possible now"
+        return "appends: unavailable"
     entries = entries_rate(before, after)
     p50 = "" if after.write_p50_s is None else f"p50 {after.write_p50_s * 1000:,.1f}, "
     return (
         f"appends: {'unknown' if entries is None else f'{entries:,.0f}'} entries/s, "
         f"{p50}p99 {tail.write_p99_us / 1000:,.1f} ms; tail {tail.tail:,}, "
-        f"{max(0, tail.tail - tail.closed_until):,} not closed yet"
+        f"{max(0, tail.tail - tail.closed_until):,} open"
     )
 
 
@@ -170,7 +170,8 @@ def _network(before: ClusterSnapshot, after: ClusterSnapshot, elapsed_s: float) 
 
     return (
         f"network: {total('bytes_out') / 1e6:,.1f} MB/s, {total('datagrams_out'):,.0f} "
-        f"datagrams/s, {total('retransmits'):,.0f} sent again, {total(DROPPED):,.0f} dropped"
+        f"datagrams/s, {total('retransmits'):,.0f} retransmits/s, "
+        f"{total(DROPPED):,.0f} drops/s"
     )
 
 
@@ -212,7 +213,7 @@ def _chains(best: StatusIs) -> Table:
 
 
 def _units(best: StatusIs) -> Table:
-    table = _table("unit", "address", "state", "heard>", "holds up to>", "free disk>")
+    table = _table("unit", "address", "state", "last seen>", "holds up to>", "free disk>")
     for each in sorted(best.units, key=lambda each: each.unit):
         heard = "never" if each.heard_ms is None else f"{duration_text(each.heard_ms / 1000)} ago"
         table.add_row(
@@ -227,7 +228,7 @@ def _servers(
 ) -> Table:
     older = {each.address: each for each in before.servers}
     table = _table(
-        *("server", "answers>", "p99>", "MB/s out>", "again/s>", "dropped/s>", "commits/s>"),
+        *("server", "median>", "p99>", "MB/s out>", "retransmits/s>", "drops/s>", "commits/s>"),
         "commit>",
     )
     for each in snapshots[-1].servers:
@@ -271,8 +272,8 @@ def _kafka_tables(kafka: GatewaySnapshot) -> tuple[Table, ...]:
     for topic in kafka.busiest(_KAFKA_ROWS):
         records_rate = "" if topic.records_s is None else f"{topic.records_s:,.0f}"
         topics.add_row(topic.name, f"{len(topic.ends):,}", f"{sum(topic.ends):,}", records_rate)
-    heading = "group" if len(kafka.groups) <= _KAFKA_ROWS else "groups furthest behind"
-    groups = _table(heading, "state", "members>", "lag>", "most in partition")
+    heading = "group" if len(kafka.groups) <= _KAFKA_ROWS else "groups with most lag"
+    groups = _table(heading, "state", "members>", "lag>", "worst partition")
     for group in kafka.furthest_behind(_KAFKA_ROWS):
         lag = sum(group.lag.values())
         worst = "{} {}".format(*max(group.lag, key=group.lag.__getitem__)) if lag else ""
@@ -292,20 +293,27 @@ def _escaped(name: str) -> Text:
 Examples:
   corfu top
   corfu top --every 5
-  corfu top -n 1           one look, for a script or a bug report
-  corfu top -o json        a line a second
+  corfu top -n 1           one refresh, for a script or a bug report
+  corfu top -o json        one line per refresh
 
-Keys: c chains, u units, s servers, g Kafka's gateways, topics and groups, p problems in full,
-j and k scroll, space halts and goes on, q ends.
+Keys: c chains, u units, s servers, g Kafka gateways, topics and groups, p full problem texts, j and
+k scroll, space pauses and resumes, q quits.
 
-The p50 and p99 of appends are those of writes, as clients report them; "answers" is the median of
-how long a server took to answer this command, and "commit" how long its disk took lately. "Not
-closed yet" are offsets whose chains have not all said that they are whole: the leader looks once a
-second, and those that wait for something are listed.
+The p50 and p99 of appends are write latencies reported by clients. In the server table, "median"
+and "p99" are response times to this command, and "commit" is the recent mean time of a disk commit.
+"Open" counts offsets not yet confirmed as fully replicated. The leader checks them once a second,
+and blocked ones are listed.
 """
 )
-@click.option("--every", type=click.FloatRange(0.2), default=1.0, show_default=True, metavar="S")
-@click.option("-n", "count", type=click.IntRange(1), metavar="N", help="End after N looks.")
+@click.option(
+    "--every",
+    type=click.FloatRange(0.2),
+    default=1.0,
+    show_default=True,
+    metavar="S",
+    help="Refresh every S seconds.",
+)
+@click.option("-n", "count", type=click.IntRange(1), metavar="N", help="Exit after N refreshes.")
 @dictionary_option
 @cluster_option
 @output_option
@@ -380,7 +388,7 @@ async def _draw(
             layout["all"].update(
                 Viewport(Group(*messages, screen(poller.snapshots, view, kafka)), view)
             )
-            paused = "  (halted)" if view.paused else ""
+            paused = "  (paused)" if view.paused else ""
             keys = _KEYS if kafka is None else _KEYS_WITH_KAFKA
             layout["keys"].update(Text(keys + paused, "dim", no_wrap=True))
             live.refresh()

@@ -27,21 +27,20 @@ from .tables import counted, mebibytes
     epilog="""\
 \b
 Examples:
-  corfu trim 1000                  entries 0 to 999 are gone; on a terminal it asks before
-  corfu trim 1000 --yes            without a question
-  corfu trim 1000 --dry-run        how far it would go; changes nothing
-  corfu trim $(corfu tail) --yes   all that is there now
+  corfu trim 1000                  delete entries 0 to 999; asks first on a terminal
+  corfu trim 1000 --yes            do not ask for confirmation
+  corfu trim 1000 --dry-run        show the effect without applying it
+  corfu trim $(corfu tail) --yes   delete everything in the log now
   corfu trim 1000 -o json
 
-Units free whole journal files (32 MiB) once all in them is trimmed, so a small trim may free none.
-"at least" is said if a unit goes on freeing, or was not there to be asked.
-
-Kafka gateways keep their commits and configs in the log: let one of them run while you trim.
+Units free a journal file (32 MiB) only when all its entries are trimmed, so a small trim may free
+nothing. The result says "at least" if a unit is still freeing files or did not respond. Kafka
+gateways store their committed offsets and configs in the log, so keep one running during a trim.
 """,
 )
 @click.argument("offset", type=OFFSET)
-@click.option("--dry-run", is_flag=True, help="Say how far it would go, and change nothing.")
-@click.option("--yes", is_flag=True, help="Do not ask, on a terminal either.")
+@click.option("--dry-run", is_flag=True, help="Print the effect without applying it.")
+@click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
 @cluster_option
 @timeout_option
 @output_option
@@ -124,7 +123,7 @@ def prefix_sentence(prefix: Prefix) -> str:
     if prefix.times is not None:
         first, newest = (timestamp_text(time // 10**6) for time in prefix.times)
         times = f"appended {first} to {newest}, "
-    return f"This deletes for ever: {entries}, {times}on {counted(prefix.units, 'unit')}."
+    return f"This permanently deletes: {entries}, {times}on {counted(prefix.units, 'unit')}."
 
 
 def planned(status: StatusIs, offset: Offset) -> tuple[Offset, Offset]:
@@ -135,7 +134,7 @@ def planned(status: StatusIs, offset: Offset) -> tuple[Offset, Offset]:
         UsageError: The offset is above the tail.
     """
     if status.tail is None:
-        raise CommandError("no replica leads, so nobody knows the tail", Status.UNAVAILABLE)
+        raise CommandError("no replica leads, so the tail is unknown", Status.UNAVAILABLE)
     return status.trim_mark, max(status.trim_mark, trim_end(offset, status.trim_mark, status.tail))
 
 

@@ -25,9 +25,9 @@ _ID = click.IntRange(0)
     epilog="""\
 \b
 Examples:
-  corfu unit ls                    where each stands, and how it is
-  corfu unit drain 3               bring what unit 3 holds to others
-  corfu unit replace 3 7           the same, and unit 7 takes its place
+  corfu unit ls                    list the units with their chain and state
+  corfu unit drain 3               copy the data of unit 3 to other units
+  corfu unit replace 3 7           the same, with unit 7 as the replacement
 """
 )
 def unit() -> None:
@@ -89,11 +89,11 @@ Examples:
   corfu unit ls
   corfu unit ls -o json | python -m json.tool
 
-A unit's place is the number of its chain in the open segment and its role there; "+2 old" says that
-it holds old entries in two closed segments besides. States: up, down (silent for 2 s), spare,
-drained (a spare that is not used before an --undo), rebuilding, restarted (waits for a new epoch),
-in doubt (holds records that must be settled), conflict (takes no writes), left (left the layout and
-has not come back).
+The "chain" column shows a unit's chain number in the open segment and its role there. "+2 old"
+means that it also stores entries of two closed segments. States: up, down (no response for 2 s),
+spare, drained (a spare that is not used until --undo), rebuilding, restarted (waiting for a new
+epoch), in doubt (has records that must be checked against its chain), conflict (rejects writes),
+left (left the layout and has not returned).
 """,
 )
 @cluster_option
@@ -167,19 +167,19 @@ def _places_text(places: tuple[ChainPlace, ...]) -> str:
 
 
 @unit.command(
-    short_help="Bring all that a unit holds to others.",
+    short_help="Copy a unit's data to other units.",
     epilog=f"""\
 \b
 Examples:
-  corfu unit drain 3 --dry-run     what would happen
-  corfu unit drain 3               wait until unit 3 holds nothing that is needed
+  corfu unit drain 3 --dry-run     print the plan
+  corfu unit drain 3               wait until unit 3 is no longer needed
   corfu unit drain 3 --undo        let unit 3 be used again
 
 {GOAL_HELP}
 """,
 )
 @click.argument("unit_id", type=_ID, metavar="UNIT")
-@click.option("--undo", is_flag=True, help="Let the unit be used again, drained or not yet.")
+@click.option("--undo", is_flag=True, help="Cancel the drain, or return a drained unit to use.")
 @goal_options
 def drain(
     unit_id: int,
@@ -201,20 +201,20 @@ def drain(
 
 
 @unit.command(
-    short_help="Put a spare in the place of a unit.",
+    short_help="Replace a unit with a spare.",
     epilog=f"""\
 \b
 Examples:
   corfu unit replace 3 7 --dry-run
-  corfu unit replace 3 7           unit 7, a spare, takes the place of unit 3
-  corfu unit replace 3 7 --undo    leave it, and let unit 3 be used again
+  corfu unit replace 3 7           replace unit 3 with the spare 7
+  corfu unit replace 3 7 --undo    cancel, and let unit 3 be used again
 
 {GOAL_HELP}
 """,
 )
 @click.argument("old", type=_ID)
 @click.argument("new", type=_ID)
-@click.option("--undo", is_flag=True, help="Let OLD be used again, replaced or not yet.")
+@click.option("--undo", is_flag=True, help="Cancel the replacement, or return OLD to use.")
 @goal_options
 def replace(
     old: int,

@@ -55,7 +55,9 @@ class AccessMiddleware:
         if self._token is None:
             if request.url.hostname in LOOPBACK_HOSTS:
                 return None
-            return PlainTextResponse("open it as 127.0.0.1, or give it a --token\n", 421)
+            return PlainTextResponse(
+                "open the console at 127.0.0.1, or start it with --token\n", 421
+            )
         # Name the cookie by port: browsers share cookies among all ports of a host.
         cookie = f"corfu_token_{request.url.port or request.url.scheme}"
         given = request.query_params.get("token", "")
@@ -85,16 +87,14 @@ def _check_same_origin(request: Request) -> Response | None:
     if kind != "application/json":
         # Forms cannot send this type, and a cross-site script needs a CORS preflight, which the
         # console never grants.
-        return PlainTextResponse("send it as application/json\n", 415)
+        return PlainTextResponse("the content type must be application/json\n", 415)
     fetch_site, origin = request.headers.get("sec-fetch-site"), request.headers.get("origin")
     if fetch_site is not None:
         is_same_origin = fetch_site == "same-origin"
     else:
         is_same_origin = origin is None or urlsplit(origin).netloc == request.headers.get("host")
     return (
-        None
-        if is_same_origin
-        else PlainTextResponse("this comes from a page of another site\n", 403)
+        None if is_same_origin else PlainTextResponse("cross-site requests are not allowed\n", 403)
     )
 
 

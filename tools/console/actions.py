@@ -154,8 +154,8 @@ class ActionRunner:
                 units = await self._units(request)
                 names = ", ".join(map(str, units))
                 return (
-                    f"these units read and check all that they hold, beside their work: {names}",
-                    "what is damaged is healed from the other units of its chain",
+                    f"these units verify all their data while they keep serving: {names}",
+                    "damaged entries are repaired from the other units of their chain",
                 )
             case TransferLeader(replica):
                 to = ReplicaId(replica)
@@ -164,14 +164,14 @@ class ActionRunner:
                 )
                 if before == to:
                     raise CommandError(f"replica {to} leads already", Status.NO)
-                return transfer_plan(before, to), "appends pause for one change of the epoch"
+                return transfer_plan(before, to), "appends pause for one epoch change"
             case Fill(offset):
                 tail = await (await self._monitor.log()).tail()
                 if offset >= tail:
                     raise CommandError(f"offset {offset} is not below the tail, {tail}", Status.NO)
                 return (
-                    f"if nothing was written at offset {offset}, it never holds anything",
-                    "an entry that is there stays, and is completed on all units of its chain",
+                    f"if offset {offset} is unwritten, it is permanently filled with junk",
+                    "an existing entry is kept, and is completed on all units of its chain",
                 )
             case Trim(offset):
                 log = await self._monitor.log()
@@ -223,7 +223,7 @@ class ActionRunner:
             case TransferLeader(replica):
                 to, cluster = ReplicaId(replica), self._monitor.cluster
                 before, epoch = await transfer_leadership(cluster, to, TIMEOUT_S, dry_run=False)
-                return f"replica {to} leads, epoch {epoch}; before it was {before}"
+                return f"replica {to} leads, epoch {epoch}; the previous leader was {before}"
             case Fill(offset):
                 state = await (await self._monitor.log()).fill(offset)
                 return f"offset {offset} holds {state.name.lower()}"
@@ -245,7 +245,7 @@ class ActionRunner:
             if record.status is GoalStatus.ACTIVE and not undo:
                 record = await watch(cluster, record.goal.id, report, WATCH_TIMEOUT_S)
         if record.status is GoalStatus.CANCELLED and not undo:
-            raise CommandError(f"called off: {record.detail}", Status.NO)
+            raise CommandError(f"cancelled: {record.detail}", Status.NO)
         return outcome_text(record)
 
     async def _scrub(self, units: list[int], action: Action) -> str:
@@ -258,8 +258,8 @@ class ActionRunner:
                 await asyncio.gather(*(each.poll(client) for each in left))
         damaged = [scrub_text(each) for each in trackers if each.silent or not each.intact]
         if damaged:
-            raise CommandError(f"damage is left: {', '.join(damaged)}", Status.NO)
-        return "all is sound"
+            raise CommandError(f"damage remains: {', '.join(damaged)}", Status.NO)
+        return "all data is intact"
 
     async def _units(self, request: Scrub) -> list[int]:
         known = [each.unit for each in (await self._monitor.snapshots())[-1].health.best.units]

@@ -126,7 +126,7 @@ async def _parse_action(request: Request) -> ActionRequest:
     async for part in request.stream():
         body += part
         if len(body) > _REQUEST_BYTES_MAX:
-            raise ValueError("no wish is so long")
+            raise ValueError(f"the request body exceeds {_REQUEST_BYTES_MAX:,} bytes")
     return msgspec.json.decode(body, type=ActionRequest)
 
 
@@ -203,7 +203,7 @@ async def _records(log: corfu.Log, request: Request) -> dict[str, object]:
                     break
     except TimeoutError:
         # The records found so far are still useful.
-        error = f"what comes then could not be read within {_SCAN_TIMEOUT_S:g} s"
+        error = f"the remaining records could not be read within {_SCAN_TIMEOUT_S:g} s"
         return {"records": found, "tail": tail, "error": error}
     except CorfuError as error:
         return {"records": found, "tail": tail, "error": str(error)}

@@ -25,31 +25,35 @@ Examples:
   corfu console --listen 0.0.0.0:9780 --token secret
   corfu console --token secret --allow-admin
 
-A page with the chains, rates, records and past layouts of a cluster; /metrics for Prometheus,
-/livez and /readyz for who looks after processes. It is a client of the cluster, and changes nothing
-without --allow-admin. With that the page can drain, replace and scrub units, have another replica
-lead, fill holes and trim: it shows the plan, asks, and tells how far it is; who asked for what
-stands on stderr.
+The page shows the chains, rates, records and past layouts of a cluster. /metrics serves Prometheus,
+and /livez and /readyz serve process supervisors. The console is a client of the cluster, and
+changes nothing without --allow-admin. With that option, the page can drain, replace and scrub
+units, transfer leadership, fill holes and trim. It shows the plan, asks for confirmation and
+reports the progress. Each request is logged on stderr with its sender.
 
-Whoever may open it reads all records. Where others reach it, it wants a token: the page asks for
-it, or is opened as /?token=TOKEN; a program sends Authorization: Bearer TOKEN. It speaks plain
-HTTP: put a proxy with TLS before it, or use ssh -L.
+Anyone who can open the page can read all records, so a token is required on a non-loopback address.
+The page asks for the token, or can be opened as /?token=TOKEN; programs send Authorization: Bearer
+TOKEN. The console speaks plain HTTP: put a TLS proxy in front of it, or use ssh -L.
 
-In a cluster with keys it needs a reader's. With an admin's it also lists the keys, by name, and
---allow-admin works. Without a token, all users of this machine read through that key.
+In a cluster with keys, the console needs a reader key. With an admin key it also lists the keys by
+name, and --allow-admin works. Without a token, all users of this machine can read through that key.
 """
 )
 @click.option(
-    "--listen", default="127.0.0.1:9780", show_default=True, metavar="HOST:PORT", help="Where."
+    "--listen",
+    default="127.0.0.1:9780",
+    show_default=True,
+    metavar="HOST:PORT",
+    help="Listen on this address.",
 )
 @click.option(
     "--token",
     envvar="CORFU_CONSOLE_TOKEN",
     show_envvar=True,
     metavar="TOKEN",
-    help="What whoever looks has to know.",
+    help="Require this token from every visitor.",
 )
-@click.option("--allow-admin", is_flag=True, help="Let whoever knows the token change the cluster.")
+@click.option("--allow-admin", is_flag=True, help="Let holders of the token change the cluster.")
 @dictionary_option
 @cluster_option
 def console(
@@ -63,12 +67,13 @@ def console(
         raise click.UsageError(str(error)) from error
     if address.host not in LOOPBACK_HOSTS and not token:
         raise CommandError(
-            f"others reach {address}: whoever opens the page reads all records. Give a --token",
+            f"{address} is reachable from other machines, and the page shows all records. "
+            "Give a --token",
             Status.USAGE,
         )
     if allow_admin and not token:
         raise CommandError(
-            "--allow-admin lets whoever opens the page change the cluster. Give a --token",
+            "--allow-admin lets anyone who opens the page change the cluster. Give a --token",
             Status.USAGE,
         )
     # This also detects an unreadable key file.

@@ -33,8 +33,8 @@ _COUNTERS = {
     "datagrams_out": ("corfu_datagrams_sent_total", "Datagrams sent."),
     "bytes_in": ("corfu_received_bytes_total", "Bytes received."),
     "bytes_out": ("corfu_sent_bytes_total", "Bytes sent."),
-    "retransmits": ("corfu_datagrams_retransmitted_total", "Requests and fragments sent again."),
-    "expired": ("corfu_requests_expired_total", "Requests that ended without an answer."),
+    "retransmits": ("corfu_datagrams_retransmitted_total", "Requests and fragments retransmitted."),
+    "expired": ("corfu_requests_expired_total", "Requests that timed out without a reply."),
     "commits": ("corfu_commits_total", "Group commits of the journal."),
     "tokens_issued": ("corfu_tokens_issued_total", "Offsets granted to clients."),
 }
@@ -80,7 +80,7 @@ def exposition(
         for key, value in (each.counts or {}).items()
         if key.startswith(DROPPED)
     ]
-    help_text = "Received bytes that were no use, by reason."
+    help_text = "Received datagrams that were dropped, by reason."
     lines += _family("corfu_datagrams_dropped_total", help_text, drops, kind="counter")
     lines += _commit_times(snapshot)
     return "\n".join(lines) + "\n"
@@ -88,7 +88,7 @@ def exposition(
 
 def _commit_times(snapshot: ClusterSnapshot) -> list[str]:
     name = "corfu_fsync_duration_seconds"
-    lines = _family(name, "How long commits took, to write and to sync.", [], kind="histogram")
+    lines = _family(name, "Duration of journal commits: write and sync.", [], kind="histogram")
     for each in snapshot.servers:
         counts = each.counts or {}
         if _COMMIT_TOTAL_US not in counts:
@@ -114,7 +114,7 @@ def _gauges(snapshot: ClusterSnapshot) -> list[tuple[str, str, list[Sample]]]:
     return [
         (
             "corfu_build_info",
-            "Which version a server runs, and whether with the compiled path.",
+            "Version of a server, and whether it uses the Rust fast path.",
             [
                 (
                     {
@@ -130,39 +130,47 @@ def _gauges(snapshot: ClusterSnapshot) -> list[tuple[str, str, list[Sample]]]:
                 if key.startswith(_VERSION)
             ],
         ),
-        ("corfu_epoch", "Number of the active layout.", [({}, best.layout.epoch)]),
-        ("corfu_problems", "What `corfu status` calls degraded.", [({}, len(health.problems))]),
-        ("corfu_trim_offset", "All below is trimmed.", [({}, best.trim_mark)]),
-        ("corfu_closed_offset", "All below is decided.", [({}, best.closed_until)]),
+        ("corfu_epoch", "Epoch of the active layout.", [({}, best.layout.epoch)]),
+        (
+            "corfu_problems",
+            "Number of problems that `corfu status` reports as degraded.",
+            [({}, len(health.problems))],
+        ),
+        ("corfu_trim_offset", "Trim mark: all lower offsets are deleted.", [({}, best.trim_mark)]),
+        (
+            "corfu_closed_offset",
+            "Offset below which every offset is final on its whole chain.",
+            [({}, best.closed_until)],
+        ),
         ("corfu_log_tail_offset", "First offset not yet granted.", _optional_sample(tail)),
         (
             "corfu_holes",
-            "Offsets that have waited for 2 s, of the first 4,096 that are not closed.",
+            "Offsets incomplete for at least 2 s, among the first 4,096 that are not closed.",
             [({}, sum(each.count for each in snapshot.holes))],
         ),
         (
             "corfu_write_p50_seconds",
-            "The median of writes, as clients report it.",
+            "Median write latency reported by clients.",
             _optional_sample(snapshot.write_p50_s),
         ),
         (
             "corfu_write_p99_seconds",
-            "The p99 of writes, as clients report it.",
+            "99th percentile of the write latency reported by clients.",
             _optional_sample(p99_s),
         ),
         (
             "corfu_replica_up",
-            "Whether a replica answers.",
+            "Whether a replica responds.",
             [(name, each.answer is not None) for name, each in replicas],
         ),
         (
             "corfu_paxos_leader",
-            "Whether a replica leads.",
+            "Whether a replica is the leader.",
             [(name, each.id == leader) for name, each in replicas],
         ),
         (
             "corfu_paxos_ballot",
-            "Round of the newest ballot that a replica knows: it rises with each election.",
+            "Round of the newest ballot known to a replica. It increases with each election.",
             [
                 (name, each.answer.ballot.round)
                 for name, each in replicas
@@ -171,22 +179,22 @@ def _gauges(snapshot: ClusterSnapshot) -> list[tuple[str, str, list[Sample]]]:
         ),
         (
             "corfu_unit_up",
-            "Whether a unit answers that may not be off.",
+            "Whether a unit responds. Units that are allowed to be off are omitted.",
             [(name, is_up(each)) for name, each in units if not is_retired(best, each)],
         ),
         (
             "corfu_unit_free_bytes",
-            "What a unit's disk would still take.",
+            "Free disk space of a unit.",
             [(name, each.free_bytes) for name, each in units if each.heard_ms is not None],
         ),
         (
             "corfu_unit_tail_offset",
-            "Behind the last offset that a unit holds.",
+            "Highest offset stored by a unit, plus one.",
             [(name, each.local_tail) for name, each in units if each.heard_ms is not None],
         ),
         (
             "corfu_chain_replica_lag_entries",
-            "How many entries a unit is behind the others of its chain.",
+            "Entries by which a unit lags behind the rest of its chain.",
             [
                 ({"chain": str(number), "unit": str(each.status.unit)}, each.behind)
                 for number in range(len(best.layout.open_segment.chains))
@@ -195,7 +203,7 @@ def _gauges(snapshot: ClusterSnapshot) -> list[tuple[str, str, list[Sample]]]:
         ),
         (
             "corfu_rebuild_ratio",
-            "How much of what a unit is to copy it has.",
+            "Fraction of a unit's rebuild that is complete.",
             [
                 ({"unit": str(unit)}, _rebuild_ratio([e for e in best.rebuilds if e.unit == unit]))
                 for unit in sorted({each.unit for each in best.rebuilds})
@@ -203,7 +211,7 @@ def _gauges(snapshot: ClusterSnapshot) -> list[tuple[str, str, list[Sample]]]:
         ),
         (
             "corfu_commit_seconds",
-            "How long a commit took lately, on the average.",
+            "Recent mean duration of a journal commit.",
             [
                 ({"server": each.name}, each.commit_s)
                 for each in snapshot.servers
@@ -217,27 +225,27 @@ def _group_gauges(listing: Listing | None, trim_mark: int) -> list[tuple[str, st
     groups = [] if listing is None else [({"group": each.name}, each) for each in listing.groups]
     streams = None if listing is None else len(listing.streams)
     return [
-        ("corfu_streams", "How many streams there are.", _optional_sample(streams)),
+        ("corfu_streams", "Number of streams.", _optional_sample(streams)),
         (
             "corfu_group_stream_info",
-            "Which streams a group reads.",
+            "Streams that a group reads.",
             [({**name, "stream": stream}, 1) for name, each in groups for stream in each.streams],
         ),
         ("corfu_group_members", "Members of a group.", [(n, each.members) for n, each in groups]),
-        ("corfu_group_runs", "Runs of a group's slots.", [(n, each.ranges) for n, each in groups]),
+        ("corfu_group_runs", "Slot ranges of a group.", [(n, each.ranges) for n, each in groups]),
         (
             "corfu_group_lag_offsets",
-            "How far a group's lowest cursor is behind the tail of the whole log.",
+            "Offsets between a group's lowest cursor and the tail of the whole log.",
             [(name, each.lag_offsets) for name, each in groups],
         ),
         (
             "corfu_group_lag_seconds",
-            "How long ago the tail passed a group's lowest cursor.",
+            "Time since the tail passed a group's lowest cursor.",
             [(name, each.lag_ms / 1000) for name, each in groups],
         ),
         (
             "corfu_group_in_hand_seconds",
-            "How long a group has had its oldest record in hand.",
+            "Time for which a group's oldest unfinished record has been in progress.",
             [(name, each.in_progress_ms / 1000) for name, each in groups],
         ),
         (
@@ -257,7 +265,7 @@ def _key_gauges(keys: KeysAre | None) -> list[tuple[str, str, list[Sample]]]:
         ),
         (
             "corfu_keyless_hosts",
-            "Hosts from which servers that have keys have heard a program without one.",
+            "Hosts from which servers with keys have received requests without a key.",
             _optional_sample(None if keys is None else len(keys.keyless)),
         ),
     ]
@@ -274,22 +282,22 @@ def _gateway_gauges(kafka: GatewaySnapshot) -> list[tuple[str, str, list[Sample]
     return [
         (
             "corfu_kafka_known",
-            "Whether the gateways' ledger could be read; if not, no other Kafka metric is told.",
+            "Whether the gateway state could be read. If not, the other Kafka metrics are absent.",
             [({}, not kafka.problem)],
         ),
         (
             "corfu_kafka_gateways",
-            "Gateways that live.",
+            "Number of live gateways.",
             [] if kafka.problem else [({}, len(gateways))],
         ),
         (
             "corfu_kafka_gateway_partitions",
-            "Partitions that a living gateway leads.",
+            "Partitions that a live gateway leads.",
             [(name, each.partitions) for name, each in gateways],
         ),
         (
             "corfu_kafka_leaderless_partitions",
-            "Partitions that no living gateway leads.",
+            "Partitions that no live gateway leads.",
             [] if kafka.problem else [({}, kafka.leaderless)],
         ),
         (
@@ -323,7 +331,7 @@ def _consumer_gauges(kafka: GatewaySnapshot) -> list[tuple[str, str, list[Sample
         ),
         (
             "corfu_kafka_group_rebalancing",
-            "Whether a consumer group is sharing out its partitions anew.",
+            "Whether a consumer group is rebalancing.",
             [({"group": g.name}, g.state not in ("Stable", "Empty")) for g in kafka.groups],
         ),
         (

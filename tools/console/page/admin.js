@@ -7,33 +7,33 @@ const units = (state) => [...state.chains.flat(), ...state.others].map((each) =>
 
 const FIELDS = {
   unit: { name: "unit", among: units },
-  spare: { name: "by unit", among: spares },
+  spare: { name: "with spare", among: spares },
   replica: { name: "replica", among: (state) => state.replicas.filter((each) => each.role !== "leads").map((each) => each.id) },
   offset: { name: "offset" },
 };
-const WISHES = {
+const ACTIONS = {
   drain: { text: "drain a unit", fields: ["unit"] },
-  undrain: { text: "use a drained unit again", fields: ["unit"] },
-  replace: { text: "replace a unit by a spare", fields: ["unit", "spare"] },
+  undrain: { text: "return a drained unit to use", fields: ["unit"] },
+  replace: { text: "replace a unit with a spare", fields: ["unit", "spare"] },
   scrub: { text: "scrub all units", fields: [] },
-  transfer: { text: "have another replica lead", fields: ["replica"] },
+  transfer: { text: "transfer leadership", fields: ["replica"] },
   fill: { text: "fill a hole", fields: ["offset"] },
-  trim: { text: "trim: delete all below an offset", fields: ["offset"] },
+  trim: { text: "trim: delete everything below an offset", fields: ["offset"] },
 };
 
 let newest = null;
 
-const choice = el("select", { ariaLabel: "what to do" },
-  ...Object.entries(WISHES).map(([value, { text }]) => el("option", { value, textContent: text })));
+const choice = el("select", { ariaLabel: "action" },
+  ...Object.entries(ACTIONS).map(([value, { text }]) => el("option", { value, textContent: text })));
 const fields = el("span", { className: "together" });
-const said = el("p", { id: "refused", className: "bad" });
-const deeds = el("ul", { id: "deeds" });
-const form = el("form", { id: "wish" }, choice, fields, el("button", { textContent: "show the plan" }));
-$("admin").append(el("h2", { textContent: "Change the cluster" }), form, said, deeds);
+const errorText = el("p", { id: "refused", className: "bad" });
+const actionList = el("ul", { id: "actions" });
+const form = el("form", { id: "action-form" }, choice, fields, el("button", { textContent: "show the plan" }));
+$("admin").append(el("h2", { textContent: "Change the cluster" }), form, errorText, actionList);
 $("admin").hidden = false;
 
 function showFields() {
-  fields.replaceChildren(...WISHES[choice.value].fields.map((id) => {
+  fields.replaceChildren(...ACTIONS[choice.value].fields.map((id) => {
     const { name, among } = FIELDS[id];
     const input = among ? el("select", { name: id })
       : el("input", { name: id, inputMode: "numeric", pattern: "[0-9]+", placeholder: "17", size: 12, autocomplete: "off" });
@@ -48,7 +48,7 @@ function showOptions() {
     const chosen = select.value;
     const ids = FIELDS[select.name].among(newest);
     put(select, ...(ids.length ? ids.map((id) => el("option", { value: id, textContent: id }))
-      : [el("option", { value: "", textContent: "none is there" })]));
+      : [el("option", { value: "", textContent: "none available" })]));
     select.value = chosen;
     if (select.selectedIndex < 0) {
       select.selectedIndex = 0;
@@ -56,9 +56,9 @@ function showOptions() {
   }
 }
 
-async function post(path, wish) {
+async function post(path, request) {
   const answer = await fetch(path, {
-    method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(wish),
+    method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(request),
   });
   const text = await answer.text();
   if (!answer.ok) {
@@ -67,33 +67,33 @@ async function post(path, wish) {
   return JSON.parse(text);
 }
 
-async function ask(event) {
+async function submit(event) {
   event.preventDefault();
-  const wish = { do: choice.value };
+  const request = { do: choice.value };
   for (const [name, value] of new FormData(form)) {
-    wish[name] = Number(value);
+    request[name] = Number(value);
   }
   const button = form.querySelector("button");
   button.disabled = true;
-  said.textContent = "";
+  errorText.textContent = "";
   try {
-    const { steps } = await post("plan", wish);
-    if (await confirmed(WISHES[wish.do].text, steps)) {
-      await post("deeds", wish);
+    const { steps } = await post("plan", request);
+    if (await confirmed(ACTIONS[request.do].text, steps)) {
+      await post("deeds", request);
     }
   } catch (error) {
-    said.textContent = error.message;
+    errorText.textContent = error.message;
   } finally {
     button.disabled = false;
   }
 }
 
 function confirmed(title, steps) {
-  const go = el("button", { value: "go", className: "go", textContent: "do it" });
+  const go = el("button", { value: "go", className: "go", textContent: "apply" });
   const dialog = el("dialog", {}, el("form", { method: "dialog" },
-    el("h2", { textContent: `The plan: ${title}` }),
+    el("h2", { textContent: `Plan: ${title}` }),
     el("ol", {}, ...steps.map((textContent) => el("li", { textContent }))),
-    el("menu", {}, el("button", { value: "", textContent: "leave it", autofocus: true }), go)));
+    el("menu", {}, el("button", { value: "", textContent: "cancel", autofocus: true }), go)));
   document.body.append(dialog);
   dialog.showModal();
   return new Promise((resolve) => {
@@ -104,14 +104,14 @@ function confirmed(title, steps) {
   });
 }
 
-export function showDeeds(state) {
+export function showActions(state) {
   const isFirst = newest === null;
   newest = state;
   isFirst ? showFields() : showOptions();
-  put(deeds, ...state.deeds.map((each) => el("li", {}, el("time", { textContent: when(new Date(each.at * 1000)) }),
+  put(actionList, ...state.deeds.map((each) => el("li", {}, el("time", { textContent: when(new Date(each.at * 1000)) }),
     el("b", { textContent: each.what }),
     el("span", { className: { done: "good", failed: "bad" }[each.ended] ?? "late", textContent: each.said }))));
 }
 
 choice.addEventListener("change", showFields);
-form.addEventListener("submit", ask);
+form.addEventListener("submit", submit);

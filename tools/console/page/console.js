@@ -6,7 +6,7 @@ import { refresh, turn } from "./records.js";
 
 const LATE_MS = 700;
 const SILENT_MS = 15000;
-const LOOK_MS = 2000;
+const RECONNECT_MS = 2000;
 const SPAN_S = 120;
 const BEHIND_S = 10;
 
@@ -25,19 +25,19 @@ function show(state) {
   page = state.page;
   document.body.classList.toggle("stale", "error" in state);
   if (state.error) {
-    say("bad", "out of reach");
+    showHealth("bad", "unreachable");
     put($("problems"), el("li", { textContent: state.error }),
-      el("li", { className: "note", textContent: "the console goes on asking, and this page by itself once one answers" }));
+      el("li", { className: "note", textContent: "the console keeps retrying, and this page updates once a replica responds" }));
     return;
   }
   document.body.classList.remove("new");
   const bad = state.problems.length > 0;
-  say(bad ? "bad" : "good", bad ? "degraded" : "healthy");
-  const leader = state.leader === null ? "nobody leads" : `replica ${state.leader} leads`;
+  showHealth(bad ? "bad" : "good", bad ? "degraded" : "healthy");
+  const leader = state.leader === null ? "no leader" : `replica ${state.leader} leads`;
   $("who").textContent = `epoch ${state.epoch}, ${leader}, cluster ${state.cluster.slice(0, 8)}`;
   put($("problems"), ...state.problems.map((text) => el("li", { textContent: text })),
     ...[...state.holes, ...state.left.map((each) => each.text), ...state.remarks,
-      ...state.goals.map((each) => `under way: ${each.text}: ${each.progress}`),
+      ...state.goals.map((each) => `in progress: ${each.text}: ${each.progress}`),
     ].map((text) => el("li", { className: "note", textContent: text })));
   showRates(state);
   showChains(state);
@@ -52,11 +52,11 @@ function show(state) {
   refresh(`${state.cluster} ${state.tail}`);
   if (state.deeds) {
     admin ??= import("./admin.js");
-    admin.then((loaded) => loaded.showDeeds(state));
+    admin.then((loaded) => loaded.showActions(state));
   }
 }
 
-function say(kind, text) {
+function showHealth(kind, text) {
   $("health").className = `state ${kind}`;
   $("health").textContent = text;
   document.title = kind === "good" ? "corfu-log" : `${text}: corfu-log`;
@@ -71,18 +71,18 @@ const gigabytes = (bytes) => `${(bytes / 1e9).toFixed(1)} GB`;
 function showRates(state) {
   const rate = state.past.at(-1)?.entries_s;
   $("entries").textContent = rate === undefined ? "" : rate === null ? "unknown" : perSecond(rate);
-  $("writes").textContent = state.write_p99_ms ? milliseconds(state.write_p99_ms) : "none lately";
-  $("usual").textContent = state.write_p50_ms ? `, p50 ${milliseconds(state.write_p50_ms)}` : "";
+  $("writes").textContent = state.write_p99_ms ? milliseconds(state.write_p99_ms) : "no recent writes";
+  $("p50").textContent = state.write_p50_ms ? `, p50 ${milliseconds(state.write_p50_ms)}` : "";
   draw("entries", state.past, "entries_s", perSecond);
   draw("writes", state.past, "write_p99_ms", milliseconds);
   const open = state.tail === null ? null : Math.max(0, state.tail - state.closed);
   const tiles = {
     "tail": state.tail === null ? "unknown" : number(state.tail),
-    "not closed yet": open === null ? "unknown" : number(open),
+    "open offsets": open === null ? "unknown" : number(open),
     "trimmed below": number(state.trimmed),
-    "servers send": bytesRate(state.bytes_s),
-    "sent again a second": perSecond(state.again_s),
-    "dropped a second": perSecond(state.dropped_s),
+    "sent by servers": bytesRate(state.bytes_s),
+    "retransmits/s": perSecond(state.again_s),
+    "drops/s": perSecond(state.dropped_s),
   };
   put($("tiles"), ...Object.entries(tiles).map(([name, text]) =>
     el("div", {}, el("dt", { textContent: name }), el("dd", { textContent: text }))));
@@ -109,11 +109,11 @@ function showChains(state) {
   });
   const rows = [line("sequencer", replicas, "apart"), ...state.chains.map((chain, place) =>
     line(`chain ${place}`, chain.length ? linked(chain.map(unit))
-      : [el("span", { className: "bad", textContent: "LOST: this chain was given up" })]))];
+      : [el("span", { className: "bad", textContent: "LOST: this chain was abandoned" })]))];
   if (!state.chains.length) {
     rows.push(line("chains", [el("span", { className: "bad", textContent: "none: nothing can be appended" })]));
   }
-  const away = state.left.map((each) => box("bad away", `unit ${each.unit}`, "left", "", "start it again"));
+  const away = state.left.map((each) => box("bad away", `unit ${each.unit}`, "left", "", "restart it"));
   if (state.others.length || away.length) {
     rows.push(line("others", [...state.others.map(unit), ...away], "apart"));
   }
@@ -136,7 +136,7 @@ function unit(each) {
   const facts = [`${gigabytes(each.free_bytes)} free`];
   if (copied) {
     const left = copied.left_s === null ? "" : `, ${duration(copied.left_s)} to go`;
-    facts.unshift(copied.percent === 100 ? "has all, waits for the next layout" : `copies old entries: ${copied.percent} %${left}`, el("progress", { max: 100, value: copied.percent }));
+    facts.unshift(copied.percent === 100 ? "copied, waiting for the next layout" : `copying old entries: ${copied.percent} %${left}`, el("progress", { max: 100, value: copied.percent }));
   } else if (!spare) {
     facts.unshift(each.behind ? `${number(each.behind)} behind` : `holds up to ${number(each.holds_up_to)}`);
   }
@@ -147,7 +147,7 @@ function showOlderChains(state) {
   const older = state.segments.filter((each) => each.end !== null).reverse();
   $("older-chains").hidden = !older.length;
   $("older-chains").firstElementChild.textContent =
-    `older entries stand on ${older.length === 1 ? "another set of chains" : `${older.length} other sets of chains`}`;
+    `older entries are on ${older.length === 1 ? "another set of chains" : `${older.length} other sets of chains`}`;
   put($("older-chains").querySelector("tbody"), ...older.map((each) => row(
     cell(`${number(each.start)} to ${number(each.end - 1)}`),
     cell(each.chains.map((chain) => chain.join(" → ") || "LOST").join(",  "), "wide"))));
@@ -155,7 +155,7 @@ function showOlderChains(state) {
 
 function showListing(listing) {
   if (listing === null) {
-    $("unlisted").textContent = "No leader answers: this is what was last known.";
+    $("unlisted").textContent = "No leader responds: showing the last known state.";
     return;
   }
   $("listing").hidden = !listing.stream_count;
@@ -167,7 +167,7 @@ function showListing(listing) {
     cell(each.name), cell(each.streams.join(", ")), cell(number(each.member_count), "count"), cell(each.cursor, "count"),
     cell(number(each.lag_offsets), "count"), cell(duration(each.lag_s), "count"), groupState(each))));
   $("unlisted").textContent = listing.group_count > listing.groups.length
-    ? `These are furthest behind, of ${number(listing.group_count)} groups; corfu group ls lists all.` : "";
+    ? `Showing the groups with the most lag, out of ${number(listing.group_count)}; corfu group ls lists all.` : "";
 }
 
 function groupState(group) {
@@ -178,18 +178,18 @@ function groupState(group) {
     return cell("no members");
   }
   if (group.in_hand_s >= BEHIND_S) {
-    return cell(`one record in hand for ${duration(group.in_hand_s)}`, "late");
+    return cell(`a record in progress for ${duration(group.in_hand_s)}`, "late");
   }
-  return group.lag_s >= BEHIND_S ? cell("behind", "late") : cell("keeps up", "good");
+  return group.lag_s >= BEHIND_S ? cell("behind", "late") : cell("up to date", "good");
 }
 
 function showKeys(keys) {
   if (keys === null) {
-    $("keys-hint").textContent = "no leader answers: this is what was last known";
+    $("keys-hint").textContent = "no leader responds: showing the last known state";
     return;
   }
   $("access").hidden = keys.summary[0] === "none";
-  $("keys-hint").textContent = keys.used && !keys.listed.length ? "a console with an admin's key lists them" : "";
+  $("keys-hint").textContent = keys.used && !keys.listed.length ? "start the console with an admin key to list them" : "";
   put($("keys-summary"), ...keys.summary.map((text) =>
     el("p", { className: text === "required" ? "good" : "late", textContent: text })));
   $("keys").hidden = !keys.listed.length;
@@ -259,17 +259,17 @@ function connect() {
   stream?.close();
   stream = new EventSource("events");
   stream.onmessage = (event) => show(JSON.parse(event.data));
-  stream.onerror = lost;
+  stream.onerror = showDisconnected;
 }
 
-async function lost() {
+async function showDisconnected() {
   document.body.classList.add("stale");
-  say("bad", "the console does not answer");
-  const told = heardAt ? `last heard of it at ${when(new Date(heardAt))}; ` : "";
-  let text = `${told}this page goes on by itself once it answers again`;
+  showHealth("bad", "the console does not answer");
+  const lastUpdate = heardAt ? `last update at ${when(new Date(heardAt))}; ` : "";
+  let text = `${lastUpdate}this page reconnects automatically`;
   try {
     if ((await fetch("history")).status === 401) {
-      text = "it wants another token now: load this page anew";
+      text = "the token has changed: reload this page";
     }
   } catch {
     // The console is unreachable.
@@ -284,9 +284,9 @@ let triedAt = Date.now();
 setInterval(() => {
   const now = Date.now();
   const isOver = stream.readyState === EventSource.CLOSED;
-  if (now - Math.max(heardAt, triedAt) > (isOver ? LOOK_MS : SILENT_MS)) {
+  if (now - Math.max(heardAt, triedAt) > (isOver ? RECONNECT_MS : SILENT_MS)) {
     triedAt = now;
     connect();
   }
-}, LOOK_MS);
+}, RECONNECT_MS);
 connect();

@@ -10,8 +10,8 @@ export function showKafka(kafka) {
   if (!kafka) {
     return;
   }
-  $("kafka-said").textContent = kafka.problem ? `Not up to date: ${kafka.problem}.`
-    : !kafka.gateways.some((each) => each.up) ? "No gateway runs: corfu gateway kafka starts one."
+  $("kafka-message").textContent = kafka.problem ? `Not up to date: ${kafka.problem}.`
+    : !kafka.gateways.some((each) => each.up) ? "No gateway is running: corfu gateway kafka starts one."
     : kafka.leaderless ? `No gateway leads ${counted(kafka.leaderless, "partition")}.` : "";
   if (!kafka.problem) {
     last = kafka;
@@ -35,8 +35,8 @@ function draw() {
     cell(each.state, { Stable: "good", Empty: "" }[each.state] ?? "late"),
   ], (each) => `${each.topic} ${each.partition}: lag ${number(each.lag)}`);
   $("kafka-unlisted").textContent = [
-    last.topic_count > last.topics.length ? `These are the busiest of ${number(last.topic_count)} topics.` : "",
-    last.group_count > last.groups.length ? `These are furthest behind, of ${number(last.group_count)} groups.` : "",
+    last.topic_count > last.topics.length ? `Showing the busiest of ${number(last.topic_count)} topics.` : "",
+    last.group_count > last.groups.length ? `Showing the groups with the most lag, out of ${number(last.group_count)}.` : "",
   ].join(" ").trim();
 }
 

@@ -7,13 +7,13 @@ const PAGE = 25;
 const NARROW = matchMedia("(max-width: 40rem)");
 
 let shown = [];
-const live = { end: null, looking: false };
+const live = { end: null, loading: false };
 const opened = new Set();
 
-async function look(asked) {
+async function load(query) {
   let answer;
   try {
-    answer = await (await fetch(`records?${new URLSearchParams({ count: PAGE, ...asked })}`)).json();
+    answer = await (await fetch(`records?${new URLSearchParams({ count: PAGE, ...query })}`)).json();
   } catch {
     answer = { error: "the console does not answer" };
   }
@@ -22,16 +22,16 @@ async function look(asked) {
     shown = answer.records;
     draw();
   }
-  $("said").textContent = answer.error ?? told(answer);
+  $("records-message").textContent = answer.error ?? summary(answer);
   return !answer.error;
 }
 
-function told(answer) {
+function summary(answer) {
   if (shown.length) {
     return $("live").checked ? `the last ${shown.length === 1 ? "record" : `${shown.length} records`}, newest first`
       : `${shown[0].position} to ${shown.at(-1).position}, oldest first`;
   }
-  return answer.tail ? `nothing there: the log ends before offset ${number(answer.tail)}` : "nothing was appended yet";
+  return answer.tail ? `no records: the log ends before offset ${number(answer.tail)}` : "nothing has been appended yet";
 }
 
 function draw() {
@@ -41,7 +41,7 @@ function draw() {
   $("records").tBodies[0].replaceChildren(...newestFirst.map((each) => {
     const parts = (each.first ?? [each.data]).map((part) => Uint8Array.from(atob(part), (one) => one.charCodeAt(0)));
     const text = parts.map((bytes) => view(bytes)).join("\n");
-    const data = el("div", { tabIndex: 0 }, ...seen(text), el("small", { textContent: remark(each, parts[0]) }));
+    const data = el("div", { tabIndex: 0 }, ...markInvisible(text), el("small", { textContent: remark(each, parts[0]) }));
     const made = row(cell(each.position), cell(when(new Date(each.time))), cell(number(each.bytes), "count"),
       el("td", { className: "data" }, data));
     made.dataset.position = each.position;
@@ -58,20 +58,20 @@ function remark(record, bytes) {
 }
 
 // Invisible and bidirectional control characters are shown as marked hex codes.
-const UNSEEN = /([\u0000-\u0008\u000b-\u001f\u007f-\u009f\u200b-\u200f\u2028-\u202e\u2060-\u206f\ufeff])/;
-const seen = (text) => text.split(UNSEEN).map((part, index) => (index % 2
+const INVISIBLE = /([\u0000-\u0008\u000b-\u001f\u007f-\u009f\u200b-\u200f\u2028-\u202e\u2060-\u206f\ufeff])/;
+const markInvisible = (text) => text.split(INVISIBLE).map((part, index) => (index % 2
   ? el("s", { textContent: part.charCodeAt(0).toString(16).padStart(part < "\u0100" ? 2 : 4, "0") }) : part));
 
 function asText(bytes) {
   try {
-    return new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(whole(bytes));
+    return new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(completeCharacters(bytes));
   } catch {
     return asHex(bytes);
   }
 }
 
 // Drop an incomplete UTF-8 character at the end of a truncated record.
-function whole(bytes) {
+function completeCharacters(bytes) {
   let end = bytes.length;
   while (end > bytes.length - 4 && end > 0 && (bytes[end - 1] & 0xc0) === 0x80) {
     end -= 1;
@@ -103,19 +103,19 @@ function asHex(bytes) {
 
 // Called on each event; `end` identifies the tail. A fetch may outlast the event interval.
 export async function refresh(end) {
-  if (!$("live").checked || live.looking || end === live.end || document.hidden) {
+  if (!$("live").checked || live.loading || end === live.end || document.hidden) {
     return;
   }
-  live.looking = true;
-  if (await look({})) {
+  live.loading = true;
+  if (await load({})) {
     live.end = end;
   }
-  live.looking = false;
+  live.loading = false;
 }
 
-function go(asked) {
+function go(query) {
   $("live").checked = false;
-  return look(asked);
+  return load(query);
 }
 
 export function turn(direction) {
@@ -149,7 +149,7 @@ $("live").addEventListener("change", () => {
   live.end = null;
   draw();
   if ($("live").checked) {
-    look({});
+    load({});
   }
 });
 $("records").tBodies[0].addEventListener("click", (event) => {
