@@ -166,7 +166,9 @@ BUGS = (
         name="half-is-a-majority",
         broken="Half of the members, rounded down, count as a majority.",
         edits=(
-            edit(proposer, "majority", ("return members // 2 + 1", "return planted(members // 2)")),
+            edit(
+                proposer, "majority", ("return replicas // 2 + 1", "return planted(replicas // 2)")
+            ),
         ),
         options=_REPLICAS,
     ),
@@ -219,7 +221,8 @@ BUGS = (
                 "_new_attempt",
                 (
                     "ballot = Ballot(context.round_seen + 1, context.id)",
-                    "ballot = Ballot(context.round_seen + 1, planted(context.state.replicas[0].id))",
+                    "ballot = Ballot(context.round_seen + 1, "
+                    "planted(context.state.replicas[0].id))",
                 ),
             ),
         ),

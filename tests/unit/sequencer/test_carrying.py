@@ -40,13 +40,13 @@ class Desk:
         self.tokens = TokenHandler(grants, SETTINGS)
         self.carries = RelayHandler(self.tokens, LAYOUT, RelayState(0.0))
 
-    def ask(
+    def handle(
         self, sequence: int, *, client: int = 1, epoch: int = 3, first: int = 10,
         size: int = 100, now: float = 0.0, paused: bool = False,
     ) -> list[tuple[Address, Message]]:  # fmt: skip
         request = RequestId(incarnation(client), sequence)
         message = RelayAppend(request, Epoch(epoch), Offset(first), 0, 0, 0, 0, ID, bytes(size))
-        answers = self.carries.ask(message, CLIENT, now, paused=paused)
+        answers = self.carries.handle(message, CLIENT, now, paused=paused)
         return [(answer.to, answer.message) for answer in answers]
 
 
@@ -55,7 +55,7 @@ def kinds(answers: list[tuple[Address, Message]]) -> list[type[Message]]:
 
 
 def test_leader_sends_an_entry_to_all_units_of_its_chain_in_its_clients_name() -> None:
-    *sent, (to, carried) = Desk().ask(7)
+    *sent, (to, carried) = Desk().handle(7)
     assert to == CLIENT
     request = RequestId(incarnation(1), 7)
     assert carried == Relayed(request, Epoch(3), Offset(10), Offset(100_000), 0, 0)
@@ -106,7 +106,7 @@ def test_what_was_answered_is_kept_for_as_many_clients_as_anything_is_sent_for(
 
 def test_entry_that_its_client_could_not_find_again_is_not_sent() -> None:
     desk = Desk()
-    desk.tokens.ask(
+    desk.tokens.handle(
         GetToken(RequestId(incarnation(5), 1), Epoch(3), RELAY_OFFSETS_MAX, 0, 0, 0, 0), CLIENT, 0.0,
         paused=False,
     )  # fmt: skip
@@ -129,7 +129,7 @@ def test_busy_leader_only_grants() -> None:
 def test_nobody_gets_more_than_three_times_what_came_in_his_name(size: int) -> None:
     request, epoch, offset = RequestId(incarnation(1), 7), Epoch(3), Offset(10)
     asked = codec.encode(RelayAppend(request, epoch, offset, 0, 0, 0, 0, ID, bytes(size))).size
-    *sent, (_, answer) = Desk().ask(7, size=size)
+    *sent, (_, answer) = Desk().handle(7, size=size)
     stored = codec.encode(Stored(request, epoch, offset, ID, UnitId(1))).size
     sizes = [codec.encode(answer).size, *(stored for _ in sent)]
     overhead = codec.HEADER_BYTES

@@ -85,13 +85,13 @@ def test_three_heartbeats_lost_in_a_row_after_a_long_pause_start_no_election() -
 
 
 @pytest.mark.rule("long-pause-agreed")
-def test_leader_pauses_no_longer_than_a_follower_of_an_older_version_knows(
+def test_leader_is_idle_no_longer_than_a_follower_of_an_older_version_knows(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     pump, number = settled()
     follower = min(pump.nodes.keys() - {number})
     # It never waits longer, and tells with each answer how it sees the units.
-    monkeypatch.setattr(pump.core(follower).paxos, "_leader_pauses", lambda *_: False)
+    monkeypatch.setattr(pump.core(follower).paxos, "_leader_is_idle", lambda *_: False)
     pump.run(1.0)
     found = pauses(pump, 10.0)
     assert SETTINGS.heartbeat_s < max(found) < SETTINGS.pause_s + 0.001

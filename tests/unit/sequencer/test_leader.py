@@ -482,7 +482,7 @@ def test_power_cut_everywhere_leaves_no_doubt_and_loses_nothing(units_per_chain:
         for host in world.replicas:
             assert core(host).state.lost == ()
             for unit in core(host).state.active.units:
-                seen = core(host).tracker.seen(unit)
+                seen = core(host).tracker.last_reply(unit)
                 assert seen is not None
                 assert not seen.probed.doubt
 

@@ -162,7 +162,7 @@ def test_units_of_silent_hosts_are_waited_for_longer_where_units_answer_slowly()
 def test_probe_of_a_unit_that_answers_quickly_is_missed_sooner() -> None:
     bench = Bench()
     bench.views = UnitTracker(dead_s=1.0, host_dead_s=0.5, grace_s=30.0)
-    bench.probing._views = bench.views
+    bench.probing._tracker = bench.views
     bench.answer(bench.tick(0.0), 0.001)
     asked_at = bench.deadline
     bench.asked(asked_at + 0.19)

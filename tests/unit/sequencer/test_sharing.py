@@ -296,7 +296,7 @@ def test_stretches_halve_the_largest_and_even_out_neighbours():
     assert [targets.join(member) for member in (1, 2, 3, 4)] == [0, 1, 1, 2]
     targets.leave(3)
     assert [targets.of(n) for n in (1, 2, 4)] == [(0, 384), (384, 768), (768, 1024)]
-    heirs = [(heir, piece[:2]) for heir, piece in targets.heirs(run(256, 512, 1, 0))]
+    heirs = [(heir, piece[:2]) for heir, piece in targets.split_by_owner(run(256, 512, 1, 0))]
     assert heirs == [(1, (256, 384)), (2, (384, 512))]
 
 

@@ -191,12 +191,12 @@ def refused_reserve_counts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def epoch_is_not_looked_at(monkeypatch: pytest.MonkeyPatch) -> None:
-    ask = TokenHandler.ask
+    ask = TokenHandler.handle
 
     def planted(self, request, sender, now, *, paused):  # type: ignore[no-untyped-def]
         return ask(self, replace(request, epoch=self.epoch), sender, now, paused=paused)
 
-    monkeypatch.setattr(TokenHandler, "ask", planted)
+    monkeypatch.setattr(TokenHandler, "handle", planted)
 
 
 @pytest.mark.parametrize(

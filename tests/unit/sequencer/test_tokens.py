@@ -44,7 +44,7 @@ def get(sequence: int, count: int = 1, *, client: int = 1, oldest: int = 0, epoc
 def ask(
     at: TokenHandler, request: GetToken, now: float = 0.0, *, paused: bool = False
 ) -> list[TokenReply]:
-    return at.ask(request, CLIENT, now, paused=paused)
+    return at.handle(request, CLIENT, now, paused=paused)
 
 
 def only(answers: list[TokenReply]) -> Grant | Rejected:
