@@ -1,11 +1,13 @@
-"""What the next layout should be: without the dead, with spares in their place, and merged.
+"""Planning of the next layout: drop dead units, add spares, and merge equal segments.
 
-Pure. A plan is only a proposal; `propose` in `machine` decides which layout may follow. Units that
-stood in a chain together stay together: the chains that a unit stands in, over all segments, belong
-to one group, whose newest chain is in the open segment. So a group's chains grow equal by
-rebuilding, and segments with equal chains are merged. A unit that is drained, or that the newest
-chain has no place for, leaves a closed segment only when others hold all that it holds, and as many
-as are wanted.
+No I/O. A plan is only a proposal: `propose` in `state/machine.py` decides whether it may follow the
+active layout.
+
+Units that have shared a chain stay together. The chains, over all segments, that are connected by
+shared units form a *lineage*, whose newest chain is in the open segment. Rebuilds make the older
+chains of a lineage equal to the newest one, and segments with equal chains are then merged. A unit
+that is drained, or is not in the newest chain, leaves a closed segment only when the wanted number
+of other units hold all of its entries.
 """
 
 from __future__ import annotations
@@ -38,20 +40,20 @@ from corfu.sequencer.state.model import (
 )
 from corfu.types import Offset, Range, UnitId
 
-# How the units are, as the leader sees them: what a plan goes by. Values only.
+# The input of a plan: the health of the units, as the leader sees it.
 
 Chain = tuple[UnitId, ...]
 
 
 class UnitSurvey(Struct, frozen=True):
-    """What the leader found out about the units.
+    """The leader's assessment of all storage units at one moment.
 
     Attributes:
-        dead: Units of the layout that are not there, or have lost what they held.
-        drop: Those of them that the next layout may leave out.
-        spares: Registered units that answer and could be used, in the order of their use.
-        answering: Units of the layout that have answered this leader just now.
-        doubtful: Units of the layout with damage or doubt that is not settled.
+        dead: Units of the layout that are unreachable or have lost their data.
+        drop: The dead units that the next layout may leave out.
+        spares: Registered units that reply and are usable, in order of preference.
+        answering: Units of the layout that have recently replied to this leader.
+        doubtful: Units of the layout with unresolved damage or doubt.
         frozen: Units of the layout that saw a Conflict.
     """
 
@@ -63,16 +65,20 @@ class UnitSurvey(Struct, frozen=True):
     frozen: frozenset[UnitId] = frozenset()
 
 
-# Which chains the next layout opens, from T on: the old ones as far as they live, and spares.
+# The chains of the next open segment, from T on: the surviving units of the old chains, plus
+# spares.
 #
-# Pure. Units that are drained count for nothing here: they stay, or come back, only where there is
-# nobody else. So a drain never makes a chain shorter, and one for which there is no spare waits.
-# They are exchanged here at once, for new entries need no copying, and serve their old entries
-# until others hold them.
+# A drained unit does not count towards a chain's length. It stays, or returns, only when no other
+# unit is available, so a drain never shortens a chain, and a drain without a spare waits. In the
+# open segment a drained unit is replaced immediately, because new entries need no copying. It keeps
+# serving its old entries until other units hold them.
 
 
 class OpenChainPlanner:
-    """Forms the chains from T on; `below` are those of each segment, without the dead."""
+    """Forms the chains of the next open segment.
+
+    `below` holds the chains of each existing segment, without the units that are dropped.
+    """
 
     def __init__(
         self, state: ReplicaState, survey: UnitSurvey, below: tuple[tuple[Chain, ...], ...]
@@ -83,8 +89,8 @@ class OpenChainPlanner:
         self._opened = [list(chain) for chain in below[-1]]
         self._abandoned = frozenset(abandoned_units(state, survey.answering))
         kept = {id_ for chains in below for chain in chains for id_ in chain}
-        # A unit that is given up may answer as a new incarnation at any time. It must not stand in
-        # the layout again before the goal has ended, or the goal would be about that one.
+        # An abandoned unit may return as a new incarnation at any time. It must not rejoin the
+        # layout before the goal has ended, or the goal would apply to the new incarnation.
         given_up = {id_ for g in active_goals(state, GoalKind.ABANDON_CHAIN) for id_ in g.units}
         barred = kept | given_up | {*state.drained}
         left = [spare.id for spare in survey.spares if spare.id not in barred]
@@ -94,16 +100,16 @@ class OpenChainPlanner:
         named = {*self._replacements.values()}
         if self._chain_goal is not None:
             named.update(self._chain_goal.units)
-        # What a goal names goes elsewhere only if nobody else is left.
+        # A spare that a goal names is used elsewhere only if no other spare is left.
         self._named = frozenset(named)
         self._unused_spares = left
         units = (*state.active.units, *survey.spares)
         self._hosts = {unit.id: unit.address.host for unit in units}
-        # Who is to be replaced by a unit that is not there stays until that one is.
+        # A unit whose designated replacement is unavailable stays until that changes.
         self._staying = {old for old, new in self._replacements.items() if new not in left}
 
     def chains(self) -> tuple[tuple[Chain, ...], frozenset[UnitId]]:
-        """Return the chains, and which of their units are spares."""
+        """Return the open chains, and the spares that they use."""
         state = self._state
         self._gather_old_holders()
         self._fill()
@@ -119,7 +125,7 @@ class OpenChainPlanner:
         return max(0, self._state.wanted_replicas - sum(map(self._counts_as_copy, chain)))
 
     def _gather_old_holders(self) -> None:
-        """Bring back who holds old entries of a chain and stands in the open segment no more."""
+        """Bring back units that hold old entries but are no longer in the open segment."""
         state, opened = self._state, self._opened
         used = {id_ for chain in opened for id_ in chain}
         for chains in reversed(self._below[:-1]):
@@ -140,18 +146,18 @@ class OpenChainPlanner:
                 used.update(rest)
 
     def _join(self, lineage: list[UnitId], rest: list[UnitId]) -> list[UnitId]:
-        """Put old holders at the end of a chain that lacks some; return those that joined."""
+        """Append holders of old entries to a short chain; return the units that joined."""
         joining = [id_ for id_ in rest if self._counts_as_copy(id_)][: self._shortfall(lineage)]
-        # Drained ones hold the place of those that will still lack in the end.
+        # Drained units join as placeholders, in case the chain is still short in the end.
         joining += [id_ for id_ in rest if not self._counts_as_copy(id_)]
         lineage += joining
         return joining
 
     def _fill(self) -> None:
-        """Give spares to the chains that lack units, the shortest first."""
+        """Add spares to the chains that are too short, shortest chain first."""
         wanted = self._state.wanted_replicas
         while self._unused_spares and (lacking := [c for c in self._opened if self._shortfall(c)]):
-            # A chain that is short goes before one whose drained units still serve.
+            # A short chain takes priority over one whose drained units still serve.
             short = min(
                 lacking, key=lambda chain: (min(len(chain), wanted), -self._shortfall(chain))
             )
@@ -163,20 +169,20 @@ class OpenChainPlanner:
             short.append(spare)
 
     def _best_spare(self, chain: Sequence[UnitId]) -> UnitId:
-        """Return who is to join a chain: if it can be, somebody on a machine without a copy."""
+        """Return the best spare for a chain, preferring a host that has no copy yet."""
         taken = {self._hosts[id_] for id_ in chain}
         return min(
             self._unused_spares, key=lambda id_: (id_ in self._named, self._hosts[id_] in taken)
         )
 
     def _open_new(self, count: int) -> None:
-        """Begin chains of which nobody holds an entry, as there is none."""
+        """Create up to `count` new, empty chains from spares."""
         goal = self._chain_goal
         if goal is not None and count > 0:
             count -= 1
             registered = {unit.id for unit in self._state.registered}
-            # It waits for those that are known and do not answer; one that is no spare any more
-            # was needed elsewhere.
+            # The goal waits for named units that are registered but do not reply. It does not wait
+            # for one that is no longer a spare, because that one was needed elsewhere.
             if registered.isdisjoint({*goal.units} - {*self._unused_spares}):
                 self._begin([id_ for id_ in goal.units if id_ in self._unused_spares])
         for _ in range(count):
@@ -191,7 +197,7 @@ class OpenChainPlanner:
         self._opened.append(chain)
 
     def _without_surplus_drained(self, chain: list[UnitId]) -> Chain:
-        """Return the chain with so many of its drained units as are needed for its width."""
+        """Return the chain with only as many drained units as it needs for its wanted length."""
         room = self._shortfall(chain)
         formed: list[UnitId] = []
         for id_ in chain:
@@ -203,14 +209,14 @@ class OpenChainPlanner:
         return tuple(formed)
 
     def _dead_lineages(self) -> int:
-        """Return how many groups have old entries and no chain that is open: all are dead."""
+        """Return how many lineages have old entries but no open chain, since all units died."""
         layout = self._state.active
         open_units = {id_ for chain in self._opened for id_ in chain}
         chains = {
             chain
             for segment in layout.segments
             for chain in segment.chains
-            # What is given up is waited for by nobody.
+            # Abandoned chains are not waited for.
             if not self._abandoned.issuperset(chain)
         }
         lineages = {frozenset(connected_units(layout, chain)) for chain in chains}
@@ -220,7 +226,7 @@ class OpenChainPlanner:
 def open_chain_indexes(
     state: ReplicaState, chains: Sequence[Chain], opened: Sequence[Sequence[UnitId]]
 ) -> list[int | None]:
-    """Return for each chain of a segment the number of the open chain that is of its group."""
+    """Return, for each chain of a segment, the index of the open chain of its lineage."""
     found: list[int | None] = []
     for chain in chains:
         places = (
@@ -230,20 +236,20 @@ def open_chain_indexes(
             if not near.isdisjoint(each)
         )
         found.append(next(places, None))
-    # All that a chain shared with its newest one may be gone. Then its place tells the group, or
-    # else what no other chain of the segment belongs to.
+    # A chain may no longer share any unit with its newest chain. It is then matched by its index,
+    # or else with an open chain that no other chain of the segment matches.
     free = [number for number in range(len(opened)) if number not in found]
     alone = [index for index, number in enumerate(found) if number is None and chains[index]]
     for index in sorted(alone, key=lambda each: each not in free):
         if len(opened) < max(len(chains), state.wanted_chains) or not free:
-            # As long as a chain is missing, it may be this one.
+            # While an open chain is missing, this chain may belong to the missing one.
             break
         found[index] = free.pop(free.index(index) if index in free else 0)
     return found
 
 
 def connected_units(layout: Layout, chain: Chain) -> set[UnitId]:
-    """Return the units that stand in a chain with these, or with such a unit, and so on."""
+    """Return all units that are connected to `chain` through shared chains, transitively."""
     connected, chains = set(chain), [set(c) for segment in layout.segments for c in segment.chains]
     while more := [
         each for each in chains if not each.isdisjoint(connected) and not each <= connected
@@ -253,9 +259,10 @@ def connected_units(layout: Layout, chain: Chain) -> set[UnitId]:
 
 
 class RebuildTask(Struct, frozen=True):
-    """`unit` is to get what chain `chain` of `chains`, the units `sources`, has in a segment.
+    """One rebuild: `unit` must copy the entries of one chain in the segment `[start, end)`.
 
-    All of `[start, reached)` is done.
+    The chain has the index `chain` among the segment's `chains` chains, and consists of the units
+    `sources`. The range `[start, reached)` has been copied already.
     """
 
     unit: Unit
@@ -268,7 +275,7 @@ class RebuildTask(Struct, frozen=True):
 
 
 def plan(state: ReplicaState, survey: UnitSurvey, leader: Leader) -> ProposeLayout:
-    """Return the layout to propose."""
+    """Return the next layout to propose."""
     active = state.active
     abandoned = abandoned_units(state, survey.answering)
     below = tuple(
@@ -297,7 +304,7 @@ def plan(state: ReplicaState, survey: UnitSurvey, leader: Leader) -> ProposeLayo
 
 
 def changes(state: ReplicaState, proposal: ProposeLayout) -> bool:
-    """Tell whether a proposal has other chains, or other units, than the active layout."""
+    """Return True if a proposal differs from the active layout in its chains or units."""
     active = state.active
     before = (tuple(segment.chains for segment in active.segments), active.open_segment.chains)
     if (proposal.chains_below, proposal.open_chains) != before:
@@ -307,10 +314,10 @@ def changes(state: ReplicaState, proposal: ProposeLayout) -> bool:
 
 
 def _without(chain: Chain, survey: UnitSurvey, abandoned: Chain) -> Chain:
-    # What is given up goes by an operator's word, also the last one.
+    # An abandoned unit is removed on the operator's request, even if it is the last one.
     chain = tuple(id_ for id_ in chain if id_ not in abandoned)
-    # Never the last one, nor the last living one for the sake of a dead one: a chain keeps its
-    # units until one of those that hold its entries answers.
+    # Never drop the last unit, or keep a dead unit in place of the last live one: a chain keeps all
+    # its units until one that holds its entries replies.
     if all(id_ in survey.dead for id_ in chain):
         return chain
     return tuple(id_ for id_ in chain if id_ not in survey.drop)
@@ -324,10 +331,10 @@ def _with_rebuilt_units(
     opened: tuple[Chain, ...],
     spares: Mapping[UnitId, Unit],
 ) -> tuple[Chain, ...]:
-    """Return the chains with those at their ends that now hold all they have."""
+    """Return a segment's chains with the fully rebuilt units appended."""
     if segment.end is None:
         return chains
-    # A spare has rebuilt nothing yet, though an earlier incarnation under its id may have.
+    # A spare has rebuilt nothing yet, although an earlier incarnation with its id may have.
     keys = {unit.id: (unit.id, unit.incarnation) for unit in state.active.units}
     changing = _chain_changes(state, segment.chains, opened)
     grown: list[Chain] = []
@@ -337,7 +344,7 @@ def _with_rebuilt_units(
             for id_ in changing[index].joining
             if id_ not in spares and id_ in keys and is_rebuilt(state, keys[id_], segment, index)
         )
-        # What is given up stays given up: nobody joins a chain of which nothing is left.
+        # An abandoned chain stays empty: no unit joins it.
         leaving = changing[index].leaving
         grown.append(_exchange_units(state, survey, chain, joining, leaving) if chain else ())
     return tuple(grown)
@@ -350,10 +357,10 @@ def _exchange_units(
     joining: Chain,
     leaving: frozenset[UnitId],
 ) -> Chain:
-    """Return a closed chain with those that join it, and without those that can leave now.
+    """Return a closed chain with the joining units, and without those that may leave now.
 
-    None goes before as many others as are wanted hold all that the chain holds, and answer, and
-    no head is in doubt that it might help to settle.
+    No unit leaves until the wanted number of other live units hold all of the chain's entries, and
+    none leaves while it might be needed to resolve a head's doubt.
     """
     if any(id_ in survey.doubtful for id_ in chain):
         return chain + joining
@@ -361,13 +368,13 @@ def _exchange_units(
     room = max(0, state.wanted_replicas - len(healthy))
     serving = [id_ for id_ in chain if id_ in leaving][:room]
     kept = tuple(id_ for id_ in chain if id_ not in leaving or id_ in serving)
-    # A chain always keeps a unit of those before: the last of them goes an epoch later, when the
-    # others stand in the chain.
+    # A chain always keeps one of its previous units. The last of them leaves one epoch later, when
+    # the new units are in the chain.
     return (kept or chain[:1]) + joining
 
 
 class _ChainChange(NamedTuple):
-    """Who is to join an old chain, having copied what it holds, and who is to leave it then."""
+    """The units that join an old chain once they are rebuilt, and those that then leave it."""
 
     joining: Chain
     leaving: frozenset[UnitId]
@@ -376,7 +383,7 @@ class _ChainChange(NamedTuple):
 def _chain_changes(
     state: ReplicaState, chains: tuple[Chain, ...], opened: tuple[Chain, ...]
 ) -> list[_ChainChange]:
-    """Return for each old chain how it is to become its group's newest chain."""
+    """Return, for each old chain, the changes that make it equal to its newest chain."""
     taken = {id_ for chain in chains for id_ in chain}
     drained = frozenset(state.drained)
     found: list[_ChainChange] = []
@@ -384,7 +391,7 @@ def _chain_changes(
         lineage: Chain = () if number is None else opened[number]
         leaving = drained
         if len({*lineage} - drained) >= state.wanted_replicas:
-            # Who is not needed in the newest chain is needed as a spare, perhaps.
+            # A unit that is not in the newest chain is freed, as it may be needed as a spare.
             leaving |= frozenset(chain) - frozenset(lineage)
         joining = [id_ for id_ in lineage if id_ not in taken | drained] if chain else []
         joining = joining[: max(0, state.wanted_replicas - len({*chain} - leaving))]
@@ -394,7 +401,7 @@ def _chain_changes(
 
 
 def rebuilds(state: ReplicaState) -> tuple[RebuildTask, ...]:
-    """Return what is to be copied so that the active layout's old chains can grow, in order."""
+    """Return the rebuilds that the closed segments of the active layout need, in order."""
     layout = state.active
     found: list[RebuildTask] = []
     for segment in layout.segments:
@@ -426,18 +433,18 @@ def _reached(
     return segment.start
 
 
-# What a goal will do, before anything is done: the epochs that it takes, and why it cannot be.
+# Goal previews: the steps that a goal will take, or why it cannot be reached.
 #
-# Pure. The steps are not described by hand: the state machine and the planning themselves are run
-# ahead, from the state and the units as they are now, until nothing changes any more. So what is
-# told is what will happen, if nothing else does.
+# The steps are found by running the real state machine and planner ahead, from the current state
+# and unit health, until nothing changes. A preview is therefore exact unless something else happens
+# in the meantime.
 
 _EPOCHS_MAX = 24
-"""Epochs looked ahead; a goal takes two or three, many at once a few more."""
+"""Maximum epochs simulated. One goal takes two or three; concurrent goals take a few more."""
 
 
 class GoalPreview(Struct, frozen=True):
-    """What stating a goal would lead to: why it is refused, or what will happen, in words."""
+    """The predicted outcome of a goal: a reason for refusing it, and its steps as text."""
 
     refusal: str | None
     steps: tuple[str, ...]
@@ -446,7 +453,7 @@ class GoalPreview(Struct, frozen=True):
 def preview_goal(
     state: ReplicaState, survey: UnitSurvey, goal: Goal, leader: Leader
 ) -> GoalPreview:
-    """Return what becomes of a goal that is stated now, or was stated before."""
+    """Return the predicted outcome of a goal, which may be new or already submitted."""
     with_goal, outcome = apply(state, AddGoal(goal))
     if not outcome.accepted:
         return GoalPreview(outcome.reason, ())
@@ -461,12 +468,12 @@ def preview_goal(
 
 
 def steps_left(state: ReplicaState, survey: UnitSurvey, leader: Leader) -> tuple[str, ...]:
-    """Return what is still to happen, as things stand, in words."""
+    """Return the remaining steps of all active goals, as text."""
     return _simulate(state, survey, leader)[1]
 
 
 def _units_refusal(state: ReplicaState, survey: UnitSurvey, goal: Goal) -> str | None:
-    """Return what forbids the goal in the units that it names, or stand beside them."""
+    """Return why the health of the goal's units, or their peers, forbids it; else None."""
     match goal.kind:
         case GoalKind.DRAIN_UNIT | GoalKind.REPLACE_UNIT:
             return _peers_refusal(state, survey, goal.units[0]) or _spares_refusal(
@@ -515,7 +522,7 @@ def _abandon_refusal(state: ReplicaState, survey: UnitSurvey, goal: Goal) -> str
 def _simulate(
     state: ReplicaState, survey: UnitSurvey, leader: Leader
 ) -> tuple[ReplicaState, tuple[str, ...]]:
-    """Make epochs and rebuild until nothing changes; returns the last state, and what happened."""
+    """Simulate epochs and rebuilds until nothing changes; return the state and the steps."""
     steps: list[str] = []
     state = _end_reached(state)
     for _ in range(_EPOCHS_MAX):
@@ -530,7 +537,7 @@ def _simulate(
             break
         layout = state.intent.layout
         sealed = tuple(SealedUnit(unit.id, unit.incarnation) for unit in layout.units)
-        # Room for a write, or the next epoch would begin where this one does.
+        # Reserve one offset, or the next epoch would start at the same offset as this one.
         until = Offset(layout.first_offset + (1 if layout.open_segment.chains else 0))
         state, outcome = apply(state, ActivateLayout(layout.epoch, sealed, until))
         if not outcome.accepted:
@@ -541,7 +548,7 @@ def _simulate(
 
 
 def _end_reached(state: ReplicaState) -> ReplicaState:
-    """Return the state with every goal ended that is reached, as a leader does at once."""
+    """Return the state with all reached goals ended, as a leader would end them."""
     for goal in active_goals(state, *GoalKind):
         if reached(state, goal):
             state, _ = apply(state, EndGoal(goal.id, done=True, detail=""))
@@ -549,11 +556,11 @@ def _end_reached(state: ReplicaState) -> ReplicaState:
 
 
 def _rebuild_all(state: ReplicaState, survey: UnitSurvey) -> tuple[ReplicaState, list[str]]:
-    """Close what is old, and copy what can be copied."""
+    """Simulate closing the old offsets and running every rebuild that is possible."""
     steps: list[str] = []
     state, _ = apply(state, CloseUntil(state.active.epoch, state.active.first_offset))
     for each in rebuilds(state):
-        # Nobody is left to copy from, or the one to copy to is not there.
+        # Every source is dead, or the target is.
         if survey.dead.issuperset(each.sources) or each.unit.id in survey.dead:
             continue
         place = (each.unit.id, each.unit.incarnation, each.reached, each.end)
@@ -569,7 +576,7 @@ def _rebuild_all(state: ReplicaState, survey: UnitSurvey) -> tuple[ReplicaState,
 
 
 def _describe_changes(before: ReplicaState, after: ReplicaState) -> list[str]:
-    """Return what one new epoch changes, in words."""
+    """Return the changes that one new epoch makes, as text."""
     steps: list[str] = []
     old, new = before.active, after.active
     if old.open_segment.chains != new.open_segment.chains:
@@ -589,7 +596,7 @@ def _describe_changes(before: ReplicaState, after: ReplicaState) -> list[str]:
 
 
 def _gone_chains(segment: Segment, new: Layout) -> list[Chain]:
-    """Return the chains of a segment that have no unit in the new layout."""
+    """Return the chains of a segment that are empty in the new layout."""
     there = new.segment_of(segment.start)
     if len(there.chains) != len(segment.chains) or there.end is None:
         return []
@@ -597,7 +604,7 @@ def _gone_chains(segment: Segment, new: Layout) -> list[Chain]:
 
 
 def _why_stuck(state: ReplicaState, survey: UnitSurvey, end: ReplicaState, goal: Goal) -> str:
-    """Return why a goal is not reached though all that can be done was."""
+    """Return why a goal is still not reached at the end of the simulation."""
     count = len(survey.spares)
     match goal.kind:
         case GoalKind.ADD_CHAIN:
@@ -652,11 +659,11 @@ def _range(start: Offset, end: Offset) -> str:
     return f"offsets {start} to {end - 1}"
 
 
-# Which chains take no appends because a whole chain is gone. Pure.
+# Outages: chains that accept no appends because some chain has lost all its units.
 #
-# A chain that lacks a unit goes on without it in a new epoch. That needs the seal of every chain
-# that can still change; while one has no unit left that could give it, all chains stay as they are,
-# and one of which any unit is missing brings no write to its end.
+# A chain that loses a unit normally continues without it in a new epoch. A new epoch needs a seal
+# from every chain that can still change. While one chain has no live unit to seal, no chain can be
+# reconfigured, so any chain with a missing unit cannot complete writes.
 
 
 class Outage(Struct, frozen=True):
@@ -674,13 +681,13 @@ class Outage(Struct, frozen=True):
 
     @property
     def is_total(self) -> bool:
-        """Tell whether no chain is left."""
+        """Whether no chain accepts appends."""
         return bool(self.chains) and len(self.chains) == self.chain_count
 
     def next_range(self, start: Offset, count: int) -> Range:
-        """Return the first offsets from `start` on that other chains have, in a row.
+        """Return the first consecutive offsets from `start` on that belong to working chains.
 
-        At most `count`; there must be another chain.
+        The range has at most `count` offsets. At least one chain must be working.
         """
         if not self.chains:
             return Range(start, Offset(start + count))
@@ -696,7 +703,7 @@ NO_OUTAGE = Outage()
 
 
 def find_outage(layout: Layout, closed_until: Offset, is_dead: Callable[[Unit], bool]) -> Outage:
-    """Return which chains take no appends: none, as long as a new epoch can be made."""
+    """Return the current outage; `NO_OUTAGE` as long as a new epoch can be created."""
     units = layout.chain_units(closed_until)
     dead = frozenset(unit.id for unit in units if is_dead(unit))
     if not dead or not any(

@@ -1,6 +1,7 @@
-"""How a replica sees the storage units: what their probes answered, and when.
+"""Liveness tracking of storage units: probes, their replies, and the units' addresses.
 
-Pure. Each replica probes all units; followers tell the leader what they saw.
+No I/O. Every replica probes all units, and followers report their view to the leader in heartbeat
+acknowledgements.
 """
 
 from __future__ import annotations
@@ -22,27 +23,27 @@ from corfu.types import Address, Epoch, Incarnation, Offset, ReplicaId, RequestI
 UnitKey = tuple[UnitId, Incarnation]
 
 _MISSED_MIN = 2
-"""Fewest probes in a row without an answer before a unit may count as dead."""
+"""Minimum number of consecutive missed probes before a unit may count as dead."""
 
 _BUDGET_SHARE = 0.4
-"""The part of the time in which a unit may be silent that one probe has at most."""
+"""Maximum fraction of the failure timeout that one probe may wait for its reply."""
 
 _LATE_MIN = 2
 _LATE_TIMES = 2.0
-"""Where so many units answered late, all are waited for so many times as long as that took."""
+"""Once `_LATE_MIN` units have replied late, the timeout is `_LATE_TIMES` times that delay."""
 
 _LATE_KEPT_S = 60.0
-"""For so long it counts how late a unit has answered."""
+"""How long a late reply keeps extending the failure timeout."""
 
 _SLOW_TIMES = 6.0
-"""A unit is waited for so many times as long as its slower answers take, within bounds."""
+"""The timeout for a unit on a silent host, as a multiple of its latency (within bounds)."""
 
 _LATENCY_DECAY = 0.9
-"""What is left of a slow answer's time with each quicker one."""
+"""Factor by which a unit's peak latency decays with each faster reply."""
 
 
 class ProbeReply(Struct, frozen=True):
-    """A unit's last answer to a probe that was sent at `asked_at`."""
+    """A unit's latest probe reply, with the times of the probe and of the reply."""
 
     probed: Probed
     asked_at: float
@@ -50,20 +51,22 @@ class ProbeReply(Struct, frozen=True):
 
 
 class UnitTracker:
-    """The last answers of all units, here and as the other replicas tell.
+    """This replica's probe results for every unit, and the views reported by other replicas.
 
-    A unit is dead for one replica when it has missed `_MISSED_MIN` probes in a row and was not
-    heard for `dead_s`, in which a process can be restarted, or for `host_dead_s` if its whole host is
-    silent; one that was never heard here, only after `grace_s`: after a power cut
-    many are merely slow to come back.
+    One replica considers a unit dead when it has missed `_MISSED_MIN` consecutive probes and has
+    been silent for a timeout:
 
-    The second is that soon only where answers come quickly: it is at least six times as long as the
-    unit takes to answer, or as all but one do.
+    - Normally `dead_s`, which leaves time to restart a process.
+    - `host_dead_s` if the unit's whole host is silent. This shorter timeout needs a fast network:
+      it is at least six times the unit's own latency, and six times the second highest latency of
+      all units.
+    - `grace_s` if the unit has never replied to this replica, because many units are merely slow to
+      come back after a power cut.
 
-    Living units answer late where processors or the network have too much to do. To leave them out
-    makes more work, for the units that take their place, and so the next ones late. So this replica
-    waits longer once two of them were late; one alone may be in trouble itself. A process that has
-    died answers nothing, and is missed as soon as ever.
+    Live units reply late when CPUs or the network are overloaded. Dropping them adds work for their
+    replacements, which makes further units late. The timeout therefore grows once two units have
+    replied late; a single late unit may have a fault of its own. A crashed process sends no late
+    replies, so it is detected as fast as usual.
     """
 
     def __init__(
@@ -100,7 +103,7 @@ class UnitTracker:
         self._remote_views: dict[ReplicaId, tuple[float, tuple[UnitView, ...]]] = {}
 
     def record_reply(self, probed: Probed, asked_at: float, now: float) -> None:
-        """Note a unit's answer to this replica's own probe."""
+        """Record a unit's reply to a probe of this replica."""
         key = (probed.unit, probed.incarnation)
         last = self._replies.get(key)
         if last is None or last.asked_at <= asked_at:
@@ -116,18 +119,18 @@ class UnitTracker:
             self.change_count += 1
 
     def record_latency(self, unit: UnitId, seconds: float) -> None:
-        """Note how long a unit's answer took."""
+        """Record how long a unit took to reply."""
         self._latency_s[unit] = max(seconds, _LATENCY_DECAY * self._latency_s.get(unit, 0.0))
 
     def latency_s(self, unit: UnitId) -> float:
-        """Return how long a unit's slower answers take; 0 if it has never answered."""
+        """Return a unit's recent peak reply latency; 0 if it has never replied."""
         return self._latency_s.get(unit, 0.0)
 
     def record_late_reply(self, probed: Probed, asked_at: float, now: float) -> None:
-        """Note an answer that came after its time: it proves life when it was asked for."""
+        """Record a reply to an expired probe, which proves the unit alive at `asked_at`."""
         took_s = now - asked_at
         longest_s = self._late[probed.unit][0] if self._was_late_recently(probed.unit, now) else 0.0
-        # Else it would be waited for long enough anyway.
+        # # A shorter delay would not extend the timeout.
         if took_s >= max(longest_s, self._dead_s / _LATE_TIMES):
             self._late[probed.unit] = took_s, now
         if (probed.unit, probed.incarnation) in self._known_since:
@@ -137,11 +140,11 @@ class UnitTracker:
         return unit in self._late and now - self._late[unit][1] < _LATE_KEPT_S
 
     def dead_timeout_s(self, now: float) -> float:
-        """Return for how long a unit must be silent to count as dead for this replica."""
+        """Return how long a unit must be silent before this replica considers it dead."""
         return max(self._dead_s, min(_LATE_TIMES * self._late_s(now), self._dead_s_max))
 
     def host_down_timeout_s(self, now: float, unit: UnitId) -> float:
-        """Return the same for a unit whose whole host is silent."""
+        """Return the failure timeout for a unit whose whole host is silent."""
         if self._late_s(now):
             return self.dead_timeout_s(now)
         slow_s = max(_second_longest(self._latency_s.values()), self.latency_s(unit))
@@ -153,33 +156,36 @@ class UnitTracker:
         )
 
     def record_miss(self, unit: Unit, since: float = -math.inf) -> None:
-        """Note that a probe of this replica was not answered, as none was from `since` on."""
+        """Record a missed probe; `since` is when the first unanswered probe was sent."""
         key = (unit.id, unit.incarnation)
         self._silent_since[key] = since
-        # Counted, because time alone passes for a replica that was itself stopped, too.
+        # Misses are counted because elapsed time proves nothing if this replica was itself paused.
         self._missed[key] = self._missed.get(key, 0) + 1
         self.change_count += 1
 
     @property
     def has_suspects(self) -> bool:
-        """Tell if time alone may give a reason to do something about a unit."""
+        """Whether a unit is missing or unhealthy, so that a timeout may soon need action."""
         return bool(self._missed or self._unhealthy)
 
     def record_remote_views(
         self, replica: ReplicaId, views: tuple[UnitView, ...], now: float
     ) -> None:
-        """Note how another replica sees the units."""
+        """Record another replica's view of the units."""
         _, before = self._remote_views.get(replica, (now, ()))
         if [view.unit for view in views if view.dead] != [v.unit for v in before if v.dead]:
             self.change_count += 1
         self._remote_views[replica] = (now, views)
 
     def last_reply(self, unit: Unit) -> ProbeReply | None:
-        """Return a unit's last answer to this replica."""
+        """Return a unit's latest reply to this replica; None if it has never replied."""
         return self._replies.get((unit.id, unit.incarnation))
 
     def unreachable(self, reply: ProbeReply, now: float) -> tuple[UnitId, ...]:
-        """Return the next units that a unit has long missed; time before a restart is left out."""
+        """Return the chain successors that a unit has been unable to reach for a timeout.
+
+        Silence from before a successor's last restart does not count.
+        """
         least_s = self.dead_timeout_s(now)
         return tuple(
             each.unit
@@ -189,7 +195,7 @@ class UnitTracker:
         )
 
     def reached_by_others(self, unit: Unit, now: float, within_s: float) -> bool:
-        """Tell if another replica has heard the unit in the last `within_s` seconds."""
+        """Return True if another replica heard from the unit in the last `within_s` seconds."""
         for reported_at, views in self._remote_views.values():
             for view in views:
                 if (view.unit, view.incarnation) != (unit.id, unit.incarnation):
@@ -199,7 +205,7 @@ class UnitTracker:
         return False
 
     def silent_s(self, unit: Unit, now: float) -> float:
-        """Return for how long this replica has not heard a unit."""
+        """Return how long ago this replica last heard from a unit."""
         key = (unit.id, unit.incarnation)
         reply = self._replies.get(key)
         return now - (self._known_since.get(key, now) if reply is None else reply.heard_at)
@@ -213,9 +219,10 @@ class UnitTracker:
         *,
         host_down: bool = False,
     ) -> bool:
-        """Tell whether a majority of replicas, by what they lately told, hold a unit for dead.
+        """Return True if this replica considers a unit dead, and a majority agrees.
 
-        `host_down`: nothing else on its host answers.
+        Only recent reports of the other replicas count. `host_down` indicates that nothing else on
+        the unit's host replies, which selects the shorter timeout.
         """
         key = (unit.id, unit.incarnation)
         least_s = self.host_down_timeout_s(now, unit.id) if host_down else self.dead_timeout_s(now)
@@ -227,7 +234,8 @@ class UnitTracker:
             if replica.id == own or now - reported_at > self._dead_s:
                 continue
             votes += any(
-                # Others do not know whether the host is gone, and tell early.
+                # Followers cannot know whether the host is down, so they report after the shorter
+                # timeout.
                 (v.unit, v.incarnation) == key
                 and v.dead
                 and (v.heard_ms is None or v.heard_ms >= least_s * 1000)
@@ -241,12 +249,12 @@ class UnitTracker:
         reply = self._replies.get(key)
         if reply is None:
             return now - self._known_since.get(key, now) >= self._grace_s
-        # While nobody was asked nobody was silent.
+        # Time during which no probe was outstanding does not count as silence.
         probed_s = now - self._silent_since[key]
         return now - reply.heard_at >= least_s and probed_s >= _MISSED_MIN * _BUDGET_SHARE * least_s
 
     def local_views(self, now: float) -> tuple[UnitView, ...]:
-        """Return how this replica sees the units, to tell the leader."""
+        """Return this replica's view of the units, to report to the leader."""
         return tuple(self._local_view(key, now) for key in self._known_since)
 
     def _local_view(self, key: UnitKey, now: float) -> UnitView:
@@ -258,7 +266,7 @@ class UnitTracker:
         return UnitView(*key, heard_ms, probed.restarted, probed.doubt, dead)
 
     def retain(self, units: tuple[Unit, ...], now: float) -> None:
-        """Know these units, and forget all others."""
+        """Track exactly these units, and forget all others."""
         keys = [(unit.id, unit.incarnation) for unit in units]
         self._known_since = {key: self._known_since.get(key, now) for key in keys}
         self._replies = {
@@ -273,7 +281,7 @@ class UnitTracker:
         self._latency_s = {id_: took_s for id_, took_s in self._latency_s.items() if id_ in ids}
 
     def status(self, unit: Unit, now: float) -> UnitStatus:
-        """Return a unit's line of the status."""
+        """Return a unit's entry in the status reply."""
         reply = self.last_reply(unit)
         if reply is None:
             return UnitStatus(
@@ -290,7 +298,7 @@ class UnitTracker:
 
 
 def _second_longest(times: Iterable[float]) -> float:
-    """Return the longest time but one: a unit that is alone with it may be in trouble itself."""
+    """Return the second longest time: a single slow unit may have a fault of its own."""
     longest = sorted(times)[-_LATE_MIN:]
     return longest[0] if len(longest) == _LATE_MIN else 0.0
 
@@ -299,49 +307,49 @@ def _ms(seconds: float) -> int:
     return max(0, round(seconds * 1000))
 
 
-# Where units are that have moved since the layout was made.
+# Addresses of units that have moved since the layout was created.
 #
-# Pure. A unit says where it is when it registers. That counts once it has answered a probe there,
-# and is silent where it was, before and after that. So neither a copy of its folder takes a unit
-# from its place, nor the word of one that knows only its own side of a translated address, and
-# restarts.
+# A unit claims an address when it registers. The claim is accepted once the unit has answered a
+# probe at the new address, and has been silent at the old one both before and after that. This
+# prevents two mistakes: a copy of a unit's data folder cannot displace the unit, and a restarted
+# unit behind NAT cannot replace its public address with its private one.
 
 
 class _AddressClaim(Struct):
-    """What a unit said at `at`."""
+    """An unverified address that a unit claimed at time `at`."""
 
     address: Address
     at: float
     probe_next: bool = False
-    """The next probe goes there."""
+    """Whether the next probe goes to the claimed address."""
     answered: bool = False
     contested: bool = False
-    """The unit has answered at its old place since."""
+    """Whether the unit has replied at its old address since the claim."""
 
 
 class UnitLocator:
-    """Where the units of the layout are, if not at the addresses that it lists."""
+    """The current addresses of units that are no longer where the layout lists them."""
 
     def __init__(self) -> None:
         self._claims: dict[UnitKey, _AddressClaim] = {}
         self._moved_to: dict[UnitKey, Address] = {}
 
     def locate(self, unit: Unit) -> Unit:
-        """Return a unit with the address at which it answers, as far as is known."""
+        """Return the unit with its current address, as far as that is known."""
         found = self._moved_to.get(_key(unit))
         return unit if found is None else replace(unit, address=found)
 
     def probe_address(self, unit: Unit) -> Address:
-        """Return where the next probe of a unit goes."""
+        """Return the address to which the unit's next probe is sent."""
         claim = self._claims.get(_key(unit))
         if claim is not None and claim.probe_next:
             return claim.address
         return self.locate(unit).address
 
     def record_claim(self, unit: Unit, listed: Unit, sender: Address, now: float) -> bool:
-        """Note where a unit says that it is; tell whether it answers elsewhere all the same."""
+        """Record a unit's claimed address; return True if it still replies at the old one."""
         key, at = _key(unit), self.locate(listed).address
-        # What a name leads to tells the address that its word came from.
+        # For a host name, the sender's address shows what the name resolves to.
         if at in (unit.address, sender if is_name(unit.address) else None):
             self._claims.pop(key, None)
             return False
@@ -351,7 +359,7 @@ class UnitLocator:
         return claim.contested
 
     def record_miss(self, unit: Unit) -> None:
-        """Note that the last probe was not answered: the next one goes to the other place."""
+        """Record a missed probe; while a claim is open, the next probe tries the other address."""
         key = _key(unit)
         claim = self._claims.get(key)
         if claim is None:
@@ -363,7 +371,7 @@ class UnitLocator:
             claim.probe_next, claim.answered = not claim.probe_next, False
 
     def record_reply(self, unit: Unit, asked_at: float) -> None:
-        """Note that a unit has answered its last probe."""
+        """Record that a unit has answered its latest probe."""
         claim = self._claims.get(_key(unit))
         if claim is None:
             return
@@ -374,7 +382,7 @@ class UnitLocator:
             claim.contested = claim.contested or asked_at > claim.at
 
     def retain(self, units: Iterable[Unit]) -> None:
-        """Forget all units but these."""
+        """Forget all units except these."""
         known = set(map(_key, units))
         self._claims = {key: claim for key, claim in self._claims.items() if key in known}
         self._moved_to = {key: found for key, found in self._moved_to.items() if key in known}
@@ -384,34 +392,35 @@ def _key(unit: Unit) -> UnitKey:
     return unit.id, unit.incarnation
 
 
-# When a replica probes which unit: who is there, who restarted, who is in doubt.
+# Probe scheduling. Probes show which units are alive, have restarted or are in doubt.
 #
-# Pure. Probes also carry what the sequencer knows, for units to raise their own.
+# They also carry the sequencer's trim mark, closed_until and reserved_until, so that units can
+# raise their own.
 
 _EARLY_SHARE = 0.2
-"""The part of `probe_s` by which a round begins earlier where this replica is awake anyway."""
+"""Fraction of `probe_s` by which a round may start early if the replica is awake anyway."""
 
 
 class _PendingProbe(Struct):
-    """A probe without an answer so far, which is waited for since `at`; repeated at `again_at`."""
+    """An unanswered probe that was started at `at` and is retransmitted at `again_at`."""
 
     unit: Unit
     silent_since: float
-    """When the first probe was sent that was not answered: this one or one before."""
+    """When the first of the consecutive unanswered probes was sent."""
     at: float
     again_at: float
     until: float
-    """Then it counts as missed, and another one begins."""
+    """When the probe counts as missed and the next one starts."""
     sent: dict[RequestId, float]
-    """When it was sent, each time."""
+    """The send time of each transmission, by request id."""
 
 
 _LATE_S_MAX = 10.0
-"""An answer that comes later than this counts for nothing."""
+"""Replies that arrive later than this are ignored."""
 
 
 class Prober:
-    """Asks every unit again and again, and keeps the views of them fresh."""
+    """Probes every known unit periodically and feeds the results to the `UnitTracker`."""
 
     def __init__(
         self,
@@ -429,11 +438,11 @@ class Prober:
         self._new_request = new_request
         self._pending: dict[UnitKey, _PendingProbe] = {}
         self._overdue: dict[RequestId, float] = {}
-        """When the probes were sent that had no answer in time."""
+        """The send times of expired probes, kept to recognise late replies."""
         self._due_at = now
 
     def deadline(self, *, every: int = 1) -> float:
-        """Return when `tick` has something to do."""
+        """Return when `tick` must run next."""
         round_at = self._round_at(every)
         if not self._pending:
             return round_at
@@ -441,7 +450,7 @@ class Prober:
 
     @property
     def probe_overdue_since(self) -> float | None:
-        """Since when the first unit lets this replica wait longer than usual; None: none does."""
+        """The earliest time from which a probe reply is overdue; None if none is pending."""
         late = (
             each.silent_since + self._tracker.latency_s(each.unit.id)
             for each in self._pending.values()
@@ -449,18 +458,16 @@ class Prober:
         return min(late, default=None)
 
     def tick(self, state: ReplicaState, now: float, *, every: int = 1) -> None:
-        """Probe whom it is time for; to be called when this replica is awake anyway, too.
+        """Send the probes that are due. Also call this whenever the replica is awake anyway.
 
-        `every`: of so many rounds one is enough for now.
-
-        All known units at once: so the replicas' probes reach a unit together, too, and an idle
-        cluster sleeps in between. One that is silent is asked again at once, and not only with all
-        others.
+        A round probes all known units at once. The probes of all replicas then reach a unit
+        together, and an idle cluster sleeps between rounds. A silent unit is probed again
+        immediately, without waiting for the next round. Only one in `every` rounds is run.
         """
         settings = self._settings
         if now >= self._round_at(every) - _EARLY_SHARE * settings.probe_s:
-            # A leader that has just begun to miss a unit has waited for it already. Who is asked
-            # only now is missed as soon as there.
+            # A leader that has just started to miss a unit has already waited for it. Backdate this
+            # replica's probe, so that it expires as early as the leader's.
             late_s = 0 if every > 1 else min(max(0, now - self._due_at), settings.heartbeat_s)
             self._due_at = now + settings.probe_s
             units = known_units(state)
@@ -471,14 +478,14 @@ class Prober:
                 request: at for request, at in self._overdue.items() if now - at < _LATE_S_MAX
             }
             for key in [key for key in self._pending if key not in known]:
-                # One that was left out and answers was alive.
+                # A late reply from a dropped unit shows that it was alive.
                 self._overdue.update(self._pending.pop(key).sent)
             for key, unit in known.items():
                 pending = self._pending.get(key)
                 if pending is None:
                     self._start_probe(unit, state, now, late_s)
                 else:
-                    # Another layout may list it at another address.
+                    # A new layout may list the unit at another address.
                     pending.unit = unit
         for pending in list(self._pending.values()):
             if now >= pending.until:
@@ -487,12 +494,12 @@ class Prober:
                 self._overdue.update(pending.sent)
                 self._start_probe(pending.unit, state, now, silent_since=pending.silent_since)
             elif now >= pending.again_at:
-                # Each pause is as long as all before it together.
+                # Exponential backoff: each pause is as long as all earlier ones together.
                 pending.again_at = now + max(now - pending.at, self._settings.heartbeat_s)
                 self._send(pending, state, now)
 
     def handle_reply(self, probed: Probed, now: float) -> None:
-        """Take an answer."""
+        """Handle a probe reply, whether it is on time or late."""
         key = (probed.unit, probed.incarnation)
         pending = self._pending.get(key)
         sent_at = None if pending is None else pending.sent.get(probed.request)
@@ -540,28 +547,29 @@ class Prober:
 
 
 def known_units(state: ReplicaState) -> tuple[Unit, ...]:
-    """Return the units that are probed: those of the active layout, and spares."""
+    """Return the units to probe: those of the active layout, and the spares."""
     return (*state.active.units, *state.registered)
 
 
 def probe_of(unit: Unit, state: ReplicaState, request: RequestId) -> Probe:
-    """Return a probe of a unit, with what is known by this state."""
+    """Return a probe for a unit, carrying the offset marks of `state`."""
     return Probe(
         request, unit.id, unit.incarnation,
         state.trim_mark, state.closed_until, state.reserved_until,
     )  # fmt: skip
 
 
-# Units that say of themselves that they are there: each counts once it answers from there.
+# Verification of newly registered units.
 #
-# Pure. Units that are known are probed for as long as they are, at the address that they named. So
-# nobody's word alone makes one known: else it could aim those probes at any host.
+# Known units are probed indefinitely at the address that they registered. A registration therefore
+# counts only after the unit has answered a probe at that address. Otherwise a forged registration
+# could direct probes at any host.
 
 PENDING_REGISTRATIONS_MAX = 16
-"""So many are waited for at a time, and each is sent one probe: that bounds what strangers get."""
+"""Maximum registrations verified at once. Each gets one probe, which bounds reflected traffic."""
 
 REGISTRATION_TIMEOUT_S = 2.0
-"""So long each is waited for. A unit registers again until it is known."""
+"""How long a registration waits for its probe reply. A unit retries until it is known."""
 
 
 class _PendingRegistration(Struct, frozen=True):
@@ -570,7 +578,7 @@ class _PendingRegistration(Struct, frozen=True):
 
 
 class RegistrationProber:
-    """Those that were probed and have not answered yet."""
+    """Verifies each new unit's registration with one probe to its claimed address."""
 
     def __init__(self, outbox: PendingEffects, new_request: Callable[[], RequestId]) -> None:
         self._out = outbox
@@ -578,7 +586,7 @@ class RegistrationProber:
         self._pending: dict[Unit, _PendingRegistration] = {}
 
     def probe(self, unit: Unit, state: ReplicaState, now: float) -> None:
-        """Ask a unit that has registered whether it is there, unless that was done just now."""
+        """Probe a unit that has registered, unless a probe is pending or too many are."""
         self._pending = {
             each: pending for each, pending in self._pending.items() if now < pending.until
         }
@@ -589,10 +597,10 @@ class RegistrationProber:
         self._out.send(unit.address, probe_of(unit, state, request), ordered=False)
 
     def handle_reply(self, probed: Probed, sender: Address) -> Unit | None:
-        """Return the unit whose answer this is; None if nobody has waited for it."""
+        """Return the unit that a reply verifies; None if it verifies no pending registration."""
         for unit, pending in self._pending.items():
-            # A name, or 0.0.0.0, does not tell from where the answer comes. That one came is
-            # enough: nobody else knows the number of the request.
+            # A host name, or 0.0.0.0, cannot be compared with the sender. Any reply is then enough,
+            # because nobody else knows the request id.
             is_numeric = not is_name(unit.address) and not is_unspecified(unit.address)
             if pending.request == probed.request and (unit.address == sender or not is_numeric):
                 del self._pending[unit]
