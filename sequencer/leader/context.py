@@ -1,6 +1,6 @@
-"""What the procedures of a leading term work with: the core, the ports, and a way to decide.
+"""The context shared by the leader's tasks: the replica core, the driver, and proposals.
 
-Async over ports only: no socket, clock or randomness of its own.
+The tasks are asynchronous and use only the ports: no sockets, clock or randomness of their own.
 """
 
 from __future__ import annotations
@@ -23,31 +23,31 @@ from corfu.types import Address
 
 _FULL_S = 0.01
 _POLL_S = 0.1
-"""How often it is looked whether a wait may end early."""
+"""How often a backoff checks whether it may end early."""
 
 
 class ReplicaDriver(Network, Clock, Protocol):
-    """The driver, as procedures see it."""
+    """The part of the driver that the replica's asynchronous tasks use."""
 
     def run(self, effects: Sequence[Effect]) -> None:
-        """Carry out a core's effects."""
+        """Carry out the effects that the core returned."""
         ...
 
     def place(self, to: Address) -> Address | None:
-        """Return the numeric address of a process; None: its name was not found, or not yet."""
+        """Return the numeric form of an address; None if its name is not resolved (yet)."""
         ...
 
     async def doze(self, seconds: float) -> None:
-        """Wait for `seconds`, or a little less, to go on when the process is awake anyway."""
+        """Sleep for `seconds`, or slightly less if the process wakes up then anyway."""
         ...
 
 
 Spawn = Callable[[Coroutine[Any, Any, None], str], "asyncio.Task[None]"]
-"""Starts a task whose failure ends the process."""
+"""A function that starts a named task, whose failure stops the process."""
 
 
 class TermContext(Struct, frozen=True):
-    """Handed to each procedure; the process cancels them all when the term ends."""
+    """The dependencies of a leader's task. The process cancels all tasks when the term ends."""
 
     core: ReplicaCore
     driver: ReplicaDriver
@@ -62,29 +62,29 @@ class TermContext(Struct, frozen=True):
         return self.core.state
 
     def now(self) -> float:
-        """Return the time."""
+        """Return the current time, in seconds."""
         return self.driver.now()
 
     def locate(self, unit: Unit) -> Unit:
-        """Return a unit as the next layout is to list it: where it is now, by its number.
+        """Return a unit as the next layout must list it: with its current, numeric address.
 
-        Units and clients reach it there at each entry: no name server is to be needed for that.
+        Units and clients use that address for every entry, so it must not need a name server.
         """
         unit = self.core.locator.locate(unit)
         at = self.driver.place(unit.address)
         return unit if at is None else replace(unit, address=at)
 
     async def ask(self, to: Address, message: Message, budget_s: float) -> Message | None:
-        """Ask; None if nobody answered in time."""
+        """Send a request and return the reply; None if none arrives within `budget_s`."""
         try:
             return await self.driver.ask(to, message, budget_s)
         except UnansweredError:
             return None
 
     async def decide(self, command: Command) -> ApplyResult:
-        """Propose a command and wait for its applied outcome.
+        """Propose a command through Paxos, and return its result once it is applied.
 
-        A term that ends meanwhile ends the waiting by cancelling the caller.
+        If the term ends first, the calling task is cancelled.
         """
         while True:
             future: asyncio.Future[ApplyResult | None] = asyncio.get_running_loop().create_future()
@@ -99,12 +99,13 @@ class TermContext(Struct, frozen=True):
             outcome = await future
             if outcome is not None:
                 return outcome
-            # Not proposed, as too much is under way; or the term is over, and this ends here.
+            # Either too many proposals are in flight, or the term has ended and this task is about
+            # to be cancelled.
             await self.driver.sleep(_FULL_S)
 
 
 class RetryBackoff:
-    """Doubling waits with jitter: none before the first retry if `eager`."""
+    """Exponential backoff with jitter. With `eager`, the first retry does not wait."""
 
     def __init__(self, context: TermContext, *, eager: bool = False) -> None:
         self._context = context
@@ -112,11 +113,11 @@ class RetryBackoff:
         self._next_s = 0.0 if eager else context.settings.backoff_s_min
 
     def reset(self) -> None:
-        """Begin again with the shortest wait."""
+        """Start again from the shortest delay."""
         self._next_s = 0.0 if self._eager else self._context.settings.backoff_s_min
 
     async def wait(self, until: Callable[[], bool] | None = None) -> bool:
-        """Wait, and double the next wait; ends early, with True, once `until` is true."""
+        """Sleep and double the next delay. Return True early as soon as `until()` is true."""
         settings = self._context.settings
         wait_s = self._next_s * self._context.rng.uniform(0.75, 1.0)
         self._next_s = min(max(2 * self._next_s, settings.backoff_s_min), settings.backoff_s_max)

@@ -1,6 +1,8 @@
-"""What a replica does about keys: asks the servers, and as leader carries out and spreads orders.
+"""Management of cluster keys and access keys at a replica.
 
-Async over ports only. A replica without a key does nothing here unless it is asked.
+Every replica answers status requests by polling the servers. The leader also executes *orders*
+(administrative requests that change something) and distributes the resulting key rules.
+Asynchronous, using only the ports. A replica without a cluster key only answers requests.
 """
 
 from __future__ import annotations
@@ -77,14 +79,14 @@ ORDERS = (
     *(Trim, SetGoal, Transfer, SetRetention, ResetGroup, RemoveGroup),
     *(CreateKey, RequireKeys, RevokeKey),
 )
-"""What the leader's log names the key of."""
+"""The administrative requests that the leader logs together with the sender's key."""
 
 _ASK_S = 0.5
-"""A server that takes longer counts as away."""
+"""Request timeout; a server that takes longer counts as unreachable."""
 
 _POLL_S = 1.0
 _RESEND_S = 30.0
-"""Nothing shows that a replica was started on a new or an older folder."""
+"""How often the rules are resent, since a replica's restart on a new or old folder is invisible."""
 
 _REQUESTS_MAX = 32
 _LOGGED_MAX = 256
@@ -112,7 +114,7 @@ def _addresses(layout: Layout) -> list[Address]:
 
 
 class KeyHandler:
-    """Takes what a replica is asked about keys, for as long as its process runs."""
+    """Handles a replica's requests about keys, for the lifetime of its process."""
 
     def __init__(
         self,
@@ -120,7 +122,7 @@ class KeyHandler:
         keeper: KeyManager,
         requester: Callable[[RequestId], KeyName | None],
     ) -> None:
-        """Make it; `requester` tells under which key a request has come."""
+        """Create the handler. `requester` returns the key that authenticated a request."""
         self._context = context
         self._keeper = keeper
         self._requester = requester
@@ -129,24 +131,24 @@ class KeyHandler:
         self._logged: dict[Hashable, None] = {}
 
     def begin_term(self) -> KeyDistributor:
-        """Begin to lead."""
+        """Create and return the `KeyDistributor` of a new leader term."""
         self._term = KeyDistributor(self._context, self._keeper)
         return self._term
 
     def end_term(self) -> None:
-        """Stop leading; whoever waits for an answer asks again."""
+        """End the leader term. Clients that still wait for a reply will retry."""
         if self._term is not None:
             self._term.close()
         self._term = None
 
     def on_applied(self) -> None:
-        """Follow the rules in the directory; raises what `KeyManager.follow` raises."""
+        """Adopt newer key rules from the directory; errors of the key manager propagate."""
         directory = self._context.core.directory
         if revision_of(directory) > self._keeper.rules.revision and (rules := rules_of(directory)):
             self._keeper.follow(rules)
 
     def handle(self, message: Message, sender: Address) -> None:
-        """Answer a request, in the background if that takes time."""
+        """Handle a request about keys, in the background if it takes time."""
         term = self._term
         if isinstance(message, SetKeyRules | GetKeyUses):
             self._keeper.take(message, sender)
@@ -160,9 +162,9 @@ class KeyHandler:
                 term.track_task(task)
 
     def log_order(self, order: Message, sender: Address) -> None:
-        """Log who gives an order, once however often it comes."""
+        """Log an order with its sender and key, once however often it is retransmitted."""
         what = _order_text(order)
-        # A tool states its goal again and again, to see how far it is.
+        # A tool resubmits its goal under new request ids to poll the progress.
         once = (sender, what) if isinstance(order, SetGoal) else order.request
         if self._term is None or what is None or once in self._logged:
             return
@@ -179,7 +181,7 @@ class KeyHandler:
         async def answer() -> None:
             self._context.driver.send(sender, await work())
 
-        # Readers must not use up the room that an admin needs to revoke their key.
+        # Readers must not use up the capacity that an admin needs to revoke their key.
         most = _REQUESTS_MAX // 2 if isinstance(message, GetKeyStatus) else _REQUESTS_MAX
         if message.request in self._requests or len(self._requests) >= most:
             return None
@@ -192,7 +194,7 @@ class KeyHandler:
         context, keeper = self._context, self._keeper
         salt = ScramHash.SHA256.of(context.state.cluster + message.label.encode())[:16]
         names = names_of(context.core.directory, message.label, keeper.ids)
-        # While keys are not required, a request without one passes for an admin's.
+        # While keys are optional, a request without one counts as an admin's, but gets no logins.
         usable = keeper.usable(keeper.rules) if self._requester(message.request) else ()
         logins = tuple(
             _login(key.key(role_of(name), number_of(name)), message.hash, salt)
@@ -220,12 +222,12 @@ class KeyHandler:
 
 @lru_cache(len(ScramHash) * KEYS_MAX)
 def _login(key: AccessKey, hash_: ScramHash, salt: bytes) -> Login:
-    """Return what checks a key's text. That takes a millisecond or two, while tokens wait."""
+    """Return the SCRAM verifiers of a key. Cached, as this blocks token requests for 1-2 ms."""
     return Login(key.name, *hash_.verifiers(key.text().encode(), salt))
 
 
 def _order_text(order: Message) -> str | None:
-    """Return an order in words; None if it is a dry run."""
+    """Return a description of an order for the log; None for a dry run."""
     match order:
         case Trim():
             return f"trim below {order.mark}"
@@ -250,13 +252,13 @@ def _order_text(order: Message) -> str | None:
 
 
 async def collect_inventory(context: TermContext) -> KeyInventory:
-    """Ask all servers which cluster keys they have, and whom they have heard."""
+    """Ask all servers which cluster keys they hold, and which keys clients have used."""
     servers = _servers(context)
     needed = (*context.state.replicas, *context.state.active.chain_units(Offset(0)))
     answers = await asyncio.gather(*(_ask_server(context, each) for each in servers))
     found = tuple(each for each, _ in answers)
     heard = [uses for _, uses in answers if uses is not None and uses.cluster_keys]
-    # Servers ask each other what programs ask, too; and so did those that have left.
+    # Servers, including former ones, send the same requests as clients and must not be counted.
     past = (at for each in context.state.history for at in _addresses(each))
     own = set(map(context.driver.place, dict.fromkeys((*(each.address for each in found), *past))))
     last: dict[KeyName | str, KeyUse] = {}
@@ -273,7 +275,7 @@ async def collect_inventory(context: TermContext) -> KeyInventory:
 
 async def _ask_server(context: TermContext, server: Server) -> tuple[ServerKeys, KeyUsesAre | None]:
     at, new_request = _address(context, server), context.driver.new_request
-    # An old version says nothing to the new question, but answers this one.
+    # An old version ignores GetKeyUses, but answers this request.
     old = (
         probe_of(server, context.state, new_request())
         if isinstance(server, Unit)
@@ -285,7 +287,7 @@ async def _ask_server(context: TermContext, server: Server) -> tuple[ServerKeys,
     if isinstance(uses, KeyUsesAre) and uses.incarnation == server.incarnation:
         keys = uses.cluster_keys
         return ServerKeys(_named(server), at, Presence.ANSWERS, keys, uses.required), uses
-    # Once keys are required an old version cannot be heard at all.
+    # Once keys are required, an old version cannot be reached at all.
     rules = rules_of(context.core.directory) or OPEN
     is_old = uses is None and isinstance(old_reply, Probed | StatusIs) and not rules.required
     presence = Presence.OLD_VERSION if is_old else Presence.AWAY
@@ -293,7 +295,7 @@ async def _ask_server(context: TermContext, server: Server) -> tuple[ServerKeys,
 
 
 class _RulesDelivery(Struct, frozen=True):
-    """What a server was told last, which of its processes, and what it answered."""
+    """The rules last sent to a server, with its session, the time and its reply."""
 
     rules: KeyRules
     session: Incarnation | None
@@ -302,7 +304,7 @@ class _RulesDelivery(Struct, frozen=True):
 
 
 class KeyDistributor:
-    """Keys for one leading term."""
+    """Executes key orders and distributes the key rules to all servers, for one leader term."""
 
     def __init__(self, context: TermContext, keeper: KeyManager) -> None:
         self._context = context
@@ -319,37 +321,37 @@ class KeyDistributor:
             self.track_task(context.spawn(self._run(), "keys"))
 
     def track_task(self, task: asyncio.Task[None]) -> None:
-        """Have a task end with the term."""
+        """Register a task to be cancelled when the term ends."""
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)
 
     def close(self) -> None:
-        """End with the term."""
+        """Cancel all tasks, at the end of the term."""
         for task in self._tasks:
             task.cancel()
 
     @property
     def _rules(self) -> KeyRules:
-        """The chosen rules; before the first, those that this replica's folder began with."""
+        """The rules chosen by Paxos; before the first, those this folder was formatted with."""
         directory = self._context.core.directory
         if revision_of(directory) != (self._chosen or OPEN).revision:
             self._chosen = rules_of(directory)
         return self._chosen or (REQUIRED if self._keeper.rules.required else OPEN)
 
-    # Who may join: rule `all-have-the-key`.
+    # Admission of new servers: rule `all-have-the-key`.
 
     def may_join(self, spare: Unit) -> bool:
-        """Tell if a spare has the key that it needs in a chain."""
+        """Return True if a spare has the cluster key that it needs to serve in a chain."""
         rules, delivery = self._rules, self._deliveries.get(spare.incarnation)
         if rules.current is None:
             return True
         if delivery is None or delivery.answer is None:
-            # Then it could not have been heard without a key.
+            # If keys are required, the spare's probe replies prove that it has one.
             return rules.required
         return rules.current in delivery.answer.cluster_keys
 
     async def refusal(self, newcomer: Replica) -> str | None:
-        """Tell the rules to a replica that is to become a member; return why it cannot."""
+        """Send the rules to a joining replica; return why it cannot join, or None if it can."""
         if not self._keeper.keys:
             return None
         answer, current = await self._send_rules(newcomer), self._rules.current
@@ -357,10 +359,10 @@ class KeyDistributor:
             return None
         return f"replica {newcomer.id} lacks the cluster key: start it with --key cluster.key"
 
-    # Spreading the rules.
+    # Distributing the rules.
 
     def distribute_rules(self) -> None:
-        """Tell the rules to each server that may not have them."""
+        """Send the current rules to every server that may not have them."""
         if not self._keeper.keys:
             return
         context, rules = self._context, self._rules
@@ -407,7 +409,8 @@ class KeyDistributor:
             if answer.rules.revision >= max(1, rules.revision):
                 self._forgotten = answer.rules
             elif isinstance(server, Replica):
-                # Perhaps only this replica was formatted with a key: that requires none of others.
+                # Perhaps only this replica was formatted with a key, which must not make keys
+                # required everywhere.
                 self._keeper.follow(answer.rules)
         return answer
 
@@ -416,7 +419,7 @@ class KeyDistributor:
         self._logged.add(text)
         return is_first
 
-    # Changing them.
+    # Changing the rules.
 
     async def _run(self) -> None:
         while True:
@@ -432,7 +435,7 @@ class KeyDistributor:
             await self._context.driver.doze(_POLL_S)
 
     async def _renew(self) -> None:
-        """Make the changes that take no order: a new cluster's first rules, the next key."""
+        """Make the changes that need no order: a new cluster's first rules, and key rotation."""
         context, inventory = self._context, await collect_inventory(self._context)
         async with self._deciding:
             before, plan = self._rules, self._plan(inventory)
@@ -450,7 +453,7 @@ class KeyDistributor:
                 before == OPEN or sum(each.required for each in replicas) < majority(len(replicas))
             ):
                 return
-            # If it is refused, the next look finds the same reason for it again.
+            # If the command is rejected, the next poll tries again.
             await self._decide(plan, None)
 
     def _plan(self, inventory: KeyInventory) -> KeyPlan:
@@ -460,7 +463,7 @@ class KeyDistributor:
         return plan
 
     async def _decide(self, plan: KeyPlan, order: RequestId | None) -> str:
-        """Have a plan chosen; return why it was refused, "" if it was not."""
+        """Have Paxos choose a plan; return why it was rejected, or "" if it was accepted."""
         context, before, current = self._context, self._rules.current, plan.rules.current
         if context.core.directory.version < KEYS_VERSION:
             await context.decide(OpenKeys(KEYS_VERSION))
@@ -470,7 +473,7 @@ class KeyDistributor:
         return outcome.reason
 
     async def execute(self, order: KeyOrder, requester: KeyName | None) -> KeysChanged:
-        """Carry out an order, and wait until the servers that answer have it on their disks."""
+        """Execute an order, and wait until all reachable servers have stored the new rules."""
         try:
             plan = await self._order(order, requester)
             key = "" if order.dry_run else self._key_text(plan, order, requester)
@@ -489,7 +492,7 @@ class KeyDistributor:
 
     async def _order(self, order: KeyOrder, requester: KeyName | None) -> KeyPlan:
         context = self._context
-        # A lost key must be out at once, whichever server is away.
+        # A leaked access key must be revoked immediately, even while some server is unreachable.
         is_urgent = (
             isinstance(order, RevokeKey)
             and self._rules.current is not None
@@ -502,7 +505,8 @@ class KeyDistributor:
                 plan.steps.append(f"done: {_order_text(order)}")
                 return plan
             plan.execute(order, requester)
-            # Also if nothing changes: a late copy of this order must change nothing either.
+            # Record the order even if it changes nothing, so that a late duplicate changes nothing
+            # either.
             counts = not order.dry_run and (plan.steps or self._rules.revision)
             if counts and (refusal := await self._decide(plan, order.request)):
                 raise UsageError(refusal)

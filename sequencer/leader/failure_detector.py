@@ -1,8 +1,8 @@
-"""Who is dead, and who of them may be left out of the next layout.
+"""Failure detection: which storage units are dead, and which the next layout may drop.
 
-The rules are pure; `FailureDetector` applies them to what this leader and the other replicas see. It
-decides how soon something is done, never what is true: a living unit that is dropped by mistake
-costs a rebuild, and nothing else.
+The rules are pure functions. `FailureDetector` applies them to the probe results of the leader and
+the other replicas. Detection affects only availability, never safety: dropping a live unit by
+mistake costs a rebuild, but no data.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from .context import TermContext
 
 
 class UnitCondition(Struct, frozen=True):
-    """How a unit is.
+    """The health of one storage unit.
 
     Attributes:
-        dead: A majority of replicas miss it, or it has lost what it held.
-        silent_s: For how long the leader has not heard it.
-        doubt: It is a head with damage or doubt that is not settled.
+        dead: A majority of replicas cannot reach the unit, or it has lost its data.
+        silent_s: How long ago the leader last heard from it.
+        doubt: It is a head with unresolved damage or doubt.
         frozen: It saw a Conflict.
-        unreachable: Next units of its chains that it cannot reach, though the leader can.
+        unreachable: Successors in its chains that it cannot reach, although the leader can.
     """
 
     dead: bool
@@ -44,30 +44,32 @@ def droppable(
     second_s: float,
     boot_grace_s: float,
 ) -> frozenset[UnitId]:
-    """Return which of the dead units the next layout may leave out.
+    """Return the dead units that the next layout may drop.
 
     Args:
         layout: The active layout.
-        conditions: Of each of its units.
-        second_s: So long must a unit be silent that goes together with another of its chain.
-        boot_grace_s: So long must one be silent that is needed to settle another's doubt.
+        conditions: The condition of each unit of the layout.
+        second_s: How long a unit must be silent to be dropped together with another unit of its
+            chain.
+        boot_grace_s: How long a unit must be silent if it is needed to resolve another unit's
+            doubt.
     """
     dead = {id_ for id_, condition in conditions.items() if condition.dead}
     chosen: set[UnitId] = set()
-    # The one that is gone for longest first.
+    # Consider the unit that has been silent longest first.
     for id_ in sorted(dead, key=lambda each: (-conditions[each].silent_s, each)):
         condition = conditions[id_]
         peers = {peer for chain in _chains_of(layout, id_) for peer in chain} - {id_}
-        # What a Conflict has left behind only an operator may judge.
+        # Only an operator may judge a unit that saw a Conflict.
         if condition.frozen:
             continue
-        # The doubt of a head is settled by what the others of its chain hold: this one, too.
+        # A head's doubt is resolved from the other units of its chain, including this one.
         if any(conditions[peer].doubt for peer in peers) and condition.silent_s < boot_grace_s:
             continue
-        # One at a time: several that are missed at once are more likely a broken network.
+        # Drop one unit of a chain at a time: several silent units suggest a network fault.
         if peers & chosen and condition.silent_s < second_s:
             continue
-        # With no living unit beside it, it goes from no chain.
+        # A unit can leave a chain only if that chain has a live unit.
         if any(not dead.issuperset(chain) for chain in _chains_of(layout, id_)):
             chosen.add(id_)
     return frozenset(chosen)
@@ -76,12 +78,14 @@ def droppable(
 def broken_links(
     layout: Layout, conditions: Mapping[UnitId, UnitCondition], accused: Mapping[UnitId, UnitId]
 ) -> dict[UnitId, UnitId]:
-    """Return who is to go because two living units cannot reach each other, and by whose word.
+    """Return the units to drop because of a broken link between two live units.
+
+    The result maps each unit to drop to the unit that reported the link.
 
     Args:
         layout: The active layout.
-        conditions: Of each of its units.
-        accused: Whom a unit's word has cost its place before.
+        conditions: The condition of each unit of the layout.
+        accused: For each reporter, the unit that was last dropped because of its report.
     """
     found: dict[UnitId, UnitId] = {}
     for id_, condition in conditions.items():
@@ -89,8 +93,8 @@ def broken_links(
             reply = conditions.get(other)
             if condition.dead or reply is None or reply.dead or not _follows(layout, id_, other):
                 continue
-            # The later one goes: what it holds, the other one holds as well. But a unit that
-            # no longer reaches two different ones in a row has lost its own link.
+            # Drop the later unit, since the earlier one holds all of its entries. But if a unit
+            # fails to reach two different successors in a row, its own link is at fault.
             before = accused.get(id_)
             found[id_ if before is not None and before != other else other] = id_
     return found
@@ -113,7 +117,7 @@ def _chains_of(layout: Layout, id_: UnitId) -> Iterator[tuple[UnitId, ...]]:
 
 
 class FailureDetector:
-    """What one leading term finds out about the units."""
+    """Assesses the storage units for one leader term, from probe and seal replies."""
 
     def __init__(self, context: TermContext, may_join: Callable[[Unit], bool]) -> None:
         self._context = context
@@ -122,12 +126,12 @@ class FailureDetector:
         self._accused: dict[UnitId, UnitId] = {}
 
     def mark_state_lost(self, unit: UnitId) -> None:
-        """Note that a unit's answer to a seal shows that it has lost what it held."""
+        """Mark a unit as dead because its seal reply shows that it has lost its data."""
         found = self._context.state.active.unit(unit)
         self._lost.add((found.id, found.incarnation))
 
     def record_activation(self, survey: UnitSurvey) -> None:
-        """Note by whose word units were left out of the layout that is active now."""
+        """Record which link reports caused units to be dropped from the new active layout."""
         listed = {unit.id for unit in self._context.state.active.units}
         for dropped, reporter in self._links().items():
             if dropped in survey.drop:
@@ -137,7 +141,7 @@ class FailureDetector:
         }
 
     def survey(self) -> UnitSurvey:
-        """Return how the units are now."""
+        """Return the current assessment of all units."""
         layout, settings = self._context.state.active, self._context.settings
         conditions = {unit.id: self._condition(unit) for unit in layout.units}
         links = broken_links(layout, conditions, self._accused)
@@ -185,7 +189,7 @@ class FailureDetector:
         return UnitCondition(dead, silent_s, reply.probed.doubt, reply.probed.frozen, unreachable)
 
     def _spares(self) -> tuple[Unit, ...]:
-        """Return the registered units that answer this leader and may hold the cluster's data."""
+        """Return the registered units that reply and may hold the cluster's data, best first."""
         context = self._context
         now, tracker, state = context.now(), context.core.tracker, context.state
         usable: list[Unit] = []
@@ -198,7 +202,7 @@ class FailureDetector:
             )
             if not weaker and not reply.probed.frozen and self._may_join(unit):
                 usable.append(unit)
-        # Who has more of the old entries has less to copy.
+        # Prefer a spare that already holds more old entries, since it has less to copy.
         return tuple(sorted(usable, key=lambda unit: (-self._tail(unit), unit.id)))
 
     def _tail(self, unit: Unit) -> int:

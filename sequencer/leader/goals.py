@@ -1,7 +1,7 @@
-"""What the leader does about goals: answers who states one, and notes when one is reached.
+"""The leader's handling of operator goals: submit, preview, cancel and complete them.
 
-Async over ports only. That a goal goes on is not done here: every plan of a layout looks at the
-goals in the state, whoever leads.
+Asynchronous, using only the ports. Goals that concern storage units need no driving here: every
+layout plan reads them from the replicated state, whichever replica leads.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ _DRAINS = (GoalKind.DRAIN_UNIT, GoalKind.REPLACE_UNIT)
 
 
 class GoalHandler:
-    """Takes goals for one leading term."""
+    """Handles `SetGoal` requests and completes goals, for one leader term."""
 
     def __init__(
         self, context: TermContext, survey: Callable[[], UnitSurvey], keys: KeyDistributor
@@ -57,12 +57,12 @@ class GoalHandler:
         self._requests: dict[RequestId, asyncio.Task[None]] = {}
 
     def close(self) -> None:
-        """Answer nobody any more: the next leader does."""
+        """Cancel the requests in progress; their senders retry at the next leader."""
         for task in self._requests.values():
             task.cancel()
 
     def handle(self, request: SetGoal, sender: Address) -> None:
-        """Answer in the background; a request that comes again while it is looked at is one."""
+        """Handle a request in the background, ignoring retransmissions while it is in progress."""
         context = self._context
         if request.request in self._requests:
             return
@@ -75,7 +75,7 @@ class GoalHandler:
         self._requests[request.request] = task
 
     async def advance(self) -> None:
-        """Go on with each goal; end those that are reached, and those that must not go on."""
+        """Advance every active goal: complete it if reached, or cancel it if it is invalid."""
         context = self._context
         for goal in active_goals(context.state, *GoalKind):
             state = context.state
@@ -89,7 +89,7 @@ class GoalHandler:
             elif goal.kind is GoalKind.REPLACE_REPLICA:
                 await self._replacer.advance(goal)
             elif goal.kind is GoalKind.ABANDON_CHAIN and state.intent is None:
-                # The operator was wrong: what this unit holds is not gone.
+                # The operator was mistaken: a unit that replies has not lost its entries.
                 back = sorted({*goal.units} & self._survey().answering)
                 if back:
                     detail = f"unit {back[0]} answers"
@@ -105,7 +105,7 @@ class GoalHandler:
             del self._requests[request.request]
 
     async def _wait_for_views(self) -> None:
-        """Wait until this leader has heard the units, or they had time enough to be heard."""
+        """Wait until every unit has replied to this leader, or has had enough time to."""
         context = self._context
         until = self._begun_at + context.settings.unit_silent_s
         while context.now() < until:
@@ -121,7 +121,7 @@ class GoalHandler:
         return Leader(core.identity.replica, core.ballot)
 
     async def _submit(self, request: SetGoal) -> GoalIs:
-        """State a goal, or find the one that was stated before."""
+        """Submit a goal, or report the progress of an equal one that was submitted earlier."""
         context, goal = self._context, request.goal
         known = self._known(goal)
         if known is not None:
@@ -149,7 +149,7 @@ class GoalHandler:
         return GoalIs(request.request, accepted, preview.refusal or "", preview.steps, None)
 
     def _known(self, goal: Goal) -> GoalRecord | None:
-        """Return the goal of this id, or one that wants the same and still holds."""
+        """Return the goal with this id, or an equal goal that is active or still in effect."""
         state = self._context.state
         known = goal_record(state, goal.id)
         if known is not None:
@@ -163,7 +163,7 @@ class GoalHandler:
         return None
 
     async def _cancel(self, request: SetGoal) -> GoalIs:
-        """Cancel the goal that wants this, and undo what it changed."""
+        """Cancel the goal that matches the request, and undo its effects."""
         context, state = self._context, self._context.state
         record = self._to_cancel(request.goal)
         if record is None:
@@ -189,21 +189,21 @@ class GoalHandler:
             other = record.goal
             if record.status is GoalStatus.CANCELLED:
                 continue
-            # It is enough to say who was to go, whoever was to come.
+            # To cancel a drain or replacement, naming the outgoing unit is enough.
             both_drain = goal.kind in _DRAINS and other.kind in _DRAINS
             if other.same_request(goal) or (both_drain and goal.units[:1] == other.units[:1]):
                 return record
         return None
 
 
-# A change of the members: what forbids it, and doing it.
+# Membership change: replacing a sequencer replica.
 
 _REACHABLE_S = 1.0
-"""A replica that was heard within this time is there."""
+"""A replica counts as reachable if it was heard from within this time."""
 
 
 class ReplicaReplacer:
-    """Replaces a replica, for one leading term."""
+    """Checks and carries out the replacement of a sequencer replica, for one leader term."""
 
     def __init__(self, context: TermContext, keys: KeyDistributor) -> None:
         self._context = context
@@ -211,7 +211,7 @@ class ReplicaReplacer:
         self._logged = ""
 
     async def preview_goal(self, goal: Goal) -> GoalPreview:
-        """Return what would be done for a goal that is stated now, or why it is refused."""
+        """Return the steps that a new replacement goal would take, or why it is refused."""
         state = self._context.state
         _, outcome = apply(state, AddGoal(goal))
         if not outcome.accepted:
@@ -220,7 +220,7 @@ class ReplicaReplacer:
         return GoalPreview(refusal, self.steps_left(goal))
 
     def steps_left(self, goal: Goal) -> tuple[str, ...]:
-        """Return what is still to happen for a goal, in words."""
+        """Return the remaining steps of a replacement goal, as text."""
         assert goal.replica is not None
         state, old, new = self._context.state, goal.replaced, goal.replica
         steps: list[str] = []
@@ -234,15 +234,15 @@ class ReplicaReplacer:
         return (*steps, f"replica {new.id} gets the state, and votes")
 
     async def advance(self, goal: Goal) -> None:
-        """Do what is next for a goal that is not reached."""
+        """Take the next step of a replacement goal that is not yet reached."""
         context, new = self._context, goal.replica
         assert new is not None
         state = context.state
         old = find_replica(state, goal.replaced)
         if old is None or is_listed(state.replicas, new):
-            return  # the epoch of the next leading term publishes it
+            return  # the next term's epoch publishes the change
         if old.id == context.core.identity.replica:
-            # Its own term would end with the change, and it could go on with nothing.
+            # The change would end this replica's own term, so another replica must carry it out.
             context.driver.run(context.core.hand_over(context.now()))
             return
         reason = self._majority_refusal(goal) or await self._newcomer_refusal(goal)
@@ -252,20 +252,20 @@ class ReplicaReplacer:
         await context.decide(ReplaceReplica(old.id, old.incarnation, new))
 
     def is_voting(self, new: Replica) -> bool:
-        """Tell whether a member votes: it leads, or has lately followed this leader."""
+        """Return True if a replica votes: it is this leader, or has recently acknowledged it."""
         core, now = self._context.core, self._context.now()
         own = new.id == core.identity.replica
         return own or core.paxos.is_followed_by(new.id, now, _REACHABLE_S)
 
     def _majority_refusal(self, goal: Goal) -> str | None:
-        """Return why the group could be without a majority after the change."""
+        """Return why the change could leave the cluster without a majority; else None."""
         state = self._context.state
         own = self._context.core.identity.replica
         others = [replica for replica in state.replicas if replica.id != goal.replaced]
         reachable = [
             replica for replica in others if replica.id == own or self._is_reachable(replica)
         ]
-        # The new one counts: it answers, and needs nobody's vote to get the state.
+        # The new replica counts: it is reachable, and needs no vote to fetch the state.
         if len(reachable) + 1 < majority(len(state.replicas)):
             silent = [replica.id for replica in others if replica not in reachable]
             return f"replicas {silent} do not answer: no majority would be sure to be left"
@@ -277,7 +277,7 @@ class ReplicaReplacer:
         return heard is not None and context.now() - heard < _REACHABLE_S
 
     async def _newcomer_refusal(self, goal: Goal) -> str | None:
-        """Return what is wrong with the replica that is to come."""
+        """Return why the new replica cannot join; None if it can."""
         context, new = self._context, goal.replica
         assert new is not None
         answer = await context.ask(

@@ -1,7 +1,7 @@
-"""Making an epoch: reach the units, state the intent, seal, activate, install.
+"""Reconfiguration, which creates a new epoch: probe, propose, seal, activate, install.
 
-Sources: CORFU, NSDI 2012, section 3.3 (sealing a projection); Vertical Paxos (2009) for a
-configuration that is chosen before and made active after the old one is stopped.
+Sources: CORFU, NSDI 2012, section 3.3 (sealing a projection); Vertical Paxos (2009), for a
+configuration that is chosen first and activated only after the old one has been stopped.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ from .failure_detector import FailureDetector
 from .seal_check import seal_problems
 
 _PLAN_POLL_S = 0.02
-"""How often it is looked whether those who do not answer are wanted still."""
+"""How often a wait for silent units checks whether the plan still includes them."""
 
 _HAND_OVER_AFTER = 3
-"""Failed attempts before a leader that others could replace with success makes room."""
+"""Failed attempts after which the leader steps down, if other replicas reach the units."""
 
 _Attempt = Callable[[Unit], Awaitable[bool]]
 
 
 class Reconfigurator:
-    """Makes one epoch after another, for one leading term."""
+    """Creates the epochs of one leader term, one after another."""
 
     def __init__(self, context: TermContext, detector: FailureDetector) -> None:
         self._context = context
@@ -43,7 +43,7 @@ class Reconfigurator:
         self._logged: set[str] = set()
 
     def plan(self) -> tuple[UnitSurvey, ProposeLayout]:
-        """Return how the units are now, and the layout to propose for that."""
+        """Return the current assessment of the units, and the layout to propose for it."""
         state, core = self._context.state, self._context.core
         survey = self.survey()
         proposal = plan(state, survey, Leader(core.identity.replica, core.ballot))
@@ -53,18 +53,18 @@ class Reconfigurator:
         return replace(proposal, units=tuple(map(self._context.locate, proposal.units)))
 
     def survey(self) -> UnitSurvey:
-        """Return how the units are now."""
+        """Return the current assessment of the units."""
         return self._detector.survey()
 
     def has_droppable_unit(self) -> bool:
-        """Tell whether a unit is to be left out now."""
+        """Return True if a dead unit may be dropped now."""
         return bool(self.survey().drop)
 
     async def create_epoch(self, reason: str) -> dict[UnitId, Sealed]:
-        """Make a new epoch active; returns what its units answered to the seal.
+        """Create and activate a new epoch; return the seal replies of its units.
 
-        Goes on until it succeeds: a unit that cannot be sealed is left out as soon as the rules
-        allow it, and waited for until then.
+        Retries until it succeeds. A unit that cannot be sealed is waited for until the failure
+        detector allows dropping it.
         """
         context = self._context
         context.log(f"a new epoch is needed: {reason}")
@@ -72,14 +72,14 @@ class Reconfigurator:
         while True:
             survey, proposal = self.plan()
             units = successor(context.state, proposal).chain_units(context.state.closed_until)
-            # No intent before all answer, or epochs storm.
+            # Propose nothing until all units reply; otherwise each retry would use up an epoch.
             if not await self._retry_for_all(units, self._probe, "reached"):
                 continue
-            # That took its time. What is given up cannot be taken back, so it is looked at last:
-            # a unit that answers by now is not gone.
+            # Probing took time, and abandoning a unit is irreversible. Check again, since a unit
+            # that replies by now must not be abandoned.
             if self.plan()[1].abandoned != proposal.abandoned:
                 continue
-            # A name may have been found only now.
+            # A unit's host name may have been resolved only now.
             outcome = await context.decide(self._with_current_addresses(proposal))
             intent = context.state.intent
             if not outcome.accepted or intent is None:
@@ -115,9 +115,9 @@ class Reconfigurator:
         return isinstance(answer, Probed)
 
     async def _retry_for_all(self, units: tuple[Unit, ...], attempt: _Attempt, what: str) -> bool:
-        """Repeat `attempt` for each unit until it has succeeded once for all.
+        """Retry `attempt` until it has succeeded once for every unit.
 
-        Returns False as soon as a unit that lacks is no longer part of the plan.
+        Returns False as soon as a unit that has not succeeded is no longer part of the plan.
         """
         context = self._context
         backoff = RetryBackoff(context)
@@ -139,9 +139,9 @@ class Reconfigurator:
         return True
 
     async def _attempt(self, units: tuple[Unit, ...], attempt: _Attempt) -> tuple[Unit, ...]:
-        """Attempt something at all units at once; return those where it failed.
+        """Run `attempt` for all units concurrently; return the units for which it failed.
 
-        Ends early where it waits only for units that are no longer part of the plan.
+        Stops early if a unit that is still pending is no longer part of the plan.
         """
         tasks = {asyncio.ensure_future(attempt(unit)): unit for unit in units}
         try:
@@ -156,13 +156,13 @@ class Reconfigurator:
                 task.cancel()
 
     def _any_unplanned(self, units: tuple[Unit, ...]) -> bool:
-        """Tell whether one of these units would be no part of a layout planned now."""
+        """Return True if a layout planned now would leave out one of these units."""
         layout = successor(self._context.state, self.plan()[1])
         wanted = layout.chain_units(self._context.state.closed_until)
         return any(unit not in wanted for unit in units)
 
     def _hand_over(self, missing: tuple[Unit, ...]) -> None:
-        """Stop leading if another replica reaches what this one cannot."""
+        """Step down if another replica can reach a unit that this one cannot."""
         context, settings = self._context, self._context.settings
         within_s = settings.unit_silent_s
         now = context.now()
@@ -177,9 +177,9 @@ class Reconfigurator:
         return last_reply is not None and last_reply.heard_at >= since
 
     async def seal(self, unit: Unit, epoch: Epoch) -> Sealed | Refused | None:
-        """Seal a unit; None if it did not answer, or another incarnation did.
+        """Seal a unit; return None if it did not reply, or another incarnation did.
 
-        One that refuses because it has lost what it held counts as dead from then on.
+        A unit that refuses because it has lost its data counts as dead from then on.
         """
         context = self._context
         last_reply = context.core.tracker.last_reply(unit)
@@ -189,8 +189,8 @@ class Reconfigurator:
             else await _seal_process(context, unit, last_reply.probed.session, epoch)
         )
         if last_reply is None or (isinstance(reply, Refused) and reply.reason is Reason.RESTARTED):
-            # A seal is for one process, which its answer to a probe names. This one has not been
-            # heard here yet.
+            # A seal is addressed to one process (session) of the unit. Probe first, because this
+            # leader has not heard from the current one.
             found = await probe(context, unit, context.settings.seal_s)
             reply = (
                 await _seal_process(context, unit, found.session, epoch)
@@ -198,7 +198,7 @@ class Reconfigurator:
                 else None
             )
         if isinstance(reply, Refused) and reply.reason is Reason.LOST_STATE:
-            # It counts as dead, and is left out of the plan.
+            # The unit now counts as dead, and the next plan leaves it out.
             self._detector.mark_state_lost(unit.id)
             self._log_once(f"ALARM: unit {unit.id} refuses to be sealed: LOST_STATE")
         elif isinstance(reply, Refused) and reply.reason is not Reason.STALE_EPOCH:
@@ -206,7 +206,7 @@ class Reconfigurator:
         return reply
 
     async def _seal_chains(self, layout: Layout) -> dict[UnitId, Sealed] | None:
-        """Seal every unit of the chains that can still change; None: begin with a new intent."""
+        """Seal all units of the chains that can still change; None if a new intent is needed."""
         sealed: dict[UnitId, Sealed] = {}
         stale: list[UnitId] = []
 
@@ -215,7 +215,7 @@ class Reconfigurator:
             if isinstance(reply, Sealed):
                 sealed[unit.id] = reply
             elif isinstance(reply, Refused) and reply.reason is Reason.STALE_EPOCH:
-                # It was sealed higher, for an intent that replaced this one, or is to.
+                # The unit is sealed for a higher epoch, whose intent has replaced this one or will.
                 stale.append(unit.id)
                 return True
             return isinstance(reply, Sealed)
@@ -234,15 +234,15 @@ class Reconfigurator:
         intent = context.state.intent
         back = self.survey().answering & {*(intent.abandoned if intent else ())}
         if back:
-            # Sealing may have taken long. An intent can still be replaced by one that keeps what
-            # this unit holds; once it is active that is LOST.
+            # Sealing may have taken long. An intent can still be replaced by one that keeps this
+            # unit's entries, but after activation they are LOST.
             self._log_once(
                 f"units {sorted(back)} were to be abandoned, and answer: not without them"
             )
             return False
         problems = seal_problems(context.state, layout, sealed)
         if problems:
-            # To activate would let a unit that has lost values decide about them.
+            # Activating would let a unit that has lost values decide those offsets again.
             self._log_once("ALARM: " + "; ".join(problem.text for problem in problems))
             for problem in problems:
                 if problem.lost is not None and problem.lost in before:
@@ -258,7 +258,7 @@ class Reconfigurator:
         return outcome.accepted
 
     def _log_once(self, text: str) -> None:
-        """Log a text once, not at each retry."""
+        """Log a line once, instead of at every retry."""
         if text not in self._logged:
             self._logged.add(text)
             self._context.log(text)
@@ -284,7 +284,10 @@ async def _seal_process(
 
 
 async def probe(context: TermContext, unit: Unit, budget_s: float) -> Probed | Refused | None:
-    """Probe a unit and note its answer; Refused if another incarnation is there, None if nobody."""
+    """Probe a unit and record its reply.
+
+    Returns Refused if another incarnation is at its address, and None if there is no reply.
+    """
     asked_at = context.now()
     message = probe_of(unit, context.state, context.driver.new_request())
     reply = await context.ask(unit.address, message, budget_s)
@@ -297,9 +300,9 @@ async def probe(context: TermContext, unit: Unit, budget_s: float) -> Probed | R
 
 
 async def install(context: TermContext, unit: Unit, layout: Layout) -> bool:
-    """Install the active layout at a unit; returns if it said that it did."""
+    """Install the active layout at a unit; return True if the unit acknowledged it."""
     state = context.state
-    # Activated layouts only: a unit must never serve an epoch that could still be replaced.
+    # Only activated layouts: a unit must never serve an epoch that could still be replaced.
     assert layout == state.active
     message = Install(
         context.driver.new_request(), unit.id, unit.incarnation, layout,

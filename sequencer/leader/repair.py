@@ -1,7 +1,7 @@
-"""What a unit lacks, its chain has: the leader asks that, and tells the unit.
+"""Repair of a storage unit from the other units of its chain, directed by the leader.
 
-Two cases. A head that is in doubt of an offset has it settled; a unit that joins a chain, or comes
-back to one, gets the old entries.
+`DoubtResolver` decides the offsets about which a head is in doubt. `Rebuilder` copies old entries
+to a unit that joins or rejoins a chain.
 """
 
 from __future__ import annotations
@@ -37,20 +37,27 @@ from corfu.types import JUNK_ID, OFFSET_MAX, Digest, Offset, Range, State, UnitI
 
 from .context import RetryBackoff, TermContext
 
-# Settling doubt: what a head cannot tell of an offset, the other units of its chain can.
+# Resolving doubt: the other units of a chain can show what a head held at an offset.
 #
-# Runs at a fresh epoch, so no old forward is under way and every unit's answer stays true. Only a
-# head needs this: a later unit is repaired by what its head forwards.
+# This runs in a fresh epoch, so no old Forward is in flight and every unit's reply stays true. Only
+# a head needs it: a later unit is repaired by the entries that its head forwards.
 
 _ITEMS_MAX = 512
 
 _RESOLVES_MAX = 3
-"""A verdict that the head could not carry out so often is looked into again."""
+"""Attempts to deliver a resolution to the head before the chain is inspected again."""
 _INTACT = frozenset({State.DATA, State.JUNK, State.TRIMMED, State.LOST})
 
 
 class OffsetReport(Struct, frozen=True):
-    """What one unit of the chain says of an offset. `certain`: its EMPTY can be trusted."""
+    """What one unit of a chain reports about one offset.
+
+    Attributes:
+        unit: The reporting unit.
+        held: Its record at the offset, if any.
+        certain: Whether its EMPTY can be trusted.
+        names_damage: Whether its seal reply listed the offset as damaged or in doubt.
+    """
 
     unit: Unit
     held: InspectedOffset | None
@@ -59,54 +66,58 @@ class OffsetReport(Struct, frozen=True):
 
     @property
     def intact(self) -> bool:
-        """It holds the offset's value, whole."""
+        """Whether the unit holds an undamaged value at the offset."""
         return self.held is not None and self.held.state in _INTACT
 
     @property
     def tentative(self) -> bool:
-        """What it has it does not count as held."""
+        """Whether the unit's entry is tentative, and so does not count as stored."""
         return self.held is not None and self.held.tentative
 
     @property
     def had_durable_value(self) -> bool:
-        """It has a damaged record that was durable once, so perhaps acknowledged."""
+        """Whether the unit has a damaged record that was once durable, so maybe acknowledged."""
         return self.names_damage and not (self.held is not None and self.held.doubtful)
 
     @property
     def certainly_empty(self) -> bool:
-        """It never held anything there."""
+        """Whether the unit has certainly never held anything at the offset."""
         empty = self.held is None or self.held.state is State.EMPTY
         return empty and self.certain and not self.names_damage
 
 
 def resolution(offset: Offset, reports: list[OffsetReport], *, closed: bool) -> Resolution | None:
-    """Return how an offset is settled at the head, the first of the chain's `reports`.
+    """Return how the head must resolve an offset; None if it needs no repair.
 
-    None if the head needs nothing. `closed`: the offset is below closed_until.
+    `reports` are in chain order, starting with the head. `closed` indicates that the offset is
+    below closed_until.
     """
     head, others = reports[0], reports[1:]
     if head.intact or (head.certainly_empty and not closed):
         return None
-    # A sound copy anywhere: every unit before it held the same, the head too. A tentative one is
-    # the only entry that was ever written there: the head held it, or may decide for it now. Of one
-    # that was only offered the head may have known nothing, but nobody was shown another value.
+    # Any intact copy decides, since every earlier unit, including the head, held the same value. A
+    # tentative entry is the only one ever written at the offset: the head held it, or may choose it
+    # now. The head may never have seen an entry that was only offered, but no reader was shown
+    # another value.
     for report in sorted(others, key=lambda each: each.tentative):
         held = report.held
         if report.intact and held is not None:
             source = report.unit.address if held.state is State.DATA else None
             return Resolution(offset, held.state, held.entry_id, held.digest, source)
-    # Below closed_until each unit has held a value: no EMPTY there is believed.
+    # Below closed_until every unit has held a value, so EMPTY cannot be true there.
     if closed:
         return _without_value(offset, State.LOST)
-    # An acknowledged value is on every unit: one that soundly never held it proves that it was
+    # An acknowledged value is on every unit. A unit that certainly never held it proves that it was
     # not acknowledged.
     if any(report.certainly_empty for report in others):
         return _without_value(offset, State.EMPTY)
-    # A chain of one has no witness, and a damaged record that was durable once was a value.
+    # A chain of one unit has no other evidence, and a damaged record that was once durable was a
+    # value.
     if not others or any(report.had_durable_value for report in reports):
         return _without_value(offset, State.LOST)
-    # All in doubt: an acknowledged record was synced by each of them, and would have to be
-    # unreadable on all at once. What a power cut of all leaves is torn on all: never synced.
+    # All units are in doubt. An acknowledged record was synced by each of them, and would have to
+    # be unreadable on all at once. A record that is torn everywhere after a cluster-wide power cut
+    # was never synced.
     return _without_value(offset, State.EMPTY)
 
 
@@ -115,11 +126,11 @@ def _without_value(offset: Offset, state: State) -> Resolution:
 
 
 class _ReinspectNeeded(Exception):  # noqa: N818 - it is no error but a turn of the loop
-    """The head cannot carry a verdict out: what the units hold may have changed."""
+    """The head did not apply a resolution, so the chain must be inspected again."""
 
 
 class DoubtResolver:
-    """Settles the doubt of one head in one epoch."""
+    """Resolves the doubt of one head, in one epoch."""
 
     def __init__(
         self, context: TermContext, layout: Layout, head: Unit, sealed: Mapping[UnitId, Sealed]
@@ -134,28 +145,28 @@ class DoubtResolver:
         }
 
     async def run(self) -> bool:
-        """Settle all; returns if no doubt is left. Waits for units that do not answer."""
+        """Resolve every offset in doubt; return True if none is left. Waits for silent units."""
         state = self._context.state
         first = self._layout.first_offset
         closed = state.closed_until
         return not await self._settle(Range(closed, first)) or await self._settle_old(closed)
 
     async def _settle(self, offsets: Range) -> bool:
-        """Settle the head's offsets in a range; returns if the head still has doubt."""
+        """Resolve the head's offsets in a range; return True if the head is still in doubt."""
         while True:
             try:
                 return await self._settle_once(offsets)
             except _ReinspectNeeded:
-                # The copy that was to be the repair may have turned out to be bad, or its unit
-                # be gone: another unit may hold a sound one.
+                # The copy chosen for the repair may be bad, or its unit may be gone. Another unit
+                # may hold an intact one.
                 continue
 
     async def _settle_old(self, closed: Offset) -> bool:
-        """Settle what the head lists as damaged below `closed`; returns if all of it is.
+        """Resolve the damage that the head lists below `closed`; return True if all is repaired.
 
-        Every offset there is decided, and the head, which has this layout, has named all that it
-        cannot show. So nothing else has to be looked at: old entries are read from the disk to
-        be compared, and there may be very many.
+        Every offset there is decided, and the head, which has this layout installed, has listed all
+        that it cannot read. No other offset needs inspecting. That matters because old entries must
+        be read from disk to be compared, and there may be very many.
         """
         before: list[Offset] | None = None
         while True:
@@ -170,7 +181,7 @@ class DoubtResolver:
                 before = None
 
     async def _damaged(self) -> tuple[Offset, ...]:
-        """Return the lowest offsets at which the head has damage now."""
+        """Return the lowest offsets at which the head currently has damage."""
         context, head = self._context, self._head
         backoff = RetryBackoff(context)
         while True:
@@ -185,7 +196,7 @@ class DoubtResolver:
         return bool(chain) and chain[0] == self._head.id
 
     async def _settle_listed(self, offsets: list[Offset]) -> None:
-        """Settle single old offsets; neighbours are looked at together."""
+        """Resolve individual old offsets, inspecting adjacent ones together."""
         items: list[Resolution] = []
         at = 0
         while at < len(offsets):
@@ -223,7 +234,10 @@ class DoubtResolver:
     async def _inspect_chain(
         self, segment: Segment, index: int, part: Range
     ) -> tuple[list[Resolution], Offset]:
-        """Ask every unit of the chain about a range; returns up to where all have answered."""
+        """Inspect a range at every unit of a chain.
+
+        Returns the resolutions, and the offset up to which all units have replied.
+        """
         chain = [self._layout.unit(id_) for id_ in segment.chains[index]]
         answers = await asyncio.gather(*(self._inspect(unit, part) for unit in chain))
         end = min(answer.end for answer in answers)
@@ -257,7 +271,7 @@ class DoubtResolver:
             reply = await context.ask(unit.address, inspect, context.settings.seal_s)
             if (
                 isinstance(reply, Inspected)
-                # Silence is no answer, nor is one of another epoch: it could still change.
+                # A reply from another epoch does not count, because it could still change.
                 and reply.epoch == self._layout.epoch
                 and (reply.unit, reply.incarnation) == (unit.id, unit.incarnation)
                 and reply.start == part.start < reply.end <= part.end
@@ -299,22 +313,22 @@ class DoubtResolver:
         raise _ReinspectNeeded
 
 
-# Rebuilding: a unit gets the old entries of its chain, beside appends and reads.
+# Rebuilding: a unit copies the old entries of its chain while appends and reads continue.
 #
-# The leader asks the chain what it holds and tells the new unit, which copies what it lacks,
-# compares all of it and says so. (For the leader to compare it again would take as long as the
-# copying did, and show nothing more.) How far that has come is recorded in the replicated state:
-# the next leader, or a unit that restarts, goes on from there. Only what lies below closed_until is
-# copied: above, the chain can still change, and what was copied could miss a value.
+# The leader lists the chain's entries and sends the list to the new unit, which copies what it
+# lacks, verifies all of it and acknowledges. (A second verification by the leader would take as
+# long as the copy, and show nothing new.) Progress is recorded in the replicated state, so a
+# rebuild resumes after an election or a restart. Only offsets below closed_until are copied: above
+# it the chain can still change, and the copy could miss a value.
 
 _RECORD_OFFSETS = 16 * BLOCK_OFFSETS
-"""After so many offsets it is recorded how far a rebuild has come."""
+"""A rebuild's progress is recorded after each batch of this many offsets."""
 
 _FAILURES_MAX = 3
-"""After so many failed attempts at a block in a row the others come first."""
+"""Consecutive failures on one block after which other rebuilds get their turn."""
 
 _REST_S_MAX = 0.05
-"""Most of a rest after a block, beside the time that its bytes may take."""
+"""Maximum pause after a block, on top of the time that the rate limit allots to its bytes."""
 
 _VALUES = (State.DATA, State.JUNK, State.LOST)
 
@@ -324,9 +338,9 @@ HeldOffsets = dict[Offset, InspectedOffset]
 def chosen_items(
     offsets: range, sources: list[tuple[Unit, HeldOffsets]], lost: frozenset[Offset]
 ) -> tuple[RebuildItem, ...] | None:
-    """Return what a chain holds at `offsets`, from units that hold it soundly.
+    """Return a chain's values at `offsets`, each taken from a source that holds it intact.
 
-    Returns None if no source holds one of them soundly: it waits until that is settled.
+    Returns None if some offset has no intact copy; the rebuild then waits until that is resolved.
     """
     items: list[RebuildItem] = []
     for number in offsets:
@@ -336,7 +350,7 @@ def chosen_items(
             continue
         for unit, held in sources:
             found = held.get(offset)
-            # What is tentative is given to nobody yet.
+            # A tentative entry must not be copied yet.
             if found is not None and found.state in _VALUES and not found.tentative:
                 source = unit.id if found.state is State.DATA else None
                 items.append(RebuildItem(offset, found.state, found.entry_id, found.digest, source))
@@ -347,19 +361,19 @@ def chosen_items(
 
 
 def rest_s(settings: SequencerSettings, worked_s: float, copied_bytes: int) -> float:
-    """Return how long to rest after a block that took so long and brought so many bytes.
+    """Return how long a rebuild pauses after copying `copied_bytes` in `worked_s`.
 
-    It leaves the greater part of every disk to those who append.
+    The pause leaves most of each disk's capacity to appends.
     """
     bytes_s = copied_bytes / settings.rebuild_bytes_s
-    # Few bytes take long where processors are busy, not disks. To rest for as long again would
-    # only keep a chain without its redundancy: for minutes, where there are many small entries.
+    # If few bytes take long, the CPUs are busy, not the disks. An equally long pause would only
+    # delay restoring redundancy, by minutes when there are many small entries.
     share_s = min(worked_s / settings.rebuild_share - worked_s, _REST_S_MAX + bytes_s)
     return max(share_s, bytes_s - worked_s, 0.0)
 
 
 class Rebuilder:
-    """Does the rebuilds of one epoch, one after the other, at a limited rate."""
+    """Runs the rebuilds of one epoch, one at a time and rate-limited."""
 
     def __init__(self, context: TermContext, layout: Layout) -> None:
         self._context = context
@@ -368,10 +382,10 @@ class Rebuilder:
         self._refused: Reason | None = None
 
     async def run(self) -> None:
-        """Rebuild until nothing is left to copy; cancelled when the epoch ends."""
+        """Rebuild until nothing is left to copy. Cancelled when the epoch ends."""
         context = self._context
         backoff = RetryBackoff(context)
-        # What is to be done changes only with the layout, and then another of these runs.
+        # The set of rebuilds changes only with the layout, which starts a new `Rebuilder`.
         while todo := [each for each in rebuilds(context.state) if each.reached < each.end]:
             moved, closed = False, context.state.closed_until
             for task in todo:
@@ -381,7 +395,7 @@ class Rebuilder:
                         return
                     moved |= copied
                     if not copied:
-                        # Its source may be away for long: that holds up no other.
+                        # The source may be down for long, which must not block the other rebuilds.
                         break
             if moved:
                 backoff.reset()
@@ -399,7 +413,10 @@ class Rebuilder:
         return task.end
 
     async def _copy(self, task: RebuildTask, start: Offset, end: Offset) -> bool | None:
-        """Copy a part, then record it; False if that has to wait, None if the epoch is over."""
+        """Copy a range and record the progress.
+
+        Returns True on success, False if the copy must wait, and None if the epoch has ended.
+        """
         context = self._context
         if context.state.closed_until < end:
             return False
@@ -414,7 +431,7 @@ class Rebuilder:
         at = start
         while at < end:
             began = context.now()
-            # What was trimmed meanwhile nobody holds any more.
+            # Skip offsets that were trimmed in the meantime.
             at = max(at, min(end, context.state.trim_mark))
             until = min(end, Offset(at + BLOCK_OFFSETS))
             copied = await self._copy_block(task, at, until)
@@ -439,7 +456,7 @@ class Rebuilder:
         return True if outcome.accepted else None
 
     async def _copy_block(self, task: RebuildTask, start: Offset, end: Offset) -> int | None:
-        """Have one block copied and compared; returns how many bytes it took, None to try again."""
+        """Have the unit copy and verify one block; return the bytes copied, or None to retry."""
         context = self._context
         offsets = range(start + (task.chain - start) % task.chains, end, task.chains)
         items = await self._items(task, start, end, offsets)
@@ -471,7 +488,7 @@ class Rebuilder:
             for each in self._context.state.lost
             for offset in range(max(start, each.start), min(end, each.end))
         )
-        # One unit of the chain is enough, unless it has damage.
+        # One source is enough, unless it has damage.
         for id_ in task.sources:
             unit = self._layout.unit(id_)
             answer = await self._inspect(unit, start, end)
@@ -480,7 +497,7 @@ class Rebuilder:
             held, mark = answer
             sources.append((unit, held))
             if mark > start:
-                # Trimmed while it was asked: its entries are gone, and need not be copied.
+                # The range was trimmed during the request; those entries need no copying.
                 offsets = range(offsets.start + _round_up(mark - offsets.start, task.chains), end,
                                 task.chains)  # fmt: skip
             items = chosen_items(offsets, sources, lost)
@@ -491,7 +508,7 @@ class Rebuilder:
     async def _inspect(
         self, unit: Unit, start: Offset, end: Offset
     ) -> tuple[HeldOffsets, Offset] | None:
-        """Return what a unit holds in a range, and its trim mark; None if it does not answer."""
+        """Return a unit's records in a range, and its trim mark; None if it does not reply."""
         context = self._context
         held: HeldOffsets = {}
         at, mark = start, Offset(0)
@@ -508,5 +525,5 @@ class Rebuilder:
 
 
 def _round_up(distance: int, step: int) -> int:
-    """Return the least multiple of `step` that is at least `distance` (and at least 0)."""
+    """Return the smallest non-negative multiple of `step` that is at least `distance`."""
     return max(0, -(-distance // step) * step)

@@ -1,6 +1,7 @@
-"""What a leader does for retention: states the tail, measures the log, and trims it.
+"""Retention at the leader: sample the tail, measure the log, and trim it.
 
-Async over ports only. Every age and size here is a lower bound, so nothing goes too early.
+Asynchronous, using only the ports. Every age and size here is a lower bound, so no entry is deleted
+too early.
 """
 
 from __future__ import annotations
@@ -32,38 +33,40 @@ from .context import TermContext
 _REQUESTS_MAX = 16
 
 _BLOCKS_PER_TURN = 256
-"""After adding up so many that it knows, a leader grants tokens again."""
+"""Blocks to sum before yielding to the event loop, so that token requests are served."""
 
 _IDLE_SAMPLES = 100
-"""While nothing is appended the clock is stated so often in a retention's time. What is not stated
-is lost if all replicas restart, and entries stay that much longer."""
+"""How many times per retention period an idle log records the cluster clock.
+
+Unrecorded time is lost if all replicas restart, and entries are then kept that much longer.
+"""
 
 
 class RetentionManager:
-    """Retention for one leading term."""
+    """Enforces the retention policy and handles requests about it, for one leader term."""
 
     def __init__(self, context: TermContext) -> None:
         self._context = context
         self._sizes: dict[Range, int] = {}
         self._wake = asyncio.Event()
         self._deciding = asyncio.Lock()
-        """Between a change of the retention and a trim: none is proposed behind the other."""
+        """Serialises policy changes and trims, so that no trim is proposed behind a change."""
         self._settled: tuple[Retention, Offset] | None = None
-        """For which retention and closed_until no more is to go by size."""
+        """The policy and closed_until for which the size limit has already been enforced."""
         self._tasks: dict[RequestId | None, asyncio.Task[None]] = {}
 
     def start_if_ready(self) -> None:
-        """Begin, once the directory is open."""
+        """Start the background task, once the directory is open."""
         if None not in self._tasks and self._context.core.directory.is_open:
             self._tasks[None] = self._context.spawn(self._run(), "retention")
 
     def close(self) -> None:
-        """End with the term."""
+        """Cancel all tasks, at the end of the term."""
         for task in self._tasks.values():
             task.cancel()
 
     def handle(self, request: GetRetention | SetRetention, sender: Address) -> None:
-        """Answer in the background; who is not taken now asks again."""
+        """Handle a request in the background. If too many are in progress, the client retries."""
 
         async def answer() -> None:
             self._context.driver.send(sender, await self._answer(request))
@@ -89,7 +92,7 @@ class RetentionManager:
         context = self._context
         state, time_s = context.state, self._retention.time_s
         ages = context.core.ages_at(context.now())
-        # Not the tail itself: an offset that is granted may be written much later.
+        # Sample closed_until, not the tail: a granted offset may be written much later.
         grown = state.closed_until > max(ages.recorded_tail, state.trim_mark)
         ageing = time_s and state.closed_until > state.trim_mark
         if grown or (ageing and ages.unrecorded_s * _IDLE_SAMPLES >= time_s):
@@ -105,7 +108,7 @@ class RetentionManager:
             self._settled = None if measurement.unmeasured else checked
         async with self._deciding:
             if retention == self._retention and mark > context.state.trim_mark:
-                # All below is closed, and probes bring the mark to the units.
+                # All offsets below the mark are closed, and probes carry the mark to the units.
                 await context.decide(RaiseTrimMark(mark))
 
     def _mark_by_time(self, retention: Retention) -> Offset:
@@ -133,7 +136,7 @@ class RetentionManager:
     async def _plan(
         self, request: RequestId, retention: Retention, *, measure: bool
     ) -> RetentionIs:
-        """Return what a retention would do now."""
+        """Return what a retention policy would trim now."""
         context = self._context
         state, mark = context.state, self._mark_by_time(retention)
         oldest_s = int(context.core.ages.recorded_age_s(state.trim_mark))
@@ -152,10 +155,10 @@ class RetentionManager:
 
 
 class SizeMeasurement:
-    """One look at how many bytes the closed part of the log has; units tell it block by block."""
+    """One measurement of the closed part of the log, in bytes, collected block by block."""
 
     def __init__(self, context: TermContext, known: dict[Range, int]) -> None:
-        """`known` has whole blocks that were measured before: what is closed never changes."""
+        """Start a measurement. `known` caches the sizes of whole blocks, which never change."""
         self._context = context
         self._start, self._end = context.state.trim_mark, context.state.closed_until
         self._known = known
@@ -163,14 +166,14 @@ class SizeMeasurement:
             del known[trimmed]
         self._silent: set[UnitId] = set()
         self.unmeasured: set[UnitId] = set()
-        """The units of chains that count as empty, since none of them has answered."""
+        """The units of chains that count as empty because none of their units replied."""
 
     async def below(self, end: Offset) -> int:
-        """Return the bytes from the trim mark up to `end`."""
+        """Return the number of bytes from the trim mark up to `end`."""
         return sum([await self._bytes_in(block) for block in self._blocks(end)])
 
     async def start_of_newest(self, wanted: int) -> Offset:
-        """Return the highest offset from which on there are `wanted` bytes; else the trim mark."""
+        """Return the highest offset that keeps at least `wanted` bytes; else the trim mark."""
         for block in self._blocks(self._end):
             found = await self._bytes_in(block)
             if found >= wanted:

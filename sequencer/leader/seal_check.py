@@ -1,7 +1,7 @@
-"""What the answers to a seal show: has a unit lost what it held?
+"""Checks of the seal replies, which detect units that have lost data.
 
-Pure. Compares each unit with what the sequencer recorded and with the later units of its chains:
-what a unit holds, every unit before it in the chain holds durably.
+No I/O. Each unit is compared with the sequencer's records and with the later units of its chains.
+The invariant is that whatever a unit holds, every earlier unit of the chain holds durably.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from corfu.types import Offset, UnitId
 
 
 class SealProblem(NamedTuple):
-    """Why a layout must not be activated. `lost`: the unit that has lost what it held, if one."""
+    """A reason not to activate a layout; `lost` is the unit that has lost data, if any."""
 
     text: str
     lost: UnitId | None = None
@@ -26,12 +26,12 @@ class SealProblem(NamedTuple):
 def seal_problems(
     state: ReplicaState, layout: Layout, sealed: Mapping[UnitId, Sealed]
 ) -> list[SealProblem]:
-    """Return why the layout must not be activated with these units; [] if it may.
+    """Return the reasons not to activate the layout; an empty list if there are none.
 
     Args:
-        state: The applied state; its active layout is the one before.
-        layout: The pending intent's layout.
-        sealed: The answers, by unit; they cover the chains that reach above closed_until.
+        state: The applied state, whose active layout is still the previous one.
+        layout: The layout of the pending intent.
+        sealed: The seal replies by unit. They cover all chains that extend above closed_until.
     """
     return (
         _epochs_lost(state, sealed)
@@ -47,8 +47,8 @@ def seal_problems(
 
 
 def _epochs_lost(state: ReplicaState, sealed: Mapping[UnitId, Sealed]) -> list[SealProblem]:
-    # ActivateLayout says that the unit was durably sealed for that epoch; one that knows only an
-    # older one has lost its disk's content, or got an old copy of it back.
+    # ActivateLayout recorded that the unit was durably sealed for that epoch. A unit that reports
+    # an older epoch has lost its disk, or was restored from an old copy.
     return [
         SealProblem(
             f"unit {before.unit} was sealed for epoch {before.epoch} and now says "
@@ -65,7 +65,7 @@ def _epochs_lost(state: ReplicaState, sealed: Mapping[UnitId, Sealed]) -> list[S
 def _tails_too_high(
     state: ReplicaState, layout: Layout, sealed: Mapping[UnitId, Sealed]
 ) -> list[SealProblem]:
-    """Return which units hold offsets that were never granted."""
+    """Return a problem for the units that hold offsets which were never granted."""
     high = [
         id_ for id_, answer in sorted(sealed.items()) if answer.local_tail > state.reserved_until
     ]
@@ -75,8 +75,8 @@ def _tails_too_high(
         if any(id_ in chain for id_ in high)
     }
     if len(chains) > 1:
-        # One unit may be damaged; several chains at once hold what this group granted and has
-        # forgotten. To jump ahead would hide that.
+        # One unit may be damaged. But if several chains hold such offsets, the sequencer granted
+        # them and has lost its own state. Skipping ahead would hide that.
         return [
             SealProblem(
                 f"units {high} of several chains hold offsets above {state.reserved_until}: "
@@ -96,7 +96,8 @@ def _chain_problems(
     found: list[SealProblem] = []
     for position, earlier_id in enumerate(chain):
         earlier = sealed.get(earlier_id)
-        # With doubt that it cannot name a unit may hold anything: the doubt is settled later.
+        # A unit that cannot list its doubtful offsets may hold anything. Its doubt is resolved
+        # later.
         if earlier is None or earlier.doubt:
             continue
         for later_id in chain[position + 1 :]:
@@ -110,7 +111,7 @@ def _chain_problems(
 def _compare(
     state: ReplicaState, segment: Segment, index: int, earlier: Sealed, later: Sealed
 ) -> list[SealProblem]:
-    """Return what the earlier unit lacks, or has otherwise, that the later one soundly holds."""
+    """Return a problem if `earlier` lacks, or differs in, an entry that `later` holds intact."""
     blocks = {block.number: block for block in earlier.blocks}
     start = max(
         segment.start, state.closed_until, earlier.closed_until, earlier.trim_mark,
@@ -142,7 +143,7 @@ def _compare(
 
 
 def _named(block: Block | None) -> int:
-    """Return the offsets held damaged or in doubt, as a bitmap."""
+    """Return a bitmap of the block's offsets that are damaged or in doubt."""
     bits = 0
     if block is not None:
         for offset in block.named:
@@ -153,7 +154,7 @@ def _named(block: Block | None) -> int:
 
 
 def _mask(segment: Segment, index: int, number: int, start: Offset) -> int:
-    """Return which offsets of a block are the chain's, at or above `start`, as a bitmap."""
+    """Return a bitmap of the block's offsets that belong to the chain, from `start` on."""
     step = len(segment.chains)
     first = number * BLOCK_OFFSETS
     end = first + BLOCK_OFFSETS if segment.end is None else min(first + BLOCK_OFFSETS, segment.end)

@@ -1,7 +1,7 @@
-"""What a leader does after its election: makes an epoch, grants, keeps the epoch's units together.
+"""The leader's main loop: create an epoch, serve it, and reconfigure when needed.
 
-Async over ports only. The process starts `LeaderTerm.run` when this replica's ballot has won and
-cancels it when the ballot is lost.
+Asynchronous, using only the ports. The process starts `LeaderTerm.run` when this replica wins an
+election, and cancels it when the replica is deposed.
 """
 
 from __future__ import annotations
@@ -45,19 +45,23 @@ from .retention import RetentionManager
 from .trim import OffsetCloser, TrimOperation, heads_of
 
 INSTALL_S = 0.3
-"""How long a new epoch waits for its installs before it grants tokens all the same."""
+"""How long a new epoch waits for its layout to be installed before it grants tokens anyway."""
 
 _INSTALL_GRACE_S = 1.0
 _WATCHES_PER_PROBE = 2
 _IDLE_POLL_S = 1.0
-"""How often a leader looks what to change while nothing has: some changes wait for their time."""
+"""How often an idle leader re-plans, since some layout changes become due with time alone."""
 
 _TRIMMED_MAX = 256
-"""Answers to trims that are kept, for requests that are repeated."""
+"""Number of trim replies that are cached for retransmitted requests."""
 
 
 class EpochRunner:
-    """One active epoch of this term: installs, closes, resolves doubt, rebuilds, watches."""
+    """Serves one active epoch until a new one is needed.
+
+    It installs the layout, starts granting tokens, closes old offsets, resolves doubt, runs
+    rebuilds and monitors the units.
+    """
 
     def __init__(
         self,
@@ -83,7 +87,7 @@ class EpochRunner:
         self._tasks: list[asyncio.Task[None]] = []
 
     async def run(self) -> str:
-        """Serve the epoch; returns why another one is needed."""
+        """Serve the epoch, and return the reason why a new one is needed."""
         context = self._context
         try:
             installs = [
@@ -118,7 +122,7 @@ class EpochRunner:
             await asyncio.wait(chosen, timeout=INSTALL_S)
 
     async def _install(self, unit: Unit) -> None:
-        """Install the layout at a unit, for ever until it has it; stragglers are sealed first."""
+        """Install the layout at a unit, retrying forever. An unsealed unit is sealed first."""
         context = self._context
         backoff = RetryBackoff(context)
         sealed = unit.id in self._sealed
@@ -127,9 +131,9 @@ class EpochRunner:
                 answer = await self._reconfigurator.seal(unit, self.layout.epoch)
                 if isinstance(answer, Sealed):
                     sealed = True
-                    # The first one: a process that comes after it serves nothing of this epoch.
+                    # Keep the first session: a later process of the unit must not serve this epoch.
                     self._sessions.setdefault(unit.id, answer.session)
-            # Not before it is known which process was sealed, or nobody would miss that one.
+            # Install only after the sealed session is known, or a restart would go unnoticed.
             if sealed and await install(context, unit, self.layout):
                 self._installed_at[(unit.id, unit.incarnation)] = context.now()
                 return
@@ -146,13 +150,13 @@ class EpochRunner:
         if doubtful or (last_reply is not None and last_reply.probed.doubt):
             resolver = DoubtResolver(self._context, self.layout, unit, self._sealed)
             if not await resolver.run():
-                # No later epoch could tell more: wait for an operator, not for another seal.
+                # A later epoch would find out nothing more, so wait for an operator.
                 self._context.log(f"ALARM: unit {unit.id} keeps damage that nobody can repair")
                 return
         self._resolved_at[unit.id] = self._context.now()
 
     async def _watch(self) -> str:
-        """Return why a new epoch is needed, once one is."""
+        """Monitor goals and units until a new epoch is needed, and return the reason."""
         context = self._context
         units = self.layout.chain_units(Offset(0))
         while True:
@@ -172,7 +176,7 @@ class EpochRunner:
                     await self._wakeup.wait()
 
     def _needs_other_chains(self) -> str | None:
-        """Return why the chains should change, None if they should not, or not yet."""
+        """Return why the chains should change now; None if they should not, or not yet."""
         context = self._context
         survey, proposal = self._reconfigurator.plan()
         if not changes(context.state, proposal):
@@ -185,7 +189,7 @@ class EpochRunner:
             return f"units {gone} are dead"
         if proposal.abandoned:
             return f"units {list(proposal.abandoned)} are abandoned"
-        # While appends are refused nothing is gained by waiting.
+        # While appends are refused, waiting gains nothing.
         refused = not self.layout.open_segment.chains and proposal.open_chains
         if refused or context.now() - self._begun_at >= context.settings.change_gap_s:
             return "units can join, or chains be merged"
@@ -197,23 +201,25 @@ class EpochRunner:
             return None
         if self._context.locate(unit) != unit:
             return f"unit {unit.id} is at another address"
-        # A probe from before the install tells of the restart that this epoch was made for.
+        # A probe sent before the install reports the restart that caused this epoch.
         installed_at = self._installed_at.get((unit.id, unit.incarnation))
         since = self._begun_at + _INSTALL_GRACE_S if installed_at is None else installed_at
         if last_reply.probed.restarted and last_reply.asked_at >= since:
             return f"unit {unit.id} has restarted"
-        # A folder as old as to know of no epoch at all tells of no restart: it is new to itself.
+        # A unit restored from a folder that predates every epoch reports no restart, so compare
+        # sessions too.
         if self._sessions.get(unit.id, last_reply.probed.session) != last_reply.probed.session:
             return f"unit {unit.id} has restarted"
         return self._persistent_doubt(unit, last_reply)
 
     def _persistent_doubt(self, unit: Unit, last_reply: ProbeReply) -> str | None:
-        """Return why a head's new damage needs an epoch, None if there is none, or not yet."""
+        """Return why a head's new damage needs an epoch; None if there is none, or not yet."""
         resolved_at = self._resolved_at.get(unit.id)
         if resolved_at is None or not last_reply.probed.doubt or last_reply.asked_at < resolved_at:
             self._doubted_at.pop(unit.id, None)
             return None
-        # A head that can name what it lost copies it without stopping anybody.
+        # Give the head time: if it can identify the damaged entries, it copies them without a new
+        # epoch.
         since = self._doubted_at.setdefault(unit.id, last_reply.asked_at)
         if last_reply.asked_at - since < self._context.settings.mend_s:
             return None
@@ -221,7 +227,7 @@ class EpochRunner:
 
 
 class LeaderTerm:
-    """What a replica does while its ballot leads."""
+    """The work of a replica while it is the leader: epochs, trims, goals and retention."""
 
     def __init__(self, context: TermContext, keys: KeyDistributor) -> None:
         self._context = context
@@ -235,10 +241,10 @@ class LeaderTerm:
         self._goals = GoalHandler(context, self._reconfigurator.survey, keys)
         self._retention_manager = RetentionManager(context)
         self._outage_chains: frozenset[int] = frozenset()
-        """The chains of which was told that they take no appends."""
+        """The chains that were last logged as accepting no appends."""
 
     async def run(self) -> None:
-        """Make an epoch and serve it, again and again, until cancelled."""
+        """Create and serve one epoch after another, until cancelled."""
         context = self._context
         reconfigurator = self._reconfigurator
         backoffs: dict[str, tuple[RetryBackoff, float]] = {}
@@ -254,8 +260,8 @@ class LeaderTerm:
                     # No backoff: the dead unit already blocks appends, and each unit can be dropped
                     # only once.
                     continue
-                # At once the first time; a unit that restarts all the time must not stop all
-                # clients all the time. Units that restart one after the other are no such case.
+                # Back off per reason, with no delay the first time. A crash-looping unit then
+                # cannot stall clients continuously, while a rolling restart is not slowed down.
                 backoff, last = backoffs.get(reason, (RetryBackoff(context, eager=True), -math.inf))
                 if context.now() - last >= context.settings.stable_s:
                     backoff.reset()
@@ -267,11 +273,11 @@ class LeaderTerm:
             self._goals.close()
 
     def end(self) -> None:
-        """Stop at once what must not run in the next term, also if `run` never began."""
+        """Stop the tasks that must not outlive the term, even if `run` never started."""
         self._retention_manager.close()
 
     def handle_event(self, event: TermEvent) -> None:
-        """Take what the core tells of the term."""
+        """Handle an event from the replica core."""
         match event:
             case UnitsChanged():
                 self._keys.distribute_rules()
@@ -282,7 +288,7 @@ class LeaderTerm:
                 self._retention_manager.start_if_ready()
                 plan_inputs = self._current_plan_inputs()
                 if plan_inputs != self._plan_inputs:
-                    # Layouts are made for these.
+                    # The next layout depends on these, so plan again.
                     self._plan_inputs = plan_inputs
                     self._wakeup.set()
             case TrimRequested(request, sender):
@@ -310,11 +316,12 @@ class LeaderTerm:
         return state.registered, state.rebuilt, state.goals, state.drained
 
     def _begin_trim(self, request: Trim, sender: Address) -> None:
-        """Trim for a client, in the background; a repeated request changes nothing."""
+        """Start a client's trim in the background. A retransmitted request starts nothing."""
         if request.request in self._trims:
             return
         if request.request in self._trimmed:
-            # The answer was lost. Done again, it would count nothing: all is freed by now.
+            # The reply was lost. Repeating the trim would report nothing freed, so resend the
+            # reply.
             self._context.driver.send(sender, self._trimmed[request.request])
             return
         if len(self._trims) >= self._context.settings.waiting_max:

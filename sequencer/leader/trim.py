@@ -1,6 +1,7 @@
-"""Trimming: the leader closes what is to go, has the mark chosen, and brings it to every unit.
+"""Closing and trimming of old offsets, by the leader.
 
-Async over ports only.
+A trim closes the offsets to be deleted, has Paxos choose the new trim mark, and sends the mark to
+every unit. Asynchronous, using only the ports.
 """
 
 from __future__ import annotations
@@ -16,17 +17,17 @@ from corfu.types import Offset, Range, UnitId
 
 from .context import RetryBackoff, TermContext
 
-# Closing: the leader settles every old offset with range fills, so that closed_until follows.
+# Closing: the leader settles all old offsets with range fills, and then raises closed_until.
 #
-# What the old window left unused, half-written offsets, and holes whose writer is gone all become
-# decided. CloseUntil is proposed only from the answers of the tail units of one activated epoch.
+# This decides the unused part of the previous window, half-written offsets, and holes whose writer
+# is gone. CloseUntil is proposed only on the replies of the tail units of one activated epoch.
 
 _STEP_OFFSETS = 1 << 18
-"""Most offsets closed by one command, so that closed_until moves on long ranges too."""
+"""Maximum offsets closed per command, so that closed_until advances during long ranges too."""
 
 
 class OffsetCloser:
-    """Closes what is below T and, later, what was granted a while ago, in one epoch."""
+    """Advances closed_until in one epoch: first up to T, then over offsets granted a while ago."""
 
     def __init__(self, context: TermContext, layout: Layout) -> None:
         self._context = context
@@ -37,12 +38,12 @@ class OffsetCloser:
         self._wake = asyncio.Event()
 
     def close_now(self, until: Offset) -> None:
-        """Close up to `until` now, and not only when it is old. At most up to the tail."""
+        """Close the offsets below `until` (at most the tail) without waiting for them to age."""
         self._wanted = max(self._wanted, until)
         self._wake.set()
 
     async def run(self) -> None:
-        """Close for ever; `watch` must run beside it."""
+        """Close offsets until cancelled. `watch` must run concurrently."""
         while True:
             self._wake.clear()
             target = self._target()
@@ -52,9 +53,10 @@ class OffsetCloser:
                 await self._wake.wait()
 
     async def watch(self) -> None:
-        """Look for ever whether something has become old; seldom, as each look stops appends.
+        """Wake `run` periodically if granted offsets have become old enough to close.
 
-        To close what was granted since the last look is work for all units, and chosen by Paxos.
+        The period is long because each close delays appends: it is work for all units, and needs a
+        Paxos round.
         """
         context = self._context
         while True:
@@ -63,7 +65,7 @@ class OffsetCloser:
                 self._wake.set()
 
     def _target(self) -> Offset:
-        """Return up to where to close: T, what was granted long ago, what was asked for."""
+        """Return the offset to close up to: the highest of T, the aged tail and any request."""
         context = self._context
         tail = context.core.tail
         if tail is None:
@@ -73,7 +75,7 @@ class OffsetCloser:
             self._tails.append((now, tail))
         while self._tails and now - self._tails[0][0] >= context.settings.hole_sweep_s:
             self._old_tail = max(self._old_tail, self._tails.popleft()[1])
-        # Never above the tail: a fill there would make a hole of an offset not yet granted.
+        # Never above the tail: a fill there would put junk at an offset not yet granted.
         return min(tail, max(self._old_tail, self._wanted))
 
     async def _close(self, target: Offset) -> None:
@@ -84,7 +86,7 @@ class OffsetCloser:
             self._fill(segment, index, part)
             for segment in self._layout.segments
             for index, chain in enumerate(segment.chains)
-            # An abandoned chain's offsets are LOST: decided.
+            # The offsets of an abandoned chain are LOST, and so already decided.
             if chain and (part := overlap(segment, Range(closed, until))).start < part.end
         ]
         await asyncio.gather(*fills)
@@ -94,7 +96,7 @@ class OffsetCloser:
             await RetryBackoff(context).wait()
 
     async def _fill(self, segment: Segment, index: int, part: Range) -> None:
-        """Settle the chain's offsets in `part`; returns when its tail unit has answered for all."""
+        """Settle the chain's offsets in `part`; return once its tail unit has confirmed all."""
         context, layout = self._context, self._layout
         head = layout.unit(segment.chains[index][0])
         backoff = RetryBackoff(context)
@@ -112,12 +114,13 @@ class OffsetCloser:
                 offset = _first_of_chain(reply.end, index, len(segment.chains))
                 backoff.reset()
             else:
-                # A refusal settles nothing: not installed yet, busy, or an offset in doubt.
+                # A refusal settles nothing. The layout is not installed yet, the unit is busy, or
+                # an offset is in doubt.
                 await backoff.wait()
 
 
 def _first_of_chain(start: Offset, index: int, chains: int) -> Offset:
-    """Return the first offset at or above `start` that belongs to the chain `index`."""
+    """Return the first offset at or above `start` that belongs to chain `index`."""
     return Offset(start + (index - start) % chains)
 
 
@@ -127,23 +130,24 @@ def heads_of(layout: Layout) -> frozenset[UnitId]:
 
 
 FREEING_S = 3.0
-"""How long a trim that counts what it frees waits for units that have the mark and go on freeing.
+"""How long a trim that reports freed space waits for the units to finish freeing.
 
-They forget some 500 k offsets in 150 ms and free 4 journal files in 50 ms."""
+A unit forgets about 500,000 offsets in 150 ms, and frees 4 journal files in 50 ms.
+"""
 
 _CLOSE_POLL_S = 0.01
 _FREEING_POLL_S = 0.05
 
 
 class TrimOperation:
-    """One trim, from request to answer."""
+    """One client's trim, from the request to the reply."""
 
     def __init__(self, context: TermContext, closer: Callable[[], OffsetCloser | None]) -> None:
         """Prepare a trim.
 
         Args:
-            context: What the procedures of a term share.
-            closer: Returns what closes offsets in the epoch of the moment, if one is served.
+            context: The context of the leader's term.
+            closer: Returns the `OffsetCloser` of the current epoch; None if none is served yet.
         """
         self._context = context
         self._closer = closer
@@ -151,17 +155,17 @@ class TrimOperation:
         self._after: dict[Unit, Trimmed] = {}
 
     async def run(self, request: Trim) -> TrimReached:
-        """Trim; returns the answer once every unit of the active layout has the mark durably."""
+        """Trim, and return the reply once every unit of the active layout has stored the mark."""
         context = self._context
         mark_before = context.state.trim_mark
         if request.count_freed:
-            # Before the mark is chosen: it reaches units by their probes, too, and what they free
-            # for it counts.
+            # Take the baseline before the mark is chosen, because probes also carry the mark to the
+            # units, and the space freed then must count.
             await self._ask_each(context.state.active.units, mark_before, self._before)
         await self._choose(request.mark)
         mark = context.state.trim_mark
-        # It returns when every unit of the active layout has it durably: no unit then gives the
-        # value again.
+        # Once every unit of the active layout has the mark durably, none returns a trimmed value
+        # again.
         while lacking := [u for u in context.state.active.units if u not in self._after]:
             await asyncio.gather(*(self._push(unit, mark) for unit in lacking))
         if request.count_freed:
@@ -169,16 +173,16 @@ class TrimOperation:
         return self._reached(request, mark_before, mark)
 
     async def _choose(self, wanted: Offset) -> None:
-        """Close what is to go, and have the mark chosen by Paxos."""
+        """Close the offsets below `wanted`, and have Paxos choose the new trim mark."""
         context = self._context
         tail = context.core.tail
         target = min(wanted, tail if tail is not None else wanted)
         if context.state.closed_until < target:
-            # What is decided already goes at once, by way of the probes: a unit with a full disk
-            # may need that room before it can take the junk that decides the rest.
+            # Trim the closed part first, through the probes. A unit with a full disk may need that
+            # space before it can store the junk that closes the rest.
             await context.decide(RaiseTrimMark(target))
-        # What is trimmed must be decided: else a slow writer could be told that its entry is in
-        # the log after it was trimmed away, and another that it is not.
+        # Trimmed offsets must be decided. Otherwise one slow writer could be told that its entry is
+        # in the log after it was trimmed, and another that it is not.
         while context.state.closed_until < target:
             closer = self._closer()
             if closer is not None:
@@ -187,7 +191,7 @@ class TrimOperation:
         await context.decide(RaiseTrimMark(target))
 
     async def _push(self, unit: Unit, mark: Offset) -> None:
-        """Bring the trim mark to a unit, for as long as the layout has it."""
+        """Send the trim mark to a unit, retrying for as long as the unit is in the layout."""
         backoff = RetryBackoff(self._context)
         while unit in self._context.state.active.units:
             reply = await self._ask(unit, mark, self._context.settings.seal_s)
@@ -197,11 +201,11 @@ class TrimOperation:
             await backoff.wait()
 
     async def _wait_for_freeing(self, mark: Offset) -> None:
-        """Wait, not for ever, until the units have freed what they can."""
+        """Wait, for at most `FREEING_S`, until the units have freed what they can."""
         context = self._context
         give_up = context.now() + FREEING_S
         while context.now() < give_up:
-            # One that left, or is silent now, is not waited for.
+            # A unit that has left the layout is not waited for.
             listed = context.state.active.units
             freeing = [u for u, reply in self._after.items() if reply.freeing and u in listed]
             if not freeing:
@@ -212,7 +216,7 @@ class TrimOperation:
     async def _ask_each(
         self, units: tuple[Unit, ...], mark: Offset, answers: dict[Unit, Trimmed]
     ) -> None:
-        """Ask units once each, and note their answers."""
+        """Send `mark` once to each unit, and store the replies in `answers`."""
         budget_s = self._context.settings.probe_budget_s
         replies = await asyncio.gather(*(self._ask(unit, mark, budget_s) for unit in units))
         heard = zip(units, replies, strict=True)
@@ -240,10 +244,10 @@ class TrimOperation:
             if after is None or after.freeing:
                 at_least = True
             if after is None or before is None:
-                # It did not answer when the trim began: what it had freed by then is not known.
+                # The unit did not reply when the trim began, so its baseline is unknown.
                 at_least = True
                 continue
-            # A unit that restarted meanwhile counts from 0 again.
+            # A unit that has restarted in the meantime counts from 0 again.
             restarted = after.freed_files < before.freed_files
             at_least = at_least or restarted
             files += after.freed_files - (0 if restarted else before.freed_files)
