@@ -257,23 +257,25 @@ async def test_operator_changes_the_cluster_from_the_page(tmp_path: Path) -> Non
         for number in range(20):
             await log.append(b"%d" % number)
         await page.open(f"{url}/?token=secret")
-        await page.until("document.querySelector('#wish select[name=unit]')?.length == 3")
+        await page.until("document.querySelector('#action-form select[name=unit]')?.length == 3")
 
         async def wish(what: str, *values: tuple[str, str]) -> None:
             """Fill in the form, and agree to the plan."""
             choose = "(at, to) => { at.value = to; at.dispatchEvent(new Event('change')); }"
-            await page.evaluate(f"({choose})(document.querySelector('#wish select'), '{what}')")
+            await page.evaluate(
+                f"({choose})(document.querySelector('#action-form select'), '{what}')"
+            )
             for name, value in values:
                 await page.evaluate(f"document.querySelector('[name={name}]').value = '{value}'")
-            await page.evaluate("document.querySelector('#wish').requestSubmit()")
+            await page.evaluate("document.querySelector('#action-form').requestSubmit()")
             await page.until("document.querySelector('dialog[open] li') != null")
             await page.evaluate("document.querySelector('dialog .go').click()")
 
         await wish("drain", ("unit", "1"))
-        await page.until("document.querySelector('#deeds .good')?.textContent.startsWith('done')")
+        await page.until("document.querySelector('#actions .good')?.textContent.startsWith('done')")
         await page.until("/others.*unit 1 drained/.test(chains.textContent)")
         await wish("trim", ("offset", "5"))
-        await page.until("/trimmed below 5/.test(document.querySelector('#deeds').textContent)")
+        await page.until("/trimmed below 5/.test(document.querySelector('#actions').textContent)")
         assert await log.fill(4) is State.TRIMMED
 
         # The rest as a program sends it: a plan changes nothing, a deed tells how it ended.
@@ -288,8 +290,8 @@ async def test_operator_changes_the_cluster_from_the_page(tmp_path: Path) -> Non
             assert said in " ".join((await send(url, "plan", plan))["steps"])
             number = (await send(url, "deeds", plan))["number"]
             await page.until(
-                f"document.querySelectorAll('#deeds li').length == {number} && "
-                "document.querySelector('#deeds .good, #deeds .bad, #deeds .late').matches('.good')"
+                f"document.querySelectorAll('#actions li').length == {number} && "
+                "document.querySelector('#actions .good, #actions .bad, #actions .late').matches('.good')"
             )
-        refused = await page.evaluate("document.querySelector('#deeds .bad')")
+        refused = await page.evaluate("document.querySelector('#actions .bad')")
         assert refused is None

@@ -66,7 +66,7 @@ def dictionary_group() -> None:
 \b
 Examples:
   corfu dict train -o clicks.zdict
-  corfu dict train --from 1000 -n 5000         only say what it would gain
+  corfu dict train --from 1000 -n 5000         only report the gain
   corfu dict train --input clicks.jsonl -o clicks.zdict --size 65536
   corfu dict train -o clicks.zdict --json      print the id and the gain as JSON
 

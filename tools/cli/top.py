@@ -47,7 +47,7 @@ from .polling import (
 from .runner import run
 from .snapshot_json import snapshot_json
 from .tables import chain_text, counted, gigabytes, plain_table, table_console
-from .unit import snapshot_json
+from .unit import state_of
 
 if TYPE_CHECKING:
     from corfu.gateway.core.monitor import GatewaySnapshot
@@ -217,7 +217,7 @@ def _units(best: StatusIs) -> Table:
     for each in sorted(best.units, key=lambda each: each.unit):
         heard = "never" if each.heard_ms is None else f"{duration_text(each.heard_ms / 1000)} ago"
         table.add_row(
-            *(str(each.unit), str(each.address), snapshot_json(best, each), heard),
+            *(str(each.unit), str(each.address), state_of(best, each), heard),
             *(f"{each.local_tail:,}", gigabytes(each.free_bytes)),
         )
     return table
