@@ -179,7 +179,7 @@ def test_crash_is_found_again_by_its_replay(monkeypatch: pytest.MonkeyPatch) -> 
     assert replay("link", 5, first.value.number) == first.value.datagram
 
 
-@pytest.mark.parametrize("words", [("takes <= role", "True"), ("asker != name", "False")])
+@pytest.mark.parametrize("words", [("needed <= role", "True"), ("requester != name", "False")])
 def test_seal_that_overlooks_role_or_name_is_found_behind_the_tag(words):
     broken = planting.plant([planting.edit(DatagramCipher, "_filter_frames", words)])
     with broken, pytest.raises(CrashError, match="was taken under"):
