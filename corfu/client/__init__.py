@@ -1,8 +1,12 @@
-"""The client of a cluster: async procedures over the ports `Network` and `Clock`, no I/O.
+"""The cluster client: async procedures over the `Network` and `Clock` ports, without I/O.
 
-`cluster` knows the layout and the leader, `packing` makes entries of records, `settle` gets them
-offsets and verdicts, `append` brings them into the log, by the compiled path (`plain`) where that
-can be, and in fewer trips (see also `carry`) where those are long. `read` gets them out, each
-chain by `chain_reader`. `log_client` is what users hold, `connecting` the one module that opens a
-socket.
+`log_client` implements the public `Log`, and `connecting` is the only module that opens a socket.
+`cluster` tracks the layout and the leader.
+
+Appending: `packing` batches records into entries, `append` schedules them, `tokens` gets their
+offsets and `write` stores them. `fast_path` handles the common case in Rust. `fan_out` and `relay`
+save round trips between distant hosts.
+
+Reading: `read` and `filtered` merge the chains, each of which is read by `chain_reader`. Consumer
+groups use `assignment` and `heartbeat`.
 """

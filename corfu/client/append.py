@@ -1,6 +1,7 @@
-"""Appending: what is queued, what is in flight, and when the one becomes the other.
+"""The append pipeline: queues records, batches them into entries and bounds those in flight.
 
-Records that are queued while entries are in flight go together; when nothing is, nothing waits.
+Records queued while entries are in flight are batched together. When nothing is in flight, a record
+is sent without delay.
 """
 
 from __future__ import annotations
@@ -46,23 +47,26 @@ from corfu.stats import AppendStats, ThroughputCounter
 from corfu.types import EntryId, Offset, Position
 
 _FILL_TRIES = 3
-"""The leader sweeps what a client leaves unfilled, so a client does not try for ever."""
+"""Attempts to fill an unused token's offset. The leader later fills any that remain."""
 
 _DEADLINES_KEPT_MIN = 1024
 
 _READY_ENTRIES = 4
-"""So many full entries leave together, at least, while a program goes on submitting: each turn of
-the event loop costs as much as some records. Measured: 2 and 8 are slower."""
+"""Number of queued full entries at which `drain` yields to the event loop to send them.
+
+Each loop iteration costs as much as several records. Values of 2 and 8 measured slower.
+"""
 
 
 _SLOW_S = 1.0
-"""An append that takes so long is worth a line in the program's log."""
+"""Appends that take at least this many seconds are logged as warnings."""
 
 
 class Appender:
-    """The append side of a client. Every call ends in one of three ways.
+    """The append side of a client.
 
-    Its positions, `NotAppendedError` (certain), or `AppendUnknownError`.
+    Every call returns its positions, or raises `NotAppendedError` (certainly not in the log) or
+    `AppendUnknownError`.
     """
 
     def __init__(
@@ -77,17 +81,17 @@ class Appender:
         submit: Callable[..., object],
         failed: Callable[[Exception], None],
     ) -> None:
-        """Make one.
+        """Create an appender with an empty queue.
 
         Args:
-            cluster: The way to the leader and the units.
-            ids: Makes the entries' ids.
-            wall_us: Microseconds since 1970.
-            names: Tells the ids of streams.
-            here: Whether the caller runs in the event loop of the log.
-            compiled: Does what is plain; None: nothing is.
-            submit: `Log.submit`, for what is not plain.
-            failed: Is called if the compiled path has broken; see `fail`.
+            cluster: Connection to the leader and the units.
+            ids: Generator of entry ids.
+            wall_us: Returns Unix time in microseconds.
+            names: Resolves stream names to ids.
+            here: Returns True if the caller runs in the log's event loop.
+            compiled: The fast path, or None to do everything in Python.
+            submit: `Log.submit`, the fallback for records that the fast path cannot take.
+            failed: Called if the fast path has an internal error; see `fail`.
         """
         self._cluster = cluster
         self._settings = cluster.settings
@@ -102,15 +106,21 @@ class Appender:
         self._wall_us = wall_us
         self._queue = Queue(names.known, ordered=self._settings.ordered)
         self._entries: dict[OutgoingEntry, int] = {}
-        """What is in flight, with the bytes that it counts for."""
+        """Entries in flight, each with its size in bytes."""
         self._bytes_in_flight = 0
         self._stalled: dict[OutgoingEntry, int] = {}
-        """Those of them that wait for units that do not answer, perhaps for long: others may leave
-        in their place. At most as many as may be in flight, and as many bytes."""
+        """In-flight entries that wait for unresponsive units, possibly for a long time.
+
+        They do not count against the in-flight limits, so other entries can be sent. The same
+        limits on number and bytes apply to them separately.
+        """
         self._bytes_stalled = 0
         self._awaiting_token: set[OutgoingEntry] = set()
-        """Those made here that had no token yet. The compiled path waits for them: its requests
-        leave some turns sooner, so later calls would get earlier offsets."""
+        """Entries built in Python that have no token yet.
+
+        The fast path waits for them. It sends its requests a few loop iterations sooner, so later
+        calls would otherwise get earlier offsets.
+        """
         self._tasks: set[asyncio.Task[None]] = set()
         self._tokens = TokenFetcher(cluster, self._spawn, self._fill_unused)
         self._features = FeatureCache(cluster, self._spawn, self._update_fast_path_relay)
@@ -147,17 +157,17 @@ class Appender:
 
     @property
     def fast_path(self) -> FastPathAppender | None:
-        """The compiled path; None: there is none, or nothing would be plain."""
+        """The fast path, or None if it is unavailable or these settings rule it out."""
         return self._fast_path
 
     @property
     def is_idle(self) -> bool:
-        """Whether every record has its verdict."""
+        """Whether no record is queued or in flight."""
         return not self._queue and not self._entries and not any(self._load)
 
     @property
     def appends(self) -> AppendStats:
-        """What was appended so far, and what is under way."""
+        """Statistics of completed and in-flight appends."""
         done = self._completed
         if self._fast_path is not None:
             done = done.plus(*self._fast_path.client.stats())
@@ -171,9 +181,9 @@ class Appender:
 
     @property
     def uses_fan_out(self) -> bool:
-        """Whether a small record that is appended now is to be spread over its chain from here.
+        """Whether a small record appended now should use a fan-out write from this client.
 
-        The compiled path does not know how, only how to have the leader do it.
+        The fast path cannot do fan-out writes. It can only have the leader relay the entry.
         """
         if not self._features.fan_out_pays or (
             self._fast_path is not None and self._fast_path.client.relays
@@ -182,14 +192,14 @@ class Appender:
         return self.is_idle
 
     async def append(self, records: tuple[AnyRecord, ...], deadline: float) -> tuple[Position, ...]:
-        """Append records that fit one entry, all in one entry; return their positions.
+        """Append records that fit in one entry, atomically, and return their positions.
 
-        Cancelling ends the waiting, not the entry: a record that is in no entry yet is taken out
-        of the queue, any other goes on with its entry.
+        Cancelling removes records that are still queued. Records that are already in an entry are
+        still appended.
 
         Raises:
-            NotAppendedError: Certainly not in the log, now or ever.
-            AppendUnknownError: The time was over before the fate was known.
+            NotAppendedError: The records are not in the log and never will be.
+            AppendUnknownError: The deadline passed before the outcome was known.
         """
         if self._fast_path is not None and self._fast_path.accepts(bulk := EntrySize(records)):
             fans_out = bulk.packed <= FAN_OUT_BYTES_MAX and self.uses_fan_out
@@ -200,7 +210,7 @@ class Appender:
         return await call.positions()
 
     def begin_entry(self, body: bytes, deadline: float) -> asyncio.Future[Position]:
-        """Let a complete entry leave now, past the queue; return the future of its verdict."""
+        """Send an encoded entry now, bypassing the queue, and return a future of its position."""
         future: asyncio.Future[Position] = asyncio.get_running_loop().create_future()
         fast_path = (
             None if len(body) <= FAN_OUT_BYTES_MAX and self.uses_fan_out else self._fast_path
@@ -218,29 +228,30 @@ class Appender:
         return future
 
     def submit(self, record: AnyRecord, deadline: float) -> Submitted:
-        """Queue a record, to be appended like those of `append`; return what to await.
+        """Queue a record for appending and return an awaitable for its position.
 
-        Records submitted one shortly after another share a call, and the first one's deadline: a
-        future and a timer for each would cost more than packing them.
+        Records submitted in quick succession share one call and the first record's deadline,
+        because a future and a timer per record would cost more than packing it.
         """
         queue, target = self._queue, self._settings.entry_bytes_target
         submitted = queue.submit(record, deadline, target)
         if submitted is None:
             submitted = Submitted(self._enqueue((record,), deadline, collecting=True), 0)
-        # While a pump is due, only a full entry has a reason to leave earlier, and once.
+        # If a flush is already scheduled, only a full entry brings it forward, and only once.
         if self._flush_timer is None or (queue.packed >= target and not self._flush_soon):
             self._schedule_flush()
         return submitted
 
     async def drain(self) -> None:
-        """Wait until fewer than `queue_bytes_max` bytes of records have no verdict yet.
+        """Wait until fewer than `queue_bytes_max` bytes are queued or in flight.
 
-        Lets full entries leave, also if there is nothing to wait for.
+        Also lets full entries be sent when there is no need to wait.
         """
         ready = self._queued // self._settings.entry_bytes_target
         if ready >= _READY_ENTRIES and self._has_room():
-            # A program that submits without a pause would have nothing leave until it waits, and
-            # then wait for all of it: one of the two, it or the cluster, would always be idle.
+            # Without this yield, a program that submits continuously would send nothing until the
+            # queue is full and then wait for all of it, so that either the program or the cluster
+            # would always be idle.
             await asyncio.sleep(0)
         while self._unsettled_bytes >= self._settings.queue_bytes_max:
             if self._room is None:
@@ -248,10 +259,10 @@ class Appender:
             await asyncio.shield(self._room)
 
     async def close(self, timeout_s: float) -> None:
-        """Bring what is queued and in flight to its verdict, then end what has none.
+        """Wait up to `timeout_s` for queued and in-flight appends, then fail the rest.
 
-        The caller lets nothing new in. What is unsettled after `timeout_s` ends as
-        AppendUnknownError, what certainly stands nowhere as NotAppendedError.
+        The caller must admit no new appends. Appends with an unsettled offset fail with
+        AppendUnknownError, the others with NotAppendedError.
         """
         self._closing = True
         self._sync_fast_path()
@@ -275,7 +286,7 @@ class Appender:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def fail(self, why: str) -> None:
-        """End everything at once: something here has broken, and is not to be trusted any more."""
+        """Fail all appends immediately after a fatal error, whose description is `why`."""
         fast_path, self._fast_path = self._fast_path, None
         self._closing = True
         if fast_path is not None:
@@ -300,11 +311,11 @@ class Appender:
             for call in list(entry.calls):
                 call.fail(self._timeout_error(entry, "the log was closed"))
 
-    # From the queue into flight.
+    # Batching and sending.
 
     @property
     def _load(self) -> PendingLoad:
-        """What the compiled path has without a verdict."""
+        """Records that the fast path has queued or in flight."""
         return PendingLoad(0, 0, 0) if self._fast_path is None else self._fast_path.load
 
     @property
@@ -322,7 +333,7 @@ class Appender:
         future: asyncio.Future[Position] = asyncio.get_running_loop().create_future()
         call = Call(records, deadline, future, self._endpoint.now(), collecting=collecting)
         if self._fast_path is not None and self._fast_path.client.open:
-            # Log order is call order: what was queued before goes on before this.
+            # Keep call order: records queued in the fast path must precede this call.
             self._fast_path.hand_over_calls()
         self._queue.put(call)
         self._sync_fast_path()
@@ -332,13 +343,13 @@ class Appender:
         return call
 
     def _on_progress(self) -> None:
-        """Go on: something has left the queue or the flight, or may leave now."""
+        """Flush and wake waiters after a call has completed or become ready to send."""
         self._flush()
         self._notify_if_room()
         self._notify_if_idle()
 
     def _refuse(self, call: Call, error: CorfuError) -> None:
-        """End a call that is queued."""
+        """Fail a queued call and, in ordered mode, all calls behind it."""
         if self._settings.ordered:
             self._fail_queued(call)
         call.fail(error)
@@ -361,14 +372,14 @@ class Appender:
             self._flush_timer.cancel()
         self._flush_at = at
         self._flush_soon = delay_s <= 0
-        # Even with no delay one turn later: what is queued in the same turn goes together.
+        # Even with no delay, wait one loop iteration to batch the records queued in it.
         if delay_s > 0:
             self._flush_timer = loop.call_at(at, self._flush)
         else:
             self._flush_timer = loop.call_soon(self._flush)
 
     def _flush(self) -> None:
-        """Make entries of all that may leave now: only for these are tokens asked for."""
+        """Build and send entries while the in-flight limits allow. Only these get tokens."""
         if self._flush_timer is not None:
             self._flush_timer.cancel()
             self._flush_timer = None
@@ -383,7 +394,7 @@ class Appender:
             self._fast_path.pump()
 
     def _sync_fast_path(self) -> None:
-        """Let the compiled path take new records, but only while none are queued here."""
+        """Update the fast path's state. It accepts records only while none are queued here."""
         fast_path = self._fast_path
         if fast_path is not None:
             busy = self._queue or (self._settings.ordered and self._entries)
@@ -393,7 +404,7 @@ class Appender:
 
     @property
     def _active_load(self) -> tuple[int, int]:
-        """How many entries count for what may be in flight, and their bytes."""
+        """Number and total bytes of the entries that count against the in-flight limits."""
         entries = len(self._entries) - len(self._stalled)
         return entries, self._bytes_in_flight - self._bytes_stalled
 
@@ -405,8 +416,8 @@ class Appender:
             return True
         settings = self._settings
         if settings.ordered:
-            # One entry without verdict at a time: whatever happens to it, what is called later
-            # gets a later token.
+            # Only one entry is in flight at a time, so later calls get later tokens even if it has
+            # to be retried.
             return False
         return (
             entries < settings.entries_in_flight_max
@@ -417,7 +428,7 @@ class Appender:
         return self._ids.new()
 
     def _start_entry(self, calls: list[Call]) -> None:
-        """Make an entry of calls, and append it."""
+        """Build an entry from `calls` and start appending it."""
         entry = OutgoingEntry(
             calls,
             self._new_entry_id(),
@@ -431,24 +442,24 @@ class Appender:
         self._put_in_flight(entry)
 
     def _put_in_flight(self, entry: OutgoingEntry) -> None:
-        """Count an entry as in flight, and start the task that appends it."""
+        """Register an entry as in flight and start the task that appends it."""
         assert len(entry.body) <= ENTRY_BYTES_MAX
         self._entries[entry] = len(entry.body)
         self._bytes_in_flight += len(entry.body)
         entry.task = self._spawn(self._append_entry(entry))
 
-    # With the compiled path.
+    # Cooperation with the fast path.
 
     def _on_cluster_change(self) -> None:
         if self._fast_path is not None:
             self._fast_path.look()
             if not self._fast_path.known:
-                # Here somebody looks for the leader as long as a record waits for it.
+                # Only the Python path searches for the leader while records wait.
                 self._fast_path.hand_over_calls()
             self._sync_fast_path()
 
     def _update_fast_path_relay(self) -> None:
-        """Let the compiled path have small entries carried, while that pays for all chains."""
+        """Enable relayed appends in the fast path while they pay off for all chains."""
         if self._fast_path is None:
             return
         if not self._features.fan_out_pays:
@@ -459,9 +470,9 @@ class Appender:
             self._fast_path.client.start_relaying(layout.epoch, chains, self._features.max_rtt_s)
 
     def _on_fast_path_completed(self, offset: Offset, queued: bool) -> None:
-        """Entries of the compiled path have their verdict, the last one at `offset`.
+        """Handle completed fast-path entries, the last of which is at `offset`.
 
-        As after `_complete`.
+        This is the counterpart of `_complete`.
         """
         if self.is_idle:
             self._features.probe_chain(offset)
@@ -473,7 +484,7 @@ class Appender:
             self._notify_if_idle()
 
     def _take_over(self, handed_over: list[Handover], calls: list[Call]) -> None:
-        """Take over what the compiled path gives up, and bring it to its verdict."""
+        """Take over the entries and queued calls that the fast path has handed over."""
         for each in handed_over:
             entries = []
             for id_, body, own in each.entries:
@@ -506,7 +517,7 @@ class Appender:
             self._schedule_flush()
 
     async def _append_entry(self, entry: OutgoingEntry) -> None:
-        """Append an entry, and tell its calls what became of it."""
+        """Append an entry and resolve its calls with the outcome."""
         entry.started = True
         began = self._endpoint.now()
         try:
@@ -546,13 +557,13 @@ class Appender:
                 self._flush_in(0.0)
 
     def _record_stats(self, entry: OutgoingEntry, began: float) -> None:
-        # Those of calls that were given up meanwhile stand in the log, too.
+        # Count the entry's body: records of cancelled or expired calls are in the log too.
         began = min([began, *(call.began for call in entry.calls[:1])])
         records, size = contents_of(entry.body)
         self._completed.add_append(self._endpoint.now(), began, records, size)
 
     def _mark_stalled(self, entry: OutgoingEntry) -> None:
-        """Let others leave in the place of an entry that waits for units that do not answer."""
+        """Stop counting an entry that waits for unresponsive units against the limits."""
         settings, size = self._settings, self._entries[entry]
         if (
             settings.ordered
@@ -567,7 +578,7 @@ class Appender:
         self._flush()
 
     def _complete(self, entry: OutgoingEntry) -> None:
-        """Take an entry out of flight: it has its verdict."""
+        """Remove an entry from the in-flight set once its outcome is final."""
         self._bytes_in_flight -= self._entries.pop(entry)
         for call in entry.calls:
             call.release()
@@ -585,14 +596,14 @@ class Appender:
     def _fail(self, entry: OutgoingEntry, error: AppendError) -> None:
         kind = type(error)
         for call in entry.calls:
-            # One exception object for each: a traceback belongs to one caller.
+            # Each call gets its own exception object, so that callers do not share a traceback.
             call.fail(kind(str(error)))
         if self._settings.ordered and not entry.failed:
             entry.failed = True
             self._fail_queued(None)
 
     def _fail_queued(self, behind: Call | None) -> None:
-        """In ordered mode: what was called after a failed append is not appended before it."""
+        """Fail the queued calls after a failed append, as ordered mode requires."""
         self._queue.fail_all(
             lambda: NotAppendedError("an append that was called before it failed"), behind=behind
         )
@@ -608,8 +619,8 @@ class Appender:
         heapq.heappush(self._deadlines, (call.deadline, self._calls, call))
         kept = self._deadlines
         if len(kept) > self._deadlines_max:
-            # Mostly calls that ended long before their deadline. Looked for each time their number
-            # has doubled, so that it costs each call a constant.
+            # Most of these calls completed long before their deadline. Pruning each time the heap
+            # doubles keeps the amortized cost per call constant.
             kept[:] = [item for item in kept if not item[2].future.done()]
             heapq.heapify(kept)
             self._deadlines_max = max(_DEADLINES_KEPT_MIN, 2 * len(kept))
@@ -646,14 +657,14 @@ class Appender:
                 other.fail(self._timeout_error(entry, "an append in the same entry failed"))
             self._fail_queued(None)
         if entry.unsettled is None:
-            # Nothing of the entry is under way, so it may still leave without this call.
+            # No write of the entry is in flight, so it can be rebuilt without this call.
             entry.withdraw(call, self._new_entry_id(), self._wall_us(), self._encode)
             if entry.task is not None and (self._settings.ordered or not entry.calls):
                 entry.task.cancel()
                 if not entry.started:
-                    # Cancelled before its first step, the task runs none of its code, and nobody
-                    # else would take the entry out: in ordered mode all would wait for ever. No
-                    # Write of it has left, so its calls' end, not appended, stays true.
+                    # A task cancelled before its first step runs none of its code, so complete the
+                    # entry here, or ordered mode would block forever. No Write was sent, so
+                    # NotAppendedError remains correct.
                     self._tokens.leave(entry)
                     self._complete(entry)
 
@@ -664,9 +675,9 @@ class Appender:
         return "".join(f": {entry.last_error}" for entry in list(self._entries)[:1])
 
     def _timeout_error(self, entry: OutgoingEntry, why: str) -> AppendError:
-        """Return the honest end of a call whose entry is still on its way.
+        """Return the error for a call that ends while its entry is still in progress.
 
-        Certain only if no offset is unsettled at which a Write of it has left.
+        The error is NotAppendedError only if the entry has no unsettled offset.
         """
         if entry.unsettled is None:
             return NotAppendedError(f"not appended in time: {why}")
@@ -674,7 +685,7 @@ class Appender:
             f"time ran out while offset {entry.unsettled} was unsettled: {why}"
         )
 
-    # Tokens that nobody needs.
+    # Filling the offsets of unused tokens.
 
     def _fill_unused(self, granted: GrantedToken) -> None:
         self._spawn(self._fill(granted))
@@ -696,5 +707,5 @@ class Appender:
 
 
 def _pre_encoded(body: bytes) -> Encode:
-    """Return what encodes an entry that has its bytes already."""
+    """Return an `Encode` function for an entry that is already encoded."""
     return lambda _calls, _id, _now_us: body

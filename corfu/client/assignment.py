@@ -1,8 +1,8 @@
-"""A member's share of its group's work: its slots, what is read of them, in hand, and done.
+"""A group member's assignment: its hash slots, their queued records and their cursors.
 
-Three kinds of callers meet here, perhaps each in a thread of its own: who talks to the leader
-(`heartbeat`, `handle_reply`), the two readers (`put`), and who handles records (`take`, `release`). No I/O: the
-clock and the lock are passed in, and whoever has something to do is woken.
+It has three kinds of callers, each possibly on its own thread: the heartbeat loop (`heartbeat`,
+`handle_reply`), two readers (`put`), and the workers that process records (`take`, `release`).
+There is no I/O: the clock and the lock are passed in, and callers are woken by callbacks.
 """
 
 from __future__ import annotations
@@ -29,66 +29,66 @@ from corfu.stream_records import StreamRecord
 from corfu.types import Offset, Position
 
 QUEUED_BYTES_MAX = 8 << 20
-"""A reader pauses while so much of what it has read is not done."""
+"""A reader pauses while this many bytes of its records are unprocessed."""
 
 STUCK_S = 1.0
-"""A slot with one record in hand for so long is not waited for by the others."""
+"""A slot is stuck, and no longer holds back the others, after this long on one record."""
 
 _KEPT_BYTES = 32 << 10
-"""What a stuck slot keeps of its queue when the room is needed; the rest is read again."""
+"""Bytes of its queue that a stuck slot keeps when memory is short. The rest is reread."""
 
 _OBJECT_BYTES = 300
-"""About what a queued record, or one of its headers, takes beside its bytes."""
+"""Approximate memory overhead of a queued record, and of each of its headers."""
 
 _NEAR_OFFSETS = 64
-"""Slots whose cursors are no further apart begin with one reader."""
+"""Slots whose cursors are at most this far apart start on the same reader."""
 
 
 def _no_op() -> None:
-    """Stands for whoever does not listen yet."""
+    """Placeholder for a callback that has not been set."""
 
 
 class ReadPlan(NamedTuple):
-    """What a reader is to follow."""
+    """The start position and the slots that a reader should follow."""
 
     start: Position
     slots: frozenset[int]
 
 
 class ReaderState(Struct, eq=False):
-    """One of the two readers, as the share sees it."""
+    """State of one of the two readers: the front reader or the catch-up reader."""
 
     reading: ReadPlan | None = None
     reached: Position = Position(Offset(0), 0)
     queued_bytes: int = 0
     error: Exception | None = None
-    """What ended the reading; it is raised after the records before it."""
+    """The error that stopped the reader. It is raised after the records before it."""
     wake: Callable[[], None] = _no_op
-    """Called when there is room again."""
+    """Called when the reader may resume."""
 
     @property
     def is_full(self) -> bool:
-        """Whether the reader is to pause."""
+        """Whether the reader must pause."""
         return self.queued_bytes >= QUEUED_BYTES_MAX
 
 
 class _Slot(Struct, eq=False):
-    """A slot from when it came, or was reset, until it goes."""
+    """State of one hash slot, from its assignment or reset until it is released."""
 
     number: int
     done: Position
-    """Nothing from here on is done: a lower cursor would bring a record again."""
+    """No record from here on is processed. A lower cursor would redeliver a record."""
     read: Position
-    """All below is queued or done. Its feed may have reached further."""
+    """All records below are queued or processed. The slot's reader may be further ahead."""
     queue: deque[tuple[StreamRecord, ReaderState, int]] = field(default_factory=deque)
-    """Records, who read them, and their bytes. One in hand stays here until it is done."""
+    """Records with their reader and size. A record stays queued until it is processed."""
     reader: ReaderState | None = None
     lagging: bool = False
-    """It has a backlog that the others have not."""
+    """Whether the slot has a backlog that the other slots do not have."""
     paused: bool = False
-    """Nothing is read for it until its queue is empty."""
+    """Whether reading is paused until the slot's queue is empty."""
     closed: bool = False
-    """It is being let go of, and never hands out a record again."""
+    """Whether the slot is being released and delivers no more records."""
 
     @property
     def reached(self) -> Position:
@@ -99,7 +99,7 @@ class _Slot(Struct, eq=False):
         return self.queue[0][0].position if self.queue else self.reached
 
     def truncate(self, keep: int) -> None:
-        """Leave the feed, and forget all but the first `keep` records."""
+        """Detach from the reader and drop all but the first `keep` queued records."""
         self.read, self.reader = self.reached, None
         while len(self.queue) > keep:
             record, reader, size = self.queue.pop()
@@ -108,19 +108,19 @@ class _Slot(Struct, eq=False):
 
 
 class AssignmentChange(NamedTuple):
-    """What the program has yet to be told of its slots."""
+    """Slots gained and lost that have not yet been reported to the program."""
 
     gained: dict[int, _Slot]
     lost: frozenset[int]
 
 
 class WorkerState(Struct, eq=False):
-    """Holds one record, or one change, at a time."""
+    """The record or assignment change that one worker is processing, and its callbacks."""
 
     wake: Callable[[], None]
-    """Called when `take` has found nothing, and might now."""
+    """Called when work may be available after `take` returned None."""
     skipped: Callable[[], None]
-    """Called when its record is stuck, and the group has gone on without it."""
+    """Called when the worker's record is stuck and the group has moved past it."""
     slot: _Slot | None = None
     position: Position = Position(Offset(0), 0)
     since: float = 0.0
@@ -128,7 +128,7 @@ class WorkerState(Struct, eq=False):
 
 
 class HeartbeatPayload(NamedTuple):
-    """What a word says; see `GroupHeartbeat`."""
+    """The member's state that is sent in a `GroupHeartbeat`."""
 
     cursors: tuple[RangeCursor, ...]
     released: tuple[RangeCursor, ...]
@@ -137,7 +137,7 @@ class HeartbeatPayload(NamedTuple):
 
 
 class Assignment:
-    """The slots of one member. Every public method may be called from any thread."""
+    """The hash slots of one group member. All public methods are thread-safe."""
 
     def __init__(
         self,
@@ -146,40 +146,41 @@ class Assignment:
         *,
         reports_changes: bool,
     ) -> None:
-        """Begin without slots.
+        """Create an assignment without slots.
 
         Args:
-            now: The clock of the lease: it must go on while the machine sleeps.
-            lock: Keeps threads apart.
-            reports_changes: Whether the program wants to know of each `AssignmentChange` before it takes effect.
+            now: Clock for the lease. It must keep running during system suspend.
+            lock: Protects the state from concurrent threads.
+            reports_changes: Whether each `AssignmentChange` must be reported to the program before
+                it takes effect.
         """
         self.now = now
         self.front, self.catch_up = ReaderState(), ReaderState()
         self.wake_heartbeat: Callable[[], None] = _no_op
         self.wake_readers: Callable[[], None] = _no_op
         self.slots: frozenset[int] = frozenset()
-        """Those of which records may be in hand."""
+        """The slots whose records may be in progress."""
         self._lock = lock
         self._reports_changes = reports_changes
         self._slots: dict[int, _Slot] = {}
         self._fences = [0] * GROUP_SLOTS
-        """The highest under which each slot was ever held."""
+        """For each slot, the highest fence under which this member has owned it."""
         self._lease_until = -math.inf
         self._leaving = False
         self._busy: dict[int, WorkerState] = {}
         self._idle: dict[WorkerState, None] = {}
         self._ready: tuple[list[tuple[Position, int]], ...] = ([], [])
-        """Heaps of the slots whose first record can be handed out: the timely, and the late."""
+        """Two heaps of slots whose first record is deliverable: up to date, and lagging."""
         self._lagging_turn = False
         self._reported: dict[int, _Slot] = {}
         self._change: AssignmentChange | None = None
         self._reporting_worker: WorkerState | None = None
         self._reported_free: set[int] = set()
 
-    # Words.
+    # Methods for the heartbeat loop.
 
     def heartbeat(self) -> HeartbeatPayload:
-        """Return all that there is to say now."""
+        """Return the payload of the next heartbeat."""
         with self._lock:
             now = self.now()
             oldest = sorted(self._busy.items(), key=lambda each: each[1].since)[:IN_PROGRESS_MAX]
@@ -197,9 +198,9 @@ class Assignment:
             )
 
     def handle_reply(self, answer: GroupHeartbeatReply, sent: float) -> None:
-        """Take the answer to the newest word, which first left at `sent`."""
+        """Apply the reply to the latest heartbeat, which was first sent at time `sent`."""
         with self._lock:
-            # The leader counts silence from when it heard the word, which cannot be before this.
+            # The leader starts its timeout on receiving the heartbeat, which is after `sent`.
             self._lease_until = sent + answer.lease_ms / 1e3
             before, self._slots = self._slots, {}
             wanted = range(0) if self._leaving else range(*answer.target)
@@ -212,7 +213,8 @@ class Assignment:
                     elif number in before:
                         slot = before.pop(number)
                     else:
-                        # A word that lets go of it under this fence may still be on its way.
+                        # A heartbeat that releases the slot under this fence may still be in
+                        # flight.
                         slot = _Slot(number, run.cursor, run.cursor, closed=True)
                     self._slots[number] = slot
                     if number not in wanted:
@@ -224,9 +226,9 @@ class Assignment:
             self._recompute()
 
     def leave(self, *, reports_changes: bool = True) -> None:
-        """Let go of all slots for good, each once its record in hand is released.
+        """Release all slots permanently, each once its record in progress is finished.
 
-        Without `reports_changes`, also of those of whose loss the program has not been told.
+        If `reports_changes` is false, do not wait until the program has been told of their loss.
         """
         with self._lock:
             if self._leaving and reports_changes:
@@ -240,7 +242,7 @@ class Assignment:
             self._recompute()
             self.wake_heartbeat()
 
-    # Readers.
+    # Methods for the readers.
 
     def put(
         self,
@@ -249,7 +251,7 @@ class Assignment:
         records: Iterable[StreamRecord],
         reached: Position,
     ) -> None:
-        """Queue what was read: with these, all records of `reading` below `reached` have come."""
+        """Queue records, which complete all records of `reading` below position `reached`."""
         with self._lock:
             if reader.reading is not reading:
                 return
@@ -270,18 +272,18 @@ class Assignment:
             self._wake_workers(sum(map(len, self._ready)))
 
     def fail(self, reader: ReaderState, reading: ReadPlan, error: Exception) -> None:
-        """Note that a reading cannot go on."""
+        """Record that a reader has stopped with an error."""
         with self._lock:
             if reader.reading is reading:
                 reader.error = error
                 self._wake_workers(len(self._idle))
 
-    # Hands.
+    # Methods for the workers.
 
     def take(self, worker: WorkerState) -> StreamRecord | AssignmentChange | None:
-        """Put the next thing to do into an empty hand; None: it will be woken.
+        """Give an idle worker its next record or change, or return None and wake it later.
 
-        Raises what has ended a reader, once all before that is done.
+        Raises a reader's error once all records read before it are processed.
         """
         with self._lock:
             if self._change is not None and self._reporting_worker is None:
@@ -289,10 +291,11 @@ class Assignment:
                 return worker.change
             now = self.now()
             for reader in (self.front, self.catch_up):
-                # Who wakes from a long sleep may fail to read what others have long done.
+                # After a long suspend, a member may fail to read records that others have long
+                # since processed, so errors count only while the lease is valid.
                 if reader.error is not None and not reader.queued_bytes and now < self._lease_until:
                     raise reader.error
-            # By turns, so that a backlog that was taken over does not stop the member's own keys.
+            # Alternate, so that an inherited backlog does not starve the member's other keys.
             turn = self._lagging_turn = not self._lagging_turn
             ready = self._ready[turn] or self._ready[not turn]
             if not ready or now >= self._lease_until:
@@ -305,7 +308,7 @@ class Assignment:
             return replace(slot.queue[0][0], fence=self._fences[number])
 
     def may_retry(self, worker: WorkerState) -> bool:
-        """Tell whether the record in hand may be handed out once more."""
+        """Return True if the worker's current record may be delivered again."""
         with self._lock:
             return (
                 worker.slot is not None
@@ -314,14 +317,14 @@ class Assignment:
             )
 
     def release(self, worker: WorkerState) -> None:
-        """Empty a hand: what it holds, if anything, is done."""
+        """Mark the worker's current record or change, if any, as processed."""
         with self._lock:
             if worker.change is not None and self._reports_changes:
                 for number in worker.change.lost:
                     self._reported.pop(number, None)
                 self._reported.update(worker.change.gained)
             slot = worker.slot
-            # The queue of a slot that was lost or reset meanwhile is empty: no cursor moves.
+            # If the slot was lost or reset meanwhile, its queue is empty and no cursor moves.
             if slot is not None and slot.queue:
                 _, reader, size = slot.queue.popleft()
                 slot.done = Position(worker.position.offset, worker.position.index + 1)
@@ -331,20 +334,20 @@ class Assignment:
             self._clear_worker(worker)
 
     def give_back(self, worker: WorkerState) -> None:
-        """Empty a hand: what it holds is not done, and comes again."""
+        """Return the worker's record or change unprocessed, to be delivered again."""
         with self._lock:
             self._clear_worker(worker)
             self._wake_workers(len(self._idle))
 
     def cursor(self, number: int) -> Position | None:
-        """Return below where all records of a slot are done; None if it is not the member's."""
+        """Return the position below which a slot is processed, or None if it is not owned."""
         with self._lock:
             slot = (
                 self._gaining().get(number) or self._reported.get(number) or self._slots.get(number)
             )
             return None if slot is None else slot.cursor
 
-    # Inside, under the lock.
+    # Helpers, called with the lock held.
 
     def _clear_worker(self, worker: WorkerState) -> None:
         slot = worker.slot
@@ -373,12 +376,12 @@ class Assignment:
         return reported and slot.number not in self._busy
 
     def _free(self) -> set[int]:
-        """Return the slots that another member may have at once."""
+        """Return the slots that can be given to another member immediately."""
         closed = {number for number, slot in self._slots.items() if slot.closed}
         return closed.difference(self._busy, self._reported, self._gaining())
 
     def _gaining(self) -> dict[int, _Slot]:
-        """Return the slots of which the program is just being told that they came."""
+        """Return the gained slots that are being reported to the program right now."""
         worker = self._reporting_worker
         return {} if worker is None or worker.change is None else worker.change.gained
 
@@ -387,7 +390,7 @@ class Assignment:
             self._idle.popitem()[0].wake()
 
     def _handle_stuck(self) -> None:
-        """Go on without stuck records that were skipped; take the room that stuck slots fill."""
+        """Abandon stuck records that the group skipped, and shrink the queues of stuck slots."""
         now = self.now()
         full = [reader for reader in (self.front, self.catch_up) if reader.is_full]
         for number, worker in list(self._busy.items()):
@@ -406,7 +409,7 @@ class Assignment:
                     slot.truncate(keep)
 
     def _recompute(self) -> None:
-        """Work out anew all that follows from which slots there are, and wake whom it concerns."""
+        """Recompute all state that depends on the set of slots, and wake the affected callers."""
         owned = {number: slot for number, slot in self._slots.items() if not slot.closed}
         self.slots = frozenset(owned).union(self._busy)
         self._assign_readers([slot for slot in owned.values() if not slot.paused])
@@ -430,7 +433,7 @@ class Assignment:
         return AssignmentChange(gained, lost) if gained or lost else None
 
     def _assign_readers(self, slots: list[_Slot]) -> None:
-        """Give each slot to one of the readers. The front never goes back for a slot that came."""
+        """Give each slot to one of the readers. The front reader never rewinds for a new slot."""
         for slot in slots:
             slot.read = slot.reached
         positions = sorted({slot.read for slot in slots})
@@ -463,21 +466,21 @@ class Assignment:
         self.wake_readers()
 
     def _cursor_ranges(self, slots: list[_Slot], stuck: set[int]) -> tuple[RangeCursor, ...]:
-        """Return few runs: neighbours with one reader become one, under their highest fence."""
+        """Return cursor ranges, merging adjacent slots of one reader under their top fence."""
         runs: list[RangeCursor] = []
         for _, neighbours in itertools.groupby(
             enumerate(slots), lambda at: (at[1].number - at[0], at[1].reader, at[1].number in stuck)
         ):
             run = [slot for _, slot in neighbours]
             first, end = run[0].number, run[-1].number + 1
-            # All of these fences were in one answer: whatever came after it has a higher one.
+            # All these fences came in one reply, so any later assignment has a higher one.
             fence = max(self._fences[first:end])
             self._fences[first:end] = [fence] * len(run)
             runs.append(RangeCursor(first, end, fence, min(slot.cursor for slot in run)))
         return tuple(runs)
 
     def _released_ranges(self, slots: Iterable[_Slot]) -> tuple[RangeCursor, ...]:
-        """Return exact runs: in each, all below the cursor is done, and nothing above it."""
+        """Return exact ranges: all records below each cursor are processed, and none above."""
         runs: list[RangeCursor] = []
         done = Position(Offset(0), 0)
         for slot in slots:

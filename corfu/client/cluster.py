@@ -1,7 +1,7 @@
-"""What a client knows of its cluster: the layout, the leader, how far the log goes.
+"""A client's view of its cluster: the layout, the leader and the tail.
 
-Everything here is a hint but the layout itself, which is a fact about its epoch for ever. A
-client never goes back an epoch: a replica that lags tells it nothing.
+The layout of an epoch never changes; everything else here is only a hint. A client never goes back
+to an older epoch, so it ignores replicas that lag.
 """
 
 from __future__ import annotations
@@ -40,56 +40,56 @@ Spawn = Callable[[Coroutine[object, object, None]], object]
 T = TypeVar("T")
 
 _SECOND_ASK_S = 0.05
-"""How long one replica is asked alone for the layout."""
+"""Time to wait for one replica's layout before also asking a second replica."""
 
 _LATE_S = 1.0
-"""So long a replica that did not answer by then is passed over when the layout is asked for."""
+"""Time for which a replica that missed `_SECOND_ASK_S` is skipped."""
 
 _SEED_CHECK_S = 0.2
-"""How long an address that was given, and is no member's, may take to say whose it is."""
+"""Time allowed for a seed address outside the layout to reveal its cluster id."""
 
 _HOLE_WAIT_S_MAX = 10.0
-"""However slow writers are said to be: well below the time that a read takes by default."""
+"""Upper bound of the wait at a hole, well below the default timeout of a read."""
 
 _LATENCY_REPORT_S = 5.0
-"""The leader hears this often how long the writes of a client take."""
+"""Interval at which a client reports its write latency to the leader."""
 
 
 class Endpoint(Network, Clock, Protocol):
-    """Requests and time: all that a client needs of the world."""
+    """The network and the clock: everything that a client needs from its environment."""
 
     def greet(self, addresses: Iterable[Address]) -> None:
-        """Keep the ways back from these addresses open, and from no others.
+        """Send keep-alives to exactly these addresses, so that they can reach this client.
 
-        Without it a firewall between them drops what they answer to a request to somebody else.
+        Otherwise a firewall drops their replies to requests that were sent to another server.
         """
         ...
 
     def place(self, to: Address) -> Address | None:
-        """Return the numeric address of a process; None: its name was not found, or not yet."""
+        """Return the numeric address of a process, or None if its name is not resolved."""
         ...
 
 
 class Backoff(Struct):
-    """Waiting times that double, each drawn from its upper half so that clients spread out."""
+    """Exponential backoff with jitter: each delay is 50 to 100 % of a doubling ceiling."""
 
     ceiling_s: float
-    """Of the next one."""
+    """Upper bound of the next delay."""
     max_s: float
     rng: random.Random
 
     def next_s(self) -> float:
-        """Return the next time to wait, in seconds."""
+        """Return the next delay in seconds."""
         delay = self.ceiling_s * self.rng.uniform(0.5, 1.0)
         self.ceiling_s = min(self.ceiling_s * 2, self.max_s)
         return delay
 
 
 class SharedRound(Generic[T]):
-    """Lets callers share one run, but only a run that begins after they have asked.
+    """Lets concurrent callers share one run of a coroutine that starts after their calls.
 
-    That is what makes a shared answer as good as an own one: it speaks of a moment within the
-    time of each call that gets it.
+    A shared result is then as fresh as a private one: it reflects a moment within the duration of
+    every call that receives it.
     """
 
     def __init__(self, run: Callable[[], Coroutine[object, object, T]]) -> None:
@@ -98,14 +98,14 @@ class SharedRound(Generic[T]):
         self._next: asyncio.Task[T] | None = None
 
     async def join(self) -> T:
-        """Return the result of the first run that begins from now on."""
+        """Return the result of the first run that starts after this call."""
         if self._next is None:
             self._next = background_task(asyncio.get_running_loop(), self._begin())
-        # One caller's cancellation is no other caller's.
+        # Cancelling one caller must not cancel the others.
         return await asyncio.shield(self._next)
 
     def cancel(self) -> None:
-        """End what runs; those who wait are cancelled."""
+        """Cancel the current and the next run, and with them all waiting callers."""
         for task in (self._running, self._next):
             if task is not None:
                 task.cancel()
@@ -113,13 +113,13 @@ class SharedRound(Generic[T]):
     async def _begin(self) -> T:
         if self._running is not None:
             await asyncio.wait({self._running})
-        # From here on it is under way: who asks now waits for the next one.
+        # This run has now started, so later callers wait for the next one.
         self._running, self._next = self._next, None
         return await self._run()
 
 
 class Cluster:
-    """The way to the replicas, and what was learned from them."""
+    """Sends requests to the sequencer replicas and caches the layout, leader and tail."""
 
     def __init__(
         self,
@@ -138,25 +138,25 @@ class Cluster:
         self.rng = rng
         self.trim_mark = Offset(0)
         self.tail = Offset(0)
-        """Every offset below was granted: proves "below the tail", never "at or above"."""
+        """Lower bound of the tail: all offsets below it were granted, and maybe more."""
         self.on_change: Callable[[], None] = lambda: None
-        """Is called whenever another layout or another leader is known."""
+        """Called whenever the layout or the leader changes."""
         self.on_fatal_error: Callable[[UsageError], None] = lambda why: None
-        """Is called when this cluster is gone or refuses this client, with the error to raise."""
+        """Called with the error to raise when the cluster is gone or refuses this client."""
         self.retries = 0
-        """How often `retried` was called."""
+        """Number of calls of `retried`."""
         self.failovers = 0
-        """How often another epoch took over."""
+        """Number of epoch changes seen."""
         self.write_p99_s = 0.0
         self.lost_permille = 0
         self.latency_report_pending = False
-        """Whether `schedule_latency_report` has still to do what it was asked for last."""
+        """Whether a report scheduled by `schedule_latency_report` has yet to be sent."""
         self._layout: Layout | None = None
         self._seeds = sequencers
         self._turn = rng.randrange(len(sequencers))
         self._leader: Address | None = None
-        # Who did not answer, and until when it is asked only if there is no other: for one more
-        # budget, in which the others elect somebody. It may be just slow, and lead still.
+        # The replica that last timed out. It is avoided for one more budget, while the others elect
+        # a leader. It is not avoided longer, because it may only be slow and still lead.
         self._silent: Address | None = None
         self._silent_until = 0.0
         self._late: Address | None = None
@@ -164,7 +164,7 @@ class Cluster:
         self._keeps_all_alive = False
         self._silent_times = 0
         self._foreign_clusters: dict[Address, ClusterId] = {}
-        """Replicas in whose place another cluster answers."""
+        """Replica addresses at which a different cluster replies."""
         self._denials: dict[Address, DeniedError] = {}
         """Replicas that refuse this client."""
         self._refreshing = SharedRound(self._ask_layout)
@@ -173,53 +173,53 @@ class Cluster:
 
     @property
     def layout(self) -> Layout:
-        """The newest activated layout heard of."""
+        """The newest activated layout known."""
         assert self._layout is not None
         return self._layout
 
     @property
     def leader(self) -> Address | None:
-        """Who has answered as the leader last; None: it does not any more."""
+        """The replica that last replied as leader, or None if it has since stopped doing so."""
         return self._leader
 
     @property
     def replicas(self) -> tuple[Address, ...]:
-        """All known addresses of replicas: the layout's, then those given that it lacks."""
+        """All known replica addresses: those in the layout, then the remaining seeds."""
         if self._layout is None:
             return self._seeds
         known = tuple(replica.address for replica in self._layout.replicas)
         return known + tuple(address for address in self._seeds if address not in known)
 
     def run_until_closed(self, work: Coroutine[object, object, None]) -> None:
-        """Do something in the background."""
+        """Run `work` in the background until `close` is called."""
         self._background.append(background_task(asyncio.get_running_loop(), work))
 
     def close(self) -> None:
-        """End the asks that are shared, and what runs in the background."""
+        """Cancel the shared requests and the background tasks."""
         for task in self._background:
             task.cancel()
         self._refreshing.cancel()
         self._tails.cancel()
 
     def backoff(self) -> Backoff:
-        """Return a fresh series of waiting times."""
+        """Return a new `Backoff` with the configured bounds."""
         return Backoff(self.settings.backoff_s_min, self.settings.backoff_s_max, self.rng)
 
     def retried(self) -> None:
-        """Note that an entry has to be written at another offset, or a read begun anew."""
+        """Count a retry: an entry written at another offset, or a restarted read."""
         self.retries += 1
 
     def saw(self, offset: Offset) -> None:
-        """Note that `offset` was granted."""
+        """Record that `offset` was granted."""
         self.tail = max(self.tail, Offset(offset + 1))
 
     async def open(self, timeout_s: float) -> None:
-        """Get a first layout.
+        """Fetch the first layout.
 
         Raises:
-            UnavailableError: No replica told one in time.
-            UsageError: The addresses are those of two clusters.
-            AccessError: Most of them refuse this client, or all that answered in time.
+            UnavailableError: No replica returned a layout in time.
+            UsageError: The seed addresses belong to two different clusters.
+            AccessError: A majority of the seeds refuse this client, or all that replied in time.
         """
         deadline = self.endpoint.now() + timeout_s
         backoff = self.backoff()
@@ -239,9 +239,9 @@ class Cluster:
         await self._check_seeds()
 
     async def _check_seeds(self) -> None:
-        """Raise UsageError if somebody of another cluster is at an address that was given.
+        """Raise UsageError if a seed address belongs to a different cluster.
 
-        A client that found that one first would append to another log.
+        A client that happened to contact that address first would append to the wrong log.
         """
         members = {self._resolved(replica.address) for replica in self.layout.replicas}
         others = [seed for seed in self._seeds if self._resolved(seed) not in members]
@@ -255,9 +255,9 @@ class Cluster:
                 )
 
     async def refresh(self) -> bool:
-        """Ask one replica, another one each time, for a newer layout; tell if there was one.
+        """Ask a replica for a newer layout. Return True if there was one.
 
-        Another one each time, because the one asked before may be cut off from the rest.
+        Replicas are asked in turn, because the previous one may be partitioned from the rest.
         """
         before = self._layout
         await self._refreshing.join()
@@ -272,20 +272,20 @@ class Cluster:
         *,
         ask: Callable[[Address, Message, float], Awaitable[Message]] | None = None,
     ) -> Message:
-        """Bring `message` to the leader, wherever it is; return its answer (never NotLeader).
+        """Find the leader, send it `message` and return its reply, which is never NotLeader.
 
-        The request id stays the same: only one process grants in an epoch, so a token request
-        asked at several replicas is still granted at most once.
+        Retries keep the request id. Only one process grants tokens in an epoch, so a token request
+        sent to several replicas is still granted at most once.
 
         Args:
             message: The request.
-            deadline: When to give up.
-            doing: What for, in the error's text.
-            budget_s: How long one replica may take; None: `replica_budget_s`.
-            ask: Asks one replica, in place of the endpoint's `ask`.
+            deadline: Time at which to give up.
+            doing: Name of the operation, for error messages.
+            budget_s: Timeout for each replica; by default `replica_budget_s`.
+            ask: Sends the request to one replica; by default the endpoint's `ask`.
 
         Raises:
-            UnavailableError: No leader answered before `deadline`.
+            UnavailableError: No leader replied before `deadline`.
         """
         backoff = self.backoff()
         budget_s = budget_s or self.settings.replica_budget_s
@@ -324,18 +324,18 @@ class Cluster:
             if self._resolved(to) == self._silent:
                 self._silent = None
             if not isinstance(reply, NotLeader):
-                # By its number: the compiled path knows no names.
+                # Store the numeric address: the fast path cannot resolve host names.
                 self._set_leader(self._resolved(to))
                 return reply
             last_error = "the replicas that answered know no leader"
             self._set_leader(None)
             newer = self._layout is not None and reply.epoch > self._layout.epoch
             if newer and await self.refresh() and reply.leader is None:
-                # Whoever has just made that epoch is about to grant; the next in turn may be dead.
+                # The new epoch's leader is about to grant, while the next replica may be dead.
                 to = self._leader_by_layout() or self._next_replica()
                 continue
-            # The others name a dead leader until they have elected another one: to follow them
-            # then would cost a whole budget each time.
+            # Followers keep naming a dead leader until they elect a new one. Following that
+            # redirect would waste a whole budget each time.
             named = None if reply.leader is None or self._is_silent(reply.leader) else reply.leader
             if named is not None and named != to and redirects < 2:
                 redirects += 1
@@ -347,10 +347,10 @@ class Cluster:
         raise UnavailableError(f"{doing}: no leader answered in time: {last_error}")
 
     async def confirmed_tail(self, deadline: float) -> TailIs:
-        """Return the tail, confirmed by a majority in a round begun after this call.
+        """Return the tail, confirmed by a majority in a round that started after this call.
 
         Raises:
-            UnavailableError: Nobody could confirm it before `deadline`.
+            UnavailableError: No leader confirmed the tail before `deadline`.
         """
         while (left := deadline - self.endpoint.now()) > 0:
             try:
@@ -363,7 +363,7 @@ class Cluster:
         raise UnavailableError("tail: no leader confirmed it in time")
 
     async def unconfirmed_tail(self, deadline: float) -> TailIs:
-        """Return a tail that was true at some moment of this leader's term, unconfirmed."""
+        """Return a tail that was correct at some moment in the replying leader's term."""
         backoff = self.backoff()
         while self.endpoint.now() < deadline:
             message = GetTail(self.endpoint.new_request(), False)
@@ -375,24 +375,25 @@ class Cluster:
         raise UnavailableError("tail: no leader answered in time")
 
     def hole_wait_s(self) -> float:
-        """Return how long a hole may stay empty before it is filled.
+        """Return how long a reader waits at a hole before filling it, in seconds.
 
-        Four times what slow writers take, and twice that while fills beat writers: else, under
-        overload, every reader fills each offset before its writer comes and nobody gets on.
+        The wait is four times the p99 write latency, doubled while fills often beat writers.
+        Otherwise readers of an overloaded cluster would fill every offset before its writer
+        arrives, and no append would complete.
         """
         wait = max(self.settings.hole_timeout_s, 4 * self.write_p99_s)
         wait = 2 * wait if self.lost_permille > 10 else wait
-        # A fill that beats a writer is harmless; a reader whose own time ends first learns nothing.
-        # And one bad number must not make every reader wait for years at a hole.
+        # Cap the wait. A fill that beats a writer is harmless, but a reader that times out learns
+        # nothing, and one bad latency report must not stall every reader.
         return max(self.settings.hole_timeout_s, min(wait, _HOLE_WAIT_S_MAX))
 
     def learn_write_times(self, p99_us: int, lost_permille: int) -> None:
-        """Take over what the leader has heard from all writers."""
+        """Store the write statistics that the leader has aggregated from all writers."""
         self.write_p99_s = p99_us / 1e6
         self.lost_permille = lost_permille
 
     def schedule_latency_report(self, usual_s: Callable[[], float]) -> None:
-        """Have the leader told, in some seconds, how long writes take by then: `ReportLatency`."""
+        """Schedule a `ReportLatency` message with the median write latency at that time."""
         self.latency_report_pending = True
         asyncio.get_running_loop().call_later(_LATENCY_REPORT_S, self._report_latency, usual_s)
 
@@ -421,13 +422,13 @@ class Cluster:
         return silent and self._resolved(replica) == self._silent
 
     def _replica_budget_s(self, replica: Address, budget_s: float) -> float:
-        """Return how long a replica may take: one that was silent a quarter at first, then more."""
+        """Return a replica's timeout. After a timeout it is a quarter, and then doubles back."""
         if self._silent is None or self._resolved(replica) != self._silent:
             return budget_s
         return budget_s * 2.0 ** min(0, self._silent_times - 3)
 
     def _next_replica(self) -> Address:
-        """Return the next replica in turn; one that is silent or late only if there is no other."""
+        """Return the next replica in turn, skipping silent and slow ones if possible."""
         replicas = self.replicas
         for _ in replicas:
             self._turn = (self._turn + 1) % len(replicas)
@@ -438,7 +439,7 @@ class Cluster:
         return replicas[self._turn]
 
     async def _ask_layout(self) -> None:
-        """Ask one replica, and soon another one beside it: the first may be what has failed."""
+        """Ask one replica for the layout, and soon a second one in case the first has failed."""
         loop, budget_s = asyncio.get_running_loop(), self.settings.replica_budget_s
         asks: set[asyncio.Task[None]] = set()
         try:
@@ -452,7 +453,7 @@ class Cluster:
                 if done:
                     return
                 if wait_s is not None:
-                    # After a failure this one is asked again soon, and would cost as much again.
+                    # After a failure, refreshes follow quickly. Skip this replica in them.
                     self._late = self._resolved(replica)
                     self._late_until = self.endpoint.now() + _LATE_S
         finally:
@@ -475,7 +476,7 @@ class Cluster:
             self._learn_layout(reply)
 
     def keep_alive_all_units(self) -> None:
-        """Keep the ways back open from the units in the middle of chains, too, from now on."""
+        """From now on, also send keep-alives to the units in the middle of chains."""
         if not self._keeps_all_alive:
             self._keeps_all_alive = True
             self._update_keep_alives()
@@ -484,7 +485,7 @@ class Cluster:
         self.endpoint.greet(_reply_sources(self.layout, middle=self._keeps_all_alive))
 
     def _record_refusal(self, replica: Address, error: OtherClusterError | DeniedError) -> None:
-        """Note that a replica will not serve this client. One alone may just lag behind."""
+        """Record that a replica refused this client. A single one may only be out of date."""
         if isinstance(error, OtherClusterError):
             self._record_foreign_cluster(replica, error.cluster)
             return
@@ -494,7 +495,7 @@ class Cluster:
             self.on_fatal_error(AccessError(str(error)))
 
     def _record_foreign_cluster(self, replica: Address, cluster: ClusterId) -> None:
-        """Note that another cluster is at an address; this one is gone if most of it is."""
+        """Record another cluster at a replica's address. A majority of these is fatal."""
         self._foreign_clusters[self._resolved(replica)] = cluster
         replicas = self.layout.replicas
         if 2 * sum(
@@ -512,7 +513,7 @@ class Cluster:
         layout, current = reply.layout, self._layout
         if layout is None or problems(layout):
             return
-        # Never back an epoch: a lagging replica's layout could call a granted offset ungranted.
+        # Never go back an epoch: an old layout could make a granted offset look ungranted.
         if current is not None and (
             layout.epoch <= current.epoch or layout.cluster != current.cluster
         ):
@@ -529,12 +530,12 @@ class Cluster:
             )
         self._update_keep_alives()
         self._leader = reply.leader
-        # Everything below T was granted or will never be: it is below the tail.
+        # Offsets below the epoch's first offset were granted or never will be.
         self.tail = max(self.tail, layout.first_offset)
         self.on_change()
 
     async def _ask_tail(self) -> TailIs | None:
-        """One round; None if it led to nothing and should be begun again."""
+        """Request a confirmed tail once. Return None if the request must be repeated."""
         deadline = self.endpoint.now() + 2 * self.settings.replica_budget_s
         epoch_before = self.layout.epoch
         message = GetTail(self.endpoint.new_request(), True)
@@ -546,7 +547,7 @@ class Cluster:
             self._learn_tail(reply)
             if reply.epoch > self.layout.epoch:
                 await self.refresh()
-            # An answer of an older epoch than the one known before the question is stale.
+            # A reply from an epoch older than the one known before the request is stale.
             return reply if reply.epoch >= epoch_before else None
         if isinstance(reply, Rejected):
             await self.refresh()
@@ -560,7 +561,7 @@ class Cluster:
 
 
 def _reply_sources(layout: Layout, *, middle: bool) -> tuple[Address, ...]:
-    """Return the addresses of all replicas, heads and tail units, and perhaps of those between."""
+    """Return the addresses of replicas, heads, tail units and, if `middle`, all others."""
     chains = [chain for segment in layout.segments for chain in segment.chains if chain]
     ends = {id_ for chain in chains for id_ in (chain[0], chain[-1])}
     units = tuple(unit.address for unit in layout.units if middle or unit.id in ends)

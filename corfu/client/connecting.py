@@ -1,4 +1,4 @@
-"""Opening a client of a real cluster: the socket, the link, the driver, the random numbers."""
+"""`corfu.connect`: opens a cluster client with a real socket, clock and randomness."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ from corfu.types import Address, ClusterId
 
 
 class ClusterLogOpener(LogOpener[LogClient]):
-    """A log being opened: `async with connect(...) as log`, or `log = await connect(...)`."""
+    """Result of `connect`: use `async with connect(...) as log` or `await connect(...)`."""
 
     call = "corfu.connect"
 
@@ -75,8 +75,8 @@ class ClusterLogOpener(LogOpener[LogClient]):
             raise UnavailableError(f"no local socket: {error}") from error
         driver, datagrams = endpoint
         module = native()
-        # What a scan reads ahead waits there while the program works. Linux says twice what it
-        # gives, and counts a datagram as up to twice its length.
+        # Read-ahead data waits in the receive buffer while the program works. Linux reports twice
+        # the usable size, and charges a datagram up to twice its length.
         room = max(1, datagrams.recv_buffer_bytes // 4)
         settings = replace(self._settings, ahead_bytes=min(self._settings.ahead_bytes, room))
 
@@ -92,7 +92,7 @@ class ClusterLogOpener(LogOpener[LogClient]):
 
         async def close() -> None:
             guard.closed()
-            # If the log is closed because the loop ends, that is what runs.
+            # If the loop is ending, `lifetime` itself is running this close.
             if not ending:
                 await lifetime.aclose()
             await endpoint.close()
@@ -129,8 +129,8 @@ class ClusterLogOpener(LogOpener[LogClient]):
 
 
 def lease_now() -> float:
-    """Return the seconds of a clock that goes on while the machine sleeps."""
-    # That of `time.monotonic` stands still then, on Linux and on macOS.
+    """Return the time in seconds on a clock that keeps running during system suspend."""
+    # `time.monotonic` stops during suspend, on both Linux and macOS.
     return time.clock_gettime(_LEASE_CLOCK)
 
 
@@ -138,7 +138,10 @@ _LEASE_CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
 class ThreadHeartbeatRunner(HeartbeatRunner):
-    """Gives each member's words a thread and a socket: a handler that blocks keeps its slots."""
+    """Runs each member's heartbeats on a dedicated thread and socket.
+
+    A record handler that blocks the event loop therefore does not cost the member its slots.
+    """
 
     def __init__(self, link: LinkSettings, key: AccessKey | None = None) -> None:
         super().__init__(lease_now, f"{socket.gethostname()}:{os.getpid()}")
@@ -210,7 +213,7 @@ class ThreadHeartbeatRunner(HeartbeatRunner):
 
 
 CLUSTER_VARIABLE = "CORFU_CLUSTER"
-"""Names the cluster where a program does not; `corfu dev` and the commands know it, too."""
+"""Environment variable with the default cluster addresses, also used by the commands."""
 
 
 def connect(
@@ -229,32 +232,32 @@ def connect(
     """Open the log of a running cluster.
 
     Args:
-        cluster: Addresses of its sequencer replicas: "HOST:PORT,HOST:PORT,...". A host is a
-            name or a number; a name is looked up again when nobody answers where it led. By
-            default what the environment variable CORFU_CLUSTER says.
-        key: The file with this program's key (`corfu key create`). By default the one that the
-            environment variable CORFU_KEY names, or systemd's credential corfu.key; else none.
-        ordered: Keep one entry without verdict at a time: log order is call order, across
-            failures too, and after a failed append those queued behind it are not appended.
-        timeout: Seconds a call may take that names no timeout, opening included; the default
-            is 30.
-        compression: "zstd" or "lz4" compresses what is appended, entry by entry; a `Compression`
-            says how. Worth it where the network is the limit; all clients read it, whatever
-            they say here, if they have the libraries of the extra `compression`.
-        dictionary: Trained zstd dictionaries (see `corfu dict train`), or paths of such: the
-            first is used for appending by "zstd", all for reading.
-        cache_bytes: How much of what was read is kept in memory, so that reading it again asks
-            nobody; the default is 16 MiB, 0 keeps nothing. What `trim` gave up is dropped.
-        settings: All else, for those who must; the arguments above go before it.
-        link: How requests travel over datagrams.
-        tracing: True makes a span of OpenTelemetry for each call, by the program's tracer provider
-            or by one that is given here. Needs the extra `otel`.
+        cluster: Addresses of the sequencer replicas: "HOST:PORT,HOST:PORT,...". A host is a name or
+            an IP address; a name is resolved again when its address stops replying. Defaults to the
+            environment variable CORFU_CLUSTER.
+        key: File with this program's access key (`corfu key create`). Defaults to the file named by
+            the environment variable CORFU_KEY, then to systemd's credential corfu.key, then to no
+            key.
+        ordered: Keep one entry in flight at a time, so that log order is call order even across
+            failures. If an append fails, those queued behind it are not appended.
+        timeout: Default timeout of each call in seconds, including opening. Defaults to 30.
+        compression: "zstd" or "lz4" to compress each appended entry, or a `Compression` for more
+            options. It helps when the network is the bottleneck. Any client with the `compression`
+            extra can read compressed entries, whatever its own setting.
+        dictionary: Trained zstd dictionaries (see `corfu dict train`) or their paths. The first is
+            used for appending with "zstd", and all are used for reading.
+        cache_bytes: Size of the in-memory cache of entries that were read. Defaults to 16 MiB; 0
+            disables it. Trimmed entries are evicted.
+        settings: Advanced settings. The arguments above override them.
+        link: Transport settings, such as datagram size and retransmission times.
+        tracing: True to create an OpenTelemetry span for each call with the global tracer provider,
+            or the provider to use. Requires the `otel` extra.
 
     Raises:
-        UsageError: `cluster` is missing, or no list of addresses; or a library for `compression`
-            or `tracing` is missing, a dictionary is none, the key file holds no key.
-        AccessError: From awaiting: the cluster refuses the key, or requires one.
-        UnavailableError: From awaiting: no replica answered; the text names those asked.
+        UsageError: `cluster` is missing or malformed, a library for `compression` or `tracing` is
+            not installed, or a dictionary or the key file is invalid.
+        AccessError: When awaited: the cluster refuses the key, or requires one.
+        UnavailableError: When awaited: no replica replied. The message lists those tried.
     """
     if cluster is None and not (cluster := os.environ.get(CLUSTER_VARIABLE)):
         raise UsageError(
@@ -270,7 +273,7 @@ def connect(
         settings = replace(settings, timeout_s=timeout_s)
     chosen = compression_of(settings.compression, compression, dictionaries_of(dictionary))
     settings = replace(settings, compression=chosen)
-    # Now, and not half-way through opening: what lacks is the caller's to mend.
+    # Report a missing library or a bad dictionary now, not halfway through opening.
     EntryCodec(chosen)
     if cache_bytes is not None:
         if isinstance(cache_bytes, bool) or not isinstance(cache_bytes, int) or cache_bytes < 0:
@@ -279,7 +282,7 @@ def connect(
     if all(map(is_loopback, sequencers)):
         link = link or LinkSettings(datagram_bytes_max=LOOPBACK_DATAGRAM_BYTES_MAX)
         if settings.spread_path_s == ClientSettings().spread_path_s:
-            # On one machine a slow answer means busy, not far, and spreading would add to that.
+            # On loopback a slow reply means load, not distance, and fan-out would add load.
             settings = replace(settings, spread_path_s=math.inf)
     link = link or LinkSettings()
     return ClusterLogOpener(sequencers, settings, link, trace_of(tracing), find_key(key))

@@ -1,4 +1,4 @@
-"""A client's side of the sequencer's directory: streams, the retention, and what gateways keep."""
+"""Client of the sequencer's directory: streams, retention and gateway metadata."""
 
 from __future__ import annotations
 
@@ -57,25 +57,25 @@ if TYPE_CHECKING:
     from corfu.client.cluster import Cluster
 
 _SURVEY_AFTER_S = 0.5
-"""After so long without an answer the replicas are asked whether they know the directory."""
+"""Time without a reply after which the client checks for replicas that are too old."""
 
 _MEASURE_S = 5.0
-"""How long a leader may take to ask the units for sizes, before another replica is tried."""
+"""Time allowed for the leader to collect sizes from the units."""
 
 _SURVEY_S, _SURVEY_TRIES = 0.3, 3
 
 SHAPES_EVERY_S = 10.0
-"""So often a client asks whether a topic was made again with other partitions."""
+"""Interval of the check for topics that were recreated with different partitions."""
 
 _Reply = TypeVar("_Reply", bound=Message)
 
 
 class RetentionSetError(UsageError):
-    """No stream can be compacted while the log has a retention."""
+    """A stream cannot be compacted because the log has a retention policy."""
 
 
 def checked_name(name: object, what: str = "stream") -> str:
-    """Return the name of a stream, or of a group; raises UsageError if it can be none."""
+    """Return `name` if it is a valid stream, group or key name, or raise UsageError."""
     if not isinstance(name, str):
         raise UsageError(f"the name of a {what} is a str, not {type(name).__name__}")
     if problem := name_problem(name, what):
@@ -84,7 +84,7 @@ def checked_name(name: object, what: str = "stream") -> str:
 
 
 def nearest(name: str, names: Iterable[str]) -> str | None:
-    """Return the name that was most likely meant; None if none is like it."""
+    """Return the name most similar to `name`, or None if none is similar."""
     from difflib import get_close_matches
 
     by_lower = {each.lower(): each for each in names}
@@ -93,7 +93,7 @@ def nearest(name: str, names: Iterable[str]) -> str | None:
 
 
 class VersionSurvey:
-    """Which replicas know a version of the directory, as far as `survey` has found out."""
+    """Finds out which replicas are too old for a given version of the directory."""
 
     def __init__(self, version: int = DIRECTORY_VERSION) -> None:
         self.version = version
@@ -102,7 +102,11 @@ class VersionSurvey:
         self.is_open = False
 
     async def survey(self, network: Network, replicas: Iterable[Replica]) -> None:
-        """Ask them. Old is who again and again answers an old question, and not the new one."""
+        """Query the replicas, and fill in `old`, `silent` and `is_open`.
+
+        A replica is old if it reports a lower version, or if it repeatedly answers GetStatus but
+        not GetDirectory.
+        """
 
         async def ask(replica: Replica, kind: type[GetDirectory | GetStatus]) -> Message | None:
             try:
@@ -114,7 +118,7 @@ class VersionSurvey:
             for _ in range(_SURVEY_TRIES):
                 new, old = await asyncio.gather(ask(replica, GetDirectory), ask(replica, GetStatus))
                 if isinstance(new, DirectoryIs):
-                    # The answer tells of the first opening only.
+                    # The reply's flag refers only to the first directory version.
                     self.is_open |= new.is_open and self.version == DIRECTORY_VERSION
                     if new.version < self.version:
                         self.old.append(replica)
@@ -128,36 +132,36 @@ class VersionSurvey:
 
 
 def replica_names(replicas: Iterable[Replica]) -> tuple[str, ...]:
-    """Return replicas as errors name them."""
+    """Return the replicas' names as they appear in error messages."""
     return tuple(sorted(f"replica {each.id} at {each.address}" for each in replicas))
 
 
 class DirectoryClient:
-    """Asks the leader, and remembers: a stream keeps its name and its id for ever."""
+    """Queries the leader's directory and caches stream ids, which never change."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self.known: dict[str, StreamId] = {}
         self.names: dict[StreamId, str] = {}
         self.shapes: dict[str, Shape] = {}
-        """Of the known streams that have one. It is here before its stream is in `known`."""
+        """Shapes of the known streams that have one. Set before a stream enters `known`."""
         self._reshaped = 0
-        """Partitions and hashes in `shapes` are no older than this `ShapesAre.reshaped`."""
+        """The `ShapesAre.reshaped` counter up to which `shapes` is known to be current."""
         self._watches = False
         self._listed = 0
-        """How many of the oldest streams are known."""
+        """Number of streams already listed, counted from the oldest."""
         self._lookup_lock = asyncio.Lock()
         self._refusal: OldReplicaError | None = None
 
     async def stream_ids(
         self, names: Sequence[str], deadline: float, *, create: bool
     ) -> tuple[StreamId, ...]:
-        """Return the ids of streams; with `create`, those are made that do not exist.
+        """Return the ids of the named streams. With `create`, create those that are missing.
 
         Raises:
-            UnknownStreamError: One does not exist, and is not to be made.
-            LimitError: There is no room for more streams.
-            UsageError: No stream can have such a name.
+            UnknownStreamError: A stream does not exist and `create` is false.
+            LimitError: The cluster has reached its limit of streams.
+            UsageError: A name is invalid.
             UnavailableError: See `ask`.
         """
         if self._unknown_names(names):
@@ -170,7 +174,7 @@ class DirectoryClient:
         return tuple(self.known[name] for name in names)
 
     async def streams(self, deadline: float) -> dict[str, StreamId]:
-        """Return all users' streams that were made before this call; raises what `ask` raises."""
+        """Return all user streams created before this call. Raises the errors of `ask`."""
         skip = self._listed
         found: list[NamedStream] = []
         while True:
@@ -186,17 +190,17 @@ class DirectoryClient:
     async def retention(
         self, deadline: float, trial: Retention | None = None, *, measure: bool = False
     ) -> RetentionIs:
-        """Return what `GetRetention` asks for; raises what `ask` raises."""
+        """Send `GetRetention` and return the reply. Raises the errors of `ask`."""
         message = GetRetention(self._cluster.endpoint.new_request(), trial, measure)
         doing = "measure the log" if measure else "get the retention"
         budget_s = _MEASURE_S if measure else None
         return await self.expect(RetentionIs, message, deadline, doing, budget_s)
 
     async def set_retention(self, time_s: int, size_bytes: int, deadline: float) -> None:
-        """Set both bounds, 0 for none; raises what `ask` raises."""
+        """Set the time and size limits; 0 means no limit. Raises the errors of `ask`."""
         present = (await self.retention(deadline)).retention
         if not (present.revision or time_s or size_bytes):
-            # To turn off what was never on must not shut out old versions.
+            # Disabling a retention that was never set must not lock out old replica versions.
             return
         wanted = Retention(present.revision + 1, time_s, size_bytes)
         message = SetRetention(self._cluster.endpoint.new_request(), wanted)
@@ -207,26 +211,26 @@ class DirectoryClient:
         except UnavailableError as error:
             raise UnavailableError(str(error), "unknown") from error
 
-    # For gateways. Each raises what `ask` raises.
+    # Methods for gateways. Each raises the errors of `ask`.
 
     async def has_gateways(self, deadline: float) -> bool:
-        """Tell if a gateway has ever run in this cluster."""
+        """Return True if a gateway has ever run in this cluster."""
         if COMMANDS_STREAM not in self.known:
             await self._find((), deadline, "look for gateways", create=False)
         return COMMANDS_STREAM in self.known
 
     async def open_gateways(self, deadline: float) -> None:
-        """Make the gateways' stream and group. The first time, every replica must answer."""
+        """Create the gateways' stream and group. The first call needs every replica."""
         message = ShapeStreams(self._cluster.endpoint.new_request(), ())
         await self.has_gateways(deadline)
         self._apply_shapes(await self.expect(ShapesAre, message, deadline, "start a gateway"))
 
     async def shape_streams(self, shapes: Mapping[str, Shape], deadline: float) -> None:
-        """Do what `ShapeStreams` says; then `known` and `shapes` tell what stands.
+        """Send `ShapeStreams`, and update `known` and `shapes` with the result.
 
         Raises:
-            LimitError: There is no room for more streams.
-            RetentionSetError: One is compacted, and the log has a retention.
+            LimitError: The cluster has reached its limit of streams.
+            RetentionSetError: A stream is compacted, but the log has a retention policy.
         """
         streams = tuple(ShapedStream(*each) for each in shapes.items())
         for at in range(0, len(streams), SHAPES_PER_COMMAND_MAX):
@@ -236,33 +240,33 @@ class DirectoryClient:
             self._apply_shapes(await self.expect(ShapesAre, message, deadline, doing))
 
     async def refresh_shapes(self, deadline: float, names: Sequence[str] = ()) -> None:
-        """Get the shapes of these streams anew; by default of all that are known."""
+        """Fetch the shapes of the named streams again; by default, of all known streams."""
         reshaped = await self._get_shapes(tuple(names or self.known), deadline)
         if not names:
             self._reshaped = reshaped
 
     async def cells(self, deadline: float) -> dict[str, Cell]:
-        """Return all cells, with every change that was made before this call."""
+        """Return all cells, including every change made before this call."""
         message = GetCells(self._cluster.endpoint.new_request())
         reply = await self.expect(CellsAre, message, deadline, "read the gateways' cells")
         return {cell.name: cell for cell in reply.cells}
 
     async def raise_cell(self, cell: Cell, deadline: float) -> Cell:
-        """Store a cell if it is new or has a higher number; return the one that stands."""
+        """Store a cell if it is new or has a higher number. Return the stored cell."""
         message = RaiseCell(self._cluster.endpoint.new_request(), cell)
         return (await self.expect(CellsAre, message, deadline, f"store {cell.name}")).cells[0]
 
-    # Asking.
+    # Sending requests.
 
     async def ask(
         self, message: Message, deadline: float, doing: str, budget_s: float | None = None
     ) -> Message:
-        """Return the leader's answer to a request that needs the directory.
+        """Send a directory request to the leader and return the reply.
 
         Raises:
-            OldReplicaError: A replica is too old for it.
-            UnavailableError: No answer in time. The request may have been carried out.
-            UsageError: The leader refuses it.
+            OldReplicaError: A replica is too old for the request.
+            UnavailableError: No reply arrived in time. The request may have been executed.
+            UsageError: The leader rejected the request.
         """
         opens_gateways = isinstance(message, ShapeStreams) and COMMANDS_STREAM not in self.known
         if self.known and not opens_gateways:
@@ -306,7 +310,7 @@ class DirectoryClient:
                 raise UnavailableError(f"{doing}: the leader is not ready: {reply.detail}")
 
     async def _raise_if_old(self, versions: VersionSurvey) -> None:
-        """Find out, after a while, why no answer comes: an old leader cannot say it."""
+        """After a delay, check for old replicas: an old leader simply does not reply."""
         cluster = self._cluster
         await cluster.endpoint.sleep(_SURVEY_AFTER_S)
         await versions.survey(cluster.endpoint, cluster.layout.replicas)
@@ -323,7 +327,7 @@ class DirectoryClient:
     async def _find_serialized(
         self, names: Sequence[str], deadline: float, *, create: bool
     ) -> None:
-        """Ask for ids, one caller at a time: a thousand first appends to a stream ask once."""
+        """Look up ids one caller at a time, so concurrent first appends share one request."""
         endpoint, refusal = self._cluster.endpoint, self._refusal
         doing = f"{'create' if create else 'find'} stream {self._unknown_names(names)[0]!r}"
         try:
@@ -356,13 +360,13 @@ class DirectoryClient:
         doing: str,
         budget_s: float | None = None,
     ) -> _Reply:
-        """Like `ask`, for an answer that must be of this `kind`."""
+        """Like `ask`, but raise UnavailableError unless the reply is of type `kind`."""
         reply = await self.ask(message, deadline, doing, budget_s)
         if not isinstance(reply, kind):
             raise UnavailableError(f"{doing}: the leader answered {type(reply).__name__}")
         return reply
 
-    # Remembering.
+    # Updating the cache.
 
     async def _learn(self, streams: Sequence[NamedStream], deadline: float) -> None:
         new = tuple(each.name for each in streams if each.name not in self.known)
@@ -376,7 +380,7 @@ class DirectoryClient:
             self.known[stream.name], self.names[stream.id] = stream.id, stream.name
 
     async def _get_shapes(self, names: tuple[str, ...], deadline: float) -> int:
-        """Learn streams with their shapes; return the lowest `ShapesAre.reshaped`."""
+        """Fetch and cache streams with their shapes. Return the lowest `ShapesAre.reshaped`."""
         revisions = []
         for at in range(0, max(1, len(names)), NAMES_PER_MESSAGE_MAX):
             part = names[at : at + NAMES_PER_MESSAGE_MAX]
@@ -388,7 +392,7 @@ class DirectoryClient:
 
     def _apply_shapes(self, reply: ShapesAre) -> None:
         for each in reply.shapes:
-            # Answers overtake each other.
+            # Replies can arrive out of order.
             if self.shapes.get(each.name, each.shape).revision <= each.shape.revision:
                 self.shapes[each.name] = each.shape
         self._reshaped = min(self._reshaped, reply.reshaped)

@@ -1,9 +1,8 @@
-"""Spread writes: an entry goes to all units of its chain at once, which saves a round trip.
+"""Fan-out writes: an entry is sent to all units of its chain at once to save a round trip.
 
-That pays where a trip takes longer than sending the entry several times. So it is for small
-entries of a program that waits for each, and for units that are far away. Which they are, and
-whether they take such entries, they are asked once an epoch: no process takes another's place
-within one.
+This pays off when a round trip takes longer than sending several copies, so it is used for small
+entries that are appended one at a time to distant units. Each server's support is probed once per
+epoch, because no process is replaced within an epoch.
 """
 
 from __future__ import annotations
@@ -31,18 +30,23 @@ from corfu.runtime.event_loop import background_task
 from corfu.types import Address, Epoch, Offset, UnitId
 
 FAN_OUT_BYTES_MAX = 8 << 10
-"""Two more copies of a larger entry may take as long as the trip that they save: 1.3 ms, where a
-client sends 100 Mbit/s."""
+"""Largest entry to fan out.
+
+Two extra copies take 1.3 ms at 100 Mbit/s, which may be as long as the round trip saved.
+"""
 
 _PROBES_MAX = 8
-"""So often a unit is asked that seems to be far away: it may only have been busy."""
+"""Probes sent to a server that seems distant, since it may only have been busy."""
 
 _REPROBE_S, _REPROBE_S_MAX = 1.0, 60.0
-"""And again after pauses that double: one busy moment must not slow a client for a whole epoch."""
+"""Bounds of the doubling pause between later probes.
+
+Without them, one busy moment would slow a client down for a whole epoch.
+"""
 
 
 class FeatureCache:
-    """What is known, in the newest epoch, of who takes spread writes and how far away he is."""
+    """Per-epoch cache of each server's fan-out and relay support and its round-trip time."""
 
     def __init__(
         self,
@@ -50,32 +54,32 @@ class FeatureCache:
         spawn: Spawn,
         on_update: Callable[[], None],
     ) -> None:
-        """Know nothing yet.
+        """Create an empty cache.
 
         Args:
-            cluster: What is known of it.
+            cluster: The client's view of the cluster.
             spawn: Starts a background task.
-            on_update: Is called whenever more is known.
+            on_update: Called whenever a probe changes the cache.
         """
         self.fan_out_pays = False
-        """Whether any unit is so far away that spread writes pay."""
+        """Whether any unit is distant enough for fan-out writes to pay off."""
         self._cluster = cluster
         self._spawn = spawn
         self._on_update = on_update
-        # uvloop's clock counts whole milliseconds, so a trip of 1.4 ms often reads as 1 ms: the
-        # threshold itself must count as far. Of shorter trips in a row one soon reads as 0.
+        # uvloop's clock counts whole milliseconds, so 1.4 ms often reads as 1 ms, and the threshold
+        # itself must count as distant. Among several shorter trips, one soon reads as 0.
         self._threshold_s = 0.999 * cluster.settings.spread_path_s
         self._epoch = Epoch(0)
         self._probed_chains: set[int] = set()
-        """Chains of the open segment, by their numbers."""
+        """Indexes of the open segment's chains that have been probed."""
         self._rtts: dict[UnitId, float] = {}
-        """How long one takes, in seconds, to each unit that takes offers."""
+        """Round-trip time in seconds to each unit that supports fan-out writes."""
         self._leader_relays = False
-        """Whether the leader sends entries on, and is far away."""
+        """Whether the leader supports relaying and is distant."""
         self._reprobe_at, self._reprobe_s = math.inf, _REPROBE_S
 
     def probe_chain(self, offset: Offset) -> None:
-        """Ask the units of the chain that a new offset belongs to, if they were not asked yet."""
+        """Probe the units of the chain of a new offset, unless that has been done."""
         layout = self._cluster.layout
         if layout.epoch != self._epoch:
             self._epoch, self.fan_out_pays, self._leader_relays = layout.epoch, False, False
@@ -92,7 +96,7 @@ class FeatureCache:
         ):
             self._reprobe(layout)
         chains = layout.open_segment.chains
-        # There are none while no unit is left to make one of.
+        # The segment has no chains while no unit is available.
         number = offset % max(1, len(chains))
         if not chains or number in self._probed_chains or math.isinf(self._threshold_s):
             return
@@ -106,21 +110,21 @@ class FeatureCache:
     def should_fan_out(
         self, entry: OutgoingEntry, granted: GrantedToken, chain: Sequence[Unit]
     ) -> bool:
-        """Tell whether an entry is to be spread over this chain, that of its token."""
+        """Return True if the entry should be fanned out to `chain`, its token's chain."""
         if granted.token.epoch != self._epoch or len(entry.body) > FAN_OUT_BYTES_MAX:
             return False
         rtts = [self._rtts.get(unit.id) for unit in chain]
-        # Whoever does not answer takes none of it, and one such unit is enough.
+        # A unit that has not replied counts as unsupported, which rules out the whole chain.
         known = [rtt for rtt in rtts if rtt is not None]
         return len(known) == len(rtts) > 1 and max(known) > self._threshold_s
 
     def should_relay(self, entry: OutgoingEntry) -> bool:
-        """Tell whether an entry is to go to the leader, which sends it on."""
+        """Return True if the entry should be relayed through the leader."""
         return len(entry.body) <= FAN_OUT_BYTES_MAX and self.can_relay
 
     @property
     def can_relay(self) -> bool:
-        """Whether small entries are to go to the leader. For which chain is not known before."""
+        """Whether to relay small entries. Every chain must support it, as any may be chosen."""
         if not self._leader_relays or not self.fan_out_pays:
             return False
         layout = self._cluster.layout
@@ -132,7 +136,7 @@ class FeatureCache:
 
     @property
     def max_rtt_s(self) -> float:
-        """How long a trip takes to the unit that is farthest away."""
+        """Round-trip time to the most distant unit."""
         return max(self._rtts.values(), default=0.0)
 
     def _reprobe(self, layout: Layout) -> None:
@@ -154,13 +158,13 @@ class FeatureCache:
     async def _probe_leader(self, leader: Address, epoch: Epoch) -> None:
         rtt_s = await self._measure_rtt(leader, FEATURE_RELAY)
         if rtt_s is not None and rtt_s > self._threshold_s and epoch == self._epoch:
-            # All units answer the client then, also those to which it does not write.
+            # With relaying, all units reply to the client, even those that it never contacts.
             self._cluster.keep_alive_all_units()
             self._leader_relays = True
             self._on_update()
 
     async def _measure_rtt(self, to: Address, feature: int) -> float | None:
-        """Return how long a trip takes to a process that takes entries in this way, or None."""
+        """Return the round-trip time to a server, or None if it is silent or lacks `feature`."""
         endpoint, budget_s = self._cluster.endpoint, self._cluster.settings.unit_budget_s
         rtt_s = math.inf
         for _ in range(_PROBES_MAX):
@@ -178,7 +182,7 @@ class FeatureCache:
 
 
 class MissingAck(NamedTuple):
-    """A unit that has not said that it has an entry, and what it said instead, if anything."""
+    """A unit that did not acknowledge a fan-out write, and its reply if it sent one."""
 
     unit: UnitId
     answer: Message | None
@@ -191,10 +195,10 @@ async def fan_out_write(
     chain: Sequence[Unit],
     budget_s: float,
 ) -> MissingAck | None:
-    """Send an entry to all units of its token's chain; None if each of them has it on disk.
+    """Send an entry to all units of its chain. Return None if all stored it durably.
 
-    Then it is appended. Rule `stored-by-all`: by all units of the token's own layout, in its epoch.
-    Anything else settles nothing.
+    Rule `stored-by-all`: the entry is appended once every unit in the token's own layout has stored
+    it in that epoch. Any other result leaves the offset unsettled.
     """
     token, new_request = granted.token, endpoint.new_request
     fields = (token.epoch, token.offset, entry.id, granted.window_end, entry.body)

@@ -1,8 +1,8 @@
-"""The compiled path of a client's appends, as Python sees it.
+"""Python wrapper of the Rust fast path for appends.
 
-It does what is plain by itself; here it is given what it lacks (time, ids, what is known of the
-cluster), and who waits is told what became of his records. What it hands over, `Appender` goes on
-with. It never calls Python while it works: it is asked, after each look at what has arrived.
+The native client handles ordinary appends by itself. This module supplies it with time, ids and
+cluster state, and passes on its results. `Appender` continues any entry that it hands over. The
+native code never calls Python while it works; it is polled after each batch of received datagrams.
 """
 
 from __future__ import annotations
@@ -27,37 +27,39 @@ if TYPE_CHECKING:
     from corfu.fastpath._native import Client, FastPathHandler, _Call
 
 _WRITE_BYTES = 24
-"""What a Write has beside its entry."""
+"""Size of a Write message without its entry."""
 
 _IDS = 64
-"""Ids for entries that are made at once."""
+"""Number of entry ids generated at a time."""
 
 _TRANSFERS_MIN, _TRANSFERS_MAX = 32, 4096
-"""So many long entries are transferred after a burst has failed. A failure costs as much time as
-the least of these gains."""
+"""Bounds on the number of long entries sent as transfers after a burst has failed.
+
+One failure costs about as much time as bursts save on the minimum number of entries.
+"""
 
 _TIMER_SLACK_S = 0.0005
 """uvloop rounds timers to milliseconds."""
 
 
 class FastPathEndpoint(Endpoint, Protocol):
-    """An endpoint that has the compiled path."""
+    """An endpoint that supports the fast path."""
 
     def attach(self, handler: FastPathHandler, after_poll: Callable[[], None]) -> None:
-        """Let a role take what arrives and is plain; `after_poll` is called after each look."""
+        """Route received messages to a fast-path handler, and call back after each poll."""
         ...
 
     def new_request(self, count: int = 1) -> RequestId:
-        """Return the first of so many request ids in a row."""
+        """Reserve `count` consecutive request ids and return the first."""
         ...
 
     def release(self, handler: FastPathHandler) -> None:
-        """Let leave what a role holds back."""
+        """Send the datagrams that a fast-path handler has queued."""
         ...
 
 
 class FastPathBinding(NamedTuple):
-    """The compiled module, and an endpoint that has it."""
+    """The native module, an endpoint that uses it, and that endpoint's link settings."""
 
     native: ModuleType
     endpoint: FastPathEndpoint
@@ -65,7 +67,7 @@ class FastPathBinding(NamedTuple):
 
 
 class PendingLoad(NamedTuple):
-    """Bytes queued; entries in flight, and their bytes."""
+    """Bytes queued, entries in flight, and bytes in flight in the fast path."""
 
     queued: int
     entries: int
@@ -73,11 +75,11 @@ class PendingLoad(NamedTuple):
 
 
 class Handover(NamedTuple):
-    """An entry to go on with, or several that one request is to get tokens for.
+    """An entry that the fast path hands to Python, or several that share a token request.
 
-    A `request` is under way: with a token it is a Write, so the entry may be in the log. So it may
-    be if it was `relayed`: it left with the request, for this offset or a later one; and whether a
-    unit has said that it has it.
+    `request` is the request in flight. If a token was `granted`, that request is a Write, so the
+    entry may already be in the log. The same holds if `relayed` is set. It gives the lowest offset
+    that the relayed entry can have, and whether any unit has confirmed it.
     """
 
     entries: list[tuple[EntryId, bytes, list[Call]]]
@@ -88,7 +90,7 @@ class Handover(NamedTuple):
 
 
 def supports_fast_path(settings: ClientSettings) -> bool:
-    """Tell whether anything is plain with these settings: entries as they are, in one burst."""
+    """Return True if the settings allow the fast path: uncompressed entries of one burst."""
     fits = settings.entry_bytes_target + _WRITE_BYTES <= BURST_BYTES_MAX
     return settings.compression.codec is None and fits
 
@@ -98,16 +100,19 @@ def _is_long(body: bytes) -> bool:
 
 
 class LongBursts:
-    """Says which long entries travel in one burst, not as a transfer: rule `long-burst-first`."""
+    """Decides whether a long entry is sent as one burst or as an acknowledged transfer.
+
+    See rule `long-burst-first`.
+    """
 
     def __init__(self) -> None:
         self._penalty = 0
-        """Doubles with each burst that fails, and wears off by one with each that is tried."""
+        """Doubles with each failed burst and decreases by one with each attempted burst."""
         self._transfers = 0
-        """So many of the next ones are transferred."""
+        """Number of upcoming long entries to send as transfers."""
 
     def take(self) -> bool:
-        """Tell whether the next one does."""
+        """Return True if the next long entry should be sent as a burst."""
         if self._transfers:
             self._transfers -= 1
             return False
@@ -115,7 +120,7 @@ class LongBursts:
         return True
 
     def failed(self) -> None:
-        """Note that one had no answer in time. Those that were under way together count once."""
+        """Record a burst that timed out. Bursts that were in flight together count once."""
         if not self._transfers:
             self._transfers = self._penalty = min(
                 _TRANSFERS_MAX, 2 * self._penalty + _TRANSFERS_MIN
@@ -123,7 +128,7 @@ class LongBursts:
 
 
 class FastPathAppender:
-    """Gives the compiled client what it needs, and its answers to who waits for them."""
+    """Drives the native append client and passes its results to the `Appender`."""
 
     def __init__(
         self,
@@ -141,22 +146,22 @@ class FastPathAppender:
         otherwise: Callable[..., object],
         failed: Callable[[Exception], None],
     ) -> None:
-        """Make one that is shut.
+        """Create the native client. It accepts no records until it is opened.
 
         Args:
-            compiled: The compiled path.
-            cluster: What is known of the cluster.
-            tokens: Has requests for tokens of its own, and what is reported with them.
-            directory: Has the ids of streams.
-            here: Whether the caller runs in the event loop of the log.
-            new_ids: Returns so many ids for entries.
-            wall_us: Microseconds since 1970.
-            wake: Sees to it that `pump` is called after so many seconds.
-            on_completed: Is called when entries have ended, with the last one's offset and whether more
-                is queued.
-            handed_over: Takes what is to be gone on with, and the calls that were queued.
-            otherwise: `Log.submit`, for what is not plain.
-            failed: Is called, once, if the compiled path has broken.
+            compiled: The native module and its endpoint.
+            cluster: The client's view of the cluster.
+            tokens: Python's token fetcher, which shares request numbers and statistics.
+            directory: Source of stream ids.
+            here: Returns True if the caller runs in the log's event loop.
+            new_ids: Returns the given number of entry ids.
+            wall_us: Returns Unix time in microseconds.
+            wake: Schedules a call of `pump` after the given number of seconds.
+            on_completed: Called when entries have completed, with the offset of the last one and
+                whether more records are queued.
+            handed_over: Receives the entries and queued calls that Python must continue.
+            otherwise: `Log.submit`, the fallback for records that the fast path cannot take.
+            failed: Called once if the fast path has an internal error.
         """
         settings, link = cluster.settings, compiled.link
         self._endpoint = compiled.endpoint
@@ -202,24 +207,24 @@ class FastPathAppender:
         )
         self._fast_handler = self.client.handler()
         self._loop: asyncio.AbstractEventLoop | None = None
-        """That of the log, known once anything can be plain."""
+        """The log's event loop, set before the fast path first opens."""
         self._layouts: dict[int, Layout] = {}
-        """Those of what is in flight, by epoch."""
+        """Layouts of the entries in flight, by epoch."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
         self._bursts = LongBursts()
         self.known = False
-        """Whether so much is known of the cluster that something can be plain."""
+        """Whether enough is known about the cluster to use the fast path."""
         compiled.endpoint.attach(self._fast_handler, self._after_poll)
         tokens.oldest_fast_path_request = self.client.oldest
 
     def accepts(self, bulk: EntrySize) -> bool:
-        """Tell whether records may go this way: it is open, and they leave in one burst."""
+        """Return True if the fast path is open and the records fit in one burst."""
         fits = _WRITE_BYTES + bulk.entry_bytes <= BURST_BYTES_MAX
         return self.client.open and fits
 
     async def append(self, records: tuple[AnyRecord, ...], deadline: float) -> tuple[Position, ...]:
-        """Append records as `Appender.append` does; no positions: a stream is not known yet."""
+        """Like `Appender.append`, but return no positions if a stream's id is unknown."""
         future: asyncio.Future[Position] = asyncio.get_running_loop().create_future()
         if not self.client.append(records, deadline, future):
             return ()
@@ -231,7 +236,7 @@ class FastPathAppender:
         return positions_from(first, len(records))
 
     def begin_entry(self, body: bytes, deadline: float, future: asyncio.Future[Position]) -> bool:
-        """Let a complete entry leave, if it may go this way; tell whether it does."""
+        """Send an encoded entry if the fast path can take it. Return True if it did."""
         client = self.client
         if not client.open or (_is_long(body) and not (client.is_near() and self._bursts.take())):
             return False
@@ -241,7 +246,7 @@ class FastPathAppender:
         return True
 
     def look(self) -> None:
-        """Take over what is known of the cluster."""
+        """Pass the current layout and leader to the native client."""
         self._loop = asyncio.get_running_loop()
         layout, leader = self._cluster.layout, self._cluster.leader
         segment = layout.open_segment
@@ -253,7 +258,7 @@ class FastPathAppender:
         self._hand_over()
 
     def pump(self) -> None:
-        """Make entries of all that may leave now, and ask for a token for each."""
+        """Build entries while the in-flight limits allow, and request their tokens."""
         client, now = self.client, self._endpoint.now()
         oldest = min(self._tokens.pending, default=None)
         while (asked := client.pump(now, self._wall_us(), oldest)) is None:
@@ -272,27 +277,27 @@ class FastPathAppender:
         if delay_s > 0:
             self._wake_later(delay_s)
         else:
-            # One turn later: what is queued in the same turn goes together.
+            # Wait one loop iteration to batch the records queued in it.
             asyncio.get_running_loop().call_soon(self.pump)
 
     def hand_over_calls(self) -> None:
-        """Give up what is queued: something comes behind it that is not plain."""
+        """Hand the queued calls to Python, because a call behind them needs the Python path."""
         self.client.hand_over_calls()
         self._hand_over()
 
     def end(self) -> None:
-        """Give up everything."""
+        """Hand all queued calls and in-flight entries to Python."""
         self.client.hand_over_all()
         self._hand_over()
 
     def close(self) -> None:
-        """End the timer."""
+        """Cancel the timer."""
         if self._timer is not None:
             self._timer.cancel()
 
     @property
     def load(self) -> PendingLoad:
-        """What has no verdict yet."""
+        """What is queued and in flight in the native client."""
         return PendingLoad(*self.client.load())
 
     def _after_poll(self) -> None:
@@ -308,16 +313,16 @@ class FastPathAppender:
             self._service()
 
     def _service(self) -> None:
-        """Go on with what was given up, or is due before the timer."""
+        """Process pending handovers, and move the timer up if a deadline is earlier."""
         self._hand_over()
         self._arm()
 
     def _hand_over(self) -> None:
-        """Hand over what the compiled path has given up."""
+        """Pass to the `Appender` whatever the native client has given up on."""
         given, calls = self.client.handed_over()
         if not given and not calls:
             return
-        # How long to wait for the answers that it did not get.
+        # Python uses this latency to decide how long to wait for the missing replies.
         self._tokens.statistics.usual_s = self.client.median_s
         handed_over = []
         for epoch, sequence, token, relayed, entries in given:
@@ -350,7 +355,7 @@ class FastPathAppender:
         return calls
 
     def _arm(self) -> None:
-        """Let the timer fire no later than something is due."""
+        """Make the timer fire no later than the native client's next deadline."""
         deadline = self.client.deadline
         if deadline is None or self._timer_at <= deadline:
             return

@@ -1,4 +1,4 @@
-"""A member's talk with the leader: it opens the group, says that it lives, and hears its slots."""
+"""Heartbeats of a group member, which keep its lease and receive its slots from the leader."""
 
 from __future__ import annotations
 
@@ -28,59 +28,59 @@ from corfu.runtime.loggers import LOG
 from corfu.types import Address
 
 _HEARTBEAT_BUDGET_S = 3.0
-"""So long one word is repeated. The next one says more, and its lease would last longer."""
+"""Time for which one heartbeat is retried. A new one is fresher and gets a longer lease."""
 
 _LISTEN_S = 60.0
-"""Longer than any pause between two words."""
+"""Time to keep listening for further replies; longer than any heartbeat interval."""
 
 HeartbeatTask = Callable[[Cluster], Coroutine[object, object, None]]
 
 
 class HeartbeatRunner:
-    """Where the words of members leave from: this one, from the log's own loop and endpoint."""
+    """Runs a member's heartbeat loop. This base class uses the log's own loop and endpoint."""
 
     def __init__(self, now: Callable[[], float], label: str = "") -> None:
-        """Take the clock of leases, and what people know this process by."""
+        """`now` is the lease clock, and `label` identifies this process to operators."""
         self.now = now
         self.label = label
 
     def lock(self) -> AbstractContextManager[object]:
-        """Return a new lock that keeps the talk apart from the rest of a member."""
+        """Return a new lock for the state that heartbeats share with the rest of a member."""
         return nullcontext()
 
     async def run(self, heartbeats: HeartbeatTask, cluster: Cluster) -> None:
-        """Talk to the end, or until this is cancelled."""
+        """Run `heartbeats` until it returns or this call is cancelled."""
         await heartbeats(cluster)
 
 
 class ThreadSafeEvent(asyncio.Event):
-    """An event of the running loop that any thread can set, by `notify`."""
+    """An asyncio event that any thread can set by calling `notify`."""
 
     def __init__(self) -> None:
         super().__init__()
         self._own_loop = asyncio.get_running_loop()
 
     def notify(self) -> None:
-        """Set it, now or soon."""
+        """Set the event: immediately in its own loop, or soon from another thread."""
         if asyncio._get_running_loop() is self._own_loop:
             self.set()
         else:
             call_soon_if_open(self._own_loop, self.set)
 
     async def wait_and_clear(self) -> None:
-        """Wait until it was rung since the last time."""
+        """Wait until the event is set, then clear it."""
         await self.wait()
         self.clear()
 
 
 def call_soon_if_open(loop: asyncio.AbstractEventLoop, call: Callable[[], object]) -> None:
-    """Have a loop call something, from any thread; in one that is closed nobody waits for it."""
+    """Schedule a call in `loop` from any thread. Do nothing if the loop is closed."""
     with suppress(RuntimeError):
         loop.call_soon_threadsafe(call)
 
 
 def error_of(refused: GroupRefused) -> UsageError:
-    """Return a refusal as the program is to see it."""
+    """Return the exception that reports a refusal to the program."""
     if refused.reason is GroupRefusal.TOO_MANY_GROUPS:
         return LimitError("groups", GROUPS_MAX)
     if refused.reason is GroupRefusal.TOO_MANY_RUNS:
@@ -89,23 +89,23 @@ def error_of(refused: GroupRefused) -> UsageError:
 
 
 class HeartbeatSource(Protocol):
-    """For whom words are said: the `Assignment` of a member that reads, or a gateway."""
+    """The state behind a heartbeat loop: a member's `Assignment`, or a gateway's membership."""
 
     wake_heartbeat: Callable[[], None]
-    """It calls this when it has news."""
+    """Called by the source to have a heartbeat sent early."""
 
     def now(self) -> float:
-        """Return the time by the clock of its lease."""
+        """Return the time on the lease clock."""
 
     def heartbeat(self) -> HeartbeatPayload:
-        """Return all that there is to say now."""
+        """Return the payload of the next heartbeat."""
 
     def handle_reply(self, answer: GroupHeartbeatReply, sent: float) -> None:
-        """Take the answer to the newest word, which first left at `sent`."""
+        """Apply the reply to the latest heartbeat, which was first sent at time `sent`."""
 
 
 class HeartbeatLoop:
-    """The words of one member, one at a time. Made in the loop from which they leave."""
+    """Sends one member's heartbeats, one at a time. Create it in the loop that runs it."""
 
     def __init__(
         self,
@@ -123,7 +123,10 @@ class HeartbeatLoop:
         source.wake_heartbeat = self._due.notify
 
     async def run_until_left(self, admitted: Callable[[], None]) -> None:
-        """Go on, whoever answers or not, until the member has left and its cursors are durable.
+        """Send heartbeats, even through outages, until the member has left the group.
+
+        When this returns, the member's cursors are durable. `admitted` is called after each
+        accepted heartbeat.
 
         Raises:
             UsageError: The leader refuses the member.
@@ -166,7 +169,7 @@ class HeartbeatLoop:
             return None
 
     async def _ask(self, to: Address, word: Message, budget_s: float) -> Message:
-        """Return the first reply, and listen on: the leader tells by it when there is news."""
+        """Return the first reply, and keep listening in case the leader asks for a heartbeat."""
         await self._stop_listening()
         loop = asyncio.get_running_loop()
         first: asyncio.Future[Message] = loop.create_future()

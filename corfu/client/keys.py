@@ -1,4 +1,4 @@
-"""What tools ask the sequencer about keys."""
+"""Key administration requests to the sequencer, used by the command-line tools."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ if TYPE_CHECKING:
     from corfu.client.cluster import Cluster
 
 _ANSWER_S = 2.5
-"""How long a leader may take to ask and tell all servers, before another replica is tried."""
+"""Time allowed for the leader to contact all servers before another replica is tried."""
 
 
 async def key_status(network: Network, replica: Address, budget_s: float) -> KeysAre | None:
-    """Return what a replica finds out about keys; None if it is silent, as old versions are."""
+    """Return a replica's key status, or None if it does not reply, like an old version."""
     try:
         reply = await network.ask(replica, GetKeyStatus(network.new_request()), budget_s)
     except UnansweredError:
@@ -38,16 +38,16 @@ async def key_status(network: Network, replica: Address, budget_s: float) -> Key
 
 def _checked(label: str) -> str:
     if TEXT_PREFIX in label:
-        # It would stand in the leader's log.
+        # Sending it would put the secret in the leader's log.
         raise UsageError("give a key's name, not its text: `corfu key ls` lists the names")
     return checked_name(label, "key")
 
 
 class KeyAdmin:
-    """An admin's calls.
+    """Lists, creates, requires and revokes access keys. Needs the admin role.
 
-    Each raises UsageError if the leader refuses it, and UnavailableError if no leader answers
-    before `deadline`. An order may have been carried out in the second case.
+    Each method raises UsageError if the leader refuses, and UnavailableError if no leader replies
+    before `deadline`. In the second case the command may still have been executed.
     """
 
     def __init__(self, cluster: Cluster) -> None:
@@ -55,7 +55,7 @@ class KeyAdmin:
         self._new_request = cluster.endpoint.new_request
 
     async def list(self, deadline: float) -> KeysAre:
-        """Return all keys, and what the servers have."""
+        """Return all keys, and the key status of each server."""
         reply = await self._ask(ListKeys(self._new_request()), deadline, "list the keys")
         if not isinstance(reply, KeysAre):
             raise UnavailableError(f"list the keys: the leader answered {type(reply).__name__}")
@@ -64,14 +64,14 @@ class KeyAdmin:
     async def create(
         self, role: Role, label: str, deadline: float, *, dry_run: bool = False
     ) -> KeysChanged:
-        """Make a key; the answer's `key` is its text."""
+        """Create a key. The reply's `key` field holds its text."""
         command = CreateKey(self._new_request(), role, _checked(label), dry_run)
         return await self._execute(command, deadline, "create the key")
 
     async def require(
         self, deadline: float, *, undo: bool = False, dry_run: bool = False
     ) -> KeysChanged:
-        """Have all servers refuse programs without a key; with `undo`, let them in again."""
+        """Make all servers refuse clients without a key. With `undo`, admit them again."""
         command = RequireKeys(self._new_request(), undo, dry_run)
         return await self._execute(
             command, deadline, "open the cluster" if undo else "require keys"
@@ -80,7 +80,7 @@ class KeyAdmin:
     async def revoke(
         self, label: str, deadline: float, *, undo: bool = False, dry_run: bool = False
     ) -> KeysChanged:
-        """Have all servers refuse a key, or a cluster key given by its id; or `undo` that."""
+        """Revoke an access key, or a cluster key given by its id. With `undo`, restore it."""
         command = RevokeKey(
             self._new_request(), "@".join(map(_checked, label.split("@", 1))), undo, dry_run
         )

@@ -1,4 +1,4 @@
-"""A cluster's log, over ports: the same in production and in the simulator."""
+"""The `Log` of a cluster. It uses only ports, so the simulator runs the same code."""
 
 # ruff: noqa: ASYNC109 - a timeout says what became of the call; asyncio.timeout cannot.
 
@@ -47,10 +47,10 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _LEADER_SEARCH_S = 1.5
-"""So long a leader is looked for, where its word is wanted only if there is one."""
+"""Time to search for a leader before falling back on a tail estimate."""
 
 _TRIM_BUDGET_S = 2.0
-"""A trim passes Paxos and reaches every unit before it is answered."""
+"""Timeout for each replica during a trim, which goes through Paxos and to every unit."""
 
 
 def _writer_required(message: type[Message]) -> AccessError:
@@ -58,7 +58,7 @@ def _writer_required(message: type[Message]) -> AccessError:
 
 
 class ClusterBackend(Backend):
-    """The chains and the sequencer of one cluster."""
+    """The `Backend` that appends to and reads from a cluster."""
 
     def __init__(
         self,
@@ -69,7 +69,6 @@ class ClusterBackend(Backend):
         retransmissions: Callable[[], int],
         role: Role,
     ) -> None:
-        """Take what appends to a cluster; the rest is as `LogClient` has it."""
         self.known = self.cluster = cluster
         self.appender = appender
         self.directory = directory
@@ -85,12 +84,12 @@ class ClusterBackend(Backend):
         self._retransmissions = retransmissions
         self._read_only = role is Role.READER
         self._end_error: UsageError | None = None
-        """Why what waits has been ended."""
+        """Error with which pending calls end after `close` or `fail`."""
         self._calls: set[asyncio.Task[object]] = set()
         self._work: set[asyncio.Task[None]] = set()
 
     async def open(self, timeout_s: float) -> None:
-        """Get the first layout; see `LogClient.open`."""
+        """Fetch the first layout; see `LogClient.open`."""
         await self._run(self.cluster.open(timeout_s))
 
     async def close(self, timeout_s: float) -> None:
@@ -106,7 +105,7 @@ class ClusterBackend(Backend):
             await self._on_close()
 
     def fail(self, why: UsageError) -> None:
-        """End all that waits, at once, with this error."""
+        """Fail all pending calls immediately with the error `why`."""
         self._end_error = why
         self.appender.fail(str(why))
         for task in (*self._calls, *self._work):
@@ -157,7 +156,7 @@ class ClusterBackend(Backend):
         return await self._run(self.reader.read_offset(offset, deadline))
 
     async def read_in_burst(self, offset: Offset) -> Value | None:
-        """See `FilteredReader`; only with the compiled path, and near the cluster."""
+        """See `FilteredReader`. Returns None without the fast path or far from the cluster."""
         fast_path = self.appender.fast_path
         if fast_path is None or not fast_path.client.is_near():
             return None
@@ -185,18 +184,18 @@ class ClusterBackend(Backend):
         return (await self.trim_reached(end, deadline, count_freed=False)).mark
 
     async def trim_reached(self, end: Offset, deadline: float, *, count_freed: bool) -> TrimReached:
-        """Trim, and return all that the leader says of it.
+        """Trim, and return the leader's full reply.
 
-        `count_freed`: once units have freed what they can.
+        With `count_freed`, the leader replies only after the units have freed what they can.
         """
         return await self._run(self._trim(end, deadline, count_freed=count_freed))
 
-    # Inside.
+    # Helpers.
 
     async def _until_closed(
         self, values: AsyncGenerator[list[Value], None]
     ) -> AsyncGenerator[list[Value], None]:
-        """Yield what `values` does; each wait for it ends when the log is closed."""
+        """Yield from `values`, but interrupt any wait when the log is closed."""
         async with aclosing(values):
             while (found := await self._run(anext(values, None))) is not None:
                 yield found
@@ -242,7 +241,7 @@ class ClusterBackend(Backend):
         raise UnavailableError(f"trim: {last_error}", "unknown")
 
     async def _run(self, work: Coroutine[object, object, T]) -> T:
-        """Await `work` so that `close()` can end it, without touching the caller's task."""
+        """Await `work` in its own task, so `close()` can cancel it without the caller's task."""
         task = asyncio.get_running_loop().create_task(work)
         self._calls.add(task)
         try:
@@ -262,11 +261,11 @@ class ClusterBackend(Backend):
 
 
 class Prefix(NamedTuple):
-    """What a trim would delete: the offsets `[start, end)`, holes and junk among them.
+    """The offsets `[start, end)` that a trim would delete, including holes and junk.
 
-    `times` says when its first and its last entry were appended, by their clients' clocks, in
-    microseconds since 1970; None if no entry could be read near an end. `units` counts those that
-    have a part of it.
+    `times` holds the timestamps of the first and last entry, in Unix microseconds by their clients'
+    clocks, or None if no entry could be read near one of the ends. `units` is the number of storage
+    units that hold part of the range.
     """
 
     start: Offset
@@ -276,7 +275,7 @@ class Prefix(NamedTuple):
 
 
 class LogClient(Log):
-    """A client of one cluster. `open` it first; it stays bound to the process that made it."""
+    """Client of one cluster. Call `open` first, and use it only in the creating process."""
 
     _backend: ClusterBackend
 
@@ -298,26 +297,27 @@ class LogClient(Log):
         heartbeat_runner: HeartbeatRunner | None = None,
         role: Role = Role.ADMIN,
     ) -> None:
-        """Make a client; nothing is sent before `open`.
+        """Create a client. Nothing is sent before `open`.
 
         Args:
-            endpoint: Requests and time.
-            settings: How it packs and waits.
-            rng: For jitter only.
-            entropy: Random bytes for the client's own id and those of entries: the operating
-                system's, outside a simulator. Two entries of equal id would take each other's
-                place.
-            sequencers: Addresses of replicas, at least one of them alive.
-            pid: The id of the process that runs this; a copy made by fork would draw the same
-                request ids and take the other's replies, so it is refused.
-            here: Whether the caller runs in the event loop of `endpoint`.
-            wall_us: Microseconds since 1970, for the entries' timestamps.
-            on_cluster: Called once with the cluster's id, which the first layout tells.
-            on_close: Called when all is done: frees the endpoint.
-            compiled: Appends by itself while nothing is odd; None: all is Python's.
-            retransmissions: Returns how often the endpoint has sent something again.
-            heartbeat_runner: For members of groups; None: their words and leases are the endpoint's.
-            role: That of the endpoint's key, if it has one.
+            endpoint: The network and the clock.
+            settings: Batching, limits and timeouts.
+            rng: Used only for jitter.
+            entropy: Returns random bytes for the client id and entry ids. Outside the simulator it
+                must come from the operating system, because two entries with the same id would be
+                mistaken for each other.
+            sequencers: Replica addresses, at least one of which must be reachable.
+            pid: Returns the current process id. A forked copy of the client is refused, because it
+                would reuse request ids and take the parent's replies.
+            here: Returns True if the caller runs in the event loop of `endpoint`.
+            wall_us: Returns Unix time in microseconds, for entry timestamps.
+            on_cluster: Called once with the cluster id from the first layout.
+            on_close: Called at the end of `close` to release the endpoint.
+            compiled: The fast path, or None to do everything in Python.
+            retransmissions: Returns the endpoint's count of retransmissions.
+            heartbeat_runner: Runs the heartbeats of group members. By default they use `endpoint`
+                and its clock.
+            role: Role of the endpoint's key, if it has one.
         """
         self.settings = settings
         self._heartbeat_runner = heartbeat_runner or HeartbeatRunner(endpoint.now)
@@ -350,39 +350,39 @@ class LogClient(Log):
         fast_path = appender.fast_path
         self._client = None if fast_path is None or role is Role.READER else fast_path.client
         if self._client is not None:
-            # One compiled call for each record, without a frame of Python in between.
+            # Bind the native method directly, to save a Python frame for each record.
             self.__dict__["submit"] = self._client.submit
 
     @property
     def endpoint(self) -> Endpoint:
-        """Requests and time as this client has them; for measuring, what it does not need."""
+        """The client's network and clock, exposed for tools and benchmarks."""
         return self._endpoint
 
     @property
     def directory(self) -> DirectoryClient:
-        """What asks the sequencer about streams and retention; for commands."""
+        """The client of the sequencer's directory, exposed for commands and gateways."""
         return self._backend.directory
 
     @property
     def cluster(self) -> str:
-        """The id of its cluster, as hex."""
+        """The cluster id in hexadecimal."""
         return self._backend.cluster.layout.cluster.hex()
 
     @property
     def epoch(self) -> int:
-        """The newest epoch heard of."""
+        """The newest epoch known."""
         return self._backend.cluster.layout.epoch
 
     @property
     def appending(self) -> bool:
-        """Whether any record has no verdict yet."""
+        """Whether any record is queued or in flight."""
         return not self._backend.appender.is_idle
 
     async def open(self, *, timeout: float | None = None) -> Self:
-        """Get the first layout.
+        """Fetch the first layout.
 
         Raises:
-            UnavailableError: No replica told one in time; the text names those asked.
+            UnavailableError: No replica returned a layout in time. The message lists those tried.
         """
         self._check()
         await self._backend.open(self._timeout_seconds(timeout))
@@ -390,10 +390,11 @@ class LogClient(Log):
         return self
 
     def fail(self, error: Exception) -> None:
-        """End the log: something in it has broken, and is not to be trusted any more.
+        """Shut the log down after an internal error.
 
-        What is being appended ends as AppendUnknownError, all else as UsageError. Never the
-        program: the error is handed to the event loop's exception handler.
+        Appends in flight fail with AppendUnknownError, queued ones with NotAppendedError, and other
+        calls with UsageError. The program keeps running: `error` goes to the event loop's exception
+        handler.
         """
         if self._fatal_error is None:
             self._end(UsageError(f"the log has broken: {error}"))
@@ -406,7 +407,7 @@ class LogClient(Log):
         return Member(self, terms, self._heartbeat_runner, id_)
 
     def _end(self, why: UsageError) -> None:
-        """End all calls with this error, and let no other begin."""
+        """Fail all current and future calls with the error `why`."""
         if self._fatal_error is None:
             self._fatal_error = why
             self._client = None
@@ -438,15 +439,16 @@ class LogClient(Log):
             await super().drain()
 
     async def append_entry(self, entry: bytes, *, timeout: float | None = None) -> Offset:
-        """Append what `corfu.entry.encode_entry` made, byte for byte; for gateways.
+        """Append the output of `corfu.entry.encode_entry` unchanged. For gateways.
 
-        It leaves at once, whatever is queued or in flight: order and bounds are the caller's.
-        Cancelling ends the waiting, not the entry. Raises what `append` raises.
+        The entry is sent immediately, regardless of what is queued or in flight, so the caller is
+        responsible for order and limits. Cancelling stops the wait but not the append. Raises the
+        errors of `append`.
         """
         return (await self._backend.begin_entry(entry, self._deadline(timeout))).offset
 
     async def entry_at(self, offset: Offset, *, timeout: float | None = None) -> Value:
-        """Return what an offset below the tail holds, its entry unopened; for gateways."""
+        """Return the raw value at an offset below the tail. For gateways."""
         deadline = self._deadline(timeout)
         return await self._backend.read_in_burst(offset) or await self._read_value(offset, deadline)
 
@@ -458,25 +460,25 @@ class LogClient(Log):
         whole: Iterable[StreamId] = (),
         timeout: float | None = None,
     ) -> AsyncGenerator[list[Value], None]:
-        """Yield the entries of all streams as `Backend.scan` does; for gateways.
+        """Yield the entries of all streams, as `Backend.scan` does. For gateways.
 
-        Their records may be left out, except in entries of the streams `whole`.
+        Records may be omitted, except from entries of the streams in `whole`.
         """
         self._enter()
         only = Filter(frozenset(), whole=frozenset(whole))
         return self._backend.scan(start, end, self._timeout_seconds(timeout), only)
 
     async def trim_counting(self, offset: int, *, timeout: float | None = None) -> TrimReached:
-        """Trim as `trim` does, wait for units to free files, and return what the leader counted."""
+        """Like `trim`, but wait for the units to free files and return the leader's counts."""
         deadline = self._deadline(timeout)
         end = await self._trim_end(offset, deadline)
         epoch = self._backend.cluster.layout.epoch
         reached = await self._backend.trim_reached(end, deadline, count_freed=True)
-        # A leader that took over meanwhile has not seen what units freed before.
+        # A leader elected meanwhile has not seen what the units freed earlier.
         return replace(reached, at_least=reached.at_least or reached.epoch != epoch)
 
     async def prefix(self, offset: int, *, timeout: float | None = None) -> Prefix:
-        """Return what `trim(offset)` would delete now; raises what it raises."""
+        """Return what `trim(offset)` would delete now. Raises the errors of `trim`."""
         deadline = self._deadline(timeout)
         wanted = checked_offset(offset)
         trim_mark, tail = await self._backend.edges(deadline)
@@ -485,14 +487,14 @@ class LogClient(Log):
         try:
             times = await span_times(trim_mark, end, several)
         except UnavailableError:
-            # Entries that cannot be read can be deleted all the same.
+            # Unreadable entries can still be trimmed.
             times = None
         units = self._backend.cluster.layout.units_of(trim_mark, end)
         return Prefix(trim_mark, end, times, len(units))
 
 
 class _FastPathStream(Stream):
-    """A stream whose plain records go straight to the compiled path, as those of its log do."""
+    """A stream that passes records directly to the fast path, as its log does."""
 
     _log: LogClient
 

@@ -1,8 +1,9 @@
-"""From records to entries: the queue of calls, and entries until their verdict.
+"""Batching of records into entries: the queue of append calls, and outgoing entries.
 
-No I/O, no clock. All of it serves rule `complete-before-token`: **an entry is complete before the
-token request that counts it leaves.** A record that comes later goes into a later entry; were it
-put into a complete one, it could be ordered before an append that ended before it began.
+This module has no I/O and no clock. It enforces rule `complete-before-token`: **an entry is
+complete before the token request that counts it is sent.** A record that arrives later goes into a
+later entry. If it were added to a complete entry, it could be ordered before an append that
+finished before it began.
 """
 
 from __future__ import annotations
@@ -26,28 +27,29 @@ from corfu.messages import Shape
 from corfu.types import Digest, EntryId, Offset, Position, RequestId, StreamId, Token
 
 AnyRecord = bytes | NewRecord
-"""What is appended: a record of no stream, or of one."""
+"""A record to append: bytes without a stream, or a record of a stream."""
 
 R = TypeVar("R", bound=AnyRecord)
 
 Encode = Callable[[Sequence["Call"], bytes, int], bytes]
-"""Calls, the id of their entry and a timestamp in microseconds to the entry's bytes."""
+"""Encodes an entry from its calls, its id and a timestamp in microseconds."""
 
 _LENGTH_BYTES = packed_bytes(b"")
 
 SHARED_DEADLINE_S = 0.05
-"""A submitted record is given up so much sooner than it was told to be, at most."""
+"""A submitted record may time out this much early, because it shares a call's deadline."""
 
 
 _LOOK_BACK_CALLS = 16
-"""Among so many of the last calls a submitted record looks for one of its stream."""
+"""Number of recent calls in which a submitted record looks for one of the same stream."""
 
 
 class EntrySize:
-    """The room that records take in an entry.
+    """Running total of the space that a sequence of records takes in an entry.
 
-    `packed` counts their lengths, their data and their `label_bytes`. What their labels take
-    beside these depends on their neighbours, and follows from `columns`, `count` and `runs`.
+    `packed` counts their length prefixes, data and `label_bytes`. The remaining label overhead
+    depends on neighbouring records, and is computed from `columns`, `count` and `runs` (the number
+    of sequences of consecutive records in one stream).
     """
 
     __slots__ = ("columns", "count", "label_bytes", "packed", "runs", "stream")
@@ -55,7 +57,7 @@ class EntrySize:
     def __init__(self, records: Sequence[AnyRecord] = ()) -> None:
         self.columns = self.count = self.label_bytes = self.packed = self.runs = 0
         self.stream: str | None = None
-        """That of the last record."""
+        """Stream of the last record."""
         size = 0
         for record in records:
             if not isinstance(record, bytes):
@@ -69,12 +71,12 @@ class EntrySize:
 
     @property
     def entry_bytes(self) -> int:
-        """How long an entry of them is, at most."""
+        """Upper bound of the size of an entry with these records."""
         frame = self.columns and frame_bytes(self.columns, self.count, self.runs)
         return ENTRY_HEAD_BYTES + self.packed + frame
 
     def add(self, record: AnyRecord, bytes_max: int | None = None) -> bool:
-        """Count one more record, unless the entry would get too long; tell whether it counts."""
+        """Add a record unless the entry would exceed `bytes_max`. Return True if added."""
         if isinstance(record, NewRecord):
             stream, columns, label_bytes = record.stream, record.columns, record.label_bytes
             packed = _LENGTH_BYTES + len(record.data or b"") + label_bytes
@@ -95,20 +97,20 @@ class EntrySize:
 
 
 def _fits(packed: int, labels: int, columns: int, count: int, runs: int, bytes_max: int) -> bool:
-    """Tell whether records fit an entry, and their labels its headers; see `EntrySize`."""
+    """Return True if the records fit in an entry and their labels fit in its headers."""
     frame = columns and frame_bytes(columns, count, runs)
     return ENTRY_HEAD_BYTES + packed + frame <= bytes_max and labels + frame <= HEADERS_BYTES_MAX
 
 
 class Call(EntrySize):
-    """What was handed in together and stands together in one entry.
+    """Records that were submitted together and are stored together in one entry.
 
-    That is one call of `append`, one entry's part of an `append_many`, or the records of many calls
-    of `submit`: such a call is `collecting` while it is the last one queued, and takes more.
+    That is one `append`, one entry's share of an `append_many`, or many `submit` calls. In the last
+    case the call is `collecting`: it accepts more records while it is the last one queued.
 
-    `future` is given the position of the first record; the others follow it. `began` is when the
-    call did, or that for the first of its records. `unresolved` counts its streams whose ids are not
-    known yet: it waits for them, and so does all that is queued behind it.
+    `future` receives the position of the first record, and the others follow it. `began` is the
+    time at which the first record was submitted. `unresolved` counts the call's streams whose ids
+    are not known yet; until they are, the call blocks the queue.
     """
 
     __slots__ = ("began", "collecting", "deadline", "entry", "future", "records", "unresolved")
@@ -133,25 +135,25 @@ class Call(EntrySize):
 
     @property
     def only_stream(self) -> str | None:
-        """The stream of all its records; None: they have none, or several."""
+        """The stream of all its records, or None if they have no stream or several."""
         return self.stream if self.runs == 1 else None
 
     async def positions(self) -> tuple[Position, ...]:
-        """Wait for the verdict; return where each record stands."""
+        """Wait for the append and return the position of each record."""
         return positions_from(await self.future, self.count)
 
     def fail(self, error: CorfuError) -> None:
-        """End the waiting with `error`, if somebody still waits."""
+        """Fail the call with `error`, unless it has already completed."""
         if not self.future.done():
             self.future.set_exception(error)
 
     def release(self) -> None:
-        """Free its bytes after the verdict: its deadline, or a `Submitted`, may keep it long."""
+        """Free the records after completion. A deadline or `Submitted` may keep the call alive."""
         self.records, self.entry = [], None
 
 
 def positions_from(first: Position, count: int) -> tuple[Position, ...]:
-    """Return the positions of so many records in a row."""
+    """Return the positions of `count` consecutive records, starting at `first`."""
     if count == 1:
         return (first,)
     offset, index = first
@@ -159,10 +161,10 @@ def positions_from(first: Position, count: int) -> tuple[Position, ...]:
 
 
 class Submitted:
-    """A record on its way into the log. Await it, any number of times, for its position.
+    """A submitted record. Await it, any number of times, to get its position.
 
-    Raises what `append` raises. Cancelling ends the waiting only: the record goes on. If nobody
-    awaits any record of a failed entry, asyncio logs that its exception was never retrieved.
+    Awaiting raises the errors of `append`. Cancelling stops the wait but not the append. If no
+    record of a failed entry is awaited, asyncio logs that its exception was never retrieved.
     """
 
     __slots__ = ("_call", "_number")
@@ -172,7 +174,7 @@ class Submitted:
         self._number = number
 
     def done(self) -> bool:
-        """Tell whether the verdict is there: awaiting does not wait any more."""
+        """Return True if the append has completed, so that awaiting will not block."""
         return self._call.future.done()
 
     def __await__(self) -> Generator[object, None, Position]:
@@ -180,16 +182,16 @@ class Submitted:
 
 
 def awaited(future: asyncio.Future[Position], number: int) -> Generator[object, None, Position]:
-    """Wait for a call's verdict; return where its record of that number stands."""
+    """Wait for a call's future and return the position of its record at index `number`."""
     if not future.done():
         try:
-            # The other records of the call have waiters of their own.
+            # Shield the future: the call's other records have their own waiters.
             yield from asyncio.shield(future).__await__()
         except AppendError as error:
-            # Below, each who waits gets an exception of its own: a traceback belongs to one.
+            # Each waiter gets its own exception below, so that they do not share a traceback.
             error.__traceback__ = None
         except asyncio.CancelledError:
-            # Who gave up waiting has not overlooked an error that comes later.
+            # The waiter cancelled, so do not log a later error as never retrieved.
             future.add_done_callback(_retrieve)
             raise
     failure = future.exception()
@@ -205,7 +207,7 @@ def _retrieve(future: asyncio.Future[Position]) -> None:
 
 
 def data_of(calls: Sequence[Call]) -> list[bytes]:
-    """Return the records of calls as an entry holds them."""
+    """Return the data of the calls' records, as stored in an entry."""
     records = [record for call in calls for record in call.records]
     if not any(map(attrgetter("columns"), calls)):
         return cast("list[bytes]", records)
@@ -220,7 +222,7 @@ def encode_calls(
     now_us: int,
     shapes: Mapping[str, Shape] | None = None,
 ) -> bytes:
-    """Return the entry of calls. Its records without a key get the slot of `id_`: any one."""
+    """Encode the calls as an entry. Keyless records get an arbitrary hash slot from `id_`."""
     if not any(map(attrgetter("columns"), calls)):
         return codec.encode(data_of(calls), now_us)
     records = [record for call in calls for record in call.records]
@@ -229,7 +231,7 @@ def encode_calls(
 
 
 class GrantedToken(Struct, frozen=True):
-    """A token, the layout of its epoch, and the end of the window it came from."""
+    """A token with the layout of its epoch and the end of the window it came from."""
 
     token: Token
     layout: Layout
@@ -237,9 +239,9 @@ class GrantedToken(Struct, frozen=True):
 
 
 class RelayRequest(Struct, frozen=True):
-    """The request with which an entry went to the leader (`corfu.client.relay`).
+    """The request that sent an entry to the leader for relaying (`corfu.client.relay`).
 
-    `first` is the least offset that it may have got, in the epoch of the layout.
+    `first` is the lowest offset that the entry can have been given in the layout's epoch.
     """
 
     request: RequestId
@@ -248,15 +250,19 @@ class RelayRequest(Struct, frozen=True):
 
 
 class OutgoingEntry:
-    """A complete entry: its records, bytes and id, and what is known of its fate.
+    """A complete entry that is being appended, and the state of that append.
 
-    `unsettled` is the one offset at which a Write of it has left and whose outcome is open. There
-    is never a second one: no token is taken before the offset tried last is settled. `alone` tells
-    that nothing else was under way when it was made; `failed`, that its calls were told so, in
-    ordered mode; `started`, that its task has made its first step. `granted` is a token that it has
-    already, and `request` the Write under way with that: the compiled path leaves them. `offered`
-    tells that later units of the chain may have it from elsewhere than from its head; `relay_request`,
-    that it has left with a request for its token, whose answer is unknown.
+    Attributes:
+        unsettled: The offset at which a Write was sent and whose outcome is unknown. There is at
+            most one, because no new token is taken before it is settled.
+        alone: Nothing else was in flight when the entry was built.
+        failed: In ordered mode, the failure was already passed on to the calls behind it.
+        started: Its task has taken its first step.
+        granted: A token that it already has, for example from the fast path.
+        request: The Write that the fast path has already sent with that token.
+        offered: Later units of the chain may have received it without going through the head.
+        relay_request: The unanswered request with which it was sent to the leader.
+        last_error: The most recent reason for delay, for error messages.
     """
 
     __slots__ = (
@@ -292,19 +298,19 @@ class OutgoingEntry:
 
     def _form(self, id_: EntryId, now_us: int, encode: Encode) -> None:
         self.id = id_
-        # Here alone is anything compressed: however often the entry is sent, its bytes stay.
+        # Compression happens only here, so every retransmission has the same bytes.
         self.body = encode(self.calls, id_, now_us)
         self.digest = Digest(xxhash.xxh3_64_intdigest(self.body))
 
     def take_over(self, granted: GrantedToken, request: RequestId | None) -> None:
-        """Note a token that it has already, and the Write under way with that, if there is one."""
+        """Adopt the fast path's token and, if there is one, its Write in flight."""
         self.granted, self.request = granted, request
         if request is not None:
             self.unsettled = granted.token.offset
             self.last_error = f"a write at {granted.token.offset} was not answered in time"
 
     def take_over_relay(self, relay_request: RelayRequest, granted: GrantedToken | None) -> None:
-        """Note that the leader has it, and may have sent it on, and its token if that is known."""
+        """Adopt a relay that the fast path started, and its token if that is known."""
         self.offered = True
         self.last_error = "the leader or a unit did not answer in time"
         if granted is None:
@@ -314,19 +320,20 @@ class OutgoingEntry:
 
     @property
     def deadline(self) -> float:
-        """When the entry is given up: when the last of its calls is.
+        """The time at which to give up on the entry: the latest deadline of its calls.
 
-        In ordered mode the first: a record must not be appended after one before it has failed.
+        In ordered mode it is the earliest, because a record must not be appended after an earlier
+        one has failed.
         """
         times = map(attrgetter("deadline"), self.calls)
         return (min if self.ordered else max)(times, default=0.0)
 
     def withdraw(self, call: Call, id_: EntryId, now_us: int, encode: Encode) -> None:
-        """Take a call out of an entry that stands nowhere and of which no Write is under way.
+        """Remove a call from an entry that is not in the log and has no Write in flight.
 
-        Every offset tried is settled as another's, so the bytes so far will never be seen.
-        What is left is another entry, hence another id: one id never has two digests. Taking
-        out keeps the order of the rest; only adding could break it.
+        Every offset tried so far is settled with another value, so the old bytes will never be
+        read. The remainder is a new entry with a new id, because one id must never have two
+        digests. Removing records keeps the order of the rest; only adding could break it.
         """
         assert self.unsettled is None
         self.calls.remove(call)
@@ -334,7 +341,7 @@ class OutgoingEntry:
             self._form(id_, now_us, encode)
 
     def appended(self, offset: Offset) -> None:
-        """Tell every waiting call its positions."""
+        """Resolve every waiting call with its position."""
         index = 0
         for call in self.calls:
             if not call.future.done():
@@ -343,36 +350,37 @@ class OutgoingEntry:
 
 
 class Queue:
-    """Calls that are in no entry yet, in order. One that nobody waits for any more is dropped.
+    """Queue of the calls that are not in an entry yet. Cancelled calls are dropped.
 
-    While more than an entry's worth waits, a call of one stream may pass those of other streams, so
-    that entries are mostly of one stream. None of them has a token, so all are under way together.
-    It never passes a call of its own stream, of no stream or of several.
+    When more than one entry's worth is queued, a call of one stream may overtake calls of other
+    streams, so that most entries hold a single stream. This is safe because none has a token yet,
+    so they are all concurrent. A call never overtakes one of its own stream, of no stream or of
+    several streams.
     """
 
     def __init__(self, known: Container[str], *, ordered: bool) -> None:
-        """Make an empty one. `known`: streams that have ids; `ordered`: no call passes another."""
+        """`known` holds the streams that have ids. With `ordered`, calls never overtake."""
         self._known = known
         self._calls: deque[Call] = deque()
         self._ordered = ordered
         self._sorted = 0
-        """So many of the first calls were sorted: each is once, so none is passed for ever."""
+        """Number of leading calls that are sorted. Each is sorted once, so none starves."""
         self.packed = 0
-        """Bytes that the queued records take in entries."""
+        """Bytes that the queued records will take in entries."""
 
     def __len__(self) -> int:
         return len(self._calls)
 
     def put(self, call: Call) -> None:
-        """Queue a call behind all others."""
+        """Add a call to the end of the queue."""
         self._calls.append(call)
         self.packed += call.packed
 
     def submit(self, record: AnyRecord, deadline: float, bytes_target: int) -> Submitted | None:
-        """Add a record to the call that collects; None if no call may take it.
+        """Add a record to a collecting call. Return None if no call can take it.
 
-        That is the last one which the record may not pass. It has to have room and about the same
-        deadline and, where calls may be sorted, to be of the same stream.
+        The candidate is the last call that the record may not overtake. It must have room and about
+        the same deadline and, if calls may be sorted, belong to the same stream.
         """
         call = self._calls[-1] if self._calls else None
         if not isinstance(record, bytes) and call is not None and call.stream != record.stream:
@@ -389,7 +397,7 @@ class Queue:
             if not call.add(record, bytes_target):
                 return None
         else:
-            # What `add` does, in a third of its time.
+            # An inlined `add`, which is three times as fast.
             packed = before + _LENGTH_BYTES + len(record)
             if call.columns or ENTRY_HEAD_BYTES + packed > bytes_target:
                 return None
@@ -415,16 +423,16 @@ class Queue:
         return not self._ordered and self.packed > bytes_target
 
     def first(self) -> Call | None:
-        """Return the first call that somebody waits for."""
+        """Return the first call that is still awaited."""
         while self._calls and self._calls[0].future.done():
-            # Cancelled or given up before it was in an entry: it did not happen.
+            # It was cancelled or timed out before it was in an entry, so it is not appended.
             self._drop_first()
         return self._calls[0] if self._calls else None
 
     def take(self, bytes_target: int) -> list[Call]:
-        """Return the calls of the next entry, in order; none if none can leave.
+        """Remove and return the calls for the next entry; empty if none is ready.
 
-        Whole calls up to `bytes_target`; a larger one goes alone.
+        Takes whole calls up to `bytes_target`. A larger call gets its own entry.
         """
         taken: list[Call] = []
         packed = labels = columns = count = runs = 0
@@ -443,7 +451,7 @@ class Queue:
         return taken
 
     def _sort(self) -> None:
-        """Bring the calls of each stream together, where the first of them stands."""
+        """Group the calls by stream, at the position of each stream's first call."""
         calls: deque[Call] = deque()
         for _, group in groupby(self._calls, lambda call: call.only_stream is None):
             by_stream: dict[str | None, list[Call]] = {}
@@ -454,7 +462,7 @@ class Queue:
         self._calls, self._sorted = calls, len(calls)
 
     def fail_all(self, error: Callable[[], AppendError], *, behind: Call | None = None) -> None:
-        """End every queued call, or those behind a given queued one."""
+        """Fail every queued call, or only those after the queued call `behind`."""
         calls = list(self._calls)
         first = calls.index(behind) + 1 if behind is not None else 0
         for call in calls[first:]:
@@ -470,7 +478,7 @@ class Queue:
 
 
 def chunks(records: tuple[R, ...], bytes_max: int) -> list[tuple[R, ...]]:
-    """Cut the records of one call into runs that each fit an entry, as few as possible."""
+    """Split records into as few chunks as possible that each fit in an entry."""
     whole = EntrySize(records)
     if _fits(whole.packed, whole.label_bytes, whole.columns, whole.count, whole.runs, bytes_max):
         return [records] if records else []

@@ -1,12 +1,12 @@
-"""Carried entries: a small one goes to the leader with the question for its offset.
+"""Relayed appends: a small entry is sent to the leader together with its token request.
 
-The leader sends it on to all units of the chain, and those answer the client: one and a half round
-trips. From there on it is a spread write (`corfu.client.settle`), which the client goes on with
-itself where something was lost.
+The leader forwards it to all units of the chain, which reply directly to the client. That takes one
+and a half round trips. If a message is lost, the client continues as it would after a fan-out write
+(`corfu.client.fan_out`).
 
-Until the leader has answered, an entry may stand at offsets that its client does not know. So the
-leader is asked until it answers; if its epoch ends before, the client fills all offsets that the
-entry may have been for, and looks for it.
+Until the leader replies, the entry may be stored at an offset that the client does not know. The
+client therefore repeats the request until it gets a reply. If the epoch ends first, the client
+fills every offset that the entry could have been given and searches them for it.
 """
 
 from __future__ import annotations
@@ -39,43 +39,46 @@ from corfu.ports import UnansweredError
 from corfu.types import Epoch, Offset, State, Token, UnitId
 
 _SILENT_RELAYS_MAX = 2
-"""So often in a row all units may keep silent. Then they see the client at another address than the
-leader does, as behind some firewalls, and cannot answer it."""
+"""Consecutive relays without any unit's reply after which relaying stops for the epoch.
+
+The units then probably cannot reach the client at the address that the leader sees, as happens
+behind some firewalls.
+"""
 
 
 class _RelayReplies:
-    """What came back of one `RelayAppend`, from the leader and from the units."""
+    """Replies to one `RelayAppend`, from the leader and from the units."""
 
     def __init__(self, entry: OutgoingEntry, layout: Layout, now: Callable[[], float]) -> None:
         self._entry = entry
         self._layout = layout
         self._now = now
         self.granted: GrantedToken | None = None
-        """The entry's token, as soon as anybody has named it."""
+        """The entry's token, once any reply has revealed its offset."""
         self.sent: bool | None = None
-        """Whether the leader has sent the entry on; False: it never will."""
+        """Whether the leader relayed the entry. False means it never will; None, unknown."""
         self.write_times = (0, 0)
-        """What the leader has heard from all writers."""
+        """Write p99 in microseconds and lost tokens per mille, as reported by the leader."""
         self.stored: dict[UnitId, float] = {}
-        """Who has the entry on disk, and when that was heard."""
+        """Units that have stored the entry durably, with the time of each reply."""
         self.leader_replied_at = 0.0
-        """When the leader's answer came."""
+        """Time at which the leader's reply arrived."""
 
     @property
     def silent(self) -> bool:
-        """Whether nobody has said anything that settles what became of the request."""
+        """Whether no reply has yet revealed what happened to the request."""
         return self.granted is None and self.sent is None
 
     @property
     def complete(self) -> bool:
-        """Whether all units of the token's own layout have the entry on disk."""
+        """Whether every unit of the chain, in the token's layout, has stored the entry."""
         if self.granted is None:
             return False
         chain = self._layout.chain_of(self.granted.token.offset)
         return all(unit.id in self.stored for unit in chain)
 
     def handle(self, message: Message) -> bool:
-        """Take an answer; tell whether no other one is to be waited for."""
+        """Record a reply. Return True if there is no need to wait for more."""
         epoch = self._layout.epoch
         match message:
             case Grant() | Relayed() if message.epoch == epoch:
@@ -92,26 +95,26 @@ class _RelayReplies:
                 self.stored[unit] = self._now()
                 return self.complete
             case AlreadyWritten() | Refused() | WrongEpoch():
-                # Of a unit: the leader has sent the entry there.
+                # A unit sent this, so the leader has relayed the entry to it.
                 self._entry.last_error = f"a unit answered {type(message).__name__}"
                 self.set_offset(message.offset)
             case Rejected() if message.epoch == epoch:
                 self.sent = False
                 self._entry.last_error = f"the leader refused tokens: {message.reason.name}"
             case _:
-                # From another replica, or about another epoch: it cannot know.
+                # A reply from another replica or about another epoch proves nothing.
                 pass
         return True
 
     def set_offset(self, offset: Offset, window_end: Offset | None = None) -> None:
-        """Note for which offset the token is."""
+        """Record the offset of the entry's token."""
         if self.granted is None or window_end is not None:
             token = Token(self._layout.epoch, offset)
             self.granted = GrantedToken(token, self._layout, window_end or Offset(offset + 1))
 
 
 class RelayWriter:
-    """Has entries carried, where that pays and works."""
+    """Appends entries through the leader, when that is faster and the network allows it."""
 
     def __init__(self, cluster: Cluster, tokens: TokenFetcher, features: FeatureCache) -> None:
         self._cluster = cluster
@@ -120,22 +123,22 @@ class RelayWriter:
         self._features = features
         self._epoch = Epoch(0)
         self._silent_relays = 0
-        # How long after the leader's answer the last unit's comes, and how much that varies.
+        # Smoothed delay between the leader's reply and the last unit's, and its variation.
         self._lag_s = 0.0
         self._lag_variation_s = 0.0
 
     def should_relay(self, entry: OutgoingEntry) -> bool:
-        """Tell whether an entry is to be carried."""
+        """Return True if the entry should be relayed."""
         if not (entry.alone and entry.granted is None and self._features.should_relay(entry)):
             return False
         if self._endpoint.now() >= entry.deadline:
-            # Nothing of it is to leave: it certainly was not appended.
+            # Send nothing after the deadline, so that the entry is certainly not appended.
             return False
         self._reset_if_new_epoch()
         return self._silent_relays < _SILENT_RELAYS_MAX
 
     def _reset_if_new_epoch(self) -> None:
-        """Begin anew in another epoch."""
+        """Reset the failure count and delay estimates if the epoch has changed."""
         epoch = self._cluster.layout.epoch
         if epoch != self._epoch:
             self._epoch, self._silent_relays = epoch, 0
@@ -145,22 +148,23 @@ class RelayWriter:
             )
 
     async def append(self, entry: OutgoingEntry) -> Offset | None:
-        """Have an entry carried; return where it stands.
+        """Relay an entry and return its offset.
 
-        None: the entry has to be appended like others, with the token that it may have by now.
+        Returns None if the entry must be appended with an ordinary write, using the token that it
+        may have been granted by now.
 
         Raises:
-            AppendUnknownError: Its time is over, and nobody has said what became of it.
+            AppendUnknownError: The deadline passed before the outcome was known.
         """
         endpoint, cluster = self._endpoint, self._cluster
-        # One that has left already is asked for again by the same request.
+        # If the fast path has already sent the entry, repeat the same request.
         relay = entry.relay_request or RelayRequest(
             endpoint.new_request(), cluster.layout, cluster.tail
         )
         entry.relay_request = None
         message = self._tokens.relay_message(entry, relay)
         replies = _RelayReplies(entry, relay.layout, endpoint.now)
-        # From here on it may come to stand there, or a little later.
+        # From now on the entry may be stored at this offset or a slightly higher one.
         entry.unsettled, entry.offered = relay.first, True
         entry.last_error = "the leader did not answer"
         began = endpoint.now()
@@ -180,7 +184,7 @@ class RelayWriter:
         if granted is not None:
             cluster.saw(granted.token.offset)
         if replies.sent is False:
-            # Nothing of it has left.
+            # The leader did not relay the entry, so no unit has it.
             entry.unsettled, entry.offered, entry.granted = None, False, granted
             return None
         assert granted is not None
@@ -191,14 +195,15 @@ class RelayWriter:
             entry.unsettled = None
             return granted.token.offset
         self.record_timeout(any_unit_replied=bool(replies.stored))
-        # Lost, or late: no more patience than a whole append takes, or each loss would add to it.
+        # A reply was lost or late. Wait longer next time, but cap the wait at the duration of a
+        # whole append, or every loss would increase it further.
         max_s = max(self._features.max_rtt_s, self._tokens.statistics.usual_s) / 4
         self._lag_variation_s = min(2 * self._lag_variation_s, max_s)
         entry.granted = granted
         return None
 
     def record_timeout(self, *, any_unit_replied: bool) -> None:
-        """Note that not all units have answered in time, and whether any has."""
+        """Record that not all units replied in time, and whether any unit did."""
         self._reset_if_new_epoch()
         self._silent_relays = 0 if any_unit_replied else self._silent_relays + 1
 
@@ -208,7 +213,7 @@ class RelayWriter:
             self._cluster.learn_write_times(*replies.write_times)
             if not self._cluster.latency_report_pending:
                 self._cluster.schedule_latency_report(lambda: self._tokens.statistics.usual_s)
-            # As for round trips (RFC 6298, section 2).
+            # Smoothed like round-trip times (RFC 6298, section 2).
             lag_s = max(0.0, max(replies.stored.values()) - replies.leader_replied_at)
             self._lag_variation_s += (abs(lag_s - self._lag_s) - self._lag_variation_s) / 4
             self._lag_s += (lag_s - self._lag_s) / 8
@@ -216,9 +221,9 @@ class RelayWriter:
     async def _resolve_token(
         self, entry: OutgoingEntry, message: RelayAppend, replies: _RelayReplies
     ) -> None:
-        """Ask until somebody names the token, or look for the entry once its epoch is over.
+        """Repeat the request until the token is known, or search for the entry in a new epoch.
 
-        Rule `ungranted-is-unsettled`: its leader may have sent it on, and died.
+        Rule `ungranted-is-unsettled`: the leader may have relayed the entry and then crashed.
         """
         cluster, backoff = self._cluster, self._cluster.backoff()
         while (now := self._endpoint.now()) < entry.deadline:
@@ -230,7 +235,7 @@ class RelayWriter:
                     replies.sent = False
                     return
                 else:
-                    # With a token of an older epoch that offset is settled, and nothing written.
+                    # A token of an older epoch makes the writer settle the offset without writing.
                     replies.set_offset(found)
                     return
             else:
@@ -250,13 +255,17 @@ class RelayWriter:
     async def _search_by_filling(
         self, entry: OutgoingEntry, message: RelayAppend
     ) -> Offset | Inconclusive | None:
-        """Fill all that an entry may have been for; return where it may stand; None: nowhere."""
+        """Fill every offset that the entry could have been given, and search them for it.
+
+        Returns the offset that may hold the entry, None if none does, or `Inconclusive` if a fill
+        failed.
+        """
         cluster, layout = self._cluster, self._cluster.layout
         budget_s = cluster.settings.unit_budget_s
         end = Offset(min(message.offset + RELAY_OFFSETS_MAX, layout.first_offset))
         for start, stop, head in _chain_ranges(layout, message.offset, end):
             if head is None:
-                # What stood there is lost.
+                # The chain was abandoned, so its contents are lost.
                 return start
             at, chains = start, len(layout.segment_of(start).chains)
             while at < stop:
@@ -276,7 +285,7 @@ class RelayWriter:
                 for held in reply.held:
                     if held.entry_id == entry.id or held.state is State.LOST:
                         return held.offset
-                # What is trimmed begins below all else: the first offset tells whether any is.
+                # Trimmed offsets form a prefix, so checking the first offset is enough.
                 first = offset_state_in(reply, Offset(at + (start - at) % chains))
                 if first is not None and first.state is State.TRIMMED:
                     return first.offset
@@ -287,7 +296,7 @@ class RelayWriter:
 def _chain_ranges(
     layout: Layout, start: Offset, end: Offset
 ) -> Iterator[tuple[Offset, Offset, Unit | None]]:
-    """Cut a range into those of single chains: where each begins and ends, and its head."""
+    """Split a range by segment and chain. Yield the start, end and head of each part."""
     for segment in layout.segments:
         first = max(start, segment.start)
         stop = end if segment.end is None else min(end, segment.end)

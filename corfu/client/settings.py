@@ -1,4 +1,4 @@
-"""The settings of a client. Frozen, with the unit in each name, checked when made."""
+"""Client settings. They are frozen, validated on creation, and named with their units."""
 
 from __future__ import annotations
 
@@ -9,94 +9,103 @@ from corfu.config import ENTRY_BYTES_MAX
 
 
 class ClientSettings(Struct, frozen=True, kw_only=True):
-    """How a client packs, how much it keeps in flight, how long it waits."""
+    """Batching, in-flight limits and timeouts of a client."""
 
     ordered: bool = False
-    """One entry without verdict at a time: log order is call order, across failures too."""
+    """Keep one entry in flight at a time, so log order is call order even across failures."""
 
     timeout_s: float = 30.0
-    """How long a call may take that names no timeout of its own."""
+    """Default timeout of a call."""
 
     close_s: float = 5.0
-    """How long `close()` waits for what is in flight, if it names no timeout."""
+    """Default time that `close()` waits for appends in flight."""
 
     linger_s: float = 0.0
-    """How long a lone record waits for company when nothing is in flight."""
+    """Time that a record waits for others to batch with when nothing is in flight."""
 
     gather_s: float = 0.005
-    """The longest that queued records wait for an entry in flight to end and make room.
+    """Longest time that queued records wait to be batched while an entry is in flight.
 
-    Long enough for an ordinary round trip with its syncs, so that records go together; short,
-    so that one stuck entry does not hold up the others.
+    It is long enough for an ordinary round trip with its syncs, and short enough that one stuck
+    entry does not delay the others.
     """
 
     entry_bytes_target: int = 60_000
-    """An entry is closed at this size: it leaves in one burst (`BURST_BYTES_MAX`).
+    """Size at which an entry is closed, before compression.
 
-    Counted before compression.
+    The default fits in one burst of datagrams (`BURST_BYTES_MAX`).
     """
 
     compression: Compression = field(default_factory=Compression)
-    """Whether entries are compressed, and the dictionaries to read with."""
+    """Compression of appended entries, and the dictionaries for reading."""
 
     entries_in_flight_max: int = 256
-    """So many that entries of 32 KB fill `bytes_in_flight_max`, as packed ones do with fewer."""
+    """Most entries in flight. The default lets 32 KB entries fill `bytes_in_flight_max`."""
 
     bytes_in_flight_max: int = 8 << 20
     queue_bytes_max: int = 16 << 20
-    """Bytes of records, queued and in flight, from which on `drain` waits."""
+    """Bytes of queued and in-flight records at which `drain` starts to wait."""
 
     tokens_per_request_max: int = 64
 
     write_budget_s: float = 1.0
-    """How long a Write is repeated before its offset is settled by a fill: so long at least, and
-    longer where writes usually take long."""
+    """Minimum time for which a Write is retried before a fill settles its offset.
+
+    The client waits longer when writes are usually slow.
+    """
 
     write_look_s: float = 0.25
-    """How long a Write stays silent before it is looked whether there is a new layout: as above."""
+    """Minimum wait for a Write's reply before checking for a new layout; adapts likewise."""
 
     unit_budget_s: float = 0.5
-    """How long any other request to a unit is repeated before the layout is asked for."""
+    """Time for which any other request to a unit is retried before refreshing the layout."""
 
     replica_budget_s: float = 0.4
-    """How long a replica is asked before another one is."""
+    """Time to wait for one replica before trying another."""
 
     backoff_s_min: float = 0.01
     backoff_s_max: float = 1.0
 
     spread_path_s: float = 0.001
-    """Where a trip to a unit takes longer than this, a small entry with nothing else in flight goes
-    to all units of its chain at once, which saves a round trip; infinite: never."""
+    """Round-trip time to a unit above which fan-out writes are used; infinity disables them.
+
+    A fan-out write sends a small entry to all units of its chain at once, which saves a round trip.
+    It is used only when nothing else is in flight.
+    """
 
     hole_timeout_s: float = 0.25
-    """Least time an offset below the tail may stay empty before a reader fills it."""
+    """Minimum time that an offset below the tail stays empty before a reader fills it."""
 
     gap_grace_s: float = 0.01
-    """How long a follower lets an overtaken entry catch up before it asks the head for it."""
+    """Time that a follower waits for an out-of-order entry before asking the head for it."""
 
     read_bytes: int = 1 << 20
-    """Bytes of entries that a scan asks one chain for in one Read; the answer comes in parts, each
-    of which leaves in one burst (`PART_BYTES_MAX`)."""
+    """Bytes that a scan requests from one chain in one Read.
+
+    The reply arrives in parts, each of which fits in one burst (`PART_BYTES_MAX`).
+    """
 
     part_gap_s: float = 0.1
-    """How long the next part of such an answer may take before what lacks is asked for again."""
+    """Time to wait for the next part of such a reply before requesting the rest again."""
 
     window_bytes: int = 2 << 20
-    """Most bytes of entries that a scan asks of all chains together for one window, and about
-    what it yields at once."""
+    """Most bytes that a scan requests from all chains for one window, and yields at once."""
 
     ahead_bytes: int = 6 << 20
-    """A scan reads so many bytes ahead of what it has yielded. They come as fast as units send, so
-    the socket's receive buffer must hold them: `connect` takes less where that is small."""
+    """Bytes that a scan reads ahead of what it has yielded.
+
+    They arrive as fast as units can send, so the socket's receive buffer must hold them. `connect`
+    lowers this value if the buffer is small.
+    """
 
     follow_wait_s: float = 1.0
-    """How long a follower's Read stays parked at a tail unit."""
+    """Time for which a follower's Read stays parked at a tail unit (a long poll)."""
 
     follow_bytes: int = 8 << 20
-    """Bytes that a follower buffers ahead of the first offset it still lacks."""
+    """Bytes that a follower buffers beyond the first offset that it is missing."""
 
     cache_bytes: int = 16 << 20
-    """Values kept in memory, so that reading them again asks nobody; 0: none."""
+    """Size of the in-memory cache of values that were read; 0 disables it."""
 
     def __post_init__(self) -> None:
         if not 1024 <= self.entry_bytes_target <= ENTRY_BYTES_MAX:

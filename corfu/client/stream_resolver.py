@@ -1,4 +1,4 @@
-"""Calls name their streams, and entries have the ids of these."""
+"""Resolves the stream names in queued calls to the ids that entries store."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from corfu.types import StreamId
 
 
 class StreamNames(Protocol):
-    """Where the names of a log's streams are kept."""
+    """A log's mapping from stream names to ids."""
 
     known: dict[str, StreamId]
-    """The ids that were told so far. They never change."""
+    """The ids resolved so far. They never change."""
 
     shapes: dict[str, Shape]
-    """Of those among them that a gateway has given one."""
+    """Shapes of the known streams to which a gateway has given one."""
 
     async def stream_ids(
         self, names: Sequence[str], deadline: float, *, create: bool
@@ -29,7 +29,7 @@ class StreamNames(Protocol):
 
 
 class StreamResolver:
-    """Has the streams made, or looked up, that queued calls wait for."""
+    """Looks up or creates the streams that queued calls are waiting for."""
 
     def __init__(
         self,
@@ -39,13 +39,13 @@ class StreamResolver:
         on_progress: Callable[[], None],
         refuse: Callable[[Call, CorfuError], None],
     ) -> None:
-        """Make one for which nobody waits.
+        """Create a resolver.
 
         Args:
-            names: Tells the ids.
-            spawn: Runs something until the log is closed.
-            on_progress: Is called when a call no longer holds up the queue.
-            refuse: Ends a queued call whose stream cannot be made.
+            names: Source of the ids.
+            spawn: Runs a task until the log is closed.
+            on_progress: Called when a call no longer blocks the queue.
+            refuse: Fails a queued call whose stream cannot be created.
         """
         self._names = names
         self._spawn = spawn
@@ -54,7 +54,7 @@ class StreamResolver:
         self._waiting: dict[str, list[Call]] = {}
 
     def resolve(self, call: Call) -> None:
-        """See to it that the streams of a call that was just queued are there."""
+        """Start resolving the unknown streams of a call that was just queued."""
         names = dict.fromkeys(each.stream for each in call.records if isinstance(each, NewRecord))
         for name in names:
             if name not in self._names.known:
@@ -76,7 +76,7 @@ class StreamResolver:
             try:
                 await self._names.stream_ids((name,), deadline, create=True)
             except CorfuError as error:
-                # Calls that came meanwhile may have more time: they get a try of their own.
+                # Calls queued meanwhile may have later deadlines, so they get their own attempt.
                 late = isinstance(error, UnavailableError)
                 for call in calls:
                     if not call.future.done():

@@ -1,7 +1,7 @@
-"""How far the log goes, as far as replicas know without a leader: for who reads all the same.
+"""Estimates the tail without a leader, so that reads still work during an outage.
 
-Every replica probes the units by itself, also while no majority is there to lead. What a unit
-holds was granted, so the tail had passed it.
+Every replica probes the units itself, even when there is no majority. Any offset that a unit holds
+was granted, so it is below the tail.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from corfu.types import Address, Offset
 
 
 async def estimate_tail(cluster: Cluster, deadline: float) -> Offset:
-    """Return an offset that the tail has reached: behind the last entry that replicas heard of.
+    """Return a lower bound of the tail: the end of the entries that the replicas know of.
 
     Raises:
-        UnavailableError: No replica answered before `deadline`.
+        UnavailableError: No replica replied before `deadline`.
     """
     backoff = cluster.backoff()
     while (left := deadline - cluster.endpoint.now()) > 0:
@@ -38,7 +38,7 @@ async def estimate_tail(cluster: Cluster, deadline: float) -> Offset:
 
 
 def _reached(status: StatusIs) -> Offset:
-    # A damaged unit may name any offset; no grant goes beyond what was reserved.
+    # A damaged unit may report any offset, but no grant exceeds the reserved range.
     held = max((unit.local_tail for unit in status.units), default=Offset(0))
     return max(status.layout.first_offset, min(held, status.reserved_until))
 

@@ -1,4 +1,4 @@
-"""Getting tokens: several entries to a request, and none for an entry that may still grow."""
+"""Token requests. One request covers several entries, all of which must be complete."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _SAMPLES_MAX = 256
 
 
 class TokenRequest(Struct, frozen=True):
-    """A request for tokens: the layout of its epoch, and how many it is for."""
+    """A request for `count` tokens in the epoch of `layout`."""
 
     request: RequestId
     layout: Layout
@@ -36,26 +36,26 @@ _Waiter = tuple[OutgoingEntry, "asyncio.Future[GrantedToken | None]"]
 
 
 class WriteStatistics:
-    """What a client reports with each token request: how long writes take, how many lost."""
+    """Write latency and lost tokens, which a client reports with each token request."""
 
     def __init__(self) -> None:
         self._samples: deque[float] = deque(maxlen=_SAMPLES_MAX)
         self._fresh = 0
         self._p99_us = 0
         self.usual_s = 0.0
-        """The median of the newest writes, as of the last report; 0 before there is one."""
+        """Median latency of recent writes as of the last report, or 0 before the first."""
         self._lost = 0
         self._used = 0
 
     def add(self, write_s: float, *, junked: bool) -> None:
-        """Note a write that ended, in an entry or (`junked`) because its offset was filled."""
+        """Record a finished write. `junked` means that it lost its offset to a fill."""
         self._samples.append(write_s)
         self._fresh += 1
         self._used += 1
         self._lost += junked
 
     def take(self) -> tuple[int, int, int]:
-        """Return (p99 of the newest writes in us, tokens lost, tokens used) since last time."""
+        """Return the recent p99 in microseconds, and tokens lost and used since the last call."""
         if self._fresh >= 32 or (self._fresh and not self._p99_us):
             times = sorted(self._samples)
             self._p99_us = int(times[len(times) * 99 // 100] * 1e6)
@@ -67,36 +67,36 @@ class WriteStatistics:
 
 
 class TokenFetcher:
-    """Gets each complete entry a token of the newest epoch."""
+    """Gets a token of the newest epoch for each complete entry, batching the requests."""
 
     def __init__(
         self, cluster: Cluster, spawn: Spawn, fill: Callable[[GrantedToken], None]
     ) -> None:
-        """Make one.
+        """Create a token fetcher.
 
         Args:
-            cluster: The way to the leader.
+            cluster: Connection to the leader.
             spawn: Starts a background task.
-            fill: Is given each token that no entry needs any more (also by others, as
-                `give_back`), to fill its offset in the background.
+            fill: Fills the offset of an unused token in the background. It is also available to
+                other classes as `give_back`.
         """
         self.statistics = WriteStatistics()
         self._cluster = cluster
         self._spawn = spawn
         self.give_back = fill
         self.oldest_fast_path_request: Callable[[], int | None] = lambda: None
-        """Returns the oldest request that the compiled path has under way."""
+        """Returns the sequence number of the fast path's oldest request in flight."""
         self._waiting: deque[_Waiter] = deque()
         self.pending: set[int] = set()
-        """Requests under way: the leader forgets its answers to those before."""
+        """Sequence numbers of requests in flight. The leader forgets replies to older ones."""
         self._taken_over: dict[OutgoingEntry, asyncio.Future[GrantedToken | None]] = {}
         self._scheduled = False
 
     async def take(self, entry: OutgoingEntry) -> GrantedToken | None:
-        """Return a token for `entry`, which is complete; None if its time is over before.
+        """Return a token for a complete entry, or None if its deadline passes first.
 
-        Cancelled after the token was granted, the token is filled: it is never given to
-        another entry, which may have been made after its offset was granted.
+        If the call is cancelled after the grant, the offset is filled. The token is never reused
+        for another entry, which might have been created after the offset was granted.
         """
         future = self._taken_over.pop(entry, None)
         if future is None:
@@ -104,7 +104,7 @@ class TokenFetcher:
             self._waiting.append((entry, future))
             if not self._scheduled:
                 self._scheduled = True
-                # One turn later: entries made in the same turn share a request.
+                # Wait one loop iteration, so that the entries built in it share a request.
                 asyncio.get_running_loop().call_soon(self._ask_for_waiting)
         try:
             return await future
@@ -115,7 +115,7 @@ class TokenFetcher:
             raise
 
     def take_over(self, entries: list[OutgoingEntry], pending: TokenRequest) -> None:
-        """Ask again for the tokens of these entries: each `take` gets its own, or `leave` does."""
+        """Repeat a token request of the fast path. Call `take` or `leave` for each entry."""
         loop = asyncio.get_running_loop()
         waiters: list[_Waiter] = [(entry, loop.create_future()) for entry in entries]
         self._taken_over.update(waiters)
@@ -123,7 +123,7 @@ class TokenFetcher:
         self._spawn(self._get(waiters, pending))
 
     def relay_message(self, entry: OutgoingEntry, relay: RelayRequest) -> RelayAppend:
-        """Return the request to carry `entry`; see `answered`."""
+        """Return the message that relays `entry`. Call `answered` when it is finished."""
         self.pending.add(relay.request.sequence)
         reports = (self._oldest(), *self.statistics.take())
         return RelayAppend(
@@ -131,11 +131,11 @@ class TokenFetcher:
         )
 
     def answered(self, request: RequestId) -> None:
-        """Note that nobody waits for the answer to a request any more."""
+        """Record that a request is no longer in flight."""
         self.pending.discard(request.sequence)
 
     def leave(self, entry: OutgoingEntry) -> None:
-        """Note that nobody will take a token for an entry."""
+        """Record that `take` will not be called for an entry that was taken over."""
         future = self._taken_over.pop(entry, None)
         if future is not None:
             future.cancel()
@@ -148,10 +148,10 @@ class TokenFetcher:
             self._spawn(self._get([self._waiting.popleft() for _ in range(count)]))
 
     async def _get(self, waiters: list[_Waiter], pending: TokenRequest | None = None) -> None:
-        """Ask until every taker has a token, is gone, or has no time left.
+        """Request tokens until every waiter has one, is cancelled or has timed out.
 
-        First by the request that was `pending` already, even for nobody: its answer may be on its
-        way, with tokens that are to be filled.
+        A `pending` request is repeated first, even if no waiter is left, because its reply may
+        carry tokens whose offsets must be filled.
         """
         backoff = self._cluster.backoff()
         while (waiters := self._still_waiting(waiters)) or pending is not None:
@@ -175,10 +175,10 @@ class TokenFetcher:
                     self.give_back(granted)
 
     def _still_waiting(self, waiters: list[_Waiter]) -> list[_Waiter]:
-        """Return those that want a token, and turn away those whose time is over.
+        """Return the waiters that still need a token, and resolve expired ones with None.
 
-        Nobody else would: a call that its caller gave up has no deadline that anybody looks at,
-        and its entry would keep its place among those in flight for ever.
+        Nothing else checks the deadline of a cancelled call, so without this its entry would stay
+        in flight forever.
         """
         now = self._cluster.endpoint.now()
         waiting: list[_Waiter] = []
@@ -192,11 +192,11 @@ class TokenFetcher:
         return waiting
 
     async def _ask(self, entries: list[OutgoingEntry], pending: TokenRequest) -> Grant | None:
-        """Ask the leader of this epoch once; None if it came to nothing (see `last_error`)."""
+        """Send one token request. On failure, set each entry's `last_error` and return None."""
         try:
             message = self._message(pending)
-            # A little longer than anybody waits: a token that is granted late is filled at once
-            # and not a hole until the leader sweeps.
+            # Wait slightly beyond the last deadline, so that a late token is filled at once and
+            # does not remain a hole until the leader fills it.
             budget = self._cluster.settings.replica_budget_s
             latest = max([e.deadline for e in entries], default=self._cluster.endpoint.now())
             deadline = latest + budget
@@ -204,8 +204,8 @@ class TokenFetcher:
         except UnavailableError as error:
             last_error = str(error)
         else:
-            # Fewer than were asked for where a chain takes no appends; each token beyond that would
-            # cost a fill.
+            # The leader grants fewer tokens than requested if a chain accepts no appends, since
+            # each further token would cost a fill.
             if (
                 isinstance(reply, Grant)
                 and reply.epoch == pending.layout.epoch
@@ -235,7 +235,7 @@ class TokenFetcher:
         return GetToken(pending.request, pending.layout.epoch, pending.count, *reports)
 
     def _oldest(self) -> int:
-        """Return the oldest request under way: the leader may forget its answers before that."""
+        """Return the oldest request in flight. The leader may forget replies to older ones."""
         oldest_fast_path_request = self.oldest_fast_path_request()
         return (
             min(self.pending)

@@ -1,14 +1,15 @@
-"""The fate of an offset at which a Write has left: which answers settle it, and how to get one.
+"""Writes an entry to its chain and settles the offset: finds out what it holds for certain.
 
-Source: CORFU (NSDI 2012) section 3.3 on holes. Rule `three-answers-settle`: **only these do.**
+Source: CORFU (NSDI 2012), section 3.3, on holes. Rule `three-answers-settle`: **only these replies
+settle an offset.**
 
 - `Written`, from the tail unit: every unit of the chain holds the entry durably.
-- `Filled`, from the tail unit: says what every unit of the chain holds, for ever.
-- `AlreadyWritten` with junk or another id, from the head, in the token's own epoch: the first
-  value durable at the head is the only one any unit of the chain may hold.
+- `Filled`, from the tail unit: reports what every unit of the chain holds permanently.
+- `AlreadyWritten` with junk or another id, from the head, in the token's own epoch: the first value
+  that is durable at the head is the only one that any unit of the chain may hold.
 
-No other refusal does: the Write may lie, stored, at some unit that the refusing one knows
-nothing of, and be completed by a later fill.
+No other refusal settles it. The Write may be stored at a unit that the refusing unit knows nothing
+about, and a later fill may complete it.
 """
 
 from __future__ import annotations
@@ -49,35 +50,35 @@ T = TypeVar("T")
 
 _REFRESH_FACTOR = 4.0
 _BUDGET_FACTOR = 8.0
-"""How many usual writes to wait for an answer, before the layout is asked for and in all."""
+"""Multiples of the median write latency to wait before a layout refresh, and in total."""
 
 _USUAL_S_MAX = 0.25
 
 _REFRESH_INTERVAL_S = 0.1
-"""How long between looks for a newer layout once a Write has been silent for long, at least."""
+"""Minimum interval between layout refreshes while a Write is overdue."""
 
 
 class WriteOutcome(enum.Enum):
-    """What became of an entry at one offset, for ever."""
+    """The final outcome of writing an entry at one offset."""
 
     APPENDED = 1
     OTHER = 2
-    """Junk or another entry stands there: this one never will."""
+    """The offset holds junk or another entry, so it will never hold this one."""
     GONE = 3
-    """Trimmed or lost: nobody can tell any more what stood there."""
+    """The offset was trimmed or lost, so its former contents are unknown."""
     CONFLICT = 4
-    """The own id with other bytes: a rule of the protocol was broken."""
+    """The offset holds this entry's id with different bytes: a protocol violation."""
 
 
 class Inconclusive(Struct, frozen=True):
-    """An answer, or none (`silent`), that settles nothing; the text says why."""
+    """A reply, or a timeout (`silent`), that does not settle an offset. `text` says why."""
 
     text: str
     silent: bool = False
 
 
 def outcome_of_write(token: Token, entry: OutgoingEntry, reply: Message) -> WriteOutcome | None:
-    """Return what the answer to a Write settles, None if it settles nothing."""
+    """Return the outcome that a reply to a Write proves, or None if it proves none."""
     match reply:
         case Written(_, epoch, offset, entry_id):
             matches = (epoch, offset, entry_id) == (token.epoch, token.offset, entry.id)
@@ -87,18 +88,18 @@ def outcome_of_write(token: Token, entry: OutgoingEntry, reply: Message) -> Writ
                 return None
             if state in (State.TRIMMED, State.LOST):
                 return WriteOutcome.GONE
-            # The own id would mean that a unit took a retransmission for another entry: that
-            # says nothing about the chain.
+            # The entry's own id would mean that the unit mistook a retransmission for another
+            # entry, which proves nothing about the chain.
             other = state is State.JUNK or (state is State.DATA and entry_id != entry.id)
             return WriteOutcome.OTHER if other else None
         case _:
-            # WrongEpoch, or Refused for any reason: the answering unit stores nothing now, but a
-            # copy of the Write sent before may have been stored, or come late.
+            # WrongEpoch or Refused: this unit stores nothing now, but an earlier copy of the Write
+            # may have been stored or may still arrive.
             return None
 
 
 def outcome_of_fill(entry: OutgoingEntry, held: HeldOffset) -> WriteOutcome:
-    """Return what a fill's answer says of the entry; every one of them settles the offset."""
+    """Return the entry's outcome according to a fill. Every fill result is final."""
     match held.state:
         case State.DATA if held.entry_id == entry.id:
             return WriteOutcome.APPENDED if held.digest == entry.digest else WriteOutcome.CONFLICT
@@ -109,7 +110,7 @@ def outcome_of_fill(entry: OutgoingEntry, held: HeldOffset) -> WriteOutcome:
 
 
 def offset_state_in(reply: Filled, offset: Offset) -> HeldOffset | None:
-    """Return what a `Filled` says of one offset, None if it does not reach it."""
+    """Return what a `Filled` reports for `offset`, or None if it does not cover it."""
     if not reply.offset <= offset < reply.end:
         return None
     if any(run.start <= offset < run.end for run in reply.junk):
@@ -117,14 +118,14 @@ def offset_state_in(reply: Filled, offset: Offset) -> HeldOffset | None:
     for held in reply.held:
         if held.offset == offset:
             return held
-    # In neither list: the message says that it is trimmed then.
+    # An offset that is in neither list is trimmed.
     return HeldOffset(offset, State.TRIMMED, JUNK_ID, Digest(0))
 
 
 async def ask_fill(
     cluster: Cluster, offset: Offset, budget_s: float, *, only_if_written: bool = False
 ) -> HeldOffset | NotWritten | Inconclusive:
-    """Ask the head, in the newest epoch known, what `offset` holds, or to fill it."""
+    """Send a Fill for `offset` to its head in the newest known epoch. Return the result."""
     layout = cluster.layout
     chain = layout.chain_of(offset)
     if not chain:
@@ -148,10 +149,10 @@ async def ask_fill(
 def state_without_chain(
     cluster: Cluster, layout: Layout, offset: Offset
 ) -> HeldOffset | Inconclusive:
-    """Say what an offset holds whose chain the layout leaves empty.
+    """Return the state of an offset whose chain is empty in the layout.
 
-    In a closed segment the chain was abandoned: all it held from the trim mark on is lost. In
-    the open one nothing was granted yet, so a layout that says this of a granted offset is old.
+    In a closed segment the chain was abandoned, so everything from the trim mark on is lost. In the
+    open segment nothing has been granted on an empty chain, so the layout must be out of date.
     """
     if layout.segment_of(offset).end is None:
         return Inconclusive(f"the layout of epoch {layout.epoch} has no chain for {offset} yet")
@@ -160,12 +161,12 @@ def state_without_chain(
 
 
 def describe_reply(reply: Message, asked: int, *, after: bool = False) -> str:
-    """Say why an answer did not help.
+    """Describe an unsuccessful reply for an error message.
 
     Args:
-        reply: The answer. It does not name its unit.
-        asked: The unit that was asked.
-        after: It is a head, and one of the units after it may have answered.
+        reply: The reply, which does not identify its sender.
+        asked: The unit to which the request was sent.
+        after: True if that unit is a head and a later unit of its chain may have replied.
     """
     unit = f"unit {asked} or one after it" if after else f"unit {asked}"
     match reply:
@@ -182,7 +183,7 @@ def describe_reply(reply: Message, asked: int, *, after: bool = False) -> str:
 
 
 class Writer:
-    """Brings complete entries into the log, one at a time each, until they have a verdict."""
+    """Appends complete entries, trying one offset at a time until the outcome is known."""
 
     def __init__(
         self,
@@ -191,7 +192,7 @@ class Writer:
         on_stalled: Callable[[OutgoingEntry], None],
         features: FeatureCache,
     ) -> None:
-        """Make one; `on_stalled` hears of an entry whose fate waits for units that do not answer."""
+        """`on_stalled` is called with an entry that is waiting for unresponsive units."""
         self._features = features
         self._cluster = cluster
         self._on_stalled = on_stalled
@@ -200,12 +201,13 @@ class Writer:
         self._settings = cluster.settings
 
     async def append(self, entry: OutgoingEntry) -> Offset:
-        """Return the offset at which `entry` stands, exactly once.
+        """Append `entry` exactly once and return its offset.
 
         Raises:
-            NotAppendedError: Its time is over, and it stands nowhere and never will.
-            AppendUnknownError: Its time is over while an offset is unsettled, or that offset was
-                trimmed or lost.
+            NotAppendedError: The deadline passed, and the entry is not in the log and never will
+                be.
+            AppendUnknownError: The deadline passed while an offset was unsettled, or that offset
+                was trimmed or lost.
         """
         backoff = self._cluster.backoff()
         while True:
@@ -218,7 +220,7 @@ class Writer:
                 case WriteOutcome.APPENDED:
                     return granted.token.offset
                 case WriteOutcome.OTHER:
-                    pass  # `last_error` says why
+                    pass  # `last_error` has the reason
                 case WriteOutcome.GONE:
                     raise AppendUnknownError(
                         f"offset {granted.token.offset} was trimmed or lost before the append "
@@ -236,28 +238,28 @@ class Writer:
                     )
                 case _:
                     assert_never(outcome)
-            # Settled as not appended, and after the deadline no new token is taken.
+            # The offset is settled without the entry. Take no new token after the deadline.
             if self._endpoint.now() >= entry.deadline:
                 raise NotAppendedError(f"not appended in time: {entry.last_error}")
             self._cluster.retried()
             if self._cluster.layout.epoch == granted.token.epoch:
-                # A loser backs off before it takes the next token, or writers that are slower than
-                # readers' fills only make more holes. What a failover has ended lost no race.
+                # Back off after losing to a fill, or writers that are slower than readers' fills
+                # would only make more holes. A write interrupted by a failover lost no race.
                 await self._endpoint.sleep(backoff.next_s())
 
     async def _attempt(self, entry: OutgoingEntry, granted: GrantedToken) -> WriteOutcome | None:
-        """Use one token: write, and settle its offset; None if time ran out before."""
+        """Write with one token and settle its offset. Return None if the deadline passes."""
         token = granted.token
         began = self._endpoint.now()
         outcome = await self._write(entry, granted)
         if entry.unsettled is None:
-            # No Write of it has left, and none will.
+            # No Write was sent with this token, and none will be.
             self._tokens.give_back(granted)
             return WriteOutcome.OTHER
         if outcome is None:
             refused = entry.last_error
             outcome = await self._settle(entry, token)
-            # That the offset was then filled is only what follows from the refusal.
+            # Report the original refusal: the fill was only its consequence.
             if outcome is WriteOutcome.OTHER:
                 entry.last_error = refused
         elif outcome is WriteOutcome.OTHER:
@@ -281,7 +283,7 @@ class Writer:
         ):
             if await self._fan_out(entry, granted, chain):
                 return WriteOutcome.APPENDED
-            # Another way can follow at the same offset: whoever has the entry passes it on.
+            # Fall back on a chain write at the same offset: units that have the entry forward it.
             entry.offered = entry.offered or entry.unsettled is not None
         head = chain[0]
         message = Write(
@@ -296,14 +298,14 @@ class Writer:
         backoff = self._cluster.backoff()
         budget = max(self._settings.write_budget_s, _BUDGET_FACTOR * self._usual_s())
         while (left := min(budget, entry.deadline - self._endpoint.now())) > 0:
-            # A token is never used in another epoch than its own: nothing leaves any more once a
-            # newer layout is known. (What left before, its units refuse once they are sealed.)
+            # A token is valid only in its own epoch, so send nothing once a newer layout is known.
+            # Sealed units refuse anything that was sent earlier.
             if self._cluster.layout.epoch != token.epoch:
                 return None
-            # From here on until it is settled, the entry may come to stand at this offset.
+            # From now until the offset is settled, the entry may be stored there.
             entry.unsettled = token.offset
             asked_at = self._endpoint.now()
-            # After what was offered in vain a unit may be gone.
+            # A failed fan-out or relay suggests a dead unit, so refresh the layout at once.
             refresh_after_s = 0.0 if entry.offered else self._answer_wait_s(entry, left)
             reply = await self._ask_head(head, message, refresh_after_s, left)
             if reply is None:
@@ -311,8 +313,8 @@ class Writer:
                 return None
             outcome = outcome_of_write(token, entry, reply)
             if outcome is WriteOutcome.OTHER and entry.offered:
-                # Rule `refusal-is-not-enough`: the head may die with what it has, and the next one
-                # hold what it was offered. A fill settles it on the whole chain.
+                # Rule `refusal-is-not-enough`: the head may crash and lose its value, while the
+                # next unit holds the offered entry. A fill settles the whole chain.
                 entry.last_error = f"offset {token.offset} was filled before the write"
                 return None
             if outcome is not None:
@@ -320,7 +322,7 @@ class Writer:
             entry.last_error = describe_reply(reply, head.id, after=len(chain) > 1)
             if not _is_retryable(reply, token.epoch):
                 return None
-            # The unit's layout is on its way to it, or it is busy: the same request again.
+            # The unit is busy or has not received the layout yet. Repeat the same request.
             await self._endpoint.sleep(backoff.next_s())
             budget -= self._endpoint.now() - asked_at
         return None
@@ -328,16 +330,16 @@ class Writer:
     async def _ask_head(
         self, head: Unit, message: Write, refresh_after_s: float, budget_s: float
     ) -> Message | None:
-        """Return the answer to a Write; None if there is none, or a newer layout.
+        """Send a Write and return the reply, or None on timeout or an epoch change.
 
-        After `refresh_after_s` it goes on asking and looks for that layout meanwhile: a unit may be gone,
-        and the same request goes on only in its epoch. What it waits to leave counts for nothing.
+        After `refresh_after_s` it also polls for a new layout, because a unit may have died and the
+        request is valid only in its epoch. Time spent queued for sending is not counted.
         """
         if refresh_after_s > 0:
             with contextlib.suppress(UnansweredError):
                 return await self._endpoint.ask(head.address, message, refresh_after_s)
         if refresh_after_s >= budget_s:
-            # A large entry would only begin to leave again.
+            # Asking again would only restart the transfer of a large entry.
             return None
         endpoint = self._endpoint
 
@@ -352,9 +354,9 @@ class Writer:
     async def _unless_epoch_changes(
         self, work: Coroutine[object, object, T | None], epoch: Epoch, refresh_after_s: float
     ) -> T | None:
-        """Return the result of what units are asked; None as soon as there is a newer layout.
+        """Return the result of `work`, or None as soon as a newer layout is known.
 
-        It is looked for after `refresh_after_s`, and again and again.
+        The layout is refreshed after `refresh_after_s`, and periodically from then on.
         """
         task = background_task(asyncio.get_running_loop(), work)
         try:
@@ -370,7 +372,7 @@ class Writer:
     async def _fan_out(
         self, entry: OutgoingEntry, granted: GrantedToken, chain: tuple[Unit, ...]
     ) -> bool:
-        """Send an entry to all units of its chain at once; tell whether each of them has it."""
+        """Try a fan-out write. Return True if every unit of the chain stored the entry."""
         left = entry.deadline - self._endpoint.now()
         if left <= 0 or self._cluster.layout.epoch != granted.token.epoch:
             return False
@@ -387,30 +389,30 @@ class Writer:
         return False
 
     def _answer_wait_s(self, entry: OutgoingEntry, left: float) -> float:
-        """Return how long to wait for an answer before the layout is asked for."""
-        # A large entry is on its way for longer, and would begin anew each time.
+        """Return how long to wait for a reply before refreshing the layout."""
+        # A large entry takes longer to send, and each new attempt would restart its transfer.
         if len(entry.body) > BURST_BYTES_MAX:
             return left
         return min(left, max(self._settings.write_look_s, _REFRESH_FACTOR * self._usual_s()))
 
     def _usual_s(self) -> float:
-        """Return what a write usually takes.
+        """Return the typical write latency in seconds.
 
-        Where units have more to do than they can, each takes long; to send it again then, or to
-        fill its offset, would give them the same work twice. The median, not the tail: a few slow
-        writes beside a failure must not make the next failure take longer.
+        Overloaded units are slow, and resending or filling would double their work. The median is
+        used, not a high percentile, so that a few slow writes during one failure do not delay
+        recovery from the next.
         """
         return min(self._tokens.statistics.usual_s, _USUAL_S_MAX)
 
     async def _settle(self, entry: OutgoingEntry, token: Token) -> WriteOutcome | None:
-        """Learn for certain what the offset holds, by filling it; None if time ran out.
+        """Fill the offset to learn its final value. Return None if the deadline passes.
 
-        A granted offset lies below the T of every later epoch, so a Fill can always settle it.
-        An answer by which it would lie above a tail or a window is stale: ask again.
+        A granted offset is below the first offset of every later epoch, so a Fill can always settle
+        it. A reply that places it above a tail or a window is stale, and the Fill is repeated.
         """
         backoff = self._cluster.backoff()
         if self._cluster.layout.epoch == token.epoch:
-            # Silence mostly means that there is a new layout.
+            # A timeout usually means that there is a new layout.
             await self._cluster.refresh()
         while (left := entry.deadline - self._endpoint.now()) > 0:
             budget = min(left, self._settings.unit_budget_s)
@@ -433,7 +435,7 @@ class Writer:
 
 
 def _is_retryable(reply: Message, epoch: Epoch) -> bool:
-    """Tell whether the same Write may succeed a moment later, in the same epoch."""
+    """Return True if the same Write may succeed shortly, in the same epoch."""
     match reply:
         case WrongEpoch(_, own, _):
             return own <= epoch
