@@ -1,4 +1,4 @@
-"""What both ways to open a log share: `corfu.connect` and `corfu.local` return an `LogOpener`."""
+"""Code shared by `corfu.connect` and `corfu.local`, which both return a `LogOpener`."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ _HOW = "write `async with {call}(...) as log:` or `log = await {call}(...)`"
 
 
 class LogOpener(abc.ABC, Generic[L]):
-    """Opens a log: `async with connect(...) as log`, or `log = await connect(...)`."""
+    """Opens a log when it is awaited or used in `async with`, which also closes it."""
 
     call: str
-    """The function that returns this, as users write it."""
+    """Public name of the function that returns this opener, for error messages."""
 
     _log: L | None = None
 
@@ -49,35 +49,35 @@ class LogOpener(abc.ABC, Generic[L]):
         if self._log is not None:
             await self._log.close()
 
-    if not TYPE_CHECKING:  # a type checker knows that these are mistakes, and says so earlier
+    if not TYPE_CHECKING:  # type checkers report these mistakes themselves
 
         def __getattr__(self, name):
-            """Say what lacks when a method of the log is called too early."""
+            """Explain the mistake if a log method is called on the opener itself."""
             if hasattr(Log, name) and not name.startswith("_"):
                 how = _HOW.format(call=self.call)
                 raise AttributeError(f"the log is not open yet, so it has no {name!r}: {how}")
             raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
 
         def __enter__(self):
-            """Say what a plain `with` lacks."""
+            """Explain that `async with` is needed."""
             sync = self.call.replace("corfu.", "corfu.sync.")
             raise UsageError(f"{_HOW.format(call=self.call)}; without an event loop: {sync}(...)")
 
         def __exit__(self, *_):
-            """Never called: there is no way in."""
+            """Never called, because `__enter__` always raises."""
 
 
-# Tracing as users ask for it.
+# The `tracing` argument.
 
 Tracing = Union[bool, "TracerProvider"]
-"""Whether spans are made, or by what."""
+"""Whether to create spans, or the tracer provider that creates them."""
 
 Trace = Callable[[Log, str], None]
-"""Makes spans of the calls of an open log, in which it has a name."""
+"""Enables spans for the calls of an open log. The second argument is the log's name."""
 
 
 def trace_of(tracing: Tracing) -> Trace | None:
-    """Return what traces a log; raises UsageError if that cannot be."""
+    """Return the function that enables tracing, or None. Raises UsageError if it cannot."""
     if tracing is False:
         return None
     try:
@@ -94,14 +94,14 @@ def trace_of(tracing: Tracing) -> Trace | None:
     return lambda log, name: trace_calls(log, name, provider)
 
 
-# Dictionaries as users hand them over: their bytes, or files.
+# The `dictionary` argument.
 
 Dictionary = bytes | str | os.PathLike[str]
 """A trained zstd dictionary, or the path of the file that holds it."""
 
 
 def dictionaries_of(given: Dictionary | Sequence[Dictionary] | None) -> tuple[bytes, ...]:
-    """Return the bytes of what was given; raises UsageError if a file cannot be read."""
+    """Return the bytes of the given dictionaries. Raises UsageError for an unreadable file."""
     if given is None:
         return ()
     if isinstance(given, bytes | str | os.PathLike):
@@ -114,8 +114,8 @@ def dictionaries_of(given: Dictionary | Sequence[Dictionary] | None) -> tuple[by
 def _read(path: Path) -> bytes:
     try:
         with path.open("rb") as file:
-            # One more than may be: what is too large is refused where its size is checked, and a
-            # mistaken path cannot fill the memory.
+            # Read one byte more than the limit. The size check then rejects an oversized file, and
+            # a wrong path cannot exhaust memory.
             return file.read(DICTIONARY_BYTES_MAX + 1)
     except OSError as error:
         raise UsageError(f"{path}: {error.strerror}") from error

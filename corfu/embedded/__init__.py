@@ -1,5 +1,6 @@
-"""The embedded log: one process, one folder, the same API as a cluster's client.
+"""The embedded log: the API of a cluster client, for one process and one folder.
 
-`store` makes a whole log of a storage unit's store, `opening` formats and recovers a data folder,
-`local_log` is what users hold.
+`opening` implements `corfu.local`, and `folder` formats and recovers the data folder. `local_log`
+implements the public `Log` on `store`, which wraps a storage unit's store. `names` stores the
+stream names.
 """

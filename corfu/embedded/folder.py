@@ -1,6 +1,7 @@
-"""The data folder of an embedded log: its identity, its formatting, its recovery.
+"""The data folder of an embedded log: its identity file, formatting and recovery.
 
-Works the `Disk` port, before the log serves; may be cut short at any call and started again.
+This code calls the `Disk` port directly, before the log is in use. It can be interrupted at any
+call and run again.
 """
 
 from __future__ import annotations
@@ -36,21 +37,21 @@ LOCK_NAME = "lock"
 IDENTITY_NAME = "identity"
 
 OWNER_KIND = 3
-"""In the journal's identity: 1 is a storage unit, 2 a replica, 3 an embedded log."""
+"""Owner kind in the journal's identity: 1 is a storage unit, 2 a replica, 3 this log."""
 
 _IDENTITY = struct.Struct(">8sHB5x8s16sQ")
 _MAGIC = b"CORFULOG"
 _VERSION = 2
-"""Version 1 had other records, which are still read; see `LocalReplayer`."""
+"""Format version. Version 1 had different records, which `LocalReplayer` still reads."""
 
 _FORMATTING, _FORMATTED = 0, 1
 
 _COMMIT_BYTES = 16 << 20
-"""So much is written again at once, of what has to be."""
+"""Bytes per commit when recovery rewrites entries."""
 
 
 class IdentityFile(NamedTuple):
-    """What an identity file says."""
+    """Contents of the identity file."""
 
     identity: JournalIdentity
     state: int
@@ -60,18 +61,18 @@ class IdentityFile(NamedTuple):
 def open_store(
     disk: Disk, path: str, settings: JournalSettings, entropy: Callable[[int], bytes]
 ) -> LocalStore:
-    """Return the store in a folder, formatted if the folder is empty; all of it durable.
+    """Return the folder's store, formatting the folder if it is empty. All data is durable.
 
     Args:
         disk: The folder.
-        path: Its name, for errors.
-        settings: Sizes of the journal.
-        entropy: Random bytes, for the identity of a new folder.
+        path: The folder's path, for error messages.
+        settings: Journal file sizes.
+        entropy: Returns random bytes for the identity of a new folder.
 
     Raises:
-        UsageError: The folder holds other files.
-        CorruptionError: The identity fails its digest, or the journal cannot be used.
-        OSError: From the disk.
+        UsageError: The folder holds unrelated files.
+        CorruptionError: The identity file fails its digest, or the journal is unusable.
+        OSError: A disk operation failed.
     """
     names = [name for name in disk.names() if name != LOCK_NAME]
     if IDENTITY_NAME not in names:
@@ -81,7 +82,7 @@ def open_store(
         return _format(disk, path, settings, _new_identity(entropy))
     folder = _read_identity(disk, path)
     if folder.state == _FORMATTING:
-        # It was cut short, so nothing in it was ever acknowledged: again from the start.
+        # Formatting was interrupted, so nothing was ever acknowledged. Start again.
         for name in names:
             if journal_serial(name) is not None or spare_number(name) is not None:
                 disk.remove(name)
@@ -104,7 +105,7 @@ def _format(
         journal = create(disk, identity, settings, replayer.opening, native())
     except JournalError as error:
         raise CorruptionError(path, str(error)) from error
-    # Only now: a folder that says it is formatted and has no journal has lost it.
+    # Written last, so that a formatted folder without a journal is known to have lost it.
     _write_identity(disk, identity, _FORMATTED)
     return replayer.local_store(Recovered(journal, (), journal.doubt, (), clean=True))
 
@@ -117,8 +118,8 @@ def _recover(disk: Disk, settings: JournalSettings, folder: IdentityFile) -> Loc
     def opening() -> list[JournalRecord]:
         nonlocal is_marked
         if not is_marked:
-            # The last moment before there are records that an older program would misread. Not
-            # earlier: a folder that cannot be used stays as it is.
+            # Upgrade the version just before writing records that an older program would misread.
+            # Not earlier, so that a folder that fails recovery stays unchanged.
             _mark_version(disk, identity)
             is_marked = True
         return replayer.opening()
@@ -135,7 +136,7 @@ def _recover(disk: Disk, settings: JournalSettings, folder: IdentityFile) -> Loc
     store = replayer.local_store(recovered)
     journal = store.journal
     if not store.has_state_room():
-        # What was written again took the last spare, and a crash the others.
+        # Recovery's rewrite used the last spare, and a crash lost the others.
         allocate_spares(disk, journal)
     store.append_state()
     if recovered.doubt:
@@ -149,9 +150,9 @@ def _recover(disk: Disk, settings: JournalSettings, folder: IdentityFile) -> Loc
 def _rewrite_unindexable(
     disk: Disk, store: LocalStore, unindexable: Mapping[Offset, Location]
 ) -> None:
-    """Write entries again that lie too far behind in a journal file of version 1.
+    """Rewrite entries of a version 1 journal file that lie beyond the index's reach.
 
-    Once for each folder that has such files, and as often as that is cut short.
+    This happens once for such a folder, and again if it is interrupted.
     """
     journal, waiting = store.journal, 0
     for offset in sorted(unindexable):
@@ -161,7 +162,7 @@ def _rewrite_unindexable(
         try:
             entry = journal.parse(place, disk.read(*journal.locate(place))).body
         except DamagedRecordError:
-            # Since it was recovered: there is no other copy.
+            # Damaged since recovery read it, and there is no other copy.
             continue
         if waiting >= _COMMIT_BYTES or not journal.fits(place.length, reserve=False):
             _commit(disk, store)
@@ -190,14 +191,14 @@ def _write_identity(disk: Disk, identity: JournalIdentity, state: int) -> None:
 
 
 def _mark_version(disk: Disk, identity: JournalIdentity) -> None:
-    """Say in the identity file of an older folder that it is of this version now."""
+    """Upgrade the identity file of an older folder to the current version."""
     try:
         _write_identity(disk, identity, _FORMATTED)
     except OSError as error:
         if error.errno != errno.ENOSPC:
             raise
-        # With a full disk a log must open, too, or nothing could ever be trimmed. So in place: the
-        # file lies in one sector, which a disk writes whole or not at all.
+        # A log must open even on a full disk, or it could never be trimmed. Overwrite the file in
+        # place: it fits in one sector, which a disk writes atomically.
         disk.write(IDENTITY_NAME, 0, _encode_identity(identity, _FORMATTED))
         disk.sync(IDENTITY_NAME)
 

@@ -1,4 +1,4 @@
-"""The embedded log as users hold it."""
+"""The `Log` and `Backend` implementations of the embedded log."""
 
 from __future__ import annotations
 
@@ -42,7 +42,10 @@ _FULL_RETRY_S = 1.0
 
 
 class LocalBackend(Backend):
-    """One folder, written by this process alone: group commits, and reads of what is durable."""
+    """Backend for a folder that only this process writes.
+
+    Appends are group-committed, and reads return only durable entries.
+    """
 
     def __init__(
         self,
@@ -54,7 +57,7 @@ class LocalBackend(Backend):
         on_close: Callable[[], None],
         codec: EntryCodec,
     ) -> None:
-        """Serve a store; see `LocalLog`."""
+        """See `LocalLog` for the arguments."""
         self.cache = ValueCache(_RECENT_BYTES)
         self.codec = codec
         self._store = store
@@ -72,18 +75,18 @@ class LocalBackend(Backend):
         self._trims: list[tuple[Offset, asyncio.Future[None]]] = []
         self._trims_in_commit: list[tuple[Offset, asyncio.Future[None]]] = []
         self.known: Edges = Edges(store.trim_mark, store.next)
-        """The edges as far as they are durable."""
+        """The durable trim mark and tail."""
         self._progress: asyncio.Future[None] = loop.create_future()
         self._step_handle: asyncio.Handle | None = None
         self._retry: asyncio.TimerHandle | None = None
         self._commits_seen = -1
-        """How many commits were done when it was last looked what they have made durable."""
+        """Value of `commits_done` when completed commits were last processed."""
         self._indexing = False
-        """An index file is being written, or removed."""
+        """Whether an index file is being written or removed."""
         self._completed = ThroughputCounter()
         self._closing = False
         self._stopped = False
-        """Nothing is written any more."""
+        """Whether writing has stopped permanently."""
         self._committer = Committer(
             store.journal,
             worker,
@@ -96,11 +99,11 @@ class LocalBackend(Backend):
 
     @property
     def appending(self) -> bool:
-        """Whether any record has no verdict yet."""
+        """Whether any record is queued or being committed."""
         return bool(self._batch) or self._queue.first() is not None
 
     def on_disk_error(self, error: OSError) -> None:
-        """End all that waits: what the disk holds is unknown."""
+        """Fail all pending calls after a disk error, which leaves the disk's contents unknown."""
         reason = f"the folder cannot be written: {error}"
         self._stop(reason, reason)
 
@@ -111,12 +114,12 @@ class LocalBackend(Backend):
         try:
             await self._finish(timeout_s)
         finally:
-            # Also if whoever closes the log waits no longer: nobody can close it again.
+            # Also if the caller is cancelled, because the log cannot be closed a second time.
             self._stop("the log was closed", "trim: the log was closed")
             self._on_close()
 
     async def _finish(self, timeout_s: float) -> None:
-        """Wait until all is durable, and marked as a clean stop; for so long at most."""
+        """Wait up to `timeout_s` until everything is durable and a clean stop is marked."""
         until = self._loop.time() + timeout_s
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=timeout_s)
@@ -131,7 +134,7 @@ class LocalBackend(Backend):
             await asyncio.wait({self._progress}, timeout=min(left, 0.05))
 
     def _stop(self, reason: str, trim_reason: str) -> None:
-        """Begin nothing any more, and tell everybody who waits."""
+        """Stop writing, and fail all pending appends and trims."""
         self._stopped = self._names.closed = True
         for task in self._tasks:
             task.cancel()
@@ -167,7 +170,7 @@ class LocalBackend(Backend):
 
     async def append(self, records: tuple[AnyRecord, ...], deadline: float) -> tuple[Position, ...]:
         """See `Backend`."""
-        # Cancelled while it is still queued, the call is dropped from the queue.
+        # A call that is cancelled while still queued is dropped from the queue.
         return await self._enqueue(records, deadline).positions()
 
     def submit(self, record: AnyRecord, deadline: float) -> Submitted:
@@ -186,7 +189,7 @@ class LocalBackend(Backend):
         task.add_done_callback(self._tasks.discard)
 
     def _on_progress(self) -> None:
-        """Go on after a wait for a stream; what was refused makes room for who drains."""
+        """Resume after a stream lookup. Refused calls free queue space, so wake `drain` too."""
         self._step()
         self._wake()
 
@@ -214,7 +217,7 @@ class LocalBackend(Backend):
             call.fail(NotAppendedError(f"not written in time: {reason}"))
 
     async def trim(self, end: Offset, deadline: float) -> Offset:
-        """See `Backend`. Journal files that hold nothing above the mark are freed."""
+        """See `Backend`. Journal files that hold nothing above the trim mark are freed."""
         if end <= self.known.trim_mark:
             return self.known.trim_mark
         future: asyncio.Future[None] = self._loop.create_future()
@@ -227,12 +230,12 @@ class LocalBackend(Backend):
             raise UnavailableError("trim: the disk did not answer in time", "unknown") from None
         return self.known.trim_mark
 
-    # Committing. Entries are appended to the journal only when no commit is on its way, so when
-    # the journal is neither committing nor dirty all of the batch is durable.
+    # Committing. Entries are added to the journal only when no commit is in flight, so the whole
+    # batch is durable once the journal is neither committing nor dirty.
 
     def _schedule(self) -> None:
         if self._step_handle is None:
-            # One turn later: what is appended in this turn goes together.
+            # Wait one loop iteration to batch the records appended in it.
             self._step_handle = self._loop.call_soon(self._step)
 
     def _step(self) -> None:
@@ -277,9 +280,10 @@ class LocalBackend(Backend):
             self._wake()
 
     def _maintain_files(self) -> None:
-        """Free what was trimmed, and have finished journal files indexed.
+        """Free trimmed journal files and write index files for finished ones.
 
-        When all is durable: a file freed for a mark that is forgotten would turn TRIMMED into LOST.
+        Call only when everything is durable. If a file were freed for a trim mark that a crash then
+        lost, its offsets would read as LOST instead of TRIMMED.
         """
         if self._store.freeing:
             self._store.free()
@@ -304,7 +308,7 @@ class LocalBackend(Backend):
         trims, self._trims = self._trims, []
         mark = max((end for end, _ in trims), default=self.known.trim_mark)
         if mark <= self.known.trim_mark:
-            # A trim before has given up as much.
+            # An earlier trim already covers these.
             _end_trims(trims)
             trims = []
         try:
@@ -339,7 +343,7 @@ class LocalBackend(Backend):
             value = Value(offset, State.DATA, records, size, timestamp_us, headers=headers)
             self._batch.append((value, calls))
         if self._queue and not self._batch:
-            # No room: a spare journal file is being made, or the disk is full. Look again.
+            # No room: a spare journal file is being created, or the disk is full.
             self._retry_later()
 
     def _retry_later(self) -> None:
@@ -370,7 +374,7 @@ class LocalBackend(Backend):
                 yield []
                 continue
             if at < mark:
-                # Perhaps trimmed while it was scanned: whoever reads on has fallen behind.
+                # Possibly trimmed during the scan: the reader has fallen behind.
                 yield [Value(at, State.TRIMMED)]
                 at = mark
                 continue
@@ -380,7 +384,7 @@ class LocalBackend(Backend):
             yield values
 
     async def _load(self, start: Offset, cells: list[int], timeout_s: float) -> list[Value]:
-        """Return the values of a run of `LocalStore`, by one read of the disk at most."""
+        """Return the values of cells from `LocalStore.run`, with at most one disk read."""
         offsets = range(start, start + len(cells))
         known = self.cache.among(offsets, self.known.trim_mark)
         if len(known) == len(offsets):
@@ -396,7 +400,7 @@ class LocalBackend(Backend):
         values: list[Value] = []
         for offset, cell in zip(map(Offset, offsets), cells, strict=True):
             if offset < self.known.trim_mark:
-                # Trimmed meanwhile, and its file perhaps in other use.
+                # Trimmed during the read, so its file may have been reused.
                 values.append(Value(offset, State.TRIMMED))
                 continue
             entry = self._store.entry(offset, cell, data, place[1])
@@ -414,7 +418,7 @@ class LocalBackend(Backend):
 
         def done(data: bytes | None) -> None:
             if not future.done():
-                # What cannot be read is damaged: parsing nothing says so.
+                # Treat unreadable data as damaged: parsing empty bytes fails.
                 future.set_result(data or b"")
 
         self._worker.fetch(name, position, length, done)
@@ -422,14 +426,14 @@ class LocalBackend(Backend):
 
 
 def _end_trims(trims: list[tuple[Offset, asyncio.Future[None]]]) -> None:
-    """Tell who waits for trims that they are durable."""
+    """Complete the futures of trims that are now durable."""
     for _, future in trims:
         if not future.done():
             future.set_result(None)
 
 
 class LocalLog(Log):
-    """A log in one folder, for one process. An append returns when its fsync has."""
+    """A log in one folder, for one process. An append returns after its fsync."""
 
     _backend: LocalBackend
 
@@ -446,18 +450,18 @@ class LocalLog(Log):
         on_close: Callable[[], None],
         codec: EntryCodec | None = None,
     ) -> None:
-        """Serve a store; made by `corfu.local`.
+        """Create a log on an opened store. Programs use `corfu.local` instead.
 
         Args:
-            store: What the folder holds; only this log uses it.
-            worker: Carries out its disk operations; a failed one is told to `on_disk_error`.
-            loop: Where everything runs.
-            client_id: Names this opened log.
-            pid: The id of the process that runs this.
-            here: Whether the caller runs in `loop`.
-            wall_us: Microseconds since 1970.
-            on_close: Called when all is done: frees the folder.
-            codec: Packs and unpacks entries; None: without compressing.
+            store: The folder's contents, used only by this log.
+            worker: Executes disk operations. Its failures must be passed to `on_disk_error`.
+            loop: The event loop in which the log runs.
+            client_id: Identifies this opened log.
+            pid: Returns the current process id.
+            here: Returns True if the caller runs in `loop`.
+            wall_us: Returns Unix time in microseconds.
+            on_close: Called at the end of `close` to release the folder.
+            codec: Encodes and decodes entries. By default they are not compressed.
         """
         backend = LocalBackend(
             store,
@@ -478,15 +482,15 @@ class LocalLog(Log):
         )
         self._opened = loop.time()
         self.lifetime: AsyncGenerator[None, None] | None = None
-        """What calls `close_with_loop`; it lives as long as the log."""
+        """Keeps alive the generator that calls `close_with_loop` when the loop ends."""
 
     @property
     def appending(self) -> bool:
-        """Whether any record has no verdict yet."""
+        """Whether any record is queued or being committed."""
         return self._backend.appending
 
     def on_disk_error(self, error: OSError) -> None:
-        """A write or sync failed: what the disk holds is unknown, so nothing goes on."""
+        """Stop the log after a failed write or sync, which leaves the disk's contents unknown."""
         reason = f"the folder cannot be written: {error}; open the log again"
         self._fatal_error = UnavailableError(reason)
         self._backend.on_disk_error(error)

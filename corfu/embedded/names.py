@@ -1,7 +1,7 @@
-"""The names of an embedded log's streams: one small file, replaced whole when a stream is made.
+"""Stream names of an embedded log, kept in one small file that is replaced on each change.
 
-A name is durable before an entry has its id. The id comes from the name, not from a count: should
-the file ever be lost, a stream that is made again finds its own records, and not another's.
+A name is durable before any entry uses its id. The id is a hash of the name, not a counter, so if
+the file is lost, a recreated stream finds its own records and not those of another stream.
 """
 
 from __future__ import annotations
@@ -34,17 +34,17 @@ _ID_MAX = 2**32 - 1
 
 
 def encode_names(ids: Mapping[str, StreamId]) -> bytes:
-    """Return the file that holds these streams."""
+    """Return the contents of the names file for these streams."""
     rows = (_STREAM.pack(id_, len(name)) + name.encode() for name, id_ in ids.items())
     data = b"".join((_HEAD, *rows))
     return data + xxhash.xxh3_64_digest(data)
 
 
 def read_names(disk: Disk, path: str) -> dict[str, StreamId]:
-    """Return the streams of the folder at `path`, all of them durable.
+    """Return the streams of the folder at `path`, after making sure that they are durable.
 
     Raises:
-        CorruptionError: Their file is damaged, or of a later version.
+        CorruptionError: The names file is damaged or was written by a later version.
     """
     if STREAMS_NAME not in disk.names():
         return {}
@@ -66,19 +66,19 @@ def read_names(disk: Disk, path: str) -> dict[str, StreamId]:
 
 
 class LocalNames:
-    """See `corfu.client.packing.StreamNames`."""
+    """The embedded log's implementation of `corfu.client.stream_resolver.StreamNames`."""
 
     def __init__(self, known: Mapping[str, StreamId], worker: DiskWorker) -> None:
-        """Take the streams that are there, and who writes their file."""
+        """`known` holds the existing streams, and `worker` writes the names file."""
         self.known = dict(known)
         self.shapes: dict[str, Shape] = {}
         self._ids = dict(known)
-        """Those that are not durable yet, too."""
+        """All ids, including those that are not durable yet."""
         self._taken = set(known.values())
         self._worker = worker
         self._writing: asyncio.Future[OSError | None] | None = None
         self.closed = False
-        """The worker takes nothing any more."""
+        """Whether the worker has stopped accepting writes."""
 
     async def stream_ids(
         self, names: Sequence[str], deadline: float, *, create: bool
@@ -111,7 +111,7 @@ class LocalNames:
         self._taken.add(StreamId(id_))
 
     def _write(self) -> asyncio.Future[OSError | None]:
-        """Begin to write all names; those that come meanwhile go together the next time."""
+        """Start writing all names. Names added meanwhile go into the next write."""
         if self.closed:
             raise UsageError("the log was closed")
         ids = dict(self._ids)

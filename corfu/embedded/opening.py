@@ -1,4 +1,4 @@
-"""Opening an embedded log: the real folder, its lock, the threads that work on it."""
+"""`corfu.local`: opens an embedded log with a real folder, its lock and disk threads."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ from corfu.runtime.program import UnclosedLogGuard, process_id
 from corfu.storage_units.index import FILE_BYTES_MAX
 
 _FILE_BYTES_MIN = 4 << 20
-"""The largest entry and the opening of a journal file fit well into one."""
+"""Smallest journal file that easily holds the largest entry and the opening records."""
 
 _SPARES = 2
-"""One for the entries to go on in, one kept so that a trim can be noted on a full disk."""
+"""One spare file for new entries, and one to record a trim when the disk is full."""
 
 
 class LocalLogOpener(LogOpener[LocalLog]):
-    """A log being opened: `async with local(...) as log`, or `log = await local(...)`."""
+    """Result of `local`: use `async with local(...) as log` or `await local(...)`."""
 
     call = "corfu.local"
 
@@ -98,25 +98,25 @@ def local(
     dictionary: Dictionary | Sequence[Dictionary] | None = None,
     tracing: Tracing = False,
 ) -> LocalLogOpener:
-    """Open the embedded log in a folder, for this process alone; make it if it is not there.
+    """Open an embedded log in a folder, creating it if needed. Only one process can use it.
 
-    The same API as a cluster's log, without a cluster: an append returns when it is durable in
-    the folder. It is as safe as that one disk.
+    It has the same API as a cluster's log. An append returns when it is durable in the folder, so
+    the data is only as safe as that one disk.
 
     Args:
         path: The folder.
-        file_bytes: Length of a journal file, 128 MiB at most, also if more is asked for; a trim
-            frees space by whole files.
+        file_bytes: Size of a journal file; larger values are capped at 128 MiB. A trim frees space
+            in whole files.
         compression: See `corfu.connect`.
         dictionary: See `corfu.connect`.
         tracing: See `corfu.connect`.
 
     Raises:
-        UsageError: `file_bytes` is too small; a library for `compression` or `tracing` is missing,
-            or a dictionary is none. From awaiting: another process has the log open, or the
-            folder holds something else.
-        CorruptionError: From awaiting: the folder's files do not belong together.
-        UnavailableError: From awaiting: the folder cannot be read or written.
+        UsageError: `file_bytes` or a dictionary is invalid, or a library for `compression` or
+            `tracing` is not installed. When awaited: another process has the log open, or the
+            folder holds unrelated files.
+        CorruptionError: When awaited: the folder's files are damaged or inconsistent.
+        UnavailableError: When awaited: the folder cannot be read or written.
     """
     if not isinstance(path, str | os.PathLike):
         raise UsageError(f"a folder is given as text or a path, not as {type(path).__name__}")
@@ -128,7 +128,7 @@ def local(
 
 
 def _open_folder(path: Path, settings: JournalSettings) -> tuple[int, FileDisk, LocalStore]:
-    """Lock and recover the folder; returns the lock's descriptor, the disk and the store."""
+    """Lock and recover the folder. Return the lock's descriptor, the disk and the store."""
     try:
         _make_folder(path)
         lock = os.open(path / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
@@ -154,7 +154,7 @@ def _open_folder(path: Path, settings: JournalSettings) -> tuple[int, FileDisk, 
 
 
 def _make_folder(path: Path) -> None:
-    """Make the folder and those above it; that they are there is durable."""
+    """Durably create the folder and any missing parents."""
     missing = [folder for folder in (path, *path.parents) if not folder.exists()]
     for folder in reversed(missing):
         folder.mkdir(exist_ok=True)

@@ -1,9 +1,8 @@
-"""What an embedded log holds: the store of a storage unit that is a chain of one.
+"""Storage of an embedded log: a storage unit's store, used as a chain of length one.
 
-There is one epoch, nobody above or below, and one process that appends. So offsets are given in the
-order of the journal and without gap, and each is decided once it is given: `closed_until` of the
-store is always the next offset. An offset below it that has no sound record is lost: it is reported
-as lost, and its place never given to another entry.
+There is one epoch and one writer. Offsets are assigned in journal order without gaps, and each is
+decided as soon as it is assigned, so the store's `closed_until` is always the next offset. A lower
+offset without a valid record is reported as lost and is never reused.
 """
 
 from __future__ import annotations
@@ -40,45 +39,45 @@ from corfu.storage_units.store import Store
 from corfu.types import JUNK_ID, Epoch, Offset, State, StreamId, SyncMode, UnitId
 
 KIND_STATE = RecordKind.JUNK.value
-"""What version 1 had instead of a unit's small state. An embedded log never has junk."""
+"""Kind of the state record of version 1. An embedded log never has junk records."""
 
 STATE = struct.Struct(">QQQ")
-"""Its body: trim mark, next offset, and below which offsets are reserved."""
+"""Body of that record: trim mark, next offset, and end of the reserved offsets."""
 
 _DATA = RecordKind.DATA.value
 _EPOCH = Epoch(0)
 
 _RESERVE = 256
-"""Offsets reserved ahead. After damage that nobody can name, so many may be called lost."""
+"""Offsets reserved ahead. After unidentifiable damage, this many may be reported lost."""
 
 _GROWTH_BYTES = 32
-"""So much longer the small state may be when it is written next: its numbers grow."""
+"""Bytes by which the state record may grow as its numbers get larger."""
 
 _RUN_OFFSETS_MAX = 8192
-"""Offsets looked at for one read."""
+"""Most offsets covered by one read."""
 
 
 class LocalReplayer(Replayer):
-    """Takes what recovery finds in the folder of an embedded log, oldest first.
+    """Rebuilds an embedded log's store from the records that recovery finds, oldest first.
 
-    Offsets rise along the journal. So what is bad and cannot be named, but lies before a sound
-    record that tells how far they had been given, is a gap below that, hence lost. What lies behind
-    the last such record may have been acknowledged at any offset reserved; none is given again.
+    Offsets increase along the journal. Unidentifiable damage before a valid record that shows the
+    next offset is therefore just a gap of lost offsets. Damage after the last such record may hide
+    an acknowledged entry at any reserved offset, so none of those is reused.
     """
 
     def __init__(self, disk: Disk, identity: JournalIdentity, native: ModuleType | None) -> None:
-        """Make one for the folder of `identity`; `native` is the compiled module."""
+        """`native` is the fast-path module, or None."""
         unit, sync = UnitId(identity.owner_id), SyncMode.ALWAYS
         unit_identity = UnitIdentity(
             identity.cluster, unit, identity.incarnation, (), sync, "", clean=True
         )
         super().__init__(disk, unit_identity, native)
-        # In every folder, from its first record on.
+        # Every folder has these offsets reserved from the start.
         self._standing.window_end = Offset(_RESERVE)
         self.unindexable: dict[Offset, Location] = {}
-        """Entries of version 1 that lie where no cell can point; see `FILE_BYTES_MAX`."""
+        """Entries of version 1 at positions that the index cannot hold; see `FILE_BYTES_MAX`."""
         self._last_progress_at = (0, 0)
-        """Where the last record stands that tells how far offsets had been given."""
+        """Serial and position of the last record that shows how far offsets were assigned."""
         self._next = Offset(0)
         self._unknown = False
 
@@ -102,7 +101,7 @@ class LocalReplayer(Replayer):
         self._last_progress_at = place.serial, place.position
 
     def local_store(self, recovered: Recovered) -> LocalStore:
-        """Return the store, once all records were taken."""
+        """Return the store, after all records have been replayed."""
         store = self.store(recovered, UnitSettings(cache_bytes_max=0))
         standing = store.standing
         next_ = max(self._next, store.local_tail, standing.closed_until)
@@ -111,7 +110,7 @@ class LocalReplayer(Replayer):
         standing.closed_until = next_
         return LocalStore(store)
 
-    # What of a record a log of its own has other use for than a unit.
+    # Records that an embedded log handles differently from a storage unit.
 
     def _take_data(self, offset: Offset, place: Location, header: RecordHeader) -> None:
         if place.position >= FILE_BYTES_MAX:
@@ -137,13 +136,13 @@ class LocalReplayer(Replayer):
         if header is not None:
             self._take_headline(header)
         if (journal_serial(damage.file) or 0, damage.position) > self._last_progress_at:
-            # Also a small state: it may have been the only one to tell of offsets that were called
-            # lost.
+            # This includes a damaged state record, which may have been the only evidence of offsets
+            # that were reported lost.
             self._unknown = True
 
     def _take_doubt(self, recovered: Recovered) -> None:
-        # Nobody else can tell whether what is in doubt was acknowledged. So it is called lost,
-        # never unwritten.
+        # There is no other unit to ask whether a record in doubt was acknowledged, so it is treated
+        # as lost, never as unwritten.
         doubt = recovered.doubt
         self._unknown = self._unknown or doubt.unknown
         for header in doubt.named:
@@ -155,12 +154,12 @@ class LocalReplayer(Replayer):
 
 
 class LocalStore:
-    """Gives offsets and plans journal records. What is appended counts when it is committed."""
+    """Assigns offsets and appends journal records, which take effect when committed."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
         self.streams: dict[str, StreamId] = {}
-        """Those that the folder had when it was opened."""
+        """The streams that the folder had when it was opened."""
         self._reserved_durable = store.standing.window_end
 
     @property
@@ -170,7 +169,7 @@ class LocalStore:
 
     @property
     def trim_mark(self) -> Offset:
-        """Offsets below it were given up."""
+        """Offsets below this have been trimmed."""
         return self._store.standing.trim_mark
 
     @property
@@ -181,15 +180,15 @@ class LocalStore:
     # Appending.
 
     def has_state_room(self) -> bool:
-        """Tell whether the small state can be appended to the journal as it is."""
+        """Return True if the journal has room for a state record."""
         needed = len(self._store.standing.opening().body) + _GROWTH_BYTES
         return self._store.has_room(needed, reserve=True)
 
     def append_state(self) -> None:
-        """Append the small state, with offsets reserved ahead.
+        """Append a state record that reserves more offsets.
 
         Raises:
-            JournalFullError: There is no room; nothing was changed.
+            JournalFullError: There is no room. Nothing was changed.
         """
         if not self.has_state_room():
             raise JournalFullError("no spare journal file")
@@ -199,59 +198,59 @@ class LocalStore:
 
     @property
     def needs_reservation(self) -> bool:
-        """The offsets reserved run out: append the state with the next entries."""
+        """Whether reserved offsets are running out, so that a state record is due."""
         return self._store.standing.window_end - self.next < _RESERVE // 2
 
     def entry_room(self, wanted: int) -> int:
-        """Return how large an entry may be appended now, at most `wanted` bytes.
+        """Return the size of the largest entry that can be appended now, up to `wanted`.
 
-        One journal file is kept for trims.
+        One journal file is kept in reserve for trims.
         """
         if self.next >= self._reserved_durable:
             return 0
         journal = self._store.journal
-        # A restart writes the entry again, perhaps into a file that has more to say of others.
+        # Recovery may rewrite the entry into a file with larger opening and state records.
         overhead = record_bytes(2 * SECTOR_BYTES)
         if journal.fits(wanted + overhead, reserve=False):
-            # As nearly always.
+            # The common case.
             return wanted
         return max(0, min(journal.room(reserve=False), journal.record_bytes_max()) - overhead)
 
     def append(self, entry: bytes) -> Offset:
-        """Give an entry its offset and append it to the journal.
+        """Assign the next offset to an entry and append it to the journal.
 
         Raises:
-            JournalFullError: There is no room; nothing was appended.
+            JournalFullError: There is no room. Nothing was appended.
         """
         store, offset = self._store, self.next
         if offset >= self._reserved_durable:
             raise JournalFullError("no offset is reserved")
         if not store.has_room(len(entry), reserve=True):
             raise JournalFullError("no spare journal file")
-        # Before: a journal file that begins with this entry must not say that it is still to come.
+        # Advance first: if the entry starts a new file, that file's opening must count it.
         store.standing.closed_until = Offset(offset + 1)
         store.put_data(offset, _EPOCH, JUNK_ID, entry_digest(entry), entry)
         return offset
 
     def rewrite(self, offset: Offset, entry: bytes) -> None:
-        """Append an entry that has its offset already."""
+        """Append an entry again under its existing offset."""
         self._store.put_data(offset, _EPOCH, JUNK_ID, entry_digest(entry), entry)
 
     def committed(self) -> None:
-        """Note that all that was appended is durable."""
+        """Record that everything appended so far is durable."""
         store = self._store
         self._reserved_durable = store.standing.window_end
         store.settle()
         store.fresh.clear()
         store.files.drain_finished()
 
-    # Trimming, and the files.
+    # Trimming and file maintenance.
 
     def trim(self, mark: Offset) -> None:
-        """Raise the trim mark; the caller commits, and then calls `free` until it is done.
+        """Raise the trim mark. The caller then commits, and calls `free` while `freeing`.
 
         Raises:
-            JournalFullError: There is no room; nothing was changed.
+            JournalFullError: There is no room. Nothing was changed.
         """
         if not self._store.has_mark_room():
             raise JournalFullError("no spare journal file")
@@ -259,21 +258,21 @@ class LocalStore:
 
     @property
     def freeing(self) -> bool:
-        """There is more for `free` to do."""
+        """Whether `free` has more work to do."""
         return self._store.reclaiming
 
     def free(self) -> None:
-        """Release journal files in which no entry is left above the durable trim mark.
+        """Release journal files that hold no entry above the durable trim mark.
 
-        Does some milliseconds of work, and may leave the rest for the next call.
+        Works for a few milliseconds, and may leave the rest for the next call.
         """
         self._store.reclaim()
 
     def next_index(self) -> tuple[int, tuple[DiskOperation, ...]] | None:
-        """See `Store.next_index`. To be called when all that was appended is durable.
+        """See `Store.next_index`. Call only when everything appended is durable.
 
-        An index file says how far offsets were given, and outlives a crash: it would call lost what
-        nobody was told of.
+        An index file records how far offsets were assigned. If it survived a crash that the entries
+        did not, offsets that were never acknowledged would be reported lost.
         """
         work = self._store.next_index()
         return None if work is None else (work[0], tuple(work[1]))
@@ -285,13 +284,13 @@ class LocalStore:
     # Reading.
 
     def holds(self, offset: Offset) -> bool:
-        """Tell whether an entry is there; it may turn out to be damaged."""
+        """Return True if the index has an entry at `offset`. The entry may be damaged."""
         return offset >= self.trim_mark and bool(self._store.index.get(offset))
 
     def run(self, start: Offset, end: Offset, bytes_max: int) -> list[int]:
-        """Return the cells of offsets from `start` on that one read of the disk covers.
+        """Return the index cells, from `start` on, that one disk read can cover.
 
-        That is at least one, and none from `end` on. The cell of a lost offset is 0.
+        There is at least one cell, and none at or after `end`. A lost offset has the cell 0.
         """
         get = self._store.index.get
         cells: list[int] = []
@@ -306,7 +305,7 @@ class LocalStore:
         return cells
 
     def place(self, cells: list[int]) -> tuple[str, int, int] | None:
-        """Return (file name, position, length) of what a run points at; None: all is lost."""
+        """Return the file name, position and length to read for cells; None if all are lost."""
         found = [cell for cell in cells if cell]
         if not found:
             return None
@@ -315,9 +314,9 @@ class LocalStore:
         return journal_name(first.serial), first.position, length
 
     def entry(self, offset: Offset, cell: int, data: memoryview, start: int) -> bytes | None:
-        """Return the entry at an offset out of bytes of its file from `start` on.
+        """Extract the entry at `offset` from `data`, which was read at file position `start`.
 
-        None if it is lost: found damaged just now, too, for there is no other copy.
+        Returns None if the entry is lost. A damaged entry is lost too, as there is no other copy.
         """
         if not cell:
             return None

@@ -1,6 +1,8 @@
 """The journal: preallocated, recycled, append-only files that make records durable.
 
-`format` says how bytes lie on disk, `planner` which file a record goes to and what is done when,
-`tail` lays records out at the end of that file, `recovery` starts from what a folder holds.
-No module here does I/O of its own or reads a clock: operations go through `corfu.ports.Disk`.
+`format` and `state` define the bytes on disk. `planner` assigns records to files and plans disk
+operations, with the help of `tail` and `files`, and `execute` performs them. `recovery` starts a
+journal from a folder, using `folder` and `scan`.
+
+No module here reads a clock or does I/O except through `corfu.ports.Disk`.
 """

@@ -1,4 +1,4 @@
-"""Carries out one disk operation on a `Disk`; the one place that knows what each means."""
+"""Executes planned disk operations on a `Disk`."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from corfu.ports import Allocate, Disk, DiskOperation, Remove, Rename, Sync, Syn
 
 
 def execute(disk: Disk, operation: DiskOperation) -> None:
-    """Carry out `operation`; returns when the disk's own call has returned.
+    """Execute one operation synchronously.
 
     Raises:
-        OSError: From the disk; whether the operation took effect is then unknown.
+        OSError: The disk failed. Whether the operation took effect is unknown.
     """
     match operation:
         case WriteAt(name, position, data):
@@ -32,6 +32,6 @@ def execute(disk: Disk, operation: DiskOperation) -> None:
 
 
 def execute_all(disk: Disk, operations: Iterable[DiskOperation]) -> None:
-    """Carry out `operations` in order; the first error ends it and is raised."""
+    """Execute operations in order, stopping at the first error and raising it."""
     for operation in operations:
         execute(disk, operation)

@@ -1,6 +1,6 @@
-"""Books of a journal's files: live ones, spares, and those on their way back to being spares.
+"""Bookkeeping of a journal's files: live files, spares, and files being freed.
 
-Pure books; `planner` asks them and lays out what they want done.
+There is no I/O here. `planner` includes the operations returned here in its commits.
 """
 
 from __future__ import annotations
@@ -20,27 +20,26 @@ from corfu.journal.state import (
 from corfu.ports import Allocate, DiskOperation, Remove, Rename, Sync, SyncFolder
 
 _FREED_PER_CUT_MAX = 4
-"""Removing a file takes long on some file systems, and commits wait behind it."""
+"""Most files freed per commit. Removal is slow on some file systems and delays commits."""
 
 _SPARES_EXTRA = 1
-"""Freed files are kept as spares up to this many above the number wanted."""
+"""Freed files are kept as spares, up to this many more than the number wanted."""
 
 LARGE_COMMIT_BYTES = 128 << 10
-"""Where commits are as large, the space of new spares is reserved, not written.
+"""Average commit size from which new spares are only reserved, not filled with zeros.
 
-A commit into space that was only reserved has to note that it was written: it takes 1.5 times as
-long, of 4 KB as of 1 MB. But to write all of a file before costs the disk, and the processor, as
-much as what is to be kept there. Measured with three units on one disk, files and commits together:
-32 KB a commit 45 MB/s written and 50 reserved, 128 KB 81 and 101, 1 MB 79 and 145. So only a unit
-that gets more than a few entries with each commit gains by it: throughput is what it needs, and a
-disk that has no time.
+A commit into reserved space must also update file metadata, so it takes 1.5 times as long, at 4 KB
+as at 1 MB. But zero-filling a file costs as much disk and CPU time as the data itself. Measured
+with three units on one disk, zero-filled against reserved: 45 and 50 MB/s at 32 KB per commit, 81
+and 101 at 128 KB, 79 and 145 at 1 MB. Reserving therefore helps only a unit with large commits,
+which needs throughput and has a busy disk.
 """
 
 
 class LiveFile(Struct, frozen=True):
-    """A finished journal file: what is needed to check its records and to free it.
+    """A finished journal file: what is needed to verify its records and to free it.
 
-    `file_bytes` is 0 for a file that is missing: then there is nothing to free.
+    `file_bytes` is 0 if the file is missing, in which case there is nothing to free.
     """
 
     end: int | None
@@ -49,7 +48,7 @@ class LiveFile(Struct, frozen=True):
 
 
 class JournalStart(Struct, frozen=True):
-    """What a journal starts from; made by recovery only."""
+    """The initial state of a `Journal`, built by recovery."""
 
     next_serial: int = 1
     live: Mapping[int, LiveFile] = field(default_factory=dict)
@@ -60,41 +59,41 @@ class JournalStart(Struct, frozen=True):
 
 
 class Spares:
-    """Empty files, ready to become journal files."""
+    """The pool of preallocated empty files that can become journal files."""
 
     def __init__(self, settings: JournalSettings, names: Sequence[str], next_number: int) -> None:
         self._settings = settings
         self.names = list(names)
-        """Always this one list."""
+        """File names. The list is shared, so it is changed in place and never replaced."""
         self._next_number = next_number
         self._allocating = False
         self.refused: OSError | None = None
-        """Why the last try to make one failed; None if it did not."""
+        """The error of the last allocation, or None if it succeeded."""
         self.written = True
-        """Whether the next one is to be written, or its space only reserved."""
+        """Whether the next spare is filled with zeros or only has its space reserved."""
 
     def __len__(self) -> int:
         return len(self.names)
 
     def take(self) -> str:
-        """Return the name of a spare, which then is none any more."""
+        """Remove a spare from the pool and return its name."""
         return self.names.pop(0)
 
     def add(self, name: str) -> None:
-        """Take a file of the right length."""
+        """Add a file of the right size to the pool."""
         self.names.append(name)
         self.refused = None
 
     @property
     def enough(self) -> bool:
-        """A freed file need not be kept."""
+        """Whether the pool is full, so that a freed file should be removed."""
         return len(self.names) >= self._settings.spares_wanted + _SPARES_EXTRA
 
     def wanted(self) -> tuple[DiskOperation, ...] | None:
-        """Return the operations that allocate one more, None if none is wanted now.
+        """Return the operations that allocate another spare, or None if none is needed now.
 
-        They may run beside those of the journal, in another thread. Then call `ready` or `failed`;
-        until then no other is wanted.
+        They may run in another thread, concurrently with commits. Call `ready` or `failed`
+        afterwards; until then no further allocation is returned.
         """
         if self._allocating or len(self.names) >= self._settings.spares_wanted:
             return None
@@ -104,7 +103,7 @@ class Spares:
         return allocate, Sync(name), SyncFolder()
 
     def ready(self) -> None:
-        """Note that the one last wanted is durable."""
+        """Record that the spare being allocated is durable."""
         assert self._allocating
         self._allocating = False
         self.refused = None
@@ -112,27 +111,27 @@ class Spares:
         self._next_number += 1
 
     def failed(self, error: OSError) -> None:
-        """Note that the one last wanted could not be made, and why; the next try uses its name."""
+        """Record that the allocation failed. The next attempt reuses the file name."""
         assert self._allocating
         self._allocating = False
         self.refused = error
 
 
 class Releases:
-    """Files that were released, on their way: stated, committed, then freed.
+    """Tracks released files through three stages: recorded, committed and freed.
 
-    A file may be freed only after a commit of a state record without it; and after the next mark,
-    so that the state record stands before one.
+    A file may be freed only after a state record that omits it has been committed and a further
+    mark has been written, so that the state record precedes a mark.
     """
 
     def __init__(self) -> None:
         self.stale = False
-        """The last state laid out does not say what is released or settled by now."""
+        """Whether the last state record lacks a release or a settled doubt."""
         self.freed_files = 0
         self.freed_bytes = 0
-        """What the operations handed out by `free` have freed."""
+        """Totals of the files freed by the operations that `free` has returned."""
         self.pending: dict[int, int] = {}
-        """Released files that no operation handed out has freed, and their sizes."""
+        """Sizes of the released files that `free` has not handled yet, by serial."""
         self._released: list[int] = []
         self._stated: list[int] = []
         self._in_commit: list[int] = []
@@ -140,34 +139,34 @@ class Releases:
 
     @property
     def due(self) -> bool:
-        """The next cut or mark can free some."""
+        """Whether the next commit or mark can free a file."""
         return bool(self._freed)
 
     def add(self, serial: int, file_bytes: int) -> None:
-        """Take a file that is no longer live; `file_bytes` 0 if it is not there."""
+        """Add a file that is no longer live. `file_bytes` is 0 if it is missing."""
         self.pending[serial] = file_bytes
         self._released.append(serial)
         self.stale = True
 
     def stated(self) -> None:
-        """Note that a state record was laid out."""
+        """Record that a state record was added to the next batch."""
         self.stale = False
         self._stated += self._released
         self._released = []
 
     def committing(self) -> None:
-        """Note that all that was laid out is on its way to the disk."""
+        """Record that a commit has started."""
         self._in_commit, self._stated = self._stated, []
 
     def committed(self) -> None:
-        """Note that it is durable."""
+        """Record that the commit in flight is durable."""
         self._freed += self._in_commit
         self._in_commit = []
 
     def free(self, settings: JournalSettings, spares: Spares) -> list[DiskOperation]:
-        """Return what frees some of the files whose release is committed.
+        """Return operations that free some of the files whose release is committed.
 
-        To be carried out after the sync of a batch, or mark, laid out after that commit.
+        They must run after the sync of a batch or mark that was planned after that commit.
         """
         operations: list[DiskOperation] = []
         freed, self._freed = self._freed[:_FREED_PER_CUT_MAX], self._freed[_FREED_PER_CUT_MAX:]

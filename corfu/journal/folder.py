@@ -1,6 +1,6 @@
-"""The files of a journal's folder: which there are, who wrote them, which is the newest.
+"""Lists and identifies the files in a journal's folder, and finds the newest valid one.
 
-Works a `Disk` directly, for recovery.
+Used by recovery. It calls the `Disk` directly.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ from corfu.ports import Disk
 from corfu.types import Incarnation
 
 READ_BYTES = 4096
-"""Unit in which a file is read that cannot be read whole: what disks report as unreadable."""
+"""Block size for reading a file that has unreadable parts: the unit of disk read errors."""
 
 _SPARE_ALLOCATED = 2**63
-"""Spares made anew are numbered from here; freed files keep their serial as number."""
+"""First number of newly allocated spares. Recycled files use their serial instead."""
 
 
 class StoredFile(Struct, frozen=True):
-    """A journal file that verifies, with its bytes and the positions that cannot be read."""
+    """An identified journal file, with its bytes and the positions of unreadable blocks."""
 
     serial: int
     incarnation: Incarnation
@@ -54,7 +54,7 @@ def body_in(file: StoredFile, record: FoundRecord) -> bytes:
 
 
 class JournalFolder:
-    """The files of a folder, and which of them counts as the newest."""
+    """The journal files and spares in a folder. Creating it removes leftover partial files."""
 
     def __init__(self, disk: Disk, identity: JournalIdentity, settings: JournalSettings) -> None:
         self.disk = disk
@@ -75,14 +75,14 @@ class JournalFolder:
                 disk.remove(name)
 
     def _take_spare(self, name: str) -> None:
-        # One that was being allocated when the process died, or of an older setting.
+        # The size is wrong if allocation was interrupted or `file_bytes` has changed.
         if self.disk.size(name) == self.settings.file_bytes:
             self.spares.append(name)
         else:
             self.disk.remove(name)
 
     def free(self, serials: list[int]) -> list[str]:
-        """Make spares of journal files that do not count, or remove them; returns the spares."""
+        """Turn unneeded journal files into spares or remove them. Return the new spares."""
         made: list[str] = []
         for serial in serials:
             name = self.files.pop(serial)
@@ -97,14 +97,14 @@ class JournalFolder:
         return made
 
     def find_newest(self) -> tuple[StoredFile, list[ScannedBatch]] | None:
-        """Return the newest file that counts and its pieces, None if there is none.
+        """Return the newest valid file and its batches, or None if there is none.
 
-        A newer file in which nothing verifies was being begun: no sync of it ever ended, so
-        nothing in it was acknowledged. A file of a recovery counts only if that recovery wrote
-        its last record: it holds nothing but copies, and what it copied is still there.
+        A newer file in which nothing verifies was never synced, so nothing in it was acknowledged.
+        A file started by recovery is valid only if that recovery completed. Otherwise it holds only
+        copies, and the originals still exist.
 
         Raises:
-            CutFileError: That file, or a newer one, lacks its end.
+            CutFileError: That file, or a newer one, is truncated.
         """
         for serial in sorted(self.files, reverse=True):
             self._refuse_cut(serial)
@@ -117,10 +117,10 @@ class JournalFolder:
         return None
 
     def open(self, serial: int) -> StoredFile | None:
-        """Read and identify a journal file; None if nothing in it is bound to that serial.
+        """Read and identify a journal file. Return None if nothing in it has that serial.
 
         Raises:
-            ForeignFileError: It was written by somebody else.
+            ForeignFileError: The file belongs to another cluster, owner or incarnation.
         """
         name = self.files[serial]
         data, unreadable = self._read(name)
@@ -129,8 +129,8 @@ class JournalFolder:
             incarnation, origin = writer
             seed = file_seed(incarnation, serial, origin)
             return StoredFile(serial, incarnation, origin, seed, data, unreadable)
-        # The header is bad, or the file was recycled and never got one: anything bound to the
-        # serial tells who wrote it.
+        # The header is damaged, or the file was recycled and never got one. Try each possible seed:
+        # any data that verifies identifies the writer.
         for incarnation in self.identity.bounds():
             for origin in Origin:
                 seed = file_seed(incarnation, serial, origin)
@@ -139,12 +139,12 @@ class JournalFolder:
         return None
 
     def header_of(self, serial: int) -> LiveFile | None:
-        """Return what the header alone tells of a file (its end unknown), None if it is bad."""
+        """Describe a file from its header alone, without its end. Return None if it is bad."""
         name = self.files[serial]
         try:
             sector = self.disk.read(name, 0, SECTOR_BYTES)
         except OSError:
-            # The caller then reads all of the file, and reports what it finds there.
+            # The caller then reads the whole file and reports any damage.
             return None
         writer = self._writer(name, serial, sector)
         if writer is None:
@@ -152,17 +152,17 @@ class JournalFolder:
         return LiveFile(None, file_seed(writer[0], serial, writer[1]), self.disk.size(name))
 
     def _refuse_cut(self, serial: int) -> None:
-        """Refuse one of the newest files that is shorter than it was made.
+        """Raise CutFileError if one of the newest files is shorter than when it was created.
 
-        A file has all its length, synced, before it gets its name, and keeps it: no crash takes
-        the end away. What stood there may have been acknowledged, and without it the rest looks
-        whole: its batches seem to end earlier. The end of an older file is known; it is damage.
+        A file is synced at full length before it gets its name, so no crash can shorten it. The
+        missing end may have held acknowledged records, yet the rest would look intact. This does
+        not apply to older files: their end is recorded, so truncation is reported as damage.
         """
         name = self.files[serial]
         length = self.disk.size(name)
         made = FILE_BYTES_MIN
         with contextlib.suppress(OSError):
-            # The header that a recycled file still has tells its length as well.
+            # The old header of a recycled file also gives the right length.
             header = decode_file_header(name, self.disk.read(name, 0, SECTOR_BYTES))
             made = FILE_BYTES_MIN if header is None else header.file_bytes
         if length < made:
@@ -170,7 +170,7 @@ class JournalFolder:
 
     def _writer(self, name: str, serial: int, sector: bytes) -> tuple[Incarnation, Origin] | None:
         header = decode_file_header(name, sector)
-        # A sound header of another serial is what a recycled file begins with.
+        # A recycled file starts with a valid header that has another serial.
         if header is None or header.serial != serial:
             return None
         identity = self.identity
@@ -183,7 +183,7 @@ class JournalFolder:
         return header.incarnation, header.origin
 
     def _read(self, name: str) -> tuple[bytes, tuple[int, ...]]:
-        """Return a file's bytes, zeros for what cannot be read, and where that is."""
+        """Return a file's bytes with unreadable blocks zeroed, and those blocks' positions."""
         size = self.disk.size(name)
         try:
             return self.disk.read(name, 0, size), ()
@@ -195,19 +195,19 @@ class JournalFolder:
                 try:
                     chunks.append(self.disk.read(name, position, length))
                 except OSError:
-                    # Reported as damage or doubt by whoever misses what stood here.
+                    # The caller reports the missing records as damaged or in doubt.
                     unreadable.append(position)
                     chunks.append(bytes(length))
             return b"".join(chunks), tuple(unreadable)
 
 
 def is_incomplete_recovery(file: StoredFile, batches: list[ScannedBatch]) -> bool:
-    """Return whether the file is of a recovery that was not completed.
+    """Return True if the file was written by a recovery that did not complete.
 
-    A second batch is only written after the recovery has returned, so with it the file counts
-    whatever is bad in it. With one batch that is not whole it does not matter whether the
-    recovery returned: nothing was acknowledged since, and the files that it copied from are
-    freed only after a second batch. So they still hold all.
+    A second batch is written only after recovery has returned, so a file with two batches is valid
+    whatever damage it has. With a single damaged batch it does not matter whether recovery
+    returned: nothing was acknowledged since, and the files that it copied from are freed only after
+    a second batch, so they still hold everything.
     """
     if file.origin is not Origin.RECOVERED or len(batches) > 1:
         return False

@@ -1,13 +1,14 @@
-"""How a journal lies on disk: values, their bytes, and the digests that bind them to their place.
+"""On-disk format of the journal: headers, records and their digests.
 
-A journal file is one file header sector, then batches. A batch starts at a sector and is a batch
-header followed by records, each a record header and a body padded to 8 bytes. No sector that an
-earlier batch touched is ever written again, so a torn write can only hurt the batch being written.
+A journal file is one header sector followed by batches. A batch starts on a sector boundary and
+consists of a batch header and records. A record is a header and a body padded to 8 bytes. No sector
+touched by an earlier batch is ever rewritten, so a torn write can damage only the batch being
+written.
 
-All integers are little-endian. Every header digest is an xxh3_64 seeded with the file's seed (of
-incarnation, serial and origin) plus the position in the file. So a block that is stale (the file
-was recycled), misplaced or foreign fails, even if it was sound where it belongs. The digest of a
-body is plain, so that it can be compared with other copies; the header that holds it is bound.
+All integers are little-endian. Every header digest is an xxh3_64 seeded with the file's seed (from
+incarnation, serial and origin) plus the position in the file. A stale block in a recycled file, or
+a misplaced or foreign block, therefore fails verification. Body digests are unseeded, so they can
+be compared between replicas; the header that holds one is seeded.
 """
 
 from __future__ import annotations
@@ -24,15 +25,15 @@ from corfu.errors import PortableError
 from corfu.types import ClusterId, Incarnation
 
 SECTOR_BYTES = 512
-"""What a disk writes atomically, at the least; batches start at a multiple of it."""
+"""The smallest unit that a disk writes atomically. Batches start at multiples of it."""
 
 FILE_BYTES_MIN = 4096
-"""No journal file is shorter."""
+"""Minimum size of a journal file."""
 
 FORMAT_VERSION = 1
 
 KIND_OWN_MIN = 0xF0
-"""Record kinds from here on are the journal's own; owners use the kinds below."""
+"""Record kinds from this value up belong to the journal, lower ones to its owner."""
 
 _U64 = 2**64 - 1
 _ZEROS = bytes(8)
@@ -57,20 +58,20 @@ _SPARE_PREFIX = "spare-"
 
 
 class Origin(enum.IntEnum):
-    """Why a journal file was begun; part of the seed, so any sound header in the file tells it."""
+    """Why a journal file was started. It is part of the seed, so any valid header shows it."""
 
     ROTATED = 1
-    """The file before it was full, and synced before this one was begun."""
+    """The previous file was full, and was synced before this one was started."""
     RECOVERED = 2
-    """By a recovery (or at formatting): counts only once that recovery is complete."""
+    """Started by recovery or formatting. The file is valid only once that has completed."""
 
 
 class JournalError(PortableError):
-    """The journal cannot be used as it is; the operator is needed."""
+    """The journal cannot be used without an operator's intervention."""
 
 
 class ForeignFileError(JournalError):
-    """A journal file was written by somebody else: another cluster, owner or incarnation."""
+    """A journal file belongs to another cluster, owner or incarnation."""
 
     def __init__(self, file: str, reason: str) -> None:
         super().__init__(f"{file}: {reason}")
@@ -78,11 +79,11 @@ class ForeignFileError(JournalError):
 
 
 class JournalLostError(JournalError):
-    """No journal file counts although the folder was formatted."""
+    """The folder was formatted but has no valid journal file."""
 
 
 class CutFileError(JournalError):
-    """The newest journal file is shorter than it was made: what it held last is gone."""
+    """The newest journal file was truncated, so its last records are gone."""
 
     def __init__(self, file: str, length: int, made: int) -> None:
         super().__init__(f"{file}: cut short at byte {length}, it was made with at least {made}")
@@ -90,20 +91,20 @@ class CutFileError(JournalError):
 
 
 class JournalFullError(JournalError):
-    """A record needs a new journal file and there is no spare; nothing was appended."""
+    """A record needs a new journal file but there is no spare. Nothing was appended."""
 
 
 class JournalIdentity(Struct, frozen=True):
-    """Whose journal it is.
+    """Identity of a journal's owner.
 
     Attributes:
-        cluster: 8 bytes.
-        owner_kind: Which kind of process owns the folder, u8.
+        cluster: The cluster id, 8 bytes.
+        owner_kind: The kind of process that owns the folder, u8.
         owner_id: The unit id or replica id.
-        incarnation: The current one; it writes all new files.
-        incarnations: Every incarnation whose files may stand in the folder, with its bound: of
-            the records with an offset (`JournalSettings.offset_kinds`) that it wrote, those below
-            the bound count. None: all count. The current incarnation need not be listed.
+        incarnation: The current incarnation, which writes all new files.
+        incarnations: Every incarnation whose files may be in the folder, with its bound. Of the
+            records with an offset (`JournalSettings.offset_kinds`) that it wrote, only those below
+            the bound are valid; None means all. The current incarnation may be omitted.
     """
 
     cluster: ClusterId
@@ -118,12 +119,12 @@ class JournalIdentity(Struct, frozen=True):
 
 
 class JournalSettings(Struct, frozen=True):
-    """Sizes of the journal.
+    """Journal settings.
 
     Attributes:
-        file_bytes: Length of a new journal file; a multiple of 512, at least 4,096.
-        spares_wanted: How many empty files are kept ready, at least 1.
-        offset_kinds: Record kinds whose offset is a place in the log (see `JournalIdentity`).
+        file_bytes: Size of a new journal file; a multiple of 512, at least 4,096.
+        spares_wanted: Number of empty files to keep ready, at least 1.
+        offset_kinds: Record kinds whose offset is a log offset (see `JournalIdentity`).
     """
 
     file_bytes: int = 32 * 1024 * 1024
@@ -138,10 +139,11 @@ class JournalSettings(Struct, frozen=True):
 
 
 class JournalRecord(NamedTuple):
-    """What an owner appends; `kind` and `flags` are u8 and the owner's to define.
+    """A record to append. `kind` and `flags` are u8 values that the owner defines.
 
-    `body_digest` is the plain xxh3_64 of the body if the owner has it already. (A tuple, as are
-    the next two: one is made for each record, and they are made in a third of the time.)
+    `body_digest` is the unseeded xxh3_64 of the body, if the owner already has it. This class and
+    the next two are tuples because one is created per record, and tuples are three times as fast to
+    create.
     """
 
     kind: int
@@ -154,10 +156,10 @@ class JournalRecord(NamedTuple):
 
 
 class RecordHeader(NamedTuple):
-    """A record without its body: enough to name it when the body is bad.
+    """A record without its body, which is enough to identify it if the body is damaged.
 
-    `body_digest` is the plain xxh3_64 of the body. `opening` says that the record repeats the
-    owner's small state at the start of a journal file.
+    `body_digest` is the unseeded xxh3_64 of the body. `opening` marks an opening record: one that
+    repeats the owner's state at the start of a journal file.
     """
 
     kind: int
@@ -171,7 +173,7 @@ class RecordHeader(NamedTuple):
 
 
 class Location(NamedTuple):
-    """Where a record lies: `length` bytes, its header included, in the file of that serial."""
+    """Location of a record: file serial, position, and length including the header."""
 
     serial: int
     position: int
@@ -191,9 +193,9 @@ class FileHeader(Struct, frozen=True):
 
 
 class BatchHeader(Struct, frozen=True):
-    """Opens a batch, and is the mark: all that lies before it was synced.
+    """Header of a batch. It also serves as a mark: proof that everything before it was synced.
 
-    `length` is that of the batch with this header, without the padding to the next sector.
+    `length` includes this header but not the padding to the next sector.
     """
 
     position: int
@@ -203,7 +205,7 @@ class BatchHeader(Struct, frozen=True):
 
 
 class DamagedRecordError(PortableError):
-    """A stored record fails its digest; `header` names it if the header is still sound."""
+    """A stored record fails its digest. `header` identifies it if the header is intact."""
 
     def __init__(self, file: str, position: int, header: RecordHeader | None) -> None:
         super().__init__(f"{file} at {position}: damaged record, header {header or 'bad too'}")
@@ -218,7 +220,7 @@ def journal_name(serial: int) -> str:
 
 
 def spare_name(number: int) -> str:
-    """Return the name of a spare."""
+    """Return the file name of the spare with that number."""
     return f"{_SPARE_PREFIX}{number:016x}"
 
 
@@ -245,12 +247,12 @@ def align_sector(position: int) -> int:
 
 
 def record_bytes(body_bytes: int) -> int:
-    """Return what a record with that body takes on disk."""
+    """Return the size on disk of a record whose body has `body_bytes` bytes."""
     return RECORD_HEADER_BYTES + (body_bytes + 7 & ~7)
 
 
 def file_seed(incarnation: bytes, serial: int, origin: Origin) -> int:
-    """Return the number that binds digests to one journal file and to who wrote it."""
+    """Return the digest seed that is specific to one journal file and its writer."""
     return xxh3_64_intdigest(struct.pack("<16sQB", incarnation, serial, origin))
 
 
@@ -273,10 +275,10 @@ def encode_file_header(header: FileHeader) -> bytes:
 
 
 def decode_file_header(name: str, sector: bytes) -> FileHeader | None:
-    """Return what the first sector says, None if its digest fails.
+    """Decode a file's first sector. Return None if it fails its digest.
 
     Raises:
-        ForeignFileError: The sector is sound and of a format that this code does not know.
+        ForeignFileError: The sector is intact but has an unknown format version.
     """
     if len(sector) < SECTOR_BYTES or not sector.startswith(_FILE_MAGIC):
         return None
@@ -307,7 +309,7 @@ def encode_batch_header(header: BatchHeader, serial: int, seed: int) -> bytes:
 
 
 def decode_batch_header(data: memoryview, position: int, seed: int) -> BatchHeader | None:
-    """Return the batch header at `position` of a file, None if there is no sound one."""
+    """Return the batch header at `position` in a file, or None if there is no valid one."""
     end = position + BATCH_HEADER_BYTES
     if end > len(data) or data[position : position + 4] != BATCH_MAGIC:
         return None
@@ -345,19 +347,19 @@ def encode_record(record: JournalRecord, position: int, seed: int, *, opening: b
 
 
 def body_padding(body_bytes: int) -> bytes:
-    """Return what follows a body of that length, up to the next record."""
+    """Return the padding that follows a body of that length."""
     return _ZEROS[: -body_bytes % 8]
 
 
 def decode_record_header(
     data: memoryview, at: int, position: int, seed: int
 ) -> RecordHeader | None:
-    """Return the record header at index `at` of `data`, None if there is no sound one.
+    """Return the record header at index `at` of `data`, or None if there is no valid one.
 
     Args:
         data: Bytes of a journal file.
         at: Index into `data`.
-        position: The same place as a position in the file.
+        position: The corresponding position in the file.
         seed: The file's seed.
     """
     end = at + RECORD_HEADER_BYTES

@@ -1,9 +1,9 @@
-"""The journal's planner: gives every record its place and says which disk operations keep it.
+"""The journal planner: assigns each record its location and plans the disk operations.
 
-No I/O: `Journal` returns operations, somebody else carries them out, strictly in order, and tells
-the journal when they are durable. One batch is on its way at a time and the next is laid out only
-after the sync of the one before. Therefore a batch header on disk says that all before it, in this
-file and in all files before, was synced: it is the mark, and costs nothing of its own.
+`Journal` does no I/O. The caller executes its operations strictly in order and reports when they
+are durable. One batch is in flight at a time, and the next is written only after the previous one
+is synced. A batch header on disk therefore proves that everything before it, in this file and all
+earlier ones, was synced. It serves as a *mark* at no extra cost.
 """
 
 from __future__ import annotations
@@ -47,9 +47,9 @@ from corfu.ports import Allocate, DiskOperation, Rename, Sync, SyncFolder, Write
 
 
 def replace_file(name: str, data: bytes) -> tuple[DiskOperation, ...]:
-    """Return the operations that replace a whole file, durably when all are done.
+    """Return the operations that replace a file atomically and durably.
 
-    After a crash between them the file is either as before or holds exactly `data`.
+    After a crash between them, the file is either unchanged or holds exactly `data`.
     """
     temporary = f"{name}.tmp"
     return (
@@ -62,17 +62,17 @@ def replace_file(name: str, data: bytes) -> tuple[DiskOperation, ...]:
 
 
 OpeningRecords = Callable[[], Sequence[JournalRecord]]
-"""Gives the owner's small state as it is now, to open a new journal file with."""
+"""Returns the owner's current state as records, to be written at the start of a new file."""
 
 
 class Journal:
-    """Lays out records in journal files. Single-threaded; made by `create` or `recover`.
+    """Plans the writing of records to journal files. Created by `create` or `recover`.
 
-    Use: `append` some records, then `cut` and have its operations carried out in order, then
-    `committed`; only then are the records durable. Records appended meanwhile wait for the next
-    cut. Operations that fail must end the process: what they did is unknown.
+    Call `append` for some records, then `cut`, execute the returned operations in order, and call
+    `committed`. Only then are the records durable. Records appended meanwhile wait for the next
+    cut. If an operation fails, the process must exit, because its effect is unknown.
 
-    `native` is the compiled module, if its part is to be used.
+    The class is not thread-safe. `native` is the fast-path module, or None.
     """
 
     def __init__(
@@ -84,13 +84,13 @@ class Journal:
         native: ModuleType | None = None,
     ) -> None:
         self.tail: JournalTail = JournalTail() if native is None else native.JournalTail()
-        """The end of the file that is appended to; a compiled role appends there, too."""
+        """The write buffer of the current file. The fast path appends to it too."""
         self._identity = identity
         self._settings = settings
         self._opening = opening
         self._live = dict(start.live)
         self._spares = Spares(settings, start.spares, start.next_spare)
-        # Whoever looks after the spares asks them: see there.
+        # For the caller that allocates spares; see `Spares`.
         self.spare_wanted = self._spares.wanted
         self.spare_ready = self._spares.ready
         self.spare_failed = self._spares.failed
@@ -110,17 +110,17 @@ class Journal:
         self._closing_in_commit: list[int] = []
         self._finished: list[int] = []
 
-    # What is appended.
+    # Appending and committing.
 
     def append(self, record: JournalRecord) -> Location:
-        """Lay out a record for the next cut; returns its final place.
+        """Add a record to the next cut and return its final location.
 
-        May begin a new journal file, which calls `opening`: what that returns is committed
-        together with this record.
+        This may start a new journal file. It then calls `opening`, whose records are committed
+        together with this one.
 
         Raises:
-            ValueError: The record can never fit a journal file.
-            JournalFullError: It needs a new file and there is no spare; nothing was appended.
+            ValueError: The record is too large for any journal file.
+            JournalFullError: A new file is needed but there is no spare. Nothing was appended.
         """
         assert record.kind < KIND_OWN_MIN or self._recovering
         needed = record_bytes(len(record.body))
@@ -130,77 +130,76 @@ class Journal:
         return Location(tail.serial, tail.put(record), needed)
 
     def record_bytes_max(self) -> int:
-        """Return the most that `record_bytes` of one record may be, with an opening as now."""
+        """Return the largest allowed `record_bytes`, given the current opening records."""
         head = SECTOR_BYTES + BATCH_HEADER_BYTES + self._head_bytes
         return self._settings.file_bytes - head - self._margin()
 
     def fits(self, size: int, *, reserve: bool) -> bool:
-        """Tell whether a record of `size` bytes (`record_bytes` of its body) may be appended.
+        """Return True if a record of `size` bytes can be appended.
 
         Args:
-            size: Of the record.
-            reserve: False leaves one whole spare untouched.
+            size: The record's size on disk; see `record_bytes`.
+            reserve: Whether the last spare file may be used.
         """
         if self.tail.fits(size) and (reserve or self._spares.names):
-            # As nearly always.
+            # The common case.
             return True
         return size <= self.room(reserve=reserve) and size <= self.record_bytes_max()
 
     def room(self, *, reserve: bool) -> int:
-        """Return how many bytes of records may still be appended without a new spare.
+        """Return how many bytes of records can be appended without allocating another spare.
 
-        A single record fits if `record_bytes` of its body is no more than this and than
-        `record_bytes_max()`.
+        A single record fits if its `record_bytes` exceeds neither this nor `record_bytes_max()`.
 
         Args:
-            reserve: False leaves one whole spare untouched.
+            reserve: Whether the last spare file may be used.
         """
         usable = len(self._spares) - (0 if reserve else 1)
         if usable < 0:
-            # A restart has taken the spare that is to stay: what is left of this file is it now.
+            # Recovery used the last spare, so the rest of the current file is now the reserve.
             return 0
         return max(0, self.tail.limit - self.tail.end) + usable * self.record_bytes_max()
 
     @property
     def dirty(self) -> bool:
-        """Something was appended, or a file released, that no cut has taken yet."""
+        """Whether a record or a file release is waiting for the next cut."""
         return self.tail.count > 0 or (self._releases.stale and self._state_fits())
 
     @property
     def committing(self) -> bool:
-        """A cut or mark is on its way to the disk."""
+        """Whether a cut or mark is in flight."""
         return self.tail.commits_begun > self.tail.commits_done
 
     @property
     def commits_begun(self) -> int:
-        """How many cuts and marks were handed out: what is appended now goes with the next one."""
+        """Number of cuts and marks started. A record appended now belongs to the next one."""
         return self.tail.commits_begun
 
     @property
     def commits_done(self) -> int:
-        """How many of them are durable: a record appended at `commits_begun` n is when n < this."""
+        """Number of durable commits. It exceeds n once records appended at n are durable."""
         return self.tail.commits_done
 
     @property
     def commits_needed(self) -> int:
-        """How many of them must be durable for all that was appended, and released, to be."""
+        """The value of `commits_done` at which all appends and releases so far are durable."""
         return self.tail.commits_begun + 1 if self.dirty else self.tail.commits_needed
 
     @property
     def plain(self) -> bool:
-        """The next cut is the batch at the end of the file alone, and a mark is wanted anyway.
+        """Whether the next cut is only the batch in `tail`, with a mark already pending.
 
-        So whoever shares `tail` may write it without asking here.
+        The fast path, which shares `tail`, may then write that batch without calling `cut`.
         """
         releases = self._releases
         rotating = self._rotation_operations or self._closing or self._closing_in_commit
         return self._unmarked and not (rotating or releases.stale or releases.pending)
 
     def cut(self) -> tuple[DiskOperation, ...]:
-        """Return the operations that make all that was appended so far durable.
+        """Return the operations that make everything appended so far durable.
 
-        Carry them out in order, then call `committed()`. Empty if there is nothing to do, or while
-        another cut or mark is on its way; then there is nothing to call either.
+        Execute them in order, then call `committed()`. The result is empty if there is nothing to
+        do or another commit is in flight; do not call `committed()` then.
         """
         tail = self.tail
         if tail.commits_begun > tail.commits_done:
@@ -218,7 +217,7 @@ class Journal:
         return tuple(operations)
 
     def committed(self) -> None:
-        """Note that all operations of the last cut or mark are done."""
+        """Record that all operations of the last cut or mark have completed."""
         self.tail.end_commit()
         if self._releases.pending:
             self._releases.committed()
@@ -229,20 +228,20 @@ class Journal:
 
     @property
     def mark_wanted(self) -> bool:
-        """Nothing is going on, and a mark would spare the next restart work (or free files)."""
+        """Whether the journal is idle and a mark would shorten recovery or free files."""
         if self.tail.commits_begun > self.tail.commits_done or self.dirty:
             return False
         frees = bool(self._releases.pending) and self._releases.due
         return frees or (self._unmarked and self._mark_fits())
 
     def mark(self, *, clean: bool = False) -> tuple[DiskOperation, ...]:
-        """Return the operations that write a mark alone; then call `committed()`.
+        """Return the operations that write an empty batch as a mark. Then call `committed()`.
 
-        Empty (and then nothing is to be called) if there is nothing to do or the file has no
-        room: a mark is never needed, the next restart only has more to write again.
+        The result is empty if there is nothing to do or the file is full; do not call `committed()`
+        then. A mark is never required: without it, the next recovery just has more to rewrite.
 
         Args:
-            clean: It is the last thing before a clean stop.
+            clean: Record that this is the last write before a clean shutdown.
         """
         assert not self.committing
         assert not self.tail.count
@@ -259,7 +258,7 @@ class Journal:
 
     @property
     def serial(self) -> int:
-        """Serial of the file that is appended to."""
+        """Serial of the current file."""
         return self.tail.serial
 
     @property
@@ -268,19 +267,19 @@ class Journal:
         return tuple(sorted(self._live))
 
     def is_live(self, serial: int) -> bool:
-        """Tell whether a serial is among `live`."""
+        """Return True if `serial` is in `live`."""
         return serial in self._live
 
     def drain_finished(self) -> list[int]:
-        """Return the serials of files finished, and durable, since the last call."""
+        """Return the serials of the files that became finished and durable since the last call."""
         finished, self._finished = self._finished, []
         return finished
 
     def release(self, serial: int) -> None:
-        """Give back a finished file in which no record is needed any more.
+        """Release a finished file whose records are no longer needed.
 
-        That it is free is journalled with the next cut; the cut or mark after that one renames
-        it to a spare or removes it. Doubt records pin their files until the doubt is settled.
+        The next cut records the release, and the cut or mark after that turns the file into a spare
+        or removes it. A file with doubt records is kept until the doubt is settled.
 
         Raises:
             ValueError: No finished live file has that serial.
@@ -296,43 +295,43 @@ class Journal:
 
     @property
     def freed_files(self) -> int:
-        """How many released files were removed, or made spares, since the start."""
+        """Number of released files removed or turned into spares since the start."""
         return self._releases.freed_files
 
     @property
     def freed_bytes(self) -> int:
-        """The length of those files."""
+        """Total size of those files."""
         return self._releases.freed_bytes
 
     @property
     def freeing(self) -> bool:
-        """Files were released that are not freed yet."""
+        """Whether any released file has not been freed yet."""
         return bool(self._releases.pending)
 
     @property
     def spares(self) -> int:
-        """How many empty files are ready."""
+        """Number of spare files that are ready."""
         return len(self._spares)
 
     @property
     def spare_names(self) -> Sequence[str]:
-        """Those files, as long as the journal goes on."""
+        """Names of the spare files, as a view that stays up to date."""
         return self._spares.names
 
     @property
     def spare_refused(self) -> OSError | None:
-        """Why the spare last wanted could not be made; None if it was."""
+        """The error of the last spare allocation, or None if it succeeded."""
         return self._spares.refused
 
-    # Doubt.
+    # Records in doubt.
 
     @property
     def doubt(self) -> InDoubtTail:
-        """What recovery found in doubt and nobody has settled since."""
+        """The records that recovery found in doubt and that have not been settled."""
         return self._doubt
 
     def doubt_settled(self) -> None:
-        """Forget the doubt; durable with the next cut, until then a restart reports it again."""
+        """Clear the doubt. Until the next cut is durable, a restart reports it again."""
         self._doubt = InDoubtTail()
         self._doubt_serials = None
         self._releases.stale = True
@@ -340,7 +339,7 @@ class Journal:
         for serial in pinned:
             self.release(serial)
 
-    # Reading back.
+    # Reading records.
 
     def locate(self, place: Location) -> tuple[str, int, int]:
         """Return (file name, position, length) of the bytes that `parse` needs."""
@@ -350,7 +349,7 @@ class Journal:
         """Return the record in the bytes read from `locate(place)`.
 
         Raises:
-            DamagedRecordError: A digest fails, bytes lack, or the file was released meanwhile.
+            DamagedRecordError: A digest fails, the data is too short, or the file was released.
         """
         header, body = self.parse_prefix(place.serial, place.position, memoryview(data))
         if record_bytes(header.body_bytes) != place.length:
@@ -362,12 +361,12 @@ class Journal:
     def parse_prefix(
         self, serial: int, position: int, data: memoryview
     ) -> tuple[RecordHeader, memoryview]:
-        """Return header and body of the record that `data`, from `position` on, begins with.
+        """Return the verified header and body of the record at the start of `data`.
 
-        Both are checked; the body's digest is the one in the header.
+        `data` was read at `position` in the file with that serial.
 
         Raises:
-            DamagedRecordError: A digest fails, bytes lack, or the file was released meanwhile.
+            DamagedRecordError: A digest fails, the data is too short, or the file was released.
         """
         seed = self._seed_of(serial)
         header = None if seed is None else decode_record_header(data, 0, position, seed)
@@ -379,19 +378,19 @@ class Journal:
     # For recovery only.
 
     def keep_doubt(self, header: RecordHeader) -> None:
-        """Journal that `header`, one of the doubt that the journal started with, is in doubt."""
+        """Append a doubt record for `header`, one of the records in doubt at the start."""
         place = self.append(encode_doubt(header))
         first, _ = self._doubt_serials or (place.serial, 0)
         self._doubt_serials = (first, place.serial)
 
     def finish_recovery(self) -> None:
-        """Append the opening and the state record that completes the recovery.
+        """Append the opening records and the state record that completes the recovery.
 
-        All of the opening stands in one file, so a later recovery that reads the newest file
-        has the owner's small state.
+        All opening records go into one file, so that a later recovery finds the owner's whole state
+        in the newest file.
 
         Raises:
-            ValueError: The opening does not fit a journal file.
+            ValueError: The opening records do not fit in a journal file.
             JournalFullError: See `append`.
         """
         assert self._recovering
@@ -407,10 +406,10 @@ class Journal:
         self._recovering = False
 
     def recovered_from(self, serial: int, *, empty: bool) -> None:
-        """Count the file that the recovery ended with as finished, or release it if empty.
+        """Mark the last file read by recovery as finished, or release it if it is empty.
 
-        It is freed only by a later commit: until the fresh file holds a second batch, one bad
-        byte in it makes the next recovery fall back to the old file.
+        Only a later commit frees it. Until the new file holds a second batch, one bad byte there
+        makes the next recovery fall back on the old file.
         """
         if empty:
             self.release(serial)
@@ -418,10 +417,10 @@ class Journal:
             self._finished.append(serial)
 
     def add_spare(self, name: str) -> None:
-        """Take a file of the right length as a spare; its name is durable."""
+        """Add a spare file that has the right size and a durable name."""
         self._spares.add(name)
 
-    # Inside.
+    # Helpers.
 
     def _begin_commit(self) -> None:
         self.tail.begin_commit()
@@ -430,31 +429,30 @@ class Journal:
         self._closing_in_commit, self._closing = self._closing, []
 
     def _put(self, record: JournalRecord, *, opening: bool) -> None:
-        """Lay out a record in the current file, in which it is known to fit."""
+        """Add a record to the current file, in which it is known to fit."""
         self.tail.put(record, opening=opening)
         assert self.tail.end <= self._settings.file_bytes
 
     def _take_batch(self, *, clean: bool = False) -> list[DiskOperation]:
-        """Return what makes the batch at the end of the current file durable."""
+        """Return the operations that write and sync the waiting batch."""
         name = journal_name(self.tail.serial)
         position, data = self.tail.take(clean=clean)
         return [WriteAt(name, position, data), Sync(name)]
 
     def _margin(self) -> int:
-        """Return what is kept at the end of each file for two state records and two marks.
+        """Return the bytes reserved at the end of each file for two state records and two marks.
 
-        Without it a journal that is full could not note that a file was released, and so could
-        never become less full.
+        Without them a full journal could not record a release, and so could never free space.
         """
         state = record_bytes(state_bytes_max(len(self._live) + 1))
         return align_sector(BATCH_HEADER_BYTES + 2 * state) + 2 * SECTOR_BYTES
 
     def _set_limit(self) -> None:
-        """Keep the margin free; to be called when the number of live files has changed."""
+        """Update the tail's limit. Call this whenever the number of live files changes."""
         self.tail.limit = max(0, self._settings.file_bytes - self._margin())
 
     def _begin(self, needed: int) -> None:
-        """Begin a new file in which `needed` more bytes will fit."""
+        """Start a new file with room for `needed` more bytes."""
         opening = [] if self._recovering else list(self._opening())
         state = record_bytes(state_bytes_max(len(self._live) + 1))
         head = 2 * state + sum(record_bytes(len(record.body)) for record in opening)
@@ -498,9 +496,8 @@ class Journal:
             origin,
             self._settings.file_bytes,
         )
-        # The name is durable before the first byte bound to this serial is written. So the
-        # highest name in the folder tells which serials may have been used, also after a power
-        # cut, and no serial is ever used twice.
+        # The name is durable before the first byte with this serial is written. Even after a power
+        # cut, the highest name in the folder thus bounds the serials used, so none is reused.
         self._rotation_operations += [Rename(spare, journal_name(serial)), SyncFolder()]
         self._commits_before = self.tail.commits_begun
         seed = file_seed(self._identity.incarnation, serial, origin)
@@ -516,7 +513,7 @@ class Journal:
 
     def _state_fits_here(self) -> bool:
         state = record_bytes(state_bytes_max(len(self._live)))
-        # A sector stays free for the mark that lets the released files go.
+        # Keep a sector free for the mark that allows the released files to be freed.
         return align_sector(self.tail.end + 2 * state) + SECTOR_BYTES <= self._settings.file_bytes
 
     def _append_state(self) -> None:

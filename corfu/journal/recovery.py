@@ -1,12 +1,13 @@
-"""Starts a journal: from an empty folder (`create`) or from what a folder holds (`recover`).
+"""Starts a journal in an empty folder (`create`) or from existing files (`recover`).
 
-The only part of the journal that works a `Disk` directly: it runs before the process serves. It
-may be cut short at any call, and again while it repeats: a recovery changes nothing that counts
-until its last sync is done, and what it leaves behind earlier counts for nobody.
+This code calls the `Disk` directly, because it runs before the process serves requests. It can be
+interrupted at any call, repeatedly: a recovery changes no valid data until its last sync is done,
+and anything it leaves behind before that is ignored.
 
-What is read may be in the page cache only. What stands before a mark was synced when the mark was
-written. All else (the last batch) is written again to a fresh file and synced there. The old file
-is never synced for that: after a failed sync the system may call lost pages clean.
+Data that is read may exist only in the page cache. Everything before a mark was synced when the
+mark was written. The rest, which is the last batch, is rewritten to a new file and synced there.
+Syncing the old file would not do, because after a failed sync the kernel may treat lost pages as
+clean.
 """
 
 from __future__ import annotations
@@ -57,11 +58,11 @@ from corfu.types import Incarnation
 T = TypeVar("T")
 
 Replay = Callable[[Location, RecordHeader, bytes], None]
-"""Takes one recovered record: its place (final), its header, its body. Called oldest first."""
+"""Receives each recovered record, oldest first: its final location, header and body."""
 
 
 class Damage(Struct, frozen=True):
-    """A bad record before a mark, so it was durable once; no header: it cannot be named."""
+    """A damaged record. Before a mark, it was once durable. `header` is None if unreadable."""
 
     file: str
     position: int
@@ -69,16 +70,16 @@ class Damage(Struct, frozen=True):
 
 
 class Recovered(Struct, frozen=True):
-    """A journal and how it was found.
+    """The result of recovery: the journal and the problems found.
 
     Attributes:
-        journal: Ready to append to.
+        journal: Ready for appending.
         damage: Reported by every recovery while the file is live and not skipped.
         doubt: Reported by every recovery until `Journal.doubt_settled` is durable.
-        torn: What of the doubt was found just now, and where.
-        missing: Serials of files that were never freed and are not there; release them when
-            what they held is restored.
-        clean: The last thing written was the mark of a clean stop.
+        torn: The part of `doubt` that this recovery found, with locations.
+        missing: Serials of files that were never freed but do not exist. Release them once their
+            contents are restored.
+        clean: Whether the last write was the mark of a clean shutdown.
     """
 
     journal: Journal
@@ -96,20 +97,20 @@ def create(
     opening: OpeningRecords,
     native: ModuleType | None = None,
 ) -> Journal:
-    """Format a folder: the first journal file, with the opening, and the wanted spares, synced.
+    """Format a folder: durably create the first journal file and the spares.
 
-    What an earlier `create` left that was cut short is removed.
+    Leftovers of an interrupted `create` are removed.
 
     Raises:
-        JournalError: The folder holds a journal already.
-        OSError: From the disk, among them ENOSPC.
+        JournalError: The folder already holds a journal.
+        OSError: A disk operation failed, for example with ENOSPC.
     """
     folder = JournalFolder(disk, identity, settings)
     if folder.find_newest() is not None:
         raise JournalError("the folder holds a journal already")
     next_serial = max(folder.files, default=0) + 1
-    # Removed and not recycled: with no file left that counts, a later `create` may come to the
-    # same serial again, and must not find bytes that were bound to it.
+    # Remove the files instead of recycling them. With no valid file left, a later `create` may
+    # reuse a serial, and it must not find old data that verifies under it.
     for name in [*folder.files.values(), *folder.spares]:
         disk.remove(name)
     disk.sync_folder()
@@ -119,7 +120,7 @@ def create(
     journal.finish_recovery()
     execute_all(disk, journal.cut())
     journal.committed()
-    # A second batch: from here on the file counts also if a byte of the first one goes bad.
+    # With a second batch, the file stays valid even if the first batch gets damaged.
     execute_all(disk, journal.mark())
     journal.committed()
     allocate_spares(disk, journal)
@@ -128,7 +129,7 @@ def create(
 
 
 def allocate_spares(disk: Disk, journal: Journal) -> None:
-    """Allocate all wanted spares now; an OSError ends it and is raised."""
+    """Allocate all wanted spares now. Stops at the first OSError and raises it."""
     while _allocate_spare(disk, journal):
         pass
 
@@ -157,30 +158,31 @@ def recover(
     clip: Callable[[RecordHeader, int], RecordHeader] = lambda header, bound: header,
     native: ModuleType | None = None,
 ) -> Recovered:
-    """Bring back every record that counts, durably, each exactly once.
+    """Recover every valid record, durably and exactly once.
 
-    Every committed record that is sound is replayed. So are records of the last batch that was
-    not known to be committed; from now on they are. What is not sound is in `damage` or `doubt`.
+    All intact committed records are replayed. So are the intact records of the last batch, which
+    may not have been committed but are from now on. Other records are reported in `damage` or
+    `doubt`.
 
     Args:
         disk: The folder.
-        identity: Whose it must be.
-        settings: Sizes of new files; the files present keep theirs.
-        replay: Called for each record, oldest first. Records of an opening come once for each
-            file, with a place that must not be kept.
+        identity: The expected owner.
+        settings: Sizes of new files. Existing files keep their size.
+        replay: Called for each record, oldest first. Opening records are replayed once per file,
+            with a location that must not be kept.
         opening: Called once, after all calls of `replay`.
-        skip: Whether the owner has an index of the finished file with that serial and does not
-            need its records. Not asked when the newest file's start is damaged: then the owner's
-            small state is taken from the older files, too.
-        clip: Shortens a record that an earlier incarnation wrote, and that begins below its
-            bound, to what of it lies below.
-        native: The compiled module, if the journal is to use its part.
+        skip: Returns True if the owner has an index of the finished file with that serial and does
+            not need its records. Not called if the start of the newest file is damaged, because the
+            owner's state must then come from older files too.
+        clip: Cuts a record of an earlier incarnation, which starts below that incarnation's bound,
+            down to the part below the bound.
+        native: The fast-path module, or None.
 
     Raises:
-        JournalLostError: No journal file counts.
-        CutFileError: The newest journal file lacks its end; nothing that counts was changed.
+        JournalLostError: There is no valid journal file.
+        CutFileError: The newest journal file is truncated. No valid data was changed.
         ForeignFileError: A file belongs to another cluster, owner or unknown incarnation.
-        OSError: From the disk; recover again, in a new process.
+        OSError: A disk operation failed. Recover again in a new process.
     """
     return _Recovery(disk, identity, settings, replay, opening, skip, clip, native).run()
 
@@ -231,14 +233,14 @@ class _Recovery:
             self._replay_marked(base, scanned)
         self._live[base.serial] = LiveFile(batches[-1].start, base.seed, len(base.data))
 
-        # What lies above `base` counts for no recovery, so it may go at once; but the highest
-        # name stays until a higher one is durable, or its serial could come again. What lies
-        # below may have been released by a record that is in the page cache only.
+        # No recovery uses the files above `base`, so they can be freed at once. The highest stays
+        # until a higher name is durable, or its serial could be reused. Files below must wait,
+        # because the record that released them may be only in the page cache.
         above = [serial for serial in self._folder.files if base.serial < serial < highest]
         self._folder.spares += self._folder.free(above)
-        # One that was being allocated when the process was killed may have its length in the page
-        # cache only. A journal file has its full length, synced, before it gets its name: so one
-        # that is shorter is known to have lost its end.
+        # A spare whose allocation was interrupted may have its length only in the page cache.
+        # Journal files must be synced at full length before they are named, so that a shorter one
+        # is known to be truncated.
         for spare in self._folder.spares:
             self._disk.sync(spare)
         journal = self._rewrite_last_batch(base, batches[-1], highest)
@@ -259,10 +261,10 @@ class _Recovery:
         )
 
     def _newest_state(self, base: StoredFile, batches: list[ScannedBatch]) -> JournalState:
-        """Return the newest sound state; files between it and `base` count, too.
+        """Return the newest intact state, with the files between it and `base` added as live.
 
-        Usually it stands in `base`. It does not when that file was being begun, by rotation:
-        then what is there of it came after the sync of the file before.
+        The state is usually in `base`. It is not if a crash interrupted the rotation to that file,
+        in which case whatever `base` holds was written after the previous file was synced.
         """
         state = _last_state(base, batches)
         below: dict[int, int | None] = {}
@@ -278,10 +280,10 @@ class _Recovery:
             below[serial] = None
             state = _last_state(file, found)
         if state is None:
-            # Nothing tells what was freed: all that is there counts.
+            # There is no record of what was freed, so every existing file is live.
             return JournalState(below)
-        # Serials have no gap, so what lacks between is missing (or, at worst, was an unfinished
-        # recovery: two damaged state records are the price for a false alarm).
+        # Serials are consecutive, so any gap is a missing file. At worst it was an unfinished
+        # recovery, but that false alarm takes two damaged state records.
         for serial in range(min(below, default=base.serial), base.serial):
             if serial not in self._folder.files:
                 below[serial] = None
@@ -289,7 +291,7 @@ class _Recovery:
 
     def _replay_finished(self, serial: int, end: int | None, *, may_skip: bool) -> None:
         if end == SECTOR_BYTES:
-            # All of it was written again by an earlier recovery.
+            # An earlier recovery rewrote all of this file.
             return
         if serial not in self._folder.files:
             self._missing.append(serial)
@@ -315,7 +317,7 @@ class _Recovery:
     def _replay_marked(
         self, file: StoredFile, scanned: ScannedBatch, *, doubt_only: bool = False
     ) -> None:
-        """Replay what stands before a mark; all that is bad there is damage."""
+        """Replay a batch that precedes a mark. Anything bad in it is reported as damage."""
         name = journal_name(file.serial)
         for record in scanned.records:
             header = record.header
@@ -340,9 +342,9 @@ class _Recovery:
             self._doubt_unknown = True
 
     def _rewrite_last_batch(self, base: StoredFile, last: ScannedBatch, highest: int) -> Journal:
-        """Write what is not known to be durable to a fresh file, and what is in doubt.
+        """Write the last batch and the doubt records to a new file, and sync it.
 
-        Returns when all is synced. The state record at the very end makes it count.
+        The state record at the very end makes the new file valid.
         """
         kept = len(self._in_doubt)
         self._find_doubt(base, last)
@@ -368,7 +370,7 @@ class _Recovery:
         return journal
 
     def _find_doubt(self, base: StoredFile, last: ScannedBatch) -> None:
-        """Find what is in doubt: all that is bad in a batch that no mark follows."""
+        """Collect the records in doubt: everything bad in the batch that no mark follows."""
         name = journal_name(base.serial)
         for record in last.records:
             header = record.header
@@ -378,7 +380,7 @@ class _Recovery:
                 self._in_doubt.append(header)
                 self._torn.append(Damage(name, record.position, header))
         beyond = any(position + READ_BYTES > last.start for position in base.unreadable)
-        # With a bad batch header there is no telling how many records there were.
+        # If the batch header is bad, the number of records is unknown.
         if last.gaps or not last.framed or beyond:
             self._doubt_unknown = True
             self._torn.append(Damage(name, min(last.gaps, default=last.start), None))
@@ -388,7 +390,7 @@ class _Recovery:
         body = body_in(base, record)
         place = Location(base.serial, record.position, record.length)
         if not header.opening:
-            # An opening is not copied: the owner gives a new one, after it was replayed this.
+            # Opening records are only replayed. The owner supplies new ones afterwards.
             copied = JournalRecord(
                 header.kind, header.flags, header.offset, header.epoch, header.entry_id, body
             )
@@ -396,10 +398,10 @@ class _Recovery:
         self._replay(place, header, body)
 
     def _with_room(self, journal: Journal, step: Callable[[], T]) -> T:
-        """Append something; allocate the file that it needs only if no spare is left for it.
+        """Run an append, and allocate a file for it only if no spare is left.
 
-        A full disk has one spare, the reserve, and mostly it takes all: a process must be able to
-        start there, or nothing could ever be trimmed.
+        A full disk still has one spare, which is usually enough. A process must be able to start on
+        a full disk, or nothing could ever be trimmed.
         """
         try:
             return step()

@@ -1,4 +1,4 @@
-"""Finds in the bytes of one journal file all that verifies there, however damaged the file is."""
+"""Scans a journal file for all batches and records that verify, however damaged it is."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from corfu.journal.state import (
 
 
 class FoundRecord(NamedTuple):
-    """A record whose header is sound; `sound` says whether its body is, too."""
+    """A record with an intact header. `sound` is True if its body is intact too."""
 
     position: int
     length: int
@@ -35,15 +35,15 @@ class FoundRecord(NamedTuple):
 
 
 class ScannedBatch(Struct, frozen=True):
-    """What one batch left in the file.
+    """What a scan found of one batch.
 
     Attributes:
-        start: Where the batch begins.
-        end: Where the next one does, or would.
-        framed: The batch header is sound.
-        clean: It is the mark of a clean stop.
-        records: All that can be named, in order.
-        gaps: Positions at which bytes begin that should be records and cannot be named.
+        start: Position of the batch.
+        end: Position at which the next batch starts or would start.
+        framed: Whether the batch header is intact.
+        clean: Whether the batch marks a clean shutdown.
+        records: The records with intact headers, in order.
+        gaps: Start positions of bytes that should be records but cannot be identified.
     """
 
     start: int
@@ -55,23 +55,23 @@ class ScannedBatch(Struct, frozen=True):
 
     @property
     def whole(self) -> bool:
-        """All that the batch held is here and sound."""
+        """Whether the header and all records of the batch are intact."""
         return self.framed and not self.gaps and all(record.sound for record in self.records)
 
     @property
     def completes_recovery(self) -> bool:
-        """It is whole, and says at its end that all before it belongs to a finished recovery."""
+        """Whether the batch is intact and has the state record that completes a recovery."""
         return self.whole and any(record.header.kind == KIND_STATE for record in self.records)
 
 
 def scan_file(data: bytes, seed: int, end: int | None) -> list[ScannedBatch]:
-    """Return the pieces of a journal file, in order and without holes between them.
+    """Return the batches of a journal file, in order and contiguous.
 
     Args:
         data: The file's bytes from its start.
-        seed: The file's seed; nothing else that lies in the file verifies.
-        end: Where the file is known to end, so that what lacks before it is a piece full of
-            gaps; None for a file that ends where its last batch does.
+        seed: The file's seed. Data written under any other seed fails verification.
+        end: The file's known end. Anything missing before it is returned as a batch with gaps. None
+            means that the file ends with its last batch.
     """
     view = memoryview(data)
     stop = len(data) if end is None else end
@@ -83,7 +83,7 @@ def scan_file(data: bytes, seed: int, end: int | None) -> list[ScannedBatch]:
             following = _next_batch(data, view, position + SECTOR_BYTES, stop, seed)
             scanned = _unframed_batch(data, position, following or stop, seed)
             if not scanned.records and following is None and end is None:
-                # Nothing here was ever bound to this file: its batches end here.
+                # Nothing from here on was written under this seed, so the batches end here.
                 break
         batches.append(scanned)
         position = scanned.end
@@ -102,11 +102,11 @@ def _framed_batch(view: memoryview, position: int, seed: int) -> ScannedBatch | 
 
 
 def _unframed_batch(data: bytes, position: int, stop: int, seed: int) -> ScannedBatch:
-    """Return what can be named in `[position, stop)`, whose batch header is bad."""
+    """Return the identifiable records in `[position, stop)`, whose batch header is bad."""
     records, gaps = _records(memoryview(data), position + BATCH_HEADER_BYTES, stop, seed)
     if records and gaps:
         last = records[-1].position + records[-1].length
-        # A batch is padded with zeros, so zeros up to the next batch hide no record.
+        # Batches are padded with zeros, so zeros up to the next batch hide no record.
         if gaps == [last] and last + SECTOR_BYTES > stop and not any(data[last:stop]):
             gaps = []
     if not records:
@@ -127,13 +127,13 @@ def _records(
             gaps.append(position)
             position = _next_record(view, position + 8, limit, seed)
             continue
-        # The header's digest holds, so its length can be believed even if the body is bad.
+        # The header's digest is valid, so its length is reliable even if the body is bad.
         length = record_bytes(header.body_bytes)
         sound = position + length <= limit and body_of(view, position, header) is not None
         records.append(FoundRecord(position, length, header, sound))
         position += length
     if limit < stop and position < stop:
-        # The file was cut short.
+        # The file is truncated.
         gaps.append(position)
     return records, gaps
 

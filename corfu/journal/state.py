@@ -1,7 +1,7 @@
-"""The journal's own records: which files count, how far, and what is in doubt.
+"""The journal's own records: which files are live, where they end, and what is in doubt.
 
-They are ordinary records of kinds that only the journal uses, so they are made durable and found
-again like any other. A state record replaces every earlier one.
+They are ordinary records with reserved kinds, so they are committed and recovered like any other. A
+state record supersedes all earlier ones.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from msgspec import Struct, field
 from corfu.journal.format import SECTOR_BYTES, JournalRecord, RecordHeader
 
 KIND_STATE = 0xFF
-"""Holds a `JournalState`; in a file begun by a recovery the first one completes the recovery."""
+"""Holds a `JournalState`. In a file started by recovery, the first one completes it."""
 
 KIND_STATE_COPY = 0xFE
-"""The same, written apart from it, so that one bad sector does not take both."""
+"""A second copy of the state, written apart so that one bad sector cannot destroy both."""
 
 KIND_DOUBT = 0xFD
-"""Names one record in doubt: offset, epoch and entry id are those of that record."""
+"""Identifies one record in doubt, and carries that record's offset, epoch and entry id."""
 
 _NO_ID = bytes(16)
 _HEAD = struct.Struct("<B7xQQI")
@@ -30,11 +30,11 @@ _DOUBT = struct.Struct("<BBIQ")
 
 
 class InDoubtTail(Struct, frozen=True):
-    """What followed the last mark of a crash and was not whole, until it is settled.
+    """Damage after the last mark: records that may or may not have been acknowledged.
 
     Attributes:
-        named: Records whose header is sound and whose body is not.
-        unknown: There may be records that nothing is known of, not even the offset.
+        named: Headers of the records whose header is intact but whose body is not.
+        unknown: Whether there may be other records, of which not even the offset is known.
     """
 
     named: tuple[RecordHeader, ...] = ()
@@ -45,13 +45,13 @@ class InDoubtTail(Struct, frozen=True):
 
 
 class JournalState(Struct, frozen=True):
-    """Which journal files count, beside the one that this is written in.
+    """The live journal files, other than the one that holds this state.
 
     Attributes:
-        live: Serial -> end: in that file `[512, end)` counts and must be whole; None if the end
-            is not known, the file then ends where its batches do. Other files were freed.
-        doubt_unknown: See `Doubt.unknown`.
-        doubt_serials: (first, last) serial of the files that hold the unsettled doubt records.
+        live: Maps each serial to the file's end. The bytes `[512, end)` are valid and must be
+            intact. None means that the file ends with its last batch. Unlisted files were freed.
+        doubt_unknown: See `InDoubtTail.unknown`.
+        doubt_serials: First and last serial of the files that hold unsettled doubt records.
     """
 
     live: dict[int, int | None] = field(default_factory=dict)
@@ -60,7 +60,7 @@ class JournalState(Struct, frozen=True):
 
 
 def encode_state(state: JournalState, kind: int) -> JournalRecord:
-    """Return the state as a record of `kind`; about 4 bytes a live file."""
+    """Encode the state as a record of `kind`. It takes about 4 bytes per live file."""
     runs: list[list[int]] = []
     for serial in sorted(state.live):
         if runs and runs[-1][-1] + 1 == serial:
@@ -78,12 +78,12 @@ def encode_state(state: JournalState, kind: int) -> JournalRecord:
 
 
 def state_bytes_max(live: int) -> int:
-    """Return the most body bytes that a state with so many live files takes."""
+    """Return the maximum body size of a state record with `live` live files."""
     return _HEAD.size + live * (_RUN.size + _END.size)
 
 
 def decode_state(body: bytes) -> JournalState:
-    """Return the state in a record's body, which has passed its digest."""
+    """Decode the body of a state record whose digest has been verified."""
     unknown, first, last, runs = _HEAD.unpack_from(body)
     at = _HEAD.size
     live: dict[int, int | None] = {}
@@ -98,13 +98,13 @@ def decode_state(body: bytes) -> JournalState:
 
 
 def encode_doubt(header: RecordHeader) -> JournalRecord:
-    """Return the record that keeps `header` in doubt."""
+    """Return a doubt record for the record with this header."""
     body = _DOUBT.pack(header.kind, header.flags, header.body_bytes, header.body_digest)
     return JournalRecord(KIND_DOUBT, 0, header.offset, header.epoch, header.entry_id, body)
 
 
 def decode_doubt(header: RecordHeader, body: bytes) -> RecordHeader:
-    """Return the header that a doubt record, which has passed its digests, keeps in doubt."""
+    """Return the header that a verified doubt record refers to."""
     kind, flags, body_bytes, digest = _DOUBT.unpack(body)
     return RecordHeader(
         kind, flags, header.offset, header.epoch, header.entry_id, body_bytes, digest

@@ -1,7 +1,7 @@
-"""The end of the journal file that is appended to: the batch that is laid out there.
+"""The write buffer at the end of the current journal file.
 
-`planner` decides which file that is and what goes to the disk when. What this lays out is exactly
-what lies there later. `corfu/fastpath/src/unit/tail.rs` is its compiled twin.
+It encodes the next batch exactly as it will be on disk. `planner` decides which file is current and
+when to write. This is the Python fallback of `corfu/fastpath/src/unit/tail.rs`.
 """
 
 from __future__ import annotations
@@ -19,34 +19,34 @@ from corfu.journal.format import (
 
 
 class JournalTail:
-    """Records that wait for the next commit, each at its final place; and the count of commits.
+    """Records waiting for the next commit, each at its final position, and commit counters.
 
-    One commit is on its way at a time.
+    At most one commit is in flight.
     """
 
     def __init__(self) -> None:
         self.serial = 0
-        """Of the file; 0 before the first one."""
+        """Serial of the current file, or 0 before the first."""
         self.seed = 0
-        """What binds digests to the file."""
+        """Digest seed of the current file."""
         self.position = 0
-        """Where the batch begins: at a sector, behind all that was taken."""
+        """Start of the next batch: the sector boundary after all batches taken so far."""
         self.limit = 0
-        """Where records must end; only the journal's own may lie behind."""
+        """Position by which the owner's records must end. The journal's own may go further."""
         self.count = 0
-        """How many records wait."""
+        """Number of records waiting."""
         self.commits_begun = 0
-        """What is put now goes with the commit after so many."""
+        """Number of commits started. A record put now belongs to the next one."""
         self.commits_done = 0
-        """A record put at `commits_begun` n is durable when n is less than this."""
+        """A record put when `commits_begun` was n is durable once this exceeds n."""
         self.commits_needed = 0
-        """All that was put is durable when so many commits are done."""
+        """Everything put so far is durable once `commits_done` reaches this."""
         self._head = b""
         self._chunks: list[bytes] = []
         self._length = BATCH_HEADER_BYTES
 
     def begin(self, serial: int, seed: int, head: bytes) -> None:
-        """Go on in a new file, which begins with `head`; nothing waits in the one before."""
+        """Switch to a new file that starts with `head`. No records may be waiting."""
         assert not self.count
         self.serial = serial
         self.seed = seed
@@ -55,15 +55,15 @@ class JournalTail:
 
     @property
     def end(self) -> int:
-        """Where the next record will lie."""
+        """Position of the next record."""
         return self.position + self._length
 
     def fits(self, size: int) -> bool:
-        """Tell whether `size` more bytes of records end within the limit."""
+        """Return True if `size` more bytes of records fit within the limit."""
         return self.position + self._length + size <= self.limit
 
     def put(self, record: JournalRecord, *, opening: bool = False) -> int:
-        """Lay out a record, wherever the limit is; returns its position."""
+        """Add a record without checking the limit, and return its position."""
         position, body = self.position + self._length, record.body
         size = len(body)
         chunks = self._chunks
@@ -78,10 +78,10 @@ class JournalTail:
         return position
 
     def take(self, *, clean: bool = False) -> tuple[int, bytes]:
-        """Return what waits as a batch, and its position; the next one begins behind it.
+        """Remove the waiting records as one batch. Return its position and bytes.
 
         Args:
-            clean: It is the last thing before a clean stop.
+            clean: Mark the batch as the last one before a clean shutdown.
         """
         batch = BatchHeader(self.position, self._length, self.count, clean)
         length = align_sector(self._length)
@@ -96,11 +96,11 @@ class JournalTail:
         return position, data
 
     def begin_commit(self) -> None:
-        """Count a commit that begins: all that was taken is on its way to the disk."""
+        """Record the start of a commit of everything taken so far."""
         assert self.commits_begun == self.commits_done
         self.commits_begun += 1
 
     def end_commit(self) -> None:
-        """Note that it is durable."""
+        """Record that the commit in flight is durable."""
         assert self.commits_begun == self.commits_done + 1
         self.commits_done += 1

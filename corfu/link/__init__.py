@@ -1,9 +1,11 @@
-"""The link: requests, repeated until answered, over datagrams that get lost. No I/O in here.
+"""The link: reliable requests over unreliable datagrams, without I/O.
 
-`core` is what a driver holds, with the requests and large bodies under way. `peers` is what it
-knows of those at the other end: round trips, windows, who has shown that it hears us. `transfer`
-cuts bodies into fragments and joins them again, and has the timers and the counters. With a key,
-`seal` and `guard` stand between link and socket; `access` has their policy and their refusals.
+`core` holds the requests and large bodies in flight, and is what a driver uses. `peers` tracks each
+peer's round-trip time, window and address validation. `transfer` fragments and reassembles bodies,
+and has the timers and counters.
+
+When keys are used, `cipher` and `handshake` sit between the link and the socket. `access` defines
+their policy and error messages.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Whom a server lets in, and the words for those whom it does not. Needs no cipher."""
+"""Access control: key policy, required roles and denial messages. Needs no cipher library."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from corfu.types import Address, RequestId
 
 
 class KeyPolicy(Struct, frozen=True):
-    """What a server's seal goes by.
+    """The keys that a server accepts and uses.
 
     Attributes:
-        cluster_keys: All that it has, oldest first, revoked ones too; at least one.
-        preferred: Which to try first with other servers; None: the newest.
-        required: Nothing plain is taken or sent. Else servers speak plainly to each other.
-        revoked: Key names, and ids of cluster keys.
+        cluster_keys: All its cluster keys, oldest first, including revoked ones. At least one.
+        preferred: The cluster key to try first with other servers; by default the newest.
+        required: Whether plaintext is refused. If not, servers talk to each other in plaintext.
+        revoked: Revoked key names and cluster key ids.
     """
 
     cluster_keys: tuple[ClusterKey, ...]
@@ -40,14 +40,14 @@ class KeyPolicy(Struct, frozen=True):
 
     @property
     def outgoing_keys(self) -> list[KeyName]:
-        """The servers' keys that count, in the order in which they are tried."""
+        """The unrevoked server keys, in the order in which to try them with other servers."""
         ids = [key.id for key in reversed(self.cluster_keys) if key.id not in self.revoked]
         ids.sort(key=lambda id_: id_ != self.preferred)
         return [key_name(id_, Role.SERVER, OWN_NUMBER) for id_ in ids]
 
 
 class DenialReason(enum.IntEnum):
-    """Why a server takes nothing from somebody."""
+    """Why a server refuses all traffic from a peer."""
 
     NO_KEY = 1
     REVOKED = 2
@@ -57,7 +57,7 @@ class DenialReason(enum.IntEnum):
 
 
 class Denial(NamedTuple):
-    """A server refuses one `request`, or all (None). `certain`: see `DeniedError`."""
+    """A server's refusal of one `request`, or of all if None. `certain`: see `DeniedError`."""
 
     server: Address
     text: str
@@ -66,7 +66,7 @@ class Denial(NamedTuple):
 
 
 def denial(server: Address, why: DenialReason, name: KeyName | None = None) -> Denial:
-    """Put into one line why the key with this name is refused, and what to do."""
+    """Return a `Denial` whose text says why the named key is refused and what to do."""
     if name is None or why is DenialReason.NO_KEY:
         text = "requires a key: name its file in CORFU_KEY (`corfu key create` makes one)"
         return Denial(server, f"{server} {text}", True)
@@ -92,11 +92,11 @@ def denial(server: Address, why: DenialReason, name: KeyName | None = None) -> D
 ROLE_BY_FIELDS = frozenset(
     {messages.Fill, messages.FindStreams, messages.Scrub, messages.GroupHeartbeat}
 )
-"""Messages of which the number alone does not tell what a role may do."""
+"""Message types whose required role depends on their fields, not only on their kind."""
 
 
 def role_needed(message: messages.Message) -> Role:
-    """Return the least role that may send this very message."""
+    """Return the lowest role that may send this message, given its fields."""
     if type(message) is messages.FindStreams and message.create:
         return Role.WRITER
     if type(message) is messages.GroupHeartbeat and message.name == messages.GATEWAYS_GROUP:
@@ -130,7 +130,7 @@ _POSSESSIVES = {role: f"{'an' if role is Role.ADMIN else 'a'} {role}'s" for role
 
 
 def role_text(message: type[messages.Message], needed: Role, actual: Role) -> str:
-    """Say in one line which key a message takes."""
+    """Return the error message for a request that needs a higher role than the key has."""
     action = _ACTIONS.get(message, f"the request {message.__name__}")
     advice = "" if needed is Role.SERVER else f" (`corfu key create {needed} NAME` makes one)"
     return f"{action} takes {_POSSESSIVES[needed]} key, not {_POSSESSIVES[actual]}{advice}"

@@ -1,8 +1,9 @@
-"""The seal: the one way in and out of an endpoint that has a key.
+"""Encryption and authentication of all datagrams of an endpoint that has a key.
 
-`DatagramCipher` does what every datagram needs, and has a compiled twin. What is unusual it only notes as
-news, for `corfu.link.handshake`. The bytes are in docs/formats.md. After OSCORE (RFC 8613): derived
-keys, counters, a window against copies, and a greeting in place of a handshake.
+This is the Python fallback of the fast path's cipher. It does the per-datagram work, and queues
+anything unusual as an event for `corfu.link.handshake`. The byte layout is in docs/formats.md. The
+design follows OSCORE (RFC 8613): derived keys, counters and a replay window, with a cookie exchange
+in place of a key exchange.
 """
 
 from __future__ import annotations
@@ -28,54 +29,54 @@ MAGIC = b"\xc0\xf5"
 PLAINTEXT_MAGIC = codec.MAGIC.to_bytes(2)
 
 TO_SERVER, TO_CLIENT, CONTROL = 0x10, 0x11, 0x12
-"""The version, 1, and the direction. Notes go from guard to guard: greetings and their answers."""
+"""Version (1) and direction of a datagram. Control messages carry the handshake."""
 
 HEAD = struct.Struct(">2sBH17sI6sI")
-"""Magic, direction, length of the whole datagram, key name and session, pass, salt, counter."""
+"""Header: magic, direction, total length, key name and session, cookie, salt, counter."""
 
 CONTROL_BYTES = 29
 PLAINTEXT_BYTES_MAX = 256
-"""Where keys are required, a longer plain datagram is not even refused."""
+"""When keys are required, a longer plaintext datagram is dropped without a refusal."""
 
 SESSION_DATAGRAMS = 1 << 23
-"""RFC 9001, 6.6: so many may be sealed under one key of AES-GCM."""
+"""Most datagrams to encrypt under one AES-GCM key (RFC 9001, section 6.6)."""
 
 WINDOW = 8192
 SESSIONS_MAX = 16_384
 CACHED_MAX = 4096
-"""Of each table whose oldest row can be forgotten without harm."""
+"""Size limit of each table whose oldest row can safely be evicted."""
 
 SECRET_S = 60.0
-"""How often the secret of the passes is drawn anew. The one before counts, too."""
+"""Rotation interval of the cookie secret. The previous secret stays valid too."""
 
 COOKIE_RENEW_S = 20.0
 COOKIE_USE_S = 55.0
 
 TRIES_MAX, TRIES_S = 1000, 0.1
-"""So many tags outside known sessions are tried in this time without a right pass, and with one."""
+"""Decryption attempts per interval for unknown sessions, with and without a cookie each."""
 
 EVENTS_MAX = 16_384
 
 CipherEvent = tuple[int, Address, bytes, bytes]
-"""What happened, the peer, a key name or nothing, and bytes as said below."""
+"""Event type, peer, key name or b"", and data that depends on the type."""
 
 NO_COOKIE = 0
-"""These frames cannot leave before the peer has given a pass."""
+"""The frames in the data cannot be sent until the peer has issued a cookie."""
 RENEW = 1
-"""The peer's pass is getting old."""
+"""The cookie from the peer is due for renewal."""
 CONTROL_RECEIVED = 2
-"""This note came."""
+"""The data is a received control message."""
 WRONG_COOKIE = 3
-"""A datagram of this session had a wrong pass, or a revoked key."""
+"""A datagram of the session in the data had a wrong cookie or a revoked key."""
 REPLAYED = 4
-"""A counter of this session came twice: a copy, or its sender is a clone."""
+"""A counter of the session in the data was repeated: a replay, or a cloned sender."""
 LACKS_ROLE = 5
-"""The frame with this header takes a higher role."""
+"""The frame whose header is in the data needs a higher role."""
 PLAINTEXT = 6
-"""A plain datagram that begins with these bytes was not taken."""
+"""The plaintext datagram in the data was not accepted."""
 
 _FRAME = struct.Struct(">3xB8xI12x9s")
-"""Of a frame's header: its kind, the length of its payload, the key name in its request id."""
+"""Fields of a frame header: kind, payload length, and the key name in the request id."""
 
 _WINDOW_MASK = (1 << WINDOW) - 1
 _SERVER = int(Role.SERVER)
@@ -84,7 +85,7 @@ K = TypeVar("K")
 
 
 class _SendSession(Struct):
-    """An own session. `session_id` is the key name and the session's 8 bytes."""
+    """An outgoing session. `session_id` is the key name followed by 8 random bytes."""
 
     direction: int
     session_id: bytes
@@ -96,7 +97,7 @@ class _SendSession(Struct):
 
 
 class _ReceiveSession(Struct):
-    """A peer's session. Bit n of `missing`: the counter `highest - n` has not come yet."""
+    """An incoming session. Bit n of `missing` is set until counter `highest - n` arrives."""
 
     cipher: AESGCM
     sender: Address
@@ -108,14 +109,14 @@ class _ReceiveSession(Struct):
 
 
 def evict_for(table: dict[K, Any], key: K) -> None:
-    """Let `key` become the newest row of a table that has at most `CACHED_MAX`."""
+    """Prepare a table of at most `CACHED_MAX` rows for inserting `key` as its newest row."""
     table.pop(key, None)
     if len(table) >= CACHED_MAX:
         del table[next(iter(table))]
 
 
 def _frames(plaintext: bytes) -> Iterator[tuple[int, bytes, bytes]]:
-    """Yield kind, key name and bytes of each frame. The link judges whether they are sound."""
+    """Yield the kind, key name and bytes of each frame. The link validates them later."""
     at, size = 0, len(plaintext)
     while at + HEADER_BYTES <= size:
         kind, length, name = _FRAME.unpack_from(plaintext, at)
@@ -123,15 +124,15 @@ def _frames(plaintext: bytes) -> Iterator[tuple[int, bytes, bytes]]:
 
 
 class DatagramCipher:
-    """Seals what leaves and opens what arrives, once `set_client_key` or `set_server_keys` has given it keys."""
+    """Encrypts outgoing and decrypts incoming datagrams, once it has been given keys."""
 
     def __init__(self, roles: bytes, answers: bytes, entropy: Callable[[int], bytes]) -> None:
-        """Make one without keys.
+        """Create a cipher without keys.
 
         Args:
-            roles: For each of the 256 kinds the least role that may send it; 0: nobody may.
-            answers: For each kind 1 if it answers a request.
-            entropy: Gives sessions, salts and secrets.
+            roles: For each of the 256 message kinds, the lowest role that may send it; 0 for none.
+            answers: For each kind, 1 if it is a reply.
+            entropy: Returns random bytes for sessions, salts and secrets.
         """
         self.has_events = False
         self._roles, self._answers, self._entropy = roles, answers, entropy
@@ -154,16 +155,16 @@ class DatagramCipher:
         self._rotate_at = self._tries_at = -math.inf
         self._tries = [0, 0]
 
-    # What the guard says and asks.
+    # Interface for the handshaker.
 
     def set_client_key(self, name: bytes, key: bytes) -> None:
-        """Be a program with this key."""
+        """Act as a client with this key."""
         self._name, self._key = name, key
 
     def set_server_keys(
         self, cluster: bytes, secrets: list[bytes], revoked: list[bytes], required: bool
     ) -> None:
-        """Be a server with these cluster keys. `revoked`: key names, and ids of cluster keys."""
+        """Act as a server with these cluster keys. `revoked` has key names and cluster key ids."""
         keys = [ClusterKey.of(ClusterId(cluster), secret) for secret in secrets]
         self._cluster_keys = {key.id: key for key in keys}
         self._revoked, self._required = frozenset(revoked), required
@@ -171,30 +172,30 @@ class DatagramCipher:
             to: way for to, way in self._routes.items() if self.is_valid_key(way.session_id[:9])
         }
         for session in self._sessions.values():
-            # Its key is checked again with its next datagram.
+            # Force its key to be checked again with its next datagram.
             session.cookie = -1
 
     def close(self) -> None:
-        """Seal nothing from now on: this is a forked child."""
+        """Stop encrypting permanently. Called in a forked child."""
         self._closed = True
 
     def knows_key(self, name: bytes) -> bool:
-        """Tell whether these 9 bytes name a key that can be computed here."""
+        """Return True if this 9-byte name belongs to a key that is held or can be derived."""
         if self._name:
             return name == self._name
         return name[:4] in self._cluster_keys and 0 < name[4] <= _SERVER
 
     def is_valid_key(self, name: bytes) -> bool:
-        """Tell whether a key is known and not revoked."""
+        """Return True if the key is known and not revoked."""
         return self.knows_key(name) and name not in self._revoked and name[:4] not in self._revoked
 
     def cookie_for(self, peer: Address, now: float) -> int:
-        """Return the pass that this process gives to an address."""
+        """Return the cookie that this process issues to an address."""
         self._rotate_if_due(now)
         return self._cookie(peer, self._newest)
 
     def set_route(self, to: Address, name: bytes, cookie: int, asked_at: float) -> None:
-        """Speak to a server under this key, with the pass that it gave when it was asked."""
+        """Set the key and cookie for sending to a server. `asked_at` dates the hello."""
         way = self._routes.get(to)
         if way is None or way.session_id[:9] != name:
             way = self._new_session(TO_SERVER, name)
@@ -207,46 +208,46 @@ class DatagramCipher:
         self._routes[to] = way
 
     def route(self, to: Address) -> tuple[bytes, int]:
-        """Return the session with a server and its pass; (b"", 0) if there is none."""
+        """Return the session and cookie used for a server, or (b"", 0) if there is none."""
         way = self._routes.get(to)
         return (b"", 0) if way is None else (way.session_id[9:], way.cookie)
 
     def end_session(self, to: Address) -> None:
-        """Go on in a new session with a server, with the same pass."""
+        """Start a new session with a server, keeping the cookie."""
         if to in self._routes:
             self._routes[to].counter = SESSION_DATAGRAMS
 
     def forget_route(self, to: Address | None) -> None:
-        """Forget the session with a server and its pass; None: those of all."""
+        """Forget the session and cookie for one server, or for all if `to` is None."""
         if to is None:
             self._routes.clear()
         else:
             self._routes.pop(to, None)
 
     def take_events(self) -> list[CipherEvent]:
-        """Return and forget what was unusual."""
+        """Return and clear the queued events."""
         events, self._events, self.has_events = self._events, [], False
         return events
 
     def drops(self) -> dict[str, int]:
-        """Return how many datagrams or frames were dropped, by reason."""
+        """Return the number of dropped datagrams or frames, by reason."""
         return dict(self._drops)
 
     def last_seen(self) -> list[tuple[bytes, Address, float]]:
-        """Return which key (b"": none) was last heard from where and when, to about a second."""
+        """Return when each key (b"" for none) was last seen from each address, within a second."""
         return [(name, sender, at) for (name, sender), at in self._last_seen.items()]
 
-    # The way out.
+    # Sending.
 
     def encrypt(
         self, datagrams: Iterable[tuple[bytes, Address]], now: float
     ) -> list[tuple[bytes, Address]]:
-        """Return what may leave of these datagrams of frames, each under the key that is due."""
+        """Encrypt datagrams of frames, each with the right key. Return those that can be sent."""
         outgoing: list[tuple[bytes, Address]] = []
         if self._closed:
             return outgoing
-        # Drawn after it is settled what leaves: copies of this process seal the same bytes, or
-        # under another nonce.
+        # Draw the salt after the contents are fixed. A clone of this process then encrypts either
+        # the same bytes or under a different nonce.
         salt = self._entropy(6)
         for datagram, to in datagrams:
             for name, plaintext in (
@@ -274,7 +275,7 @@ class DatagramCipher:
         return outgoing
 
     def encrypt_control(self, name: bytes, cookie: int, control: bytes) -> bytes | None:
-        """Return a note under a key, revoked or not; None if that is unknown, or after `close`."""
+        """Encrypt a control message, even with a revoked key. None if unknown or closed."""
         if self._closed or not self.knows_key(name):
             return None
         way = self._control_sessions.get(name) or self._cache_session(
@@ -284,7 +285,7 @@ class DatagramCipher:
         return self._encrypt(way, self._entropy(6), control)
 
     def _split_by_key(self, datagram: bytes) -> list[tuple[bytes, bytes]]:
-        """Cut a datagram into runs of frames, each with the name of the program's key or b""."""
+        """Split a datagram into runs of frames, each with its client's key name or b""."""
         runs: list[tuple[bytes, bytes]] = []
         at = start = 0
         size, before = len(datagram), b""
@@ -295,7 +296,7 @@ class DatagramCipher:
             elif (inner_kind := datagram[at + HEADER_BYTES]) in (GREETING, PASS):
                 is_reply = True
             elif kind == FRAGMENT_ACK:
-                # A Forward has its client's request id, too, but came from a server.
+                # A Forward also carries its client's request id, but it came from a server.
                 is_reply = self._roles[inner_kind] < _SERVER
             else:
                 is_reply = self._answers[inner_kind]
@@ -339,10 +340,10 @@ class DatagramCipher:
             )
         return AESGCM(derive(key, b"corfu session", bytes([direction]) + session_id[9:]))
 
-    # The way in.
+    # Receiving.
 
     def decrypt(self, data: bytes, sender: Address, now: float) -> list[bytes]:
-        """Return the frames that count, for each of the datagrams that the kernel has joined."""
+        """Decrypt `data`, which may be several coalesced datagrams. Return their valid frames."""
         if now >= self._rotate_at:
             self._rotate_if_due(now)
         if data[:2] == PLAINTEXT_MAGIC:
@@ -355,7 +356,7 @@ class DatagramCipher:
                 break
             datagram = data[at : (at := at + length)]
             plaintext = b""
-            # A program can compute both directions of its key: each side opens only one.
+            # A client can derive the keys of both directions, so each side accepts only one.
             if direction == TO_SERVER and not self._name:
                 plaintext = self._decrypt_request(
                     datagram, session_id, cookie, counter, sender, now
@@ -420,11 +421,11 @@ class DatagramCipher:
     def _admit(
         self, session_id: bytes, session: _ReceiveSession, sender: Address, cookie: int, now: float
     ) -> bool:
-        """Keep a session for as long as this pass counts; False if there is no room."""
+        """Store a session for as long as its cookie is valid. Return False if the table is full."""
         full = len(self._sessions) + len(self._previous_sessions) >= SESSIONS_MAX
         if full and session.highest < 0 and session_id[4] != _SERVER:
-            # To forget a session would let its copies in. So the passes end early, and the
-            # sessions with them; at most once a second.
+            # Forgetting a session would allow replays. Instead, expire cookies early, and their
+            # sessions with them, at most once per second.
             self._drop("sessions")
             if now >= self._rotate_at - SECRET_S + 1:
                 self._rotate_secret()
@@ -436,7 +437,7 @@ class DatagramCipher:
         return True
 
     def _decrypt_reply(self, datagram: bytes, session_id: bytes, now: float) -> bytes:
-        """Answers need neither pass nor window: they count by their request id."""
+        """Decrypt a reply. It needs no cookie or replay window, as its request id must match."""
         known = self._reply_ciphers.get(session_id)
         cipher = known or self._try_key(TO_CLIENT, session_id, False, now)
         plaintext = self._decrypt(cipher, datagram)
@@ -457,7 +458,7 @@ class DatagramCipher:
     def _try_key(
         self, direction: int, session_id: bytes, has_cookie: bool, now: float
     ) -> AESGCM | None:
-        """Derive the key of an unknown session, unless too many were tried lately."""
+        """Derive the key of an unknown session, unless the rate limit has been reached."""
         if not self.knows_key(session_id[:9]):
             self._drop("key")
             return None
@@ -479,7 +480,7 @@ class DatagramCipher:
             return b""
 
     def _filter_frames(self, plaintext: bytes, name: bytes, sender: Address) -> bytes:
-        """Return the frames that may come under this key."""
+        """Return the frames that the sender's key is authorized to send."""
         kept: list[bytes] = []
         role, at, last = name[4], 0, len(plaintext) - HEADER_BYTES
         while at <= last:
@@ -506,7 +507,7 @@ class DatagramCipher:
             self._drop("plain")
             if now >= self._tries_at:
                 self._tries_at, self._tries = now + TRIES_S, [0, 0]
-            # Only from the first tenth of the tries, which leaves the rest to greetings.
+            # Use only the first tenth of the attempts, which leaves the rest for handshakes.
             if HEADER_BYTES <= size <= PLAINTEXT_BYTES_MAX and self._tries[0] < TRIES_MAX // 10:
                 self._tries[0] += 1
                 self._emit(PLAINTEXT, sender, b"", data)
@@ -514,7 +515,7 @@ class DatagramCipher:
         kept: list[bytes] = []
         for kind, requester, frame in _frames(data):
             if self._roles[kind] < _SERVER:
-                # Cores believe the key name in a program's request.
+                # Cores trust the key name in a client's request id, so plaintext must not use one.
                 if kind < LINK_KINDS_MIN and self.knows_key(requester):
                     self._drop("name")
                     continue
@@ -523,10 +524,10 @@ class DatagramCipher:
             kept.append(frame)
         return [b"".join(kept)] if kept else []
 
-    # Passes.
+    # Cookies.
 
     def _rotate_if_due(self, now: float) -> None:
-        """Draw the secrets that are due: both, if the process stood still for so long."""
+        """Rotate the cookie secret if it is due, or both secrets after a long pause."""
         if now >= self._rotate_at + SECRET_S:
             self._rotate_secret()
             self._rotate_at = now
@@ -535,13 +536,13 @@ class DatagramCipher:
             self._rotate_at += SECRET_S
 
     def _rotate_secret(self) -> None:
-        # A session that was not heard under the newest secret has no pass that counts after this.
+        # A session not seen under the newest secret has no valid cookie after this rotation.
         self._previous_sessions, self._sessions = self._sessions, {}
         self._newest ^= 1
         self._secrets[self._newest] = self._entropy(32)
 
     def _cookie(self, peer: Address, which: int) -> int:
-        """Its lowest bit tells which of the two secrets it is made with."""
+        """Compute a cookie. Its lowest bit identifies which of the two secrets was used."""
         digest = hmac.digest(self._secrets[which], f"{peer.host} {peer.port}".encode(), "sha256")
         return int.from_bytes(digest[:4]) & ~1 | which
 

@@ -1,6 +1,8 @@
-"""The guard: all that is unusual about the seal. Greetings, what waits for them, and refusals.
+"""Handshakes and authentication failures of encrypted links.
 
-It has no timer: a greeting is repeated when more is to leave, and the link repeats requests.
+A sender needs a cookie from a server before the server accepts its datagrams. It gets one by
+sending a hello, and holds its datagrams meanwhile. There is no timer: the hello is repeated when
+there is more to send, and the link retransmits requests.
 """
 
 from __future__ import annotations
@@ -45,47 +47,47 @@ ROLE_BY_KIND = bytes(_MIN_ROLES.get(kind, 0) for kind in range(256))
 ANSWER_BY_KIND = bytes(KINDS.get(kind) in REPLIES for kind in range(256))
 
 CONTROL_BODY = struct.Struct(">B24sI")
-"""What it says, what about, and a number."""
+"""Body of a control message: its `ControlType`, a subject and a number."""
 
 _REQUEST = struct.Struct(">16sQ")
 
 
 class ControlType(enum.IntEnum):
-    """What a note says."""
+    """Type of a control message, which defines the meaning of its subject and number."""
 
     HELLO = 1
-    """Give me a pass. About 8 random bytes and who is greeted; the number is a pass back."""
+    """Requests a cookie. Subject: nonce and destination. Number: a cookie for the reply."""
     HELLO_BACK = 2
-    """The same, from a server that spoke plainly until it was greeted."""
+    """Like `HELLO`, from a server that used plaintext until it received a hello."""
     COOKIE = 3
-    """The number is your pass. About the greeting, from where it came, and if it went astray."""
+    """The number is the cookie. Subject: the hello's nonce and source, and a misdirected flag."""
     REVOKED = 4
-    """Your key is revoked; the number is a `DenialReason`. About the greeting."""
+    """The key is revoked. Subject: that of the hello. Number: a `DenialReason`."""
     HELLO_AGAIN = 5
-    """A datagram was not taken. About its session."""
+    """A datagram was rejected, so a new handshake is needed. Subject: its session."""
     REPLAYED = 6
-    """A counter came twice. About its session."""
+    """A counter was received twice. Subject: its session."""
     LACKS_ROLE = 7
-    """The number is 256 times the role that it takes, plus the kind. About the request."""
+    """The role is too low. Subject: the request id. Number: 256 * required role + kind."""
 
 
 HELLO_GAP_S = 0.02
 HANDSHAKE_S = 5.0
-"""So long the answer to a greeting is believed."""
+"""Time for which a reply to a hello is accepted."""
 
 DIAGNOSE_AFTER_S = 0.2
-"""A greeting is unanswered for so long before the plain question, and before other keys."""
+"""Time without a reply to a hello before sending a plaintext probe and trying other keys."""
 
 WAIT_S = 1.0
 WAIT_BYTES_MAX = 1 << 20
-"""What may wait for the pass of one server; eight times that for all. The rest is lost."""
+"""Bytes held for one server's cookie, and 8 times that in total. The rest is dropped."""
 
 REFUSALS_MAX, REFUSALS_EACH_MAX = 10, 3
-"""Plain refusals in a second: in all, and to one address for one reason."""
+"""Plaintext refusals allowed per second: in total, and per address and reason."""
 
 
 class _Handshake(Struct):
-    """One that nobody has answered with a pass. Its `nonce` was drawn at `drawn_at`."""
+    """A handshake that is waiting for its cookie. Its `nonce` was drawn at `drawn_at`."""
 
     nonce: bytes
     drawn_at: float
@@ -96,7 +98,7 @@ class _Handshake(Struct):
 
 
 class _HeldDatagrams(Struct):
-    """Datagrams that wait for a pass, each once, in their order."""
+    """Datagrams that are waiting for a cookie, in order and without duplicates."""
 
     since: float
     size: int = 0
@@ -104,13 +106,16 @@ class _HeldDatagrams(Struct):
 
 
 def _address_digest(address: Address) -> bytes:
-    """Return 8 bytes that stand for a numeric address, however it is written."""
+    """Return an 8-byte digest of a numeric address that is independent of its notation."""
     host = ipaddress.ip_address(address.host).packed.removeprefix(bytes(10) + b"\xff\xff")
     return hashlib.sha256(host + address.port.to_bytes(2)).digest()[:8]
 
 
 class Handshaker:
-    """Stands between a link and its socket. What arrives goes to `datagram_cipher.decrypt` directly."""
+    """Encrypts a link's outgoing datagrams, performs handshakes and reports denials.
+
+    Incoming datagrams go directly to the cipher, which queues events for this class.
+    """
 
     def __init__(
         self,
@@ -119,17 +124,17 @@ class Handshaker:
         entropy: Callable[[int], bytes],
         datagram_cipher: type[DatagramCipher] = DatagramCipher,
     ) -> None:
-        """Make one for a program's key, or a server's policy. Denials go to `link.denials`."""
+        """`key` is a client's key or a server's policy. Denials go to `link.denials`."""
         self.cipher = datagram_cipher(ROLE_BY_KIND, ANSWER_BY_KIND, entropy)
         self.policy: KeyPolicy | None = None
-        """None in a program."""
+        """The server's policy, or None in a client."""
         self.on_cookie_issued: Callable[[Address, float], None] | None = None
-        """Is told who gets a pass, and when."""
+        """Called with the address and the time whenever a cookie is issued."""
         self._link = link
         self._own_digest: bytes | None = None
         self._entropy = entropy
         self._names: list[KeyName] = []
-        """The keys to greet under; the preferred one first."""
+        """The keys to use for hellos, with the preferred one first."""
         self._handshakes: dict[Address, _Handshake] = {}
         self._waiting: dict[Address, _HeldDatagrams] = {}
         self._ended_at: dict[Address, float] = {}
@@ -143,7 +148,7 @@ class Handshaker:
             self.set_policy(key)
 
     def set_policy(self, policy: KeyPolicy) -> None:
-        """Follow another policy from now on."""
+        """Switch to a new key policy."""
         before, self.policy = self.policy, policy
         keys = policy.cluster_keys
         secrets = [key.secret for key in keys]
@@ -158,17 +163,17 @@ class Handshaker:
             self._handshakes.clear()
 
     def set_address(self, own: Address) -> None:
-        """Note where other servers find this one. A name or a wildcard tells nothing."""
+        """Record the address at which other servers reach this one, if it is a specific IP."""
         self._own_digest = None if is_name(own) or is_unspecified(own) else _address_digest(own)
 
     def heard(self) -> list[tuple[bytes, Address, float]]:
-        """Return which key (b"": none) was last heard from where and when; servers, too."""
+        """Return the last time that each key (b"" for none) was seen from each address."""
         return self.cipher.last_seen()
 
     def outgoing(
         self, datagrams: list[tuple[bytes, Address]], now: float
     ) -> list[tuple[bytes, Address]]:
-        """Return what leaves now: of these datagrams, of those that waited, and its own."""
+        """Return the datagrams to send now: new ones, released held ones and control messages."""
         datagram_cipher = self.cipher
         if datagram_cipher.has_events:
             self._handle_events(now)
@@ -180,7 +185,7 @@ class Handshaker:
         return outgoing_now
 
     def unanswered(self, to: Address, now: float) -> None:
-        """Begin anew with a server that let a request expire: it may have lost the key."""
+        """Redo the handshake with a server after a timeout, since it may have lost the key."""
         if self.cipher.route(to)[0] and self._end_session(to, now):
             self._send_hello(to, now)
             self._send_plaintext_probe(to, now)
@@ -188,12 +193,15 @@ class Handshaker:
     # Roles.
 
     def check(self, message: Message) -> None:
-        """Raise AccessError if no server would take this from this process."""
+        """Raise AccessError if this client's role does not allow the message."""
         if self.policy is None and (needed := role_needed(message)) > self._names[0][4]:
             raise AccessError(role_text(type(message), needed, role_of(self._names[0])))
 
     def admit(self, message: Message, sender: Address) -> Message | None:
-        """Return a message of a kind that depends on its fields, as its asker may have it."""
+        """Check a message whose required role depends on its fields.
+
+        Returns the message, restricted to what its sender may do, or None if it is refused.
+        """
         name = self._key_of_request(message.request)
         if name is None:
             return message
@@ -212,10 +220,10 @@ class Handshaker:
         name = KeyName(request.client[:9])
         return name if self.cipher.knows_key(name) else None
 
-    # News.
+    # Events from the cipher.
 
     def _handle_events(self, now: float) -> None:
-        # A burst brings the same news for each of its datagrams.
+        # Deduplicate: a burst produces the same event for each of its datagrams.
         for event, peer, name, data in dict.fromkeys(self.cipher.take_events()):
             match event:
                 case cipher.NO_COOKIE:
@@ -250,10 +258,10 @@ class Handshaker:
             if self.policy is not None:
                 self._answer_hello(peer, name, subject, number, now)
             if control_type == ControlType.HELLO and self._allows_plaintext and name in self._names:
-                # That server requires keys, and this one has not heard of it yet.
+                # That server requires keys, and this one has not learned of that yet.
                 self._send_hello(peer, now, back=name)
         elif name not in self._names:
-            # No program tells a server anything.
+            # Servers accept no other control messages from clients.
             return
         elif (handshake := self._pending_handshake(peer, subject[:8], now)) is not None:
             if control_type == ControlType.COOKIE and not self._was_diverted(
@@ -291,7 +299,7 @@ class Handshaker:
         number: int = 0,
         cookie: int | None = None,
     ) -> None:
-        """Let a note leave. It needs no pass, but with one it gets through a flood."""
+        """Queue a control message. It needs no cookie, but one gets it through a flood."""
         if cookie is None:
             cookie = self.cipher.route(to)[1]
         datagram = self.cipher.encrypt_control(
@@ -300,7 +308,7 @@ class Handshaker:
         if datagram is not None:
             self._outgoing.append((datagram, to))
 
-    # Greetings.
+    # Handshakes.
 
     def _send_hello(self, to: Address, now: float, back: KeyName | None = None) -> None:
         handshake = self._handshakes.get(to)
@@ -314,7 +322,8 @@ class Handshaker:
         if not self._names or now < handshake.sent_at + HELLO_GAP_S:
             return
         overdue = now >= handshake.diagnose_at
-        # Here a plain refusal may be the cause, and both together are over three times its length.
+        # The trigger may be a plaintext refusal. Alternate hello and probe, because together they
+        # are more than three times its length and would amplify traffic.
         alternates = self._allows_plaintext
         if (
             overdue
@@ -339,7 +348,7 @@ class Handshaker:
             self._send_plaintext_probe(to, now)
 
     def _send_plaintext_probe(self, to: Address, now: float) -> None:
-        """Ask why a greeting gets no answer. It tells nothing but the key's name."""
+        """Ask in plaintext why a hello gets no reply. This reveals only the key's name."""
         handshake = self._handshakes[to]
         if now >= handshake.asked_at + DIAGNOSE_AFTER_S:
             handshake.asked_at = now
@@ -355,7 +364,7 @@ class Handshaker:
         return self.cipher.cookie_for(to, now)
 
     def _pending_handshake(self, peer: Address, nonce: bytes, now: float) -> _Handshake | None:
-        """Return the greeting that an answer with this nonce is for, unless it is too late."""
+        """Return the handshake that a reply with this nonce belongs to, unless it has expired."""
         handshake = self._handshakes.get(peer)
         if handshake is None or handshake.nonce != nonce or now >= handshake.sent_at + HANDSHAKE_S:
             return None
@@ -374,15 +383,16 @@ class Handshaker:
             self._send_control(peer, name, ControlType.REVOKED, subject, denial_code, cookie)
 
     def _was_diverted(self, peer: Address, subject: bytes, cookie: int, now: float) -> bool:
-        """Tell whether a server's greeting was taken to a second one in the name of a third.
+        """Return True if a server's hello was redirected to a second server as if from a third.
 
-        With that pass a head's Forwards would count at the tail unit as those of the unit between.
-        If only one end differs, that is address translation: rule `handshake-not-diverted`.
+        With the resulting cookie, the tail unit would accept a head's Forwards as coming from the
+        middle unit. If only one of the two addresses differs, that is address translation. See rule
+        `greeting-not-diverted`.
         """
         seen_as, misdirected = subject[8:16], subject[16]
         if misdirected and self._own_digest not in (None, seen_as):
             return True
-        # This much can be told without knowing any own address. A server may greet itself.
+        # This check works without knowing the own address. A server may send itself a hello.
         return seen_as == _address_digest(peer) and cookie != self.cipher.cookie_for(peer, now)
 
     def _complete_handshake(self, peer: Address, name: KeyName, cookie: int, now: float) -> None:
@@ -402,7 +412,10 @@ class Handshaker:
             self._waiting[to] = waiting
 
     def _end_session(self, peer: Address, now: float) -> bool:
-        """Part from a clone; at most once a second, for the server keeps every session."""
+        """Start a new session, as a cloned process must. Return False if rate-limited.
+
+        The limit is once per second, because the server stores every session.
+        """
         if now < self._ended_at.get(peer, -math.inf) + 1:
             return False
         evict_for(self._ended_at, peer)
@@ -426,7 +439,7 @@ class Handshaker:
             if self._names and self._pending_handshake(
                 peer, frame.request.sequence.to_bytes(8), now
             ):
-                # A server without a key answers the question as it does any probe.
+                # A server without a key acknowledges the diagnostic probe like any other probe.
                 denial_code = (
                     frame.epoch if frame.kind == REFUSAL else DenialReason.SERVER_WITHOUT_KEY
                 )
@@ -459,7 +472,7 @@ class Handshaker:
 
     def _deny(self, denied: Denial) -> None:
         if self.policy is None:
-            # So each later request greets, and hears the reason, too.
+            # Each later request then starts a handshake and learns the reason too.
             self.cipher.forget_route(denied.server)
             self._waiting.pop(denied.server, None)
         self._link.denials.append(denied)
@@ -469,7 +482,7 @@ class Handshaker:
     ) -> None:
         head = (kind, 0, 0, 1, len(payload), NO_CLUSTER)
         frame = Frame(*head, request, Epoch(denial_code), Offset(0), payload)
-        # A single question is as long as the greeting before it. The kernel would join the two, and
-        # a server that cannot open the greeting would drop both.
+        # A single probe is as long as the preceding hello. The kernel would coalesce the two, and a
+        # server that cannot decrypt the hello would drop both.
         times = 2 if kind == FRAGMENT_PROBE else 1
         self._outgoing.append((codec.encode_frame(frame) * times, to))

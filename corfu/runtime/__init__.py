@@ -1,1 +1,1 @@
-"""The only I/O of the package: sockets, disks, clocks and the driver of the cores."""
+"""The package's I/O: sockets, disks, clocks, and the driver that runs the cores."""

@@ -1,4 +1,4 @@
-"""Which event loop a log belongs to, whether a call comes from there, and how the loop ends."""
+"""Event loop helpers: checking the caller's loop, background tasks and loop shutdown."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ T = TypeVar("T")
 
 
 class EventLoopCheck:
-    """The event loop that runs when this is made."""
+    """Callable that checks whether the caller runs in the loop in which it was created."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._thread = threading.get_ident()
 
     def __call__(self) -> bool:
-        """Tell whether the caller runs in this loop.
+        """Return True if the caller runs in this loop.
 
-        A thread runs one loop at a time. So the running loop is asked for only if the thread is
-        another one: up to Python 3.11 that is a call of the system, too slow for each record.
+        A thread runs one loop at a time, so the running loop is looked up only if the thread has
+        changed. Up to Python 3.11 that lookup is a system call, which is too slow for every record.
         """
         thread = threading.get_ident()
         if thread == self._thread:
@@ -33,9 +33,9 @@ class EventLoopCheck:
 
 
 def shut_down_loop(loop: asyncio.AbstractEventLoop) -> None:
-    """End what a loop that has stopped was at, as `asyncio.run` does: tasks, then generators.
+    """Shut down a stopped loop as `asyncio.run` does: first tasks, then async generators.
 
-    With the generators its logs are closed: what was submitted is brought to its end.
+    Closing the generators closes the loop's logs, which completes their submitted appends.
     """
     tasks = asyncio.all_tasks(loop)
     for task in tasks:
@@ -46,9 +46,9 @@ def shut_down_loop(loop: asyncio.AbstractEventLoop) -> None:
 
 
 async def until_loop_ends(on_end: Callable[[], Awaitable[None]]) -> AsyncGenerator[None, None]:
-    """Await `on_end` when the loop shuts its generators down, as `asyncio.run` does at its end.
+    """Await `on_end` when the loop shuts down its async generators, as `asyncio.run` does.
 
-    Begin it with `anext`, and keep it.
+    Start this generator with `anext`, and keep a reference to it.
     """
     try:
         yield
@@ -59,11 +59,11 @@ async def until_loop_ends(on_end: Callable[[], Awaitable[None]]) -> AsyncGenerat
 def background_task(
     loop: asyncio.AbstractEventLoop, work: Coroutine[object, object, T]
 ) -> asyncio.Task[T]:
-    """Begin what is to go on until its log closes.
+    """Start a task that is hidden from `asyncio.all_tasks` and runs until its log closes.
 
-    `asyncio.run` ends by cancelling every task that is registered, and lets logs close only then:
-    they could not bring to its end what the program submitted last. What is lost where a loop is
-    closed under an open log, that log says itself (`UnclosedLogGuard`).
+    `asyncio.run` cancels all registered tasks before logs get to close, which would abort the
+    program's last appends. If a loop is closed while a log is open, `UnclosedLogGuard` reports the
+    possible loss.
     """
     task = loop.create_task(work)
     asyncio.tasks._unregister_task(task)

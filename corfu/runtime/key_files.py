@@ -1,4 +1,4 @@
-"""Key files: where programs and servers look for them, and how they are read and written."""
+"""Finding, reading and writing the key files of clients and servers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from corfu.keys import TEXT_PREFIX, AccessKey, ClusterKey, parse_key, parse_keys
 
 KEY_VARIABLE = "CORFU_KEY"
 CREDENTIAL = "corfu.key"
-"""The name of systemd's credential."""
+"""Name of the systemd credential."""
 
 _FILE_BYTES_MAX = 65_536
 
@@ -24,12 +24,12 @@ _warn: Warn = logging.getLogger("corfu").warning
 
 
 def find_key(given: KeyFile | AccessKey | None = None, warn: Warn = _warn) -> AccessKey | None:
-    """Return a program's key: from the file given, else CORFU_KEY's, else systemd's credential.
+    """Return a client's key from `given`, else CORFU_KEY, else the systemd credential.
 
-    None if there is none of the three. A cluster key stands for an admin's.
+    Returns None if none of the three is set. A cluster key file yields an admin key.
 
     Raises:
-        UsageError: The file cannot be read, or holds no sound key.
+        UsageError: The file cannot be read or holds no valid key.
     """
     if isinstance(given, AccessKey):
         return given
@@ -38,10 +38,10 @@ def find_key(given: KeyFile | AccessKey | None = None, warn: Warn = _warn) -> Ac
 
 
 def find_cluster_keys(given: KeyFile | None = None, warn: Warn = _warn) -> tuple[ClusterKey, ...]:
-    """Return a server's cluster keys, oldest first, from where `find_key` looks; or none.
+    """Return a server's cluster keys, oldest first, searching the same places as `find_key`.
 
     Raises:
-        UsageError: The file cannot be read, or holds no sound cluster key.
+        UsageError: The file cannot be read or holds no valid cluster key.
     """
     found = _find(given, warn)
     if found is None:
@@ -54,10 +54,10 @@ def find_cluster_keys(given: KeyFile | None = None, warn: Warn = _warn) -> tuple
 
 
 def write_key_file(path: KeyFile, *keys: AccessKey | ClusterKey, append: bool = False) -> None:
-    """Write keys, durably, to a new file that only its owner can read; or add them to a file.
+    """Durably write keys to a new file that only its owner can read, or `append` them.
 
     Raises:
-        OSError: Also if the new file exists already. Nothing has changed then.
+        OSError: Writing failed, or the new file already exists. Nothing was changed.
     """
     flags = os.O_APPEND if append else os.O_CREAT | os.O_EXCL
     with open(os.open(path, os.O_RDWR | flags, 0o600), "r+b", buffering=0) as file:
@@ -82,7 +82,7 @@ def write_key_file(path: KeyFile, *keys: AccessKey | ClusterKey, append: bool = 
 
 
 def _find(given: KeyFile | None, warn: Warn) -> tuple[str, str] | None:
-    """Return the text of the key file that counts, and its path."""
+    """Return the text and path of the key file to use, or None."""
     named = (os.environ.get(KEY_VARIABLE) or None) if given is None else os.fspath(given)
     if named is not None:
         text, mode = _read(named)
@@ -92,7 +92,8 @@ def _find(given: KeyFile | None, warn: Warn) -> tuple[str, str] | None:
     folder = os.environ.get("CREDENTIALS_DIRECTORY")
     if not folder or not os.path.exists(path := os.path.join(folder, CREDENTIAL)):
         return None
-    # systemd guards the folder. An empty credential lets one unit file serve with keys and without.
+    # systemd protects the folder. An empty credential means no key, so that one unit file works
+    # with and without keys.
     text, _ = _read(path)
     return None if parse_keys(text, path) == () else (text, path)
 
@@ -105,7 +106,7 @@ def _read(path: str) -> tuple[str, int]:
             return text, os.fstat(file.fileno()).st_mode
     except OSError as error:
         reason = error.strerror
-    # Raised out here, so that no traceback shows a "path" that is a secret.
+    # Raise outside the handler, so that no traceback shows a secret passed as a path.
     if TEXT_PREFIX in os.path.basename(path):
         raise UsageError("a key's text was given in place of a file: save it, and name the file")
     raise UsageError(f"cannot read the key file {path}: {reason}")

@@ -1,6 +1,7 @@
-"""What both servers do about keys: follow the leader's rules, and remember them in their folder.
+"""Key rules on a server: applies the leader's rules and stores them in the data folder.
 
-Over ports only. The rules are those of docs/protocol.md, "Keys in a cluster".
+Both replicas and storage units use this, through ports only. The rules are described in
+docs/protocol.md, "Keys in a cluster".
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ RULES_NAME = "keys"
 
 OPEN = KeyRules(revision=0, required=False, current=None, revoked=())
 REQUIRED = KeyRules(revision=0, required=True, current=None, revoked=())
-"""What a folder begins with: formatted without a key, or with one."""
+"""Initial rules of a folder that was formatted without a key, and with one."""
 
 _MAGIC, _VERSION = b"CORFUKEY", 1
 _HEADER = struct.Struct("<8sHQ")
@@ -33,13 +34,13 @@ _REVISION_MAX = 2**63
 
 
 def rules_operations(rules: KeyRules) -> tuple[DiskOperation, ...]:
-    """Return what replaces a folder's rules, durably and in one step."""
+    """Return the operations that replace a folder's rules atomically and durably."""
     body = schema.pack(rules)
     return replace_file(RULES_NAME, _HEADER.pack(_MAGIC, _VERSION, xxh3_64_intdigest(body)) + body)
 
 
 def _read_rules(disk: Disk) -> KeyRules | None:
-    """Return a folder's rules; None if they are damaged or missing."""
+    """Return a folder's rules, or None if they are damaged or missing."""
     data = disk.read(RULES_NAME, 0, disk.size(RULES_NAME)) if RULES_NAME in disk.names() else b""
     body = data[_HEADER.size :]
     if not data.startswith(_HEADER.pack(_MAGIC, _VERSION, xxh3_64_intdigest(body))):
@@ -51,7 +52,7 @@ def _read_rules(disk: Disk) -> KeyRules | None:
 
 
 def check_cluster(keys: tuple[ClusterKey, ...], cluster: ClusterId) -> None:
-    """Raise UsageError if these are the keys of another cluster."""
+    """Raise UsageError if the keys belong to another cluster."""
     if keys and keys[0].cluster != cluster:
         raise UsageError(
             f"the key belongs to cluster {keys[0].cluster.hex()}, not to {cluster.hex()}: "
@@ -60,7 +61,7 @@ def check_cluster(keys: tuple[ClusterKey, ...], cluster: ClusterId) -> None:
 
 
 class KeyManager:
-    """One server's cluster keys, and the newest rules that it knows."""
+    """Holds one server's cluster keys and the newest key rules that it knows."""
 
     def __init__(
         self,
@@ -73,10 +74,10 @@ class KeyManager:
         log: Callable[[str], None],
         had_rules: bool = False,
     ) -> None:
-        """Read the folder's rules; `had_rules`: it is known that there were some.
+        """Read the folder's rules. `had_rules` means that the rules file must exist.
 
         Raises:
-            UsageError: The server cannot run with these keys, or without any.
+            UsageError: The rules do not allow the server to run with these keys, or with none.
         """
         check_cluster(keys, cluster)
         self.keys = keys
@@ -93,20 +94,20 @@ class KeyManager:
             log("the key rules are damaged: keys are required until the leader restores them")
         self.rules = self._saved or REQUIRED
         self.is_current = self.rules == OPEN
-        """False from the start until a leader has told the rules: there may be newer ones."""
+        """False from startup until a leader confirms the rules, since newer ones may exist."""
         self._check_keys(self.rules)
 
     def attach(self, driver: Driver) -> None:
-        """Take the driver that was opened with `policy`."""
+        """Attach the driver that was opened with `policy`."""
         self._driver, self._began_at = driver, driver.now()
 
     def close(self) -> None:
-        """Begin no more writes."""
+        """Start no more disk writes."""
         self._closed = True
 
     @property
     def policy(self) -> KeyPolicy | None:
-        """What the seal goes by; None on a server without a key."""
+        """The policy for the cipher, or None on a server without a key."""
         if not self.keys:
             return None
         rules = self.rules
@@ -118,7 +119,7 @@ class KeyManager:
         return tuple(id_ for id_ in self.ids if id_ not in rules.revoked)
 
     def sign(self, rules: KeyRules) -> tuple[bytes, ...]:
-        """Return the signatures of rules, under each cluster key that counts before and after."""
+        """Sign `rules` with each cluster key that neither they nor the current rules revoke."""
         packed = schema.pack(rules)
         return tuple(
             hmac.digest(derive(key.secret, b"corfu rules", key.cluster), packed, "sha256")
@@ -127,7 +128,7 @@ class KeyManager:
         )
 
     def believes(self, message: SetKeyRules | KeyRulesStored) -> bool:
-        """Tell if a server of this cluster has signed the rules: rule `key-rules-are-signed`."""
+        """Return True if a server of this cluster signed the rules (`key-rules-are-signed`)."""
         return message.rules.revision < _REVISION_MAX and any(
             hmac.compare_digest(own, other)
             for own in self.sign(message.rules)
@@ -135,13 +136,13 @@ class KeyManager:
         )
 
     def follow(self, rules: KeyRules) -> None:
-        """Go by these rules from now on, unless newer ones are known.
+        """Apply and store `rules`, unless newer ones are known.
 
         Raises:
-            UsageError: They leave this server no key to run with.
+            UsageError: The rules leave this server without a usable key.
         """
         before = self.rules
-        # The second case: formatted with a key, for a cluster that uses none yet.
+        # The second case is a folder formatted with a key for a cluster that uses none yet.
         if rules.revision > before.revision or (before, rules) == (REQUIRED, OPEN):
             self._check_keys(rules)
             self.rules = rules
@@ -154,7 +155,7 @@ class KeyManager:
             self._save()
 
     def take(self, message: SetKeyRules | GetKeyUses, sender: Address) -> None:
-        """Answer a replica."""
+        """Handle a replica's request to set the rules or to list key usage."""
         assert self._driver is not None
         if isinstance(message, GetKeyUses):
             self._driver.send(sender, self._uses(message, sender, self._driver))
@@ -173,7 +174,7 @@ class KeyManager:
             raise UsageError("this server's cluster key is revoked: give it the new cluster.key")
 
     def _save(self) -> None:
-        """Bring the rules to the disk, and only then confirm them."""
+        """Write the rules to disk, and confirm them only once they are durable."""
         rules = self.rules
 
         def saved(error: OSError | None) -> None:
@@ -182,7 +183,7 @@ class KeyManager:
                 self._saved = rules
                 self._save()
             elif not self._failure_logged:
-                # The leader gets no answer, and so asks again.
+                # The leader gets no reply and will retry.
                 self._log(f"the key rules could not be written: {error}")
             self._failure_logged = error is not None
 

@@ -1,4 +1,4 @@
-"""What clients tell the program's own log."""
+"""The `logging` loggers of clients and gateways."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import os
 import socket
 
 LOG = logging.getLogger("corfu.client")
-"""Nobody hears it before the program has logging set up."""
+"""The client's logger. It is silent until the program configures logging."""
 LOG.addHandler(logging.NullHandler())
 
 GATEWAY_LOG = logging.getLogger("corfu.gateway")
@@ -15,7 +15,7 @@ GATEWAY_LOG.addHandler(logging.NullHandler())
 
 
 def log_opened(client_id: str, log: str) -> None:
-    """Say which client of which log this process is from now on."""
+    """Log the client id, host and process of a newly opened log."""
     if LOG.isEnabledFor(logging.INFO):
         host = socket.gethostname()
         LOG.info("client %s on host %s, process %d: opened %s", client_id, host, os.getpid(), log)

@@ -1,4 +1,4 @@
-"""The program that a log is opened in: its event loop, its process, its end, its own logging."""
+"""Process-level support for open logs: fork detection and cleanup at exit."""
 
 from __future__ import annotations
 
@@ -14,11 +14,10 @@ from collections.abc import Callable
 from corfu.runtime.event_loop import shut_down_loop
 
 _pid = os.getpid()
-"""Cached process id."""
 
 
 def process_id() -> int:
-    """Return `os.getpid()`. Also right in a child that Python forked."""
+    """Return the cached `os.getpid()`, which is updated in a child that Python forks."""
     return _pid
 
 
@@ -31,22 +30,21 @@ os.register_at_fork(after_in_child=_forked)
 
 
 _EXIT_WAIT_S = 5.0
-"""So long the end of a program waits for a loop in another thread, as `close` does by itself."""
+"""Time to wait at exit for a loop in another thread; the default timeout of `close`."""
 
 _POLL_S = 0.01
 
 
 class UnclosedLogGuard:
-    """Looks after a log whose event loop just stops. Keep it with the log.
+    """Flushes a log that is still open at exit, or warns of lost records. Keep it with the log.
 
-    A loop that ends by `asyncio.run` closes its logs. Of another one nothing is called again,
-    unless it is run once more: that is done at the end of the program, and one that still runs in
-    another thread is waited for. If neither can be, or if nobody has the log any more before, it
-    is said that records may be lost.
+    A loop run by `asyncio.run` closes its logs itself. Any other stopped loop is run once more at
+    exit, and a loop that is still running in another thread is waited for. If neither is possible,
+    or the log is garbage-collected first, a warning says that records may be lost.
     """
 
     def __init__(self, appending: Callable[[], bool]) -> None:
-        """Watch a log of the running loop; `appending`: a record of it has no verdict yet."""
+        """Watch a log of the running loop. `appending` returns True while records are pending."""
         self._loop = asyncio.get_running_loop()
         self._appending = appending
         self._process = process_id()
@@ -54,14 +52,14 @@ class UnclosedLogGuard:
         _watched.add(self)
 
     def closed(self) -> None:
-        """Say nothing: the log has been closed, and has told everybody what became of records."""
+        """Disable the warning, because the log was closed and has completed all appends."""
         self._open = False
 
     def end(self) -> None:
-        """Let the log append what it has, since the program ends."""
+        """Let the log finish its pending appends at exit, and warn if it cannot."""
         if self._is_unclosed() and not self._loop.is_closed():
             if self._loop.is_running():
-                # In another thread, which goes on until this function returns.
+                # The loop runs in another thread, which lives until this function returns.
                 until = time.monotonic() + _EXIT_WAIT_S
                 while self._appending() and time.monotonic() < until:
                     time.sleep(_POLL_S)
@@ -70,7 +68,7 @@ class UnclosedLogGuard:
         self._warn()
 
     def _is_unclosed(self) -> bool:
-        # A fork has no part in what its parent does.
+        # A forked child is not responsible for its parent's log.
         return self._open and self._process == process_id()
 
     def _warn(self) -> None:
@@ -89,7 +87,7 @@ _watched: weakref.WeakSet[UnclosedLogGuard] = weakref.WeakSet()
 
 
 def print_error(line: str) -> None:
-    """Write a line on the standard error, if there is one."""
+    """Write a line to standard error, ignoring any failure."""
     with contextlib.suppress(OSError, ValueError, AttributeError):
         sys.stderr.write(line + "\n")
 

@@ -1,7 +1,7 @@
-"""The log of a server: lines on its standard error, written beside what it does.
+"""A server's log: lines written to standard error by a background thread.
 
-Whoever reads the log may be slow, gone, or a disk that is full. None of that is a reason for a
-server to wait, or to end: it goes on, and says later how many lines were lost.
+The log's reader may be slow or gone, or its disk may be full. The server neither blocks nor exits
+in those cases. It drops lines and later reports how many were lost.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from typing import Self
 from corfu.runtime.standard_streams import write_blocking, write_fully
 
 LINES_MAX = 1000
-"""Most lines that wait for a slow reader; what comes then is lost, and counted."""
+"""Most lines queued for a slow reader. Further lines are dropped and counted."""
 
 CLOSE_S = 1.0
-"""At its end a server waits so long for what it said last to be written."""
+"""Time that a server waits at exit for its last lines to be written."""
 
 _OUTPUT = 1
 _ERRORS = 2
@@ -32,47 +32,47 @@ Write = Callable[[int, bytes | memoryview], int]
 
 
 class ServerLog:
-    """Writes lines in their order, in a thread of its own; use it as a context.
+    """Writes log lines in order from its own thread. Use it as a context manager.
 
-    No method waits or raises, whatever the streams are. Each line has the time at which it was
-    said, in UTC.
+    No method blocks or raises, whatever the state of the streams. Each line is prefixed with the
+    UTC time at which it was logged.
     """
 
     def __init__(self, wall: Callable[[], float] = time.time, write: Write | None = None) -> None:
-        """Begin; `write` does what `os.write` does, and may wait."""
+        """Start the thread. `write` behaves like `os.write` and may block."""
         self._wall = wall
         self._write = write_blocking if write is None else write
         self._lines: queue.SimpleQueue[tuple[int, bytes] | None] = queue.SimpleQueue()
         self._dropped = 0
-        """Lines for which there was no room; counted by those who log."""
+        """Lines dropped because the queue was full; updated by the callers."""
         self._failed = 0
-        """Lines that could not be written; counted by the thread."""
+        """Lines that could not be written; updated by the thread."""
         self._partial_line = False
         self._thread = threading.Thread(target=self._work, name="log", daemon=True)
         self._thread.start()
 
     def tell(self, text: str) -> None:
-        """Log a text; each of its lines gets the time."""
+        """Log a text, with a timestamp on each of its lines."""
         now = self.now()
         for line in text.splitlines():
             self._put(_ERRORS, f"{now} {line}")
 
     def log_exception(self, error: BaseException) -> None:
-        """Log where an error came from, as Python would print it."""
+        """Log an exception with its traceback."""
         text = "".join(traceback.format_exception(error))
         self.tell(text)
 
     def announce(self, line: str) -> None:
-        """Print a line, as it is, on the standard output: for who started the server."""
+        """Print a line without a timestamp on standard output, for the server's launcher."""
         self._put(_OUTPUT, line)
 
     def now(self) -> str:
-        """Return the time as lines have it."""
+        """Return the current time in the format of log lines."""
         at = datetime.fromtimestamp(self._wall(), UTC)
         return at.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
     def close(self, budget_s: float = CLOSE_S) -> None:
-        """Wait until all is written, but no longer than `budget_s`."""
+        """Wait up to `budget_s` for all lines to be written."""
         self._lines.put(None)
         self._thread.join(budget_s)
 
@@ -106,8 +106,8 @@ class ServerLog:
         return f"{self.now()} {text}\n".encode()
 
     def _print(self, stream: int, line: bytes) -> bool:
-        """Write a line; False if not all of it was."""
-        # What follows a line that was cut begins a new one.
+        """Write a line. Return False if it was not written completely."""
+        # After a partial line, start a new one.
         rest = memoryview(b"\n" + line if self._partial_line else line)
         try:
             while rest:
@@ -121,7 +121,7 @@ class ServerLog:
 
 
 def run_logged(work: Callable[[ServerLog], int], failed: int) -> int:
-    """Run a server with a log; return its exit status, or `failed` if it raised."""
+    """Run a server with a log. Return its exit status, or `failed` if it raises."""
     with ServerLog() as log:
         logging.basicConfig(handlers=[LogHandler(log)], format="%(message)s")
         try:
@@ -132,11 +132,11 @@ def run_logged(work: Callable[[ServerLog], int], failed: int) -> int:
 
 
 def complain(line: str, log: ServerLog | None) -> None:
-    """Tell an error: in the log, or on the standard error before there is one."""
+    """Report an error in the log, or on standard error if there is no log yet."""
     if log is not None:
         log.tell(line)
         return
-    # Where it cannot be written, the exit status tells what is wrong.
+    # If this write fails, the exit status still shows the failure.
     with contextlib.suppress(OSError):
         write_fully(_ERRORS, f"{line}\n".encode())
 
@@ -146,7 +146,7 @@ def _loss_message(count: int) -> str:
 
 
 class LogHandler(logging.Handler):
-    """Brings what libraries log, asyncio above all, to the same place."""
+    """Forwards warnings from `logging`, mainly asyncio's, to the server's log."""
 
     def __init__(self, lines: ServerLog) -> None:
         super().__init__(logging.WARNING)

@@ -1,4 +1,4 @@
-"""What both servers need of the machine: their folder to themselves, a loop, fitting datagrams."""
+"""Setup shared by both servers: folder lock, formatting, event loop and link settings."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ DROP_REPORT_INTERVAL_S = 10.0
 
 @contextlib.contextmanager
 def locked(folder: Path, in_use: Exception) -> Iterator[None]:
-    """Keep every other process off the folder; raise `in_use` if one has it.
+    """Lock the folder against other processes. Raise `in_use` if it is already locked.
 
-    The lock is the system's, on an open file: it ends with the process, however that ends.
+    This is a kernel file lock, so it is released however the process ends.
     """
     descriptor = os.open(folder / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
     try:
@@ -46,7 +46,7 @@ def locked(folder: Path, in_use: Exception) -> Iterator[None]:
 
 
 def add_key_argument(add_argument: Callable[..., argparse.Action], purpose: str) -> None:
-    """Give a server's command its `--key`."""
+    """Add the `--key` option to a server's command."""
     add_argument(
         "--key",
         metavar="FILE",
@@ -56,7 +56,7 @@ def add_key_argument(add_argument: Callable[..., argparse.Action], purpose: str)
 
 
 def cluster_to_make(options: argparse.Namespace, keys: tuple[ClusterKey, ...]) -> ClusterId:
-    """Return the cluster id of `--cluster` or of the keys; raises UsageError if they differ."""
+    """Return the cluster id from `--cluster` or the keys. Raises UsageError if they differ."""
     if options.cluster is None and not keys:
         options.usage_error("one of the arguments --cluster and --key is required")
     cluster: ClusterId = options.cluster or keys[0].cluster
@@ -65,10 +65,10 @@ def cluster_to_make(options: argparse.Namespace, keys: tuple[ClusterKey, ...]) -
 
 
 def say(text: str) -> None:
-    """Print what a command has made, on the standard output.
+    """Print a command's result on standard output.
 
     Raises:
-        CorfuError: Not all of it could be written.
+        CorfuError: The text could not be written completely.
     """
     try:
         write_fully(1, f"{text}\n".encode())
@@ -78,11 +78,10 @@ def say(text: str) -> None:
 
 @contextlib.contextmanager
 def formatting(folder: Path, in_use: Exception) -> Iterator[FileDisk]:
-    """Make a folder that holds nothing yet; it holds nothing either if the disk fails.
+    """Create and lock an empty folder for formatting, and empty it again on a disk error.
 
-    What was begun would take room, on a disk that perhaps has none, and be in the way of the next
-    try. Raises `in_use` if another process has the folder, or has formatted it meanwhile: what that
-    one made is not ours to remove.
+    Partial files would take space on a disk that may be full, and would block the next attempt.
+    Raises `in_use` if another process has locked or formatted the folder; its files are left alone.
     """
     folder.mkdir(parents=True, exist_ok=True)
     with locked(folder, in_use), contextlib.closing(FileDisk(folder)) as disk:
@@ -97,18 +96,18 @@ def formatting(folder: Path, in_use: Exception) -> Iterator[FileDisk]:
 
 
 def new_loop() -> asyncio.AbstractEventLoop:
-    """Return uvloop's event loop where there is one, else the standard one."""
+    """Return a uvloop event loop if uvloop is installed, or else a standard one."""
     try:
         import uvloop
     except ImportError:
-        # Only faster: the standard loop does as well.
+        # uvloop is only an optimization.
         return asyncio.new_event_loop()
     return uvloop.new_event_loop()
 
 
 @contextlib.contextmanager
 def reporting_drops(datagrams: BoundDatagrams, warn: Callable[[str], None]) -> Iterator[None]:
-    """Meanwhile tell, at most every `DROP_REPORT_INTERVAL_S`, what the kernel had no room for."""
+    """While active, periodically warn of datagrams dropped by a full receive buffer."""
     watching = asyncio.get_running_loop().create_task(_report_drops(datagrams, overflows(), warn))
     try:
         yield
@@ -125,7 +124,7 @@ async def _report_drops(
         drops, full_before, full = datagrams.drops() - seen, full, overflows()
         seen += drops
         if full is not None and full_before is not None:
-            # A socket counts what its filter drops, too.
+            # A socket's drop count includes what its filter rejects.
             drops = min(drops, full - full_before)
         if drops > 0:
             reported += drops
@@ -136,7 +135,7 @@ async def _report_drops(
 
 
 def link_settings(bound: Address, datagram_bytes: int | None) -> LinkSettings:
-    """Return the link settings of a server's socket; None: the size that fits its network."""
+    """Return a server's link settings. By default the datagram size suits its network."""
     if datagram_bytes is not None:
         return LinkSettings(datagram_bytes_max=datagram_bytes)
     if is_loopback(bound):

@@ -1,7 +1,7 @@
-"""The filter at the socket of a server that has keys: the kernel drops junk before it wakes us.
+"""Socket filter of a server with keys, which lets the kernel drop junk datagrams.
 
-It only saves work: the seal judges all that passes. It is a program in classic BPF, which any user
-may attach on Linux (Documentation/networking/filter.rst).
+It is only an optimization: the cipher still checks everything that passes. The filter is a classic
+BPF program, which any user may attach on Linux (Documentation/networking/filter.rst).
 """
 
 from __future__ import annotations
@@ -26,19 +26,19 @@ from corfu.link.cipher import (
 from corfu.types import Address
 
 POLL_S, SPAN_S = 0.005, 0.1
-"""How often junk is counted; and over how long, unless it is clearly too much before."""
+"""Polling interval of the junk counters, and the measuring period, which a surge ends early."""
 
 FLOOD_PER_S = 5000
-"""More junk than this that gets through to the seal is a flood."""
+"""Rate of junk datagrams reaching the cipher that counts as a flood."""
 
 SAMPLE = 1 / 64
-"""In a flood so much passes of what strangers send. It tells when the flood is over."""
+"""Share of unknown senders' traffic that passes during a flood, to detect its end."""
 
 FAVOURED_MAX = 500
-"""Addresses. The kernel compares each datagram with them one by one."""
+"""Most addresses to favour. The kernel compares each datagram with them one by one."""
 
 _JUNK = ("junk", "key", "flood", "tag", "plain")
-"""The seal's reasons to drop what has shown no key."""
+"""The cipher's drop reasons for unauthenticated datagrams."""
 
 # From asm-generic/socket.h and linux/filter.h.
 _SO_ATTACH_FILTER, _SO_DETACH_FILTER = 26, 27
@@ -47,11 +47,11 @@ _IP_HEADER, _RANDOM = 2**32 - 0x100000, 2**32 - 0x1000 + 56
 _ALL = 2**32 - 1
 
 _UDP_BYTES = 8
-"""A filter sees the UDP header before the datagram."""
+"""Size of the UDP header, which a filter sees before the payload."""
 
 
 class _Instruction(NamedTuple):
-    """A comparison skips `then` instructions if it holds, else `otherwise`."""
+    """A BPF instruction. A comparison skips `then` instructions if true, else `otherwise`."""
 
     code: int
     value: int = 0
@@ -63,7 +63,7 @@ _ACCEPT, _DROP = _Instruction(_RETURN, _ALL), _Instruction(_RETURN, 0)
 
 
 def _drop_foreign(policy: KeyPolicy) -> list[_Instruction]:
-    """Go on only with what is sealed under a known cluster key, or may come plainly."""
+    """Return code that drops all but allowed plaintext and datagrams of known cluster keys."""
     keys = policy.cluster_keys
     encrypted = [
         _Instruction(_IF_EQUAL, int.from_bytes(MAGIC), otherwise=len(keys) + 1),
@@ -106,7 +106,7 @@ def _accept_share(share: float) -> list[_Instruction]:
 
 
 def _rate_limit(favoured: Iterable[Address], handshake_share: float) -> list[_Instruction]:
-    """Take all from these addresses; from others this share of the greetings, and a sample."""
+    """Return code that accepts `favoured`, a share of other handshakes, and a sample."""
     handshake = _accept_share(handshake_share)
     return [
         *(each for sender in favoured for each in _accept_from(sender)),
@@ -118,10 +118,10 @@ def _rate_limit(favoured: Iterable[Address], handshake_share: float) -> list[_In
 
 
 class SocketFilter:
-    """Keeps a socket's filter in step with the server's policy, and with floods.
+    """Keeps a socket's filter up to date with the server's policy and with floods.
 
-    Junk that names the right cluster key looks sound to the kernel. While there is a flood of it,
-    and keys are required, the addresses that were given a pass are favoured.
+    The kernel cannot recognize junk that names the right cluster key. During such a flood, if keys
+    are required, the filter favours the addresses that were issued a cookie.
     """
 
     def __init__(
@@ -131,24 +131,24 @@ class SocketFilter:
         drops: Callable[[], dict[str, int]],
         log: Callable[[str], None] | None,
     ) -> None:
-        """Attach a filter. `drops` returns the seal's counters; `log` takes a line."""
+        """Attach a filter. `drops` returns the cipher's drop counters, and `log` logs a line."""
         self._socket, self._drops, self._log = sock, drops, log
         self._cookie_expiry: dict[Address, float] = {}
-        """Until when each one counts at most."""
+        """For each address, the latest time at which its cookie can be valid."""
         self._attached = False
         self._junk = 0
         self._poll_at = self._since = 0.0
         self.set_policy(policy)
 
     def set_policy(self, policy: KeyPolicy) -> None:
-        """Follow another policy from now on."""
+        """Switch to a new key policy."""
         self._policy = policy
         self._handshake_share = 0.0
-        """The share of strangers' greetings that passes; 0: nothing is rationed."""
+        """Share of unknown senders' handshakes that passes. 0 means no rate limit."""
         self._rebuild()
 
     def on_cookie_issued(self, to: Address, now: float) -> None:
-        """Favour an address, before its pass leaves."""
+        """Favour an address. Call this before its cookie is sent."""
         is_new = to not in self._cookie_expiry
         evict_for(self._cookie_expiry, to)
         self._cookie_expiry[to] = now + 2 * SECRET_S
@@ -156,7 +156,7 @@ class SocketFilter:
             self._rebuild()
 
     def look(self, now: float) -> None:
-        """Find out whether a flood has begun or ended. May be called at any rate."""
+        """Check whether a flood has started or ended. May be called at any rate."""
         if now < self._poll_at:
             return
         self._poll_at, drops = now + POLL_S, self._drops()
@@ -184,7 +184,7 @@ class SocketFilter:
         if self._socket.fileno() < 0:
             return
         usual = _drop_foreign(self._policy)
-        # All who have a pass are favoured, or nobody is: none of them may be shut out.
+        # Favour all cookie holders or none, so that none of them is shut out.
         limits = self._handshake_share and len(self._cookie_expiry) <= FAVOURED_MAX
         if limits and self._attach(usual + _rate_limit(self._cookie_expiry, self._handshake_share)):
             return

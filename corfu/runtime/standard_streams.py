@@ -1,4 +1,4 @@
-"""The standard streams of a process in every state: closed, full, slow, set not to wait."""
+"""Reliable standard streams, even if they are closed, full, slow or non-blocking."""
 
 from __future__ import annotations
 
@@ -16,24 +16,24 @@ _NAMES = ("standard input", "standard output", "standard error")
 
 
 def occupy_standard_streams() -> None:
-    """Let nothing else get the numbers of standard streams that are closed.
+    """Open /dev/null on the descriptors of closed standard streams.
 
-    The next file opened would be one of them, and what is meant for the screen would end up in
-    it. A closed input or output still fails when it is used; errors then go nowhere.
+    Otherwise the next file opened would get such a descriptor and receive the output. Using a
+    closed input or output still fails, and error output is discarded.
     """
     for number, flags in enumerate((os.O_WRONLY, os.O_RDONLY, os.O_WRONLY)):
         try:
             os.fstat(number)
         except OSError:
-            # The lowest free number is the one given: it is this one.
+            # `os.open` returns the lowest free descriptor, which is this one.
             os.set_inheritable(os.open(os.devnull, flags), True)
 
 
 def open_standard_streams() -> None:
-    """Give `sys` streams that exist, and that write all they are given or raise.
+    """Replace the `sys` streams with ones that exist and write everything or raise.
 
-    Python has None for one that was closed, and with PYTHONUNBUFFERED or a descriptor that does
-    not wait it loses what a write did not take.
+    Python sets a closed stream to None. With PYTHONUNBUFFERED or a non-blocking descriptor, it also
+    loses the remainder of a partial write.
     """
     occupy_standard_streams()
     if sys.stdin is None:
@@ -55,18 +55,18 @@ def _writer(number: int, before: TextIO | None) -> TextIO:
 
 
 class _FullWriteFile(io.FileIO):
-    """Takes all of a write, whatever the descriptor takes at once."""
+    """A file whose `write` continues after partial writes until all data is written."""
 
     def write(self, data: ReadableBuffer) -> int:
-        """Write all; an error names the stream."""
+        """Write all of `data`. An error names the stream."""
         return write_fully(self.fileno(), data)
 
 
 def write_fully(descriptor: int, data: ReadableBuffer) -> int:
-    """Write all of `data`, waiting as long as that takes; return its length in bytes.
+    """Write all of `data`, blocking as long as needed, and return its length in bytes.
 
     Raises:
-        OSError: Not all was written.
+        OSError: The data could not be written completely.
     """
     view = memoryview(data).cast("B")
     rest = view
@@ -80,7 +80,7 @@ def write_fully(descriptor: int, data: ReadableBuffer) -> int:
 
 
 def write_blocking(descriptor: int, data: ReadableBuffer) -> int:
-    """Write as `os.write` does, and wait also where a descriptor is set not to."""
+    """Like `os.write`, but block even on a non-blocking descriptor."""
     while True:
         try:
             return os.write(descriptor, data)
@@ -89,7 +89,7 @@ def write_blocking(descriptor: int, data: ReadableBuffer) -> int:
 
 
 def read_blocking(descriptor: int, length: int) -> bytes:
-    """Read as `os.read` does, and wait also where a descriptor is set not to."""
+    """Like `os.read`, but block even on a non-blocking descriptor."""
     while True:
         try:
             return os.read(descriptor, length)
