@@ -1,1 +1,1 @@
-"""Histories of operations, and what the log promises of them."""
+"""Histories of log operations, and the checker that verifies the log's guarantees on them."""

@@ -1,9 +1,4 @@
-"""`corfu check`: judge recorded histories and say what they show, or measure how fast that is.
-
-To be measured, and compared with others, the checker is given sound histories of any length, made
-by a model of the log. Each operation takes effect at a moment of its own, and its call and answer
-lie around that moment, so calls overlap as those of many clients do.
-"""
+"""The `corfu check` command: checks recorded histories, or benchmarks the checker."""
 
 from __future__ import annotations
 
@@ -46,15 +41,15 @@ from .operations import (
 )
 
 OVERLAP = 3.0
-"""Calls come, and answers leave, at most so many operations away from the effect."""
+"""Maximum time between an operation's effect and its call or reply, in operations."""
 
 NEAR = 40
-"""Reads look at offsets at most so far below the tail."""
+"""Maximum distance of a read below the tail."""
 
 
 @dataclass(frozen=True, slots=True)
 class Shares:
-    """How often each kind of operation comes, as weights."""
+    """Relative weight of each kind of operation."""
 
     append: float = 5.0
     read: float = 3.0
@@ -66,7 +61,7 @@ class Shares:
 
 
 class _Follower:
-    """One follow: where it stands, and when it began."""
+    """Position and start time of one follow."""
 
     def __init__(self, began: float) -> None:
         self.began = began
@@ -74,7 +69,7 @@ class _Follower:
 
 
 class _Maker:
-    """A log, and what is done to it."""
+    """Sequential model of a log that records random operations on itself."""
 
     def __init__(self, rng: random.Random) -> None:
         self.history: list[Operation] = []
@@ -87,7 +82,7 @@ class _Maker:
         self._follower = _Follower(0.0)
 
     def run(self, count: int, shares: Shares) -> None:
-        """Do `count` operations."""
+        """Perform `count` random operations."""
         kinds: list[tuple[Callable[[], None], float]] = [
             (self._append, shares.append),
             (self._read, shares.read),
@@ -130,13 +125,13 @@ class _Maker:
         nowhere: tuple[RecordKey | None, ...] = (None,) * len(records)
         entries = (len(records),)
         if fate is Outcome.NOT_APPENDED or (fate is Outcome.UNKNOWN and rng.random() < 0.5):
-            # Whether it was granted an offset or not, there is a hole at most.
+            # It leaves at most a hole, depending on whether it was granted an offset.
             self._tail += rng.randrange(2)
             self._keep(Append(start, end, client, records, nowhere, fate, False, entries))
             return
         self._tail += rng.choice((0, 0, 0, 1))
         offset = self._tail
-        # Calls of one client at one time share an entry.
+        # Concurrent calls of one client can share an entry.
         others = self._keys(1) if rng.random() < 0.1 else ()
         self._entries[offset] = others + records
         self._tail = offset + 1
@@ -151,7 +146,7 @@ class _Maker:
             ended_at = None if rng.random() < 0.5 else end
             self._keep(Append(start, ended_at, client, records, nowhere, fate, False, entries))
         elif rng.random() < 0.2:
-            # Called in the very order of the log, as an ordered client's are.
+            # An ordered client's calls are invoked in log order.
             moment = float(self._number)
             self._keep(Append(moment, end, "ordered", records, places, fate, True, entries))
         else:
@@ -200,7 +195,7 @@ class _Maker:
             follower.reached, follower.began = (self._mark, 0), float(self._number)
         given = self._given(follower.reached, self._tail)
         reached = (given[-1][0][0], given[-1][0][1] + 1) if given else follower.reached
-        # As a follower's client does, it may give what it fetched before a trim.
+        # Like a real follower, it may return records that it fetched before a trim.
         start, began = follower.reached, follower.began
         self._keep(
             Scan(began, ended, "follower", start, reached, given, cached=True, followed=True)
@@ -235,7 +230,7 @@ class _Maker:
 def made_history(
     rng: random.Random, count: int, shares: Shares | None = None
 ) -> tuple[list[Operation], FinalLog]:
-    """Make about `count` operations that break no rule, and the log that they leave."""
+    """Generate a valid history of about `count` operations, and its final log."""
     maker = _Maker(rng)
     maker.run(count, Shares() if shares is None else shares)
     return maker.history, maker.final()
@@ -290,7 +285,7 @@ def check_command(
     speed: int | None,
     output: str,
 ) -> None:
-    """Check recorded histories against every promise of the log."""
+    """Check recorded histories against the log's guarantees."""
     if (speed is None) == (not files):
         raise CommandError("give files, or --speed", Status.USAGE)
     if speed is not None:
@@ -317,16 +312,16 @@ def judge_files(
     *,
     needs_final: bool = False,
 ) -> Status:
-    """Check what files hold, print the verdict, and return it as an exit status.
+    """Check the history in `files`, print the result, and return the exit status.
 
     Args:
-        files: One recording, or one of each client.
-        narrow: Makes the options of the check from those that the files tell.
+        files: One history file, or one per client.
+        adjust_options: Derives the checker options from those recorded in the files.
         output: "text" or "json".
-        needs_final: Whether a recording without a final log is refused.
+        needs_final: Whether to reject a history without a final log.
 
     Raises:
-        CommandError: A file cannot be judged.
+        CommandError: A file cannot be read or checked.
     """
     recording = Recording()
     console = Console(stderr=True)
@@ -364,7 +359,7 @@ def judge_files(
 
 
 def _speed(count: int, output: str) -> Status:
-    """Measure the check of a made history."""
+    """Time the check of a synthetic history of `count` operations."""
     with Console(stderr=True).status(f"making {count:,} operations"):
         history, final = made_history(random.Random(1), count)  # noqa: S311
     with Console(stderr=True).status(f"checking {len(history):,} operations"):
@@ -383,29 +378,29 @@ def _speed(count: int, output: str) -> Status:
     return Status.NO if violations else Status.OK
 
 
-# What a history shows: operations by kind, how long they took, and every rule broken.
+# Summarizes a history by kind of operation, and formats summaries and violations for output.
 
 SOUND = "every rule holds"
 TABLE_COLUMNS = 100
-"""The figures are never cut to the width of a terminal."""
+"""Fixed table width, so that numbers are never truncated to fit a terminal."""
 
 TOLD_MAX = 10
-"""Of operations that one violation names."""
+"""Maximum number of operations listed for one violation."""
 
 
 @dataclass(frozen=True, slots=True)
 class KindFigures:
-    """All operations of one kind.
+    """Counts and latencies of all operations of one kind.
 
     Attributes:
-        name: Of the kind.
-        calls: How many there were.
-        answered: How many of them were answered; not_appended is an answer, too.
-        records: How many records were acknowledged, or given.
-        p50_s: How long the answered ones took; None: there are none, or they are follows, whose
-            parts end when something comes.
-        p99_s: The same.
-        max_s: The same.
+        name: Name of the kind.
+        calls: Number of operations.
+        answered: Number of operations with a definite result, which includes not_appended.
+        records: Number of records acknowledged or returned.
+        p50_s: Median latency of the answered operations. None if there are none, and for follows,
+            whose duration depends on when records arrive.
+        p99_s: 99th percentile of the same latencies.
+        max_s: Maximum of the same latencies.
     """
 
     name: str
@@ -419,12 +414,12 @@ class KindFigures:
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """A history in figures.
+    """Statistics of a history.
 
     Attributes:
-        operations: How many.
-        seconds: From the first call to the last answer.
-        kinds: By kind.
+        operations: Number of operations.
+        seconds: Time from the first call to the last reply.
+        kinds: Statistics for each kind of operation.
     """
 
     operations: int
@@ -433,7 +428,7 @@ class Summary:
 
 
 def kind_of(operation: Operation) -> str:
-    """Return the name of an operation's kind; a batch is one of its own."""
+    """Return the name of an operation's kind. Appends of several records are a separate kind."""
     match operation:
         case Append(records=records):
             return "append" if len(records) == 1 else "append_many"
@@ -450,7 +445,7 @@ _GROUP_KINDS = ("join", "handling", "cursors", "reset")
 
 
 def summary_of(history: Sequence[Operation]) -> Summary:
-    """Count and measure a history."""
+    """Return the statistics of a history."""
     groups: dict[str, list[Operation]] = {name: [] for name in (*KINDS, *_GROUP_KINDS)}
     for operation in history:
         groups[kind_of(operation)].append(operation)
@@ -509,7 +504,7 @@ def percentile(values: Sequence[float], share: float) -> float:
 
 
 def table_of(summary: Summary) -> Table:
-    """Return the figures by kind, latencies in milliseconds."""
+    """Return a table of the statistics by kind, with latencies in milliseconds."""
     table = Table(box=None, pad_edge=False)
     table.add_column("operation", no_wrap=True)
     for heading in ("calls", "answered", "records", "calls/s", "p50 ms", "p99 ms", "max ms"):
@@ -529,12 +524,12 @@ def table_of(summary: Summary) -> Table:
 def account_of(
     violation: Violation, history: Sequence[Operation], where: Callable[[int], str | None]
 ) -> Iterator[str]:
-    """Yield the lines that tell of one violation: the rule, what was seen, and who saw it.
+    """Yield the lines that report a violation: the rule, the finding and the operations.
 
     Args:
-        violation: What was found.
-        history: What it was found in.
-        where: Tells where an operation was recorded, by its index.
+        violation: The violation to report.
+        history: The history in which it was found.
+        where: Returns the file and line of an operation, given its index.
     """
     yield f"VIOLATION of {violation.rule}: {RULES[violation.rule]}"
     yield f"  {violation.finding}"
@@ -544,7 +539,7 @@ def account_of(
 
 
 def violation_json(violation: Violation) -> dict[str, object]:
-    """Return what `-o json` says of one violation."""
+    """Return a violation as printed by `-o json`."""
     return {
         "rule": violation.rule,
         "finding": violation.finding,
@@ -554,7 +549,7 @@ def violation_json(violation: Violation) -> dict[str, object]:
 
 
 def summary_json(summary: Summary) -> dict[str, object]:
-    """Return what `-o json` says of a history."""
+    """Return a summary as printed by `-o json`."""
     return {
         "operations": summary.operations,
         "seconds": round(summary.seconds, 3),

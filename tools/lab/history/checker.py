@@ -1,16 +1,17 @@
-"""Checks a history of operations against what the log promises; pure, in O(n log n).
+"""Checks a history of operations against the log's guarantees, in O(n log n) and without I/O.
 
-An append says where it went, so no search for an order is needed. The log is a tail that only
-rises and one value for each offset. An answer bounds the tail: an append at `o`, or a value seen
-at `o`, shows that the tail was above `o` when it ended; an append that got `o`, or a read that
-found `o` unwritten, shows that the tail was at most `o` at some moment after it began. A history
-is linearizable exactly if every offset has one value and no bound from an operation that ended
-exceeds one of an operation that began later. The other rules are promises beyond that.
+An append returns its position, so the checker does not have to search for an order. It models the
+log as a tail that never decreases and one value per offset. Each result bounds the tail. An append
+at offset `o`, or a value read at `o`, proves that the tail was above `o` when the operation
+completed. An append that got `o`, or a read that found `o` unwritten, proves that the tail was at
+most `o` at some moment after the operation was invoked. A history is linearizable if and only if
+every offset has one value, and no lower bound from a completed operation exceeds an upper bound
+from an operation invoked later. The other rules check guarantees beyond linearizability.
 
-A trim counts as two moments, since units hear of it one after the other: from its call on offsets
-may be called trimmed, from its return on they must be.
+A trim is not atomic, because units learn of it one by one. Offsets may be reported as trimmed from
+its invocation on, and must be from its completion on.
 
-For programs that record what they do to a log themselves:
+A program can record its own operations and check them:
 
     from corfu.tools.check import check
     from corfu.tools.operations import Append, FinalLog, Read
@@ -22,8 +23,8 @@ For programs that record what they do to a log themselves:
     for violation in check(history, FinalLog({0: ("a",)}, tail=1)):
         print(violation)
 
-A record stands in it by a key, unique in the history: the record itself, if all are different, or
-its digest. `corfu.tools.history` has its form as lines, which `corfu check` reads.
+A history identifies each record by a unique key: the record itself, if all records differ, or its
+digest. `corfu.tools.history` encodes a history as the JSON lines that `corfu check` reads.
 """
 
 from __future__ import annotations
@@ -56,14 +57,14 @@ from .operations import (
     Trim,
 )
 
-# What the caller of the history checker knows about a run.
+# Options of the history checker, which describe the assumptions that hold for a run.
 
 
 @dataclass(frozen=True, slots=True)
 class LostChain:
-    """Every offset in `[start, end)` that leaves `chain` when divided by `chains`.
+    """Offsets of an abandoned chain: those in `[start, end)` with `offset % chains == chain`.
 
-    `since`: when its last disk was gone, on the history's scale.
+    `since` is the time, on the history's clock, at which the chain's last disk was lost.
     """
 
     start: int
@@ -73,27 +74,27 @@ class LostChain:
     since: float
 
     def holds(self, offset: int) -> bool:
-        """Tell whether an offset is of the chain."""
+        """Return True if `offset` belongs to the lost chain."""
         return self.start <= offset < self.end and offset % self.chains == self.chain
 
 
 @dataclass(frozen=True, slots=True)
 class CheckOptions:
-    """What the caller knows about a run.
+    """Assumptions about a run that the checker cannot derive from its history.
 
     Attributes:
-        allow_lost: Offsets may have been lost (so many disks were damaged on purpose).
-        allow_lost_unshown: Offsets may have been lost of which no value was ever acknowledged or
-            shown (a power cut tore the only copies of what was being written).
-        lost_chains: What was given up with chains that were abandoned, in this run, may be lost.
-        appends_complete: The history holds every append to the log. Otherwise a record that it
-            does not append may be there, also several times.
-        own_prefix: Records whose keys begin so were appended by the history, if by anybody; ""
-            says nothing. Needed only where `appends_complete` is false.
-        trims_complete: The history holds every trim of the log.
-        holes_closed: The final scan closed every hole below the tail.
-        each_max: At most so many violations are returned for each rule.
-        leases_hold: No leader's clock was so fast that it took slots before a lease was over.
+        allow_lost: Any offset may be lost, because enough disks were damaged on purpose.
+        allow_lost_unshown: An offset may be lost if no value was ever acknowledged or read there,
+            because a power cut tore the only copies of a write in progress.
+        lost_chains: Chains that were abandoned during the run. Their offsets may be lost.
+        appends_complete: The history contains every append to the log. If false, the log may
+            contain other records, even several times.
+        own_prefix: Only this history appends records whose keys have this prefix; "" for no such
+            prefix. Needed only if `appends_complete` is false.
+        trims_complete: The history contains every trim of the log.
+        holes_closed: The final scan filled every hole below the tail.
+        each_max: Maximum number of violations returned per rule.
+        leases_hold: No leader's clock ran fast enough to reassign slots before a lease expired.
     """
 
     allow_lost: bool = False
@@ -111,7 +112,7 @@ DEFAULT_OPTIONS = CheckOptions()
 
 
 FINAL = -1
-"""Stands for the final log where the index of an operation is expected."""
+"""Operation index that refers to the final log."""
 
 
 STREAM_RULES = {
@@ -142,18 +143,18 @@ RULES = {
     "final": "the final log has no hole between its trim mark and its tail",
     **STREAM_RULES,
 }
-"""The rules by name, as violations carry them."""
+"""Description of each rule, by the name used in `Violation.rule`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """One rule seen broken.
+    """A violation of one rule.
 
     Attributes:
         rule: The rule's short name.
-        message: What was seen, with the operations' text.
-        operations: Their indices in the history; -1 is the final log.
-        finding: What was seen, without the operations.
+        message: The finding, followed by descriptions of the operations involved.
+        operations: Indices of those operations in the history. -1 is the final log.
+        finding: What went wrong, without the operations.
     """
 
     rule: str
@@ -166,7 +167,7 @@ class Violation:
 
 
 class Violations:
-    """Collects violations, a bounded number for each rule."""
+    """Collects violations, up to `each_max` per rule."""
 
     def __init__(self, history: Sequence[Operation], each_max: int) -> None:
         self.violations: list[Violation] = []
@@ -175,7 +176,7 @@ class Violations:
         self._counts: dict[str, int] = {}
 
     def add(self, rule: str, message: str, *operations: int) -> None:
-        """Record that `operations` together break `rule`, one of `RULES`."""
+        """Record that `operations` together violate `rule`, which is one of `RULES`."""
         assert rule in RULES
         count = self._counts.get(rule, 0) + 1
         self._counts[rule] = count
@@ -186,7 +187,7 @@ class Violations:
 
 
 def describe(history: Sequence[Operation], index: int) -> str:
-    """Return one of a violation's operations in words."""
+    """Return a one-line description of the operation at `index`."""
     if index == FINAL:
         return "the final log"
     operation = history[index]
@@ -234,14 +235,14 @@ def _told(seen: Seen | None) -> str:
     return seen.value if isinstance(seen, Mark) else " ".join(seen[:4])
 
 
-# Where a history's records are, by all that was answered: what the rules share.
+# Index of everything that a history's operations observed, shared by all rules.
 
 
 class Sightings:
-    """Every place at which a record, junk or a loss was seen, and by which operation first.
+    """Index of each observed record, junk value and loss, with the first operation that saw it.
 
-    Building it checks the rules that need no order: one value per offset for ever, each record
-    at most once, no refused record in the log, and no record that nobody appended.
+    Building it also checks the rules that need no ordering: each position has one value, and each
+    record appears at most once.
     """
 
     def __init__(
@@ -274,9 +275,10 @@ class Sightings:
         self._trim_bounds = _running_max(bound for _, bound in trims)
 
     def place(self, call: Append, number: int) -> RecordKey | None:
-        """Return the known place of one of an append's records.
+        """Return the known position of record `number` of an append, or None.
 
-        A record without reported position may have been seen; a refused one has no place.
+        If the append's outcome is unknown, a reader may have seen the record. A refused record has
+        no position.
         """
         place = call.places[number]
         if place is None and call.outcome is Outcome.UNKNOWN:
@@ -285,12 +287,12 @@ class Sightings:
         return place
 
     def places(self, call: Append) -> list[RecordKey]:
-        """Return the known places of an append's records, in call order."""
+        """Return the known positions of an append's records, in call order."""
         found = (self.place(call, number) for number in range(len(call.records)))
         return [place for place in found if place is not None]
 
     def is_own(self, record: str) -> bool:
-        """Tell whether only the history can have appended a record."""
+        """Return True if only this history's clients can have appended the record."""
         options = self._options
         return (
             options.appends_complete
@@ -299,17 +301,17 @@ class Sightings:
         )
 
     def is_lost(self, offset: int) -> bool:
-        """Whether the final log reports `offset` as lost."""
+        """Return True if the final log reports `offset` as lost."""
         place = bisect_right(self._lost, (offset, math.inf)) - 1
         return place >= 0 and self._lost[place][0] <= offset < self._lost[place][1]
 
     def trim_bound(self, time: float) -> int:
-        """Return the highest mark that any trim of the history asked for up to `time`."""
+        """Return the highest mark requested by any trim that was invoked up to `time`."""
         count = bisect_right(self._trim_times, time)
         return self._trim_bounds[count - 1] if count else 0
 
     def trim_time(self, offset: int) -> float:
-        """Return when a trim of the history first asked for an offset to go; infinite if never."""
+        """Return when the first trim that covers `offset` was invoked, or infinity."""
         count = bisect_right(self._trim_bounds, offset)
         return self._trim_times[count] if count < len(self._trim_times) else math.inf
 
@@ -389,16 +391,16 @@ def _running_max(values: Iterable[int]) -> list[int]:
     return result
 
 
-# The rules of time: what an operation shows of the tail, or of the trim mark, binds later ones.
+# Ordering rules: the tail or trim mark that an operation reveals constrains later operations.
 #
-# Each rule sorts once and sweeps once: O(n log n).
+# Each rule sorts once and sweeps once, in O(n log n).
 
 Bound = tuple[float, int, int]
-"""When an operation began or ended, what it says of the tail or mark, and its index."""
+"""An operation's invocation or completion time, its bound on the tail or mark, and its index."""
 
 
 def check_order(sightings: Sightings, report: Violations) -> None:
-    """Check that what ended operations show of the tail fits all that begin later."""
+    """Check that no operation sees a lower tail than one that completed before it began."""
     ends: list[Bound] = []
     begins: list[Bound] = [(math.inf, sightings.final.tail, FINAL)]
     for index, operation in enumerate(sightings.history):
@@ -413,10 +415,10 @@ def check_order(sightings: Sightings, report: Violations) -> None:
 
 
 def _tail_bounds(operation: Operation, sightings: Sightings) -> tuple[int, int | None]:
-    """Return the tail's lower bound when it ended and upper bound after it began."""
+    """Return the tail's lower bound at completion and its upper bound at invocation."""
     match operation:
         case Append(records=(_,), places=((offset, _),)):
-            # A value at `offset`, not only the grant: nothing joins an entry that is written.
+            # The entry at `offset` is written, so no later append can share that offset.
             return offset + 1, offset
         case Append(places=places):
             known = [place[0] for place in sightings.places(operation)]
@@ -428,14 +430,14 @@ def _tail_bounds(operation: Operation, sightings: Sightings) -> tuple[int, int |
                 return 0, offset
             return (0 if seen is None else offset + 1), None
         case Scan(start=start, end=end) if end <= start:
-            # One that came nowhere says nothing: a follow may begin above the tail, and wait.
+            # An empty scan proves nothing: a follow may start above the tail and wait.
             return 0, None
         case Scan(end=end):
             return (end[0] + 1 if end[1] else end[0]), None
         case Tail(offset=tail, confirmed=confirmed):
             return (0, None) if tail is None else (tail, tail if confirmed else None)
         case Trim(mark=mark, reached=int(reached)):
-            # Only the tail keeps a mark from where it was asked to go.
+            # A trim stops short of the requested mark only at the tail.
             return reached, reached if reached < mark else None
         case Handling(place=(offset, _)):
             return offset + 1, None
@@ -462,10 +464,10 @@ def _order_rule(sightings: Sightings, shown: int, index: int) -> str:
 def check_scans_to_tail(
     sightings: Sightings, lost_chains: Sequence[LostChain], report: Violations
 ) -> None:
-    """Check that a scan to the tail gave, or came past, all that had been shown before it began.
+    """Check that a scan to the tail covered every record observed before the scan began.
 
-    What was lost with a chain it steps over, also if that was trimmed later and is not called lost
-    in the end.
+    A scan may skip the offsets of a lost chain, even if they were trimmed later and so are not
+    reported as lost in the final log.
     """
     begins: list[Bound] = []
     for index, operation in enumerate(sightings.history):
@@ -485,7 +487,7 @@ def check_scans_to_tail(
 
 
 def _highest_record(operation: Operation) -> int:
-    """Return the highest offset at which the operation showed a record; -1 if it showed none."""
+    """Return the highest offset at which the operation observed a record, or -1."""
     match operation:
         case Append(places=places):
             return max((place[0] for place in places if place is not None), default=-1)
@@ -502,10 +504,10 @@ def _highest_record(operation: Operation) -> int:
 
 
 def check_trims(sightings: Sightings, options: CheckOptions, report: Violations) -> None:
-    """Check that trimmed values stay away, marks rise, and each trimming was asked for."""
+    """Check that trimmed values never reappear, marks never fall, and trims were requested."""
     final = sightings.final
     ends: list[Bound] = []
-    # Below its start the final scan has not looked for the mark.
+    # The final scan knows nothing about the trim mark below its start offset.
     begins: list[Bound] = [(math.inf, final.scanned_from, FINAL)]
     trimmed: list[tuple[int, float, int]] = []
     trimming: set[str] = set()
@@ -537,7 +539,7 @@ def check_trims(sightings: Sightings, options: CheckOptions, report: Violations)
 
 
 def _check_own_trims(sightings: Sightings, trimming: set[str], report: Violations) -> None:
-    """Check that nobody's own cache shows what a trim of its own has taken away."""
+    """Check that a client's cache never returns values that the same client has trimmed."""
     ends: dict[str, list[Bound]] = {client: [] for client in trimming}
     begins: dict[str, list[Bound]] = {client: [] for client in trimming}
     for index, operation in enumerate(sightings.history if trimming else ()):
@@ -561,7 +563,7 @@ def _is_cached(operation: Operation) -> bool:
 
 
 def _lowest_value(operation: Operation) -> int | None:
-    """Return the lowest offset of which the operation showed a value."""
+    """Return the lowest offset at which the operation observed a value, or None."""
     match operation:
         case Read(offset=offset, seen=seen) | Fill(offset=offset, seen=seen):
             return offset if is_value(seen) else None
@@ -574,16 +576,16 @@ def _lowest_value(operation: Operation) -> int | None:
 
 
 def is_value(seen: Seen | None) -> bool:
-    """Tell whether an answer says that an offset holds something, and still does."""
+    """Return True if a result shows that an offset currently holds data or junk."""
     return isinstance(seen, tuple) or seen is Mark.JUNK or seen is Mark.DATA
 
 
 def check_call_order(sightings: Sightings, calls: list[int], report: Violations) -> None:
-    """Check that an ordered client's records lie in the order of its calls."""
+    """Check that an ordered client's records appear in the order of its calls."""
     history = sightings.history
     last = (-1, 0)
     last_index = FINAL
-    # The sort is stable: calls of one instant keep the order in which they were recorded.
+    # The sort is stable, so calls with equal times stay in recorded order.
     for index in sorted(calls, key=lambda each: history[each].invoked):
         operation = history[index]
         assert isinstance(operation, Append)
@@ -595,7 +597,7 @@ def check_call_order(sightings: Sightings, calls: list[int], report: Violations)
 
 
 def check_batch(sightings: Sightings, index: int, call: Append, report: Violations) -> None:
-    """Check that the records of each entry of one call are in the log together, or none is."""
+    """Check that the records of each entry of a call are appended together or not at all."""
     at = 0
     failed = False
     for count in call.entries:
@@ -604,13 +606,13 @@ def check_batch(sightings: Sightings, index: int, call: Append, report: Violatio
         if failed and first is not None:
             report.add("batch", "an entry is there that follows one that failed", index)
             return
-        # The call ended with the first entry that got no position.
+        # The call stopped at the first entry that got no position.
         failed = failed or None in call.places[at : at + count]
         at += count
         if first is None:
             continue
         began = first[1] - places.index(first)
-        # Only the final scan shows an entry whole: of a trimmed one, a part may be known.
+        # Only the final scan shows complete entries. A trimmed one may be known only in part.
         whole = first[0] in sightings.final.entries
         for number, place in enumerate(places):
             if place != (first[0], began + number) and (whole or place is not None):
@@ -619,10 +621,11 @@ def check_batch(sightings: Sightings, index: int, call: Append, report: Violatio
 
 
 def _sweep(ends: list[Bound], begins: list[Bound]) -> list[tuple[int, int, int, int]]:
-    """Find each begin whose number is below the highest of all that ended before it.
+    """Find each item of `begins` whose value is below that of an earlier item of `ends`.
 
     Returns:
-        (index of the ended one, index of the begun one, ended's number, begun's number) each.
+        For each such pair: the index of the completed operation, the index of the later one, the
+            completed operation's value, and the later one's value.
     """
     ends.sort()
     begins.sort()
@@ -640,7 +643,7 @@ def _sweep(ends: list[Bound], begins: list[Bound]) -> list[tuple[int, int, int, 
 
 
 _NO_TAIL = 1 << 64
-"""Above every offset."""
+"""Placeholder tail, above every offset, for a history without a final log."""
 
 
 def check(
@@ -649,13 +652,13 @@ def check(
     *,
     options: CheckOptions = DEFAULT_OPTIONS,
 ) -> list[Violation]:
-    """Return every broken rule that was found; an empty list means: the history is sound.
+    """Return the violations in a history. An empty list means that every rule holds.
 
     Args:
-        history: What all clients did, in any order, on one clock.
-        final: The log when every operation had ended. None: nobody looked, so what was
-            acknowledged and never read may be lost for all that is known.
-        options: What is known of the run.
+        history: The operations of all clients, in any order, timed on one clock.
+        final: The log after every operation had ended. If None, the loss of acknowledged records
+            that nobody read cannot be detected.
+        options: Assumptions about the run.
     """
     final = _unknown(history) if final is None else final
     report = Violations(history, options.each_max)
@@ -675,7 +678,7 @@ def check(
 
 
 def _unknown(history: Sequence[Operation]) -> FinalLog:
-    """Return a final log that tells of nothing."""
+    """Return a placeholder final log that covers no offsets."""
     reached = (each.reached or 0 for each in history if isinstance(each, Trim))
     return FinalLog({}, _NO_TAIL, trimmed_below=max(reached, default=0), start=_NO_TAIL)
 
@@ -691,7 +694,7 @@ class _Checker:
 
     @cached_property
     def streamed(self) -> list[Streamed]:
-        """The history's records that were seen in the log, ascending; of no stream, too."""
+        """The history's records with known positions, in log order, with or without a stream."""
         found = []
         for index, each in enumerate(self._history):
             if not isinstance(each, Append):
@@ -709,7 +712,7 @@ class _Checker:
         return self._sightings.trim_time(offset)
 
     def check_values(self) -> None:
-        """Check that what was seen is one value, appended by somebody, and still there."""
+        """Check that each observed value is unique, was appended, and is in the final log."""
         sightings, final = self._sightings, self._final
         for offset, source in sightings.junk_at.items():
             if offset in sightings.data_at:
@@ -730,7 +733,7 @@ class _Checker:
                 self._add("invented", f"nobody appended {record}", source)
 
     def check_appends(self) -> None:
-        """Check each append by itself, and those of each ordered client together."""
+        """Check each append on its own, and the call order of each ordered client."""
         sightings = self._sightings
         ordered: dict[str, list[int]] = {}
         for index, each in enumerate(self._history):
@@ -753,7 +756,7 @@ class _Checker:
             check_call_order(sightings, calls, self._report)
 
     def check_scans(self) -> None:
-        """Check that every scan gave exactly the records between its bounds."""
+        """Check that every scan returned exactly the records between its bounds."""
         scans = [(i, each) for i, each in enumerate(self._history) if isinstance(each, Scan)]
         places = sorted(self._sightings.record_at) if scans else []
         for index, scan in scans:
@@ -770,7 +773,7 @@ class _Checker:
             self._check_missing(index, scan, given, expected)
 
     def _check_filter(self, index: int, scan: Scan) -> list[RecordKey]:
-        """Check that a scan gave nothing of other streams; return what it had to give."""
+        """Check that a scan returned only its streams, and return the positions it should have."""
         low, high = (bisect_left(self.streamed, (edge,)) for edge in (scan.start, scan.end))
         within, given = self.streamed[low:high], dict(scan.items)
         for each in within:
@@ -787,7 +790,7 @@ class _Checker:
             bound = max(bound, self._final.trimmed_below)
         was_given = set(given)
         for place in expected:
-            # Whether trimmed just then or later cannot be told: either answer is right.
+            # A concurrent trim may or may not have taken effect, so both results are valid.
             excused = place[0] < bound or self._was_lost(place[0], ended)
             if place not in was_given and not excused:
                 source = self._sightings.record_at[place][1]
@@ -796,7 +799,7 @@ class _Checker:
                 return
 
     def check_lost(self) -> None:
-        """Check that losses are allowed, final, and not taken back."""
+        """Check that losses are allowed by the options, and that lost offsets stay lost."""
         lost_at = self._sightings.lost_at
         options = self._options
         if not (options.allow_lost or options.allow_lost_unshown or options.lost_chains):
@@ -821,7 +824,7 @@ class _Checker:
             self._add("lost", f"offset {operation.offset} came back", source, index)
 
     def check_final(self) -> None:
-        """Check fills' answers and that the final log is whole."""
+        """Check the results of fills, and that the final log has no holes."""
         final = self._final
         for index, operation in enumerate(self._history):
             if isinstance(operation, Fill) and operation.seen is Mark.UNWRITTEN:
@@ -843,7 +846,7 @@ class _Checker:
         return self._sightings.is_lost(offset) and self._was_lost(offset, math.inf)
 
     def _was_lost(self, offset: int, time: float) -> bool:
-        """Tell whether an offset may have been lost by then; perhaps it is trimmed by now."""
+        """Return True if `offset` was allowed to be lost by `time`, even if trimmed since."""
         if any(each.since <= time and each.holds(offset) for each in self._options.lost_chains):
             return True
         return self._options.allow_lost and self._sightings.is_lost(offset)

@@ -1,7 +1,7 @@
-"""A history as JSON lines, one operation a line: to be kept, and checked again elsewhere.
+"""Encodes and decodes histories as JSON lines, one operation per line.
 
-Besides operations there are lines of the final log, and one of what is known of the run. Lines
-may come in any order, and from several files.
+A history may also have lines for the final log and one line of checker options. The lines may be in
+any order, and spread over several files.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from .operations import (
 
 
 class HistoryFormatError(ValueError):
-    """A line is not one of a history."""
+    """A line of a history is malformed."""
 
 
 Item = tuple[RecordKey, str]
@@ -51,7 +51,7 @@ _ENTRIES_A_LINE = 1_000
 
 _KNOWN = {"appends_complete": bool, "own_prefix": str, "trims_complete": bool}
 _KNOWN |= {"allow_lost": bool, "allow_lost_unshown": bool, "holes_closed": bool}
-"""The options that a history can carry, and their types."""
+"""Checker options that a history file can store, and their types."""
 
 _OF_GROUPS: dict[str, type[GroupOperation]] = {
     kind.__name__.lower(): kind for kind in get_args(GroupOperation)
@@ -61,12 +61,12 @@ _OF_GROUPS: dict[str, type[GroupOperation]] = {
 def encode_history(
     history: Iterable[Operation], final: FinalLog | None, options: CheckOptions | None = None
 ) -> Iterator[str]:
-    """Yield the lines of a history, without line ends; the final log comes last.
+    """Yield the lines of a history, without newlines. The final log comes last.
 
     Args:
         history: The operations.
-        final: The log in the end, if it was read.
-        options: What is known of the run, for whoever checks the history later.
+        final: The final log, if it was read.
+        options: Checker options to store for a later check.
     """
     if options is not None:
         known = {name: getattr(options, name) for name in _KNOWN}
@@ -91,11 +91,11 @@ def encode_history(
 
 
 class HistoryReader:
-    """Reads lines back, from any number of files.
+    """Incremental parser for the lines of a history, from any number of files.
 
     Attributes:
-        history: The operations so far, in the order of their lines.
-        options: What the lines say of the run; None: nothing.
+        history: The operations read so far, in line order.
+        options: The checker options read, or None.
     """
 
     def __init__(self) -> None:
@@ -103,14 +103,14 @@ class HistoryReader:
         self.options: CheckOptions | None = None
         self._final: FinalLog | None = None
         self._entries: dict[int, tuple[str, ...]] = {}
-        # What is given again and again is kept once: an hour's scans and follows fit in memory.
+        # Intern repeated scan items, so that an hour of scans and follows fits in memory.
         self._items: dict[tuple[int, int, str], Item] = {}
 
     def read(self, line: str) -> bool:
-        """Take in one line; returns whether it was an operation.
+        """Parse one line, and return True if it was an operation.
 
         Raises:
-            HistoryFormatError: It is none of a history.
+            HistoryFormatError: The line is malformed.
         """
         try:
             fields = json.loads(line)
@@ -131,7 +131,7 @@ class HistoryReader:
             raise HistoryFormatError("no line of a recorded history") from error
         except (
             *(ValueError, TypeError, KeyError, IndexError, msgspec.ValidationError),
-            # Infinity where an offset is wanted; thousands of brackets.
+            # Caused by an infinite offset, or by deeply nested brackets.
             *(OverflowError, RecursionError),
         ) as error:
             raise HistoryFormatError(repr(error)) from error
@@ -143,10 +143,10 @@ class HistoryReader:
         self._final = final
 
     def final(self) -> FinalLog | None:
-        """Return the final log, None if no line told of it; once all lines were read.
+        """Return the final log, or None if there is none. Call this after the last line.
 
         Raises:
-            HistoryFormatError: A part of it is missing.
+            HistoryFormatError: The final log is incomplete.
         """
         if self._final is None and self._entries:
             raise HistoryFormatError("entries of a final log that is missing")
@@ -154,10 +154,10 @@ class HistoryReader:
 
 
 def decode_history(lines: Iterable[str]) -> tuple[list[Operation], FinalLog | None]:
-    """Read back what `encode_history` wrote; empty lines are skipped.
+    """Parse the output of `encode_history`, skipping empty lines.
 
     Raises:
-        HistoryFormatError: With the number of the line that is wrong.
+        HistoryFormatError: A line is malformed. The message includes its number.
     """
     reader = HistoryReader()
     for number, line in enumerate(lines, 1):
@@ -171,7 +171,7 @@ def decode_history(lines: Iterable[str]) -> tuple[list[Operation], FinalLog | No
 
 
 def encode_operation(operation: Operation) -> str:
-    """Return one operation's line of a history."""
+    """Return the JSON line of one operation."""
     return json.dumps(_encode(operation), separators=(",", ":"))
 
 
@@ -265,7 +265,7 @@ def _decode_append(
     if len(places) != len(records):
         raise HistoryFormatError("as many places as records are needed")
     outcome, ordered = Outcome(fields["outcome"]), bool(fields["ordered"])
-    # Histories that were kept before this was recorded lack it.
+    # Older histories do not have this field.
     entries = tuple(map(int, fields.get("entries", ())))
     if entries and (min(entries) < 1 or sum(entries) != len(records)):
         raise HistoryFormatError("the entries must hold the records")
@@ -276,7 +276,7 @@ def _decode_append(
 
 
 def _decode_final(head: dict[str, Any], entries: dict[int, tuple[str, ...]]) -> FinalLog:
-    """Build the final log; `entries` is filled by the lines that follow."""
+    """Build the final log. Later lines add to `entries`."""
     return FinalLog(
         entries=entries,
         tail=int(head["tail"]),
@@ -317,14 +317,14 @@ def _seen(value: Any) -> Seen | None:
     return Mark(value) if isinstance(value, str) else tuple(map(str, value))
 
 
-# Histories in files: several recordings on one clock, read as one.
+# Reads and writes history files, and merges several files recorded on one clock.
 
 LINES_A_STEP = 20_000
-"""Progress is told after so many lines."""
+"""Number of lines between progress reports."""
 
 
 class Recording:
-    """What files hold: a history ordered by its calls, and what is known of it."""
+    """A history read from files and sorted by invocation time, with its final log and options."""
 
     def __init__(self) -> None:
         self.history: list[Operation] = []
@@ -339,11 +339,11 @@ class Recording:
         """Read all files.
 
         Args:
-            paths: One, or one of each client, recorded on one clock.
-            progress: Is told how many operations were read, now and then.
+            paths: One file, or one per client, recorded on one clock.
+            progress: Called periodically with the number of operations read.
 
         Raises:
-            CommandError: A file is missing, or a line is not one of a history.
+            CommandError: A file is not a valid history.
         """
         reader = HistoryReader()
         self._paths = list(paths)
@@ -360,7 +360,7 @@ class Recording:
         self.history = [found[at] for at in self._order]
 
     def where(self, index: int) -> str | None:
-        """Return the file and line of an operation; None for the final log."""
+        """Return the file and line of an operation, or None for the final log."""
         if index < 0:
             return None
         at = self._order[index]
@@ -390,7 +390,7 @@ class Recording:
 def write_recording(
     path: Path, history: Sequence[Operation], final: FinalLog | None, options: CheckOptions
 ) -> None:
-    """Write a history so that `corfu check` reads it."""
+    """Write a history in the format that `corfu check` reads."""
     with path.open("w") as file:
         for line in encode_history(history, final, options):
             file.write(line + "\n")
@@ -398,7 +398,7 @@ def write_recording(
 
 @contextmanager
 def without_gc() -> Iterator[None]:
-    """Keep Python from looking for cycles among millions of values that have none."""
+    """Disable the cyclic garbage collector, which is slow on millions of acyclic objects."""
     was_enabled = gc.isenabled()
     gc.disable()
     try:

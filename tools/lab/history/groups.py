@@ -1,8 +1,9 @@
-"""The history checker's rules for groups; pure. A group is taken to begin where the log does.
+"""History checker rules for consumer groups. Groups are assumed to start at the log's start.
 
-To hand out a record, and to store a cursor, both claim that all earlier records of the slot are
-done. A reset of a whole group begins a new *round*: all fences before it are at most the one that
-it names and all later ones are higher, so a fence tells in which round something happened.
+Delivering a record and storing a cursor both claim that all earlier records of the hash slot have
+been processed. A reset of a whole group starts a new *round*. All earlier fences are at most the
+fence that the reset names, and all later ones are higher, so a fence identifies the round of an
+operation.
 """
 
 from __future__ import annotations
@@ -27,24 +28,27 @@ GROUP_RULES = {
 }
 
 Report = Callable[..., None]
-"""Takes a rule, what was seen, and the indices of the operations that show it."""
+"""Callback that takes a rule, a finding, and the indices of the operations involved."""
 
 
 class Streamed(NamedTuple):
-    """A record of a stream that was seen in the log."""
+    """A record with a known position, with its stream, hash slot and the index of its append."""
 
     place: RecordKey
     stream: str
     slot: int | None
     gone_at: float
-    """From when on it may have been trimmed or lost."""
+    """Earliest time at which the record may have been trimmed or lost."""
     append: int
 
 
 def check_groups(
     history: Sequence[Operation], records: Sequence[Streamed], report: Report, *, leases: bool
 ) -> None:
-    """Check every group of a history; `records` ascend. Without `leases` clocks were far off."""
+    """Check every group of a history. `records` must be in log order.
+
+    Pass `leases=False` to skip the lease rule if clocks drifted too much for leases to hold.
+    """
     groups: dict[str, list[tuple[int, GroupOperation]]] = defaultdict(list)
     for index, operation in enumerate(history):
         if isinstance(operation, GroupOperation):
@@ -68,18 +72,18 @@ class _Group:
         self._resets = [each for _, each in operations if isinstance(each, Reset)]
         whole = (each for each in self._resets if each.slot is None and each.completed is not None)
         self._rounds = sorted([-1, *(each.fence for each in whole)])
-        """Each round by the fence above which it begins."""
+        """The fence above which each round starts."""
         self._done_at: dict[tuple[int, RecordKey], float] = {}
         for _, each in self._handlings:
             if each.done:
                 key = (self._round_of(each.fence), each.place)
                 self._done_at[key] = min(self._done_at.get(key, math.inf), each.completed)
         self._records: dict[int | None, list[Streamed]] = defaultdict(list)
-        """By slot; None: without a key, and never handed out."""
+        """Records by hash slot. The slot is None for keyless records that were never delivered."""
         self._settled: dict[tuple[int, int | None], list[float]] = {}
 
     def take_records(self, records: Sequence[Streamed]) -> None:
-        """Sort the group's records by slot, and check that it was given no others."""
+        """Index the group's records by slot, and check that it received no other records."""
         streams = set(self._joins[0][1].streams) if self._joins else set()
         for index, join in self._joins:
             if set(join.streams) != streams:
@@ -98,7 +102,7 @@ class _Group:
                 self._records[each.slot].append(each)
 
     def check_claims(self) -> None:
-        """Check that nothing was open below a record that was handed out, or below a cursor."""
+        """Check that all records before a delivered record, or a cursor, were processed."""
         for index, each in self._handlings:
             self._claim("key-order", index, each.slot, each.fence, each.place, each.invoked)
         for index, seen in self._cursors:
@@ -119,7 +123,7 @@ class _Group:
         return self._rounds[bisect_left(self._rounds, fence) - 1]
 
     def _settled_at(self, round_: int, slot: int | None) -> list[float]:
-        """Return for each record of a slot from when on neither it nor one before it was open."""
+        """Return, for each record of a slot, when it and all earlier ones were done or skipped."""
         if (round_, slot) not in self._settled:
             resets = [
                 each
@@ -139,7 +143,7 @@ class _Group:
         return self._settled[round_, slot]
 
     def check_fences(self) -> None:
-        """Check that a slot under one fence has one member, which only goes forwards."""
+        """Check that each slot has one member per fence, and that it only moves forward."""
         last: dict[tuple[int, int], tuple[int, Handling]] = {}
         for index, each in self._handlings:
             source, before = last.get((each.slot, each.fence), (index, None))
@@ -150,7 +154,7 @@ class _Group:
             last[each.slot, each.fence] = index, each
 
     def check_leases(self) -> None:
-        """Check that nobody went on with a slot after its heir had begun."""
+        """Check that no member kept using a slot after its next owner had started."""
         firsts: dict[int, list[tuple[int, Handling]]] = defaultdict(list)
         for index, each in self._handlings:
             rising = firsts[each.slot]
@@ -161,7 +165,7 @@ class _Group:
                     self._report("lease", "the slot had changed hands", source, index)
 
     def check_cursors(self) -> None:
-        """Compare each look at the cursors with the last that had ended before it."""
+        """Compare each read of the cursors with the last one that completed before it."""
         ended = sorted(self._cursors, key=lambda each: each[1].completed)
         for index, seen in self._cursors:
             count = bisect_left(ended, seen.invoked, key=lambda each: each[1].completed)
@@ -183,7 +187,7 @@ def _fence(each: tuple[int, Handling]) -> int:
 
 
 def _run_of(seen: Cursors, slot: int | None) -> tuple[int, RecordKey]:
-    """Return fence and cursor of a slot; of one that is not known, those that claim least."""
+    """Return a slot's fence and cursor. For an unknown slot, use the lowest cursor."""
     if slot is None:
         return min(seen.runs, key=lambda run: run[2])[1:]
     return seen.runs[bisect_right(seen.runs, slot, key=lambda run: run[0]) - 1][1:]

@@ -1,4 +1,4 @@
-"""What clients did to a log and were answered: the values that the history checker reads."""
+"""The operations that make up a history, with their results: the input of the checker."""
 
 from __future__ import annotations
 
@@ -8,26 +8,26 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 RecordKey = tuple[int, int]
-"""A record's position as a plain pair (offset, index)."""
+"""A record's position as a tuple (offset, index)."""
 
 
 class Mark(enum.Enum):
-    """What an offset that shows no records was said to be."""
+    """State reported for an offset when the result contains no records."""
 
     JUNK = "junk"
     UNWRITTEN = "unwritten"
     TRIMMED = "trimmed"
     LOST = "lost"
     DATA = "data"
-    """Records, which the answer did not show."""
+    """The offset holds records, but the result did not include them."""
 
 
 Seen = tuple[str, ...] | Mark
-"""What an answer said of an offset: its records' keys, or a mark."""
+"""Result of reading an offset: the keys of its records, or a `Mark`."""
 
 
 class Outcome(enum.Enum):
-    """How an append ended, for those of its records that have no position."""
+    """Outcome of an append for those of its records that have no position."""
 
     APPENDED = "appended"
     NOT_APPENDED = "not_appended"
@@ -38,19 +38,20 @@ class Outcome(enum.Enum):
 class Append:
     """One call of append or append_many.
 
-    Every operation has `invoked` and `completed` (None: no answer came), numbers on one scale.
-    An operation comes before another if it completed at a smaller number than the other was
-    invoked at; equal numbers count as concurrent, so stamps should differ (see `Stamps`).
+    Every operation has the times `invoked` and `completed` (None if no reply arrived), on one
+    clock. An operation precedes another if it completed before the other was invoked. Equal times
+    count as concurrent, so timestamps should be distinct (see `Stamps`).
 
     Attributes:
-        records: A key for each record, unique in the history (a digest of unique bytes).
-        places: For each record its position, or None if none was reported.
-        outcome: The fate of the records without position.
-        ordered: The client promises log order = call order, failures included.
-        entries: How many of the records, in their order, each entry of the call has: those of
-            one entry are in the log together or not at all. (): not known.
-        labels: For each record its stream ("": none) and its slot (None: it has no key).
-            (): none of them is of a stream.
+        records: A key for each record, unique in the history (such as a digest of unique bytes).
+        places: Position of each record, or None if none was reported.
+        outcome: Outcome of the records without a position.
+        ordered: Whether the client guarantees that log order equals call order, also for failed
+            calls.
+        entries: Number of records in each entry of the call, in order, or () if unknown. The
+            records of one entry are appended together or not at all.
+        labels: Stream ("" for none) and hash slot (None without a key) of each record, or () if no
+            record belongs to a stream.
     """
 
     invoked: float
@@ -66,12 +67,12 @@ class Append:
 
 @dataclass(frozen=True, slots=True)
 class Read:
-    """One read of a whole entry, or of one record of it.
+    """One read of a whole entry, or of one record in it.
 
     Attributes:
-        index: The record's index in the entry; None: the entry was read.
-        seen: All records of the entry, or the one; None: the read gave no answer.
-        cached: The answer came from a cache: it may be of a time before a trim.
+        index: The record's index in the entry, or None if the whole entry was read.
+        seen: The records returned or a `Mark`, or None if the read got no reply.
+        cached: Whether the result may come from a cache, and so predate a trim.
     """
 
     invoked: float
@@ -85,17 +86,17 @@ class Read:
 
 @dataclass(frozen=True, slots=True)
 class Scan:
-    """One scan or follow, as far as it came.
+    """One scan or follow, up to the point that it reached.
 
     Attributes:
-        start: The first position it was to give.
-        end: The position before which it claims to have given every record.
-        items: What it gave, in its order.
+        start: The first position requested.
+        end: The scan claims to have returned every record before this position.
+        items: Position and key of each record returned, in order.
         cached: As in `Read`.
-        followed: It is a part of a follow, which began at `invoked`.
-        to_tail: It was to go to the tail of the moment at which it began, and ended by itself;
-            then `end` lies behind the last record that it gave.
-        streams: It was to give the records of these streams only; (): all records.
+        followed: Whether this is part of a follow, which began at `invoked`.
+        to_tail: Whether the scan ran to completion, up to the tail at its invocation. `end` is then
+            just after the last record returned.
+        streams: The streams requested, or () for all records.
     """
 
     invoked: float
@@ -112,7 +113,7 @@ class Scan:
 
 @dataclass(frozen=True, slots=True)
 class Tail:
-    """One tail(). `confirmed` is false for the cheap one, which only proves what lies below."""
+    """One call of tail(). If not `confirmed`, `offset` is only a lower bound on the tail."""
 
     invoked: float
     completed: float | None
@@ -123,7 +124,7 @@ class Tail:
 
 @dataclass(frozen=True, slots=True)
 class Fill:
-    """One fill of an offset, and what the offset holds after it (None: no answer)."""
+    """One fill of an offset. `seen` is the offset's value afterwards, or None without a reply."""
 
     invoked: float
     completed: float | None
@@ -134,7 +135,7 @@ class Fill:
 
 @dataclass(frozen=True, slots=True)
 class Trim:
-    """One trim up to `mark`, and the mark that was reached (None: no answer)."""
+    """One trim up to `mark`. `reached` is the resulting trim mark, or None without a reply."""
 
     invoked: float
     completed: float | None
@@ -145,7 +146,7 @@ class Trim:
 
 @dataclass(frozen=True, slots=True)
 class Join:
-    """A member that named these streams was admitted to a group."""
+    """A member joined a consumer group with these streams."""
 
     invoked: float
     completed: float
@@ -156,12 +157,12 @@ class Join:
 
 @dataclass(frozen=True, slots=True)
 class Handling:
-    """One record in a member's hand. One that a killed member held need not be recorded.
+    """Processing of one record by a group member. It may be missing if the member was killed.
 
     Attributes:
-        asked: The member looked at its lease after this. A process can be stopped between that look
-            and `invoked`.
-        done: Whether the work was finished; if not, the record has to come again.
+        asked: A time before the member last checked its lease. The process may have been paused
+            between that check and `invoked`.
+        done: Whether processing finished. If not, the record must be delivered again.
     """
 
     invoked: float
@@ -178,7 +179,10 @@ class Handling:
 
 @dataclass(frozen=True, slots=True)
 class Cursors:
-    """One look at a group's stored runs: first slot, fence and cursor of each, ascending."""
+    """One read of a group's stored slot ranges.
+
+    `runs` holds the first slot, fence and cursor of each range, in ascending order.
+    """
 
     invoked: float
     completed: float
@@ -189,10 +193,10 @@ class Cursors:
 
 @dataclass(frozen=True, slots=True)
 class Reset:
-    """One request to set a group's cursors, unless a fence above `fence` has been given out.
+    """One request to set a group's cursors, unless a fence above `fence` has been issued.
 
-    With a `slot` it is a skip: of that slot alone, and only forwards. Without `completed` it may
-    have happened or not.
+    With a `slot`, it is a skip, which moves only that slot's cursor and only forward. If
+    `completed` is None, the reset may or may not have taken effect.
     """
 
     invoked: float
@@ -210,16 +214,16 @@ Operation = Append | Read | Scan | Tail | Fill | Trim | GroupOperation
 
 @dataclass(frozen=True, slots=True)
 class FinalLog:
-    """What a full scan found when all operations had ended.
+    """Result of a full scan after all operations had ended.
 
     Attributes:
         entries: The records of every data entry at or above the trim mark, by offset.
         junk: Offsets that hold junk.
         trimmed_below: The trim mark.
         lost: Ranges `[start, end)` reported as lost.
-        tail: The confirmed tail; every offset in `[trimmed_below, tail)` was scanned.
-        start: What lies below was not looked at, trimmed or not (a log that is older than the
-            history).
+        tail: The confirmed tail. Every offset in `[scanned_from, tail)` was scanned.
+        start: Offsets below this were not scanned, trimmed or not. Use it for a log that is older
+            than the history.
     """
 
     entries: Mapping[int, tuple[str, ...]]
@@ -231,13 +235,13 @@ class FinalLog:
 
     @property
     def scanned_from(self) -> int:
-        """The first offset of which the scan tells what it holds."""
+        """The first offset that the scan covered."""
         return max(self.start, self.trimmed_below)
 
 
 @dataclass(slots=True)
 class Stamps:
-    """Turns times that may repeat into strictly increasing ones, for recorders."""
+    """Converts clock readings, which may repeat, into strictly increasing timestamps."""
 
     _last: float = field(default=-math.inf)
 

@@ -1,1 +1,1 @@
-"""What clients under test do to a log, recorded as a history."""
+"""Client workloads that exercise a log and record each operation in a history."""

@@ -1,9 +1,10 @@
-"""Clients under test, in processes of their own: what they measure is what a program would see.
+"""Entry point of a process that runs workload clients, as an application would.
 
     python -m corfu.tools.lab.workload.clients CLUSTER NAME,... SEED HISTORY [SETTINGS]
 
-Works until SIGTERM, then ends every operation under way; exit status 0 only after that. HISTORY
-gets a line for each operation once it has ended. SETTINGS is what `Settings.encode` returns.
+The process runs until SIGTERM, finishes the operations in progress, and only then exits with status
+0. It writes one line to HISTORY for each completed operation. SETTINGS is the output of
+`Settings.encode`.
 """
 
 from __future__ import annotations
@@ -43,12 +44,14 @@ OPTIONS = WorkloadOptions(
     trimmed_share=0.25,
     catch_up_s=20.0,
 )
-"""What four clients of this kind ask for leaves two processors mostly idle, so that what is
-measured are the faults: about 150 appends a second."""
+"""Default workload. Four such clients append about 150 times per second.
+
+That leaves two CPUs mostly idle, so that the measured delays come from the faults.
+"""
 
 
 GROUP = "first"
-"""Of the members that are processes."""
+"""Consumer group that member processes join."""
 
 _MEMBER = MemberOptions(handle_s=0.002, slow_share=0.001)
 
@@ -57,10 +60,10 @@ _FAR = ClientSettings(spread_path_s=0.0)
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """What the clients of one process do.
+    """Settings of the clients in one process.
 
-    `ordered` ones keep log order equal to call order. `far` ones append as between hosts that are
-    far apart: the leader sends small entries on, or they go to all units at once.
+    The clients named in `ordered` keep log order equal to call order. Those in `far` append as if
+    the hosts were distant, using relayed appends or fan-out writes for small entries.
     """
 
     options: WorkloadOptions
@@ -68,18 +71,18 @@ class Settings:
     far: tuple[str, ...] = ()
     compression: CodecName | None = None
     dictionaries: tuple[str, ...] = ()
-    """Paths of files."""
+    """Paths of the compression dictionaries."""
 
     are_members: bool = False
-    """They do nothing but handle the records of `GROUP`."""
+    """Whether the clients are members of `GROUP`, which only consume records."""
 
     def encode(self) -> str:
-        """Return the settings as an argument."""
+        """Return the settings as a command-line argument."""
         return json.dumps(asdict(self))
 
     @classmethod
     def decode(cls, text: str) -> Settings:
-        """Return what was encoded."""
+        """Parse the output of `encode`."""
         fields = json.loads(text)
         return cls(
             WorkloadOptions(**fields["options"]),
@@ -94,12 +97,12 @@ class Settings:
 async def work(
     cluster: str, names: list[str], seed: int, history: TextIO, settings: Settings
 ) -> None:
-    """Do every kind of operation until SIGTERM."""
+    """Run the named clients until SIGTERM."""
 
     def keep(operation: Operation) -> None:
         history.write(encode_operation(operation) + "\n")
 
-    # One clock for all processes of the machine, read at every stamp.
+    # All processes of a machine share this clock. It is read afresh for every timestamp.
     recorder = Recorder(time.monotonic, keep)
     workloads: list[Workload | MemberWorkload] = [
         MemberWorkload(name, GROUP, partial(corfu.connect, cluster), recorder, _MEMBER, seed)
@@ -127,7 +130,7 @@ async def work(
             workload.end()
 
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, end)
-    # Before this line SIGTERM would end the process at once: whoever started it waits for it.
+    # The parent waits for this line, because an earlier SIGTERM would kill the process.
     print(f"ready: {', '.join(names)}", flush=True)  # noqa: T201
     await asyncio.gather(*(workload.run() for workload in workloads))
 
@@ -137,22 +140,22 @@ def main() -> None:
     cluster, listed, seed, path, *rest = sys.argv[1:]
     names = listed.split(",")
     settings = Settings.decode(rest[0]) if rest else Settings(OPTIONS)
-    # A line at a time: whoever watches sees an append as soon as it has ended.
+    # Line buffering lets the parent see each append as soon as it has completed.
     with Path(path).open("x", buffering=1) as history:
         asyncio.run(work(cluster, names, int(seed), history, settings))
 
 
-# The same from outside: the processes, and what can be seen of their appends meanwhile.
+# Starts and stops workload client processes, and samples their appends while they run.
 
 WATCH_S = 0.05
 _LEAVE_S_MAX = 60.0
 APPEND_PREFIX = b'{"op":"append"'
-"""How the line of an append begins; the others are not looked at before the end."""
+"""Start of an append's line in a history. Other lines are parsed only after the run."""
 
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """One append that ended; `acknowledged`: with a position for each of its records."""
+    """Timing of one completed append. `acknowledged` means that all its records got positions."""
 
     client: str
     invoked: float
@@ -162,18 +165,18 @@ class Sample:
 
 @dataclass(frozen=True, slots=True)
 class Clients:
-    """Who works.
+    """Number and configuration of the clients of a `Load`.
 
     Attributes:
-        count: How many; every second one keeps log order equal to call order, and half of each kind
-            append as between hosts that are far apart.
-        processes: Over how many processes they are spread; None: one each.
-        prefix: What their names, and so the keys of their records, begin with.
-        options: What each of them does.
-        compression: By which codec they compress what they append.
-        dictionaries: Paths of the dictionaries that they have.
-        members: How many members of a group there are besides, each a process. With any, the
-            clients use streams.
+        count: Number of clients. Every second one keeps log order equal to call order. Half of each
+            kind append as if the hosts were distant.
+        processes: Number of processes that share the clients, or None for one process each.
+        prefix: Prefix of the clients' names, and therefore of their records' keys.
+        options: Workload of each client.
+        compression: Codec with which the clients compress their entries.
+        dictionaries: Paths of the compression dictionaries.
+        members: Number of additional consumer group members, each in its own process. If nonzero,
+            the clients use streams.
     """
 
     count: int
@@ -191,7 +194,7 @@ class Clients:
         return [names[first::processes] for first in range(processes)]
 
     def settings(self) -> Settings:
-        """Return what each process is told."""
+        """Return the settings to pass to each process."""
         names = [f"{self.prefix}{number}" for number in range(1, self.count + 1)]
         ordered = tuple(names[1::2])
         far = tuple(name for at, name in enumerate(names) if at % 4 > 1)
@@ -201,7 +204,7 @@ class Clients:
 
 @dataclass(slots=True)
 class WorkloadProcess:
-    """One process of clients, its history, and how much of that was seen."""
+    """A running client process, its history file, and the position read so far in that file."""
 
     name: str
     process: asyncio.subprocess.Process
@@ -210,10 +213,10 @@ class WorkloadProcess:
     position: int = 0
     rest: bytes = b""
     acknowledged_at: float = field(default=0.0)
-    """When the newest of its acknowledged appends had been begun."""
+    """Invocation time of its most recent acknowledged append."""
 
     def new_lines(self) -> list[bytes]:
-        """Return the whole lines written since the last call."""
+        """Return the complete lines written since the last call."""
         if not self.history.exists():
             return []
         with self.history.open("rb") as file:
@@ -225,23 +228,23 @@ class WorkloadProcess:
 
 
 class Load:
-    """Clients that append, read, follow, fill and trim until they are told to end."""
+    """A set of client processes that append, read, follow, fill and trim until stopped."""
 
     def __init__(
         self, folder: Path, cluster: str, seed: int, clients: Clients, *, sampling: bool = True
     ) -> None:
-        """Make the load.
+        """Prepare the load without starting any process.
 
         Args:
-            folder: For histories and logs of the processes.
-            cluster: Where they work.
-            seed: Draws what they do.
-            clients: Who works.
-            sampling: Keep how long each append took, while they run.
+            folder: Folder for the histories and logs of the processes.
+            cluster: Address of the cluster.
+            seed: Seed for the clients' random choices.
+            clients: Number and configuration of the clients.
+            sampling: Whether to collect the timing of each append in `samples`.
         """
         self.samples: list[Sample] = []
         self.operations = 0
-        """How many operations have ended, as far as was seen."""
+        """Number of completed operations seen so far."""
 
         self._sampling = sampling
         self._folder = folder
@@ -250,16 +253,16 @@ class Load:
         self._who = clients
         self._clients: list[WorkloadProcess] = []
         self.members: list[WorkloadProcess] = []
-        """Those that are meant to run."""
+        """Member processes that should be running."""
 
         self._ended: list[WorkloadProcess] = []
         self._watching: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        """Start all clients, and wait until they work.
+        """Start all clients and wait until they are ready.
 
         Raises:
-            CommandError: One has ended, or is not ready in time.
+            CommandError: A client exited, or was not ready in time.
         """
         for names in self._who.groups():
             self._clients.append(await self._spawn(names, self._who.settings()))
@@ -267,14 +270,14 @@ class Load:
         await self.start_members()
 
     async def start_members(self) -> None:
-        """Start as many members as are missing, each with a new name; raises as `start` does."""
+        """Start the missing members, each with a new name. Raise as `start` does."""
         while len(self.members) < self._who.members:
             name = f"m{len(self.members) + len(self._ended) + 1}"
             self.members.append(await self._spawn([name], Settings(OPTIONS, are_members=True)))
         await self._ready()
 
     async def end_member(self, member: WorkloadProcess, number: signal.Signals) -> None:
-        """End a member by a signal; raises CommandError if SIGTERM does not end it well."""
+        """Stop a member with a signal. Raise CommandError if it exits uncleanly on SIGTERM."""
         member.process.send_signal(number)
         with suppress(TimeoutError):
             await asyncio.wait_for(member.process.wait(), _LEAVE_S_MAX)
@@ -295,7 +298,7 @@ class Load:
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                # Ctrl-C at the terminal reaches us alone.
+                # Keep Ctrl-C at the terminal from reaching the child.
                 start_new_session=True,
                 preexec_fn=terminate_with_parent(),
             )
@@ -310,20 +313,20 @@ class Load:
                     raise CommandError(
                         f"client {client.name} is not ready after {READY_S_MAX:.0f} s", Status.LOCAL
                     )
-                await asyncio.sleep(POLL_S)  # a process sets no event
+                await asyncio.sleep(POLL_S)  # must poll
 
     async def resumed(self, since: float) -> None:
-        """Wait until every client had an append acknowledged that was begun after `since`.
+        """Wait until every client has an acknowledged append that was invoked after `since`.
 
         Raises:
-            CommandError: A client has ended.
+            CommandError: A client exited.
         """
         while any(client.acknowledged_at <= since for client in self._clients):
             self.require_all()
-            await asyncio.sleep(WATCH_S)  # other processes set no event
+            await asyncio.sleep(WATCH_S)  # must poll
 
     async def end(self, budget_s: float) -> list[str]:
-        """Let every operation of the clients end; return which did not end well, and why."""
+        """Stop the clients gracefully, and return a message for each unclean exit."""
         found = await _end(self._clients, budget_s)
         if self._watching is not None:
             self._watching.cancel()
@@ -331,17 +334,17 @@ class Load:
         return found
 
     async def end_members(self, budget_s: float) -> list[str]:
-        """The same for the members."""
+        """Stop the members gracefully, and return a message for each unclean exit."""
         return await _end(self.members, budget_s)
 
     async def kill(self) -> None:
-        """End what is left of the clients."""
+        """Kill all remaining client and member processes."""
         if self._watching is not None:
             self._watching.cancel()
         await _kill([*self._clients, *self.members])
 
     def history(self) -> list[Operation]:
-        """Return what all clients did, by the time of the call; after their end."""
+        """Return the operations of all stopped clients, sorted by invocation time."""
         history: list[Operation] = []
         for client in (*self._clients, *self.members, *self._ended):
             if client.history.exists():
@@ -374,7 +377,7 @@ class Load:
             client.acknowledged_at = max(client.acknowledged_at, sample.invoked)
 
     def require_all(self) -> None:
-        """Raise CommandError if a client has ended."""
+        """Raise CommandError if a client or member has exited."""
         for client in (*self._clients, *self.members):
             status = client.process.returncode
             if status is not None:
@@ -394,7 +397,7 @@ async def _end(clients: list[WorkloadProcess], budget_s: float) -> list[str]:
             for client in clients:
                 await client.process.wait()
     except TimeoutError:
-        pass  # who is left is killed below, and told of
+        pass  # the remaining clients are reported and killed below
     found = [_complaint(client, budget_s) for client in clients]
     await _kill(clients)
     return [complaint for complaint in found if complaint is not None]

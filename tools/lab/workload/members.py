@@ -1,6 +1,6 @@
-"""Groups under test: members that record what they are handed, and who watches and resets them.
+"""Consumer group workload: members that record each delivery, and a group admin client.
 
-The simulator runs both in virtual time, the nemesis against real processes.
+The simulator runs them in virtual time. The nemesis runs them against real processes.
 """
 
 from __future__ import annotations
@@ -40,26 +40,26 @@ _TRIES = 100
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberOptions:
-    """How long members hold their records."""
+    """Time that members take to process a record."""
 
     handle_s: float = 0.005
-    """The mean of the usual time."""
+    """Mean processing time of a record that is not slow."""
 
     slow_share: float = 0.005
     slow_s_max: float = 1.5
 
 
 class _DrawnError(Exception):
-    """A handler fails because it was drawn to."""
+    """Failure injected at random into a record handler."""
 
 
 def place_of(position: Position) -> RecordKey:
-    """Return a position as histories have it."""
+    """Convert a position to the pair used in histories."""
     return position.offset, position.index
 
 
 class MemberWorkload:
-    """One member from joining to leaving: a loop, or `run` with several records in hand."""
+    """Runs one group member, with either an `async for` loop or parallel `Member.run`."""
 
     def __init__(
         self,
@@ -71,7 +71,7 @@ class MemberWorkload:
         seed: int,
         handed: Callable[[StreamRecord], None] = lambda _: None,
     ) -> None:
-        """Make a member of one of `GROUPS`; `handed` is called in the moment it gets a record."""
+        """Prepare a member of one of `GROUPS`. `on_delivery` is called with each record."""
         self._name = name
         self._group = group
         self._open_log = open_log
@@ -86,16 +86,16 @@ class MemberWorkload:
     async def run(self) -> None:
         """Handle records until `end` is called."""
         while not self._stopping:
-            # Nobody answered when it joined, or when it left: the latter is like a crash.
+            # The cluster was unavailable on joining or on leaving. The latter is like a crash.
             with suppress(UnavailableError):
                 async with await self._open_log() as log:
-                    # A member with a reader's key relies on others for that.
+                    # A member with a reader key relies on other clients to create the streams.
                     with suppress(AccessError):
                         await create_streams(log)
                     await self._take_part(log)
 
     def end(self) -> None:
-        """Stop cleanly, after the records in hand."""
+        """Stop gracefully after the records in progress."""
         self._stopping = True
         if self._member is not None:
             self._member.stop()
@@ -149,7 +149,10 @@ class MemberWorkload:
 
 
 class Overseer:
-    """Does to groups what an operator does, and records it. Its calls raise UnavailableError."""
+    """Inspects and resets groups as an operator would, and records these operations.
+
+    Its methods raise UnavailableError if the cluster does not answer.
+    """
 
     NAME = "overseer"
 
@@ -158,7 +161,7 @@ class Overseer:
         self._recorder = recorder
 
     async def look(self, group: str) -> GroupIs | None:
-        """Return how a group stands; None if it is not there yet."""
+        """Fetch and record a group's state. Return None if the group does not exist yet."""
         invoked = self._recorder.now()
         seen = await self._ask(GetGroup(self._log.endpoint.new_request(), group))
         if not isinstance(seen, GroupIs):
@@ -170,7 +173,7 @@ class Overseer:
         return seen
 
     async def caught_up(self, group: str) -> None:
-        """Wait until all cursors of a group are at the present tail, whoever does not answer."""
+        """Wait until all cursors of a group reach the current tail, retrying through outages."""
         tail: Offset | None = None
         while True:
             with suppress(UnavailableError):
@@ -181,7 +184,7 @@ class Overseer:
             await asyncio.sleep(_LOOK_S)
 
     async def reset(self, group: str, rng: random.Random) -> None:
-        """Set a group back; now and then to the end, or one slot past its record in hand."""
+        """Rewind a group. Sometimes move it to the tail, or skip a record in progress instead."""
         if (seen := await self.look(group)) is None:
             return
         in_progress = [held for member in seen.members for held in member.in_progress]
@@ -210,7 +213,7 @@ class Overseer:
             )
 
     async def join_with_other_streams(self, group: str, rng: random.Random) -> None:
-        """Try to join a group that is there with too few or too many streams."""
+        """Try to join an existing group with too few or too many streams."""
         if await self.look(group) is None:
             return
         streams, invoked = rng.choice((GROUPS[group][:1], STREAMS)), self._recorder.now()

@@ -1,4 +1,4 @@
-"""`corfu verify`: a workload against a live cluster, and a check of all that it was told."""
+"""The `corfu verify` command: runs a workload on a live cluster and checks its history."""
 
 from __future__ import annotations
 
@@ -147,10 +147,10 @@ def verify(
     dictionaries: tuple[bytes, ...],
     output: str,
 ) -> None:
-    """Work with a live cluster for a while and check every promise of the log."""
+    """Run a workload against a live cluster and check the log's guarantees."""
     require_role(Role.ADMIN if trim else Role.WRITER, "--trim" if trim else "verifying")
     if kept is not None:
-        # Not found out only in the end.
+        # Fail now if the file is not writable, and not after the run.
         kept.open("w").close()
     wish = VerifyWish(
         cluster=cluster,
@@ -221,34 +221,34 @@ def _as_json(verification: VerifyRun, wish: VerifyWish) -> dict[str, object]:
     }
 
 
-# One verification of a live cluster: clients at work beside everybody else, then the verdict.
+# One run of `corfu verify`: runs clients beside the cluster's other users, then checks them.
 
 LOOK_S = 0.2
 END_S_MAX = 60.0
-"""An operation of a client takes at most 30 s, and its follower then has `CATCH_UP_S`."""
+"""Time limit for clients to exit: 30 s for an operation, plus `CATCH_UP_S` for the follower."""
 
 CATCH_UP_S = 20.0
 FINAL_READ_S_MAX = 600.0
 ANSWER_S = 10.0
-"""A cluster that gives this command itself no answer for so long is not there."""
+"""Time after which a cluster that does not answer this command counts as unavailable."""
 
 APPENDERS = 2
 LARGE_BYTES_MAX = 150_000
-"""Some records have up to so many bytes: they travel in fragments."""
+"""Maximum size of the occasional large record, which is sent in fragments."""
 
 LARGE_SHARE = 0.001
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VerifyWish:
-    """What was asked for."""
+    """Command-line options of one verification run."""
 
     cluster: str
     seconds: float
     clients: int
     processes: int
     rate: float
-    """Appends a second of all clients together; about as many other calls come with them."""
+    """Appends per second, over all clients. About as many other calls are made in addition."""
 
     record_bytes: int
     trim: bool
@@ -256,33 +256,33 @@ class VerifyWish:
     seed: int
     compression: CodecName | None = None
     dictionaries: tuple[bytes, ...] = ()
-    """Those that other users of the log compress with, or this run is to."""
+    """Compression dictionaries, used by this run or by other users of the log."""
 
 
 class VerifyRun:
-    """One run; what it found is in its attributes."""
+    """One verification run. Its attributes hold the results."""
 
     def __init__(self, wish: VerifyWish, folder: Path, say: Callable[[str], None]) -> None:
         """Prepare a run.
 
         Args:
-            wish: What was asked for.
-            folder: For what the clients record.
-            say: Tells a person how far it is.
+            request: The command-line options.
+            folder: Folder for the clients' histories.
+            show_progress: Called with a status line for the user.
         """
         self.history: list[Operation] = []
         self.final: FinalLog | None = None
         self.violations: list[Violation] = []
         self.complaints: list[str] = []
-        """What is wrong and no rule of histories: a client that died, a follower that stalled."""
+        """Problems other than rule violations, such as a dead client or a stalled follower."""
 
         self.unavailable: str | None = None
-        """Why there is no final log, if the cluster stopped answering."""
+        """Reason why there is no final log, if the cluster stopped answering."""
 
         self.start = Offset(0)
         self.interrupted = False
         self.prefix = f"verify-{secrets.token_hex(4)}-"
-        """What the keys of this run's records begin with, and nobody else's."""
+        """Unique prefix of the keys of this run's records."""
 
         self._wish = wish
         self._folder = folder
@@ -291,11 +291,11 @@ class VerifyRun:
 
     @property
     def status(self) -> Status:
-        """The exit status that says it all."""
+        """Exit status of the command."""
         if self.violations:
             return Status.NO
         if self.unavailable is not None:
-            # That clients could not end is no finding then: nothing was promised.
+            # Clients cannot be expected to finish while the cluster is unavailable.
             return Status.UNKNOWN
         if self.complaints:
             return Status.NO
@@ -303,11 +303,11 @@ class VerifyRun:
 
     @property
     def options(self) -> CheckOptions:
-        """What is known: others may append and trim, but have none of our records."""
+        """Checker options: other users may append and trim, but never append our records."""
         return CheckOptions(appends_complete=False, own_prefix=self.prefix, trims_complete=False)
 
     async def run(self) -> None:
-        """Do all of it. The first Ctrl-C ends the work early, the second one everything.
+        """Run the workload and the check. One Ctrl-C ends the workload early, a second aborts.
 
         Raises:
             CorfuError: The cluster does not answer at all.
@@ -316,7 +316,7 @@ class VerifyRun:
         async with corfu.connect(
             self._wish.cluster, timeout=ANSWER_S, dictionary=self._wish.dictionaries
         ) as log:
-            # What is older is not ours: nothing below is looked at.
+            # Older entries belong to other users and are not read.
             self.start = await log.tail()
             loop = asyncio.get_running_loop()
             loop.add_signal_handler(signal.SIGINT, self._interrupt)
@@ -335,7 +335,7 @@ class VerifyRun:
         asyncio.get_running_loop().remove_signal_handler(signal.SIGINT)
 
     async def _work(self) -> None:
-        """Let the clients work for as long as was asked for, and keep what they recorded."""
+        """Run the clients for the requested time, and collect their history."""
         wish = self._wish
         clients = Clients(
             wish.clients,
@@ -356,7 +356,7 @@ class VerifyRun:
         self.history = load.history()
 
     def _dictionary_files(self) -> tuple[str, ...]:
-        """Write the dictionaries where the clients' processes find them."""
+        """Write the dictionaries to files for the client processes, and return the paths."""
         paths: list[str] = []
         for number, dictionary in enumerate(self._wish.dictionaries):
             path = self._folder / f"dictionary-{number}"
@@ -375,7 +375,7 @@ class VerifyRun:
             large_share=LARGE_SHARE,
             large_bytes_max=max(wish.record_bytes, LARGE_BYTES_MAX),
             trim_clients=1.0 if wish.trim else 0.0,
-            # A run of seconds is to have some.
+            # Even a run of a few seconds should include trims.
             trim_share=1.0,
             trimmed_share=0.5,
             first=self.start,
@@ -402,7 +402,7 @@ class VerifyRun:
                 continue
 
     async def _read(self, log: corfu.Log) -> None:
-        """Read all that came since the start, of whomever it is."""
+        """Read all entries appended since the start of the run, including those of others."""
         self._say(f"reading the log from offset {self.start} on")
         try:
             async with asyncio.timeout(FINAL_READ_S_MAX):

@@ -1,7 +1,6 @@
-"""What clients do to a log under test: every operation they have, recorded as a history.
+"""The workload of one client: concurrent tasks that perform every kind of log operation.
 
-The simulator runs it in virtual time, the nemesis against real processes. When every operation has
-ended, the log is read whole and compared on every unit.
+The simulator runs it in virtual time. The nemesis and `corfu verify` run it against real processes.
 """
 
 from __future__ import annotations
@@ -53,18 +52,18 @@ from corfu.tools.lab.history.operations import (
 )
 from corfu.types import Address, Offset, Position, Record, State
 
-# Unique records that tell who appended them and whether a byte of them was changed.
+# Unique test records, whose content identifies their writer and reveals any corruption.
 
 
 def make_record(client: str, number: int, length: int) -> tuple[str, bytes]:
-    """Return a record's key and its bytes: the key, then filling that follows from it."""
+    """Return a record's key and its data: the key, followed by padding derived from it."""
     key = f"{client}-{number}"
     head = f"{key}|".encode()
     return key, head + _filling(key, max(0, length - len(head)))
 
 
 def key_of(data: bytes) -> str:
-    """Return the key of a record; one that nobody made if its bytes are not as they were made."""
+    """Return the key in a record's data, or a `damaged:` key if the data is corrupt."""
     head, separator, filling = data.partition(b"|")
     key = head.decode("utf-8", "replace")
     if not separator or filling != _filling(key, len(filling)):
@@ -80,11 +79,11 @@ def _filling(key: str, length: int) -> bytes:
 STREAMS = ("busy", "steady", "quiet")
 _STREAM_DRAWS = ("busy",) * 9 + ("steady",) * 3 + ("quiet",) + ("",) * 3
 _KEYS = 12
-"""Few, so that records of one key follow each other closely."""
+"""Number of record keys. It is small, so that records with the same key are close together."""
 
 
 class Labelling(NamedTuple):
-    """What a record is appended with, where clients use streams; stream "": none."""
+    """Stream, key, headers and time with which a record is appended. Stream "" means none."""
 
     stream: str
     key: bytes | None
@@ -93,7 +92,7 @@ class Labelling(NamedTuple):
 
 
 def labelling_of(name: str) -> Labelling:
-    """Return what follows from the name of a record, so that every reader can check it."""
+    """Derive a record's labels from its name, so that any reader can verify them."""
     stream, key, headers, time, *_ = xxhash.xxh3_64_digest(name.encode())
     return Labelling(
         _STREAM_DRAWS[stream % len(_STREAM_DRAWS)],
@@ -104,7 +103,7 @@ def labelling_of(name: str) -> Labelling:
 
 
 def name_of(record: Record | StreamRecord) -> str:
-    """Return `key_of` a record's data; a name that nobody made if its label was changed."""
+    """Return `key_of` a record's data, with a `mislabelled:` prefix if its labels are wrong."""
     name = key_of(record.data or b"")
     if isinstance(record, StreamRecord):
         made = labelling_of(name)
@@ -114,39 +113,39 @@ def name_of(record: Record | StreamRecord) -> str:
 
 
 async def create_streams(log: Log) -> None:
-    """Create all of `STREAMS`; raises UnavailableError."""
+    """Create all of `STREAMS`, or raise UnavailableError."""
     for name in STREAMS:
         await log.stream(name).create(timeout=_TIMEOUT_S)
 
 
-# Taking down what a client under test does and is told, as the history checker reads it.
+# Records a client's operations and their results in the form that the history checker reads.
 
 FOLLOWED_MAX = 500
-"""A follower's records are recorded as scans of at most so many."""
+"""Maximum number of records in each of the scans that represent a follow."""
 
 
 class Recorder:
-    """Takes down operations with strictly increasing stamps."""
+    """Records operations, and provides strictly increasing timestamps for them."""
 
     def __init__(self, clock: Callable[[], float], keep: Callable[[Operation], None]) -> None:
-        """Make a recorder.
+        """Create a recorder.
 
         Args:
-            clock: A clock that all clients of the history share. Not one that a loop reads once
-                a turn: an operation would seem to have ended before its answer came.
-            keep: Takes each operation once it has ended.
+            clock: A clock shared by all clients of the history. It must not be cached per loop
+                iteration, or an operation could appear to complete before its reply arrived.
+            keep: Called with each completed operation.
         """
         self._clock = clock
         self._stamps = Stamps()
         self.keep = keep
 
     def now(self) -> float:
-        """Return a stamp of this moment."""
+        """Return a timestamp for the current moment."""
         return self._stamps.stamp(self._clock())
 
 
 class Followed:
-    """What one follow has given, recorded as scans that lie side by side."""
+    """Records the output of one follow as a sequence of adjacent scans."""
 
     def __init__(
         self,
@@ -156,18 +155,18 @@ class Followed:
         invoked: float | None = None,
         streams: tuple[str, ...] = (),
     ) -> None:
-        """Begin at an offset; `invoked`: when the follow began (None: now)."""
+        """Start at offset `start`. `invoked` is when the follow began, by default now."""
         self._recorder = recorder
         self._client = client
         self._streams = streams
-        # Of every part: what a later one gives may have been fetched long before.
+        # All parts share this time: a later part may contain records fetched much earlier.
         self._invoked = recorder.now() if invoked is None else invoked
         self._begin: RecordKey = (start, 0)
         self._items: list[tuple[RecordKey, str]] = []
         self.reached = self._begin
 
     def add(self, record: Record | StreamRecord) -> None:
-        """Take down one record."""
+        """Add one record to the current scan."""
         place = record.position
         self._items.append(((place.offset, place.index), name_of(record)))
         self.reached = (place.offset, place.index + 1)
@@ -175,7 +174,7 @@ class Followed:
             self.end()
 
     def trimmed(self, error: TrimmedError) -> None:
-        """Take down what its end has said of the offsets below the trim mark."""
+        """Record that the follow ended because offsets below the trim mark were trimmed."""
         ended = self._recorder.now()
         offset = error.trim_mark - 1
         self._recorder.keep(
@@ -183,7 +182,7 @@ class Followed:
         )
 
     def end(self) -> None:
-        """Record what has come since the last part."""
+        """Record the current scan, and start a new one."""
         self._recorder.keep(
             Scan(
                 self._invoked,
@@ -200,15 +199,15 @@ class Followed:
         self._begin, self._items = self.reached, []
 
 
-# How much one client under test does, and what it leaves alone.
+# Rates and limits of one client's workload.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkloadOptions:
-    """How much one client does. `*_gap_s` are means of exponential gaps."""
+    """Workload of one client. `*_gap_s` are means of exponentially distributed intervals."""
 
     appenders: int = 2
-    """Concurrent appending tasks."""
+    """Number of concurrent appending tasks."""
 
     append_gap_s: float = 0.02
     read_gap_s: float = 0.05
@@ -217,40 +216,37 @@ class WorkloadOptions:
     large_share: float = 0.01
     large_bytes_max: int = 150_000
     trim_clients: float = 0.4
-    """Share of the clients that trim."""
+    """Fraction of the clients that trim."""
 
     trim_share: float = 0.2
-    """Share of their turns to trim that do."""
+    """Probability that such a client trims at each opportunity."""
 
     trimmed_share: float = 1.0
-    """At most this part of what a client knows of the log is trimmed by it: the rest is there to
-    be found, or missed, in the end."""
+    """Maximum fraction of the known log that a client trims. The rest stays for the final check."""
 
     first: int = 0
-    """What lies below this offset is nobody's business here: another's, in a log that was there
-    before."""
+    """Lowest offset to use. Lower offsets belong to other users of an existing log."""
 
     fill_own_only: bool = False
-    """Fill only offsets that hold something of this client: an append of another that is under way
-    is never made to move."""
+    """Fill only offsets with this client's records, so that no other append is forced to retry."""
 
     to_tail_share: float = 0.0
-    """Share of the scans that are not told where to end."""
+    """Fraction of the scans that have no explicit end."""
 
     cancel_share: float = 0.0
-    """Share of the operations that are cancelled before they have ended."""
+    """Fraction of the operations that are cancelled while in progress."""
 
     cancel_s_max: float = 0.02
-    """They are cancelled at most so soon."""
+    """Maximum delay before such a cancellation."""
 
     catch_up_s: float = 0.0
-    """How long, after the last append, a follower may take to come to it. 0: it is not asked."""
+    """Time limit for the follower to reach the last append. 0 disables this check."""
 
     visits: bool = False
     """Whether a client opens other logs, too, which it closes with appends in flight."""
 
     streams: bool = False
-    """Whether most records are of `STREAMS`, which are read with and without a filter."""
+    """Whether most records belong to `STREAMS`, which are read with and without a filter."""
 
 
 MARKS = {
@@ -265,10 +261,10 @@ _KNOWN_SHARE = 0.7
 
 
 class RecordedLog:
-    """The operations of one client on one log, each with its answer recorded.
+    """Performs random operations of one client on a log, and records each with its result.
 
     Attributes:
-        followed: How far the follower has come.
+        followed: Position that the unfiltered follower has reached.
     """
 
     def __init__(
@@ -282,16 +278,16 @@ class RecordedLog:
         *,
         ordered: bool,
     ) -> None:
-        """Make what a client works with.
+        """Wrap an open log.
 
         Args:
-            name: Of the client; no other has it.
-            log: What it works on.
-            recorder: Takes each operation down.
-            options: What it is like.
-            rng: Draws places, sizes and timeouts.
-            known: Positions of records that are there, or were; appends add theirs.
-            ordered: Whether the log promises log order = call order.
+            name: Unique name of the client.
+            log: The log to operate on.
+            recorder: Records each operation.
+            options: Rates and limits of the workload.
+            rng: Generator for positions, sizes and timeouts.
+            known: Positions of appended records, possibly trimmed since. Appends extend it.
+            ordered: Whether the log guarantees that log order equals call order.
         """
         self.log = log
         self.known = known
@@ -304,7 +300,7 @@ class RecordedLog:
         self.followed: RecordKey = (options.first, 0)
 
     async def append(self, count: int) -> None:
-        """Append so many records in one call."""
+        """Append `count` records in one call."""
         keys, records = zip(*(self._new_record() for _ in range(count)), strict=True)
         labels = [labelling_of(key) for key in keys] if self._options.streams else []
         patience = (self._options.append_timeout_s, self._rng.uniform(0.05, 1.0), 30.0)
@@ -312,14 +308,14 @@ class RecordedLog:
         places: list[RecordKey | None] = [None] * count
         positions: list[Position] = []
         outcome = Outcome.APPENDED
-        # Cancelled, or not ended for another reason, it may still be appended, and later.
+        # A call that is cancelled or otherwise interrupted may still take effect later.
         ended = False
         invoked = self._recorder.now()
         try:
             if any(each.stream for each in labels):
                 positions = await self._append_labelled(records, labels, timeout)
             elif count == 1 and self._numbers % 3 == 0:
-                # At once, as the call is recorded: while it waited, a later one could go before it.
+                # Submit before draining, or a later call could overtake this one while it waits.
                 submitted = self.log.submit(records[0], timeout=timeout)
                 await self.log.drain()
                 positions = [await submitted]
@@ -333,7 +329,7 @@ class RecordedLog:
         except AppendUnknownError as error:
             positions, outcome, ended = list(error.appended), Outcome.UNKNOWN, True
         except UsageError:
-            # The log is closed. Of several entries the first may be in it.
+            # The log is closed. If the call had several entries, the first may be appended.
             outcome, ended = Outcome.UNKNOWN if count > 1 else Outcome.NOT_APPENDED, True
         finally:
             for index, position in enumerate(positions):
@@ -347,8 +343,8 @@ class RecordedLog:
                     keys,
                     tuple(places),
                     outcome if ended else Outcome.UNKNOWN,
-                    # An append_many of several entries ends entry by entry; its order is checked
-                    # by its own rule, and only calls in sequence are ordered here.
+                    # An append_many with several entries completes entry by entry, and has its own
+                    # ordering rule. This flag only orders separate calls.
                     self._ordered,
                     tuple(map(len, chunks(records, ENTRY_BYTES_MAX))),
                     tuple(
@@ -374,7 +370,7 @@ class RecordedLog:
         return await self.log.append_many(made, timeout=timeout_s)
 
     async def read_record(self) -> None:
-        """Read one record. Indexes above 0 are asked for only where a record was appended."""
+        """Read one record. An index above 0 is used only where a record was appended."""
         await self._read(self._place())
 
     async def read_entry(self) -> None:
@@ -403,17 +399,17 @@ class RecordedLog:
         offset, index = (
             (place.offset, place.index) if isinstance(place, Position) else (place, None)
         )
-        # The client keeps entries it has read: an answer may be from before a trim.
+        # The client caches entries, so the result may predate a trim.
         self._recorder.keep(
             Read(invoked, self._recorder.now(), self._name, offset, seen, index, cached=True)
         )
 
     async def seek(self) -> None:
-        """Look for a time, and read the entry where that leads to.
+        """Seek to a random time, and read the entry found there.
 
-        A seek is composed of reads, and of what clocks say, which no rule promises anything about.
-        So nothing of its own is recorded: what it may have done wrong to the log (a hole filled
-        too early, a value kept too long) shows in what is read there, and in all other answers.
+        A seek consists of reads and depends on clocks, about which no rule guarantees anything, so
+        it is not recorded itself. Any harm that it does (a hole filled too early, a value cached
+        too long) shows up in the following read and in the other results.
         """
         time = self._recorder.now() * self._rng.random()
         with contextlib.suppress(UnavailableError):
@@ -422,7 +418,7 @@ class RecordedLog:
                 await self._read(offset)
 
     async def tail(self) -> None:
-        """Ask for the tail, confirmed or not."""
+        """Query the tail, with or without linearizability."""
         await self._ask_tail(confirmed=self._rng.random() < 0.7)
 
     async def _ask_tail(self, *, confirmed: bool) -> Offset | None:
@@ -434,11 +430,11 @@ class RecordedLog:
         return offset
 
     def some_streams(self) -> tuple[str, ...]:
-        """Draw the streams of a reader."""
+        """Draw a random set of streams for a reader."""
         return tuple(self._rng.sample(STREAMS, self._rng.choice((1, 1, 2, 3))))
 
     async def scan_streams(self) -> None:
-        """Scan with a filter, once the streams are there."""
+        """Create the streams if necessary, and scan with a stream filter."""
         try:
             await create_streams(self.log)
         except UnavailableError:
@@ -461,7 +457,7 @@ class RecordedLog:
         claimed: RecordKey = (stop, 0)
         to_tail = rng.random() < self._options.to_tail_share
         if to_tail:
-            # It asks for the tail itself: what it must give was there when that began.
+            # The scan queries the tail itself, so it must return what existed at this time.
             invoked = self._recorder.now()
         elif stop - first > 1 and rng.random() < 0.3:
             start, end = Position(Offset(first), 1), Position(Offset(stop - 1), 1)
@@ -478,25 +474,25 @@ class RecordedLog:
             ended = True
             reached = reached if to_tail else claimed
             if to_tail and streams:
-                # Its last record does not tell how far it has looked.
+                # With a filter, the last record does not show how far the scan has read.
                 reached, to_tail = max(reached, (tail, 0)), False
         except TrimmedError as error:
             if not items:
                 begin = reached = (error.trim_mark, 0)
             self._note_trimmed(error, invoked)
         except (UnavailableError, LostError):
-            pass  # what it gave before is recorded all the same
+            pass  # the records returned so far are still recorded
         self._keep_scan(invoked, begin, reached, items, to_tail=to_tail and ended, streams=streams)
 
     def _note_trimmed(self, error: TrimmedError, invoked: float) -> None:
-        """Record what a scan that ended so has said of the offsets below the mark."""
+        """Record that a scan ended because offsets below the trim mark were trimmed."""
         ended = self._recorder.now()
         self._recorder.keep(
             Read(invoked, ended, self._name, error.trim_mark - 1, Mark.TRIMMED, cached=True)
         )
 
     async def scan_all(self) -> None:
-        """Scan from wherever the log begins to its tail."""
+        """Scan from the earliest offset to the tail."""
         invoked = self._recorder.now()
         items: list[tuple[RecordKey, str]] = []
         ended = False
@@ -508,13 +504,13 @@ class RecordedLog:
         except TrimmedError as error:
             self._note_trimmed(error, invoked)
         except UnavailableError:
-            pass  # what it gave before is recorded all the same
+            pass  # the records returned so far are still recorded
         if items:
             (offset, index), _key = items[-1]
             self._keep_scan(invoked, items[0][0], (offset, index + 1), items, to_tail=ended)
 
     async def fill(self) -> None:
-        """Fill an offset that is written, or should be."""
+        """Fill an offset that is, or should be, already written."""
         offset = self._fillable()
         if offset is None:
             return
@@ -522,7 +518,7 @@ class RecordedLog:
         seen: Seen | None = None
         ended = False
         try:
-            # UsageError: it is at or above the tail.
+            # UsageError means that the offset is at or above the tail.
             with contextlib.suppress(UnavailableError, UsageError):
                 seen = MARKS.get(await self.log.fill(offset, timeout=_TIMEOUT_S), Mark.UNWRITTEN)
             ended = True
@@ -538,13 +534,13 @@ class RecordedLog:
         return Offset(max(self._options.first, self._place().offset - self._rng.randint(0, 5)))
 
     async def trim(self) -> None:
-        """Trim, when it is this client's turn to."""
+        """Trim a random prefix of the log, with probability `trim_share`."""
         options = self._options
         if self._rng.random() >= options.trim_share:
             return
         above = self._place().offset - options.first - self._rng.randint(0, 100)
         mark = options.first + int(max(0, above) * options.trimmed_share)
-        # Not above the tail: that is refused.
+        # Stay at or below the tail, because a higher mark is refused.
         mark = min(mark, self.known[-1].offset + 1 if self.known else options.first)
         invoked = self._recorder.now()
         reached: int | None = None
@@ -558,8 +554,8 @@ class RecordedLog:
             self._recorder.keep(Trim(invoked, completed, self._name, mark, reached))
 
     async def follow(self, start: Offset | None, streams: tuple[str, ...] = ()) -> Offset | None:
-        """Follow from an offset, None: from the tail on, until that ends; return where to go on."""
-        # What a follow from the tail on gives first is where it began.
+        """Follow from `start` (None: the tail) until an error, and return where to resume."""
+        # The start of a follow from the tail is known only from its first record.
         followed = (
             None if start is None else Followed(self._recorder, self._name, start, None, streams)
         )
@@ -575,11 +571,11 @@ class RecordedLog:
         except TrimmedError as error:
             if followed is not None:
                 followed.trimmed(error)
-            # What was trimmed before it came there is never given.
+            # Records that were trimmed before the follower reached them are never delivered.
             self.followed = max(self.followed, (error.trim_mark, 0))
             return max(error.trim_mark, Offset((start or 0) + 1))
         except UnavailableError:
-            pass  # it goes on where that one has come to
+            pass  # the next follow resumes where this one stopped
         finally:
             if followed is not None:
                 followed.end()
@@ -632,7 +628,7 @@ class RecordedLog:
         on_lost: OnLost,
         streams: tuple[str, ...] = (),
     ) -> AsyncGenerator[Record | StreamRecord, None]:
-        """Scan, by records or by batches of them."""
+        """Scan with a randomly chosen API: by records or by batches."""
         if streams:
             async with contextlib.aclosing(
                 self.log.scan(start, end, streams=streams, on_lost=on_lost, timeout=_TIMEOUT_S)
@@ -657,7 +653,7 @@ class RecordedLog:
     async def _followed(
         self, start: LogPlace | Edge, streams: tuple[str, ...]
     ) -> AsyncGenerator[Record | StreamRecord, None]:
-        """Follow, by records or by batches of them."""
+        """Follow with a randomly chosen API: by records or by batches."""
         if streams:
             await create_streams(self.log)
             async with contextlib.aclosing(
@@ -677,18 +673,15 @@ class RecordedLog:
                     yield record
 
 
-# The tasks of one client, which do all this.
-
-
 Step = Callable[[], Coroutine[object, object, None]]
 
 
 class FollowerStalledError(Exception):
-    """A follower did not come to a record that had been acknowledged long before."""
+    """A follower did not reach an acknowledged record within the time limit."""
 
 
 class Workload:
-    """One client's tasks: appenders, a reader, followers, and a visitor of other logs."""
+    """Runs one client's tasks: appenders, a reader, followers and short-lived connections."""
 
     def __init__(
         self,
@@ -737,16 +730,16 @@ class Workload:
             follower.cancel()
             await asyncio.wait({follower})
             if not follower.cancelled():
-                # It never ends by itself: what ended it is the finding.
+                # A follower never ends by itself, so raise the error that ended it.
                 follower.result()
         await log.close()
 
     def end(self) -> None:
-        """Let every operation that is under way end; then `run` returns."""
+        """Make `run` return once the operations in progress have finished."""
         self._stopping.set()
 
     async def _catch_up(self, recorded: RecordedLog, last: Position) -> None:
-        """Wait until the follower has given `last`."""
+        """Wait until the follower has delivered the record at `last`."""
         try:
             async with asyncio.timeout(self._options.catch_up_s):
                 while recorded.followed <= (last.offset, last.index):  # noqa: ASYNC110 - once a run
@@ -758,7 +751,7 @@ class Workload:
             ) from None
 
     async def _opened(self) -> Log | None:
-        """Return an open log; None once it is too late to begin."""
+        """Open the log, retrying while it is unavailable. Return None if stopped first."""
         while not self._stopping.is_set():
             try:
                 return await self._open_log()
@@ -793,13 +786,13 @@ class Workload:
         while not self._stopping.is_set():
             await asyncio.sleep(self._rng.expovariate(1 / self._options.read_gap_s))
             step = self._rng.choice(choices)
-            # In a log that was there before, all may be very much, and another's.
+            # An existing log may hold a huge amount of other users' data.
             if not self._options.first and self._rng.random() < _SCAN_ALL_SHARE:
                 step = recorded.scan_all
             await self._do(step)
 
     async def _do(self, step: Step) -> None:
-        """Do one operation; now and then it is cancelled while it is under way."""
+        """Run one operation, and sometimes cancel it while it is in progress."""
         if self._rng.random() >= self._options.cancel_share:
             await step()
             return
@@ -811,17 +804,17 @@ class Workload:
             raise error
 
     async def _follow_on(self, recorded: RecordedLog, streams: tuple[str, ...]) -> None:
-        """Follow until cancelled; begin again behind the trim mark when it is overtaken."""
+        """Follow until cancelled, restarting at the trim mark if a trim overtakes the follower."""
         first = Offset(self._options.first)
-        # Whether it comes to the last append is asked of those that begin below it.
+        # A follower that must reach the last append has to start before it.
         latest = not self._options.catch_up_s and self._rng.random() < 0.2
         start = None if latest else first
-        # One that is to catch up goes on until it is cancelled.
+        # A follower that must catch up continues until it is cancelled.
         while self._options.catch_up_s or not self._stopping.is_set():
             start = await recorded.follow(start, streams)
 
     async def _visit_on(self) -> None:
-        """Open another log, append, and close it while the appends are under way."""
+        """Repeatedly open a new connection, append, and close it with the appends in flight."""
         while not self._stopping.is_set():
             await asyncio.sleep(self._rng.expovariate(1 / _VISIT_GAP_S))
             try:
@@ -836,7 +829,7 @@ class Workload:
                 for _ in range(self._rng.randint(1, 4))
             ]
             await asyncio.sleep(self._rng.choice((0.0, 0.001, 0.02)))
-            # Appends that are not settled in time say so where they are awaited.
+            # Appends that are not resolved in time raise an error where they are awaited.
             await log.close(timeout=self._rng.choice((0.01, 0.5, 3.0)))
             await asyncio.gather(*appends)
 
@@ -854,18 +847,18 @@ _BUSY_S = 0.05
 
 
 class FinalLogError(Exception):
-    """What the log gave, or a unit holds, cannot be: a rule was broken."""
+    """The final read of the log, or the content of a unit, is inconsistent."""
 
 
 async def read_whole(log: Log, start: Offset = _BEGIN) -> FinalLog:
-    """Scan all of the log; every operation of the history must have ended.
+    """Scan the whole log. Every operation of the history must have ended.
 
     Args:
-        log: Others may go on appending to it.
-        start: What lies below is not looked at.
+        log: The log to scan. Other users may keep appending to it.
+        start: First offset to scan.
 
     Raises:
-        FinalLogError: The log contradicts itself.
+        FinalLogError: The log's replies contradict each other.
     """
     tail = await log.tail()
     trim_mark = _BEGIN
@@ -903,7 +896,7 @@ async def _scan(
     entries: dict[int, list[str]],
     lost: list[tuple[int, int]],
 ) -> None:
-    """Read `[start, tail)`, noting what is lost on the way."""
+    """Read `[start, tail)` into `entries`, and add lost offsets to `lost`."""
     while start < tail:
         try:
             async for record in log.scan(start, tail):
@@ -916,10 +909,10 @@ async def _scan(
 
 
 async def compare_units(driver: Driver, layout: Layout, final: FinalLog) -> None:
-    """Check that every unit of a chain holds, durably, exactly what the log showed.
+    """Check that each unit durably stores data or junk exactly where the final log has it.
 
     Raises:
-        FinalLogError: One does not, or does not answer.
+        FinalLogError: A unit differs or does not answer.
     """
     lost = {offset for start, end in final.lost for offset in range(start, end)}
     for unit in layout.units:
