@@ -28,7 +28,7 @@ def parse_address(text: str, *, port_min: int = 1) -> Address:
     if not colon or not host:
         raise UsageError(f"{text!r} is not HOST:PORT")
     if not port.isascii() or not port.isdigit() or not port_min <= int(port) <= 65535:
-        raise UsageError(f"{text!r}: {port!r} is no port ({port_min} to 65535)")
+        raise UsageError(f"{text!r}: invalid port {port!r}: expected {port_min} to 65535")
     if host == "localhost":
         host = "127.0.0.1"
     bracketed = host.startswith("[") and host.endswith("]")
@@ -36,10 +36,10 @@ def parse_address(text: str, *, port_min: int = 1) -> Address:
         parsed = ipaddress.ip_address(host[1:-1] if bracketed else host)
     except ValueError:
         if not _is_host_name(host):
-            raise UsageError(f"{text!r}: {host!r} is no host name or address") from None
+            raise UsageError(f"{text!r}: {host!r} is not a host name or IP address") from None
         return Address(host.lower(), int(port))
     if (parsed.version == 6) is not bracketed:
-        raise UsageError(f"{text!r}: an IPv6 address stands in brackets, and nothing else does")
+        raise UsageError(f"{text!r}: use brackets around an IPv6 address, and only there")
     return Address(str(parsed), int(port))
 
 
@@ -50,9 +50,9 @@ def parse_addresses(text: str) -> tuple[Address, ...]:
         UsageError: The list is empty, or an address is invalid or repeated.
     """
     if not isinstance(text, str):
-        raise UsageError(f"a cluster is given as text, not as {type(text).__name__}")
+        raise UsageError(f"cluster must be a string of addresses, not {type(text).__name__}")
     if not text.strip():
-        raise UsageError("no address given; wanted is HOST:PORT,HOST:PORT,...")
+        raise UsageError("no address given: expected HOST:PORT,HOST:PORT,...")
     found = tuple(parse_address(part) for part in text.split(","))
     for number, address in enumerate(found):
         if address in found[:number]:
@@ -79,8 +79,8 @@ def parse_reachable(text: str) -> Address:
     address = parse_server_address(text)
     if is_unspecified(address):
         raise UsageError(
-            f"{address} is where a server listens, and nobody finds it there: "
-            "give the address or name that others reach it at"
+            f"{address} is a wildcard address, which other processes cannot connect to: "
+            "give the IP address or host name at which they reach this server"
         )
     return address
 

@@ -46,7 +46,7 @@ from corfu.labels import (
 CodecName = Literal["zstd", "lz4"]
 
 DICTIONARY_BYTES_MAX = 1 << 20
-"""Largest dictionary: what is larger is some other file. zstd's own tool makes 110 KiB."""
+"""The maximum dictionary size. zstd's tool makes 110 KiB, so a larger file is likely a mistake."""
 
 LEVELS_MAX = {"zstd": 22, "lz4": 12}
 
@@ -88,21 +88,21 @@ class Compression:
     def __post_init__(self) -> None:
         if self.codec not in (None, *get_args(CodecName)):
             names = ", ".join(get_args(CodecName))
-            raise ValueError(f"compression {self.codec!r} is none of {names}")
+            raise ValueError(f"compression {self.codec!r} is unknown: expected one of {names}")
         if self.level is not None:
             if self.codec is None:
-                raise ValueError(f"level {self.level}, and no codec")
+                raise ValueError(f"compression level {self.level} needs a codec")
             if not 1 <= self.level <= LEVELS_MAX[self.codec]:
                 raise ValueError(
                     f"level {self.level} of {self.codec} is not in [1, {LEVELS_MAX[self.codec]}]"
                 )
         if self.bytes_min is not None and self.bytes_min < 0:
-            raise ValueError(f"bytes_min is {self.bytes_min}, below 0")
+            raise ValueError(f"bytes_min must be 0 or more, not {self.bytes_min}")
         for dictionary in self.dictionaries:
             if not 0 < len(dictionary) <= DICTIONARY_BYTES_MAX:
                 raise ValueError(
-                    f"a dictionary of {len(dictionary):,} bytes; the most is "
-                    f"{DICTIONARY_BYTES_MAX:,}"
+                    f"a dictionary of {len(dictionary):,} bytes is invalid: it must have 1 to "
+                    f"{DICTIONARY_BYTES_MAX:,} bytes"
                 )
 
 
@@ -289,7 +289,7 @@ def _load_dictionary(zstandard: Any, dictionary: bytes, level: int) -> Any:
         loaded.precompute_compress(level=level)
     except zstandard.ZstdError as error:
         raise UsageError(
-            f"a dictionary of {len(dictionary):,} bytes is no trained zstd dictionary"
+            f"a dictionary of {len(dictionary):,} bytes is not a trained zstd dictionary"
         ) from error
     return loaded
 

@@ -110,7 +110,9 @@ def parse_settings(defaults: Struct, texts: Iterable[str]) -> dict[str, Scalar]:
     for text in texts:
         name, sign, value = text.partition("=")
         if not sign or name not in names:
-            raise ValueError(f"{text}: not NAME=VALUE with one of {', '.join(names)}")
+            raise ValueError(
+                f"{text}: expected NAME=VALUE, where NAME is one of {', '.join(names)}"
+            )
         found[name] = _value(text, value, names[name])
     structs.replace(defaults, **found)
     return found
@@ -126,4 +128,4 @@ def _value(text: str, value: str, default: Scalar) -> Scalar:
     if type(found) is type(default):
         assert isinstance(found, Scalar)
         return found
-    raise ValueError(f"{text}: {type(default).__name__} is wanted, as JSON writes it")
+    raise ValueError(f"{text}: expected a JSON value of type {type(default).__name__}")

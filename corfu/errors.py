@@ -60,7 +60,7 @@ class MissingCodecError(UsageError):
 
     def __init__(self, offset: Offset, library: str, dictionary_id: int) -> None:
         super().__init__(
-            f"offset {offset} holds a compressed entry: to read it takes "
+            f"offset {offset} holds a compressed entry: reading it requires "
             + (
                 f"the package {library}: pip install 'corfu-log[compression]'"
                 if library
@@ -136,7 +136,9 @@ class LostError(LogStateError):
     """No unit of the offset's chain has an intact copy. A scan can skip such offsets."""
 
     def __init__(self, offset: Offset) -> None:
-        super().__init__(offset, f"offset {offset} is lost: no unit holds a sound copy of it")
+        super().__init__(
+            offset, f"offset {offset} is lost: no storage unit has an intact copy of it"
+        )
 
 
 class AppendError(CorfuError):

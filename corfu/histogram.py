@@ -125,9 +125,9 @@ class Histogram(Struct):
         counts, total = stored.get("counts"), stored.get("total")
         lowest, highest = stored.get("lowest"), stored.get("highest")
         if not (isinstance(counts, list) and isinstance(total, int)):
-            raise ValueError("no histogram: counts or total is missing")  # noqa: TRY004
+            raise ValueError("bad histogram: counts or total is missing")  # noqa: TRY004
         if not (isinstance(lowest, int) and isinstance(highest, int)):
-            raise ValueError("no histogram: lowest or highest is missing")  # noqa: TRY004
+            raise ValueError("bad histogram: lowest or highest is missing")  # noqa: TRY004
         known = {int(bucket): int(times) for bucket, times in counts}
         return cls(known, sum(known.values()), total, lowest, highest)
 

@@ -218,7 +218,7 @@ def parse_keys(text: str, source: str) -> AccessKey | tuple[ClusterKey, ...]:
     if len(cluster_keys) < len(keys):
         raise UsageError(f"{source} holds several keys: give each its own file")
     if len({key.cluster for key in keys}) > 1:
-        raise UsageError(f"{source} holds keys of different clusters: keep those of one")
+        raise UsageError(f"{source} holds keys of different clusters: use one file per cluster")
     if len(keys) > CLUSTER_KEYS_MAX:
         raise UsageError(
             f"{source} holds more than {CLUSTER_KEYS_MAX} cluster keys: remove the revoked ones"

@@ -181,8 +181,9 @@ class Log:
         parts = chunks(records, ENTRY_BYTES_MAX)
         if len(parts) > 1 and len({getattr(each, "stream", None) for each in records}) > 1:
             raise UsageError(
-                f"records of several streams go into one entry, and only {len(parts[0]):,} of "
-                f"these {len(records):,} fit one (1 MiB; 64 KB of keys and headers): append fewer"
+                "records of several streams must fit in one entry (1 MiB, and 64 KB of keys and "
+                f"headers), which holds only {len(parts[0]):,} of these {len(records):,}: "
+                "append fewer at a time"
             )
         appended: list[Position] = []
         for part in parts:
@@ -252,7 +253,8 @@ class Log:
         elif (inner := record_in_batch(value, place.index)) is not None:
             data = inner.data or b""
         else:
-            raise UnwrittenError(offset, f"its entry has {len(value.records)} records")
+            count = len(value.records)
+            raise UnwrittenError(offset, f"its entry has {count} record{'' if count == 1 else 's'}")
         self._read.add(self._now(), 1, 1, len(data))
         return Record(place, data, time=value.timestamp_us / 1e6)
 
@@ -459,11 +461,11 @@ class Log:
             check_start(start)
         check_on_lost(on_lost)
         if on_trimmed not in ("raise", "skip"):
-            raise UsageError(f'on_trimmed is "raise" or "skip", not {on_trimmed!r}')
+            raise UsageError(f'on_trimmed must be "raise" or "skip", not {on_trimmed!r}')
         if on_slots is not None and not callable(on_slots):
-            raise UsageError(f"on_slots is a function, not {type(on_slots).__name__}")
+            raise UsageError(f"on_slots must be a function, not {type(on_slots).__name__}")
         if name is not None and not (isinstance(name, str) and name.isprintable()):
-            raise UsageError(f"a member's name is a line of text, not {name!r}")
+            raise UsageError(f"a member's name must be one line of printable text, not {name!r}")
         names = checked_name(group, "group"), checked_streams(streams)
         return self._member(GroupOptions(*names, start, on_slots, on_lost, on_trimmed, name))
 

@@ -130,7 +130,7 @@ class Member:
     def done(self) -> None:
         """Mark the loop's current record as done. Call this before `break`."""
         if self._loop_worker is None:
-            raise UsageError("done() is for the record of a loop over the member: there is none")
+            raise UsageError("done() must be called inside a loop over the member")
         self._assignment.release(self._loop_worker.hand)
 
     def stop(self) -> None:
@@ -188,7 +188,7 @@ class Member:
         log, options = self._log, self._options
         deadline = log._deadline(None)
         if self._entered:
-            raise UsageError("a member joins once: call log.group(...) again")
+            raise UsageError("a member can join only once: call log.group(...) for a new one")
         self._entered = True
         group = await log._backend._run(self._open_group(deadline))
         log._enter()
@@ -270,7 +270,7 @@ class Member:
         if self._heartbeat_task is None:
             raise UsageError("the member is not in its group: use it inside its `with` block")
         if self._running:
-            raise UsageError("the member is in run() already: use parallel= for more at a time")
+            raise UsageError("run() is already active: use parallel= for concurrency")
         self._end_loop()
 
     def _end_loop(self) -> None:
@@ -285,11 +285,15 @@ class Member:
         if not callable(handle):
             raise UsageError(f"run() takes a function, not {type(handle).__name__}")
         if type(parallel) is not int or not 1 <= parallel <= GROUP_SLOTS:
-            raise UsageError(f"parallel is an integer from 1 to {GROUP_SLOTS}, not {parallel!r}")
+            raise UsageError(
+                f"parallel must be an integer from 1 to {GROUP_SLOTS}, not {parallel!r}"
+            )
         if type(tries) is not int or tries < 1:
-            raise UsageError(f"tries is an integer of 1 or more, not {tries!r}")
+            raise UsageError(f"tries must be an integer of 1 or more, not {tries!r}")
         if dead in self._options.streams:
-            raise UsageError(f"the group reads {dead!r}: what fails would go round for ever")
+            raise UsageError(
+                f"dead-letter stream {dead!r} must not be one of the group's input streams"
+            )
         self._prepare_consumer()
         self._running = True
 
@@ -324,10 +328,10 @@ class Member:
                 self._log._members.remove(self)
         if not heartbeat_task.cancelled():
             return ""
-        why = "a record stayed in hand" if self.slots else "no leader answered"
+        why = "a record was still in progress" if self.slots else "no leader answered"
         problem = (
             f"group {self._options.group}: the member could not leave in time: {why}; "
-            "its last records may come again"
+            "its last records may be delivered again"
         )
         LOG.warning("%s", problem)
         return problem
@@ -364,12 +368,12 @@ class Member:
                 await self._follow(feed, reading, start)
             except TrimmedError as error:
                 if self._options.on_trimmed == "skip":
-                    LOG.warning("group %s goes on without what it had not read: %s", group, error)
+                    LOG.warning("group %s skips records that were trimmed unread: %s", group, error)
                     start = Position(error.trim_mark, 0)
                     self._assignment.put(feed, reading, (), start)
                     continue
-                advice = f'`corfu group reset {group} --to beginning` or on_trimmed="skip" goes on'
-                error.args = (f"group {group} has fallen behind: {error}; {advice} from there",)
+                remedy = f'run `corfu group reset {group} --to beginning` or pass on_trimmed="skip"'
+                error.args = (f"group {group} has fallen behind: {error}; to continue, {remedy}",)
                 self._assignment.fail(feed, reading, error)
             except Exception as error:  # noqa: BLE001 - raised where records are asked for
                 self._assignment.fail(feed, reading, error)
@@ -459,7 +463,7 @@ class Worker:
 
     async def __anext__(self) -> StreamRecord:
         if self._in_next or (self.halted and not self._member._stopped):
-            raise UsageError("a member has one loop at a time: use run(parallel=) for more")
+            raise UsageError("only one loop may iterate over a member: use run(parallel=) for more")
         self._in_next = True
         try:
             self._assignment.release(self.hand)

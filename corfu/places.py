@@ -79,7 +79,7 @@ def checked_timeout(timeout: float | None, *, at_once: bool = False) -> float | 
     if timeout is None:
         return None
     if isinstance(timeout, bool) or not isinstance(timeout, int | float):
-        raise UsageError(f"a timeout is a number of seconds, not {type(timeout).__name__}")
+        raise UsageError(f"timeout must be a number of seconds, not {type(timeout).__name__}")
     if not timeout > 0 and not (at_once and timeout <= 0):
         raise UsageError(f"timeout must be above 0, not {timeout!r}")
     return timeout
@@ -88,7 +88,7 @@ def checked_timeout(timeout: float | None, *, at_once: bool = False) -> float | 
 def check_on_lost(on_lost: OnLost) -> None:
     """Raise UsageError unless `on_lost` is "raise" or "skip"."""
     if on_lost not in ("raise", "skip"):
-        raise UsageError(f'on_lost is "raise" or "skip", not {on_lost!r}')
+        raise UsageError(f'on_lost must be "raise" or "skip", not {on_lost!r}')
 
 
 def checked_record(data: bytes) -> bytes:
@@ -99,7 +99,7 @@ def checked_record(data: bytes) -> bytes:
             raise UsageError(f"a record must be bytes, not {type(data).__name__}")
         data = bytes(data)
     if len(data) > RECORD_BYTES_MAX:
-        raise UsageError(f"a record of {len(data)} bytes; the most is {RECORD_BYTES_MAX}")
+        raise UsageError(f"a record of {len(data)} bytes exceeds the limit of {RECORD_BYTES_MAX}")
     return data
 
 
@@ -108,7 +108,7 @@ def checked_records(records: Iterable[bytes | NewRecord]) -> tuple[bytes | NewRe
     if isinstance(records, str | bytes | bytearray | memoryview) or not isinstance(
         records, Iterable
     ):
-        raise UsageError(f"several records are given as a list, not as {type(records).__name__}")
+        raise UsageError(f"records must be a list of records, not {type(records).__name__}")
     return tuple([each if type(each) is NewRecord else checked_record(each) for each in records])
 
 
@@ -122,7 +122,7 @@ def offset_of(place: Place) -> Offset:
     """Return the offset of a position or offset. Raises UsageError if it is invalid."""
     offset = checked_offset(place.offset if isinstance(place, Position) else place)
     if isinstance(place, Position) and place.index < 0:
-        raise UsageError(f"a position's index is negative: {place}")
+        raise UsageError(f"the index of position {place} must not be negative")
     return offset
 
 
@@ -133,7 +133,7 @@ def checked_offset(offset: int) -> Offset:
         UsageError: The offset is not an integer, or is out of range.
     """
     if not isinstance(offset, int) or isinstance(offset, bool):
-        raise UsageError(f"an offset is an integer, not {type(offset).__name__}")
+        raise UsageError(f"an offset must be an integer, not {type(offset).__name__}")
     if not 0 <= offset <= OFFSET_MAX:
         raise UsageError(f"offset {offset} is not in [0, {OFFSET_MAX}]")
     return Offset(offset)
@@ -147,10 +147,10 @@ def time_us(time: float | datetime) -> int:
     """
     if isinstance(time, datetime):
         if time.tzinfo is None:
-            raise UsageError(f"{time} names no time zone: there is no telling when that was")
+            raise UsageError(f"datetime {time} has no time zone: set its tzinfo")
         time = time.timestamp()
     if isinstance(time, bool) or not isinstance(time, int | float):
-        raise UsageError(f"a time is seconds since 1970 or a datetime, not {type(time).__name__}")
+        raise UsageError(f"a time must be Unix seconds or a datetime, not {type(time).__name__}")
     if not abs(time) < 1e12:
-        raise UsageError(f"{time} is no time")
+        raise UsageError(f"timestamp {time} is out of range: expected Unix seconds")
     return round(time * 1e6)

@@ -240,7 +240,7 @@ def _expand_records(
     except WireError as error:
         raise ConflictError(f"offset {value.offset} holds {error}") from error
     if len(data) != len(indexes):
-        raise WireError(f"{len(indexes)} records are told of a batch that has {len(data)}")
+        raise WireError(f"a batch's label counts {len(indexes)} records, but it has {len(data)}")
     # In Kafka, -1 means no timestamp. Producers may also send out-of-range values.
     appended, end_ms = value.timestamp_us / 1e6, TIME_RANGE_US.stop // 1000
     times = [ms / 1e3 if 0 <= ms < end_ms else appended for ms in times_ms]

@@ -129,7 +129,7 @@ class Stream:
         if others := {each.stream for each in own} - {self._name}:
             raise UsageError(
                 f"a record of the stream {min(others)!r} was given to {self._name!r}: "
-                "log.append_many takes those of several streams"
+                "use log.append_many for records of several streams"
             )
         return await self._log._append_all(tuple(own), deadline)
 
@@ -189,7 +189,7 @@ class Stream:
 def checked_streams(names: Iterable[str]) -> tuple[str, ...]:
     """Return the stream names without duplicates. Raises UsageError if invalid or empty."""
     if isinstance(names, str | bytes) or not isinstance(names, Iterable):
-        raise UsageError(f'streams are given as a list of names, such as ["a"], not as {names!r}')
+        raise UsageError(f'streams must be a list of names, such as ["a"], not {names!r}')
     found = tuple(dict.fromkeys(map(checked_name, names)))
     if not found:
         raise UsageError("the list of streams is empty: name at least one")
@@ -207,7 +207,7 @@ def _checked_bytes(value: bytes | None, what: str) -> bytes | None:
 def _checked_headers(headers: GivenHeaders) -> Headers:
     pairs = headers.items() if isinstance(headers, Mapping) else headers
     if not isinstance(pairs, Iterable):
-        raise UsageError(f"headers are pairs or a mapping, not {type(headers).__name__}")
+        raise UsageError(f"headers must be pairs or a mapping, not {type(headers).__name__}")
     found = []
     for pair in pairs:
         match pair:
@@ -215,28 +215,32 @@ def _checked_headers(headers: GivenHeaders) -> Headers:
                 try:
                     name.encode()
                 except UnicodeEncodeError:
-                    raise UsageError(f"the name of a header is no Unicode: {name!r}") from None
+                    raise UsageError(f"header name {name!r} is not valid Unicode") from None
                 found.append((name, _checked_bytes(value, "the value of a header")))
             case _:
-                raise UsageError(f'a header is a pair such as ("name", b"value"), not {pair!r:.60}')
+                raise UsageError(
+                    f'a header must be a pair such as ("name", b"value"), not {pair!r:.60}'
+                )
     return tuple(found)
 
 
 def _checked_time(time: float | datetime) -> int:
     found = time_us(time)
     if found not in TIME_RANGE_US:
-        raise UsageError(f"{time} is no time in seconds since 1970")
+        raise UsageError(f"timestamp {time} is out of range: expected Unix seconds")
     return found
 
 
 def _check_size(record: NewRecord) -> None:
     most = HEADERS_BYTES_MAX - frame_bytes(record.columns, 1, 1)
     if record.label_bytes > most:
-        raise UsageError(f"key and headers of {record.label_bytes} bytes; the most is {most}")
+        raise UsageError(
+            f"key and headers of {record.label_bytes} bytes exceed the limit of {most}"
+        )
     size, over = len(record.data or b""), EntrySize((record,)).entry_bytes - ENTRY_BYTES_MAX
     if over > 0:
         raise UsageError(
-            f"a record of {size} bytes; with its key and headers the most is {size - over}"
+            f"a record of {size} bytes exceeds the limit of {size - over} for this key and headers"
         )
 
 

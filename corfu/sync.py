@@ -397,17 +397,16 @@ class SyncLog:
             elif (append_error := future.exception()) is not None:
                 failure, lost = append_error, lost + 1
         if lost:
+            were = "record was" if lost == 1 else "records were"
             why = f": {failure}" if str(failure or "") else ""
-            print_error(
-                f"corfu: the program ended before {lost} submitted records were appended{why}"
-            )
+            print_error(f"corfu: the program ended before {lost} submitted {were} appended{why}")
 
     def _report_unobserved(self, failure: BaseException) -> None:
         """Print an unretrieved failure. Only once, since later ones may have the same cause."""
         if not self._reported_unobserved:
             self._reported_unobserved = True
             print_error(
-                f"corfu: a submitted record failed, and nobody looked at its future: {failure}"
+                f"corfu: a submitted record failed, and its future was never checked: {failure}"
             )
 
     def __enter__(self) -> Self:
@@ -707,7 +706,7 @@ class _BlockingWorker(Worker):
     async def _await_result(self, result: object) -> None:
         if inspect.iscoroutine(result):
             result.close()
-            raise NotAwaitedError("corfu.sync calls plain functions, not `async` ones")
+            raise NotAwaitedError("corfu.sync cannot call an `async` function: pass a normal one")
 
     async def _sleep(self, seconds: float) -> None:
         time.sleep(seconds)  # noqa: ASYNC251 - in no event loop

@@ -134,10 +134,10 @@ class Record(_RecordTuple):
         return record
 
     def __setattr__(self, name: str, value: object) -> None:
-        raise AttributeError(f"a record cannot be changed: {name!r} was to be set")
+        raise AttributeError(f"cannot set {name!r}: a record cannot be changed")
 
     def __delattr__(self, name: str) -> None:
-        raise AttributeError(f"a record cannot be changed: {name!r} was to be deleted")
+        raise AttributeError(f"cannot delete {name!r}: a record cannot be changed")
 
 
 set_record_dict: Callable[[Record, dict[str, float]], None] = vars(Record)["__dict__"].__set__
