@@ -243,7 +243,7 @@ class WorkloadOptions:
     """Time limit for the follower to reach the last append. 0 disables this check."""
 
     visits: bool = False
-    """Whether a client opens other logs, too, which it closes with appends in flight."""
+    """Whether a client also opens extra connections and closes them with appends in flight."""
 
     streams: bool = False
     """Whether most records belong to `STREAMS`, which are read with and without a filter."""
