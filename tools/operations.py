@@ -18,7 +18,7 @@ from corfu.tools.lab.history.operations import (
     Tail,
     Trim,
 )
-from corfu.tools.lab.history.operations import RecordKey as Place
+from corfu.tools.lab.history.operations import Place as Place
 
 __all__ = [
     "Append",

@@ -6,14 +6,14 @@ import random
 from collections import Counter
 from dataclasses import dataclass, field
 
-from corfu.tools.lab.history.check_command import Shares, made_history
+from corfu.tools.lab.history.check_command import OperationWeights, generate_history
 from corfu.tools.lab.history.checker import check
 from corfu.tools.lab.history.operations import FinalLog, Operation
 
 from .mutations import mutated
 from .second_opinion import GivenUpError, is_linearizable
 
-SHARES = Shares(append=4, read=3, scan=0.6, follow=0.6, tail=1.5, fill=0.8, trim=0.6)
+SHARES = OperationWeights(append=4, read=3, scan=0.6, follow=0.6, tail=1.5, fill=0.8, trim=0.6)
 OPERATIONS_MAX = 12
 
 BEYOND = frozenset({"call-order", "many-order", "batch"})
@@ -62,7 +62,7 @@ def compare(rng: random.Random, count: int, *, mutating: bool) -> Comparison:
         history: list[Operation] = []
         final = FinalLog({}, 0)
         while not history:
-            history, final = made_history(rng, rng.randint(3, OPERATIONS_MAX), SHARES)
+            history, final = generate_history(rng, rng.randint(3, OPERATIONS_MAX), SHARES)
         if mutating:
             history, final = mutated(rng, history, final)
         comparison.add(history, final)

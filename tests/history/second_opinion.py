@@ -28,8 +28,8 @@ from corfu.tools.lab.history.operations import (
     Mark,
     Operation,
     Outcome,
+    Place,
     Read,
-    RecordKey,
     Scan,
     Seen,
     Tail,
@@ -191,7 +191,7 @@ class _Recording:
         times |= {each.completed for each in self._history if each.completed is not None}
         return sorted(times)
 
-    def _sightings(self) -> Iterator[tuple[str, RecordKey]]:
+    def _sightings(self) -> Iterator[tuple[str, Place]]:
         """Yield where records are; the final log comes last, and is believed."""
         for each in self._history:
             match each:

@@ -27,7 +27,7 @@ from corfu.tools.lab.workload.workload import (
     WorkloadOptions,
     compare_units,
     make_record,
-    read_whole,
+    read_final_log,
 )
 from tests.integration.appending import GOES_ON_S
 from tests.integration.redundancy import status_of
@@ -205,7 +205,7 @@ async def findings(
 ) -> tuple[FinalLog, list[str]]:
     """Return the log as it is now, and which rules a history breaks with it."""
     async with corfu.connect(cluster.cluster) as log, asyncio.timeout(DEADLINE_S):
-        final = await read_whole(log)
+        final = await read_final_log(log)
     history.sort(key=lambda operation: operation.invoked)
     violations = check(history, final, options=options or CheckOptions())
     return final, [str(violation) for violation in violations]

@@ -15,8 +15,8 @@ from corfu.tools.lab.history.operations import (
     Mark,
     Operation,
     Outcome,
+    Place,
     Read,
-    RecordKey,
     Scan,
     Stamps,
     Tail,
@@ -34,7 +34,7 @@ FINAL = FinalLog(
 def append(
     start: float,
     end: float | None,
-    places: dict[str, RecordKey | None],
+    places: dict[str, Place | None],
     client: str = "w",
     **more: bool,
 ) -> Append:
@@ -256,7 +256,7 @@ def test_check_lost_with_an_abandoned_chain_excuses_its_offsets_from_then_on() -
     assert "durable" in {v.rule for v in check(SOUND, final)}
 
 
-def _places(entries: dict[int, tuple[str, ...]]) -> list[tuple[RecordKey, str]]:
+def _places(entries: dict[int, tuple[str, ...]]) -> list[tuple[Place, str]]:
     return [((o, i), r) for o, records in entries.items() for i, r in enumerate(records)]
 
 

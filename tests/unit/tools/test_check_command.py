@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from corfu.tools.cli.main import main
-from corfu.tools.lab.history.check_command import made_history, summary_of
+from corfu.tools.lab.history.check_command import generate_history, summary_of
 from corfu.tools.lab.history.checker import CheckOptions, check
 from corfu.tools.lab.history.files import (
     HistoryFormatError,
@@ -166,7 +166,7 @@ def test_check_speed_checks_a_made_history(capsys: pytest.CaptureFixture[str]) -
 
 
 def test_recording_tells_where_each_operation_was(tmp_path: Path) -> None:
-    history, final = made_history(random.Random(5), 500)
+    history, final = generate_history(random.Random(5), 500)
     first, second = tmp_path / "1", tmp_path / "2"
     _write(first, history[::2])
     _write(second, history[1::2], final)
@@ -206,7 +206,7 @@ def test_summary_counts_and_measures_by_kind() -> None:
 @pytest.mark.parametrize("seed", range(4))
 def test_check_made_history_of_thousands_is_sound_and_one_change_is_found(seed: int) -> None:
     rng = random.Random(seed)
-    history, final = made_history(rng, 4_000)
+    history, final = generate_history(rng, 4_000)
     assert check(history, final) == []
     appends = [
         at

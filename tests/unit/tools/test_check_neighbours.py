@@ -18,8 +18,8 @@ from corfu.tools.lab.history.operations import (
     Mark,
     Operation,
     Outcome,
+    Place,
     Read,
-    RecordKey,
     Scan,
     Tail,
     Trim,
@@ -48,12 +48,12 @@ def refused(start: float, end: float, record: str) -> Append:
     return Append(start, end, "u", (record,), (None,), Outcome.NOT_APPENDED)
 
 
-def ordered(start: float, end: float, record: str, place: RecordKey | None) -> Append:
+def ordered(start: float, end: float, record: str, place: Place | None) -> Append:
     outcome = Outcome.UNKNOWN if place is None else Outcome.APPENDED
     return Append(start, end, "o", (record,), (place,), outcome, ordered=True)
 
 
-def follow(start: RecordKey, end: RecordKey, *items: tuple[RecordKey, str]) -> Scan:
+def follow(start: Place, end: Place, *items: tuple[Place, str]) -> Scan:
     return Scan(1, 7 + end[0] / 10, "f", start, end, items, cached=True)
 
 

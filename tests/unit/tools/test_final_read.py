@@ -13,7 +13,12 @@ from corfu.client.log_client import LogClient
 from corfu.runtime.driver import Driver
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World
-from corfu.tools.lab.workload.workload import FinalLogError, compare_units, make_record, read_whole
+from corfu.tools.lab.workload.workload import (
+    FinalLogError,
+    compare_units,
+    make_record,
+    read_final_log,
+)
 from corfu.types import Offset
 
 
@@ -24,7 +29,7 @@ async def test_read_whole_finds_entries_junk_and_the_trim_mark(tmp_path: Path) -
             await log.append(record)
         await log.append_many(records[3:])
         await log.trim(1)
-        final = await read_whole(log)
+        final = await read_final_log(log)
     assert final.tail == 4
     assert final.trimmed_below == 1
     assert final.entries == {1: ("c1-1",), 2: ("c1-2",), 3: ("c1-3", "c1-4")}
@@ -52,14 +57,14 @@ def _in_world(steps: Callable[[World, LogClient, Driver], Coroutine[object, obje
 
 def test_compare_units_that_hold_what_the_log_showed_says_nothing() -> None:
     async def steps(world: World, log: LogClient, driver: Driver) -> None:
-        await compare_units(driver, world.states()[0].active, await read_whole(log))
+        await compare_units(driver, world.states()[0].active, await read_final_log(log))
 
     _in_world(steps)
 
 
 def test_compare_units_finds_one_that_holds_something_else() -> None:
     async def steps(world: World, log: LogClient, driver: Driver) -> None:
-        final = await read_whole(log)
+        final = await read_final_log(log)
         some = next(iter(final.entries))
         entries = {offset: keys for offset, keys in final.entries.items() if offset != some}
         other = replace(final, entries=entries, junk=final.junk | {some})
@@ -74,7 +79,7 @@ def test_compare_units_finds_one_that_holds_something_else() -> None:
 
 def test_compare_units_finds_one_that_does_not_answer() -> None:
     async def steps(world: World, log: LogClient, driver: Driver) -> None:
-        final = await read_whole(log)
+        final = await read_final_log(log)
         world.units[1].kill()
         with pytest.raises(FinalLogError, match="does not say what it holds"):
             await compare_units(driver, world.states()[0].active, final)

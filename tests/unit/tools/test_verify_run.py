@@ -9,10 +9,10 @@ import pytest
 from corfu.tools.cli.failure import Status
 from corfu.tools.lab.history.checker import Violation
 from corfu.tools.lab.workload.clients import OPTIONS, Clients, Settings
-from corfu.tools.lab.workload.verify_command import VerifyRun, VerifyWish
+from corfu.tools.lab.workload.verify_command import VerifyRequest, VerifyRun
 from corfu.tools.lab.workload.workload import WorkloadOptions
 
-WISH = VerifyWish(
+REQUEST = VerifyRequest(
     cluster="127.0.0.1:1",
     seconds=1,
     clients=2,
@@ -26,7 +26,7 @@ WISH = VerifyWish(
 
 
 def _run() -> VerifyRun:
-    return VerifyRun(WISH, Path("unused"), lambda _: None)
+    return VerifyRun(REQUEST, Path("unused"), lambda _: None)
 
 
 def test_run_that_found_nothing_ends_well() -> None:
@@ -46,13 +46,13 @@ def test_run_that_found_nothing_ends_well() -> None:
 def test_run_status_is_of_what_matters_most(
     violated: bool,
     unavailable: str | None,
-    complaints: list[str],
+    problems: list[str],
     interrupted: bool,
     status: Status,
 ) -> None:
     run = _run()
     run.violations = [Violation("once", "", ())] if violated else []
-    run.unavailable, run.complaints, run.interrupted = unavailable, complaints, interrupted
+    run.unavailable, run.problems, run.interrupted = unavailable, problems, interrupted
     assert run.status is status
 
 

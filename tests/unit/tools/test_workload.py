@@ -18,7 +18,7 @@ from corfu.tools.lab.history.operations import Append, Fill, Operation, Outcome,
 from corfu.tools.lab.workload import members, workload
 from corfu.tools.lab.workload.workload import (
     FOLLOWED_MAX,
-    Followed,
+    FollowRecorder,
     RecordedLog,
     Recorder,
     WorkloadOptions,
@@ -48,7 +48,7 @@ def test_recorder_stamps_rise_though_the_clock_stands() -> None:
 
 def test_followed_is_recorded_in_parts_that_lie_side_by_side() -> None:
     kept: list[Operation] = []
-    followed = Followed(_recorder(kept), "c1", Offset(0))
+    followed = FollowRecorder(_recorder(kept), "c1", Offset(0))
     records = list(_records(FOLLOWED_MAX + 3))
     for record in records:
         followed.add(record)
@@ -69,7 +69,7 @@ def test_followed_is_recorded_in_parts_that_lie_side_by_side() -> None:
 
 def test_followed_with_nothing_claims_nothing() -> None:
     kept: list[Operation] = []
-    Followed(_recorder(kept), "c1", Offset(7)).end()
+    FollowRecorder(_recorder(kept), "c1", Offset(7)).end()
     (scan,) = kept
     assert isinstance(scan, Scan)
     assert scan.start == scan.end == (7, 0)

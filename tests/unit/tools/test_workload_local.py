@@ -20,7 +20,7 @@ from corfu.tools.lab.workload.workload import (
     Recorder,
     Workload,
     WorkloadOptions,
-    read_whole,
+    read_final_log,
 )
 
 BUSY = WorkloadOptions(
@@ -64,7 +64,7 @@ async def test_workload_of_every_kind_on_an_embedded_log_is_sound(tmp_path, opti
     fates = {each.outcome for each in history if isinstance(each, Append)}
     assert Outcome.UNKNOWN in fates, "some were cancelled"
     async with corfu.local(tmp_path / "log") as log:
-        final = await read_whole(log)
+        final = await read_final_log(log)
     assert [str(violation) for violation in check(history, final)] == []
     assert final.entries
 

@@ -31,8 +31,8 @@ from .operations import (
     Mark,
     Operation,
     Outcome,
+    Place,
     Read,
-    RecordKey,
     Reset,
     Scan,
     Seen,
@@ -48,7 +48,7 @@ NEAR = 40
 
 
 @dataclass(frozen=True, slots=True)
-class Shares:
+class OperationWeights:
     """Relative weight of each kind of operation."""
 
     append: float = 5.0
@@ -65,10 +65,10 @@ class _Follower:
 
     def __init__(self, began: float) -> None:
         self.began = began
-        self.reached: RecordKey = (0, 0)
+        self.reached: Place = (0, 0)
 
 
-class _Maker:
+class _ModelLog:
     """Sequential model of a log that records random operations on itself."""
 
     def __init__(self, rng: random.Random) -> None:
@@ -81,16 +81,16 @@ class _Maker:
         self._records = 0
         self._follower = _Follower(0.0)
 
-    def run(self, count: int, shares: Shares) -> None:
+    def run(self, count: int, mix: OperationWeights) -> None:
         """Perform `count` random operations."""
         kinds: list[tuple[Callable[[], None], float]] = [
-            (self._append, shares.append),
-            (self._read, shares.read),
-            (self._scan, shares.scan),
-            (self._follow, shares.follow),
-            (self._ask_tail, shares.tail),
-            (self._fill, shares.fill),
-            (self._trim, shares.trim),
+            (self._append, mix.append),
+            (self._read, mix.read),
+            (self._scan, mix.scan),
+            (self._follow, mix.follow),
+            (self._ask_tail, mix.tail),
+            (self._fill, mix.fill),
+            (self._trim, mix.trim),
         ]
         steps = [step for step, _ in kinds]
         weights = [weight for _, weight in kinds]
@@ -120,14 +120,14 @@ class _Maker:
         rng = self._rng
         start, end = self._times()
         records = self._keys(rng.choice((1, 1, 1, 2, 3)))
-        fate = rng.choice((Outcome.APPENDED,) * 8 + (Outcome.UNKNOWN, Outcome.NOT_APPENDED))
+        outcome = rng.choice((Outcome.APPENDED,) * 8 + (Outcome.UNKNOWN, Outcome.NOT_APPENDED))
         client = f"c{rng.randrange(8)}"
-        nowhere: tuple[RecordKey | None, ...] = (None,) * len(records)
+        no_places: tuple[Place | None, ...] = (None,) * len(records)
         entries = (len(records),)
-        if fate is Outcome.NOT_APPENDED or (fate is Outcome.UNKNOWN and rng.random() < 0.5):
+        if outcome is Outcome.NOT_APPENDED or (outcome is Outcome.UNKNOWN and rng.random() < 0.5):
             # It leaves at most a hole, depending on whether it was granted an offset.
             self._tail += rng.randrange(2)
-            self._keep(Append(start, end, client, records, nowhere, fate, False, entries))
+            self._record(Append(start, end, client, records, no_places, outcome, False, entries))
             return
         self._tail += rng.choice((0, 0, 0, 1))
         offset = self._tail
@@ -137,20 +137,22 @@ class _Maker:
         self._tail = offset + 1
         for number, record in enumerate(others):
             began, ended = self._times()
-            where: tuple[RecordKey | None, ...] = ((offset, number),)
-            self._keep(
+            where: tuple[Place | None, ...] = ((offset, number),)
+            self._record(
                 Append(began, ended, client, (record,), where, Outcome.APPENDED, False, (1,))
             )
         places = tuple((offset, index) for index in range(len(others), len(others + records)))
-        if fate is Outcome.UNKNOWN:
+        if outcome is Outcome.UNKNOWN:
             ended_at = None if rng.random() < 0.5 else end
-            self._keep(Append(start, ended_at, client, records, nowhere, fate, False, entries))
+            self._record(
+                Append(start, ended_at, client, records, no_places, outcome, False, entries)
+            )
         elif rng.random() < 0.2:
             # An ordered client's calls are invoked in log order.
             moment = float(self._number)
-            self._keep(Append(moment, end, "ordered", records, places, fate, True, entries))
+            self._record(Append(moment, end, "ordered", records, places, outcome, True, entries))
         else:
-            self._keep(Append(start, end, client, records, places, fate, False, entries))
+            self._record(Append(start, end, client, records, places, outcome, False, entries))
 
     def _seen(self, offset: int) -> Seen:
         if offset >= self._tail:
@@ -168,11 +170,11 @@ class _Maker:
         seen = self._seen(offset)
         if isinstance(seen, tuple) and self._rng.random() < 0.7:
             index = self._rng.randrange(len(seen))
-            self._keep(Read(start, end, "reader", offset, (seen[index],), index))
+            self._record(Read(start, end, "reader", offset, (seen[index],), index))
         else:
-            self._keep(Read(start, end, "reader", offset, seen))
+            self._record(Read(start, end, "reader", offset, seen))
 
-    def _given(self, start: RecordKey, end: int) -> tuple[tuple[RecordKey, str], ...]:
+    def _records_between(self, start: Place, end: int) -> tuple[tuple[Place, str], ...]:
         return tuple(
             ((offset, index), record)
             for offset in range(start[0], end)
@@ -185,20 +187,20 @@ class _Maker:
         low = max(self._mark, self._near() - NEAR)
         high = min(self._tail, low + self._rng.randrange(NEAR))
         if low < high:
-            given = self._given((low, 0), high)
-            self._keep(Scan(began, ended, "scanner", (low, 0), (high, 0), given))
+            items = self._records_between((low, 0), high)
+            self._record(Scan(began, ended, "scanner", (low, 0), (high, 0), items))
 
     def _follow(self) -> None:
         follower = self._follower
         ended = self._times()[1]
         if follower.reached[0] < self._mark:
             follower.reached, follower.began = (self._mark, 0), float(self._number)
-        given = self._given(follower.reached, self._tail)
-        reached = (given[-1][0][0], given[-1][0][1] + 1) if given else follower.reached
+        items = self._records_between(follower.reached, self._tail)
+        reached = (items[-1][0][0], items[-1][0][1] + 1) if items else follower.reached
         # Like a real follower, it may return records that it fetched before a trim.
         start, began = follower.reached, follower.began
-        self._keep(
-            Scan(began, ended, "follower", start, reached, given, cached=True, followed=True)
+        self._record(
+            Scan(began, ended, "follower", start, reached, items, cached=True, followed=True)
         )
         follower.reached = reached
 
@@ -206,34 +208,34 @@ class _Maker:
         start, end = self._times()
         self._tail += self._rng.choice((0, 0, 0, 1))
         if self._rng.random() < 0.7:
-            self._keep(Tail(start, end, "asker", self._tail))
+            self._record(Tail(start, end, "asker", self._tail))
         else:
-            self._keep(Tail(start, end, "asker", max(0, self._tail - 2), confirmed=False))
+            self._record(Tail(start, end, "asker", max(0, self._tail - 2), confirmed=False))
 
     def _fill(self) -> None:
         start, end = self._times()
         offset = self._near()
         if offset < self._tail:
-            self._keep(Fill(start, end, "filler", offset, self._seen(offset)))
+            self._record(Fill(start, end, "filler", offset, self._seen(offset)))
 
     def _trim(self) -> None:
         start, end = self._times()
         wanted = max(0, self._tail + 2 - self._rng.randrange(3 * NEAR))
         self._mark = max(self._mark, min(wanted, self._tail))
         answered = self._rng.random() < 0.8
-        self._keep(Trim(start, end, "trimmer", wanted, self._mark if answered else None))
+        self._record(Trim(start, end, "trimmer", wanted, self._mark if answered else None))
 
-    def _keep(self, operation: Operation) -> None:
+    def _record(self, operation: Operation) -> None:
         self.history.append(operation)
 
 
-def made_history(
-    rng: random.Random, count: int, shares: Shares | None = None
+def generate_history(
+    rng: random.Random, count: int, mix: OperationWeights | None = None
 ) -> tuple[list[Operation], FinalLog]:
     """Generate a valid history of about `count` operations, and its final log."""
-    maker = _Maker(rng)
-    maker.run(count, Shares() if shares is None else shares)
-    return maker.history, maker.final()
+    model = _ModelLog(rng)
+    model.run(count, OperationWeights() if mix is None else mix)
+    return model.history, model.final()
 
 
 EPILOG = f"""\
@@ -290,9 +292,9 @@ def check_command(
         raise CommandError("give files, or --speed", Status.USAGE)
     if speed is not None:
         with without_gc():
-            sys.exit(_speed(speed, output))
+            sys.exit(_benchmark(speed, output))
 
-    def narrow(known: CheckOptions) -> CheckOptions:
+    def adjust_options(known: CheckOptions) -> CheckOptions:
         return replace(
             known,
             appends_complete=known.appends_complete and not others_append,
@@ -302,12 +304,12 @@ def check_command(
         )
 
     with without_gc():
-        sys.exit(judge_files(files, narrow, output))
+        sys.exit(check_files(files, adjust_options, output))
 
 
-def judge_files(
+def check_files(
     files: tuple[Path, ...],
-    narrow: Callable[[CheckOptions], CheckOptions],
+    adjust_options: Callable[[CheckOptions], CheckOptions],
     output: str,
     *,
     needs_final: bool = False,
@@ -330,7 +332,7 @@ def judge_files(
         if needs_final and recording.final is None:
             raise CommandError("no final log: it cannot be judged", Status.LOCAL)
         status.update(f"checking {len(recording.history):,} operations")
-        options = narrow(recording.options or CheckOptions())
+        options = adjust_options(recording.options or CheckOptions())
         violations = check(recording.history, recording.final, options=options)
     summary = summary_of(recording.history)
     if output == "json":
@@ -347,21 +349,21 @@ def judge_files(
         click.echo(json.dumps(found, indent=2))
         return Status.NO if violations else Status.OK
     shown = Console(highlight=False, width=TABLE_COLUMNS)
-    shown.print(table_of(summary), soft_wrap=True)
+    shown.print(summary_table(summary), soft_wrap=True)
     for violation in violations:
-        for line in account_of(violation, recording.history, recording.where):
+        for line in describe_violation(violation, recording.history, recording.where):
             click.echo(line)
     if recording.final is None:
         click.echo("no final log: what was acknowledged and read by nobody could not be checked")
     if not violations:
-        click.echo(f"{summary.operations:,} operations: {SOUND}")
+        click.echo(f"{summary.operations:,} operations: {NO_VIOLATIONS}")
     return Status.NO if violations else Status.OK
 
 
-def _speed(count: int, output: str) -> Status:
+def _benchmark(count: int, output: str) -> Status:
     """Time the check of a synthetic history of `count` operations."""
     with Console(stderr=True).status(f"making {count:,} operations"):
-        history, final = made_history(random.Random(1), count)  # noqa: S311
+        history, final = generate_history(random.Random(1), count)  # noqa: S311
     with Console(stderr=True).status(f"checking {len(history):,} operations"):
         wall, cpu = time.perf_counter(), time.process_time()
         violations = check(history, final)
@@ -380,16 +382,16 @@ def _speed(count: int, output: str) -> Status:
 
 # Summarizes a history by kind of operation, and formats summaries and violations for output.
 
-SOUND = "every rule holds"
+NO_VIOLATIONS = "every rule holds"
 TABLE_COLUMNS = 100
 """Fixed table width, so that numbers are never truncated to fit a terminal."""
 
-TOLD_MAX = 10
+OPERATIONS_SHOWN_MAX = 10
 """Maximum number of operations listed for one violation."""
 
 
 @dataclass(frozen=True, slots=True)
-class KindFigures:
+class KindStats:
     """Counts and latencies of all operations of one kind.
 
     Attributes:
@@ -424,7 +426,7 @@ class Summary:
 
     operations: int
     seconds: float
-    kinds: tuple[KindFigures, ...]
+    kinds: tuple[KindStats, ...]
 
 
 def kind_of(operation: Operation) -> str:
@@ -451,19 +453,21 @@ def summary_of(history: Sequence[Operation]) -> Summary:
         groups[kind_of(operation)].append(operation)
     begun = min((each.invoked for each in history), default=0.0)
     ended = max((each.completed or each.invoked for each in history), default=0.0)
-    kinds = tuple(_measured(name, group) for name, group in groups.items() if group)
+    kinds = tuple(_kind_stats(name, group) for name, group in groups.items() if group)
     return Summary(len(history), ended - begun, kinds)
 
 
-def _measured(name: str, group: Sequence[Operation]) -> KindFigures:
+def _kind_stats(name: str, group: Sequence[Operation]) -> KindStats:
     answered = [each for each in group if _is_answered(each)]
-    took = [
+    latencies = [
         each.completed - each.invoked
         for each in answered
         if each.completed is not None and name != "follow"
     ]
-    figures = [percentile(took, share) for share in (0.5, 0.99, 1.0)] if took else [None] * 3
-    return KindFigures(name, len(group), len(answered), sum(map(_records, group)), *figures)
+    figures = (
+        [percentile(latencies, share) for share in (0.5, 0.99, 1.0)] if latencies else [None] * 3
+    )
+    return KindStats(name, len(group), len(answered), sum(map(_records, group)), *figures)
 
 
 def _is_answered(operation: Operation) -> bool:
@@ -503,7 +507,7 @@ def percentile(values: Sequence[float], share: float) -> float:
     return sorted(values)[math.ceil(share * len(values)) - 1]
 
 
-def table_of(summary: Summary) -> Table:
+def summary_table(summary: Summary) -> Table:
     """Return a table of the statistics by kind, with latencies in milliseconds."""
     table = Table(box=None, pad_edge=False)
     table.add_column("operation", no_wrap=True)
@@ -511,17 +515,17 @@ def table_of(summary: Summary) -> Table:
         table.add_column(heading, justify="right", no_wrap=True)
     for kind in summary.kinds:
         rate = kind.calls / summary.seconds if summary.seconds else 0.0
-        took = (kind.p50_s, kind.p99_s, kind.max_s)
+        latencies = (kind.p50_s, kind.p99_s, kind.max_s)
         table.add_row(
             kind.name,
             *(f"{number:,}" for number in (kind.calls, kind.answered, kind.records)),
             f"{rate:,.1f}",
-            *("-" if seconds is None else f"{seconds * 1e3:,.1f}" for seconds in took),
+            *("-" if seconds is None else f"{seconds * 1e3:,.1f}" for seconds in latencies),
         )
     return table
 
 
-def account_of(
+def describe_violation(
     violation: Violation, history: Sequence[Operation], where: Callable[[int], str | None]
 ) -> Iterator[str]:
     """Yield the lines that report a violation: the rule, the finding and the operations.
@@ -533,7 +537,7 @@ def account_of(
     """
     yield f"VIOLATION of {violation.rule}: {RULES[violation.rule]}"
     yield f"  {violation.finding}"
-    for index in islice(dict.fromkeys(violation.operations), TOLD_MAX):
+    for index in islice(dict.fromkeys(violation.operations), OPERATIONS_SHOWN_MAX):
         place = where(index)
         yield f"  {describe(history, index)}{'' if place is None else f'  ({place})'}"
 

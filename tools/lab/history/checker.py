@@ -36,7 +36,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import assert_never
 
-from .groups import GROUP_RULES, Streamed, check_groups
+from .groups import GROUP_RULES, StreamedRecord, check_groups
 from .operations import (
     Append,
     Cursors,
@@ -48,8 +48,8 @@ from .operations import (
     Mark,
     Operation,
     Outcome,
+    Place,
     Read,
-    RecordKey,
     Reset,
     Scan,
     Seen,
@@ -181,8 +181,8 @@ class Violations:
         count = self._counts.get(rule, 0) + 1
         self._counts[rule] = count
         if count <= self._each_max:
-            told = (describe(self._history, index) for index in dict.fromkeys(operations))
-            text = f"{message}: {'; '.join(told)}"
+            parts = (describe(self._history, index) for index in dict.fromkeys(operations))
+            text = f"{message}: {'; '.join(parts)}"
             self.violations.append(Violation(rule, text, operations, message))
 
 
@@ -199,13 +199,15 @@ def describe(history: Sequence[Operation], index: int) -> str:
 def _describe_call(operation: Operation) -> str:
     match operation:
         case Append(records=records, places=places, outcome=outcome):
-            told = [
+            parts = [
                 f"{key} {outcome.value if place is None else f'at {place[0]}.{place[1]}'}"
                 for key, place in zip(records[:4], places[:4], strict=True)
             ]
-            return f"append of {', '.join(told)}{', ...' if len(records) > len(told) else ''}"
+            return f"append of {', '.join(parts)}{', ...' if len(records) > len(parts) else ''}"
         case Read(offset=offset, index=index, seen=seen):
-            return f"read of {offset}{'' if index is None else f'.{index}'} -> {_told(seen)}"
+            return (
+                f"read of {offset}{'' if index is None else f'.{index}'} -> {_describe_seen(seen)}"
+            )
         case Scan(start=start, end=end, items=items):
             bounds = f"[{start[0]}.{start[1]}, {end[0]}.{end[1]})"
             bounds += f" in {', '.join(operation.streams)}" if operation.streams else ""
@@ -213,7 +215,7 @@ def _describe_call(operation: Operation) -> str:
         case Tail(offset=offset, confirmed=confirmed):
             return f"{'tail' if confirmed else 'cheap tail'} -> {offset}"
         case Fill(offset=offset, seen=seen):
-            return f"fill of {offset} -> {_told(seen)}"
+            return f"fill of {offset} -> {_describe_seen(seen)}"
         case Trim(mark=mark, reached=reached):
             return f"trim to {mark} -> {reached}"
         case Join(group=group, streams=streams):
@@ -221,15 +223,15 @@ def _describe_call(operation: Operation) -> str:
         case Handling(record=record, place=(offset, index), slot=slot, fence=fence):
             return f"handling of {record} at {offset}.{index}, slot {slot}, fence {fence}"
         case Cursors(group=group, runs=runs):
-            told = [f"{first}: {at[0]}.{at[1]} fence {fence}" for first, fence, at in runs[:8]]
-            return f"cursors of {group} -> {', '.join(told)}{', ...' if runs[8:] else ''}"
+            parts = [f"{first}: {at[0]}.{at[1]} fence {fence}" for first, fence, at in runs[:8]]
+            return f"cursors of {group} -> {', '.join(parts)}{', ...' if runs[8:] else ''}"
         case Reset(group=group, to=(offset, index), slot=slot):
             return f"reset of {group}{'' if slot is None else f', slot {slot}'} to {offset}.{index}"
         case _:
             assert_never(operation)
 
 
-def _told(seen: Seen | None) -> str:
+def _describe_seen(seen: Seen | None) -> str:
     if seen is None:
         return "no answer"
     return seen.value if isinstance(seen, Mark) else " ".join(seen[:4])
@@ -238,7 +240,7 @@ def _told(seen: Seen | None) -> str:
 # Index of everything that a history's operations observed, shared by all rules.
 
 
-class Sightings:
+class ObservationIndex:
     """Index of each observed record, junk value and loss, with the first operation that saw it.
 
     Building it also checks the rules that need no ordering: each position has one value, and each
@@ -255,8 +257,8 @@ class Sightings:
         self.history = history
         self.final = final
         self._options = options
-        self.place_of: dict[str, tuple[RecordKey, int]] = {}
-        self.record_at: dict[RecordKey, tuple[str, int]] = {}
+        self.place_of: dict[str, tuple[Place, int]] = {}
+        self.record_at: dict[Place, tuple[str, int]] = {}
         self.data_at: dict[int, int] = {}
         self.junk_at: dict[int, int] = {}
         self.lost_at: dict[int, int] = {}
@@ -264,9 +266,9 @@ class Sightings:
         self._entry_at: dict[int, tuple[tuple[str, ...], int]] = {}
         self._report = report
         for index, operation in enumerate(history):
-            self._look(index, operation)
+            self._add_operation(index, operation)
         for offset, records in final.entries.items():
-            self._see_entry(offset, records, FINAL)
+            self._add_entry(offset, records, FINAL)
         for offset in sorted(final.junk):
             self.junk_at.setdefault(offset, FINAL)
         self._lost = sorted(final.lost)
@@ -274,7 +276,7 @@ class Sightings:
         self._trim_times = [time for time, _ in trims]
         self._trim_bounds = _running_max(bound for _, bound in trims)
 
-    def place(self, call: Append, number: int) -> RecordKey | None:
+    def place(self, call: Append, number: int) -> Place | None:
         """Return the known position of record `number` of an append, or None.
 
         If the append's outcome is unknown, a reader may have seen the record. A refused record has
@@ -286,7 +288,7 @@ class Sightings:
             return None if seen is None else seen[0]
         return place
 
-    def places(self, call: Append) -> list[RecordKey]:
+    def places(self, call: Append) -> list[Place]:
         """Return the known positions of an append's records, in call order."""
         found = (self.place(call, number) for number in range(len(call.records)))
         return [place for place in found if place is not None]
@@ -315,40 +317,40 @@ class Sightings:
         count = bisect_right(self._trim_bounds, offset)
         return self._trim_times[count] if count < len(self._trim_times) else math.inf
 
-    def _look(self, index: int, operation: Operation) -> None:
+    def _add_operation(self, index: int, operation: Operation) -> None:
         match operation:
             case Append():
-                self._look_at_append(index, operation)
+                self._add_append(index, operation)
             case Read(offset=offset, index=None, seen=seen) | Fill(offset=offset, seen=seen):
-                self._see_answer(offset, seen, index)
+                self._add_result(offset, seen, index)
             case Read(offset=offset, index=int(place), seen=(record,)):
-                self._see(record, (offset, place), index)
+                self._add_record(record, (offset, place), index)
             case Read(offset=offset, seen=seen):
                 if isinstance(seen, tuple):
                     self._report.add("history", "one record was asked for", index)
                 else:
-                    self._see_answer(offset, seen, index)
+                    self._add_result(offset, seen, index)
             case Scan(items=items):
                 for where, record in items:
-                    self._see(record, where, index)
+                    self._add_record(record, where, index)
             case Handling(place=where, record=record):
-                self._see(record, where, index)
+                self._add_record(record, where, index)
             case Tail() | Trim() | Join() | Cursors() | Reset():
                 pass
             case _:
                 assert_never(operation)
 
-    def _look_at_append(self, index: int, call: Append) -> None:
+    def _add_append(self, index: int, call: Append) -> None:
         for record, place in zip(call.records, call.places, strict=True):
             first = self.appended_by.setdefault(record, index)
             if first != index:
                 self._report.add("history", f"{record} was appended twice", first, index)
             if place is not None:
-                self._see(record, place, index)
+                self._add_record(record, place, index)
 
-    def _see_answer(self, offset: int, seen: Seen | None, source: int) -> None:
+    def _add_result(self, offset: int, seen: Seen | None, source: int) -> None:
         if isinstance(seen, tuple):
-            self._see_entry(offset, seen, source)
+            self._add_entry(offset, seen, source)
         elif seen is Mark.DATA:
             self.data_at.setdefault(offset, source)
         elif seen is Mark.JUNK:
@@ -356,7 +358,7 @@ class Sightings:
         elif seen is Mark.LOST:
             self.lost_at.setdefault(offset, source)
 
-    def _see_entry(self, offset: int, records: tuple[str, ...], source: int) -> None:
+    def _add_entry(self, offset: int, records: tuple[str, ...], source: int) -> None:
         known = self._entry_at.get(offset)
         if known is None:
             self._entry_at[offset] = (records, source)
@@ -365,9 +367,9 @@ class Sightings:
         elif known[0] != records:
             self._report.add("one-value", f"offset {offset} changed", known[1], source)
         for place, record in enumerate(records):
-            self._see(record, (offset, place), source)
+            self._add_record(record, (offset, place), source)
 
-    def _see(self, record: str, place: RecordKey, source: int) -> None:
+    def _add_record(self, record: str, place: Place, source: int) -> None:
         known = self.place_of.get(record)
         if known is None:
             self.place_of[record] = (place, source)
@@ -399,29 +401,29 @@ Bound = tuple[float, int, int]
 """An operation's invocation or completion time, its bound on the tail or mark, and its index."""
 
 
-def check_order(sightings: Sightings, report: Violations) -> None:
+def check_order(observations: ObservationIndex, report: Violations) -> None:
     """Check that no operation sees a lower tail than one that completed before it began."""
     ends: list[Bound] = []
-    begins: list[Bound] = [(math.inf, sightings.final.tail, FINAL)]
-    for index, operation in enumerate(sightings.history):
-        low, high = _tail_bounds(operation, sightings)
+    begins: list[Bound] = [(math.inf, observations.final.tail, FINAL)]
+    for index, operation in enumerate(observations.history):
+        low, high = _tail_bounds(operation, observations)
         if low and operation.completed is not None:
             ends.append((operation.completed, low, index))
         if high is not None:
             begins.append((operation.invoked, high, index))
-    for shown, index, low, high in _sweep(ends, begins):
-        rule = _order_rule(sightings, shown, index)
-        report.add(rule, f"the tail was {low} before, {high} is too low", shown, index)
+    for earlier, index, low, high in _sweep(ends, begins):
+        rule = _order_rule(observations, earlier, index)
+        report.add(rule, f"the tail was {low} before, {high} is too low", earlier, index)
 
 
-def _tail_bounds(operation: Operation, sightings: Sightings) -> tuple[int, int | None]:
+def _tail_bounds(operation: Operation, observations: ObservationIndex) -> tuple[int, int | None]:
     """Return the tail's lower bound at completion and its upper bound at invocation."""
     match operation:
         case Append(records=(_,), places=((offset, _),)):
             # The entry at `offset` is written, so no later append can share that offset.
             return offset + 1, offset
         case Append(places=places):
-            known = [place[0] for place in sightings.places(operation)]
+            known = [place[0] for place in observations.places(operation)]
             acknowledged = [place[0] for place in places if place is not None]
             low = max(acknowledged) + 1 if acknowledged else 0
             return low, min(known) if known else None
@@ -449,9 +451,9 @@ def _tail_bounds(operation: Operation, sightings: Sightings) -> tuple[int, int |
             assert_never(operation)
 
 
-def _order_rule(sightings: Sightings, shown: int, index: int) -> str:
-    before = sightings.history[shown]
-    later = None if index == FINAL else sightings.history[index]
+def _order_rule(observations: ObservationIndex, earlier: int, index: int) -> str:
+    before = observations.history[earlier]
+    later = None if index == FINAL else observations.history[index]
     if later is None or isinstance(later, Tail):
         return "tail"
     if isinstance(later, Trim):
@@ -462,7 +464,7 @@ def _order_rule(sightings: Sightings, shown: int, index: int) -> str:
 
 
 def check_scans_to_tail(
-    sightings: Sightings, lost_chains: Sequence[LostChain], report: Violations
+    observations: ObservationIndex, lost_chains: Sequence[LostChain], report: Violations
 ) -> None:
     """Check that a scan to the tail covered every record observed before the scan began.
 
@@ -470,20 +472,20 @@ def check_scans_to_tail(
     reported as lost in the final log.
     """
     begins: list[Bound] = []
-    for index, operation in enumerate(sightings.history):
+    for index, operation in enumerate(observations.history):
         if isinstance(operation, Scan) and operation.to_tail and not operation.streams:
             end = operation.end
             begins.append((operation.invoked, end[0] if end[1] else end[0] - 1, index))
     if not begins:
         return
     ends: list[Bound] = []
-    for index, operation in enumerate(sightings.history):
+    for index, operation in enumerate(observations.history):
         highest = _highest_record(operation)
-        lost = sightings.is_lost(highest) or any(chain.holds(highest) for chain in lost_chains)
+        lost = observations.is_lost(highest) or any(chain.holds(highest) for chain in lost_chains)
         if operation.completed is not None and highest >= 0 and not lost:
             ends.append((operation.completed, highest, index))
-    for shown, index, highest, last in _sweep(ends, begins):
-        report.add("scan", f"it ended at {last}, {highest} was there before", shown, index)
+    for earlier, index, highest, last in _sweep(ends, begins):
+        report.add("scan", f"it ended at {last}, {highest} was there before", earlier, index)
 
 
 def _highest_record(operation: Operation) -> int:
@@ -503,15 +505,15 @@ def _highest_record(operation: Operation) -> int:
             assert_never(operation)
 
 
-def check_trims(sightings: Sightings, options: CheckOptions, report: Violations) -> None:
+def check_trims(observations: ObservationIndex, options: CheckOptions, report: Violations) -> None:
     """Check that trimmed values never reappear, marks never fall, and trims were requested."""
-    final = sightings.final
+    final = observations.final
     ends: list[Bound] = []
     # The final scan knows nothing about the trim mark below its start offset.
     begins: list[Bound] = [(math.inf, final.scanned_from, FINAL)]
     trimmed: list[tuple[int, float, int]] = []
     trimming: set[str] = set()
-    for index, operation in enumerate(sightings.history):
+    for index, operation in enumerate(observations.history):
         ended = math.inf if operation.completed is None else operation.completed
         if isinstance(operation, Trim):
             if operation.reached is not None:
@@ -529,20 +531,22 @@ def check_trims(sightings: Sightings, options: CheckOptions, report: Violations)
             trimmed.append((operation.offset, ended, index))
     for trim, index, mark, offset in _sweep(ends, begins):
         report.add("trim", f"{offset} after the mark {mark} was reached", trim, index)
-    _check_own_trims(sightings, trimming, report)
+    _check_own_trims(observations, trimming, report)
     if not options.trims_complete:
         return
     trimmed.append((final.trimmed_below - 1, math.inf, FINAL))
     for offset, ended, index in trimmed:
-        if offset >= sightings.trim_bound(ended):
+        if offset >= observations.trim_bound(ended):
             report.add("untrimmed", f"no trim had asked for {offset}", index)
 
 
-def _check_own_trims(sightings: Sightings, trimming: set[str], report: Violations) -> None:
+def _check_own_trims(
+    observations: ObservationIndex, trimming: set[str], report: Violations
+) -> None:
     """Check that a client's cache never returns values that the same client has trimmed."""
     ends: dict[str, list[Bound]] = {client: [] for client in trimming}
     begins: dict[str, list[Bound]] = {client: [] for client in trimming}
-    for index, operation in enumerate(sightings.history if trimming else ()):
+    for index, operation in enumerate(observations.history if trimming else ()):
         client = operation.client
         if client not in trimming:
             continue
@@ -580,28 +584,30 @@ def is_value(seen: Seen | None) -> bool:
     return isinstance(seen, tuple) or seen is Mark.JUNK or seen is Mark.DATA
 
 
-def check_call_order(sightings: Sightings, calls: list[int], report: Violations) -> None:
+def check_call_order(observations: ObservationIndex, calls: list[int], report: Violations) -> None:
     """Check that an ordered client's records appear in the order of its calls."""
-    history = sightings.history
+    history = observations.history
     last = (-1, 0)
     last_index = FINAL
     # The sort is stable, so calls with equal times stay in recorded order.
     for index in sorted(calls, key=lambda each: history[each].invoked):
         operation = history[index]
         assert isinstance(operation, Append)
-        places = sightings.places(operation)
+        places = observations.places(operation)
         if places and min(places) <= last:
             report.add("call-order", "a later call lies before it", last_index, index)
         if places and max(places) > last:
             last, last_index = max(places), index
 
 
-def check_batch(sightings: Sightings, index: int, call: Append, report: Violations) -> None:
+def check_batch(
+    observations: ObservationIndex, index: int, call: Append, report: Violations
+) -> None:
     """Check that the records of each entry of a call are appended together or not at all."""
     at = 0
     failed = False
     for count in call.entries:
-        places = [sightings.place(call, number) for number in range(at, at + count)]
+        places = [observations.place(call, number) for number in range(at, at + count)]
         first = next((place for place in places if place is not None), None)
         if failed and first is not None:
             report.add("batch", "an entry is there that follows one that failed", index)
@@ -613,7 +619,7 @@ def check_batch(sightings: Sightings, index: int, call: Append, report: Violatio
             continue
         began = first[1] - places.index(first)
         # Only the final scan shows complete entries. A trimmed one may be known only in part.
-        whole = first[0] in sightings.final.entries
+        whole = first[0] in observations.final.entries
         for number, place in enumerate(places):
             if place != (first[0], began + number) and (whole or place is not None):
                 report.add("batch", "a part of one entry is not there, or elsewhere", index)
@@ -630,15 +636,15 @@ def _sweep(ends: list[Bound], begins: list[Bound]) -> list[tuple[int, int, int, 
     ends.sort()
     begins.sort()
     found: list[tuple[int, int, int, int]] = []
-    highest, shown, place = -1, FINAL, 0
+    highest, earlier, place = -1, FINAL, 0
     count = len(ends)
     for begun, number, index in begins:
         while place < count and ends[place][0] < begun:
             if ends[place][1] > highest:
-                _, highest, shown = ends[place]
+                _, highest, earlier = ends[place]
             place += 1
         if number < highest:
-            found.append((shown, index, highest, number))
+            found.append((earlier, index, highest, number))
     return found
 
 
@@ -660,16 +666,16 @@ def check(
             that nobody read cannot be detected.
         options: Assumptions about the run.
     """
-    final = _unknown(history) if final is None else final
+    final = _placeholder_final(history) if final is None else final
     report = Violations(history, options.each_max)
-    sightings = Sightings(history, final, options, report)
-    checker = _Checker(sightings, options, report)
+    observations = ObservationIndex(history, final, options, report)
+    checker = _Checker(observations, options, report)
     checker.check_values()
     checker.check_appends()
-    check_order(sightings, report)
+    check_order(observations, report)
     checker.check_scans()
-    check_scans_to_tail(sightings, options.lost_chains, report)
-    check_trims(sightings, options, report)
+    check_scans_to_tail(observations, options.lost_chains, report)
+    check_trims(observations, options, report)
     checker.check_lost()
     checker.check_final()
     if any(isinstance(each, GroupOperation) for each in history):
@@ -677,130 +683,132 @@ def check(
     return report.violations
 
 
-def _unknown(history: Sequence[Operation]) -> FinalLog:
+def _placeholder_final(history: Sequence[Operation]) -> FinalLog:
     """Return a placeholder final log that covers no offsets."""
     reached = (each.reached or 0 for each in history if isinstance(each, Trim))
     return FinalLog({}, _NO_TAIL, trimmed_below=max(reached, default=0), start=_NO_TAIL)
 
 
 class _Checker:
-    def __init__(self, sightings: Sightings, options: CheckOptions, report: Violations) -> None:
-        self._sightings = sightings
+    def __init__(
+        self, observations: ObservationIndex, options: CheckOptions, report: Violations
+    ) -> None:
+        self._observations = observations
         self._options = options
         self._report = report
         self._add = report.add
-        self._history = sightings.history
-        self._final = sightings.final
+        self._history = observations.history
+        self._final = observations.final
 
     @cached_property
-    def streamed(self) -> list[Streamed]:
+    def streamed(self) -> list[StreamedRecord]:
         """The history's records with known positions, in log order, with or without a stream."""
         found = []
         for index, each in enumerate(self._history):
             if not isinstance(each, Append):
                 continue
             for number in range(len(each.records)):
-                if (place := self._sightings.place(each, number)) is not None:
+                if (place := self._observations.place(each, number)) is not None:
                     label = each.labels[number] if each.labels else ("", None)
-                    found.append(Streamed(place, *label, self._gone_at(place[0]), index))
+                    found.append(StreamedRecord(place, *label, self._gone_at(place[0]), index))
         return sorted(found, key=lambda each: each.place)
 
     def _gone_at(self, offset: int) -> float:
         by_others = not self._options.trims_complete and offset < self._final.trimmed_below
         if by_others or self._was_lost(offset, math.inf):
             return -math.inf
-        return self._sightings.trim_time(offset)
+        return self._observations.trim_time(offset)
 
     def check_values(self) -> None:
         """Check that each observed value is unique, was appended, and is in the final log."""
-        sightings, final = self._sightings, self._final
-        for offset, source in sightings.junk_at.items():
-            if offset in sightings.data_at:
-                data = sightings.data_at[offset]
+        observations, final = self._observations, self._final
+        for offset, source in observations.junk_at.items():
+            if offset in observations.data_at:
+                data = observations.data_at[offset]
                 self._add("one-value", f"offset {offset} is data and junk", data, source)
             elif offset not in final.junk and not self._is_gone(offset):
                 self._add("durable", f"junk at {offset} has vanished", source, FINAL)
-        for place, (record, source) in sightings.record_at.items():
+        for place, (record, source) in observations.record_at.items():
             offset, index = place
             entry = final.entries.get(offset, ())
             if (index >= len(entry) or entry[index] != record) and not self._is_gone(offset):
                 self._add("durable", f"{record} at {offset}.{index} has vanished", source, FINAL)
-        for offset, source in sightings.data_at.items():
+        for offset, source in observations.data_at.items():
             if offset not in final.entries and not self._is_gone(offset):
                 self._add("durable", f"what was at {offset} has vanished", source, FINAL)
-        for record, (_place, source) in sightings.place_of.items():
-            if record not in sightings.appended_by and sightings.is_own(record):
+        for record, (_place, source) in observations.place_of.items():
+            if record not in observations.appended_by and observations.is_own(record):
                 self._add("invented", f"nobody appended {record}", source)
 
     def check_appends(self) -> None:
         """Check each append on its own, and the call order of each ordered client."""
-        sightings = self._sightings
+        observations = self._observations
         ordered: dict[str, list[int]] = {}
         for index, each in enumerate(self._history):
             if not isinstance(each, Append):
                 continue
             if each.outcome is Outcome.NOT_APPENDED:
                 for record, place in zip(each.records, each.places, strict=True):
-                    if place is None and record in sightings.place_of:
-                        source = sightings.place_of[record][1]
+                    if place is None and record in observations.place_of:
+                        source = observations.place_of[record][1]
                         self._add("refused", f"{record} is in the log", index, source)
             elif each.outcome is Outcome.APPENDED and None in each.places:
                 self._add("history", "an appended record has no position", index)
-            if len(each.records) > 1 and not _rises(sightings.places(each)):
+            if len(each.records) > 1 and not _is_increasing(observations.places(each)):
                 self._add("many-order", "records of one call changed places", index)
             if len(each.records) > 1 and each.entries:
-                check_batch(sightings, index, each, self._report)
+                check_batch(observations, index, each, self._report)
             if each.ordered:
                 ordered.setdefault(each.client, []).append(index)
         for calls in ordered.values():
-            check_call_order(sightings, calls, self._report)
+            check_call_order(observations, calls, self._report)
 
     def check_scans(self) -> None:
         """Check that every scan returned exactly the records between its bounds."""
         scans = [(i, each) for i, each in enumerate(self._history) if isinstance(each, Scan)]
-        places = sorted(self._sightings.record_at) if scans else []
+        places = sorted(self._observations.record_at) if scans else []
         for index, scan in scans:
-            given = [place for place, _ in scan.items]
+            returned = [place for place, _ in scan.items]
             expected = places[bisect_left(places, scan.start) : bisect_left(places, scan.end)]
             if scan.streams:
                 expected = self._check_filter(index, scan)
-            if given == expected:
+            if returned == expected:
                 continue
-            if not _rises(given):
+            if not _is_increasing(returned):
                 self._add("scan", "records came out of order or twice", index)
-            if given and (min(given) < scan.start or max(given) >= scan.end):
+            if returned and (min(returned) < scan.start or max(returned) >= scan.end):
                 self._add("scan", "records came from outside the bounds", index)
-            self._check_missing(index, scan, given, expected)
+            self._check_missing(index, scan, returned, expected)
 
-    def _check_filter(self, index: int, scan: Scan) -> list[RecordKey]:
+    def _check_filter(self, index: int, scan: Scan) -> list[Place]:
         """Check that a scan returned only its streams, and return the positions it should have."""
         low, high = (bisect_left(self.streamed, (edge,)) for edge in (scan.start, scan.end))
-        within, given = self.streamed[low:high], dict(scan.items)
+        within, returned = self.streamed[low:high], dict(scan.items)
         for each in within:
-            if each.stream not in scan.streams and each.place in given:
-                self._add("filter", f"{given[each.place]} was not asked for", index, each.append)
+            if each.stream not in scan.streams and each.place in returned:
+                self._add("filter", f"{returned[each.place]} was not asked for", index, each.append)
         return [each.place for each in within if each.stream in scan.streams]
 
     def _check_missing(
-        self, index: int, scan: Scan, given: list[RecordKey], expected: list[RecordKey]
+        self, index: int, scan: Scan, returned: list[Place], expected: list[Place]
     ) -> None:
         ended = math.inf if scan.completed is None else scan.completed
-        bound = self._sightings.trim_bound(ended)
+        bound = self._observations.trim_bound(ended)
         if not self._options.trims_complete:
             bound = max(bound, self._final.trimmed_below)
-        was_given = set(given)
+        returned_set = set(returned)
         for place in expected:
             # A concurrent trim may or may not have taken effect, so both results are valid.
-            excused = place[0] < bound or self._was_lost(place[0], ended)
-            if place not in was_given and not excused:
-                source = self._sightings.record_at[place][1]
+            may_be_gone = place[0] < bound or self._was_lost(place[0], ended)
+            if place not in returned_set and not may_be_gone:
+                source = self._observations.record_at[place][1]
                 rule = "filter" if scan.streams else "scan"
                 self._add(rule, f"{place[0]}.{place[1]} is missing", index, source)
                 return
 
     def check_lost(self) -> None:
         """Check that losses are allowed by the options, and that lost offsets stay lost."""
-        lost_at = self._sightings.lost_at
+        lost_at = self._observations.lost_at
         options = self._options
         if not (options.allow_lost or options.allow_lost_unshown or options.lost_chains):
             for offset, source in lost_at.items():
@@ -809,7 +817,7 @@ class _Checker:
                 self._add("lost", f"offsets [{start}, {end}) were lost", FINAL)
             return
         for offset, source in lost_at.items():
-            if offset >= self._final.scanned_from and not self._sightings.is_lost(offset):
+            if offset >= self._final.scanned_from and not self._observations.is_lost(offset):
                 self._add("lost", f"offset {offset} was lost, then found", source, FINAL)
         for index, operation in enumerate(self._history if lost_at else ()):
             if isinstance(operation, Read | Fill) and operation.offset in lost_at:
@@ -836,21 +844,21 @@ class _Checker:
             return
         for offset in range(final.scanned_from, final.tail):
             held = offset in final.entries or offset in final.junk
-            if not held and not self._sightings.is_lost(offset):
+            if not held and not self._observations.is_lost(offset):
                 self._add("final", f"offset {offset} is a hole", FINAL)
 
     def _is_gone(self, offset: int) -> bool:
-        return offset < self._final.scanned_from or self._is_excused_loss(offset)
+        return offset < self._final.scanned_from or self._is_allowed_loss(offset)
 
-    def _is_excused_loss(self, offset: int) -> bool:
-        return self._sightings.is_lost(offset) and self._was_lost(offset, math.inf)
+    def _is_allowed_loss(self, offset: int) -> bool:
+        return self._observations.is_lost(offset) and self._was_lost(offset, math.inf)
 
     def _was_lost(self, offset: int, time: float) -> bool:
         """Return True if `offset` was allowed to be lost by `time`, even if trimmed since."""
         if any(each.since <= time and each.holds(offset) for each in self._options.lost_chains):
             return True
-        return self._options.allow_lost and self._sightings.is_lost(offset)
+        return self._options.allow_lost and self._observations.is_lost(offset)
 
 
-def _rises(places: list[RecordKey]) -> bool:
+def _is_increasing(places: list[Place]) -> bool:
     return all(places[i] < places[i + 1] for i in range(len(places) - 1))

@@ -31,8 +31,8 @@ from .operations import (
     Mark,
     Operation,
     Outcome,
+    Place,
     Read,
-    RecordKey,
     Reset,
     Scan,
     Seen,
@@ -45,15 +45,15 @@ class HistoryFormatError(ValueError):
     """A line of a history is malformed."""
 
 
-Item = tuple[RecordKey, str]
+Item = tuple[Place, str]
 
-_ENTRIES_A_LINE = 1_000
+_ENTRIES_PER_LINE = 1_000
 
-_KNOWN = {"appends_complete": bool, "own_prefix": str, "trims_complete": bool}
-_KNOWN |= {"allow_lost": bool, "allow_lost_unshown": bool, "holes_closed": bool}
+_STORED_OPTIONS = {"appends_complete": bool, "own_prefix": str, "trims_complete": bool}
+_STORED_OPTIONS |= {"allow_lost": bool, "allow_lost_unshown": bool, "holes_closed": bool}
 """Checker options that a history file can store, and their types."""
 
-_OF_GROUPS: dict[str, type[GroupOperation]] = {
+_GROUP_OPERATIONS: dict[str, type[GroupOperation]] = {
     kind.__name__.lower(): kind for kind in get_args(GroupOperation)
 }
 
@@ -69,7 +69,7 @@ def encode_history(
         options: Checker options to store for a later check.
     """
     if options is not None:
-        known = {name: getattr(options, name) for name in _KNOWN}
+        known = {name: getattr(options, name) for name in _STORED_OPTIONS}
         yield json.dumps({"op": "options", **known}, separators=(",", ":"))
     for operation in history:
         yield encode_operation(operation)
@@ -85,8 +85,8 @@ def encode_history(
     }
     yield json.dumps(head, separators=(",", ":"))
     entries = [[offset, list(final.entries[offset])] for offset in sorted(final.entries)]
-    for start in range(0, len(entries), _ENTRIES_A_LINE):
-        line = {"op": "entries", "entries": entries[start : start + _ENTRIES_A_LINE]}
+    for start in range(0, len(entries), _ENTRIES_PER_LINE):
+        line = {"op": "entries", "entries": entries[start : start + _ENTRIES_PER_LINE]}
         yield json.dumps(line, separators=(",", ":"))
 
 
@@ -251,8 +251,8 @@ def _decode(fields: dict[str, Any], known: dict[tuple[int, int, str], Item]) -> 
             return Trim(invoked, completed, client, mark, reached)
         case "cursors" if not fields["runs"]:
             raise HistoryFormatError("a group has at least one run")
-        case name if name in _OF_GROUPS:
-            return msgspec.convert(fields, _OF_GROUPS[name])
+        case name if name in _GROUP_OPERATIONS:
+            return msgspec.convert(fields, _GROUP_OPERATIONS[name])
         case other:
             raise HistoryFormatError(f"unknown operation {other!r}")
 
@@ -288,14 +288,14 @@ def _decode_final(head: dict[str, Any], entries: dict[int, tuple[str, ...]]) -> 
 
 
 def _decode_options(fields: dict[str, Any]) -> CheckOptions:
-    known = {name: kind(fields[name]) for name, kind in _KNOWN.items() if name in fields}
+    known = {name: kind(fields[name]) for name, kind in _STORED_OPTIONS.items() if name in fields}
     unknown = sorted(set(fields) - set(known) - {"op"})
     if unknown:
         raise HistoryFormatError(f"unknown options: {', '.join(unknown)}")
     return CheckOptions(**known)
 
 
-def _place(value: Any) -> RecordKey:
+def _place(value: Any) -> Place:
     offset, index = value
     return int(offset), int(index)
 
@@ -319,7 +319,7 @@ def _seen(value: Any) -> Seen | None:
 
 # Reads and writes history files, and merges several files recorded on one clock.
 
-LINES_A_STEP = 20_000
+PROGRESS_LINES = 20_000
 """Number of lines between progress reports."""
 
 
@@ -383,7 +383,7 @@ class Recording:
             if is_operation:
                 self._file.append(file)
                 self._line.append(number)
-            if number % LINES_A_STEP == 0:
+            if number % PROGRESS_LINES == 0:
                 progress(len(reader.history))
 
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from itertools import accumulate
 from typing import NamedTuple
 
-from .operations import Cursors, GroupOperation, Handling, Join, Operation, RecordKey, Reset
+from .operations import Cursors, GroupOperation, Handling, Join, Operation, Place, Reset
 
 GROUP_RULES = {
     "group-streams": "all members of a group name the same streams, and get records of these only, "
@@ -31,10 +31,10 @@ Report = Callable[..., None]
 """Callback that takes a rule, a finding, and the indices of the operations involved."""
 
 
-class Streamed(NamedTuple):
+class StreamedRecord(NamedTuple):
     """A record with a known position, with its stream, hash slot and the index of its append."""
 
-    place: RecordKey
+    place: Place
     stream: str
     slot: int | None
     gone_at: float
@@ -43,7 +43,7 @@ class Streamed(NamedTuple):
 
 
 def check_groups(
-    history: Sequence[Operation], records: Sequence[Streamed], report: Report, *, leases: bool
+    history: Sequence[Operation], records: Sequence[StreamedRecord], report: Report, *, leases: bool
 ) -> None:
     """Check every group of a history. `records` must be in log order.
 
@@ -55,7 +55,7 @@ def check_groups(
             groups[operation.group].append((index, operation))
     for operations in groups.values():
         group = _Group(sorted(operations, key=lambda each: each[1].invoked), report)
-        group.take_records(records)
+        group.index_records(records)
         group.check_claims()
         group.check_fences()
         group.check_cursors()
@@ -73,16 +73,16 @@ class _Group:
         whole = (each for each in self._resets if each.slot is None and each.completed is not None)
         self._rounds = sorted([-1, *(each.fence for each in whole)])
         """The fence above which each round starts."""
-        self._done_at: dict[tuple[int, RecordKey], float] = {}
+        self._done_at: dict[tuple[int, Place], float] = {}
         for _, each in self._handlings:
             if each.done:
                 key = (self._round_of(each.fence), each.place)
                 self._done_at[key] = min(self._done_at.get(key, math.inf), each.completed)
-        self._records: dict[int | None, list[Streamed]] = defaultdict(list)
+        self._records: dict[int | None, list[StreamedRecord]] = defaultdict(list)
         """Records by hash slot. The slot is None for keyless records that were never delivered."""
         self._settled: dict[tuple[int, int | None], list[float]] = {}
 
-    def take_records(self, records: Sequence[Streamed]) -> None:
+    def index_records(self, records: Sequence[StreamedRecord]) -> None:
         """Index the group's records by slot, and check that it received no other records."""
         streams = set(self._joins[0][1].streams) if self._joins else set()
         for index, join in self._joins:
@@ -107,11 +107,11 @@ class _Group:
             self._claim("key-order", index, each.slot, each.fence, each.place, each.invoked)
         for index, seen in self._cursors:
             for slot in self._records:
-                fence, cursor = _run_of(seen, slot)
+                fence, cursor = _range_of(seen, slot)
                 self._claim("skipped", index, slot, fence, cursor, seen.completed)
 
     def _claim(
-        self, rule: str, index: int, slot: int | None, fence: int, below: RecordKey, time: float
+        self, rule: str, index: int, slot: int | None, fence: int, below: Place, time: float
     ) -> None:
         records = self._records.get(slot, [])
         settled = bisect_right(self._settled_at(self._round_of(fence), slot), time)
@@ -160,8 +160,8 @@ class _Group:
             rising = firsts[each.slot]
             if not rising or rising[-1][1].fence < each.fence:
                 rising.append((index, each))
-            for source, heir in rising[bisect_right(rising, each.fence, key=_fence) :]:
-                if heir.client != each.client and heir.invoked < each.asked:
+            for source, next_owner in rising[bisect_right(rising, each.fence, key=_fence) :]:
+                if next_owner.client != each.client and next_owner.invoked < each.asked:
                     self._report("lease", "the slot had changed hands", source, index)
 
     def check_cursors(self) -> None:
@@ -173,7 +173,7 @@ class _Group:
                 continue
             source, before = ended[count - 1]
             for slot in sorted({run[0] for run in (*before.runs, *seen.runs)}):
-                (old_fence, old), (fence, cursor) = _run_of(before, slot), _run_of(seen, slot)
+                (old_fence, old), (fence, cursor) = _range_of(before, slot), _range_of(seen, slot)
                 resets = (
                     each.slot is None and old_fence <= each.fence < fence and each.to <= cursor
                     for each in self._resets
@@ -186,7 +186,7 @@ def _fence(each: tuple[int, Handling]) -> int:
     return each[1].fence
 
 
-def _run_of(seen: Cursors, slot: int | None) -> tuple[int, RecordKey]:
+def _range_of(seen: Cursors, slot: int | None) -> tuple[int, Place]:
     """Return a slot's fence and cursor. For an unknown slot, use the lowest cursor."""
     if slot is None:
         return min(seen.runs, key=lambda run: run[2])[1:]

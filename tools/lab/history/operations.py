@@ -7,7 +7,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-RecordKey = tuple[int, int]
+Place = tuple[int, int]
 """A record's position as a tuple (offset, index)."""
 
 
@@ -58,7 +58,7 @@ class Append:
     completed: float | None
     client: str
     records: tuple[str, ...]
-    places: tuple[RecordKey | None, ...]
+    places: tuple[Place | None, ...]
     outcome: Outcome = Outcome.APPENDED
     ordered: bool = False
     entries: tuple[int, ...] = ()
@@ -102,9 +102,9 @@ class Scan:
     invoked: float
     completed: float | None
     client: str
-    start: RecordKey
-    end: RecordKey
-    items: tuple[tuple[RecordKey, str], ...]
+    start: Place
+    end: Place
+    items: tuple[tuple[Place, str], ...]
     cached: bool = False
     followed: bool = False
     to_tail: bool = False
@@ -169,7 +169,7 @@ class Handling:
     completed: float
     client: str
     group: str
-    place: RecordKey
+    place: Place
     record: str
     slot: int
     fence: int
@@ -188,7 +188,7 @@ class Cursors:
     completed: float
     client: str
     group: str
-    runs: tuple[tuple[int, int, RecordKey], ...]
+    runs: tuple[tuple[int, int, Place], ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -204,7 +204,7 @@ class Reset:
     client: str
     group: str
     fence: int
-    to: RecordKey
+    to: Place
     slot: int | None = None
 
 

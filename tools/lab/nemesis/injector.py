@@ -18,7 +18,7 @@ from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.cli.local_cluster import LocalCluster
 from corfu.tools.cli.processes import Process, exit_text, last_line, terminate_with_parent
 from corfu.tools.lab.workload.clients import GROUP, Load
-from corfu.tools.lab.workload.members import Overseer
+from corfu.tools.lab.workload.members import GroupAdminClient
 from corfu.types import UnitId
 
 from .plan import Cycle, FaultKind
@@ -141,7 +141,7 @@ class FaultInjector:
         await asyncio.gather(*(self._cluster.restart(process) for process in processes))
 
 
-async def inject_group_fault(cycle: Cycle, load: Load, overseer: Overseer) -> None:
+async def inject_group_fault(cycle: Cycle, load: Load, admin: GroupAdminClient) -> None:
     """Inject a fault of `GROUP_KINDS` and undo it.
 
     Raises:
@@ -151,7 +151,7 @@ async def inject_group_fault(cycle: Cycle, load: Load, overseer: Overseer) -> No
     load.require_all()
     member = load.members[int(cycle.draw * len(load.members))]
     if cycle.kind is FaultKind.RESET_GROUP:
-        await overseer.reset(GROUP, random.Random(cycle.draw))  # noqa: S311
+        await admin.reset(GROUP, random.Random(cycle.draw))  # noqa: S311
     elif cycle.kind is FaultKind.STOP_MEMBER:
         member.process.send_signal(signal.SIGSTOP)
         await asyncio.sleep(cycle.seconds)

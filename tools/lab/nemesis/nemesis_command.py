@@ -26,7 +26,7 @@ from corfu.tools.cli.local_cluster import (
 )
 from corfu.tools.cli.options import output_option, use_key
 from corfu.tools.cli.runner import run
-from corfu.tools.lab.history.check_command import judge_files
+from corfu.tools.lab.history.check_command import check_files
 from corfu.tools.lab.history.files import encode_history
 from corfu.tools.lab.history.operations import FinalLog, Operation
 from corfu.types import SyncMode
@@ -217,7 +217,7 @@ def nemesis(
     """Inject kills, pauses and disk wipes into a loaded local cluster, and check the result."""
     if kept is not None:
         # A nemesis history is always checked strictly, whatever options the file records.
-        sys.exit(judge_files((kept,), lambda _: STRICT, output, needs_final=True))
+        sys.exit(check_files((kept,), lambda _: STRICT, output, needs_final=True))
     count_ = sequencers + chains * replicas + spares
     shape = Shape(
         base_port=base_port or free_base_port(count_),

@@ -20,8 +20,8 @@ from corfu.tools.cli.local_cluster import (
 from corfu.tools.cli.processes import exit_text, last_line
 from corfu.tools.lab.history.operations import FinalLog, Operation
 from corfu.tools.lab.workload.clients import GROUP, Clients, Load
-from corfu.tools.lab.workload.members import Overseer
-from corfu.tools.lab.workload.workload import FinalLogError, Recorder, compare_units, read_whole
+from corfu.tools.lab.workload.members import GroupAdminClient
+from corfu.tools.lab.workload.workload import FinalLogError, Recorder, compare_units, read_final_log
 
 from .delays import measure_delays
 from .injector import FaultInjector, describe, inject_group_fault
@@ -94,7 +94,7 @@ class NemesisRun:
         self._seed = seed
         self._echo = echo
         self._load = Load(cluster.folder, cluster.cluster, seed, Clients(clients, members=members))
-        self._overseer: Overseer | None = None
+        self._admin: GroupAdminClient | None = None
         self._injector = FaultInjector(cluster)
         self._hits: list[_ActiveFault] = []
 
@@ -107,7 +107,7 @@ class NemesisRun:
             await self._load.start()
             if self._load.members:
                 log = await opened.enter_async_context(corfu.connect(self._cluster.cluster))
-                self._overseer = Overseer(log, Recorder(time.monotonic, self.history.append))
+                self._admin = GroupAdminClient(log, Recorder(time.monotonic, self.history.append))
             try:
                 await self._inject_all()
             except ViolationError as found:
@@ -179,8 +179,8 @@ class NemesisRun:
 
     async def _inject(self, hit: _ActiveFault, chosen: Victims) -> None:
         if hit.cycle.kind in GROUP_KINDS:
-            assert self._overseer is not None
-            await inject_group_fault(hit.cycle, self._load, self._overseer)
+            assert self._admin is not None
+            await inject_group_fault(hit.cycle, self._load, self._admin)
             return
         try:
             await self._injector.inject(hit.cycle, chosen)
@@ -189,10 +189,10 @@ class NemesisRun:
 
     async def _wait_for_group(self) -> None:
         """Wait until the consumer group, if any, has processed everything now in the log."""
-        if self._overseer is None:
+        if self._admin is None:
             return
         try:
-            await asyncio.wait_for(self._overseer.caught_up(GROUP), REDUNDANCY_S_MAX)
+            await asyncio.wait_for(self._admin.caught_up(GROUP), REDUNDANCY_S_MAX)
         except TimeoutError:
             raise ViolationError(
                 f"the group had not caught up after {REDUNDANCY_S_MAX:.0f} s"
@@ -316,7 +316,7 @@ class NemesisRun:
 
     async def _read(self) -> FinalLog:
         async with corfu.connect(self._cluster.cluster) as log:
-            final = await read_whole(log)
+            final = await read_final_log(log)
         # Compare the units only if there is no violation, which implies full redundancy.
         if not self.violations:
             self.final = final

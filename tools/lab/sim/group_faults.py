@@ -113,13 +113,13 @@ class GroupFaults:
     async def reset(self, rng: random.Random) -> None:
         """Reset a group or skip a record, as an operator would."""
         with suppress(UnavailableError):
-            await (await self._groups.overseer()).reset(rng.choice(self._groups.names), rng)
+            await (await self._groups.admin()).reset(rng.choice(self._groups.names), rng)
 
     async def other_streams(self, rng: random.Random) -> None:
         """Try to join a group with a different set of streams."""
         with suppress(UnavailableError):
-            overseer = await self._groups.overseer()
-            await overseer.join_with_other_streams(rng.choice(self._groups.names), rng)
+            admin = await self._groups.admin()
+            await admin.join_with_other_streams(rng.choice(self._groups.names), rng)
 
     def _absence_s(self, rng: random.Random) -> float:
         """Draw an absence: well within a lease, near its end, or until slots are reassigned."""

@@ -38,8 +38,8 @@ from corfu.sequencer.state.groups import (
 )
 from corfu.sequencer.state.model import decode
 from corfu.streams import StreamRecord
-from corfu.tools.lab.history.operations import Cursors, Handling, Operation, RecordKey
-from corfu.tools.lab.workload.members import GROUPS, MemberWorkload, Overseer, place_of
+from corfu.tools.lab.history.operations import Cursors, Handling, Operation, Place
+from corfu.tools.lab.workload.members import GROUPS, GroupAdminClient, MemberWorkload, place_of
 from corfu.tools.lab.workload.workload import Recorder
 from corfu.types import Address, Slot
 
@@ -108,10 +108,10 @@ class SimulatedGroups:
         self.members: list[MemberHost] = []
         self.tables: dict[str, RangeTable] = {}
         self.reset_fences: dict[str, int] = defaultdict(int)
-        self.done_by: dict[tuple[str, RecordKey], tuple[MemberHost, int]] = {}
+        self.done_by: dict[tuple[str, Place], tuple[MemberHost, int]] = {}
         self._all: dict[str, MemberHost] = {}
         self._stages = {stage: asyncio.Event() for stage in STAGES}
-        self._overseer: Overseer | None = None
+        self._admin: GroupAdminClient | None = None
         world.on_chosen = self._on_chosen
 
     @property
@@ -133,20 +133,20 @@ class SimulatedGroups:
         """After healing, wait until the groups have processed every record, then stop members."""
         self.replace_ended()
         for name in self.names:
-            await (await self.overseer()).caught_up(name)
+            await (await self.admin()).caught_up(name)
         for member in self.members:
             member.stop()
         await asyncio.gather(*(each.task for each in self._all.values() if not each.tasks.killed))
 
-    async def overseer(self) -> Overseer:
+    async def admin(self) -> GroupAdminClient:
         """Return the group admin client, connecting first if necessary."""
-        while self._overseer is None:
+        while self._admin is None:
             log = self.world.client()[0]
             try:
-                self._overseer = Overseer(await log.open(timeout=5), self.recorder)
+                self._admin = GroupAdminClient(await log.open(timeout=5), self.recorder)
             except UnavailableError:
                 await log.close()
-        return self._overseer
+        return self._admin
 
     def reach(self, stage: str) -> None:
         """Signal that a handover has reached one of `STAGES`."""
@@ -192,7 +192,7 @@ class SimulatedGroups:
                 self.world.note(name, f"slots change hands, fence {table.fence}")
             runs = tuple((run.first, run.fence, place_of(run.cursor)) for run in table.ranges)
             now = self.recorder.now()
-            self.recorder.keep(Cursors(now, now, f"Paxos slot {slot}", name, runs))
+            self.recorder.save(Cursors(now, now, f"Paxos slot {slot}", name, runs))
 
 
 def _proposes_handover(leader: Host) -> bool:

@@ -22,7 +22,7 @@ from corfu.tools.lab.workload.workload import (
     Workload,
     compare_units,
     create_streams,
-    read_whole,
+    read_final_log,
 )
 from corfu.types import Incarnation, Offset, UnitId
 
@@ -85,13 +85,13 @@ def simulate(seed: int, options: Options | None = None) -> SeedReport:
     world.loop.events_max = EVENTS_MAX
     history: list[Operation] = []
 
-    def keep(operation: Operation) -> None:
+    def save(operation: Operation) -> None:
         history.append(operation)
         groups.recorded(operation)
         if isinstance(operation, Trim) and operation.reached is not None:
             world.trimmed(Offset(operation.reached))
 
-    recorder = Recorder(lambda: world.loop.now, keep)
+    recorder = Recorder(lambda: world.loop.now, save)
     groups = SimulatedGroups(world, recorder)
     kinds = GroupFaults(groups).kinds() if options.members else {}
     keys = None
@@ -447,7 +447,7 @@ async def _final_log(world: World) -> FinalLog:
     """Read the whole log with a new client, and compare it with the content of every unit."""
     log, driver, _group = world.client()
     await log.open()
-    final = await read_whole(log)
+    final = await read_final_log(log)
     world.check()
     await compare_units(driver, _newest_state(world).active, final)
     await log.close()

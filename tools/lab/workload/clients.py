@@ -55,7 +55,7 @@ GROUP = "first"
 
 _MEMBER = MemberOptions(handle_s=0.002, slow_share=0.001)
 
-_FAR = ClientSettings(spread_path_s=0.0)
+_DISTANT_SETTINGS = ClientSettings(spread_path_s=0.0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,11 +99,11 @@ async def work(
 ) -> None:
     """Run the named clients until SIGTERM."""
 
-    def keep(operation: Operation) -> None:
+    def save(operation: Operation) -> None:
         history.write(encode_operation(operation) + "\n")
 
     # All processes of a machine share this clock. It is read afresh for every timestamp.
-    recorder = Recorder(time.monotonic, keep)
+    recorder = Recorder(time.monotonic, save)
     workloads: list[Workload | MemberWorkload] = [
         MemberWorkload(name, GROUP, partial(corfu.connect, cluster), recorder, _MEMBER, seed)
         if settings.are_members
@@ -115,7 +115,7 @@ async def work(
                 ordered=name in settings.ordered,
                 compression=settings.compression,
                 dictionary=settings.dictionaries,
-                settings=_FAR if name in settings.far else None,
+                settings=_DISTANT_SETTINGS if name in settings.far else None,
             ),
             recorder,
             settings.options,
@@ -250,13 +250,13 @@ class Load:
         self._folder = folder
         self._cluster = cluster
         self._seed = seed
-        self._who = clients
+        self._config = clients
         self._clients: list[WorkloadProcess] = []
         self.members: list[WorkloadProcess] = []
         """Member processes that should be running."""
 
         self._ended: list[WorkloadProcess] = []
-        self._watching: asyncio.Task[None] | None = None
+        self._watcher: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
         """Start all clients and wait until they are ready.
@@ -264,25 +264,25 @@ class Load:
         Raises:
             CommandError: A client exited, or was not ready in time.
         """
-        for names in self._who.groups():
-            self._clients.append(await self._spawn(names, self._who.settings()))
-        self._watching = asyncio.create_task(self._watch())
+        for names in self._config.groups():
+            self._clients.append(await self._spawn(names, self._config.settings()))
+        self._watcher = asyncio.create_task(self._watch())
         await self.start_members()
 
     async def start_members(self) -> None:
         """Start the missing members, each with a new name. Raise as `start` does."""
-        while len(self.members) < self._who.members:
+        while len(self.members) < self._config.members:
             name = f"m{len(self.members) + len(self._ended) + 1}"
             self.members.append(await self._spawn([name], Settings(OPTIONS, are_members=True)))
-        await self._ready()
+        await self._wait_ready()
 
     async def end_member(self, member: WorkloadProcess, number: signal.Signals) -> None:
         """Stop a member with a signal. Raise CommandError if it exits uncleanly on SIGTERM."""
         member.process.send_signal(number)
         with suppress(TimeoutError):
             await asyncio.wait_for(member.process.wait(), _LEAVE_S_MAX)
-        if number is signal.SIGTERM and (complaint := _complaint(member, _LEAVE_S_MAX)):
-            raise CommandError(complaint, Status.NO)
+        if number is signal.SIGTERM and (problem := _exit_problem(member, _LEAVE_S_MAX)):
+            raise CommandError(problem, Status.NO)
         self.members.remove(member)
         self._ended.append(member)
 
@@ -304,12 +304,12 @@ class Load:
             )
         return WorkloadProcess(name, process, history, log_path)
 
-    async def _ready(self) -> None:
-        give_up = time.monotonic() + READY_S_MAX
+    async def _wait_ready(self) -> None:
+        deadline = time.monotonic() + READY_S_MAX
         for client in (*self._clients, *self.members):
             while not client.log.read_text().startswith("ready"):
                 self.require_all()
-                if time.monotonic() > give_up:
+                if time.monotonic() > deadline:
                     raise CommandError(
                         f"client {client.name} is not ready after {READY_S_MAX:.0f} s", Status.LOCAL
                     )
@@ -328,9 +328,9 @@ class Load:
     async def end(self, budget_s: float) -> list[str]:
         """Stop the clients gracefully, and return a message for each unclean exit."""
         found = await _end(self._clients, budget_s)
-        if self._watching is not None:
-            self._watching.cancel()
-        self._look()
+        if self._watcher is not None:
+            self._watcher.cancel()
+        self._poll()
         return found
 
     async def end_members(self, budget_s: float) -> list[str]:
@@ -339,8 +339,8 @@ class Load:
 
     async def kill(self) -> None:
         """Kill all remaining client and member processes."""
-        if self._watching is not None:
-            self._watching.cancel()
+        if self._watcher is not None:
+            self._watcher.cancel()
         await _kill([*self._clients, *self.members])
 
     def history(self) -> list[Operation]:
@@ -350,25 +350,25 @@ class Load:
             if client.history.exists():
                 with client.history.open() as lines:
                     # A client that was killed may have written half a line.
-                    whole = (line for line in lines if line.endswith("\n"))
-                    history += decode_history(whole)[0]
+                    complete = (line for line in lines if line.endswith("\n"))
+                    history += decode_history(complete)[0]
         history.sort(key=lambda operation: operation.invoked)
         return history
 
     async def _watch(self) -> None:
         while True:
-            self._look()
+            self._poll()
             await asyncio.sleep(WATCH_S)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         for client in self._clients:
             lines = client.new_lines()
             self.operations += len(lines)
             for line in lines if self._sampling else ():
                 if line.startswith(APPEND_PREFIX):
-                    self._see(client, line)
+                    self._add_sample(client, line)
 
-    def _see(self, client: WorkloadProcess, line: bytes) -> None:
+    def _add_sample(self, client: WorkloadProcess, line: bytes) -> None:
         fields = json.loads(line)
         acknowledged = fields["outcome"] == Outcome.APPENDED.value
         sample = Sample(client.name, fields["invoked"], fields["completed"], acknowledged)
@@ -398,9 +398,9 @@ async def _end(clients: list[WorkloadProcess], budget_s: float) -> list[str]:
                 await client.process.wait()
     except TimeoutError:
         pass  # the remaining clients are reported and killed below
-    found = [_complaint(client, budget_s) for client in clients]
+    found = [_exit_problem(client, budget_s) for client in clients]
     await _kill(clients)
-    return [complaint for complaint in found if complaint is not None]
+    return [problem for problem in found if problem is not None]
 
 
 async def _kill(clients: list[WorkloadProcess]) -> None:
@@ -410,7 +410,7 @@ async def _kill(clients: list[WorkloadProcess]) -> None:
         await client.process.wait()
 
 
-def _complaint(client: WorkloadProcess, budget_s: float) -> str | None:
+def _exit_problem(client: WorkloadProcess, budget_s: float) -> str | None:
     status = client.process.returncode
     if status is None:
         return f"client {client.name}: an operation had not ended after {budget_s:.0f} s"

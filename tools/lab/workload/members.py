@@ -24,7 +24,7 @@ from corfu.messages import (
     ResetGroup,
 )
 from corfu.streams import StreamRecord
-from corfu.tools.lab.history.operations import Cursors, Handling, Join, RecordKey, Reset
+from corfu.tools.lab.history.operations import Cursors, Handling, Join, Place, Reset
 from corfu.types import Offset, Position
 
 from .workload import STREAMS, Recorder, create_streams, name_of
@@ -32,8 +32,8 @@ from .workload import STREAMS, Recorder, create_streams, name_of
 GROUPS = {"first": ("busy", "quiet"), "second": ("quiet", "steady")}
 """The streams of each group."""
 
-_ASK_S = 5.0
-_LOOK_S = 0.2
+_REQUEST_TIMEOUT_S = 5.0
+_POLL_S = 0.2
 _FAILING_SHARE = 0.02
 _TRIES = 100
 
@@ -49,11 +49,11 @@ class MemberOptions:
     slow_s_max: float = 1.5
 
 
-class _DrawnError(Exception):
+class _InjectedError(Exception):
     """Failure injected at random into a record handler."""
 
 
-def place_of(position: Position) -> RecordKey:
+def place_of(position: Position) -> Place:
     """Convert a position to the pair used in histories."""
     return position.offset, position.index
 
@@ -69,7 +69,7 @@ class MemberWorkload:
         recorder: Recorder,
         options: MemberOptions,
         seed: int,
-        handed: Callable[[StreamRecord], None] = lambda _: None,
+        on_delivery: Callable[[StreamRecord], None] = lambda _: None,
     ) -> None:
         """Prepare a member of one of `GROUPS`. `on_delivery` is called with each record."""
         self._name = name
@@ -77,7 +77,7 @@ class MemberWorkload:
         self._open_log = open_log
         self._recorder = recorder
         self._options = options
-        self._handed = handed
+        self._on_delivery = on_delivery
         self._rng = random.Random(f"member-{seed}-{name}")  # noqa: S311
         self._member: Member | None = None
         self._stopping = False
@@ -92,7 +92,7 @@ class MemberWorkload:
                     # A member with a reader key relies on other clients to create the streams.
                     with suppress(AccessError):
                         await create_streams(log)
-                    await self._take_part(log)
+                    await self._consume(log)
 
     def end(self) -> None:
         """Stop gracefully after the records in progress."""
@@ -100,7 +100,7 @@ class MemberWorkload:
         if self._member is not None:
             self._member.stop()
 
-    async def _take_part(self, log: LogClient) -> None:
+    async def _consume(self, log: LogClient) -> None:
         rng, streams, invoked = self._rng, GROUPS[self._group], self._now()
         async with log.group(
             self._group,
@@ -110,14 +110,14 @@ class MemberWorkload:
             on_trimmed="skip",
             name=self._name,
         ) as member:
-            self._recorder.keep(Join(invoked, self._now(), self._name, self._group, streams))
+            self._recorder.save(Join(invoked, self._now(), self._name, self._group, streams))
             self._member = member
             if self._stopping:
                 return
             if parallel := rng.choice((0, 0, 1, 4, 16)):
                 await member.run(self._handle, parallel=parallel, tries=_TRIES)
             while not self._stopping:
-                with suppress(_DrawnError):
+                with suppress(_InjectedError):
                     async for record in member:
                         await self._handle(record)
 
@@ -127,7 +127,7 @@ class MemberWorkload:
     async def _handle(self, record: StreamRecord) -> None:
         rng, options = self._rng, self._options
         asked, invoked, done = self._stamp, self._now(), False
-        self._handed(record)
+        self._on_delivery(record)
         assert record.fence is not None
         try:
             if rng.random() < options.slow_share:
@@ -135,11 +135,11 @@ class MemberWorkload:
             elif rng.random() < 0.8:
                 await asyncio.sleep(rng.expovariate(1 / options.handle_s))
             if rng.random() < _FAILING_SHARE:
-                raise _DrawnError
+                raise _InjectedError
             done = True
         finally:
             what = place_of(record.position), name_of(record), record.slot, record.fence
-            self._recorder.keep(
+            self._recorder.save(
                 Handling(invoked, self._now(), self._name, self._group, *what, asked, done)
             )
 
@@ -148,7 +148,7 @@ class MemberWorkload:
         return self._stamp
 
 
-class Overseer:
+class GroupAdminClient:
     """Inspects and resets groups as an operator would, and records these operations.
 
     Its methods raise UnavailableError if the cluster does not answer.
@@ -160,46 +160,49 @@ class Overseer:
         self._log = log
         self._recorder = recorder
 
-    async def look(self, group: str) -> GroupIs | None:
+    async def describe(self, group: str) -> GroupIs | None:
         """Fetch and record a group's state. Return None if the group does not exist yet."""
         invoked = self._recorder.now()
-        seen = await self._ask(GetGroup(self._log.endpoint.new_request(), group))
-        if not isinstance(seen, GroupIs):
+        state = await self._ask(GetGroup(self._log.endpoint.new_request(), group))
+        if not isinstance(state, GroupIs):
             return None
         runs = tuple(
-            (each.run.first, each.run.fence, place_of(each.run.cursor)) for each in seen.ranges
+            (each.run.first, each.run.fence, place_of(each.run.cursor)) for each in state.ranges
         )
-        self._recorder.keep(Cursors(invoked, self._recorder.now(), self.NAME, group, runs))
-        return seen
+        self._recorder.save(Cursors(invoked, self._recorder.now(), self.NAME, group, runs))
+        return state
 
     async def caught_up(self, group: str) -> None:
         """Wait until all cursors of a group reach the current tail, retrying through outages."""
         tail: Offset | None = None
         while True:
             with suppress(UnavailableError):
-                tail = await self._log.tail(timeout=_ASK_S) if tail is None else tail
-                seen = await self.look(group)
-                if seen is not None and seen.summary.cursor.offset >= tail:
+                tail = await self._log.tail(timeout=_REQUEST_TIMEOUT_S) if tail is None else tail
+                state = await self.describe(group)
+                if state is not None and state.summary.cursor.offset >= tail:
                     return
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
 
     async def reset(self, group: str, rng: random.Random) -> None:
         """Rewind a group. Sometimes move it to the tail, or skip a record in progress instead."""
-        if (seen := await self.look(group)) is None:
+        if (state := await self.describe(group)) is None:
             return
-        in_progress = [held for member in seen.members for held in member.in_progress]
-        slot, to = None, Position(Offset(max(0, seen.summary.cursor.offset - rng.randrange(30))), 0)
+        in_progress = [record for member in state.members for record in member.in_progress]
+        slot, to = (
+            None,
+            Position(Offset(max(0, state.summary.cursor.offset - rng.randrange(30))), 0),
+        )
         if in_progress and rng.random() < 0.3:
-            slot, (offset, index), _ = max(in_progress, key=lambda held: held.for_ms)
+            slot, (offset, index), _ = max(in_progress, key=lambda record: record.for_ms)
             to = Position(offset, index + 1)
         elif rng.random() < 0.15:
-            to = Position(await self._log.tail(timeout=_ASK_S), 0)
+            to = Position(await self._log.tail(timeout=_REQUEST_TIMEOUT_S), 0)
         slots = (0, GROUP_SLOTS) if slot is None else (slot, slot + 1)
         message = ResetGroup(
             self._log.endpoint.new_request(),
             group,
-            seen.summary.group,
-            RangeCursor(*slots, seen.fence, to),
+            state.summary.group,
+            RangeCursor(*slots, state.fence, to),
             forward_only=slot is not None,
             nonce=rng.getrandbits(63) + 1,
         )
@@ -208,19 +211,19 @@ class Overseer:
             if isinstance(await self._ask(message), GroupDone):
                 completed = self._recorder.now()
         finally:
-            self._recorder.keep(
-                Reset(invoked, completed, self.NAME, group, seen.fence, place_of(to), slot)
+            self._recorder.save(
+                Reset(invoked, completed, self.NAME, group, state.fence, place_of(to), slot)
             )
 
     async def join_with_other_streams(self, group: str, rng: random.Random) -> None:
         """Try to join an existing group with too few or too many streams."""
-        if await self.look(group) is None:
+        if await self.describe(group) is None:
             return
         streams, invoked = rng.choice((GROUPS[group][:1], STREAMS)), self._recorder.now()
         with suppress(UsageError):
             async with self._log.group(group, streams=streams):
-                self._recorder.keep(Join(invoked, self._recorder.now(), self.NAME, group, streams))
+                self._recorder.save(Join(invoked, self._recorder.now(), self.NAME, group, streams))
 
     async def _ask(self, message: Message) -> Message:
-        deadline = self._log.endpoint.now() + _ASK_S
+        deadline = self._log.endpoint.now() + _REQUEST_TIMEOUT_S
         return await self._log.directory.ask(message, deadline, "oversee a group")

@@ -26,12 +26,12 @@ from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.options import cluster_option, output_option, require_role
 from corfu.tools.cli.runner import run
 from corfu.tools.lab.history.check_command import (
-    SOUND,
+    NO_VIOLATIONS,
     TABLE_COLUMNS,
-    account_of,
+    describe_violation,
     summary_json,
     summary_of,
-    table_of,
+    summary_table,
     violation_json,
 )
 from corfu.tools.lab.history.checker import CheckOptions, Violation, check
@@ -40,7 +40,7 @@ from corfu.tools.lab.history.operations import FinalLog, Operation
 from corfu.types import Offset
 
 from .clients import Clients, Load
-from .workload import FinalLogError, WorkloadOptions, read_whole
+from .workload import FinalLogError, WorkloadOptions, read_final_log
 
 EPILOG = f"""\
 \b
@@ -142,17 +142,17 @@ def verify(
     trim: bool,
     fill: bool,
     seed: int | None,
-    kept: Path | None,
+    history_path: Path | None,
     compression: str,
     dictionaries: tuple[bytes, ...],
     output: str,
 ) -> None:
     """Run a workload against a live cluster and check the log's guarantees."""
     require_role(Role.ADMIN if trim else Role.WRITER, "--trim" if trim else "verifying")
-    if kept is not None:
+    if history_path is not None:
         # Fail now if the file is not writable, and not after the run.
-        kept.open("w").close()
-    wish = VerifyWish(
+        history_path.open("w").close()
+    request = VerifyRequest(
         cluster=cluster,
         seconds=seconds,
         clients=clients,
@@ -168,14 +168,16 @@ def verify(
     folder = Path(tempfile.mkdtemp(prefix="corfu-verify-"))
     try:
         with Console(stderr=True).status("") as status:
-            verification = VerifyRun(wish, folder, status.update)
+            verification = VerifyRun(request, folder, status.update)
             run(verification.run())
     finally:
         shutil.rmtree(folder, ignore_errors=True)
-    if kept is not None:
-        write_recording(kept, verification.history, verification.final, verification.options)
+    if history_path is not None:
+        write_recording(
+            history_path, verification.history, verification.final, verification.options
+        )
     if output == "json":
-        click.echo(json.dumps(_as_json(verification, wish), indent=2))
+        click.echo(json.dumps(_as_json(verification, request), indent=2))
     else:
         _show(verification)
     sys.exit(verification.status)
@@ -184,11 +186,11 @@ def verify(
 def _show(verification: VerifyRun) -> None:
     console = Console(highlight=False, width=TABLE_COLUMNS)
     summary = summary_of(verification.history)
-    console.print(table_of(summary), soft_wrap=True)
-    for complaint in verification.complaints:
-        click.echo(f"PROBLEM: {complaint}")
+    console.print(summary_table(summary), soft_wrap=True)
+    for problem in verification.problems:
+        click.echo(f"PROBLEM: {problem}")
     for violation in verification.violations:
-        for line in account_of(violation, verification.history, lambda _index: None):
+        for line in describe_violation(violation, verification.history, lambda _index: None):
             click.echo(line)
     final = verification.final
     if final is not None:
@@ -202,20 +204,20 @@ def _show(verification: VerifyRun) -> None:
     if verification.unavailable is not None:
         click.echo(f"the cluster stopped answering, no final log: {verification.unavailable}")
     if verification.status in (Status.OK, Status.INTERRUPTED):
-        click.echo(f"{summary.operations:,} operations in {summary.seconds:.1f} s: {SOUND}")
+        click.echo(f"{summary.operations:,} operations in {summary.seconds:.1f} s: {NO_VIOLATIONS}")
 
 
-def _as_json(verification: VerifyRun, wish: VerifyWish) -> dict[str, object]:
+def _as_json(verification: VerifyRun, request: VerifyRequest) -> dict[str, object]:
     final = verification.final
     return {
         "sound": verification.status in (Status.OK, Status.INTERRUPTED),
         "interrupted": verification.interrupted,
-        "seed": wish.seed,
+        "seed": request.seed,
         "prefix": verification.prefix,
         "start": verification.start,
         "tail": None if final is None else final.tail,
         **summary_json(summary_of(verification.history)),
-        "problems": verification.complaints,
+        "problems": verification.problems,
         "unavailable": verification.unavailable,
         "violations": [violation_json(each) for each in verification.violations],
     }
@@ -223,13 +225,13 @@ def _as_json(verification: VerifyRun, wish: VerifyWish) -> dict[str, object]:
 
 # One run of `corfu verify`: runs clients beside the cluster's other users, then checks them.
 
-LOOK_S = 0.2
+POLL_S = 0.2
 END_S_MAX = 60.0
 """Time limit for clients to exit: 30 s for an operation, plus `CATCH_UP_S` for the follower."""
 
 CATCH_UP_S = 20.0
 FINAL_READ_S_MAX = 600.0
-ANSWER_S = 10.0
+CONNECT_TIMEOUT_S = 10.0
 """Time after which a cluster that does not answer this command counts as unavailable."""
 
 APPENDERS = 2
@@ -240,7 +242,7 @@ LARGE_SHARE = 0.001
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class VerifyWish:
+class VerifyRequest:
     """Command-line options of one verification run."""
 
     cluster: str
@@ -262,7 +264,9 @@ class VerifyWish:
 class VerifyRun:
     """One verification run. Its attributes hold the results."""
 
-    def __init__(self, wish: VerifyWish, folder: Path, say: Callable[[str], None]) -> None:
+    def __init__(
+        self, request: VerifyRequest, folder: Path, show_progress: Callable[[str], None]
+    ) -> None:
         """Prepare a run.
 
         Args:
@@ -273,7 +277,7 @@ class VerifyRun:
         self.history: list[Operation] = []
         self.final: FinalLog | None = None
         self.violations: list[Violation] = []
-        self.complaints: list[str] = []
+        self.problems: list[str] = []
         """Problems other than rule violations, such as a dead client or a stalled follower."""
 
         self.unavailable: str | None = None
@@ -284,9 +288,9 @@ class VerifyRun:
         self.prefix = f"verify-{secrets.token_hex(4)}-"
         """Unique prefix of the keys of this run's records."""
 
-        self._wish = wish
+        self._request = request
         self._folder = folder
-        self._say = say
+        self._show_progress = show_progress
         self._stop = asyncio.Event()
 
     @property
@@ -297,7 +301,7 @@ class VerifyRun:
         if self.unavailable is not None:
             # Clients cannot be expected to finish while the cluster is unavailable.
             return Status.UNKNOWN
-        if self.complaints:
+        if self.problems:
             return Status.NO
         return Status.INTERRUPTED if self.interrupted else Status.OK
 
@@ -312,9 +316,9 @@ class VerifyRun:
         Raises:
             CorfuError: The cluster does not answer at all.
         """
-        self._say("connecting")
+        self._show_progress("connecting")
         async with corfu.connect(
-            self._wish.cluster, timeout=ANSWER_S, dictionary=self._wish.dictionaries
+            self._request.cluster, timeout=CONNECT_TIMEOUT_S, dictionary=self._request.dictionaries
         ) as log:
             # Older entries belong to other users and are not read.
             self.start = await log.tail()
@@ -325,7 +329,7 @@ class VerifyRun:
                 await self._read(log)
             finally:
                 loop.remove_signal_handler(signal.SIGINT)
-        self._say(f"checking {len(self.history):,} operations")
+        self._show_progress(f"checking {len(self.history):,} operations")
         with without_gc():
             self.violations = check(self.history, self.final, options=self.options)
 
@@ -336,21 +340,21 @@ class VerifyRun:
 
     async def _work(self) -> None:
         """Run the clients for the requested time, and collect their history."""
-        wish = self._wish
+        request = self._request
         clients = Clients(
-            wish.clients,
-            wish.processes,
+            request.clients,
+            request.processes,
             f"{self.prefix}c",
             self._workload(),
-            wish.compression,
+            request.compression,
             self._dictionary_files(),
         )
-        load = Load(self._folder, wish.cluster, wish.seed, clients, sampling=False)
+        load = Load(self._folder, request.cluster, request.seed, clients, sampling=False)
         try:
             await load.start()
             await self._watch(load)
-            self._say("ending what is under way")
-            self.complaints += await load.end(END_S_MAX)
+            self._show_progress("ending what is under way")
+            self.problems += await load.end(END_S_MAX)
         finally:
             await load.kill()
         self.history = load.history()
@@ -358,28 +362,28 @@ class VerifyRun:
     def _dictionary_files(self) -> tuple[str, ...]:
         """Write the dictionaries to files for the client processes, and return the paths."""
         paths: list[str] = []
-        for number, dictionary in enumerate(self._wish.dictionaries):
+        for number, dictionary in enumerate(self._request.dictionaries):
             path = self._folder / f"dictionary-{number}"
             path.write_bytes(dictionary)
             paths.append(str(path))
         return tuple(paths)
 
     def _workload(self) -> WorkloadOptions:
-        wish = self._wish
+        request = self._request
         return WorkloadOptions(
             appenders=APPENDERS,
-            append_gap_s=APPENDERS * wish.clients / wish.rate,
-            read_gap_s=wish.clients / wish.rate,
+            append_gap_s=APPENDERS * request.clients / request.rate,
+            read_gap_s=request.clients / request.rate,
             append_timeout_s=10.0,
-            record_bytes_max=wish.record_bytes,
+            record_bytes_max=request.record_bytes,
             large_share=LARGE_SHARE,
-            large_bytes_max=max(wish.record_bytes, LARGE_BYTES_MAX),
-            trim_clients=1.0 if wish.trim else 0.0,
+            large_bytes_max=max(request.record_bytes, LARGE_BYTES_MAX),
+            trim_clients=1.0 if request.trim else 0.0,
             # Even a run of a few seconds should include trims.
             trim_share=1.0,
             trimmed_share=0.5,
             first=self.start,
-            fill_own_only=not wish.fill,
+            fill_own_only=not request.fill,
             to_tail_share=0.3,
             cancel_share=0.02,
             catch_up_s=CATCH_UP_S,
@@ -387,15 +391,17 @@ class VerifyRun:
 
     async def _watch(self, load: Load) -> None:
         began = time.monotonic()
-        while (passed := time.monotonic() - began) < self._wish.seconds:
+        while (elapsed := time.monotonic() - began) < self._request.seconds:
             try:
                 load.require_all()
             except CommandError as error:
-                self.complaints.append(str(error))
+                self.problems.append(str(error))
                 return
-            self._say(f"{passed:.0f} of {self._wish.seconds:.0f} s: {load.operations:,} operations")
+            self._show_progress(
+                f"{elapsed:.0f} of {self._request.seconds:.0f} s: {load.operations:,} operations"
+            )
             try:
-                async with asyncio.timeout(min(LOOK_S, self._wish.seconds - passed)):
+                async with asyncio.timeout(min(POLL_S, self._request.seconds - elapsed)):
                     await self._stop.wait()
                     return
             except TimeoutError:
@@ -403,13 +409,13 @@ class VerifyRun:
 
     async def _read(self, log: corfu.Log) -> None:
         """Read all entries appended since the start of the run, including those of others."""
-        self._say(f"reading the log from offset {self.start} on")
+        self._show_progress(f"reading the log from offset {self.start} on")
         try:
             async with asyncio.timeout(FINAL_READ_S_MAX):
-                self.final = await read_whole(log, self.start)
+                self.final = await read_final_log(log, self.start)
         except TimeoutError:
             self.unavailable = f"the log was not read in {FINAL_READ_S_MAX:.0f} s"
         except UnavailableError as error:
             self.unavailable = str(error)
         except (CorfuError, FinalLogError) as error:
-            self.complaints.append(f"reading the log: {error}")
+            self.problems.append(f"reading the log: {error}")

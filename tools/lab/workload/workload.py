@@ -42,8 +42,8 @@ from corfu.tools.lab.history.operations import (
     Mark,
     Operation,
     Outcome,
+    Place,
     Read,
-    RecordKey,
     Scan,
     Seen,
     Stamps,
@@ -59,19 +59,19 @@ def make_record(client: str, number: int, length: int) -> tuple[str, bytes]:
     """Return a record's key and its data: the key, followed by padding derived from it."""
     key = f"{client}-{number}"
     head = f"{key}|".encode()
-    return key, head + _filling(key, max(0, length - len(head)))
+    return key, head + _padding(key, max(0, length - len(head)))
 
 
 def key_of(data: bytes) -> str:
     """Return the key in a record's data, or a `damaged:` key if the data is corrupt."""
-    head, separator, filling = data.partition(b"|")
+    head, separator, padding = data.partition(b"|")
     key = head.decode("utf-8", "replace")
-    if not separator or filling != _filling(key, len(filling)):
+    if not separator or padding != _padding(key, len(padding)):
         return f"damaged:{xxhash.xxh3_64_hexdigest(data)}"
     return key
 
 
-def _filling(key: str, length: int) -> bytes:
+def _padding(key: str, length: int) -> bytes:
     pattern = xxhash.xxh3_128_digest(key.encode())
     return (pattern * (length // len(pattern) + 1))[:length]
 
@@ -82,7 +82,7 @@ _KEYS = 12
 """Number of record keys. It is small, so that records with the same key are close together."""
 
 
-class Labelling(NamedTuple):
+class Labels(NamedTuple):
     """Stream, key, headers and time with which a record is appended. Stream "" means none."""
 
     stream: str
@@ -91,10 +91,10 @@ class Labelling(NamedTuple):
     time: float | None
 
 
-def labelling_of(name: str) -> Labelling:
+def labels_of(name: str) -> Labels:
     """Derive a record's labels from its name, so that any reader can verify them."""
     stream, key, headers, time, *_ = xxhash.xxh3_64_digest(name.encode())
-    return Labelling(
+    return Labels(
         _STREAM_DRAWS[stream % len(_STREAM_DRAWS)],
         b"key-%d" % (key % _KEYS) if key >= 24 else None,
         (("name", name.encode()), ("name", None))[: headers % 3],
@@ -106,7 +106,7 @@ def name_of(record: Record | StreamRecord) -> str:
     """Return `key_of` a record's data, with a `mislabelled:` prefix if its labels are wrong."""
     name = key_of(record.data or b"")
     if isinstance(record, StreamRecord):
-        made = labelling_of(name)
+        made = labels_of(name)
         if made != (record.stream, record.key, record.headers, made.time and record.time):
             return f"mislabelled:{name}"
     return name
@@ -115,7 +115,7 @@ def name_of(record: Record | StreamRecord) -> str:
 async def create_streams(log: Log) -> None:
     """Create all of `STREAMS`, or raise UnavailableError."""
     for name in STREAMS:
-        await log.stream(name).create(timeout=_TIMEOUT_S)
+        await log.stream(name).create(timeout=TIMEOUT_S)
 
 
 # Records a client's operations and their results in the form that the history checker reads.
@@ -127,24 +127,24 @@ FOLLOWED_MAX = 500
 class Recorder:
     """Records operations, and provides strictly increasing timestamps for them."""
 
-    def __init__(self, clock: Callable[[], float], keep: Callable[[Operation], None]) -> None:
+    def __init__(self, clock: Callable[[], float], save: Callable[[Operation], None]) -> None:
         """Create a recorder.
 
         Args:
             clock: A clock shared by all clients of the history. It must not be cached per loop
                 iteration, or an operation could appear to complete before its reply arrived.
-            keep: Called with each completed operation.
+            save: Called with each completed operation.
         """
         self._clock = clock
         self._stamps = Stamps()
-        self.keep = keep
+        self.save = save
 
     def now(self) -> float:
         """Return a timestamp for the current moment."""
         return self._stamps.stamp(self._clock())
 
 
-class Followed:
+class FollowRecorder:
     """Records the output of one follow as a sequence of adjacent scans."""
 
     def __init__(
@@ -161,8 +161,8 @@ class Followed:
         self._streams = streams
         # All parts share this time: a later part may contain records fetched much earlier.
         self._invoked = recorder.now() if invoked is None else invoked
-        self._begin: RecordKey = (start, 0)
-        self._items: list[tuple[RecordKey, str]] = []
+        self._begin: Place = (start, 0)
+        self._items: list[tuple[Place, str]] = []
         self.reached = self._begin
 
     def add(self, record: Record | StreamRecord) -> None:
@@ -177,13 +177,13 @@ class Followed:
         """Record that the follow ended because offsets below the trim mark were trimmed."""
         ended = self._recorder.now()
         offset = error.trim_mark - 1
-        self._recorder.keep(
+        self._recorder.save(
             Read(self._invoked, ended, self._client, offset, Mark.TRIMMED, cached=True)
         )
 
     def end(self) -> None:
         """Record the current scan, and start a new one."""
-        self._recorder.keep(
+        self._recorder.save(
             Scan(
                 self._invoked,
                 self._recorder.now(),
@@ -256,7 +256,7 @@ MARKS = {
     State.LOST: Mark.LOST,
 }
 
-_TIMEOUT_S = 5.0
+TIMEOUT_S = 5.0
 _KNOWN_SHARE = 0.7
 
 
@@ -297,15 +297,15 @@ class RecordedLog:
         self._rng = rng
         self._ordered = ordered
         self._numbers = 0
-        self.followed: RecordKey = (options.first, 0)
+        self.followed: Place = (options.first, 0)
 
     async def append(self, count: int) -> None:
         """Append `count` records in one call."""
         keys, records = zip(*(self._new_record() for _ in range(count)), strict=True)
-        labels = [labelling_of(key) for key in keys] if self._options.streams else []
-        patience = (self._options.append_timeout_s, self._rng.uniform(0.05, 1.0), 30.0)
-        timeout = self._rng.choice(patience)
-        places: list[RecordKey | None] = [None] * count
+        labels = [labels_of(key) for key in keys] if self._options.streams else []
+        timeouts = (self._options.append_timeout_s, self._rng.uniform(0.05, 1.0), 30.0)
+        timeout = self._rng.choice(timeouts)
+        places: list[Place | None] = [None] * count
         positions: list[Position] = []
         outcome = Outcome.APPENDED
         # A call that is cancelled or otherwise interrupted may still take effect later.
@@ -335,7 +335,7 @@ class RecordedLog:
             for index, position in enumerate(positions):
                 places[index] = (position.offset, position.index)
             self.known += positions
-            self._recorder.keep(
+            self._recorder.save(
                 Append(
                     invoked,
                     self._recorder.now() if ended else None,
@@ -354,7 +354,7 @@ class RecordedLog:
             )
 
     async def _append_labelled(
-        self, records: tuple[bytes, ...], labels: list[Labelling], timeout_s: float
+        self, records: tuple[bytes, ...], labels: list[Labels], timeout_s: float
     ) -> list[Position]:
         if len(records) == 1:
             name, key, headers, time = labels[0]
@@ -371,20 +371,20 @@ class RecordedLog:
 
     async def read_record(self) -> None:
         """Read one record. An index above 0 is used only where a record was appended."""
-        await self._read(self._place())
+        await self._read(self._random_position())
 
     async def read_entry(self) -> None:
         """Read all records of an entry."""
-        await self._read(self._place().offset)
+        await self._read(self._random_position().offset)
 
     async def _read(self, place: Position | Offset) -> None:
         invoked = self._recorder.now()
         seen: Seen | None = None
         try:
             if isinstance(place, Position):
-                seen = (key_of((await self.log.read(place, timeout=_TIMEOUT_S)).data),)
+                seen = (key_of((await self.log.read(place, timeout=TIMEOUT_S)).data),)
             else:
-                records = await self.log.read(place, timeout=_TIMEOUT_S)
+                records = await self.log.read(place, timeout=TIMEOUT_S)
                 seen = tuple(key_of(record.data) for record in records)
         except UnwrittenError:
             seen = Mark.UNWRITTEN
@@ -400,7 +400,7 @@ class RecordedLog:
             (place.offset, place.index) if isinstance(place, Position) else (place, None)
         )
         # The client caches entries, so the result may predate a trim.
-        self._recorder.keep(
+        self._recorder.save(
             Read(invoked, self._recorder.now(), self._name, offset, seen, index, cached=True)
         )
 
@@ -413,7 +413,7 @@ class RecordedLog:
         """
         time = self._recorder.now() * self._rng.random()
         with contextlib.suppress(UnavailableError):
-            offset = await self.log.seek(time, timeout=_TIMEOUT_S)
+            offset = await self.log.seek(time, timeout=TIMEOUT_S)
             if offset >= self._options.first:
                 await self._read(offset)
 
@@ -425,11 +425,11 @@ class RecordedLog:
         invoked = self._recorder.now()
         offset: Offset | None = None
         with contextlib.suppress(UnavailableError):
-            offset = await self.log.tail(linearizable=confirmed, timeout=_TIMEOUT_S)
-        self._recorder.keep(Tail(invoked, self._recorder.now(), self._name, offset, confirmed))
+            offset = await self.log.tail(linearizable=confirmed, timeout=TIMEOUT_S)
+        self._recorder.save(Tail(invoked, self._recorder.now(), self._name, offset, confirmed))
         return offset
 
-    def some_streams(self) -> tuple[str, ...]:
+    def random_streams(self) -> tuple[str, ...]:
         """Draw a random set of streams for a reader."""
         return tuple(self._rng.sample(STREAMS, self._rng.choice((1, 1, 2, 3))))
 
@@ -439,12 +439,12 @@ class RecordedLog:
             await create_streams(self.log)
         except UnavailableError:
             return
-        await self.scan(self.some_streams())
+        await self.scan(self.random_streams())
 
     async def scan(self, streams: tuple[str, ...] = ()) -> None:
         """Scan a part of the log below the tail, between offsets or positions."""
         rng = self._rng
-        first = max(self._options.first, self._place().offset - rng.randint(0, 200))
+        first = max(self._options.first, self._random_position().offset - rng.randint(0, 200))
         last = first + rng.randint(1, 300)
         invoked = self._recorder.now()
         tail = await self._ask_tail(confirmed=True)
@@ -453,8 +453,8 @@ class RecordedLog:
         stop = min(last, tail)
         start: Position | Offset = Offset(first)
         end: Position | Offset = Offset(stop)
-        begin: RecordKey = (first, 0)
-        claimed: RecordKey = (stop, 0)
+        begin: Place = (first, 0)
+        claimed: Place = (stop, 0)
         to_tail = rng.random() < self._options.to_tail_share
         if to_tail:
             # The scan queries the tail itself, so it must return what existed at this time.
@@ -462,12 +462,14 @@ class RecordedLog:
         elif stop - first > 1 and rng.random() < 0.3:
             start, end = Position(Offset(first), 1), Position(Offset(stop - 1), 1)
             begin, claimed = (first, 1), (stop - 1, 1)
-        items: list[tuple[RecordKey, str]] = []
+        items: list[tuple[Place, str]] = []
         reached = begin
         on_lost: OnLost = "skip" if rng.random() < 0.7 else "raise"
         ended = False
         try:
-            async for record in self._scanned(start, None if to_tail else end, on_lost, streams):
+            async for record in self._scan_records(
+                start, None if to_tail else end, on_lost, streams
+            ):
                 place = (record.position.offset, record.position.index)
                 items.append((place, name_of(record)))
                 reached = (place[0], place[1] + 1)
@@ -479,39 +481,41 @@ class RecordedLog:
         except TrimmedError as error:
             if not items:
                 begin = reached = (error.trim_mark, 0)
-            self._note_trimmed(error, invoked)
+            self._record_trimmed(error, invoked)
         except (UnavailableError, LostError):
             pass  # the records returned so far are still recorded
-        self._keep_scan(invoked, begin, reached, items, to_tail=to_tail and ended, streams=streams)
+        self._record_scan(
+            invoked, begin, reached, items, to_tail=to_tail and ended, streams=streams
+        )
 
-    def _note_trimmed(self, error: TrimmedError, invoked: float) -> None:
+    def _record_trimmed(self, error: TrimmedError, invoked: float) -> None:
         """Record that a scan ended because offsets below the trim mark were trimmed."""
         ended = self._recorder.now()
-        self._recorder.keep(
+        self._recorder.save(
             Read(invoked, ended, self._name, error.trim_mark - 1, Mark.TRIMMED, cached=True)
         )
 
     async def scan_all(self) -> None:
         """Scan from the earliest offset to the tail."""
         invoked = self._recorder.now()
-        items: list[tuple[RecordKey, str]] = []
+        items: list[tuple[Place, str]] = []
         ended = False
         try:
-            async for record in self._scanned(EARLIEST, None, "skip"):
+            async for record in self._scan_records(EARLIEST, None, "skip"):
                 place = (record.position.offset, record.position.index)
                 items.append((place, name_of(record)))
             ended = True
         except TrimmedError as error:
-            self._note_trimmed(error, invoked)
+            self._record_trimmed(error, invoked)
         except UnavailableError:
             pass  # the records returned so far are still recorded
         if items:
             (offset, index), _key = items[-1]
-            self._keep_scan(invoked, items[0][0], (offset, index + 1), items, to_tail=ended)
+            self._record_scan(invoked, items[0][0], (offset, index + 1), items, to_tail=ended)
 
     async def fill(self) -> None:
         """Fill an offset that is, or should be, already written."""
-        offset = self._fillable()
+        offset = self._offset_to_fill()
         if offset is None:
             return
         invoked = self._recorder.now()
@@ -520,25 +524,27 @@ class RecordedLog:
         try:
             # UsageError means that the offset is at or above the tail.
             with contextlib.suppress(UnavailableError, UsageError):
-                seen = MARKS.get(await self.log.fill(offset, timeout=_TIMEOUT_S), Mark.UNWRITTEN)
+                seen = MARKS.get(await self.log.fill(offset, timeout=TIMEOUT_S), Mark.UNWRITTEN)
             ended = True
         finally:
             completed = self._recorder.now() if ended else None
-            self._recorder.keep(Fill(invoked, completed, self._name, offset, seen))
+            self._recorder.save(Fill(invoked, completed, self._name, offset, seen))
         if seen is Mark.DATA:
             await self._read(offset)
 
-    def _fillable(self) -> Offset | None:
+    def _offset_to_fill(self) -> Offset | None:
         if self._options.fill_own_only:
             return self._rng.choice(self.known).offset if self.known else None
-        return Offset(max(self._options.first, self._place().offset - self._rng.randint(0, 5)))
+        return Offset(
+            max(self._options.first, self._random_position().offset - self._rng.randint(0, 5))
+        )
 
     async def trim(self) -> None:
         """Trim a random prefix of the log, with probability `trim_share`."""
         options = self._options
         if self._rng.random() >= options.trim_share:
             return
-        above = self._place().offset - options.first - self._rng.randint(0, 100)
+        above = self._random_position().offset - options.first - self._rng.randint(0, 100)
         mark = options.first + int(max(0, above) * options.trimmed_share)
         # Stay at or below the tail, because a higher mark is refused.
         mark = min(mark, self.known[-1].offset + 1 if self.known else options.first)
@@ -547,24 +553,26 @@ class RecordedLog:
         ended = False
         try:
             with contextlib.suppress(UnavailableError):
-                reached = await self.log.trim(Offset(mark), timeout=_TIMEOUT_S)
+                reached = await self.log.trim(Offset(mark), timeout=TIMEOUT_S)
             ended = True
         finally:
             completed = self._recorder.now() if ended else None
-            self._recorder.keep(Trim(invoked, completed, self._name, mark, reached))
+            self._recorder.save(Trim(invoked, completed, self._name, mark, reached))
 
     async def follow(self, start: Offset | None, streams: tuple[str, ...] = ()) -> Offset | None:
         """Follow from `start` (None: the tail) until an error, and return where to resume."""
         # The start of a follow from the tail is known only from its first record.
         followed = (
-            None if start is None else Followed(self._recorder, self._name, start, None, streams)
+            None
+            if start is None
+            else FollowRecorder(self._recorder, self._name, start, None, streams)
         )
         invoked = self._recorder.now()
         try:
-            async for record in self._followed(LATEST if start is None else start, streams):
+            async for record in self._follow_records(LATEST if start is None else start, streams):
                 if followed is None:
                     begin = record.position.offset
-                    followed = Followed(self._recorder, self._name, begin, invoked, streams)
+                    followed = FollowRecorder(self._recorder, self._name, begin, invoked, streams)
                 followed.add(record)
                 if not streams:
                     self.followed = max(self.followed, followed.reached)
@@ -590,24 +598,24 @@ class RecordedLog:
         length = rng.randrange(options.large_bytes_max if large else options.record_bytes_max)
         return make_record(self._name, self._numbers, length)
 
-    def _place(self) -> Position:
+    def _random_position(self) -> Position:
         if self.known and self._rng.random() < _KNOWN_SHARE:
             return self._rng.choice(self.known)
         first = self._options.first
         top = self.known[-1].offset if self.known else first
         return Position(Offset(max(first, top + self._rng.randint(-50, 20))), 0)
 
-    def _keep_scan(
+    def _record_scan(
         self,
         invoked: float,
-        begin: RecordKey,
-        reached: RecordKey,
-        items: list[tuple[RecordKey, str]],
+        begin: Place,
+        reached: Place,
+        items: list[tuple[Place, str]],
         *,
         to_tail: bool,
         streams: tuple[str, ...] = (),
     ) -> None:
-        self._recorder.keep(
+        self._recorder.save(
             Scan(
                 invoked,
                 self._recorder.now(),
@@ -621,7 +629,7 @@ class RecordedLog:
             )
         )
 
-    async def _scanned(
+    async def _scan_records(
         self,
         start: LogPlace | Edge,
         end: LogPlace | None,
@@ -631,26 +639,26 @@ class RecordedLog:
         """Scan with a randomly chosen API: by records or by batches."""
         if streams:
             async with contextlib.aclosing(
-                self.log.scan(start, end, streams=streams, on_lost=on_lost, timeout=_TIMEOUT_S)
+                self.log.scan(start, end, streams=streams, on_lost=on_lost, timeout=TIMEOUT_S)
             ) as filtered:
                 async for each in filtered:
                     yield each
             return
         if self._rng.random() < 0.5:
             async with contextlib.aclosing(
-                self.log.scan(start, end, on_lost=on_lost, timeout=_TIMEOUT_S)
+                self.log.scan(start, end, on_lost=on_lost, timeout=TIMEOUT_S)
             ) as records:
                 async for record in records:
                     yield record
             return
         async with contextlib.aclosing(
-            self.log.scan_batches(start, end, on_lost=on_lost, timeout=_TIMEOUT_S)
+            self.log.scan_batches(start, end, on_lost=on_lost, timeout=TIMEOUT_S)
         ) as batches:
             async for batch in batches:
                 for record in batch:
                     yield record
 
-    async def _followed(
+    async def _follow_records(
         self, start: LogPlace | Edge, streams: tuple[str, ...]
     ) -> AsyncGenerator[Record | StreamRecord, None]:
         """Follow with a randomly chosen API: by records or by batches."""
@@ -705,22 +713,22 @@ class Workload:
 
     async def run(self) -> None:
         """Open the log, then do every kind of operation until `end` is called."""
-        log = await self._opened()
+        log = await self._open_with_retry()
         if log is None:
             return
         recorded = self._recorded(self._name, log)
-        working = [self._append_on(recorded) for _ in range(self._options.appenders)]
-        working.append(self._read_on(recorded))
+        working = [self._append_loop(recorded) for _ in range(self._options.appenders)]
+        working.append(self._read_loop(recorded))
         if self._options.visits:
-            working.append(self._visit_on())
+            working.append(self._visit_loop())
         loop = asyncio.get_running_loop()
         tasks = [
             loop.create_task(step, name=f"{self._name}.{number}")
             for number, step in enumerate(working)
         ]
         followers = [
-            loop.create_task(self._follow_on(recorded, streams), name=f"{self._name}.follow")
-            for streams in ([(), recorded.some_streams()] if self._options.streams else [()])
+            loop.create_task(self._follow_loop(recorded, streams), name=f"{self._name}.follow")
+            for streams in ([(), recorded.random_streams()] if self._options.streams else [()])
         ]
         await self._stopping.wait()
         await asyncio.gather(*tasks)
@@ -750,7 +758,7 @@ class Workload:
                 f"{self._options.catch_up_s:g} s after the last append"
             ) from None
 
-    async def _opened(self) -> Log | None:
+    async def _open_with_retry(self) -> Log | None:
         """Open the log, retrying while it is unavailable. Return None if stopped first."""
         while not self._stopping.is_set():
             try:
@@ -770,13 +778,13 @@ class Workload:
             ordered=self._ordered,
         )
 
-    async def _append_on(self, recorded: RecordedLog) -> None:
+    async def _append_loop(self, recorded: RecordedLog) -> None:
         while not self._stopping.is_set():
             await asyncio.sleep(self._rng.expovariate(1 / self._options.append_gap_s))
             count = 1 if self._rng.random() < 0.8 else self._rng.randint(1, 6)
-            await self._do(partial(recorded.append, count))
+            await self._run_operation(partial(recorded.append, count))
 
-    async def _read_on(self, recorded: RecordedLog) -> None:
+    async def _read_loop(self, recorded: RecordedLog) -> None:
         choices: list[Step] = [recorded.read_record] * 3 + [recorded.tail] * 2
         choices += [recorded.read_entry, recorded.scan, recorded.fill, recorded.seek]
         if self._options.streams:
@@ -789,9 +797,9 @@ class Workload:
             # An existing log may hold a huge amount of other users' data.
             if not self._options.first and self._rng.random() < _SCAN_ALL_SHARE:
                 step = recorded.scan_all
-            await self._do(step)
+            await self._run_operation(step)
 
-    async def _do(self, step: Step) -> None:
+    async def _run_operation(self, step: Step) -> None:
         """Run one operation, and sometimes cancel it while it is in progress."""
         if self._rng.random() >= self._options.cancel_share:
             await step()
@@ -803,7 +811,7 @@ class Workload:
         if not task.cancelled() and (error := task.exception()) is not None:
             raise error
 
-    async def _follow_on(self, recorded: RecordedLog, streams: tuple[str, ...]) -> None:
+    async def _follow_loop(self, recorded: RecordedLog, streams: tuple[str, ...]) -> None:
         """Follow until cancelled, restarting at the trim mark if a trim overtakes the follower."""
         first = Offset(self._options.first)
         # A follower that must reach the last append has to start before it.
@@ -813,7 +821,7 @@ class Workload:
         while self._options.catch_up_s or not self._stopping.is_set():
             start = await recorded.follow(start, streams)
 
-    async def _visit_on(self) -> None:
+    async def _visit_loop(self) -> None:
         """Repeatedly open a new connection, append, and close it with the appends in flight."""
         while not self._stopping.is_set():
             await asyncio.sleep(self._rng.expovariate(1 / _VISIT_GAP_S))
@@ -850,7 +858,7 @@ class FinalLogError(Exception):
     """The final read of the log, or the content of a unit, is inconsistent."""
 
 
-async def read_whole(log: Log, start: Offset = _BEGIN) -> FinalLog:
+async def read_final_log(log: Log, start: Offset = _BEGIN) -> FinalLog:
     """Scan the whole log. Every operation of the history must have ended.
 
     Args:
@@ -873,11 +881,11 @@ async def read_whole(log: Log, start: Offset = _BEGIN) -> FinalLog:
             trim_mark = error.trim_mark
             continue
         break
-    gone = {offset for start, end in lost for offset in range(start, end)}
+    lost_offsets = {offset for start, end in lost for offset in range(start, end)}
     junk = frozenset(
         offset
         for offset in range(max(start, trim_mark), tail)
-        if offset not in entries and offset not in gone
+        if offset not in entries and offset not in lost_offsets
     )
     return FinalLog(
         entries={offset: tuple(keys) for offset, keys in entries.items()},
@@ -916,13 +924,13 @@ async def compare_units(driver: Driver, layout: Layout, final: FinalLog) -> None
     """
     lost = {offset for start, end in final.lost for offset in range(start, end)}
     for unit in layout.units:
-        held = await _inspect(driver, unit.address, final)
+        stored = await _inspect(driver, unit.address, final)
         for segment in layout.segments:
             end = final.tail if segment.end is None else min(segment.end, final.tail)
             for offset in range(max(segment.start, final.trimmed_below), end):
                 if offset in lost or unit.id not in segment.chain_of(Offset(offset)):
                     continue
-                state = held[offset].state if offset in held else State.EMPTY
+                state = stored[offset].state if offset in stored else State.EMPTY
                 wanted = State.JUNK if offset in final.junk else State.DATA
                 if state is not wanted:
                     raise FinalLogError(
@@ -931,14 +939,14 @@ async def compare_units(driver: Driver, layout: Layout, final: FinalLog) -> None
 
 
 async def _inspect(driver: Driver, address: Address, final: FinalLog) -> dict[int, InspectedOffset]:
-    held: dict[int, InspectedOffset] = {}
+    stored: dict[int, InspectedOffset] = {}
     at = final.trimmed_below
     while at < final.tail:
         end = Offset(min(at + INSPECTED_OFFSETS, final.tail))
         reply = await _inspect_part(driver, address, Offset(at), end)
-        held |= {each.offset: each for each in reply.offsets if not each.tentative}
+        stored |= {each.offset: each for each in reply.offsets if not each.tentative}
         at = reply.end
-    return held
+    return stored
 
 
 async def _inspect_part(driver: Driver, address: Address, start: Offset, end: Offset) -> Inspected:
