@@ -1,22 +1,22 @@
-# make help says what there is. Needs make and Python 3.11 or newer; all else goes into .venv.
+# `make help` lists the targets. Requires make and Python 3.11 or newer; everything else is installed into .venv.
 
 PYTHON ?= $(shell command -v python3 || command -v python)
 VENV := .venv
 BIN := $(VENV)/bin
-# `corfu` as the type checker is to see it: as it is installed (see pyproject.toml).
+# Links that show the type checker the `corfu` package in its installed layout (see pyproject.toml).
 VIEW := $(VENV)/view/corfu
 INSTALLED := $(VENV)/.installed
 SPREAD := -q -rfEs --dist loadgroup
 
 .DEFAULT_GOAL := help
-# Hundreds of processes are started by the tests: none is to compile the sources anew.
+# The tests start hundreds of processes, which should share cached bytecode instead of recompiling the sources.
 unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help setup test test-more test-all check check-python check-fastpath check-lane rules demo recommender kafka-example clean
 
 help: ## Show this list
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST)
 
-setup: $(INSTALLED) ## Make .venv with everything in it
+setup: $(INSTALLED) ## Create .venv and install the package with its development dependencies
 
 $(INSTALLED): pyproject.toml corfu/fastpath/Cargo.toml $(shell find corfu/fastpath/src -name "*.rs")
 	@test -n "$(PYTHON)" || { echo "make: no python3 found: install Python 3.11 or newer" >&2; exit 1; }
@@ -24,13 +24,13 @@ $(INSTALLED): pyproject.toml corfu/fastpath/Cargo.toml $(shell find corfu/fastpa
 		echo "make: $(PYTHON) is $$("$(PYTHON)" -V 2>&1), Python 3.11 or newer is needed:" \
 			"make PYTHON=/path/to/python3.11 ..." >&2; exit 1; }
 	@test -x $(BIN)/python || "$(PYTHON)" -m venv $(VENV) || { \
-		echo "make: cannot make $(VENV): is the venv module installed (python3-venv)?" >&2; \
+		echo "make: cannot create $(VENV): is the venv module installed (python3-venv)?" >&2; \
 		rm -rf $(VENV); exit 1; }
-	@command -v cargo >/dev/null || echo "no cargo here: the compiled path is left out; all works, but slower (see README.md)" >&2
+	@command -v cargo >/dev/null || echo "cargo not found: the Rust fast path is not built; everything works, but more slowly (see README.md)" >&2
 	$(BIN)/python -m pip install -qq --disable-pip-version-check -e '.[dev]'
 	@touch $@
 
-check: $(INSTALLED) ## Formatting, lint and types
+check: $(INSTALLED) ## Check formatting, lint and types
 	@$(MAKE) --no-print-directory --jobs=2 --output-sync check-python \
 		$(if $(shell command -v cargo),check-fastpath)
 
@@ -41,38 +41,38 @@ check-python: $(INSTALLED)
 	@ln -sfn ../../../corfu/__init__.py ../../../gateway ../../../sequencer ../../../storage_units ../../../tools $(VIEW)
 	$(BIN)/mypy
 
-check-fastpath: ## Formatting, lint and tests of the Rust fast path
-	@# Cargo would ask this make for leave.
+check-fastpath: ## Check formatting and lint of the Rust fast path, and run its tests
+	@# Unset MAKEFLAGS, or cargo would try to use this make's jobserver.
 	unset MAKEFLAGS MFLAGS; cd corfu/fastpath && cargo fmt --check && cargo clippy -q --all-targets -- -D warnings && \
 		cargo test -q --no-default-features
 
 # The older name of check-fastpath.
 check-lane: check-fastpath
 
-test: check ## Formatting, lint, types, and every kind of test at a small size
+test: check ## Run the checks, and every kind of test at a small size
 	$(BIN)/pytest $(SPREAD) -n 3
 
-test-more: $(INSTALLED) ## What `make test` tries a little of, at a middle size, and further cases
-	@# Four, for two processors: those with real processes wait most of the time (tests/conftest.py).
+test-more: $(INSTALLED) ## Run the randomised tests at a medium size, and additional cases
+	@# Four workers on two CPUs, because tests with real processes mostly wait (tests/conftest.py).
 	CORFU_TESTS=middle $(BIN)/pytest $(SPREAD) -n 4 -m '(more or sized) and not long'
 
-test-all: check ## All there is; some needs packages (installed if root)
+test-all: check ## Run all tests; some need system packages, which are installed if run as root
 	@sh .ci/packages all
 	@$(BIN)/python -m pip install -qq --disable-pip-version-check -e '.[all]' || \
 		echo "not installed: the extra 'all'; the tests that need it are skipped" >&2
 	CORFU_TESTS=full $(BIN)/pytest $(SPREAD) -n 4 -m ''
 
-rules: ## Which tests hold each rule of docs/protocol.md
+rules: ## List the tests that cover each rule of docs/protocol.md
 	@"$(PYTHON)" -m tests.rules
 
-demo: $(INSTALLED) ## A cluster, the standard library's sources as records, a killed leader, a proof
+demo: $(INSTALLED) ## Append the standard library's sources to a cluster, kill its leader and verify the log
 	@$(BIN)/python -m corfu.tools.lab.demo
 
-recommender: $(INSTALLED) ## A shop whose recommendations follow every click (docs/recommender.md)
+recommender: $(INSTALLED) ## Run the example shop with live recommendations (docs/recommender.md)
 	@data=$$(mktemp -d) && trap 'rm -rf "$$data"' EXIT && trap : INT TERM HUP && \
 		$(BIN)/corfu dev --data "$$data" $(DEV) -- $(BIN)/python -m examples.recommender $(SHOP)
 
-kafka-example: $(INSTALLED) ## Kafka's Python client, its console tools and Spark, unchanged, on this log
+kafka-example: $(INSTALLED) ## Run Kafka's Python client, its console tools and Spark, unmodified, against this log
 	@data=$$(mktemp -d) && trap 'rm -rf "$$data"' EXIT && trap : INT TERM HUP && \
 		PYTHON="$(CURDIR)/$(BIN)/python" $(BIN)/corfu dev --kafka --data "$$data" $(DEV) -- sh examples/kafka/run.sh
 

@@ -1,10 +1,10 @@
 #!/bin/sh
 # Formats the data folders of a new cluster without keys, once; a second run changes nothing.
 #
-#   DATA      the folders: $DATA/sequencer-<id>/replica, $DATA/storage-<id>/unit, $DATA/bootstrap
-#   REPLICAS  "1=HOST:PORT 2=HOST:PORT ..."     UNITS  the same, spares too
-#   CHAINS    "1,2,3 4,5,6": unit ids, from head to tail unit; a unit in none is a spare
-#   SYNC      always (the default) or os        OWNER  whom the folders are given to, if set
+#   DATA      parent of the folders: $DATA/sequencer-<id>/replica, $DATA/storage-<id>/unit, $DATA/bootstrap
+#   REPLICAS  "1=HOST:PORT 2=HOST:PORT ..."     UNITS  the same format, including spares
+#   CHAINS    "1,2,3 4,5,6": unit ids, from head to tail unit; a unit in no chain is a spare
+#   SYNC      always (the default) or os        OWNER  owner to set on the folders (optional)
 set -eu
 
 records="$DATA/bootstrap"
@@ -16,10 +16,10 @@ refuse() {
     exit 3
 }
 
-# The cluster's id comes first: what is formatted with another one is of another cluster.
+# Store the cluster id first, because a folder formatted with a different id belongs to another cluster.
 if [ ! -s "$records/cluster" ]; then
     for folder in "$DATA"/sequencer-*/replica "$DATA"/storage-*/unit; do
-        # Never formatted again: it may hold the only copy of an entry, or a replica's votes.
+        # Never reformat a folder: it may hold the only copy of an entry, or a replica's votes.
         [ ! -e "$folder/identity" ] || refuse "$folder is formatted, but $records is empty"
     done
     od -An -N8 -tx1 /dev/urandom | tr -d ' \n' > "$records/cluster.new"
@@ -32,11 +32,11 @@ for unit in $UNITS; do
     [ ! -s "$records/unit-$id" ] || continue
     folder="$DATA/storage-$id/unit"
     [ ! -e "$folder/identity" ] || refuse "$folder is formatted, but $records/unit-$id is missing"
-    # A folder without an identity is what a format that was cut short left: nobody started it.
+    # A folder without an identity file is left over from an interrupted format, and was never used.
     rm -rf "$folder"
-    said=$(corfu-storage format "$folder" --id "$id" --cluster "$cluster" --sync "$sync_mode")
-    echo "$said"
-    echo "${said##* }" > "$records/unit-$id.new"
+    output=$(corfu-storage format "$folder" --id "$id" --cluster "$cluster" --sync "$sync_mode")
+    echo "$output"
+    echo "${output##* }" > "$records/unit-$id.new"
     mv "$records/unit-$id.new" "$records/unit-$id"
 done
 

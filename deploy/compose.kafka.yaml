@@ -4,24 +4,24 @@
 #   kcat -b 127.0.0.1:9092,127.0.0.1:9093 -P -t clicks <<< hello
 #   docker compose -f deploy/compose.kafka.yaml run --rm client read --stream clicks
 #
-# A client goes on to the addresses in --advertise, whichever one it began with. For clients in
+# Clients connect to the addresses in --advertise, whichever address they bootstrap from. For clients in
 # containers on the network `log`, advertise gateway-1:9092 and gateway-2:9092 instead.
 #
-# There are no keys, so whoever reaches a gateway may do anything: the ports are published on
+# There are no keys, so anyone who can reach a gateway has full access. The ports are published on
 # loopback only. Read docs/security.md before you change that.
 
 name: corfu
 
 include: [compose.yaml]
 
-# A gateway keeps all it knows in the log, and needs no volume.
+# A gateway keeps all its state in the log, so it needs no volume.
 x-gateway: &gateway
   image: corfu-log
   build: {context: .., dockerfile: deploy/Dockerfile}
   depends_on:
     sequencer-1: {condition: service_started}
   restart: unless-stopped
-  # SIGTERM: it hands its partitions and groups to the other one.
+  # On SIGTERM a gateway hands its partitions and groups over to the other one.
   stop_signal: SIGTERM
   stop_grace_period: 30s
   ulimits: {nofile: 65536}
@@ -30,7 +30,7 @@ x-gateway: &gateway
   security_opt: ["no-new-privileges:true"]
   environment:
     CORFU_CLUSTER: 172.28.9.11:9700,172.28.9.12:9700,172.28.9.13:9700
-  # It listens only once it serves.
+  # A gateway starts listening only when it is ready to serve.
   healthcheck:
     test: [CMD, python, -c, "import socket; socket.create_connection(('127.0.0.1', 9092))"]
     interval: 10s

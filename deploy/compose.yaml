@@ -4,13 +4,13 @@
 #   docker compose -f deploy/compose.yaml run --rm client status
 #   docker compose -f deploy/compose.yaml run --rm -T client append < README.md
 #
-# For production put replicas and units on machines of their own: see docs/operations.md.
+# In production, put replicas and units on separate machines: see docs/operations.md.
 # The processes listen on the network below, not on loopback, and this cluster has no keys:
-# whoever reaches it can read, write and trim the log. No port is published. From the machine itself
-# the addresses can be used as they are: CORFU_CLUSTER=172.28.9.11:9700,172.28.9.12:9700,172.28.9.13:9700
+# anyone who can reach it can read, write and trim the log. No port is published. The host itself
+# can use the addresses directly: CORFU_CLUSTER=172.28.9.11:9700,172.28.9.12:9700,172.28.9.13:9700
 #
-# Socket buffers are limited by the machine, not by the container: deploy/sysctl.d/60-corfu.conf
-# belongs on it.
+# Socket buffer limits are set by the host, not by the container, so install
+# deploy/sysctl.d/60-corfu.conf on the host.
 
 name: corfu
 
@@ -19,7 +19,7 @@ x-server: &server
   build: {context: .., dockerfile: deploy/Dockerfile}
   depends_on:
     bootstrap: {condition: service_completed_successfully}
-  # Also after the machine's restart. What ends with 3 or 4 needs an operator: read its log.
+  # Also restarts after a reboot. Exit status 3 or 4 needs an operator: read the server's log.
   restart: unless-stopped
   stop_signal: SIGTERM
   stop_grace_period: 30s
@@ -31,7 +31,7 @@ x-server: &server
 x-cluster: &cluster
   CORFU_CLUSTER: 172.28.9.11:9700,172.28.9.12:9700,172.28.9.13:9700
 
-# Says whether the cluster as a whole is healthy, not this container alone.
+# Reports the health of the whole cluster, not only of this container.
 x-health: &health
   test: [CMD, corfu, status]
   interval: 10s
@@ -44,7 +44,7 @@ services:
     image: corfu-log
     build: {context: .., dockerfile: deploy/Dockerfile}
     command: [corfu-bootstrap]
-    user: "0:0" # new volumes belong to root; it gives them away
+    user: "0:0" # new volumes belong to root, so the script runs as root and changes their owner
     restart: "no"
     network_mode: none
     environment:

@@ -1,15 +1,15 @@
-# What this machine runs of a cluster: docker compose up --detach
+# This machine's servers of a cluster. Start them with: docker compose up --detach
 #
 #   docker compose run --rm client status
 #   docker compose logs --follow
 #
-# The containers use the machine's own network. Socket buffers are limited by the machine: put
+# The containers use host networking. Socket buffer limits are set by the host, so put
 # 60-corfu.conf into /etc/sysctl.d, and run sysctl --system.
 #
-# cluster.key is empty in a cluster without keys: then whoever reaches a server can read, append and
+# cluster.key is empty in a cluster without keys, and then anyone who can reach a server can read, append and
 # trim (docs/security.md).
 #
-# data/ belongs to these servers for ever: never put an old copy of it back, or start a copy.
+# data/ belongs permanently to these servers. Never restore an old copy of it, or start servers on a copy.
 
 name: corfu
 
@@ -18,9 +18,9 @@ x-server: &server
   network_mode: host
   depends_on:
     owner: {condition: service_completed_successfully}
-  # Also after the machine's restart. What ends with 2, 3 or 4 needs an operator: read its log.
+  # Also restarts after a reboot. Exit status 2, 3 or 4 needs an operator: read the server's log.
   restart: unless-stopped
-  # SIGTERM: what was taken is made durable and answered, in well under a second.
+  # On SIGTERM a server makes accepted requests durable and answers them, in well under a second.
   stop_signal: SIGTERM
   stop_grace_period: 30s
   ulimits: {nofile: 65536}
@@ -36,7 +36,7 @@ secrets:
   corfu.key: {file: ./cluster.key}
 
 services:
-  # Gives the folders and the key to the user that the servers run as.
+  # Changes the owner of the folders and the key to the user that the servers run as.
   owner:
     image: $image
     command: [chown, -R, "10001:10001", /data, /cluster.key]

@@ -9,9 +9,9 @@ metadata:
 spec:
   serviceName: $name
   replicas: $count
-  # A pod's number is the id of its server.
+  # A pod's ordinal is the id of its server.
   ordinals: {start: $first}
-  # All are needed before one is ready. An upgrade goes on one by one all the same.
+  # No pod is ready until all are running. Upgrades still replace one pod at a time.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {corfu-log/set: $set}
@@ -25,7 +25,7 @@ spec:
         corfu-log/set: $set
     spec:
       automountServiceAccountToken: false
-      # SIGTERM: what was taken is made durable and answered, in well under a second.
+      # On SIGTERM a server makes accepted requests durable and answers them, in well under a second.
       terminationGracePeriodSeconds: 30
       affinity:
         podAntiAffinity:
@@ -43,7 +43,7 @@ $apart          preferredDuringSchedulingIgnoredDuringExecution:
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       initContainers:
-        # Changes nothing in a folder that is formatted.
+        # Does nothing if the folder is already formatted.
         - name: format
           image: $image
           command: [corfu, deploy, format, $keys_flag/etc/corfu/bootstrap.json, "$role-$$(ID)", /data/server]
@@ -70,7 +70,7 @@ $command
           env: *environment
           ports:
             - {name: log, protocol: UDP, containerPort: $port}
-          # It reads its journal before it answers: an hour is more than any takes.
+          # A server recovers its journal before it responds. An hour is longer than any recovery takes.
           startupProbe:
             exec: {command: [corfu, alive, "127.0.0.1:$port"]}
             periodSeconds: 5

@@ -1,10 +1,10 @@
 # The cluster "$name" for Kubernetes 1.32 or newer: kubectl apply -f FILE
 #
-# Keep this file: it names the servers, and their folders are formatted by it. docs/operations.md says
-# how to look after them. Keys are not in it, but in the secrets $name-key and $name-console-key.
-# Without keys, whoever reaches a server can read, append and trim (docs/security.md).
+# Keep this file: it names the servers and is used to format their folders. See docs/operations.md for
+# how to operate them. Keys are not in this file, but in the secrets $name-key and $name-console-key.
+# Without keys, anyone who can reach a server can read, append and trim (docs/security.md).
 
-# Each server has a name of its own, also while it starts: POD.$name.$namespace.svc
+# Gives each server its own DNS name, even while it is starting: POD.$name.$namespace.svc
 apiVersion: v1
 kind: Service
 metadata:
@@ -19,7 +19,7 @@ spec:
     - {name: sequencer, protocol: UDP, port: $replica_port}
     - {name: storage, protocol: UDP, port: $unit_port}
 ---
-# What every server is formatted with. It is never another one: folders would not fit together.
+# The description that every server is formatted with. It must not change, or the folders would not match.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -31,8 +31,8 @@ data:
   bootstrap.json: |
 $bootstrap
 ---
-# Servers are ready while the whole cluster is well. So nodes are drained of one server at a time, and
-# of none while a copy is missing.
+# Servers are ready only while the whole cluster is healthy. Draining a node therefore evicts one server
+# at a time, and none while a copy is missing.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -100,7 +100,7 @@ spec:
           ports:
             - {name: http, containerPort: 9780}
           livenessProbe: {httpGet: {path: /livez, port: http}, periodSeconds: 10, failureThreshold: 6}
-          # 503 while nobody leads.
+          # Returns 503 while the cluster has no leader.
           readinessProbe: {httpGet: {path: /readyz, port: http}, periodSeconds: 10, timeoutSeconds: 5}
           resources:
             requests: {cpu: 50m, memory: 100Mi}
@@ -111,6 +111,6 @@ spec:
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
       volumes:
-        # Its key can be created only once the cluster runs.
+        # Optional, because the console's key can be created only once the cluster is running.
         - name: key
           secret: {secretName: $name-console-key, optional: true, defaultMode: 0440}

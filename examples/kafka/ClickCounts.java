@@ -1,7 +1,7 @@
 import org.apache.spark.sql.SparkSession;
 import org.apache.spark.sql.streaming.Trigger;
 
-/** Keeps each item's count of clicks in the topic "counts". Its arguments: the brokers, and a folder for its state. */
+/** Writes each item's click count to the topic "counts". Arguments: the brokers, and a checkpoint folder. */
 public class ClickCounts {
     public static void main(String[] arguments) throws Exception {
         SparkSession spark = SparkSession.builder()
@@ -23,7 +23,7 @@ public class ClickCounts {
             .option("kafka.bootstrap.servers", arguments[0])
             .option("topic", "counts")
             .option("checkpointLocation", arguments[1])
-            // Without this line it goes on for ever.
+            // Without this line the query runs forever.
             .trigger(Trigger.AvailableNow())
             .start();
         query.awaitTermination();

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Programs written for Kafka, unchanged, on this log. `make kafka-example` runs:
+# Runs unmodified Kafka programs against this log. `make kafka-example` runs:
 #
 #     corfu dev --kafka --data NEW-FOLDER -- sh examples/kafka/run.sh
 #
@@ -7,7 +7,7 @@
 set -eu
 brokers=${KAFKA_BOOTSTRAP_SERVERS:?start this with: make kafka-example}
 clicks=${CLICKS:-100000}
-# The one that has confluent-kafka.
+# A Python interpreter that has confluent-kafka installed.
 python=${PYTHON:-python3}
 cd "$(dirname "$0")"
 work=$(mktemp -d)
@@ -16,7 +16,7 @@ trap 'exit 130' INT TERM HUP
 
 step() { printf '\n== %s\n' "$1"; }
 
-# run_java PROFILE CLASS ARGUMENT...: with the jars of a profile of pom.xml; its log is shown if it fails.
+# run_java PROFILE CLASS ARGUMENT...: runs a class with the jars of a pom.xml profile. Shows its log on failure.
 run_java() {
     jars=$work/$1.jars
     [ -f "$jars" ] || mvn -B -q -P "$1" dependency:build-classpath -Dmdep.outputFile="$jars" >&2
@@ -25,7 +25,7 @@ run_java() {
         2>"$work/log" || { tail -n 40 "$work/log" >&2; exit 1; }
 }
 
-# The class that a script in Kafka's bin/ starts.
+# tool CLASS ARGUMENT...: runs the class behind one of the scripts in Kafka's bin/.
 tool() {
     class=org.apache.kafka.tools.$1
     shift

@@ -250,4 +250,4 @@ def test_install_moves_what_a_machine_runs_and_never_replaces_anything(tmp_path:
     )
     assert done.returncode == 1
     assert "installed already" in done.stderr
-    assert "/var/lib/corfu/sequencer-1 is there already" in done.stderr
+    assert "/var/lib/corfu/sequencer-1 already exists" in done.stderr

@@ -223,7 +223,8 @@ Workloads:
   deliver   latency from a produce call to a consumer, one record at a time
   consume   throughput of one consumer that reads a backlog once
   idle      CPU usage of the busiest broker without clients
-  kill      longest delay when the leader is killed under load; checks exactly-once order
+  kill      longest delay when the leader is killed under load; no record may be lost,
+            duplicated or reordered
 
 \b
 Examples:
