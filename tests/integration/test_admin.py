@@ -189,8 +189,8 @@ async def test_command_interrupted_and_given_again_with_the_leader_killed_meanwh
                     process.kill()
             assert process.returncode == 130, said
             # The answer to its request may still have been on its way.
-            known = b"the cluster goes on with the drain of unit 2" in said
-            assert known or b"the drain of unit 2 may have been asked for" in said, said
+            known = b"the cluster continues with the drain of unit 2" in said
+            assert known or b"the drain of unit 2 may have been accepted" in said, said
             goals = (await _status(cluster)).goals
             leader = (await _status(cluster)).replica
             await cluster.process("sequencer", leader).kill()
@@ -223,7 +223,7 @@ async def test_what_cannot_be_done_is_refused_and_changes_nothing(tmp_path: Path
             ("unit", "drain", "9"): "unit 9 is not known",
             ("unit", "replace", "1", "2"): "unit 2 is no spare",
             ("unit", "drain", "1", "--undo"): "there is no drain of unit 1",
-            ("chain", "add", "1"): "a chain has 2 units here",
+            ("chain", "add", "1"): "chains in this cluster have 2 units",
             ("chain", "add", "1", "--force"): "a chain has at least 2 units",
             ("chain", "add", "8", "9"): "unit 8 is not known",
             ("chain", "abandon", "1", "2", "--yes"): "answers: nothing to abandon",

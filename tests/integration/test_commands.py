@@ -188,7 +188,7 @@ def test_read_from_a_time_gives_what_was_appended_since(cluster: str) -> None:
     assert corfu("read", "--from-time", "2999-01-01", cluster=cluster).stdout == b""
     refused = corfu("read", "--from-time", "yesterday", cluster=cluster)
     assert refused.returncode == 2
-    assert b"is no time" in refused.stderr
+    assert b"is not a time" in refused.stderr
 
 
 def test_scan_of_large_and_small_entries_is_whole_and_the_second_asks_nobody(cluster: str) -> None:

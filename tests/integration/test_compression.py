@@ -79,7 +79,7 @@ def test_dictionary_trained_on_a_log_serves_it(cluster: str, tmp_path: Path) -> 
     assert trained.returncode == 0, trained.stderr
     said = trained.stdout.decode()
     assert "trained on 2,400 records" in said
-    assert "tried on the 600 that came next" in said
+    assert "evaluated on the next 600" in said
     id_ = command("dict", "show", str(file)).stdout.decode().split()[0]
     assert f"dictionary {id_}" in said
     options = ("--from", first, "-o", str(tmp_path / "same.zdict"), "--json")

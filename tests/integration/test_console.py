@@ -227,7 +227,7 @@ async def test_page_goes_on_by_itself_when_the_console_was_started_again(tmp_pat
         async with console(cluster.cluster) as url:
             await page.open(url)
             await page.until("health.textContent == 'healthy'")
-        await page.until("problems.textContent.includes('goes on by itself')")
+        await page.until("problems.textContent.includes('reconnects automatically')")
         listen = ("--listen", url.removeprefix("http://"))
         async with console(cluster.cluster, *listen):
             await page.until("health.textContent == 'healthy' && !problems.textContent")
@@ -282,7 +282,7 @@ async def test_operator_changes_the_cluster_from_the_page(tmp_path: Path) -> Non
         for plan, said in (
             ({"do": "undrain", "unit": 1}, "unit 1"),
             ({"do": "replace", "unit": 2, "spare": 1}, "unit 1"),
-            ({"do": "scrub"}, "read and check"),
+            ({"do": "scrub"}, "verify all their data"),
             ({"do": "fill", "offset": 7}, "offset 7"),
         ):
             if plan["do"] == "replace":
@@ -291,7 +291,8 @@ async def test_operator_changes_the_cluster_from_the_page(tmp_path: Path) -> Non
             number = (await send(url, "deeds", plan))["number"]
             await page.until(
                 f"document.querySelectorAll('#actions li').length == {number} && "
-                "document.querySelector('#actions .good, #actions .bad, #actions .late').matches('.good')"
+                "document.querySelector('#actions .good, #actions .bad, #actions .late')"
+                ".matches('.good')"
             )
         refused = await page.evaluate("document.querySelector('#actions .bad')")
         assert refused is None

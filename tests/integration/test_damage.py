@@ -400,4 +400,4 @@ async def test_interrupted_scrub_says_that_the_units_go_on(tmp_path: Path) -> No
         assert watching.returncode == 130
         assert out == b""
         (line,) = err.decode().splitlines()
-        assert "go on with the scrub" in line
+        assert "continue the scrub" in line

@@ -64,7 +64,7 @@ async def test_running_member_is_shown_skipped_and_reset(tmp_path):
     async with opened(tmp_path) as shop, asyncio.timeout(2 * DEADLINE_S):
         async with shop.log.group("mail", streams=["clicks"], name="[/w]") as member:
             running = asyncio.create_task(member.run(handle))
-            while "record in hand" not in (shown := await shop.text("show", "mail")):
+            while "record in progress" not in (shown := await shop.text("show", "mail")):
                 pass
             assert shown.splitlines()[-1].startswith(f"{shop.places[1]} ")
             assert "[/w]" in shown
@@ -87,7 +87,7 @@ async def test_dry_runs_and_refusals_change_nothing(tmp_path):
         assert "would skip" in await shop.text("skip", "mail", first, "--dry-run")
         assert (await shop.json("rm", "mail", "--dry-run"))["dry_run"] is True
         assert "did you mean 'mail'" in await shop.refusal(1, "show", "mial")
-        assert "not in the log" in await shop.refusal(2, "reset", "mail", "--to", "99999")
+        assert "outside the log" in await shop.refusal(2, "reset", "mail", "--to", "99999")
         assert "beginning, end" in await shop.refusal(2, "reset", "mail", "--to", "soon")
         assert "no record" in await shop.refusal(1, "skip", "mail", f"{first.offset}.5")
         assert "2 earlier records" in await shop.refusal(1, "skip", "mail", last)

@@ -181,4 +181,4 @@ async def test_replacements_that_make_no_sense_are_refused(tmp_path: Path) -> No
             at = str(new.program.address)
             unknown = corfu("sequencer", "replace", "9", at, cluster=where)
             assert unknown.returncode == 1
-            assert "replica 9 is no member" in complaint(unknown)
+            assert "replica 9 is not a member" in complaint(unknown)

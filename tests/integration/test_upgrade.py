@@ -212,7 +212,7 @@ async def test_streams_wait_for_the_last_old_replica_and_then_shut_old_versions_
         for name in "abcdefghijkl":
             assert (await cluster.ask("stream", "create", name)).returncode == 0
         assert (
-            b"units 1, 2, 3, 4 hold is not counted"
+            b"must be started or upgraded: 1, 2, 3, 4"
             in (await cluster.ask("retention", "show")).stdout
         )
 

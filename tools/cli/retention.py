@@ -177,7 +177,10 @@ async def _change(
 def _expiring_text(plan: RetentionIs) -> str:
     if plan.mark <= plan.trim_mark:
         return "nothing"
-    return f"{offset_range_text(plan.trim_mark, plan.mark)}, at least {size_text(plan.trimmable_bytes)}"
+    return (
+        f"{offset_range_text(plan.trim_mark, plan.mark)}, "
+        f"at least {size_text(plan.trimmable_bytes)}"
+    )
 
 
 def _print(plan: RetentionIs, output: str, *, dry_run: bool) -> None:

@@ -91,4 +91,4 @@ def test_rebuild_says_how_long_it_takes_still() -> None:
     assert rebuild_text(at(200), 16.0) == (
         "unit 2 is being rebuilt: offsets 0 to 999, 20 %, about 16.0 s to go"
     )
-    assert "does not get on" in rebuild_text(at(200), None)
+    assert "no progress" in rebuild_text(at(200), None)

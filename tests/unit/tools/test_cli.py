@@ -131,7 +131,7 @@ def test_command_on_a_negative_offset_says_that_it_is_none(
 ) -> None:
     status, _, err = _run([command, "-1"], capsys)
     assert status == 2
-    assert "'-1' is no offset" in err
+    assert "'-1' is not an offset" in err
 
 
 def test_append_of_a_missing_file_is_a_local_failure(capsys: pytest.CaptureFixture[str]) -> None:
@@ -220,7 +220,7 @@ def test_dev_on_a_file_or_a_foreign_folder_touches_nothing(
     file.write_text("mine")
     status, _, err = _run(["dev", "--data", str(file)], capsys)
     assert status == 5
-    assert f"{file}: it is no folder" in err
+    assert f"{file}: it is not a folder" in err
     status, _, err = _run(["dev", "--data", str(tmp_path)], capsys)
     assert status == 5
     assert "holds no development cluster" in err

@@ -49,12 +49,12 @@ def test_units_may_share_a_machine_only_if_the_file_says_so() -> None:
 @pytest.mark.parametrize(
     ("old", "new", "text"),
     [
-        ("chains = 2", "chains = 3", "need 9 units, and there are 7"),
+        ("chains = 2", "chains = 3", "9 needed, 7 configured"),
         ("chains = 2", "chain = 2", "unknown field `chain`"),
         ("chains = 2", "chains = 0", "1 or more"),
         ("chains = 2", "journal_mb = 7", "journal_mb must be one of"),
         ("chains = 2", "chains = ", "Invalid value"),
-        ("replica = true", "replica = false", "there have to be 3 or 5"),
+        ("replica = true", "replica = false", "on 3 or 5 machines"),
         ("units = 3", 'units = "3"', r"machines"),
         ("10.0.0.1", "10.0.0 1", "10.0.0 1"),
     ],
@@ -199,5 +199,5 @@ def test_pod_formats_its_folder_once(manifests, tmp_path, monkeypatch):
 
 
 def test_cluster_needs_a_name_that_kubernetes_takes():
-    with pytest.raises(UsageError, match="no name for Kubernetes"):
+    with pytest.raises(UsageError, match="not a valid Kubernetes name"):
         pods(parse_plan(THREE), "Clicks_1")

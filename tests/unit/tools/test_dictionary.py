@@ -83,7 +83,7 @@ def test_entries_of_cuts_at_the_size_and_loses_nothing() -> None:
 
 @pytest.mark.parametrize(
     ("records", "why"),
-    [(clicks(49), "too few to train on"), ([b""] * 1000, "too short")],
+    [(clicks(49), "too few records to train on"), ([b""] * 1000, "too short")],
 )
 def test_too_few_or_too_short_records_are_refused(records: list[bytes], why: str) -> None:
     with pytest.raises(CommandError, match=why) as refused:
@@ -116,7 +116,7 @@ def test_train_command_never_overwrites(capsys: pytest.CaptureFixture[str]) -> N
     Path("out").write_bytes(b"precious")
     status, out, err = _run(["dict", "train", "--input", "clicks", "-o", "out"], capsys)
     assert (status, out) == (5, "")
-    assert err == "corfu: out is there: entries may need it, so it is not overwritten\n"
+    assert err == "corfu: out already exists and entries may depend on it: choose another file\n"
     assert Path("out").read_bytes() == b"precious"
 
 

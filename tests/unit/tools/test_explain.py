@@ -53,13 +53,13 @@ def found(
         ((DATA, DATA, DATA), "the entry, from the tail unit 3"),
         ((JUNK, JUNK, JUNK), "it holds junk"),
         ((EMPTY, EMPTY, EMPTY), "no unit holds it, granted 1.5 s ago"),
-        ((DATA, "tentative", EMPTY), "the head holds it, unit 2 not yet"),
-        ((DATA, DATA, None), "unit 3 not yet"),
-        ((DATA, DAMAGED, DATA), "what unit 1 holds: it is damaged at unit 2"),
+        ((DATA, "tentative", EMPTY), "the head holds it, but unit 2 does not yet"),
+        ((DATA, DATA, None), "unit 3 does not yet"),
+        ((DATA, DAMAGED, DATA), "the copy of unit 1: it is damaged at unit 2"),
         ((DAMAGED, DAMAGED), "no other unit holds it"),
         ((None, EMPTY, EMPTY), "unit 1, the head, does not answer"),
         ((LOST, LOST), "it is lost"),
-        ((), "was given up"),
+        ((), "was abandoned"),
     ],
 )
 def test_readers_get_what_the_chain_can_give(

@@ -241,6 +241,6 @@ def test_advice_is_to_wait_or_says_whom_a_hole_waits_for() -> None:
     (young,) = advice([run(HoleState.HALF_WRITTEN, B, 500), run(HoleState.HOLE, None, 900)])
     assert young.startswith("nothing to do")
     (old,) = advice([run(HoleState.HALF_WRITTEN, B, 90_000), run(HoleState.HOLE, None, 500)])
-    assert old == "open for long: corfu status says why, and look at unit 2"
-    assert advice([run(HoleState.HOLE, None, 90_000)]) == ["open for long: corfu status says why"]
+    assert old == "open for too long: see corfu status, and check unit 2"
+    assert advice([run(HoleState.HOLE, None, 90_000)]) == ["open for too long: see corfu status"]
     assert "corfu scrub" in advice([run(HoleState.DAMAGED, A, 500)])[-1]

@@ -50,9 +50,9 @@ def test_rates_are_of_what_was_counted_between_two_looks() -> None:
     before = look_at(10.0, 100, {"bytes_out": 0, "dropped_late": 1, "retransmits": 5})
     counts = {"bytes_out": 8_000_000, "dropped_late": 5, "dropped_kind": 2, "retransmits": 25}
     text = shown(before, look_at(12.0, 300, counts), "servers")
-    assert "appends: 100 entries/s, p99 1.5 ms; tail 300, 3 not closed yet" in text
+    assert "appends: 100 entries/s, p99 1.5 ms; tail 300, 3 open" in text
     assert "4.0 MB/s" in text
-    assert "10 sent again, 3 dropped" in text
+    assert "10 retransmits/s, 3 drops/s" in text
     assert max(map(len, text.splitlines())) <= 80
 
 
@@ -74,7 +74,7 @@ def test_median_of_writes_is_what_the_leader_has_heard() -> None:
 
 
 def test_log_without_a_leader_says_that_nothing_can_be_appended() -> None:
-    assert "none are possible" in shown(look_at(1, 5, {}), look_at(2, None, {}))
+    assert "appends: unavailable" in shown(look_at(1, 5, {}), look_at(2, None, {}))
 
 
 def test_rate_across_a_new_epoch_is_unknown() -> None:

@@ -75,11 +75,11 @@ def test_question_tells_how_many_entries_of_which_time_on_how_many_units(
     monkeypatch.setenv("TZ", "UTC")
     time.tzset()
     assert prefix_sentence(PREFIX) == (
-        "This deletes for ever: up to 4,741 entries (0 to 4740), "
+        "This permanently deletes: up to 4,741 entries (0 to 4740), "
         "appended 2023-11-14 22:13:20 to 2023-11-14 23:13:20, on 6 units."
     )
     one = Prefix(Offset(7), Offset(8), None, 1)
-    assert prefix_sentence(one) == "This deletes for ever: the entry at 7, on 1 unit."
+    assert prefix_sentence(one) == "This permanently deletes: the entry at 7, on 1 unit."
 
 
 @pytest.mark.parametrize(
