@@ -1,4 +1,4 @@
-"""Measures what docs/recommender.md states, in a browser, and makes its picture anew.
+"""Measures the figures in docs/recommender.md in a browser, and retakes its screenshot.
 
 .venv/bin/python -m tests.integration.recommender_figures
 """

@@ -1,4 +1,4 @@
-"""`corfu bench` with real processes: each command runs, its figures are sane, nothing is left."""
+"""`corfu bench` with real processes: commands run, give plausible results and clean up."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.integration.running import (
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(200)]
 
 SHAPE = ("--sequencers", "1", "--chains", "1", "--replicas", "2")
-# Two ticks: an end that is shorter than half a one has no rate, whatever came in it.
+# Two ticks. A final interval shorter than half a tick gets no rate sample.
 SHORT = ("--seconds", "0.5", "--warmup", "0.1", "-o", "json")
 
 
@@ -47,7 +47,7 @@ def _bench(folder: Path, *arguments: str) -> subprocess.CompletedProcess[bytes]:
 
 
 def _measured(folder: Path, *arguments: str) -> dict[str, Any]:
-    """Return what a benchmark printed; it has ended well and left nothing."""
+    """Run a benchmark, check that it succeeded and cleaned up, and return its JSON."""
     result = _bench(folder, *arguments)
     assert result.returncode == 0, (result.stdout, result.stderr)
     assert result.stderr == b""
@@ -62,10 +62,10 @@ def _measured(folder: Path, *arguments: str) -> dict[str, Any]:
 
 
 def _require_sane(row: dict[str, Any]) -> None:
-    """The figures of a row agree with each other."""
+    """Check that a row's values are consistent with each other."""
     assert row["records"] > 0
     assert row["errors"] == {}
-    # It may begin late: the first calls of a burst take a while, and end on time.
+    # The window may begin late because the first calls are slow, but it ends on time.
     assert 0.05 < row["seconds"] < 3
     assert row["records_per_s"] == pytest.approx(row["records"] / row["seconds"], rel=0.01)
     latency = row["latency_us"]
@@ -81,7 +81,7 @@ def _row(found: dict[str, Any], what: str) -> dict[str, Any]:
 
 
 def _roles(found: dict[str, Any]) -> dict[str, int]:
-    """Return how many processes of each role were measured; all have used some CPU."""
+    """Check the CPU usage, and return the number of processes measured per role."""
     for use in found["cpu"]:
         assert use["seconds"] >= 0
         assert use["us_per_record"] >= 0
@@ -133,7 +133,7 @@ def test_serial_append_is_one_at_a_time(running: Dev, folder: Path) -> None:
     row = _row(found, "append")
     assert found["settings"]["inflight"] == 1
     latency = row["latency_us"]
-    # The first one may have begun before the span, and the last one ended behind it.
+    # The first call may have started before the window, and the last may end after it.
     assert latency["mean"] * row["records"] <= row["seconds"] * 1e6 * 1.05 + 2 * latency["max"]
 
 
@@ -173,7 +173,7 @@ def test_follow_tells_the_delay_of_each_record(running: Dev, folder: Path) -> No
     )
     appended, delivered = _row(found, "append"), _row(found, "follow")
     assert 10 < appended["records"] <= 80
-    # Two followers got each record, but for those under way at the end.
+    # Both followers received each record, except those in flight at the end.
     assert delivered["records"] > appended["records"]
     assert _roles(found) == {"producer": 1, "follower": 2, "leader": 1, "units": 2}
     assert found["ratios"]["follow p50 / append p50"] > 0

@@ -1,4 +1,4 @@
-"""`corfu bench compare` and its peers, for real: short runs against whatever is installed."""
+"""`corfu bench compare` with real servers: short runs against the installed peers."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ from corfu.types import SyncMode
 from .running import DEADLINE_S, command, complaint, corfu, environment, wait_until_gone
 
 REDIS_DEPTH = 250
-"""Records of one pipeline: filling ends with a whole one."""
+"""Records per Redis pipeline. A fill ends only after a whole pipeline."""
 
 MODES = (SyncMode.ALWAYS, pytest.param(SyncMode.OS, marks=pytest.mark.long))
-"""The other mode is a setting less."""
+"""Only one mode runs by default, since the other differs by a single setting."""
 
 pytestmark = pytest.mark.processes
 
@@ -56,24 +56,24 @@ def job(peer: str, target: dict[str, object], work: Workload | Literal["fill"]) 
 
 @pytest.fixture
 def kafka() -> Iterator[str]:
-    """Brokers that librdkafka has for tests, in this process; a topic is made when written to."""
+    """librdkafka's in-process mock brokers, which create a topic on the first write."""
     require("kafka")
     from confluent_kafka import Producer
 
     holder = Producer({"bootstrap.servers": "none", "test.mock.num.brokers": 3, "log_level": 0})
     broker = next(iter(holder.list_topics(timeout=DEADLINE_S).brokers.values()))
     yield f"{broker.host}:{broker.port}"
-    # They are there as long as their holder is.
+    # The mock brokers run only while this producer exists.
     holder.flush(0)
 
 
 def in_flight(measured: ClientReport) -> float:
-    """Return about how many records were outstanding."""
+    """Estimate the number of records in flight."""
     return measured.rate * measured.latency.percentile(50) / 1e9
 
 
 async def measures_all_works(peer: str, setup: Setup) -> str:
-    """Run every work against a peer for a moment; return what it says of its durability."""
+    """Run every workload briefly against a peer, and return its durability description."""
     async with CONTENDERS[peer].make(setup) as servers:
         filled = await run_client(job(peer, servers.target(), "fill"))
         read = await run_client(job(peer, servers.target(), "read"))
@@ -83,7 +83,7 @@ async def measures_all_works(peer: str, setup: Setup) -> str:
     wait_until_gone(pids)
     assert READ_RECORDS - REDIS_DEPTH <= filled.total <= READ_RECORDS + REDIS_DEPTH
     assert read.total >= read.records > 0
-    # Little's law, however busy the machine is: many under way, or one.
+    # By Little's law this holds under any machine load: many records in flight, or one.
     assert in_flight(produced) > 20
     assert 0 < in_flight(serial) < 3
     assert produced.total >= produced.records
@@ -109,7 +109,7 @@ async def test_nats_peer_is_measured_in_the_mode_that_it_names(
     written = json.loads((tmp_path / "nats-1.json").read_text())["jetstream"]
     assert written.get("sync_interval") == ("always" if sync is SyncMode.ALWAYS else None)
     assert ('sync_interval "always"' in durability) == (sync is SyncMode.ALWAYS)
-    # Every server of three holds the stream.
+    # All three servers hold the stream.
     assert len(_found(tmp_path, "nats-*/jetstream/*/streams/bench")) == 3
 
 
@@ -130,7 +130,7 @@ def _found(folder: Path, pattern: str) -> list[Path]:
 async def test_kafka_peer_is_measured_on_a_topic_that_is_named(tmp_path: Path, kafka: str) -> None:
     setup = Setup(folder=tmp_path, sync=SyncMode.OS, kafka=kafka, kafka_topic="logs")
     durability = await measures_all_works("kafka", setup)
-    # Its four partitions have no order over them: one of them gets everything.
+    # There is no order across the topic's four partitions, so one gets all the records.
     from confluent_kafka import Consumer, TopicPartition
 
     consumer = Consumer({"bootstrap.servers": kafka, "group.id": "test", "log_level": 0})
@@ -172,7 +172,7 @@ def test_compare_with_nats_prints_ratios_and_leaves_nothing(tmp_path: Path) -> N
 @pytest.mark.long
 def test_compare_that_is_interrupted_reports_the_rounds_so_far(tmp_path: Path) -> None:
     require("nats")
-    # Long enough for a busy machine to have something acknowledged.
+    # Long enough for some records to be acknowledged on a busy machine.
     arguments = ("--with", "nats", "--work", "producer", "--rounds", "99", "--seconds", "1.5")
     process = subprocess.Popen(
         command("bench", "compare", *arguments, "--warmup", "0", "--data", str(tmp_path)),
@@ -211,7 +211,7 @@ def _children(pid: int) -> list[int]:
 
 
 def test_peer_that_is_named_and_missing_is_an_error(tmp_path: Path) -> None:
-    # No `redis-server` in a PATH that has nothing.
+    # Use an empty folder as PATH, so that `redis-server` is not found.
     result = subprocess.run(
         command("bench", "compare", "--with", "redis"),
         capture_output=True,

@@ -30,7 +30,7 @@ def test_every_work_gives_a_figure_and_nothing_is_left(tmp_path):
     assert list(found) == list(UNITS)
     assert all(found[work]["value"] > 0 for work in UNITS if work != "idle")
     assert list(found["produce"]["cpu_us"]) == ["client", "brokers", "log"]
-    # The leader was hit: its partition waited for the end of its lease.
+    # The kill hit the leader, so its partition had to wait for the lease to expire.
     assert found["kill"]["value"] > 1
 
 

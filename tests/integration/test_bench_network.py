@@ -1,4 +1,4 @@
-"""`corfu bench network`: hosts that are far apart, on this machine."""
+"""`corfu bench network` with emulated hosts on this machine."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.integration.running import command, complaint, corfu, environment
 
 pytestmark = [
     pytest.mark.processes,
-    # Each looks at the hosts that the whole machine has.
+    # These tests inspect machine-wide network namespaces, so they must not overlap.
     pytest.mark.xdist_group("hosts"),
     pytest.mark.skipif(unavailable_reason() is not None, reason=str(unavailable_reason())),
 ]
@@ -23,7 +23,7 @@ def test_network_measures_in_round_trips_and_leaves_no_host():
     result = corfu("bench", "network", *options)
     assert result.returncode == 0, complaint(result)
     (row,) = json.loads(result.stdout)["rows"]
-    # To the leader, on to the units, and back. A busy machine adds to that, and nothing takes away.
+    # One hop each to the leader, to the units and back. A busy machine can only add to that.
     assert 1.5 <= row["trips"] < 10
     assert row["producer_records_s"] > 100
     assert 1 < row["idle_packets_s"] < 1000
@@ -40,7 +40,7 @@ def test_network_tells_how_long_appends_pause_when_a_host_is_cut_off():
         capture_output=True, env=environment(None), timeout=110, check=True,
     )  # fmt: skip
     (row,) = json.loads(result.stdout)["rows"]
-    # Nobody is missed sooner; a busy machine takes longer.
+    # A failure cannot be detected sooner, and a busy machine takes longer.
     (pause_ms,) = row["pauses_ms"]
     assert 300 < pause_ms < 5000
 

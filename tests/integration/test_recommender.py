@@ -1,4 +1,4 @@
-"""examples/recommender, started by its one command and used through a real browser."""
+"""examples/recommender, started from its command line and used through a real browser."""
 
 import asyncio
 import json
@@ -31,7 +31,7 @@ EXAMPLE = (sys.executable, "-m", "examples.recommender")
 
 @asynccontextmanager
 async def shop(folder, cluster_options, *options):
-    """Yield its page. Afterwards Ctrl-C must end every process without a word."""
+    """Yield the shop's page. Afterwards, check that Ctrl-C stops every process silently."""
     process = await asyncio.create_subprocess_exec(
         *command("dev", "--data", str(folder / "log"), *cluster_options),
         *("--", *EXAMPLE, "--port", "0", *options),
@@ -58,7 +58,7 @@ async def shop(folder, cluster_options, *options):
 
 
 async def ask(page, path, **options):
-    """Return the web server's answer, or the status with which it refuses."""
+    """Return the web server's JSON response, or its status code if the request failed."""
     script = f"fetch('{path}', {json.dumps(options)}).then(r => r.ok ? r.json() : r.status)"
     told = await page.ask(
         "Runtime.evaluate", expression=script, awaitPromise=True, returnByValue=True
@@ -104,7 +104,7 @@ async def test_clicks_change_the_page_and_replay_agrees_after_a_kill_and_a_reset
             assert await page.evaluate("recommended.textContent") != before
         assert sorted(delays)[1] < 1000
 
-        # The heir of a killed worker knows what the shopper looked at before.
+        # The worker that takes over from a killed one knows the shopper's earlier views.
         before = await ask(page, "shoppers/0")
         button = f"[data-worker={before['worker']}]"
         await click(page, button)

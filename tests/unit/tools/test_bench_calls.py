@@ -1,4 +1,4 @@
-"""`corfu bench calls`: one append costs so many functions, each time the same."""
+"""`corfu bench calls`: the function calls per append are bounded and deterministic."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from corfu.types import SyncMode
 
 APPENDS = 15
 CALLS_MAX = 720
-"""More than that is a step on the way of each message that was not there before."""
+"""Exceeding this means that a step was added to the path of every message."""
 
 
 @pytest.mark.more

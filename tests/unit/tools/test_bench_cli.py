@@ -1,4 +1,4 @@
-"""`corfu bench` as far as it goes without a cluster: what it refuses, and how."""
+"""Option validation and help of `corfu bench`, without a cluster."""
 
 from __future__ import annotations
 

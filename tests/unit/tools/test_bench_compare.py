@@ -1,4 +1,4 @@
-"""Rounds, ratios and their spread; what becomes of a peer that fails or is missing."""
+"""Rounds, ratios and meters of `corfu bench compare`, and failed or unavailable peers."""
 
 from __future__ import annotations
 
@@ -139,7 +139,7 @@ def test_work_table_shows_median_rates_latency_and_cpu_of_a_record() -> None:
         Trial(2, "nats", "producer", 100, measured(3_000, 2 * MS), None),
     ]
     lines = shown(work_table(make_plan("corfu", "nats"), trials, "producer", 100))
-    # 1,000 and 3,000 records in 2 s; the client took 0.5 s for 2,000 and 6,000 records.
+    # 1,000 and 3,000 records in 2 s. The client used 0.5 s of CPU for 2,000 and 6,000 records.
     assert lines[-1][:5] == ["nats", "1,000", "500", "1,500", "0.1"]
     assert lines[-1][5:7] == ["2.00", "ms"]
     assert lines[-1][9:] == ["166.7", "us", "500.0", "us"]
@@ -208,7 +208,7 @@ def test_json_holds_every_trial_and_ratio() -> None:
 
 
 class FakeServers:
-    """Servers that start in a folder, or fail after they have logged something."""
+    """Fake servers that write a log file, and then start or fail."""
 
     started: ClassVar[list[str]] = []
     complaint: str | None = None
@@ -249,7 +249,7 @@ class FailingServers(FakeServers):
 
 @pytest.fixture
 def _fakes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Contenders that start and have no work to do, and one that fails at its start."""
+    """Register two contenders without workloads, and one that fails to start."""
     monkeypatch.setattr(FakeServers, "started", [])
     for name, servers in (
         ("idle", "FakeServers"),

@@ -1,4 +1,4 @@
-"""docs/performance.md names what there is: every command and only options that exist."""
+"""docs/performance.md mentions every benchmark command, and only options that exist."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What `corfu bench group` counts as a fault."""
+"""Fault counting in `corfu bench group`."""
 
 from corfu.tools.lab.bench.commands.group import KEYS, Delivery, count_faults
 

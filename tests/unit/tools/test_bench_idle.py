@@ -1,4 +1,4 @@
-"""`corfu bench idle`: what is told of the processes is what they took in the span."""
+"""`corfu bench idle` reports each process's usage within the measurement window."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What client processes do, without a cluster."""
+"""Append and token jobs, without a cluster."""
 
 # ruff: noqa: ASYNC109 - the log's own methods have it.
 
@@ -30,7 +30,7 @@ LEADER = Address("127.0.0.1", 9)
 
 
 class FakeLog(LogClient):
-    """Acknowledges in the next turn; stops the work after so many calls."""
+    """Acknowledges on the next loop iteration, and stops the job after `calls_max` calls."""
 
     def __init__(self, stop: asyncio.Event, calls_max: int, *, fails: bool = False) -> None:
         self.calls: list[list[bytes]] = []
@@ -58,7 +58,7 @@ class FakeLog(LogClient):
 
 
 class Producer(AppendJob):
-    """A producer over a fake log."""
+    """An append job on a fake log."""
 
     def __init__(self, spec: JobSpec, log: FakeLog) -> None:
         super().__init__(spec)

@@ -1,4 +1,4 @@
-"""What lies between hosts that are far apart: time, losses, a rate."""
+"""The network emulator's delay, loss and rate limit."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from corfu.tools.lab.bench.network_emulator import LinkProperties, NetworkEmulat
 
 
 def packet(to, data=b"data", kind=0, segment_bytes=0):
-    """Return a packet as a TUN device gives it."""
+    """Return a packet as read from a TUN device."""
     ip = bytes([0x45]) + bytes(15) + socket.inet_aton(to)
     return struct.pack("=BBHHHH", 0, kind, len(ip), segment_bytes, 0, 0) + ip + data
 

@@ -1,4 +1,4 @@
-"""The picture: well-formed, everything inside, no text upon another."""
+"""The SVG plot is well-formed, stays within its bounds and has no overlapping text."""
 
 from __future__ import annotations
 

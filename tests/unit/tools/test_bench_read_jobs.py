@@ -1,4 +1,4 @@
-"""What readers and followers of a benchmark do, without a cluster."""
+"""Scan, random read and follow jobs, without a cluster."""
 
 # ruff: noqa: ASYNC109 - the log's own methods have it.
 
@@ -32,7 +32,7 @@ def _batch(offset: int, *data: bytes) -> tuple[Record, ...]:
 
 
 class FakeLog(LogClient):
-    """Holds entries in memory, and so never waits; a hole is a filled one."""
+    """In-memory log whose reads never suspend. An entry of None is a filled hole."""
 
     def __init__(self, *entries: tuple[Record, ...] | None) -> None:
         self.entries = entries
@@ -77,7 +77,7 @@ class OpenScanJob(ScanJob):
 
 
 class OpenRandomReadJob(RandomReadJob):
-    """A reader over a fake log, of which the first offset was trimmed."""
+    """A random read job on a fake log whose first offset is trimmed."""
 
     def __init__(self, spec: JobSpec, log: FakeLog) -> None:
         super().__init__(spec)

@@ -1,4 +1,4 @@
-"""What a benchmark came to, from the reports of its processes to what is printed."""
+"""Benchmark results, from the workers' reports to the printed output."""
 
 from __future__ import annotations
 

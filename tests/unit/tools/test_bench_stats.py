@@ -1,4 +1,4 @@
-"""Counting, the histogram against the values themselves, and figures as people read them."""
+"""The meter, workload statistics and their formatting."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def test_empty_histogram_has_percentiles_of_zero() -> None:
     assert Histogram().mean == 0
 
 
-# Counting in a client: what belongs to the span, and what does not.
+# The meter and its measurement window.
 
 S = 1_000_000_000
 
@@ -40,7 +40,7 @@ def test_warm_up_is_forgotten() -> None:
 
 
 def test_what_ends_after_the_span_counts_only_for_the_latency() -> None:
-    """Else a stall at the end would be told by nobody."""
+    """Otherwise a stall at the end of the window would go unreported."""
     meter = Meter(1, 100)
     meter.begin(0)
     meter.samples.append(3)
@@ -97,7 +97,7 @@ def test_errors_are_counted_by_text_but_not_without_bound() -> None:
     assert sum(errors.values()) == 200
 
 
-# Figures: put together, in JSON, in tables.
+# Workload statistics: merging, JSON and tables.
 
 
 def _stats(what: str, records: int, latencies: list[int]) -> WorkloadStats:

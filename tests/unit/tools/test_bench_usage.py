@@ -1,4 +1,4 @@
-"""What processes use: read from the system's tables."""
+"""Resource usage of processes, as read from the kernel."""
 
 from __future__ import annotations
 

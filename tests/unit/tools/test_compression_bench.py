@@ -1,4 +1,4 @@
-"""The benchmark of compression runs, and measures what it says."""
+"""The compression benchmark runs and reports correct sizes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The demo's tally: it must see everything that could go wrong with a log."""
+"""The demo's order checker detects lost, repeated, reordered and changed records."""
 
 from __future__ import annotations
 
