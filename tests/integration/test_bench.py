@@ -105,7 +105,7 @@ def folder(tmp_path: Path) -> Path:
     return own
 
 
-def test_append_tells_rates_latencies_and_the_cpu_of_each_role(
+def test_append_reports_rates_latencies_and_the_cpu_of_each_role(
     folder: Path, tmp_path: Path
 ) -> None:
     plot = tmp_path / "append.svg"
@@ -167,7 +167,7 @@ def test_cold_read_reads_the_log_once(folder: Path) -> None:
     assert list(folder.iterdir()) == []
 
 
-def test_follow_tells_the_delay_of_each_record(running: Dev, folder: Path) -> None:
+def test_follow_reports_the_delay_of_each_record(running: Dev, folder: Path) -> None:
     found = _measured(
         folder, "follow", "--cluster", running.cluster, *SHORT, "--clients", "2", "--rate", "100"
     )
@@ -197,7 +197,9 @@ def test_tokens_are_granted_one_a_request(running: Dev, folder: Path) -> None:
     assert _roles(found)["client"] == 2
 
 
-def test_cursors_are_stated_beside_tokens_and_leave_no_group(running: Dev, folder: Path) -> None:
+def test_cursors_are_committed_alongside_tokens_and_leave_no_group(
+    running: Dev, folder: Path
+) -> None:
     few = ("--rounds", "1", "--members", "20", "--cursors", "200")
     found = _measured(folder, "cursors", "--cluster", running.cluster, *SHORT, *few)
     assert [row["what"] for row in found["results"]] == ["tokens", "cursors", "tokens alone"]
@@ -230,7 +232,7 @@ def test_disk_of_units_counts_the_entries_that_they_have_made_durable(
     assert 1 < found["ratios"]["entries of each commit"] <= 8
 
 
-def test_restart_tells_the_time_and_the_memory_of_a_unit_with_entries(folder: Path) -> None:
+def test_restart_reports_the_startup_time_and_memory_of_a_filled_unit(folder: Path) -> None:
     result = _bench(folder, "restart", "--entries", "20000", "--rounds", "1", "-o", "json")
     assert result.returncode == 0, (result.stdout, result.stderr)
     assert list(folder.iterdir()) == []
@@ -242,7 +244,7 @@ def test_restart_tells_the_time_and_the_memory_of_a_unit_with_entries(folder: Pa
     assert found["processor_us_an_entry_last"] > 1
 
 
-def test_idle_tells_what_each_process_takes_and_leaves_none(folder: Path) -> None:
+def test_idle_reports_the_usage_of_each_process_and_cleans_up(folder: Path) -> None:
     span = ("--seconds", "0.5", "--warmup", "0", "-o", "json")
     result = _bench(folder, "idle", *SHAPE, *span)
     assert result.returncode == 0, (result.stdout, result.stderr)
@@ -266,7 +268,7 @@ def _tail(cluster: Dev) -> bytes:
     return corfu("tail", cluster=cluster.cluster).stdout
 
 
-def test_ctrl_c_prints_what_there_is_so_far(running: Dev, folder: Path) -> None:
+def test_ctrl_c_prints_the_partial_result(running: Dev, folder: Path) -> None:
     before = _tail(running)
     bench = subprocess.Popen(
         command("bench", "append", "--cluster", running.cluster, "--seconds", "60", "--warmup",
@@ -338,7 +340,7 @@ def _command_lines() -> str:
     return "\n".join(lines)
 
 
-def test_nobody_at_the_cluster_is_one_line_and_status_3(folder: Path) -> None:
+def test_unreachable_cluster_is_one_line_and_status_3(folder: Path) -> None:
     result = _bench(folder, "tokens", "--cluster", "127.0.0.1:9", "--seconds", "0.5")
     assert result.returncode == 3
     assert "no replica answers at 127.0.0.1:9" in complaint(result)
@@ -356,7 +358,7 @@ def test_keys_compares_two_clusters_in_turns(tmp_path):
 
 
 @pytest.mark.more
-def test_appends_go_on_under_every_kind_of_junk(tmp_path):
+def test_appends_continue_under_every_kind_of_junk(tmp_path):
     found = _measured(tmp_path, "flood", "--rounds", "1", "--rate", "20000", *TURNS)
     assert len(found["results"]) == 2 + 4 * 2
     assert found["ratios"]["junk sent against --rate, at least"] > 0.2

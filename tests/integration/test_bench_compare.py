@@ -72,7 +72,7 @@ def in_flight(measured: ClientReport) -> float:
     return measured.rate * measured.latency.percentile(50) / 1e9
 
 
-async def measures_all_works(peer: str, setup: Setup) -> str:
+async def measure_all_workloads(peer: str, setup: Setup) -> str:
     """Run every workload briefly against a peer, and return its durability description."""
     async with CONTENDERS[peer].make(setup) as servers:
         filled = await run_client(job(peer, servers.target(), "fill"))
@@ -105,7 +105,7 @@ async def test_nats_peer_is_measured_in_the_mode_that_it_names(
     tmp_path: Path, sync: SyncMode
 ) -> None:
     require("nats")
-    durability = await measures_all_works("nats", Setup(folder=tmp_path, sync=sync))
+    durability = await measure_all_workloads("nats", Setup(folder=tmp_path, sync=sync))
     written = json.loads((tmp_path / "nats-1.json").read_text())["jetstream"]
     assert written.get("sync_interval") == ("always" if sync is SyncMode.ALWAYS else None)
     assert ('sync_interval "always"' in durability) == (sync is SyncMode.ALWAYS)
@@ -118,7 +118,7 @@ async def test_redis_peer_is_measured_in_the_mode_that_it_names(
     tmp_path: Path, sync: SyncMode
 ) -> None:
     require("redis")
-    durability = await measures_all_works("redis", Setup(folder=tmp_path, sync=sync))
+    durability = await measure_all_workloads("redis", Setup(folder=tmp_path, sync=sync))
     assert durability.endswith("always" if sync is SyncMode.ALWAYS else "everysec")
     assert sum(path.stat().st_size for path in _found(tmp_path, "appendonlydir/*")) > 10_000
 
@@ -129,7 +129,7 @@ def _found(folder: Path, pattern: str) -> list[Path]:
 
 async def test_kafka_peer_is_measured_on_a_topic_that_is_named(tmp_path: Path, kafka: str) -> None:
     setup = Setup(folder=tmp_path, sync=SyncMode.OS, kafka=kafka, kafka_topic="logs")
-    durability = await measures_all_works("kafka", setup)
+    durability = await measure_all_workloads("kafka", setup)
     # There is no order across the topic's four partitions, so one gets all the records.
     from confluent_kafka import Consumer, TopicPartition
 
@@ -140,7 +140,7 @@ async def test_kafka_peer_is_measured_on_a_topic_that_is_named(tmp_path: Path, k
     assert durability.startswith(f"brokers at {kafka}, topic logs as it is, acks=all")
 
 
-async def test_client_that_fails_says_why_in_one_line() -> None:
+async def test_failed_client_reports_the_reason_in_one_line() -> None:
     with pytest.raises(PeerError, match=r"^its client exited with status 1: UsageError: [^\n]+$"):
         await run_client(job("corfu", {"cluster": "nowhere"}, "serial"))
 

@@ -22,7 +22,7 @@ def bench(folder, words):
 
 @pytest.mark.long
 @pytest.mark.processes
-def test_every_work_gives_a_figure_and_nothing_is_left(tmp_path):
+def test_every_workload_gives_a_value_and_cleans_up(tmp_path):
     short = "--rounds 1 --warmup-rounds 0 --seconds 0.1 --size 1000"
     done = bench(tmp_path, f"{short} --gateways 2 --partitions 3 -o json")
     assert done.returncode == 0, done.stderr
@@ -39,7 +39,7 @@ def test_every_work_gives_a_figure_and_nothing_is_left(tmp_path):
     ("words", "output"),
     [("--gateways 1", "2 or more"), ("--set acks", "NAME=VALUE"), ("--libs {}", "no kafka_*.jar")],
 )
-def test_what_cannot_be_measured_is_refused_in_one_line(tmp_path, words, output):
+def test_invalid_options_are_refused_in_one_line(tmp_path, words, output):
     done = bench(tmp_path, words.format(tmp_path))
     assert done.returncode
     (line,) = done.stderr.splitlines()

@@ -32,7 +32,7 @@ def test_network_measures_in_round_trips_and_leaves_no_host():
 
 
 @pytest.mark.more
-def test_network_tells_how_long_appends_pause_when_a_host_is_cut_off():
+def test_network_reports_the_append_pause_when_a_host_is_disconnected():
     options = ("--round-trip", "5", "--seconds", "0.5", "--cut", "1", "--with", "corfu")
     # Two clusters, one after the other.
     result = subprocess.run(
@@ -45,7 +45,7 @@ def test_network_tells_how_long_appends_pause_when_a_host_is_cut_off():
     assert 300 < pause_ms < 5000
 
 
-def test_network_with_a_wrong_distance_says_which():
+def test_network_names_an_invalid_round_trip():
     result = corfu("bench", "network", "--round-trip", "far")
     assert result.returncode == 2
     assert "invalid --round-trip 'far': expected numbers" in complaint(result)

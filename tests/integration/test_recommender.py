@@ -43,8 +43,8 @@ async def shop(folder, cluster_options, *options):
     )
     async with browser(folder / "profile") as page:
         try:
-            said = await asyncio.wait_for(process.stdout.readline(), DEADLINE_S)
-            await page.open(said.decode().split()[1], 1280, 780)
+            line = await asyncio.wait_for(process.stdout.readline(), DEADLINE_S)
+            await page.open(line.decode().split()[1], 1280, 780)
             await page.until("recommended.children.length == 6")
             yield page
             pids = (await ask(page, "shoppers/0"))["pids"].values()
@@ -60,10 +60,10 @@ async def shop(folder, cluster_options, *options):
 async def ask(page, path, **options):
     """Return the web server's JSON response, or its status code if the request failed."""
     script = f"fetch('{path}', {json.dumps(options)}).then(r => r.ok ? r.json() : r.status)"
-    told = await page.ask(
+    response = await page.ask(
         "Runtime.evaluate", expression=script, awaitPromise=True, returnByValue=True
     )
-    return told["result"]["value"]
+    return response["result"]["value"]
 
 
 async def click(page, selector):
@@ -140,7 +140,7 @@ async def test_clicks_change_the_page_and_replay_agrees_after_a_kill_and_a_reset
         await page.until("document.documentElement.scrollWidth <= 380")
 
 
-def test_shop_started_on_a_port_in_use_says_so():
+def test_shop_reports_a_port_in_use():
     with socket.create_server(("127.0.0.1", 0)) as taken:
         result = subprocess.run(
             [*EXAMPLE, "--port", str(taken.getsockname()[1])],

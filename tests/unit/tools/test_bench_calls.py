@@ -13,7 +13,7 @@ CALLS_MAX = 720
 
 
 @pytest.mark.more
-def test_append_passes_few_functions_and_always_the_same() -> None:
+def test_append_call_count_is_bounded_and_deterministic() -> None:
     calls = count_calls(APPENDS, SyncMode.OS)
     assert {process for process, _ in calls} == {"client1", "replica1", "unit1", "unit2", "unit3"}
     assert calls.total() / APPENDS < CALLS_MAX

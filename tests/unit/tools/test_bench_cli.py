@@ -72,7 +72,7 @@ def test_wrong_usage_is_one_line_and_status_2(
     assert list(tmp_path.iterdir()) == [], "nothing is left behind"
 
 
-def test_settings_of_clients_are_taken_as_their_types() -> None:
+def test_client_settings_are_parsed_to_their_types() -> None:
     texts = ("entry_bytes_target=30000", "linger_s=1", "ordered=true")
     overrides = parse_client_settings(texts)
     assert overrides == {"entry_bytes_target": 30000, "linger_s": 1.0, "ordered": True}
@@ -81,7 +81,7 @@ def test_settings_of_clients_are_taken_as_their_types() -> None:
     assert client_settings({}) == ClientSettings()
 
 
-def test_plot_that_cannot_be_written_is_found_out_before_the_work(
+def test_unwritable_plot_fails_before_the_run(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     with pytest.raises(SystemExit) as ended:

@@ -110,14 +110,14 @@ def test_ratio_of_serial_work_is_that_of_the_median_latencies() -> None:
     assert (ratio.work, ratio.what, ratio.spread.median) == ("serial", "p50", 0.25)
 
 
-def test_round_that_only_one_has_done_gives_no_ratio() -> None:
+def test_round_completed_by_one_contender_gives_no_ratio() -> None:
     trials = [trial(1, "corfu", 300), trial(1, "nats", 100), trial(2, "corfu", 900)]
     (ratio,) = ratios(make_plan("corfu", "nats"), trials)
     assert (ratio.rounds, ratio.spread) == (1, Spread(3.0, 3.0, 3.0))
     assert ratios(make_plan("corfu", "redis"), trials) == []
 
 
-def test_ratios_are_of_each_of_ours_with_each_peer() -> None:
+def test_ratios_pair_each_corfu_contender_with_each_peer() -> None:
     names = ("corfu", "corfu-many", "nats", "redis")
     trials = [trial(1, name, 100) for name in names]
     pairs = [(ratio.ours, ratio.peer) for ratio in ratios(make_plan(*names), trials)]
@@ -168,14 +168,14 @@ def test_contender_reads_first_and_does_only_what_it_can() -> None:
     assert workloads_of(plan, CONTENDERS["corfu-many"]) == ["producer"]
 
 
-def test_table_says_what_each_durability_was_and_nothing_of_who_never_ran() -> None:
+def test_durability_table_omits_contenders_that_never_ran() -> None:
     results = ComparisonResults(durability={"nats": "3 servers, R3 stream"})
     lines = shown(durability_table(make_plan("nats", "redis"), results))
     assert [line[0] for line in lines[1:]] == ["nats"]
     assert " ".join(lines[1]) == "nats 3 servers, R3 stream publish_async"
 
 
-def test_complaints_name_who_has_no_figures_and_why() -> None:
+def test_problem_lines_name_skipped_and_failed_contenders() -> None:
     results = ComparisonResults(
         left_out={"redis": "no redis-server in PATH"}, failed={"nats": "it died"}
     )
@@ -185,7 +185,7 @@ def test_complaints_name_who_has_no_figures_and_why() -> None:
     ]
 
 
-def test_load_is_told_with_the_processors_that_it_is_on() -> None:
+def test_load_text_includes_the_cpu_count() -> None:
     assert load_text(1.04, 12.0, 2) == (
         "load average 1.0 at the start and 12.0 at the end, on 2 CPUs"
     )
@@ -211,7 +211,7 @@ class FakeServers:
     """Fake servers that write a log file, and then start or fail."""
 
     started: ClassVar[list[str]] = []
-    complaint: str | None = None
+    error_text: str | None = None
 
     def __init__(self, setup: Setup) -> None:
         self._folder = setup.folder
@@ -230,8 +230,8 @@ class FakeServers:
         self.started.append(self._folder.name)
         (self._folder / "data").mkdir()
         (self._folder / "server.log").write_text("no room\n")
-        if self.complaint is not None:
-            raise PeerError(self.complaint)
+        if self.error_text is not None:
+            raise PeerError(self.error_text)
         return self
 
     async def __aexit__(
@@ -271,7 +271,7 @@ async def test_rounds_go_through_all_contenders_in_turn_and_leave_nothing(tmp_pa
 
 
 @pytest.mark.usefixtures("_fakes")
-async def test_contender_that_fails_is_told_of_and_takes_no_further_part(tmp_path: Path) -> None:
+async def test_failed_contender_is_reported_and_skipped_in_later_rounds(tmp_path: Path) -> None:
     results = ComparisonResults()
     output: list[str] = []
     await compare(make_plan("idle", "broken", rounds=2, folder=tmp_path), results, output.append)
@@ -286,7 +286,9 @@ def _listed(folder: Path) -> list[Path]:
     return sorted(folder.iterdir())
 
 
-def test_left_out_says_what_a_peer_lacks(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_left_out_reports_why_a_peer_is_unavailable(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr("sys.executable", str(tmp_path / "python"))
     assert left_out(["redis", "kafka"])["redis"] == "no redis-server in PATH"
@@ -315,7 +317,7 @@ def test_records_differ_and_come_again_in_the_same_order() -> None:
     assert records.one() == first[0]
 
 
-def test_meter_counts_what_is_read_within_its_span() -> None:
+def test_meter_counts_reads_within_its_window() -> None:
     times = iter([0, 999, 1_000, 2_999, 3_000])
     meter = PeerMeter(1e-6, 2e-6, lambda: next(times))
     for count in (8, 4, 2, 1):
@@ -334,7 +336,7 @@ def test_meter_that_is_started_again_counts_from_then_on() -> None:
     assert meter.records == 2
 
 
-def test_filling_is_over_when_so_many_records_were_taken() -> None:
+def test_fill_meter_is_done_after_its_record_count() -> None:
     records = RecordPool(bytes(RecordPool.COUNT), 1)
     meter = FillMeter(records, 3)
     records.many(2)
@@ -343,6 +345,6 @@ def test_filling_is_over_when_so_many_records_were_taken() -> None:
     assert meter.is_done()
 
 
-def test_measured_survives_the_way_between_processes() -> None:
+def test_client_report_survives_encoding() -> None:
     sent = measured(10, MS, 3 * MS)
     assert ClientReport.from_json(json.loads(json.dumps(sent.as_json()))) == sent

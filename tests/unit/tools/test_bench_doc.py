@@ -20,7 +20,7 @@ def _options(name: str) -> set[str]:
     return {option for parameter in command.params for option in parameter.opts}
 
 
-def test_every_command_stands_in_the_document_and_the_readme() -> None:
+def test_every_command_appears_in_the_document_and_the_readme() -> None:
     for name in COMMANDS:
         assert f"`corfu bench {name}" in TEXT
         assert re.search(rf"^\| `corfu bench [^|]*\b{name}\b", README, re.MULTILINE)

@@ -10,7 +10,7 @@ from corfu.tools.lab.bench.commands.idle import IdleUsage, ProcessCounters, idle
 BEFORE = {"sequencer-1": ProcessCounters(1.5, 100), "storage-1": ProcessCounters(0.25, 8)}
 
 
-def test_shares_are_what_was_used_in_the_span_and_not_before() -> None:
+def test_idle_usage_covers_only_the_window() -> None:
     after = {
         "sequencer-1": ProcessCounters(1.75, 150),
         "storage-1": ProcessCounters(0.25, 9),
@@ -21,6 +21,6 @@ def test_shares_are_what_was_used_in_the_span_and_not_before() -> None:
     assert total(rows) == IdleUsage("all", 2.5, 5.1)
 
 
-def test_process_that_ended_in_the_span_is_named_instead_of_figures() -> None:
+def test_process_that_exits_in_the_window_is_an_error() -> None:
     with pytest.raises(CommandError, match="storage-1 exited"):
         idle_usage(BEFORE, {"sequencer-1": ProcessCounters(2.0, 101)}, 10.0)

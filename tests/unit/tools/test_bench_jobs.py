@@ -79,7 +79,7 @@ async def _produce(spec: JobSpec, calls_max: int, *, fails: bool = False) -> tup
     return log, meter
 
 
-async def test_producer_keeps_so_many_calls_under_way() -> None:
+async def test_producer_keeps_inflight_calls_in_flight() -> None:
     spec = JobSpec(kind=JobKind.APPEND, size=100, inflight=7)
     log, meter = await _produce(spec, 50)
     assert log.max_in_flight == 7
@@ -96,7 +96,7 @@ async def test_producer_of_batches_counts_records_and_ends_at_its_limit() -> Non
     assert meter.stats("append").records == 40
 
 
-async def test_stamped_records_have_the_size_asked_for_and_tell_the_time() -> None:
+async def test_tagged_records_have_the_requested_size_and_a_timestamp() -> None:
     before = time.monotonic_ns()
     log, _ = await _produce(JobSpec(kind=JobKind.APPEND, size=100, tag=TAG), 5)
     for (record,) in log.calls:
@@ -159,7 +159,7 @@ def test_session_asks_again_for_each_grant() -> None:
     assert _records(meter) == 6
 
 
-def test_session_tells_the_oldest_request_it_waits_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_session_reports_its_oldest_pending_request(monkeypatch: pytest.MonkeyPatch) -> None:
     session, link, meter = _session(2)
     asked: list[GetToken] = []
     ask = link.ask
@@ -178,7 +178,7 @@ def test_session_tells_the_oldest_request_it_waits_for(monkeypatch: pytest.Monke
     assert {(each.epoch, each.count) for each in asked} == {(Epoch(3), 1)}
 
 
-def test_compiled_session_asks_again_for_each_grant_and_tells_python_of_refusals(
+def test_fast_path_session_asks_again_for_each_grant_and_passes_refusals_to_python(
     fast_path: ModuleType,
 ) -> None:
     _, link, meter = _session(3)
@@ -214,7 +214,7 @@ def test_compiled_session_asks_again_for_each_grant_and_tells_python_of_refusals
     assert (endpoint.outgoing(), session.waits) == ([], False)
 
 
-def test_refused_session_waits_for_a_new_aim() -> None:
+def test_refused_session_waits_for_new_leader_info() -> None:
     session, link, meter = _session(2)
     session.start(meter, 1.0)
     of = RequestId(Incarnation(bytes(16)), 1)
@@ -262,7 +262,7 @@ def test_clients_are_spread_evenly(count: int, processes: int, shares: list[int]
     assert distribute(count, processes) == shares
 
 
-def test_assignment_and_span_cross_the_process_boundary() -> None:
+def test_spec_and_schedule_survive_encoding() -> None:
     spec = JobSpec(
         kind=JobKind.FOLLOW,
         cluster="127.0.0.1:9",

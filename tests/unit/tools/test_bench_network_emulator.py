@@ -46,7 +46,7 @@ def arrived(end):
             return found
 
 
-def test_packet_comes_after_half_of_the_round_trip_and_to_its_host_alone(ends):
+def test_packet_arrives_after_half_a_round_trip_and_only_at_its_host(ends):
     emulator, sent = make_emulator(ends), packet("198.18.66.2")
     os.write(ends[0][1].fileno(), sent)
     emulator.receive(ends[0][0].fileno(), 1.0)
@@ -56,7 +56,7 @@ def test_packet_comes_after_half_of_the_round_trip_and_to_its_host_alone(ends):
     assert (arrived(ends[0][1]), arrived(ends[1][1])) == ([], [sent])
 
 
-def test_packets_come_no_faster_than_the_rate(ends):
+def test_packets_arrive_no_faster_than_the_rate(ends):
     sent = packet("198.18.66.2", bytes(970))
     emulator = make_emulator(ends, bytes_s=100_000.0)
     for _ in range(3):
@@ -69,7 +69,7 @@ def test_packets_come_no_faster_than_the_rate(ends):
     assert seen == [15, 25, 35]
 
 
-def test_share_of_the_packets_is_lost_and_what_was_one_piece_counts_as_many(ends):
+def test_fraction_of_packets_is_lost_and_an_offloaded_buffer_counts_as_many(ends):
     emulator = make_emulator(ends, loss=0.2)
     for _ in range(1000):
         os.write(ends[0][1].fileno(), packet("198.18.66.2"))
@@ -81,7 +81,7 @@ def test_share_of_the_packets_is_lost_and_what_was_one_piece_counts_as_many(ends
     assert emulator.packets == 1003
 
 
-def test_host_that_is_cut_off_neither_gets_nor_sends_anything(ends):
+def test_disconnected_host_neither_receives_nor_sends(ends):
     emulator = make_emulator(ends)
     os.write(ends[0][1].fileno(), packet("198.18.66.2"))
     emulator.receive(ends[0][0].fileno(), 0.0)
@@ -92,7 +92,7 @@ def test_host_that_is_cut_off_neither_gets_nor_sends_anything(ends):
     assert (arrived(ends[0][1]), arrived(ends[1][1])) == ([], [])
 
 
-def test_what_is_for_nobody_is_dropped(ends):
+def test_packet_for_an_unknown_host_is_dropped(ends):
     emulator = make_emulator(ends)
     os.write(ends[0][1].fileno(), packet("10.0.0.1"))
     emulator.receive(ends[0][0].fileno(), 0.0)

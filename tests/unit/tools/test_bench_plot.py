@@ -50,7 +50,7 @@ def test_lines_stay_inside_and_latencies_rise() -> None:
         assert heights == sorted(heights, reverse=True), "a higher percentile is no shorter"
 
 
-def test_no_text_lies_upon_another() -> None:
+def test_text_labels_do_not_overlap() -> None:
     root = ET.fromstring(svg("title", "subtitle", [_row("append"), _row("follow")]))
     places = [(float(t.attrib["x"]), float(t.attrib["y"])) for t in root.iter(f"{SVG}text")]
     for (x, y), (other_x, other_y) in itertools.combinations(places, 2):
@@ -60,7 +60,7 @@ def test_no_text_lies_upon_another() -> None:
 @pytest.mark.parametrize(
     ("latencies", "rates", "lines"), [(0, 5, 1), (5, 0, 1), (1, 1, 2), (0, 0, 0)]
 )
-def test_what_was_not_measured_has_no_panel(latencies: int, rates: int, lines: int) -> None:
+def test_panel_without_data_is_omitted(latencies: int, rates: int, lines: int) -> None:
     root = ET.fromstring(svg("t", "s", [_row("disk", latencies, rates)]))
     assert len(root.findall(f"{SVG}polyline")) == lines
 

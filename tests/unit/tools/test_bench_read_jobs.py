@@ -103,7 +103,7 @@ async def _counted(meter: Meter, records: int) -> None:
         await asyncio.sleep(0)
 
 
-async def test_scanner_goes_round_until_it_is_stopped() -> None:
+async def test_scanner_repeats_until_it_is_stopped() -> None:
     job = OpenScanJob(SCANNING, FakeLog(_batch(0, b"one", b"two"), None, _batch(2, b"three")))
     meter, stop = _started(job.meter()), asyncio.Event()
     work = asyncio.create_task(job.work(meter, stop))
@@ -122,7 +122,7 @@ async def test_scanner_that_reads_once_ends_by_itself() -> None:
     assert (meter.records, meter.bytes, len(meter.samples)) == (2, 6, 2)
 
 
-async def test_reader_lets_others_have_their_turn_though_no_read_waits() -> None:
+async def test_reader_yields_to_other_tasks_even_if_no_read_suspends() -> None:
     log = FakeLog(None, None, _batch(2, b"one", b"two"))
     job = OpenRandomReadJob(READING, log)
     meter, stop = _started(job.meter()), asyncio.Event()
@@ -175,7 +175,7 @@ async def test_log_with_nothing_to_read_is_refused(
     assert refused.value.status is Status.NO
 
 
-async def test_follower_counts_tagged_records_only_and_ends_where_it_waits() -> None:
+async def test_follower_counts_only_tagged_records_and_stops_while_waiting() -> None:
     started = time.monotonic_ns() - 5_000_000
     tagged = bytes.fromhex(TAG) + started.to_bytes(8, "little") + b"rest"
     other = bytes.fromhex(TAG)[::-1] + tagged[8:]

@@ -66,7 +66,7 @@ def test_clients_are_summed_by_role() -> None:
     )
 
 
-def test_json_tells_cpu_for_a_record_and_of_all_roles() -> None:
+def test_json_reports_cpu_per_record_and_the_total_of_all_roles() -> None:
     stored = json.loads(json.dumps(_result(_stats("append", 1000, 5)).as_json()))
     client, units = stored["cpu"]
     assert (client["us_per_record"], client["cores"], client["kernel_drops"]) == (1000, 0.5, None)
@@ -82,7 +82,7 @@ def test_json_tells_cpu_for_a_record_and_of_all_roles() -> None:
     assert stored["counters"]["retransmits"] == 5
 
 
-def test_nothing_done_has_no_cost_for_a_record() -> None:
+def test_run_without_records_has_no_cost_per_record() -> None:
     stored = _result(_stats("append", 0, 5)).as_json()
     assert stored["cpu_all"] == {
         "role": "all",
@@ -100,7 +100,7 @@ def _shown(result: BenchResult) -> str:
     return out.getvalue()
 
 
-def test_text_has_all_there_is() -> None:
+def test_text_shows_stats_usage_and_counters() -> None:
     text = _shown(_result(_stats("append", 1000, 400_000)))
     lines = [line.split() for line in text.splitlines()]
     assert ["append", "1,000", "500", "0.0", *("400", "us") * 4] in lines
@@ -111,7 +111,7 @@ def test_text_has_all_there_is() -> None:
     assert "interrupted" not in text
 
 
-def test_errors_and_an_early_end_are_told() -> None:
+def test_errors_and_an_interruption_are_reported() -> None:
     result = _result(_stats("append", 1000, 400_000, nope=3), interrupted=True)
     assert result.errors == {"nope": 3}
     assert "ERROR (3 times): nope" in _shown(result)

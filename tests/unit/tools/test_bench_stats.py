@@ -39,7 +39,7 @@ def test_warm_up_is_forgotten() -> None:
     assert stats.errors == {}
 
 
-def test_what_ends_after_the_span_counts_only_for_the_latency() -> None:
+def test_call_that_ends_after_the_window_counts_only_for_latency() -> None:
     """Otherwise a stall at the end of the window would go unreported."""
     meter = Meter(1, 100)
     meter.begin(0)
@@ -65,7 +65,7 @@ def test_rates_are_those_of_the_ticks() -> None:
     assert [round(rate) for _, rate in stats.rates] == [395, 202]
 
 
-def test_span_without_a_tick_has_one_rate() -> None:
+def test_window_without_a_tick_has_one_rate() -> None:
     meter = Meter(1, 1)
     meter.begin(0)
     meter.samples += [1] * 10
@@ -139,7 +139,7 @@ def test_count_is_whole_where_it_is_large(value: float, text: str) -> None:
     assert count_text(value) == text
 
 
-def test_together_adds_counts_and_rates_and_keeps_the_span() -> None:
+def test_merge_adds_counts_and_rates_and_keeps_the_duration() -> None:
     both = merge_stats("append", [_stats("a", 100, [1000]), _stats("b", 50, [3000])])
     assert (both.records, both.bytes, both.seconds) == (150, 150_000, 2.0)
     assert both.records_per_s == 75
@@ -149,7 +149,7 @@ def test_together_adds_counts_and_rates_and_keeps_the_span() -> None:
     assert (both.latency.count, both.latency.lowest, both.latency.highest) == (2, 1000, 3000)
 
 
-def test_figures_of_no_time_have_no_rate() -> None:
+def test_stats_of_zero_duration_have_zero_rates() -> None:
     none = WorkloadStats(what="append", records=0, bytes=0, seconds=0.0)
     assert (none.records_per_s, none.mb_per_s) == (0, 0)
 
@@ -164,7 +164,7 @@ def test_json_gives_rates_and_percentiles_in_microseconds() -> None:
     assert stored["rates"] == [[0.5, 10.0], [1.0, 20.0]]
 
 
-def test_json_without_latencies_says_null() -> None:
+def test_json_without_latencies_has_null() -> None:
     assert stats_json(_stats("disk", 1, []))["latency_us"] is None
 
 

@@ -86,12 +86,12 @@ def test_peers_elsewhere_or_gone_are_left_out() -> None:
 
 
 @linux
-def test_cpu_of_a_process_is_about_what_it_says_itself() -> None:
+def test_cpu_time_matches_the_process_clock() -> None:
     assert cpu_s(os.getpid()) == pytest.approx(time.process_time(), abs=0.01)
     assert cpu_s(2**22 + 1) is None
 
 
-def test_roles_are_summed_and_who_is_gone_is_left_out() -> None:
+def test_usage_is_summed_by_role_without_exited_processes() -> None:
     head, tail, leader = (
         ServerProcess(role, name, pid, Address("127.0.0.1", pid))
         for role, name, pid in (("units", "a", 1), ("units", "b", 2), ("leader", "c", 3))

@@ -12,7 +12,7 @@ from corfu.tools.lab.compression_bench import large_event, main, make_codecs, me
 
 
 @pytest.mark.parametrize(("make", "size"), [(small_event, 150), (large_event, 1000)])
-def test_events_have_the_size_that_is_said(make: object, size: int) -> None:
+def test_events_have_the_documented_size(make: object, size: int) -> None:
     assert callable(make)
     rng = random.Random(1)
     events = [make(rng, number) for number in range(300)]
@@ -31,7 +31,7 @@ def test_measured_bytes_are_those_of_the_entries() -> None:
 
 
 @pytest.mark.more
-def test_command_prints_a_row_for_each_way_and_size() -> None:
+def test_command_prints_a_row_for_each_codec_and_size() -> None:
     result = CliRunner().invoke(main, ["--records", "50", "--rounds", "1"])
     assert result.exit_code == 0, result.output
     assert len(result.output.splitlines()) == 1 + 4 * 5

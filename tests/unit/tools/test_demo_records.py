@@ -19,7 +19,7 @@ def _appended() -> tuple[list[bytes], ProducerSummary]:
     return list(numbered_records(0, LINES, summary)), summary
 
 
-def test_tally_of_two_interleaved_producers_matches_both() -> None:
+def test_checker_matches_two_interleaved_producers() -> None:
     one, two = ProducerSummary(), ProducerSummary()
     first, second = list(numbered_records(0, LINES, one)), list(numbered_records(1, LINES, two))
     checker = OrderChecker(2)
@@ -34,7 +34,7 @@ def test_tally_of_two_interleaved_producers_matches_both() -> None:
 @pytest.mark.parametrize(
     "order", [[0, 2], [0, 1, 1], [1], [0, 1, 3], [0, 1, 2, 3, 2], [0, 1, 2, 3, 3]]
 )
-def test_tally_of_lost_repeated_or_swapped_records_refuses(order: list[int]) -> None:
+def test_checker_rejects_lost_repeated_or_swapped_records(order: list[int]) -> None:
     records, _ = _appended()
     checker = OrderChecker(1)
     for index in order[:-1]:
@@ -43,7 +43,7 @@ def test_tally_of_lost_repeated_or_swapped_records_refuses(order: list[int]) -> 
         checker.add(records[order[-1]])
 
 
-def test_tally_of_a_changed_record_has_another_digest() -> None:
+def test_changed_record_changes_the_digest() -> None:
     records, summary = _appended()
     checker = OrderChecker(1)
     for record in (records[0], b"0 1 L changed", *records[2:]):
