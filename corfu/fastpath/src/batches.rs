@@ -27,17 +27,17 @@ pub fn decode_records(
 ) -> Option<()> {
     let (mut headers, mut headers_left) = (Vec::new(), HEADERS_MAX);
     for number in 0..count {
-        let own = &mut take_bytes(&mut rest)??.get(1..)?;
-        let time_ms = first_ms.checked_add(take_number(own, 64)?)?;
-        let told = take_number(own, 32)?;
-        let (key, data) = (take_bytes(own)?, take_bytes(own)?);
-        let header_count = usize::try_from(take_number(own, 32)?).ok()?;
+        let body = &mut take_bytes(&mut rest)??.get(1..)?;
+        let time_ms = first_ms.checked_add(take_number(body, 64)?)?;
+        let offset_delta = take_number(body, 32)?;
+        let (key, data) = (take_bytes(body)?, take_bytes(body)?);
+        let header_count = usize::try_from(take_number(body, 32)?).ok()?;
         headers_left = headers_left.checked_sub(header_count)?;
         headers.clear();
         for _ in 0..header_count {
-            headers.push((take_bytes(own)??, take_bytes(own)?));
+            headers.push((take_bytes(body)??, take_bytes(body)?));
         }
-        if !own.is_empty() || told != i64::from(number) {
+        if !body.is_empty() || offset_delta != i64::from(number) {
             return None;
         }
         take(Record { key, data, headers: &headers, time_ms });
@@ -69,26 +69,26 @@ fn take_bytes<'a>(rest: &mut &'a [u8]) -> Option<Option<&'a [u8]>> {
     }
 }
 
-/// Writes the record of this number in its batch; `own` is room to work in.
+/// Writes the record of this number in its batch; `body` is room to work in.
 pub fn encode_record(
     record: &Record<'_>,
     number: i64,
     first_ms: i64,
-    own: &mut Vec<u8>,
+    body: &mut Vec<u8>,
     out: &mut Vec<u8>,
 ) {
-    own.clear();
-    own.push(0);
-    push_number(own, record.time_ms - first_ms);
-    push_number(own, number);
-    push_bytes(own, record.key);
-    push_bytes(own, record.data);
-    push_number(own, record.headers.len() as i64);
+    body.clear();
+    body.push(0);
+    push_number(body, record.time_ms - first_ms);
+    push_number(body, number);
+    push_bytes(body, record.key);
+    push_bytes(body, record.data);
+    push_number(body, record.headers.len() as i64);
     for (name, value) in record.headers {
-        push_bytes(own, Some(name));
-        push_bytes(own, *value);
+        push_bytes(body, Some(name));
+        push_bytes(body, *value);
     }
-    push_bytes(out, Some(own));
+    push_bytes(out, Some(body));
 }
 
 fn push_number(out: &mut Vec<u8>, value: i64) {

@@ -16,8 +16,8 @@ pub fn records(entry: &[u8]) -> Option<(u64, Vec<u32>)> {
     let mut head = Fields(head);
     let (version, codec, reserved, headers) = (head.u8(), head.u8(), head.u16(), head.u16());
     let (reserved_too, count, timestamp_us) = (head.u16(), head.u32() as usize, head.u64());
-    let plain = (version, codec, reserved, reserved_too) == (1, 0, 0, 0);
-    if !plain || count == 0 || entry.len() > ENTRY_BYTES_MAX {
+    let supported = (version, codec, reserved, reserved_too) == (1, 0, 0, 0);
+    if !supported || count == 0 || entry.len() > ENTRY_BYTES_MAX {
         return None;
     }
     let (_, rest) = rest.split_at_checked(headers.into())?;

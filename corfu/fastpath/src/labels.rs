@@ -7,11 +7,11 @@ const SLOTS: u16 = 1024;
 const GROUP_SLOTS: u16 = SLOTS / 64;
 const RUNS_MAX: usize = 64;
 const FORM: u8 = 1;
-const PLAIN_BYTES: usize = 12;
+const SUMMARY_BYTES: usize = 12;
 const RUN_BYTES: usize = 8;
 
 /// The beginning, the codec, the heads of all columns, and one slot for all records.
-const FIXED_BYTES: usize = PLAIN_BYTES + 1 + 6 * 5 + 2;
+const FIXED_BYTES: usize = SUMMARY_BYTES + 1 + 6 * 5 + 2;
 
 /// The length of a key or value that is not there, which is not the same as an empty one.
 const NULL: u32 = u32::MAX;
@@ -210,7 +210,7 @@ impl Labels {
         let slots = rows.clone().map(|row| if row.slot == SLOTS { slot } else { row.slot });
         let groups = slots.clone().fold(0_u64, |groups, slot| groups | 1 << (slot / GROUP_SLOTS));
         out.extend([FORM, listed.len() as u8]);
-        out.extend(((PLAIN_BYTES + RUN_BYTES * listed.len()) as u16).to_be_bytes());
+        out.extend(((SUMMARY_BYTES + RUN_BYTES * listed.len()) as u16).to_be_bytes());
         out.extend(groups.to_be_bytes());
         out.extend(listed.as_flattened().iter().flat_map(|number| number.to_be_bytes()));
         // No codec.

@@ -14,11 +14,11 @@ pub fn planted(_bug: &str) -> bool {
 /// Tells whether this bug is there.
 #[cfg(feature = "planted")]
 pub fn planted(bug: &str) -> bool {
-    *PLANTED.lock().expect("nobody fails in here") == bug
+    *PLANTED.lock().expect("no thread panics while holding this lock") == bug
 }
 
 /// Puts a bug in the place of the one before; "" is none.
 #[cfg(feature = "planted")]
 pub fn plant(bug: String) {
-    *PLANTED.lock().expect("nobody fails in here") = bug;
+    *PLANTED.lock().expect("no thread panics while holding this lock") = bug;
 }

@@ -16,8 +16,8 @@ pub struct Shared<T>(Arc<Mutex<T>>);
 
 impl<T> Shared<T> {
     /// Shares a part.
-    pub fn new(part: T) -> Self {
-        Self(Arc::new(Mutex::new(part)))
+    pub fn new(value: T) -> Self {
+        Self(Arc::new(Mutex::new(value)))
     }
 
     /// Does something with the part. What it does must not come back to the same part.
@@ -25,19 +25,14 @@ impl<T> Shared<T> {
     /// # Panics
     /// If it does, or if something panicked here before: what that left is not to be trusted.
     pub fn with<R>(&self, step: impl FnOnce(&mut T) -> R) -> R {
-        step(
-            &mut self
-                .0
-                .try_lock()
-                .expect("a part that nobody uses, and no panic left half changed"),
-        )
+        step(&mut self.0.try_lock().expect("the value is neither in use nor poisoned by a panic"))
     }
 
     /// Takes the part out, whatever a panic has left of it.
     pub fn replace(&self, fresh: impl FnOnce(&T) -> T) -> T {
-        let mut part = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let fresh = fresh(&part);
-        std::mem::replace(&mut part, fresh)
+        let mut value = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let fresh = fresh(&value);
+        std::mem::replace(&mut value, fresh)
     }
 }
 
@@ -48,27 +43,27 @@ impl<T> Clone for Shared<T> {
 }
 
 impl<T: FastPathHandler> FastPathHandler for Shared<T> {
-    fn take(&mut self, message: &Message<'_>, now: f64, out: &mut Outbox) -> bool {
-        self.with(|part| part.take(message, now, out))
+    fn handle(&mut self, message: &Message<'_>, now: f64, out: &mut Outbox) -> bool {
+        self.with(|value| value.handle(message, now, out))
     }
 
     fn commit(&mut self, now: f64, out: &mut Outbox) -> io::Result<()> {
-        self.with(|part| part.commit(now, out))
+        self.with(|value| value.commit(now, out))
     }
 
     fn committed(&mut self, now: f64, out: &mut Outbox) {
-        self.with(|part| part.committed(now, out));
+        self.with(|value| value.committed(now, out));
     }
 
     fn needs_python(&self) -> bool {
-        self.with(|part| part.needs_python())
+        self.with(|value| value.needs_python())
     }
 
     fn lost(&mut self, request: &Request, size: usize, now: f64) {
-        self.with(|part| part.lost(request, size, now));
+        self.with(|value| value.lost(request, size, now));
     }
 
     fn release(&mut self, now: f64, out: &mut Outbox) {
-        self.with(|part| part.release(now, out));
+        self.with(|value| value.release(now, out));
     }
 }

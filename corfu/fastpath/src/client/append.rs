@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 
 use crate::client::packing::{Call, Entry, Packed, Queue};
-use crate::client::relay::{Heard, PendingRelay, Way};
+use crate::client::relay::{PendingRelay, RelayProgress, RelayRoute};
 use crate::client::write_statistics::WriteStatistics;
 use crate::link::data_messages::{STORED, WRITE, WRITTEN};
 use crate::link::frame::{Head, Request};
@@ -26,7 +26,7 @@ const OFFSET_MAX: u64 = (1 << 63) - 1;
 const READY_ENTRIES: usize = 4;
 
 /// After so many lone records in a row the next one is taken for one more of them.
-const LONE_MIN: u8 = 3;
+const SINGLE_RECORDS_MIN: u8 = 3;
 
 /// A Write is waited for once more for each so many bytes: shorter ones may have measured the trip.
 const INTERVAL_BYTES: usize = 256 << 10;
@@ -87,7 +87,7 @@ pub struct Appended<C> {
 
 /// Entries that Python is to go on with: those of one request, or one that nothing was asked for.
 #[derive(Debug, PartialEq)]
-pub struct HandedOver<C> {
+pub struct Handover<C> {
     /// The epoch of the request, and of the token.
     pub epoch: u64,
     /// The request that is under way. With a token it is a Write: then the entry may be in the log.
@@ -96,7 +96,7 @@ pub struct HandedOver<C> {
     pub token: Option<Token>,
     /// If an entry left with the request for its token: the first offset that it may have got, and
     /// whether a unit has answered. Then it may be in the log.
-    pub carried: Option<(u64, bool)>,
+    pub relayed: Option<(u64, bool)>,
     /// The entries, in order.
     pub entries: Vec<Entry<C>>,
 }
@@ -110,26 +110,24 @@ enum Step<C> {
     /// token.
     Write { to: SocketAddr, token: Token, granted_at: f64, entry: Entry<C> },
     /// To hear that it stands: it goes to the leader, which sends it on.
-    RelayAppend(PendingRelay<C>),
+    Relay(PendingRelay<C>),
 }
 
 impl<C> Step<C> {
     /// Returns when the first of its calls is given up.
-    fn given_up_at(&self) -> f64 {
+    fn expires_at(&self) -> f64 {
         match self {
             Step::Token(entries) => {
                 entries.iter().map(|(_, entry)| entry.deadline()).fold(f64::INFINITY, f64::min)
             }
-            Step::Write { entry, .. } | Step::RelayAppend(PendingRelay { entry, .. }) => {
-                entry.deadline()
-            }
+            Step::Write { entry, .. } | Step::Relay(PendingRelay { entry, .. }) => entry.deadline(),
         }
     }
 
     /// Returns how many bytes count for the window of its peer.
     fn size(&self) -> usize {
         match self {
-            Step::Token(_) | Step::RelayAppend(_) => 0,
+            Step::Token(_) | Step::Relay(_) => 0,
             Step::Write { entry, .. } => entry.size(),
         }
     }
@@ -137,7 +135,7 @@ impl<C> Step<C> {
 
 /// A request.
 #[derive(Debug)]
-struct Ask<C> {
+struct PendingRequest<C> {
     epoch: u64,
     /// Its place among those that have left to this peer; 0: it waits for the window.
     number: u64,
@@ -163,11 +161,11 @@ pub struct Client<C> {
     /// Whether earlier calls wait for their tokens in Python: no entry is made, for it could pass them.
     pub is_behind: bool,
     /// Entries and their bytes that Python has in flight: both share the same bounds.
-    pub elsewhere: (usize, usize),
+    pub python_load: (usize, usize),
     /// How long writes take.
     pub statistics: WriteStatistics,
     /// How a small entry goes to the leader with the question for its offset; None: it does not pay.
-    pub way: Option<Way>,
+    pub relay_route: Option<RelayRoute>,
     settings: Settings,
     link: LinkSettings,
     session: [u8; 16],
@@ -177,23 +175,23 @@ pub struct Client<C> {
     leader: Peer,
     units: Vec<Unit>,
     complete: Vec<Entry<C>>,
-    asks: BTreeMap<u64, Ask<C>>,
+    requests_in_flight: BTreeMap<u64, PendingRequest<C>>,
     unsent: Vec<GetToken>,
     /// A unit's window has room again, and Writes may wait for that.
     freed: bool,
     entries: usize,
     bytes: usize,
     /// So many entries in a row had one record, and left when nothing was in flight.
-    lone: u8,
+    single_records: u8,
     /// No request is due earlier.
     due: f64,
     write_times: (u64, u64),
     /// No offset below it will be granted any more.
     tail: u64,
-    /// The last entry that has gone by `way`: late answers to it are nobody's.
-    carried: u64,
+    /// The last entry that has gone by `relay_route`: late answers to it are nobody's.
+    relayed: u64,
     appended: Vec<Appended<C>>,
-    handed_over: Vec<HandedOver<C>>,
+    handed_over: Vec<Handover<C>>,
     calls_handed_over: VecDeque<Call<C>>,
 }
 
@@ -203,9 +201,9 @@ impl<C> Client<C> {
         Self {
             queue: Queue::new(settings.ordered),
             is_behind: false,
-            elsewhere: (0, 0),
+            python_load: (0, 0),
             statistics: WriteStatistics::default(),
-            way: None,
+            relay_route: None,
             settings,
             link,
             session,
@@ -215,16 +213,16 @@ impl<C> Client<C> {
             leader: Peer::new(link),
             units: Vec::new(),
             complete: Vec::new(),
-            asks: BTreeMap::new(),
+            requests_in_flight: BTreeMap::new(),
             unsent: Vec::new(),
             freed: false,
             entries: 0,
             bytes: 0,
-            lone: 0,
+            single_records: 0,
             due: f64::INFINITY,
             write_times: (0, 0),
             tail: 0,
-            carried: 0,
+            relayed: 0,
             appended: Vec::new(),
             handed_over: Vec::new(),
             calls_handed_over: VecDeque::new(),
@@ -232,7 +230,7 @@ impl<C> Client<C> {
     }
 
     /// Makes one with the same settings, which knows nothing.
-    pub fn ended(&self) -> Self {
+    pub fn fresh(&self) -> Self {
         Self::new(self.settings, self.link, self.session)
     }
 
@@ -242,10 +240,10 @@ impl<C> Client<C> {
     }
 
     /// Returns how long what is queued waits for company.
-    pub fn wait_for_company_s(&self) -> f64 {
+    pub fn batch_delay_s(&self) -> f64 {
         if self.queue.packed() >= self.settings.entry_bytes_target {
             0.0
-        } else if self.entries + self.elsewhere.0 > 0 {
+        } else if self.entries + self.python_load.0 > 0 {
             self.settings.gather_s
         } else {
             self.settings.linger_s
@@ -255,14 +253,16 @@ impl<C> Client<C> {
     /// Tells whether what is queued need not wait for the end of the turn, in which others might
     /// join it: the program appends one record after the other.
     pub fn is_alone(&self) -> bool {
-        let idle = self.entries + self.elsewhere.0 == 0;
-        idle && self.lone >= LONE_MIN && self.queue.calls() == 1 && self.settings.linger_s <= 0.0
+        let idle = self.entries + self.python_load.0 == 0;
+        idle && self.single_records >= SINGLE_RECORDS_MIN
+            && self.queue.calls() == 1
+            && self.settings.linger_s <= 0.0
     }
 
     /// Tells whether a program may go on submitting: few bytes have no verdict yet, and no full
     /// entries are ready to leave that could.
     pub fn accepts_more(&self) -> bool {
-        let unsettled = self.queue.packed() + self.bytes + self.elsewhere.1;
+        let unsettled = self.queue.packed() + self.bytes + self.python_load.1;
         let ready = self.queue.packed() / self.settings.entry_bytes_target;
         unsettled < self.settings.queue_bytes_max && (ready < READY_ENTRIES || !self.has_room())
     }
@@ -290,13 +290,13 @@ impl<C> Client<C> {
             for address in heads {
                 if !self.units.iter().any(|unit| unit.address == *address) {
                     let mut peer = Peer::new(self.link);
-                    peer.placed(*address);
+                    peer.set_address(*address);
                     self.units.push(Unit { address: *address, peer, waiting: VecDeque::new() });
                 }
             }
         }
         if let Some(leader) = view.as_ref().and_then(|view| view.leader) {
-            self.leader.placed(leader);
+            self.leader.set_address(leader);
         }
         self.view = view;
     }
@@ -317,14 +317,16 @@ impl<C> Client<C> {
 
     /// Returns the first request for tokens under way.
     pub fn oldest(&self) -> Option<u64> {
-        let mut asks = self.asks.iter();
-        asks.find(|(_, ask)| !matches!(ask.step, Step::Write { .. })).map(|(request, _)| *request)
+        let mut requests_in_flight = self.requests_in_flight.iter();
+        requests_in_flight
+            .find(|(_, pending)| !matches!(pending.step, Step::Write { .. }))
+            .map(|(request, _)| *request)
     }
 
     /// Tells whether a small entry that is alone goes to the leader now.
     pub fn relays(&self) -> bool {
-        let (way, view) = (self.way.as_ref(), self.view.as_ref());
-        way.zip(view).is_some_and(|(way, view)| way.suits(view.epoch, 0))
+        let (relay_route, view) = (self.relay_route.as_ref(), self.view.as_ref());
+        relay_route.zip(view).is_some_and(|(relay_route, view)| relay_route.accepts(view.epoch, 0))
     }
 
     /// Tells whether the leader is known to be near.
@@ -353,7 +355,7 @@ impl<C> Client<C> {
             return false;
         }
         let done = self.make_entries(timestamp_us);
-        self.ask(now, oldest);
+        self.request_tokens(now, oldest);
         done
     }
 
@@ -373,23 +375,25 @@ impl<C> Client<C> {
             }
             let Some(id) = self.ids.pop() else { return false };
             let calls = self.queue.take(self.settings.entry_bytes_target);
-            let lone = self.entries == 0 && calls.len() == 1 && calls[0].records.count() == 1;
-            self.lone = if lone { self.lone.saturating_add(1) } else { 0 };
+            let single_records =
+                self.entries == 0 && calls.len() == 1 && calls[0].records.count() == 1;
+            self.single_records =
+                if single_records { self.single_records.saturating_add(1) } else { 0 };
             self.put_entry(Entry::new(calls, id, timestamp_us));
         }
         true
     }
 
-    fn ask(&mut self, now: f64, also_asked: Option<u64>) {
+    fn request_tokens(&mut self, now: f64, python_oldest: Option<u64>) {
         let Some(View { epoch, .. }) = self.view else { return };
-        let alone = self.entries + self.elsewhere.0 == 1;
+        let alone = self.entries + self.python_load.0 == 1;
         let mut complete = std::mem::take(&mut self.complete).into_iter().peekable();
         while complete.peek().is_some() {
             let entries = complete.by_ref().take(self.settings.tokens_per_request_max);
             let request = take_one(&mut self.requests);
             let mut entries: Vec<_> =
                 entries.map(|entry| (take_one(&mut self.requests), entry)).collect();
-            let oldest = [self.oldest(), also_asked, Some(request)].into_iter().flatten().min();
+            let oldest = [self.oldest(), python_oldest, Some(request)].into_iter().flatten().min();
             let (write_p99_us, used) = self.statistics.take();
             // No token is lost here: what is filled before it is written, Python finds out.
             self.unsent.push(GetToken {
@@ -401,20 +405,24 @@ impl<C> Client<C> {
                 tokens_lost: 0,
                 tokens_used: used,
             });
-            let number = self.leader.took_off(0);
-            let way = self.way.as_ref().filter(|_| alone);
+            let number = self.leader.on_send(0);
+            let relay_route = self.relay_route.as_ref().filter(|_| alone);
             let step = match entries.pop() {
-                Some((_, entry)) if way.is_some_and(|way| way.suits(epoch, entry.size())) => {
-                    Step::RelayAppend(PendingRelay::new(entry, self.tail))
+                Some((_, entry))
+                    if relay_route
+                        .is_some_and(|relay_route| relay_route.accepts(epoch, entry.size())) =>
+                {
+                    Step::Relay(PendingRelay::new(entry, self.tail))
                 }
                 last => {
                     entries.extend(last);
                     Step::Token(entries)
                 }
             };
-            let due = step.given_up_at().min(now + self.leader.interval());
+            let due = step.expires_at().min(now + self.leader.interval());
             self.due = self.due.min(due);
-            self.asks.insert(request, Ask { epoch, number, sent_at: now, due, step });
+            self.requests_in_flight
+                .insert(request, PendingRequest { epoch, number, sent_at: now, due, step });
         }
     }
 
@@ -434,12 +442,12 @@ impl<C> Client<C> {
         }
         let mut due = Vec::new();
         self.due = f64::INFINITY;
-        for (request, ask) in &mut self.asks {
-            if ask.due <= now {
-                let given_up_at = ask.step.given_up_at();
-                match peer_of(&mut self.leader, &mut self.units, &ask.step) {
-                    Some(peer) if given_up_at > now && peer.is_behind(ask.number, now) => {
-                        ask.due = given_up_at.min(now + peer.interval());
+        for (request, pending) in &mut self.requests_in_flight {
+            if pending.due <= now {
+                let expires_at = pending.step.expires_at();
+                match peer_of(&mut self.leader, &mut self.units, &pending.step) {
+                    Some(peer) if expires_at > now && peer.is_behind(pending.number, now) => {
+                        pending.due = expires_at.min(now + peer.interval());
                     }
                     _ => {
                         due.push(*request);
@@ -447,13 +455,13 @@ impl<C> Client<C> {
                     }
                 }
             }
-            self.due = self.due.min(ask.due);
+            self.due = self.due.min(pending.due);
         }
         for request in due {
-            let ask = &self.asks[&request];
-            let peer = peer_of(&mut self.leader, &mut self.units, &ask.step);
-            if let Some(peer) = peer.filter(|_| ask.number > 0) {
-                peer.timed_out(ask.step.size(), now);
+            let pending = &self.requests_in_flight[&request];
+            let peer = peer_of(&mut self.leader, &mut self.units, &pending.step);
+            if let Some(peer) = peer.filter(|_| pending.number > 0) {
+                peer.timed_out(pending.step.size(), now);
             }
             self.give_up(request);
         }
@@ -486,7 +494,7 @@ impl<C> Client<C> {
     }
 
     /// Returns what Python is to go on with: entries, and queued calls that come after them.
-    pub fn take_handed_over(&mut self) -> (Vec<HandedOver<C>>, VecDeque<Call<C>>) {
+    pub fn take_handed_over(&mut self) -> (Vec<Handover<C>>, VecDeque<Call<C>>) {
         (std::mem::take(&mut self.handed_over), std::mem::take(&mut self.calls_handed_over))
     }
 
@@ -495,45 +503,46 @@ impl<C> Client<C> {
     }
 
     fn has_room(&self) -> bool {
-        let entries = self.entries + self.elsewhere.0;
+        let entries = self.entries + self.python_load.0;
         entries == 0
             || !self.settings.ordered
                 && entries < self.settings.entries_in_flight_max
-                && self.bytes + self.elsewhere.1 < self.settings.bytes_in_flight_max
+                && self.bytes + self.python_load.1 < self.settings.bytes_in_flight_max
     }
 
     /// Writes each entry at its offset, or hands over those that got none: a chain may take no
     /// appends, and all if the answer is not what was asked for.
-    fn granted(&mut self, grant: &Grant, now: f64, out: &mut Outbox) {
+    fn on_grant(&mut self, grant: &Grant, now: f64, out: &mut Outbox) {
         let request = grant.request.sequence;
-        let Some(ask) = self.asks.remove(&request) else { return };
-        let mut entries = match ask.step {
+        let Some(pending) = self.requests_in_flight.remove(&request) else { return };
+        let mut entries = match pending.step {
             Step::Token(entries)
-                if grant.epoch == ask.epoch
+                if grant.epoch == pending.epoch
                     && (1..=entries.len() as u64).contains(&grant.count)
                     && grant.offset + grant.count <= OFFSET_MAX =>
             {
                 entries
             }
-            step => return self.hand_over(request, Ask { step, ..ask }),
+            step => return self.hand_over(request, PendingRequest { step, ..pending }),
         };
-        self.leader.answered(ask.number, 0, ask.sent_at, now);
+        self.leader.answered(pending.number, 0, pending.sent_at, now);
         self.write_times = (grant.write_p99_us, grant.lost_permille);
         let without: Vec<_> = entries.drain(grant.count as usize..).map(|(_, each)| each).collect();
         if !without.is_empty() {
-            self.give_unsent(ask.epoch, None, without);
+            self.hand_over_unsent(pending.epoch, None, without);
         }
         for (offset, (request, entry)) in (grant.offset..).zip(entries) {
             let token = Token { offset, window_end: grant.window_end };
-            let Some(unit) = self.head_of(ask.epoch, offset) else {
-                self.give_unsent(ask.epoch, Some(token), vec![entry]);
+            let Some(unit) = self.head_of(pending.epoch, offset) else {
+                self.hand_over_unsent(pending.epoch, Some(token), vec![entry]);
                 continue;
             };
             let to = self.units[unit].address;
             let step = Step::Write { to, token, granted_at: now, entry };
-            let due = step.given_up_at();
+            let due = step.expires_at();
             self.due = self.due.min(due);
-            self.asks.insert(request, Ask { number: 0, sent_at: now, due, step, ..ask });
+            self.requests_in_flight
+                .insert(request, PendingRequest { number: 0, sent_at: now, due, step, ..pending });
             self.units[unit].waiting.push_back(request);
             self.send_writes(unit, now, out);
         }
@@ -552,22 +561,22 @@ impl<C> Client<C> {
         let Unit { peer, waiting, .. } = &mut self.units[unit];
         while let Some(sequence) = waiting.front().copied() {
             // If it is not there, it was handed over meanwhile.
-            if let Some(ask) = self.asks.get_mut(&sequence) {
-                let Step::Write { to, token, entry, .. } = &ask.step else { return };
+            if let Some(pending) = self.requests_in_flight.get_mut(&sequence) {
+                let Step::Write { to, token, entry, .. } = &pending.step else { return };
                 if !peer.fits(entry.size()) {
                     return;
                 }
                 let request = Request { client: self.session, sequence };
-                let (epoch, offset) = (ask.epoch, token.offset);
+                let (epoch, offset) = (pending.epoch, token.offset);
                 let head = Head { kind: WRITE, request, epoch, offset, ..Head::default() };
                 let [entry_head, lengths, data] = entry.parts();
                 let window_end = token.window_end.to_be_bytes();
                 out.send(*to, &head, &[&entry.id, &window_end, entry_head, lengths, data]);
-                ask.number = peer.took_off(entry.size());
+                pending.number = peer.on_send(entry.size());
                 let intervals = (1 + entry.size() / INTERVAL_BYTES) as f64;
-                ask.sent_at = now;
-                ask.due = ask.due.min(now + peer.interval() * intervals);
-                self.due = self.due.min(ask.due);
+                pending.sent_at = now;
+                pending.due = pending.due.min(now + peer.interval() * intervals);
+                self.due = self.due.min(pending.due);
             }
             waiting.pop_front();
         }
@@ -581,64 +590,65 @@ impl<C> Client<C> {
     }
 
     /// Notes that an entry stands on every unit of its chain.
-    fn written(&mut self, request: u64, now: f64, out: &mut Outbox) {
-        let Some(ask) = self.asks.remove(&request) else { return };
-        let Step::Write { to, token, granted_at, entry } = ask.step else { return };
+    fn on_written(&mut self, request: u64, now: f64, out: &mut Outbox) {
+        let Some(pending) = self.requests_in_flight.remove(&request) else { return };
+        let Step::Write { to, token, granted_at, entry } = pending.step else { return };
         self.entries -= 1;
         self.bytes -= entry.size();
         if let Some(unit) = self.units.iter().position(|unit| unit.address == to) {
             let peer = &mut self.units[unit].peer;
-            peer.answered(ask.number, entry.size(), ask.sent_at, now);
+            peer.answered(pending.number, entry.size(), pending.sent_at, now);
             self.send_writes(unit, now, out);
         }
         self.statistics.add(now - granted_at);
-        self.stands(token.offset, entry);
+        self.mark_appended(token.offset, entry);
     }
 
-    fn stands(&mut self, offset: u64, entry: Entry<C>) {
+    fn mark_appended(&mut self, offset: u64, entry: Entry<C>) {
         self.observe_tail(offset + 1);
         let bytes = entry.records.bytes();
         self.appended.push(Appended { offset, bytes, calls: entry.calls });
     }
 
     /// Takes an answer to an entry that went to the leader, from that or a unit.
-    fn carried(&mut self, message: &Message<'_>, now: f64) {
+    fn on_relay_reply(&mut self, message: &Message<'_>, now: f64) {
         let (head, request) = (message.head, message.head.request.sequence);
-        let Some(ask) = self.asks.get_mut(&request) else { return };
-        let (Step::RelayAppend(pending), Some(way)) = (&mut ask.step, &mut self.way) else {
+        let Some(pending) = self.requests_in_flight.get_mut(&request) else { return };
+        let (Step::Relay(relay), Some(relay_route)) = (&mut pending.step, &mut self.relay_route)
+        else {
             return self.give_up(request);
         };
-        let was_silent = pending.heard_at.is_none();
-        let heard = pending.take(way, head, message.body, now);
-        if was_silent && pending.heard_at.is_some() {
-            self.leader.answered(ask.number, 0, ask.sent_at, now);
+        let no_leader_reply = relay.leader_replied_at.is_none();
+        let progress = relay.on_reply(relay_route, head, message.body, now);
+        if no_leader_reply && relay.leader_replied_at.is_some() {
+            self.leader.answered(pending.number, 0, pending.sent_at, now);
         }
-        match heard {
-            Heard::Waits => (),
-            Heard::Sent => {
-                ask.due = pending.entry.deadline().min(now + way.patience_s());
-                self.due = self.due.min(ask.due);
+        match progress {
+            RelayProgress::Pending => (),
+            RelayProgress::Sent => {
+                pending.due = relay.entry.deadline().min(now + relay_route.ack_timeout_s());
+                self.due = self.due.min(pending.due);
             }
-            Heard::Stored => {
-                let Some(Ask { sent_at, step: Step::RelayAppend(pending), .. }) =
-                    self.asks.remove(&request)
+            RelayProgress::Stored => {
+                let Some(PendingRequest { sent_at, step: Step::Relay(relay), .. }) =
+                    self.requests_in_flight.remove(&request)
                 else {
                     return;
                 };
-                if let Some(heard_at) = pending.heard_at {
-                    way.answered(now - heard_at);
+                if let Some(leader_replied_at) = relay.leader_replied_at {
+                    relay_route.answered(now - leader_replied_at);
                 }
-                let PendingRelay { entry, token, write_times, .. } = pending;
-                self.carried = request;
+                let PendingRelay { entry, token, write_times, .. } = relay;
+                self.relayed = request;
                 self.write_times = write_times.unwrap_or(self.write_times);
                 self.statistics.add(now - sent_at);
                 self.entries -= 1;
                 self.bytes -= entry.size();
-                self.stands(token.expect("it is known where all units have it").offset, entry);
+                self.mark_appended(token.expect("a stored entry has a token").offset, entry);
             }
-            Heard::Oddly => match Grant::read(head, message.body) {
-                Some(grant) if was_silent && pending.stored.is_empty() => {
-                    self.not_carried(request, &grant, now);
+            RelayProgress::Unexpected => match Grant::read(head, message.body) {
+                Some(grant) if no_leader_reply && relay.stored.is_empty() => {
+                    self.not_relayed(request, &grant, now);
                 }
                 _ => self.give_up(request),
             },
@@ -646,18 +656,18 @@ impl<C> Client<C> {
     }
 
     /// Hands over an entry that the leader has not sent on, and never will, with its token.
-    fn not_carried(&mut self, request: u64, grant: &Grant, now: f64) {
-        let Some(ask) = self.asks.remove(&request) else { return };
-        let Step::RelayAppend(PendingRelay { entry, .. }) = ask.step else { return };
-        self.leader.answered(ask.number, 0, ask.sent_at, now);
+    fn not_relayed(&mut self, request: u64, grant: &Grant, now: f64) {
+        let Some(pending) = self.requests_in_flight.remove(&request) else { return };
+        let Step::Relay(PendingRelay { entry, .. }) = pending.step else { return };
+        self.leader.answered(pending.number, 0, pending.sent_at, now);
         self.observe_tail(grant.offset + 1);
         let token = Token { offset: grant.offset, window_end: grant.window_end };
-        self.give_unsent(ask.epoch, Some(token), vec![entry]);
+        self.hand_over_unsent(pending.epoch, Some(token), vec![entry]);
     }
 
     /// Tells whether a message only says more of an entry that went to the leader, and stands.
     fn is_late(&self, head: &Head) -> bool {
-        head.request == Request { client: self.session, sequence: self.carried }
+        head.request == Request { client: self.session, sequence: self.relayed }
             && matches!(head.kind, RELAYED | STORED)
     }
 
@@ -665,41 +675,41 @@ impl<C> Client<C> {
     ///
     /// Of an odd answer nothing is kept: Python asks again, and judges the answer that it gets.
     fn give_up(&mut self, request: u64) {
-        if let Some(ask) = self.asks.remove(&request) {
-            self.hand_over(request, ask);
+        if let Some(pending) = self.requests_in_flight.remove(&request) {
+            self.hand_over(request, pending);
         }
     }
 
-    fn hand_over(&mut self, request: u64, ask: Ask<C>) {
-        let has_left = ask.number > 0;
-        let peer = peer_of(&mut self.leader, &mut self.units, &ask.step);
+    fn hand_over(&mut self, request: u64, pending: PendingRequest<C>) {
+        let has_left = pending.number > 0;
+        let peer = peer_of(&mut self.leader, &mut self.units, &pending.step);
         if let Some(peer) = peer.filter(|_| has_left) {
-            peer.landed(ask.step.size());
+            peer.on_abandon(pending.step.size());
             self.freed = true;
         }
-        let (token, carried, entries) = match ask.step {
+        let (token, relayed, entries) = match pending.step {
             Step::Token(entries) => {
                 (None, None, entries.into_iter().map(|(_, entry)| entry).collect())
             }
             Step::Write { token, entry, .. } => (Some(token), None, vec![entry]),
-            Step::RelayAppend(PendingRelay { entry, first, token, stored, .. }) => {
-                let heard = !stored.is_empty();
-                if let Some(way) = &mut self.way {
-                    way.gave_up(heard);
+            Step::Relay(PendingRelay { entry, first, token, stored, .. }) => {
+                let any_ack = !stored.is_empty();
+                if let Some(relay_route) = &mut self.relay_route {
+                    relay_route.timed_out(any_ack);
                 }
-                (token, Some((first, heard)), vec![entry])
+                (token, Some((first, any_ack)), vec![entry])
             }
         };
         let request = has_left.then_some(request);
-        self.give(HandedOver { epoch: ask.epoch, request, token, carried, entries });
+        self.push_handover(Handover { epoch: pending.epoch, request, token, relayed, entries });
     }
 
     /// Hands over entries of which nothing has left.
-    fn give_unsent(&mut self, epoch: u64, token: Option<Token>, entries: Vec<Entry<C>>) {
-        self.give(HandedOver { epoch, request: None, token, carried: None, entries });
+    fn hand_over_unsent(&mut self, epoch: u64, token: Option<Token>, entries: Vec<Entry<C>>) {
+        self.push_handover(Handover { epoch, request: None, token, relayed: None, entries });
     }
 
-    fn give(&mut self, handed_over: HandedOver<C>) {
+    fn push_handover(&mut self, handed_over: Handover<C>) {
         self.entries -= handed_over.entries.len();
         self.bytes -= handed_over.entries.iter().map(Entry::size).sum::<usize>();
         self.handed_over.push(handed_over);
@@ -711,12 +721,12 @@ impl<C> Client<C> {
 
     /// Hands over all that is in flight.
     fn hand_over_entries(&mut self) {
-        for (request, ask) in std::mem::take(&mut self.asks) {
-            self.hand_over(request, ask);
+        for (request, pending) in std::mem::take(&mut self.requests_in_flight) {
+            self.hand_over(request, pending);
         }
         let epoch = self.view.as_ref().map_or(0, |view| view.epoch);
         for entry in std::mem::take(&mut self.complete) {
-            self.give_unsent(epoch, None, vec![entry]);
+            self.hand_over_unsent(epoch, None, vec![entry]);
         }
         self.unsent.clear();
         self.due = f64::INFINITY;
@@ -724,31 +734,32 @@ impl<C> Client<C> {
 }
 
 impl<C> FastPathHandler for Client<C> {
-    fn take(&mut self, message: &Message<'_>, now: f64, out: &mut Outbox) -> bool {
+    fn handle(&mut self, message: &Message<'_>, now: f64, out: &mut Outbox) -> bool {
         let head = message.head;
         let request = head.request.sequence;
-        let Some(ask) = self.asks.get(&request).filter(|_| head.request.client == self.session)
+        let Some(pending) =
+            self.requests_in_flight.get(&request).filter(|_| head.request.client == self.session)
         else {
             return self.is_late(head);
         };
-        match (&ask.step, head.kind) {
+        match (&pending.step, head.kind) {
             (Step::Token(_), GRANT) => {
                 let Some(grant) = Grant::read(head, message.body) else { return false };
-                self.granted(&grant, now, out);
+                self.on_grant(&grant, now, out);
             }
             (Step::Write { token, entry, .. }, WRITTEN) => {
                 if message.body.len() != entry.id.len() || head.offset > OFFSET_MAX {
                     return false;
                 }
-                if (head.epoch, head.offset) == (ask.epoch, token.offset)
+                if (head.epoch, head.offset) == (pending.epoch, token.offset)
                     && message.body == entry.id
                 {
-                    self.written(request, now, out);
+                    self.on_written(request, now, out);
                 } else {
                     self.give_up(request);
                 }
             }
-            (Step::RelayAppend(_), _) => self.carried(message, now),
+            (Step::Relay(_), _) => self.on_relay_reply(message, now),
             _ => self.give_up(request),
         }
         if self.freed {
@@ -758,22 +769,26 @@ impl<C> FastPathHandler for Client<C> {
     }
 
     fn lost(&mut self, request: &Request, size: usize, now: f64) {
-        let ask = self.asks.get_mut(&request.sequence);
-        let Some(ask) = ask.filter(|_| request.client == self.session) else { return };
-        if let Some(peer) = peer_of(&mut self.leader, &mut self.units, &ask.step) {
-            peer.lacked(size, now);
+        let pending = self.requests_in_flight.get_mut(&request.sequence);
+        let Some(pending) = pending.filter(|_| request.client == self.session) else { return };
+        if let Some(peer) = peer_of(&mut self.leader, &mut self.units, &pending.step) {
+            peer.on_nack(size, now);
             // The answer needs what was missing, and cannot come before.
-            ask.sent_at = now;
-            ask.due = ask.step.given_up_at().min(now + peer.interval());
-            self.due = self.due.min(ask.due);
+            pending.sent_at = now;
+            pending.due = pending.step.expires_at().min(now + peer.interval());
+            self.due = self.due.min(pending.due);
         }
     }
 
     fn release(&mut self, now: f64, out: &mut Outbox) {
         if let Some(leader) = self.view.as_ref().and_then(|view| view.leader) {
             for request in self.unsent.drain(..) {
-                match self.asks.get(&request.request.sequence).map(|ask| &ask.step) {
-                    Some(Step::RelayAppend(PendingRelay { entry, first, .. })) => {
+                match self
+                    .requests_in_flight
+                    .get(&request.request.sequence)
+                    .map(|pending| &pending.step)
+                {
+                    Some(Step::Relay(PendingRelay { entry, first, .. })) => {
                         RelayAppend::send(leader, &request, *first, &entry.id, entry.parts(), out);
                     }
                     _ => request.send(leader, out),
@@ -793,7 +808,7 @@ fn peer_of<'a, C>(
     match step {
         Step::Token(_) => Some(leader),
         // Once the leader has answered, units are waited for.
-        Step::RelayAppend(pending) => pending.heard_at.is_none().then_some(leader),
+        Step::Relay(relay) => relay.leader_replied_at.is_none().then_some(leader),
         Step::Write { to, .. } => {
             units.iter_mut().find(|unit| unit.address == *to).map(|unit| &mut unit.peer)
         }
@@ -833,13 +848,13 @@ mod tests {
 
     /// A request as a server sees it.
     #[derive(Clone, Debug)]
-    struct Asked {
+    struct SentRequest {
         to: u16,
         head: Head,
         body: Vec<u8>,
     }
 
-    impl Asked {
+    impl SentRequest {
         fn answer(&self, kind: u8, offset: u64, body: Vec<u8>) -> Answer {
             Answer { head: Head { kind, offset, ..self.head }, body }
         }
@@ -881,19 +896,23 @@ mod tests {
         }
 
         /// Makes entries of what may leave, and returns all that has left since the last time.
-        fn pump(&mut self) -> Vec<Asked> {
+        fn pump(&mut self) -> Vec<SentRequest> {
             assert!(self.client.pump(self.now, 7, None));
             self.client.release(self.now, &mut self.out);
-            self.left()
+            self.sent()
         }
 
-        fn left(&mut self) -> Vec<Asked> {
+        fn sent(&mut self) -> Vec<SentRequest> {
             let mut asked = Vec::new();
             for datagram in self.out.take() {
                 let mut rest = &datagram.data[..];
                 while !rest.is_empty() {
                     let (Frame { head, payload, .. }, after) = frame::take(rest).unwrap();
-                    asked.push(Asked { to: datagram.to.port(), head, body: payload.to_vec() });
+                    asked.push(SentRequest {
+                        to: datagram.to.port(),
+                        head,
+                        body: payload.to_vec(),
+                    });
                     rest = after;
                 }
             }
@@ -902,7 +921,7 @@ mod tests {
 
         fn take(&mut self, answer: &Answer) -> bool {
             let message = Message { head: &answer.head, body: &answer.body, sender: address(12) };
-            self.client.take(&message, self.now, &mut self.out)
+            self.client.handle(&message, self.now, &mut self.out)
         }
 
         fn appended(&mut self) -> Vec<(u64, String)> {
@@ -930,7 +949,7 @@ mod tests {
     }
 
     #[test]
-    fn entry_gets_a_token_then_is_written_to_the_head_then_stands() {
+    fn entry_gets_a_token_is_written_to_the_head_and_completes() {
         let mut world = World::new(SETTINGS);
         world.put('a', 3);
         world.put('b', 4);
@@ -939,7 +958,7 @@ mod tests {
         assert_eq!(asked[0].body, [1, 1, 0, 0, 0].map(u64::to_be_bytes).concat());
         world.now += 0.001;
         assert!(world.take(&asked[0].grant(7)));
-        let writes = world.left();
+        let writes = world.sent();
         let write = &writes[0];
         assert_eq!((writes.len(), write.to, write.head.kind, write.head.offset), (1, 11, WRITE, 7));
         assert_eq!(write.body[16..24], 500_u64.to_be_bytes());
@@ -957,7 +976,7 @@ mod tests {
     }
 
     #[test]
-    fn record_after_lone_ones_waits_for_no_company_until_others_come() {
+    fn sequential_appends_skip_batching_until_calls_overlap() {
         let mut world = World::new(SETTINGS);
         let mut append = |callers: &str| {
             for caller in callers.chars() {
@@ -967,7 +986,7 @@ mod tests {
             let asked = world.pump();
             assert!(world.take(&asked[0].grant(7)));
             assert!(!world.client.is_alone());
-            let writes = world.left();
+            let writes = world.sent();
             assert!(world.take(&writes[0].written()));
             alone
         };
@@ -976,7 +995,7 @@ mod tests {
     }
 
     #[test]
-    fn full_entries_share_requests_for_tokens_and_the_flight_is_bounded() {
+    fn full_entries_share_token_requests_and_entries_in_flight_are_bounded() {
         let mut world = World::new(SETTINGS);
         for caller in 'a'..='k' {
             world.put(caller, 900);
@@ -988,13 +1007,13 @@ mod tests {
         assert!(asked.iter().all(|each| each.body[15] == asked[0].head.request.sequence as u8));
         assert_eq!(world.client.in_flight().0, 8);
         world.take(&asked[1].grant(20));
-        for write in world.left() {
+        for write in world.sent() {
             world.take(&write.written());
         }
         let mut appended = world.appended();
         appended.sort();
         assert_eq!(appended, [(20, "d".into()), (21, "e".into()), (22, "f".into())]);
-        world.client.elsewhere = (2, 1800);
+        world.client.python_load = (2, 1800);
         assert_eq!(world.pump()[0].body[7], 1);
     }
 
@@ -1010,17 +1029,18 @@ mod tests {
         let more = world.pump();
         world.take(&asked[0].grant(0));
         world.take(&more[0].grant(3));
-        let writes = world.left();
-        let offsets = |writes: &[Asked]| writes.iter().map(|e| e.head.offset).collect::<Vec<_>>();
+        let writes = world.sent();
+        let offsets =
+            |writes: &[SentRequest]| writes.iter().map(|e| e.head.offset).collect::<Vec<_>>();
         assert_eq!(offsets(&writes), [0, 1, 2, 3]);
         world.take(&writes[2].written());
-        assert_eq!(offsets(&world.left()), [4]);
+        assert_eq!(offsets(&world.sent()), [4]);
         assert_eq!(world.appended(), [(2, "c".into())]);
     }
 
     #[test]
-    fn write_that_waits_for_the_window_leaves_when_those_before_it_are_handed_over() {
-        for odd in [false, true] {
+    fn blocked_write_is_sent_when_earlier_writes_are_handed_over() {
+        for unexpected in [false, true] {
             let mut world = World::new(Settings { entry_bytes_target: 60_000, ..SETTINGS });
             world.client.settings.bytes_in_flight_max = 1_000_000;
             for caller in 'a'..='f' {
@@ -1029,9 +1049,9 @@ mod tests {
             let asked = world.pump();
             world.take(&asked[0].grant(0));
             world.take(&asked[1].grant(3));
-            let writes = world.left();
+            let writes = world.sent();
             assert_eq!(writes.len(), 4);
-            if odd {
+            if unexpected {
                 for write in &writes {
                     assert!(world.take(&write.answer(12, 0, Vec::new())));
                 }
@@ -1043,13 +1063,13 @@ mod tests {
                 world.client.release(world.now, &mut world.out);
             }
             assert_eq!(world.handed_over().0.len(), 4);
-            assert_eq!(world.left().len(), 2);
+            assert_eq!(world.sent().len(), 2);
             assert!(!world.client.has_unsent());
         }
     }
 
     #[test]
-    fn what_is_not_answered_in_time_is_handed_over_with_its_request() {
+    fn timed_out_entries_are_handed_over_with_their_request() {
         let mut world = World::new(SETTINGS);
         world.put('a', 900);
         world.put('b', 900);
@@ -1057,7 +1077,7 @@ mod tests {
         world.put('c', 900);
         let later = world.pump();
         world.take(&later[0].grant(4));
-        let write = world.left().remove(0);
+        let write = world.sent().remove(0);
         let deadline = world.client.deadline().unwrap();
         assert!((deadline - 10.1).abs() < 1e-9);
         world.client.tick(deadline - 0.001);
@@ -1079,7 +1099,7 @@ mod tests {
         world.put('c', 900);
         let asked = world.pump();
         world.take(&asked[0].grant(0));
-        let writes = world.left();
+        let writes = world.sent();
         world.now += 0.09;
         world.take(&writes.iter().find(|each| each.head.offset == 0).unwrap().written());
         world.client.tick(world.now + 0.02);
@@ -1091,7 +1111,7 @@ mod tests {
     }
 
     #[test]
-    fn odd_answers_hand_over_and_malformed_ones_change_nothing() {
+    fn unexpected_replies_hand_over_and_malformed_ones_change_nothing() {
         let change = |answer: &Answer, step: fn(&mut Answer)| {
             let mut changed = answer.clone();
             step(&mut changed);
@@ -1113,7 +1133,7 @@ mod tests {
             assert!(!world.client.has_handed_over());
             assert!(world.take(&change(&grant, step)));
             assert_eq!(world.handed_over().0, [(Some(1), false, "a".into())]);
-            assert!(world.left().is_empty());
+            assert!(world.sent().is_empty());
         }
         for step in [
             |answer: &mut Answer| answer.head.kind = 13,
@@ -1125,7 +1145,7 @@ mod tests {
             world.put('a', 3);
             let asked = world.pump();
             world.take(&asked[0].grant(7));
-            let written = world.left()[0].written();
+            let written = world.sent()[0].written();
             assert!(!world.take(&change(&written, |answer| answer.body.truncate(15))));
             assert!(!world.client.has_handed_over());
             assert!(world.take(&change(&written, step)));
@@ -1144,7 +1164,7 @@ mod tests {
         let mut grant = asked[0].grant(7);
         grant.body[7] = 1;
         assert!(world.take(&grant));
-        let writes = world.left();
+        let writes = world.sent();
         assert_eq!((writes.len(), writes[0].head.offset), (1, 7));
         assert_eq!(world.handed_over().0, [(None, false, "bc".into())]);
         assert_eq!(world.client.in_flight().0, 1);
@@ -1153,14 +1173,14 @@ mod tests {
     }
 
     #[test]
-    fn in_another_epoch_nothing_leaves_with_an_old_token() {
+    fn old_tokens_are_not_used_in_a_new_epoch() {
         let mut world = World::new(SETTINGS);
         for caller in 'a'..='i' {
             world.put(caller, 900);
         }
         let asked = world.pump();
         world.take(&asked[0].grant(0));
-        let writes = world.left();
+        let writes = world.sent();
         assert_eq!(writes.len(), 3);
         let heads = vec![address(11), address(12)];
         world.client.update_cluster(Some(View { heads, ..view(2) }));
@@ -1170,13 +1190,13 @@ mod tests {
         assert_eq!(world.appended().len(), 1);
         // Rule `token-in-its-epoch`: Python has it filled.
         world.take(&asked[1].grant(3));
-        assert!(world.left().is_empty());
+        assert!(world.sent().is_empty());
         let expected = ["d", "e", "f"].map(|callers| (None, true, callers.into()));
         assert_eq!(world.handed_over().0, expected);
         let asked = world.pump();
         assert_eq!(asked[0].head.epoch, 2);
         world.take(&asked[0].grant(100));
-        assert_eq!(world.left()[0].to, 11);
+        assert_eq!(world.sent()[0].to, 11);
         for view in [Some(View { leader: None, ..view(2) }), None] {
             world.client.update_cluster(view);
             world.put('j', 1);
@@ -1193,7 +1213,7 @@ mod tests {
         world.client.update_cluster(Some(View { heads: vec![address(10)], ..view(1) }));
         let asked = world.pump();
         world.take(&asked[0].grant(0));
-        assert_eq!(world.left().len(), 1);
+        assert_eq!(world.sent().len(), 1);
         world.client.update_cluster(Some(view(2)));
         assert_eq!(world.handed_over().0, [(None, true, "b".into())]);
     }
@@ -1209,13 +1229,13 @@ mod tests {
         world.client.tick(20.0);
         let (entries, queued) = world.handed_over();
         assert_eq!((&entries[0].2[..], &queued[..]), ("a", "bc"));
-        world.client.elsewhere = (1, 900);
+        world.client.python_load = (1, 900);
         world.put('d', 1);
         assert!(world.pump().is_empty());
     }
 
     #[test]
-    fn calls_are_handed_over_when_their_time_is_over() {
+    fn expired_calls_are_handed_over() {
         let mut world = World::new(Settings { entries_in_flight_max: 1, ..SETTINGS });
         let mut records = Records::default();
         records.push(b"1", None);
@@ -1245,28 +1265,28 @@ mod tests {
     }
 
     #[test]
-    fn records_wait_for_company_while_others_are_under_way() {
+    fn records_are_batched_while_entries_are_in_flight() {
         let mut world = World::new(SETTINGS);
         world.put('a', 1);
-        assert_eq!(world.client.wait_for_company_s(), 0.0);
+        assert_eq!(world.client.batch_delay_s(), 0.0);
         world.pump();
         world.put('b', 1);
-        assert_eq!(world.client.wait_for_company_s(), 0.005);
+        assert_eq!(world.client.batch_delay_s(), 0.005);
         world.put('c', 1000);
-        assert_eq!(world.client.wait_for_company_s(), 0.0);
+        assert_eq!(world.client.batch_delay_s(), 0.0);
     }
 
     #[test]
-    fn program_may_go_on_until_full_entries_are_ready_or_too_much_is_unsettled() {
+    fn submits_are_accepted_until_full_entries_are_ready_or_the_queue_is_full() {
         let mut world = World::new(SETTINGS);
         world.put('a', 3900);
         assert!(world.client.accepts_more());
         world.put('b', 100);
         assert!(!world.client.accepts_more());
         // They cannot leave: there is nothing to wait for.
-        world.client.elsewhere = (8, 0);
+        world.client.python_load = (8, 0);
         assert!(world.client.accepts_more());
-        world.client.elsewhere = (8, 1000);
+        world.client.python_load = (8, 1000);
         assert!(!world.client.accepts_more());
     }
 }

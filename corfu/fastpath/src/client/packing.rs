@@ -22,7 +22,7 @@ const LOOK_BACK_CALLS: usize = 16;
 
 /// The room that records take in an entry. No entry here is long enough for too many headers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Bulk {
+pub struct EntrySize {
     packed: usize,
     count: usize,
     runs: usize,
@@ -31,7 +31,7 @@ pub struct Bulk {
     stream: u32,
 }
 
-impl Bulk {
+impl EntrySize {
     /// Returns it with one more record.
     #[inline]
     pub fn with(self, record: &[u8], label: Option<&Label<'_>>) -> Self {
@@ -70,29 +70,29 @@ pub struct Records {
     data: Vec<u8>,
     /// As far as the last record of a stream.
     labels: Labels,
-    bulk: Bulk,
+    size: EntrySize,
 }
 
 impl Records {
     /// Adds one behind the others; it has a label if it is of a stream.
     pub fn push(&mut self, record: &[u8], label: Option<&Label<'_>>) {
-        self.push_counted(record, label, self.bulk.with(record, label));
+        self.push_counted(record, label, self.size.with(record, label));
     }
 
     #[inline]
-    fn push_counted(&mut self, record: &[u8], label: Option<&Label<'_>>, bulk: Bulk) {
+    fn push_counted(&mut self, record: &[u8], label: Option<&Label<'_>>, size: EntrySize) {
         if let Some(label) = label {
             self.labels.fill(self.count());
             self.labels.push(label);
         }
-        self.bulk = bulk;
+        self.size = size;
         self.lengths.extend_from_slice(&(record.len() as u32).to_be_bytes());
         self.data.extend_from_slice(record);
     }
 
     /// Returns how many there are.
     pub fn count(&self) -> usize {
-        self.bulk.count
+        self.size.count
     }
 
     /// Returns how many bytes they have.
@@ -102,7 +102,7 @@ impl Records {
 
     /// Returns how many bytes they take in an entry, their keys and headers included.
     pub fn packed(&self) -> usize {
-        self.bulk.packed
+        self.size.packed
     }
 
     /// Iterates over them, in order.
@@ -127,11 +127,11 @@ impl Records {
     }
 
     fn extend(&mut self, others: &Records) {
-        if others.bulk.columns != 0 {
+        if others.size.columns != 0 {
             self.labels.fill(self.count());
             self.labels.extend(&others.labels);
         }
-        self.bulk = self.bulk.join(others.bulk);
+        self.size = self.size.join(others.size);
         self.lengths.extend_from_slice(&others.lengths);
         self.data.extend_from_slice(&others.data);
     }
@@ -193,11 +193,11 @@ impl<C> Entry<C> {
         head[0] = FORMAT_VERSION;
         head[8..12].copy_from_slice(&(records.count() as u32).to_be_bytes());
         head[12..].copy_from_slice(&timestamp_us.to_be_bytes());
-        if records.bulk.columns != 0 {
-            head.reserve(records.bulk.entry_bytes() - records.lengths.len() - records.bytes());
+        if records.size.columns != 0 {
+            head.reserve(records.size.entry_bytes() - records.lengths.len() - records.bytes());
             records.labels.fill(records.count());
             records.labels.encode(
-                records.bulk.columns,
+                records.size.columns,
                 slot_of(&id),
                 timestamp_us as i64,
                 &mut head,
@@ -213,9 +213,9 @@ impl<C> Entry<C> {
         let count = places.len() - 1;
         let (front, data) = body.split_at(places[0] as usize);
         let (head, lengths) = front.split_at(front.len() - LENGTH_BYTES * count);
-        let bulk = Bulk { packed: lengths.len() + data.len(), count, ..Bulk::default() };
+        let size = EntrySize { packed: lengths.len() + data.len(), count, ..EntrySize::default() };
         let records =
-            Records { lengths: lengths.into(), data: data.into(), labels: Labels::default(), bulk };
+            Records { lengths: lengths.into(), data: data.into(), labels: Labels::default(), size };
         Self { id, calls: vec![Packed { caller, deadline, count }], head: head.into(), records }
     }
 
@@ -316,16 +316,16 @@ impl<C> Queue<C> {
         let reach = if self.sorts(bytes_target) { LOOK_BACK_CALLS } else { 1 };
         let call = match label {
             Some(label) if !self.ordered => (self.calls.iter_mut().rev().take(reach))
-                .take_while(|call| call.records.bulk.only_stream().is_some())
-                .find(|call| call.records.bulk.stream == label.stream),
+                .take_while(|call| call.records.size.only_stream().is_some())
+                .find(|call| call.records.size.stream == label.stream),
             _ => self.calls.back_mut(),
         }?;
-        let (before, after) = (call.records.bulk, call.records.bulk.with(record, label));
-        let takes = call.collecting
+        let (before, after) = (call.records.size, call.records.size.with(record, label));
+        let accepts = call.collecting
             && (before.columns != 0) == label.is_some()
             && (0.0..=SHARED_DEADLINE_S).contains(&(deadline - call.deadline))
             && after.entry_bytes() <= bytes_target;
-        if !takes {
+        if !accepts {
             return None;
         }
         self.packed += after.packed - before.packed;
@@ -340,12 +340,12 @@ impl<C> Queue<C> {
     /// Brings the calls of each stream together, where the first of them stands.
     fn sort(&mut self) {
         let calls = self.calls.make_contiguous();
-        for stretch in calls.split_mut(|call| call.records.bulk.only_stream().is_none()) {
+        for segment in calls.split_mut(|call| call.records.size.only_stream().is_none()) {
             let mut firsts = BTreeMap::new();
-            for (place, call) in stretch.iter().enumerate() {
-                firsts.entry(call.records.bulk.stream).or_insert(place);
+            for (place, call) in segment.iter().enumerate() {
+                firsts.entry(call.records.size.stream).or_insert(place);
             }
-            stretch.sort_by_cached_key(|call| firsts[&call.records.bulk.stream]);
+            segment.sort_by_cached_key(|call| firsts[&call.records.size.stream]);
         }
         self.sorted = calls.len();
     }
@@ -355,13 +355,13 @@ impl<C> Queue<C> {
     /// Whole calls up to `bytes_target`; a larger one goes alone.
     pub fn take(&mut self, bytes_target: usize) -> Vec<Call<C>> {
         let mut taken = Vec::new();
-        let mut bulk = Bulk::default();
-        while let Some(next) = self.calls.front().map(|call| call.records.bulk) {
+        let mut size = EntrySize::default();
+        while let Some(next) = self.calls.front().map(|call| call.records.size) {
             if next.columns != 0 && self.sorted == 0 && self.sorts(bytes_target) {
                 self.sort();
             }
-            bulk = bulk.join(next);
-            if !taken.is_empty() && bulk.entry_bytes() > bytes_target {
+            size = size.join(next);
+            if !taken.is_empty() && size.entry_bytes() > bytes_target {
                 break;
             }
             taken.extend(self.pop());
@@ -375,9 +375,9 @@ impl<C> Queue<C> {
         std::mem::take(&mut self.calls)
     }
 
-    /// Takes out the first call that `is_meant` names.
-    pub fn withdraw(&mut self, is_meant: impl Fn(&C) -> bool) -> Option<Call<C>> {
-        let place = self.calls.iter().position(|call| is_meant(&call.caller))?;
+    /// Takes out the first call that `matches` names.
+    pub fn withdraw(&mut self, matches: impl Fn(&C) -> bool) -> Option<Call<C>> {
+        let place = self.calls.iter().position(|call| matches(&call.caller))?;
         let call = self.calls.remove(place)?;
         self.sorted -= usize::from(place < self.sorted);
         self.packed -= call.records.packed();

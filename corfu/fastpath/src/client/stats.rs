@@ -1,21 +1,21 @@
-//! What a client counts of the entries that it appends: the twin of `Tally` in `corfu/stats.py`, which
+//! What a client counts of the entries that it appends: the twin of `ThroughputCounter` in `corfu/stats.py`, which
 //! puts both together.
 
 use std::collections::{BTreeMap, VecDeque};
 
 /// A rate is that of the last one to two such spans.
-const SPAN_S: f64 = 5.0;
+const INTERVAL_S: f64 = 5.0;
 
 /// So many are looked back for latencies: the last minute.
-const SPANS: usize = 12;
+const INTERVALS: usize = 12;
 
 /// So many binary digits of a time are kept: a minute has some thousand different ones then, all of
 /// which are looked at when somebody asks.
 const DIGITS: u32 = 6;
 
-/// What was done in one span of `SPAN_S` seconds.
+/// What was done in one span of `INTERVAL_S` seconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Span {
+pub struct Interval {
     /// Its number.
     pub number: u64,
     /// Records that were appended.
@@ -28,7 +28,7 @@ pub struct Span {
 
 /// Entries that were appended.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
+pub struct ThroughputCounter {
     /// How many.
     pub entries: u64,
     /// Their records.
@@ -36,26 +36,26 @@ pub struct Tally {
     /// The bytes of those.
     pub bytes: u64,
     /// What the last minute was like.
-    pub spans: VecDeque<Span>,
+    pub intervals: VecDeque<Interval>,
 }
 
-impl Tally {
+impl ThroughputCounter {
     /// Counts an entry; the first of its calls began at `began`.
     pub fn add(&mut self, now: f64, began: f64, records: u64, bytes: u64) {
         self.entries += 1;
         self.records += records;
         self.bytes += bytes;
-        let number = (now / SPAN_S) as u64;
-        if self.spans.back().is_none_or(|span| span.number != number) {
-            if self.spans.len() == SPANS {
-                self.spans.pop_front();
+        let number = (now / INTERVAL_S) as u64;
+        if self.intervals.back().is_none_or(|interval| interval.number != number) {
+            if self.intervals.len() == INTERVALS {
+                self.intervals.pop_front();
             }
-            self.spans.push_back(Span { number, ..Span::default() });
+            self.intervals.push_back(Interval { number, ..Interval::default() });
         }
-        let span = self.spans.back_mut().expect("there is one now");
-        span.records += records;
-        span.bytes += bytes;
-        *span.times.entry(rounded(((now - began) * 1e6) as u64)).or_default() += 1;
+        let interval = self.intervals.back_mut().expect("pushed above");
+        interval.records += records;
+        interval.bytes += bytes;
+        *interval.times.entry(rounded(((now - began) * 1e6) as u64)).or_default() += 1;
     }
 }
 
@@ -70,15 +70,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn totals_go_on_and_spans_are_those_of_the_last_minute() {
-        let mut tally = Tally::default();
+    fn totals_accumulate_and_intervals_cover_the_last_minute() {
+        let mut counter = ThroughputCounter::default();
         for second in 0..100 {
-            tally.add(f64::from(second) + 0.002, f64::from(second), 2, 30);
+            counter.add(f64::from(second) + 0.002, f64::from(second), 2, 30);
         }
-        assert_eq!((tally.entries, tally.records, tally.bytes), (100, 200, 3000));
-        let numbers: Vec<_> = tally.spans.iter().map(|span| span.number).collect();
+        assert_eq!((counter.entries, counter.records, counter.bytes), (100, 200, 3000));
+        let numbers: Vec<_> = counter.intervals.iter().map(|interval| interval.number).collect();
         assert_eq!(numbers, (8..20).collect::<Vec<_>>());
-        let last = tally.spans.back().unwrap();
+        let last = counter.intervals.back().unwrap();
         assert_eq!((last.records, last.bytes, last.times.values().sum::<u64>()), (10, 150, 5));
     }
 

@@ -10,7 +10,7 @@ use crate::link::token_messages::{GetToken, Grant};
 
 /// A request under way.
 #[derive(Clone, Copy, Debug)]
-struct Asked {
+struct PendingRequest {
     begun_ns: u64,
     sent_ns: u64,
 }
@@ -25,72 +25,72 @@ pub struct TokenRequester<C> {
     pub retransmits: u64,
     session: [u8; 16],
     sequence: u64,
-    inflight: usize,
+    in_flight_max: usize,
     repeat_ns: u64,
     clock: C,
-    asked: BTreeMap<u64, Asked>,
+    pending: BTreeMap<u64, PendingRequest>,
 }
 
 impl<C: Fn() -> u64> TokenRequester<C> {
-    /// Makes one that keeps `inflight` requests under way, and repeats each that waits too long.
+    /// Makes one that keeps `in_flight_max` requests under way, and repeats each that waits too long.
     /// `clock` returns nanoseconds: an endpoint's time is too coarse for a benchmark.
-    pub fn new(session: [u8; 16], inflight: usize, repeat_ns: u64, clock: C) -> Self {
+    pub fn new(session: [u8; 16], in_flight_max: usize, repeat_ns: u64, clock: C) -> Self {
         Self {
             leader_epoch: None,
             latencies_ns: Vec::new(),
             retransmits: 0,
             session,
             sequence: 0,
-            inflight,
+            in_flight_max,
             repeat_ns,
             clock,
-            asked: BTreeMap::new(),
+            pending: BTreeMap::new(),
         }
     }
 
     /// Returns how many requests are under way.
     pub fn in_flight(&self) -> usize {
-        self.asked.len()
+        self.pending.len()
     }
 
     /// Gives up what has waited for longer than `budget_ns`; returns how many that were.
     pub fn expire(&mut self, budget_ns: u64) -> usize {
-        let (now_ns, before) = ((self.clock)(), self.asked.len());
-        self.asked.retain(|_, asked| now_ns - asked.begun_ns <= budget_ns);
-        before - self.asked.len()
+        let (now_ns, before) = ((self.clock)(), self.pending.len());
+        self.pending.retain(|_, pending| now_ns - pending.begun_ns <= budget_ns);
+        before - self.pending.len()
     }
 
     /// Gives up one request; false: it was not under way.
     pub fn cancel(&mut self, sequence: u64) -> bool {
-        self.asked.remove(&sequence).is_some()
+        self.pending.remove(&sequence).is_some()
     }
 
     fn ask(&mut self, now_ns: u64, out: &mut Outbox) {
         let Some(leader_epoch) = self.leader_epoch else { return };
         self.sequence += 1;
-        self.asked.insert(self.sequence, Asked { begun_ns: now_ns, sent_ns: now_ns });
+        self.pending.insert(self.sequence, PendingRequest { begun_ns: now_ns, sent_ns: now_ns });
         self.send(leader_epoch, self.sequence, out);
     }
 
     fn send(&self, (leader, epoch): (SocketAddr, u64), sequence: u64, out: &mut Outbox) {
         let request = Request { client: self.session, sequence };
-        let oldest = self.asked.first_key_value().map_or(sequence, |(&first, _)| first);
+        let oldest = self.pending.first_key_value().map_or(sequence, |(&first, _)| first);
         GetToken { request, epoch, count: 1, oldest, ..GetToken::default() }.send(leader, out);
     }
 }
 
 impl<C: Fn() -> u64> FastPathHandler for TokenRequester<C> {
     /// Takes a grant, and asks anew.
-    fn take(&mut self, message: &Message<'_>, _now: f64, out: &mut Outbox) -> bool {
+    fn handle(&mut self, message: &Message<'_>, _now: f64, out: &mut Outbox) -> bool {
         let Some(grant) = Grant::read(message.head, message.body) else {
             return false;
         };
         // Else it is another answer to a request that had one, or was given up.
         if grant.request.client == self.session
-            && let Some(asked) = self.asked.remove(&grant.request.sequence)
+            && let Some(pending) = self.pending.remove(&grant.request.sequence)
         {
             let now_ns = (self.clock)();
-            self.latencies_ns.push(now_ns - asked.begun_ns);
+            self.latencies_ns.push(now_ns - pending.begun_ns);
             self.ask(now_ns, out);
         }
         true
@@ -100,15 +100,19 @@ impl<C: Fn() -> u64> FastPathHandler for TokenRequester<C> {
     fn release(&mut self, _now: f64, out: &mut Outbox) {
         let Some(leader_epoch) = self.leader_epoch else { return };
         let now_ns = (self.clock)();
-        let is_late = |asked: &Asked| now_ns - asked.sent_ns > self.repeat_ns;
-        let late: Vec<u64> =
-            self.asked.iter().filter(|(_, asked)| is_late(asked)).map(|(&each, _)| each).collect();
+        let is_late = |pending: &PendingRequest| now_ns - pending.sent_ns > self.repeat_ns;
+        let late: Vec<u64> = self
+            .pending
+            .iter()
+            .filter(|(_, pending)| is_late(pending))
+            .map(|(&each, _)| each)
+            .collect();
         for sequence in late {
             self.retransmits += 1;
             self.send(leader_epoch, sequence, out);
-            self.asked.entry(sequence).and_modify(|asked| asked.sent_ns = now_ns);
+            self.pending.entry(sequence).and_modify(|pending| pending.sent_ns = now_ns);
         }
-        while self.asked.len() < self.inflight {
+        while self.pending.len() < self.in_flight_max {
             self.ask(now_ns, out);
         }
     }
@@ -126,15 +130,15 @@ mod tests {
     }
 
     /// Returns the requests that leave: how-manieth, and the oldest that it waits for.
-    fn asked(out: &mut Outbox) -> Vec<(u64, u64)> {
+    fn pending(out: &mut Outbox) -> Vec<(u64, u64)> {
         let mut found = Vec::new();
         for datagram in out.take() {
             let mut rest = &datagram.data[..];
             while !rest.is_empty() {
                 let (frame, after) = frame::take(rest).unwrap();
-                let asked = GetToken::read(&frame.head, frame.payload).unwrap();
-                assert_eq!((datagram.to, asked.epoch, asked.count), (leader(), 3, 1));
-                found.push((asked.request.sequence, asked.oldest));
+                let pending = GetToken::read(&frame.head, frame.payload).unwrap();
+                assert_eq!((datagram.to, pending.epoch, pending.count), (leader(), 3, 1));
+                found.push((pending.request.sequence, pending.oldest));
                 rest = after;
             }
         }
@@ -148,7 +152,7 @@ mod tests {
         let data = sent.take().remove(0).data;
         let frame = frame::take(&data).unwrap().0;
         let message = Message { head: &frame.head, body: frame.payload, sender: leader() };
-        assert!(requester.take(&message, 0.0, out));
+        assert!(requester.handle(&message, 0.0, out));
     }
 
     #[test]
@@ -156,23 +160,23 @@ mod tests {
         let (now, mut out) = (Cell::new(0), Outbox::new([0; 8], 1200));
         let mut requester = TokenRequester::new([7; 16], 2, 100, || now.get());
         requester.release(0.0, &mut out);
-        assert_eq!(asked(&mut out), [], "it has no aim yet");
+        assert_eq!(pending(&mut out), [], "it has no leader yet");
         requester.leader_epoch = Some((leader(), 3));
         requester.release(0.0, &mut out);
-        assert_eq!(asked(&mut out), [(1, 1), (2, 1)]);
+        assert_eq!(pending(&mut out), [(1, 1), (2, 1)]);
         now.set(50);
         answer(&mut requester, 1, &mut out);
         answer(&mut requester, 1, &mut out);
-        assert_eq!(asked(&mut out), [(3, 2)], "a second answer makes no second request");
+        assert_eq!(pending(&mut out), [(3, 2)], "a second answer makes no second request");
         now.set(120);
         requester.release(0.0, &mut out);
-        assert_eq!((asked(&mut out), requester.retransmits), (vec![(2, 2)], 1));
+        assert_eq!((pending(&mut out), requester.retransmits), (vec![(2, 2)], 1));
         answer(&mut requester, 2, &mut out);
         assert_eq!(requester.latencies_ns, [50, 120]);
     }
 
     #[test]
-    fn what_is_given_up_is_asked_for_no_more() {
+    fn expired_and_cancelled_requests_are_forgotten() {
         let (now, mut out) = (Cell::new(0), Outbox::new([0; 8], 1200));
         let mut requester = TokenRequester::new([7; 16], 3, 100, || now.get());
         requester.leader_epoch = Some((leader(), 3));

@@ -15,15 +15,15 @@ use crate::link::frame::{self, Fields, HEADER_BYTES, Head};
 use crate::link::gaps::FRAGMENT_ACK;
 use crate::link::outbox::Datagram;
 use crate::link::sessions::{
-    Cached, Cipher, Envelope, HEAD_BYTES, Hearing, KeyName, SEAL_BYTES, SealHead, Sending,
-    TAG_BYTES, Who, derive,
+    BoundedMap, CIPHER_OVERHEAD_BYTES, CipherHeader, Envelope, HEAD_BYTES, KeyName, ReceiveSession,
+    SendSession, SessionCipher, SessionId, TAG_BYTES, derive,
 };
 use crate::planted::planted;
 
 // The version, 1, and the direction. Notes go from guard to guard: greetings and their answers.
 const TO_SERVER: u8 = 0x10;
-const TO_PROGRAM: u8 = 0x11;
-const NOTE: u8 = 0x12;
+const TO_CLIENT: u8 = 0x11;
+const CONTROL: u8 = 0x12;
 
 // Roles, as in `corfu/keys.py`.
 const READER: u8 = 1;
@@ -31,14 +31,14 @@ const SERVER: u8 = 4;
 
 // A kind of frame, and what probes may be about, as in `corfu/link/transfer.py`.
 const REFUSAL: u8 = 242;
-const GREETING: u8 = 0;
+const HANDSHAKE: u8 = 0;
 const QUESTION: u8 = 254;
-const PASS: u8 = 255;
+const COOKIE: u8 = 255;
 
-const NOTE_BYTES: usize = 29;
+const CONTROL_BYTES: usize = 29;
 
 /// Where keys are required, a longer plain datagram is not even refused.
-const PLAIN_BYTES_MAX: usize = 256;
+const PLAINTEXT_BYTES_MAX: usize = 256;
 
 /// RFC 9001, 6.6: so many may be sealed under one key of AES-GCM.
 const SESSION_DATAGRAMS: u32 = 1 << 23;
@@ -46,32 +46,32 @@ const SESSIONS_MAX: usize = 16_384;
 
 /// How often the secret of the passes is drawn anew. The one before counts, too.
 const SECRET_S: f64 = 60.0;
-const PASS_RENEW_S: f64 = 20.0;
-const PASS_USE_S: f64 = 55.0;
+const COOKIE_RENEW_S: f64 = 20.0;
+const COOKIE_USE_S: f64 = 55.0;
 
 /// So many tags outside known sessions are tried in `TRIES_S` without a right pass, and with one.
 const TRIES_MAX: u32 = 1000;
 const TRIES_S: f64 = 0.1;
 
-const NEWS_MAX: usize = 16_384;
+const EVENTS_MAX: usize = 16_384;
 
 /// What was unusual.
 #[derive(Clone, Copy)]
-pub enum What {
+pub enum EventKind {
     /// These frames cannot leave before the peer has given a pass.
-    NoPass,
+    NoCookie,
     /// The peer's pass is getting old.
     Renew,
     /// This note came.
-    Noted,
+    ControlReceived,
     /// A datagram of this session had a wrong pass, or a revoked key.
-    WrongPass,
+    WrongCookie,
     /// A counter of this session came twice: a copy, or its sender is a clone.
-    Seen,
+    Replayed,
     /// The frame with this header takes a higher role.
     LacksRole,
     /// A plain datagram that begins with these bytes was not taken.
-    Plain,
+    Plaintext,
 }
 
 /// Fills a buffer with bytes that nobody else has.
@@ -79,19 +79,19 @@ pub type Entropy = Box<dyn FnMut(&mut [u8]) + Send>;
 
 /// What the guard learns.
 #[derive(Default)]
-pub struct Told {
-    /// What happened, the peer, a key name or nothing, and bytes as `What` says.
-    pub news: Vec<(What, SocketAddr, Vec<u8>, Vec<u8>)>,
+pub struct Reports {
+    /// What happened, the peer, a key name or nothing, and bytes as `EventKind` says.
+    pub events: Vec<(EventKind, SocketAddr, Vec<u8>, Vec<u8>)>,
     /// How many datagrams or frames were dropped, by reason.
     pub drops: BTreeMap<&'static str, u64>,
     /// Which key, or none, was last heard from where and when, to about a second.
-    pub last_seen: Cached<(Option<KeyName>, SocketAddr), f64>,
+    pub last_seen: BoundedMap<(Option<KeyName>, SocketAddr), f64>,
 }
 
-impl Told {
-    fn tell(&mut self, what: What, peer: SocketAddr, name: &[u8], data: &[u8]) {
-        if self.news.len() < NEWS_MAX {
-            self.news.push((what, peer, name.to_vec(), data.to_vec()));
+impl Reports {
+    fn emit(&mut self, kind: EventKind, peer: SocketAddr, name: &[u8], data: &[u8]) {
+        if self.events.len() < EVENTS_MAX {
+            self.events.push((kind, peer, name.to_vec(), data.to_vec()));
         }
     }
 
@@ -99,13 +99,13 @@ impl Told {
         *self.drops.entry(reason).or_default() += 1;
     }
 
-    fn hear(&mut self, name: Option<KeyName>, sender: SocketAddr, now: f64) {
+    fn record_seen(&mut self, name: Option<KeyName>, sender: SocketAddr, now: f64) {
         if self.last_seen.get(&(name, sender)).is_none_or(|at| now >= *at + 1.0) {
             self.last_seen.put((name, sender), now);
         }
     }
 
-    fn decrypt(&mut self, cipher: &Cipher, datagram: &mut [u8]) -> Option<()> {
+    fn decrypt(&mut self, cipher: &SessionCipher, datagram: &mut [u8]) -> Option<()> {
         if !cipher.decrypt(datagram) {
             self.drop("tag");
             return None;
@@ -116,7 +116,7 @@ impl Told {
 
 /// The keys of a program or a server, and where sessions come from.
 pub struct Keys {
-    held: Option<(KeyName, [u8; 32])>,
+    client_key: Option<(KeyName, [u8; 32])>,
     cluster: [u8; 8],
     cluster_keys: Vec<([u8; 4], [u8; 32])>,
     revoked: HashSet<Vec<u8>>,
@@ -126,7 +126,7 @@ pub struct Keys {
 impl Keys {
     /// Tells whether these 9 bytes name a key that can be computed here.
     pub fn knows_key(&self, name: &KeyName) -> bool {
-        match &self.held {
+        match &self.client_key {
             Some((own, _)) => own == name,
             None => self.cluster_key(name).is_some() && (READER..=SERVER).contains(&name[4]),
         }
@@ -143,43 +143,48 @@ impl Keys {
         self.cluster_keys.iter().find(|(id, _)| name.starts_with(id)).map(|(_, secret)| secret)
     }
 
-    fn draw<const N: usize>(&mut self) -> [u8; N] {
-        let mut drawn = [0; N];
-        (self.entropy)(&mut drawn);
-        drawn
+    fn random_bytes<const N: usize>(&mut self) -> [u8; N] {
+        let mut random = [0; N];
+        (self.entropy)(&mut random);
+        random
     }
 
-    fn cipher(&self, direction: u8, who: &Who) -> Cipher {
-        let key = self.held.map(|(_, key)| key).unwrap_or_else(|| {
-            let secret = self.cluster_key(&who.name).expect("a key that is known");
-            derive(secret, b"corfu key", [&self.cluster, &who.name[4..]])
+    fn cipher(&self, direction: u8, session_id: &SessionId) -> SessionCipher {
+        let key = self.client_key.map(|(_, key)| key).unwrap_or_else(|| {
+            let secret = self.cluster_key(&session_id.name).expect("a key that is known");
+            derive(secret, b"corfu key", [&self.cluster, &session_id.name[4..]])
         });
-        Cipher::new(&key, direction, &who.session)
+        SessionCipher::new(&key, direction, &session_id.session)
     }
 
-    fn begin(&mut self, direction: u8, name: KeyName) -> Sending {
-        let who = Who { name, session: self.draw() };
-        Sending { direction, who, cipher: self.cipher(direction, &who), counter: 0 }
+    fn new_session(&mut self, direction: u8, name: KeyName) -> SendSession {
+        let session_id = SessionId { name, session: self.random_bytes() };
+        SendSession {
+            direction,
+            session_id,
+            cipher: self.cipher(direction, &session_id),
+            counter: 0,
+        }
     }
 
-    fn sealed(
+    fn encrypt(
         &mut self,
-        own: &mut Sending,
-        pass: u32,
+        own: &mut SendSession,
+        cookie: u32,
         salt: [u8; 6],
-        plain: &mut [u8],
+        plaintext: &mut [u8],
     ) -> Envelope {
         if own.counter >= SESSION_DATAGRAMS {
-            *own = self.begin(own.direction, own.who.name);
+            *own = self.new_session(own.direction, own.session_id.name);
         }
-        own.encrypt(pass, salt, plain)
+        own.encrypt(cookie, salt, plaintext)
     }
 }
 
 /// The session with a server, and the pass that it gave.
-struct Way {
-    session: Sending,
-    pass: u32,
+struct Route {
+    session: SendSession,
+    cookie: u32,
     renew_at: f64,
     until: f64,
 }
@@ -189,20 +194,20 @@ pub struct DatagramCipher {
     /// Its keys.
     pub keys: Keys,
     /// What the guard learns.
-    pub told: Told,
+    pub reports: Reports,
     roles: [u8; 256],
     answers: [bool; 256],
     required: bool,
     closed: bool,
-    ways: Cached<SocketAddr, Way>,
-    answering: Cached<KeyName, Sending>,
-    noting: Cached<KeyName, Sending>,
-    answered: Cached<Who, Cipher>,
-    sessions: HashMap<Who, Hearing>,
-    sessions_before: HashMap<Who, Hearing>,
+    routes: BoundedMap<SocketAddr, Route>,
+    reply_sessions: BoundedMap<KeyName, SendSession>,
+    control_sessions: BoundedMap<KeyName, SendSession>,
+    reply_ciphers: BoundedMap<SessionId, SessionCipher>,
+    sessions: HashMap<SessionId, ReceiveSession>,
+    previous_sessions: HashMap<SessionId, ReceiveSession>,
     secrets: [Option<hmac::Key>; 2],
     newest: u32,
-    turn_at: f64,
+    rotate_at: f64,
     tries_at: f64,
     tries: [u32; 2],
 }
@@ -213,21 +218,21 @@ impl DatagramCipher {
     pub fn new(roles: [u8; 256], answers: [bool; 256], entropy: Entropy) -> Self {
         let (cluster_keys, revoked) = Default::default();
         Self {
-            keys: Keys { held: None, cluster: [0; 8], cluster_keys, revoked, entropy },
-            told: Told::default(),
+            keys: Keys { client_key: None, cluster: [0; 8], cluster_keys, revoked, entropy },
+            reports: Reports::default(),
             roles,
             answers,
             required: true,
             closed: false,
-            ways: Cached::default(),
-            answering: Cached::default(),
-            noting: Cached::default(),
-            answered: Cached::default(),
+            routes: BoundedMap::default(),
+            reply_sessions: BoundedMap::default(),
+            control_sessions: BoundedMap::default(),
+            reply_ciphers: BoundedMap::default(),
             sessions: HashMap::new(),
-            sessions_before: HashMap::new(),
+            previous_sessions: HashMap::new(),
             secrets: [None, None],
             newest: 0,
-            turn_at: f64::NEG_INFINITY,
+            rotate_at: f64::NEG_INFINITY,
             tries_at: f64::NEG_INFINITY,
             tries: [0; 2],
         }
@@ -237,7 +242,7 @@ impl DatagramCipher {
 
     /// Makes it a program's, with this key.
     pub fn set_client_key(&mut self, name: KeyName, key: [u8; 32]) {
-        self.keys.held = Some((name, key));
+        self.keys.client_key = Some((name, key));
     }
 
     /// Makes it a server's, with these cluster keys. `revoked`: key names, and ids of cluster keys.
@@ -253,7 +258,7 @@ impl DatagramCipher {
         self.keys.cluster_keys = secrets.iter().map(|secret| (id(secret), *secret)).collect();
         self.keys.revoked = revoked.into_iter().collect();
         self.required = required;
-        self.ways.retain(|route| self.keys.is_valid_key(&route.session.who.name));
+        self.routes.retain(|route| self.keys.is_valid_key(&route.session.session_id.name));
     }
 
     /// Seals nothing from now on: this is a forked child.
@@ -263,28 +268,28 @@ impl DatagramCipher {
 
     /// Returns the pass that this process gives to an address.
     pub fn cookie_for(&mut self, peer: SocketAddr, now: f64) -> u32 {
-        self.keep_time(now);
-        self.pass(peer, self.newest)
+        self.rotate_if_due(now);
+        self.cookie(peer, self.newest)
     }
 
     /// Speaks to a server under this key, with the pass that it gave when it was asked.
-    pub fn set_route(&mut self, to: SocketAddr, name: KeyName, pass: u32, asked_at: f64) {
-        let session = match self.ways.remove(&to) {
-            Some(route) if route.session.who.name == name => route.session,
-            _ => self.keys.begin(TO_SERVER, name),
+    pub fn set_route(&mut self, to: SocketAddr, name: KeyName, cookie: u32, asked_at: f64) {
+        let session = match self.routes.remove(&to) {
+            Some(route) if route.session.session_id.name == name => route.session,
+            _ => self.keys.new_session(TO_SERVER, name),
         };
-        let (renew_at, until) = (asked_at + PASS_RENEW_S, asked_at + PASS_USE_S);
-        self.ways.put(to, Way { session, pass, renew_at, until });
+        let (renew_at, until) = (asked_at + COOKIE_RENEW_S, asked_at + COOKIE_USE_S);
+        self.routes.put(to, Route { session, cookie, renew_at, until });
     }
 
     /// Returns the session with a server and its pass.
     pub fn route(&mut self, to: SocketAddr) -> Option<([u8; 8], u32)> {
-        self.ways.get(&to).map(|route| (route.session.who.session, route.pass))
+        self.routes.get(&to).map(|route| (route.session.session_id.session, route.cookie))
     }
 
     /// Goes on in a new session with a server, with the same pass.
     pub fn end_session(&mut self, to: SocketAddr) {
-        if let Some(route) = self.ways.get(&to) {
+        if let Some(route) = self.routes.get(&to) {
             route.session.counter = SESSION_DATAGRAMS;
         }
     }
@@ -292,13 +297,13 @@ impl DatagramCipher {
     /// Forgets the session with a server and its pass; None: those of all.
     pub fn forget_route(&mut self, to: Option<SocketAddr>) {
         match to {
-            Some(to) => drop(self.ways.remove(&to)),
-            None => self.ways = Cached::default(),
+            Some(to) => drop(self.routes.remove(&to)),
+            None => self.routes = BoundedMap::default(),
         }
     }
 
     /// Tells whether a request came under a reader's key.
-    pub fn is_readers(&self, head: &Head) -> bool {
+    pub fn is_from_reader(&self, head: &Head) -> bool {
         let name: KeyName = Fields(&head.request.client).array();
         name[4] == READER && self.keys.knows_key(&name)
     }
@@ -307,69 +312,74 @@ impl DatagramCipher {
 
     /// Returns what may leave of these datagrams of frames, each under the key that is due.
     pub fn encrypt(&mut self, datagrams: Vec<Datagram>, now: f64) -> Vec<Datagram> {
-        let mut leaving = Vec::with_capacity(datagrams.len());
+        let mut outgoing = Vec::with_capacity(datagrams.len());
         if self.closed {
-            return leaving;
+            return outgoing;
         }
         // Drawn after it is settled what leaves: copies of this process seal the same bytes, or
         // under another nonce.
-        let salt = self.keys.draw();
+        let salt = self.keys.random_bytes();
         for Datagram { to, mut data, .. } in datagrams {
             while !data.is_empty() {
                 let (name, end) = self.first_run(&data);
                 let rest = data.split_off(end);
                 let run = Datagram::new(to, mem::replace(&mut data, rest));
-                leaving.extend(match name {
-                    Some(name) => self.seal_answer(run, name, salt),
-                    None => self.seal_request(run, salt, now),
+                outgoing.extend(match name {
+                    Some(name) => self.encrypt_reply(run, name, salt),
+                    None => self.encrypt_request(run, salt, now),
                 });
             }
         }
-        leaving
+        outgoing
     }
 
     /// Returns a note under a key, revoked or not; None if that is unknown, or after `close`.
     pub fn encrypt_control(
         &mut self,
         name: KeyName,
-        pass: u32,
-        mut note: Vec<u8>,
+        cookie: u32,
+        mut control: Vec<u8>,
     ) -> Option<Vec<u8>> {
         if self.closed || !self.keys.knows_key(&name) {
             return None;
         }
-        let session = match self.noting.get(&name) {
+        let session = match self.control_sessions.get(&name) {
             Some(session) => session,
-            None => self.noting.put(name, self.keys.begin(NOTE, name)),
+            None => self.control_sessions.put(name, self.keys.new_session(CONTROL, name)),
         };
-        let salt = self.keys.draw();
-        let (head, tag) = self.keys.sealed(session, pass, salt, &mut note);
-        Some([&head[..], &note, &tag].concat())
+        let salt = self.keys.random_bytes();
+        let (head, tag) = self.keys.encrypt(session, cookie, salt, &mut control);
+        Some([&head[..], &control, &tag].concat())
     }
 
-    fn seal_answer(&mut self, mut run: Datagram, name: KeyName, salt: [u8; 6]) -> Option<Datagram> {
+    fn encrypt_reply(
+        &mut self,
+        mut run: Datagram,
+        name: KeyName,
+        salt: [u8; 6],
+    ) -> Option<Datagram> {
         if !self.keys.is_valid_key(&name) {
-            self.told.drop("revoked");
+            self.reports.drop("revoked");
             return None;
         }
-        let session = match self.answering.get(&name) {
+        let session = match self.reply_sessions.get(&name) {
             Some(session) => session,
-            None => self.answering.put(name, self.keys.begin(TO_PROGRAM, name)),
+            None => self.reply_sessions.put(name, self.keys.new_session(TO_CLIENT, name)),
         };
-        run.envelope = Some(self.keys.sealed(session, 0, salt, &mut run.data));
+        run.envelope = Some(self.keys.encrypt(session, 0, salt, &mut run.data));
         Some(run)
     }
 
-    fn seal_request(&mut self, mut run: Datagram, salt: [u8; 6], now: f64) -> Option<Datagram> {
-        if let Some(route) = self.ways.get(&run.to).filter(|route| now < route.until) {
+    fn encrypt_request(&mut self, mut run: Datagram, salt: [u8; 6], now: f64) -> Option<Datagram> {
+        if let Some(route) = self.routes.get(&run.to).filter(|route| now < route.until) {
             if now >= route.renew_at {
                 route.renew_at = now + 1.0;
-                self.told.tell(What::Renew, run.to, &[], &[]);
+                self.reports.emit(EventKind::Renew, run.to, &[], &[]);
             }
             run.envelope =
-                Some(self.keys.sealed(&mut route.session, route.pass, salt, &mut run.data));
+                Some(self.keys.encrypt(&mut route.session, route.cookie, salt, &mut run.data));
         } else if self.required {
-            self.told.tell(What::NoPass, run.to, &[], &run.data);
+            self.reports.emit(EventKind::NoCookie, run.to, &[], &run.data);
             return None;
         }
         Some(run)
@@ -377,26 +387,26 @@ impl DatagramCipher {
 
     /// Returns to which program's key the first frames go, if to any, and where they end.
     fn first_run(&self, datagram: &[u8]) -> (Option<KeyName>, usize) {
-        if self.keys.held.is_some() {
+        if self.keys.client_key.is_some() {
             return (None, datagram.len());
         }
-        let (name, mut end) = (self.program_of(datagram), frame_bytes(datagram));
-        while end < datagram.len() && self.program_of(&datagram[end..]) == name {
+        let (name, mut end) = (self.client_key_of(datagram), frame_bytes(datagram));
+        while end < datagram.len() && self.client_key_of(&datagram[end..]) == name {
             end += frame_bytes(&datagram[end..]);
         }
         (name, end)
     }
 
-    fn program_of(&self, frame: &[u8]) -> Option<KeyName> {
-        let (kind, name) = kind_and_asker(frame);
-        let goes_back = match kind {
+    fn client_key_of(&self, frame: &[u8]) -> Option<KeyName> {
+        let (kind, name) = kind_and_requester(frame);
+        let is_reply = match kind {
             ..LINK_KINDS_MIN => self.answers[usize::from(kind)],
-            _ if matches!(frame[HEADER_BYTES], GREETING | PASS) => true,
+            _ if matches!(frame[HEADER_BYTES], HANDSHAKE | COOKIE) => true,
             // A Forward has its client's request id, too, but came from a server.
             FRAGMENT_ACK => self.roles[usize::from(frame[HEADER_BYTES])] < SERVER,
             _ => self.answers[usize::from(frame[HEADER_BYTES])],
         };
-        (goes_back && self.keys.knows_key(&name) && name[4] < SERVER).then_some(name)
+        (is_reply && self.keys.knows_key(&name) && name[4] < SERVER).then_some(name)
     }
 
     // The way in.
@@ -407,113 +417,138 @@ impl DatagramCipher {
         data: &mut [u8],
         sender: SocketAddr,
         now: f64,
-        opened: &mut VecDeque<Range<usize>>,
+        decrypted: &mut VecDeque<Range<usize>>,
     ) {
-        self.keep_time(now);
+        self.rotate_if_due(now);
         if data.starts_with(&frame::MAGIC.to_be_bytes()) {
-            let kept = self.take_plain(data, sender, now);
+            let kept = self.handle_plaintext(data, sender, now);
             if kept > 0 {
-                opened.push_back(0..kept);
+                decrypted.push_back(0..kept);
             }
             return;
         }
-        let (mut at, is_program) = (0, self.keys.held.is_some());
-        while let Some(head) = SealHead::read(&data[at..]) {
+        let (mut at, is_client) = (0, self.keys.client_key.is_some());
+        while let Some(head) = CipherHeader::read(&data[at..]) {
             let datagram = &mut data[at..at + head.length];
             // A program can compute both directions of its key: each side opens only one.
             let frames = match head.direction {
-                TO_SERVER if !is_program => self.open_request(datagram, &head, sender, now),
-                TO_PROGRAM if is_program || planted("answer-believed-from-a-program") => {
-                    self.open_answer(datagram, &head, now)
+                TO_SERVER if !is_client => self.decrypt_request(datagram, &head, sender, now),
+                TO_CLIENT if is_client || planted("answer-believed-from-a-program") => {
+                    self.decrypt_reply(datagram, &head, now)
                 }
-                NOTE if head.length == SEAL_BYTES + NOTE_BYTES => {
-                    self.open_note(datagram, &head, sender, now);
+                CONTROL if head.length == CIPHER_OVERHEAD_BYTES + CONTROL_BYTES => {
+                    self.decrypt_control(datagram, &head, sender, now);
                     None
                 }
                 _ => {
-                    self.told.drop("junk");
+                    self.reports.drop("junk");
                     None
                 }
             };
             if frames.is_some() {
-                let kept = self.allowed(inside(datagram), &head.who.name, sender);
+                let kept = self.filter_frames(payload_of(datagram), &head.session_id.name, sender);
                 if kept > 0 {
-                    opened.push_back(at + HEAD_BYTES..at + HEAD_BYTES + kept);
+                    decrypted.push_back(at + HEAD_BYTES..at + HEAD_BYTES + kept);
                 }
             }
             at += head.length;
         }
         if at < data.len() {
-            self.told.drop("junk");
+            self.reports.drop("junk");
         }
     }
 
-    fn open_request(
+    fn decrypt_request(
         &mut self,
         datagram: &mut [u8],
-        head: &SealHead,
+        head: &CipherHeader,
         sender: SocketAddr,
         now: f64,
     ) -> Option<()> {
-        let (who, from) = (&head.who, (sender, head.pass));
-        let is_valid_key = self.keys.is_valid_key(&who.name);
-        if let Some(session) = self.sessions.get_mut(who)
+        let (session_id, from) = (&head.session_id, (sender, head.cookie));
+        let is_valid_key = self.keys.is_valid_key(&session_id.name);
+        if let Some(session) = self.sessions.get_mut(session_id)
             && (session.from == from || planted("pass-good-for-two-addresses"))
             && (is_valid_key || planted("revoked-key-goes-on"))
         {
-            open_once(&mut self.told, session, datagram, head, sender, now)?;
-            note(&mut self.told, session, head, now);
+            decrypt_once(&mut self.reports, session, datagram, head, sender, now)?;
+            accept(&mut self.reports, session, head, now);
             return Some(());
         }
-        if !(is_valid_key && self.is_pass(sender, head.pass)) {
+        if !(is_valid_key && self.is_valid_cookie(sender, head.cookie)) {
             self.try_unknown(datagram, head, false, now)?;
-            self.told.drop(if is_valid_key { "pass" } else { "revoked" });
-            self.told.tell(What::WrongPass, sender, &who.name, &who.session);
+            self.reports.drop(if is_valid_key { "pass" } else { "revoked" });
+            self.reports.emit(
+                EventKind::WrongCookie,
+                sender,
+                &session_id.name,
+                &session_id.session,
+            );
             return None;
         }
-        let known = self.sessions.get_mut(who).or_else(|| self.sessions_before.get_mut(who));
+        let known = self
+            .sessions
+            .get_mut(session_id)
+            .or_else(|| self.previous_sessions.get_mut(session_id));
         let mut session = if let Some(session) = known {
-            open_once(&mut self.told, session, datagram, head, sender, now)?;
-            self.sessions.remove(who).or_else(|| self.sessions_before.remove(who))?
+            decrypt_once(&mut self.reports, session, datagram, head, sender, now)?;
+            self.sessions
+                .remove(session_id)
+                .or_else(|| self.previous_sessions.remove(session_id))?
         } else {
             let cipher = self.try_unknown(datagram, head, true, now)?;
-            self.has_room(who, now).then(|| Hearing::new(cipher, from))?
+            self.has_room(session_id, now).then(|| ReceiveSession::new(cipher, from))?
         };
         // It is kept for as long as this pass counts.
         session.from = from;
-        note(&mut self.told, &mut session, head, now);
-        self.sessions.insert(*who, session);
+        accept(&mut self.reports, &mut session, head, now);
+        self.sessions.insert(*session_id, session);
         Some(())
     }
 
-    fn has_room(&mut self, who: &Who, now: f64) -> bool {
-        if self.sessions.len() + self.sessions_before.len() < SESSIONS_MAX || who.name[4] == SERVER
+    fn has_room(&mut self, session_id: &SessionId, now: f64) -> bool {
+        if self.sessions.len() + self.previous_sessions.len() < SESSIONS_MAX
+            || session_id.name[4] == SERVER
         {
             return true;
         }
         // To forget a session would let its copies in. So the passes end early, and the sessions
         // with them; at most once a second.
-        self.told.drop("sessions");
-        if now >= self.turn_at - SECRET_S + 1.0 {
-            self.turn();
-            self.turn_at = now + SECRET_S;
+        self.reports.drop("sessions");
+        if now >= self.rotate_at - SECRET_S + 1.0 {
+            self.rotate_secret();
+            self.rotate_at = now + SECRET_S;
         }
         false
     }
 
     /// Answers need neither pass nor window: they count by their request id.
-    fn open_answer(&mut self, datagram: &mut [u8], head: &SealHead, now: f64) -> Option<()> {
-        if let Some(cipher) = self.answered.get(&head.who) {
-            return self.told.decrypt(cipher, datagram);
+    fn decrypt_reply(&mut self, datagram: &mut [u8], head: &CipherHeader, now: f64) -> Option<()> {
+        if let Some(cipher) = self.reply_ciphers.get(&head.session_id) {
+            return self.reports.decrypt(cipher, datagram);
         }
         let cipher = self.try_unknown(datagram, head, false, now)?;
-        self.answered.put(head.who, cipher);
+        self.reply_ciphers.put(head.session_id, cipher);
         Some(())
     }
 
-    fn open_note(&mut self, datagram: &mut [u8], head: &SealHead, sender: SocketAddr, now: f64) {
-        if self.try_unknown(datagram, head, self.is_pass(sender, head.pass), now).is_some() {
-            self.told.tell(What::Noted, sender, &head.who.name, inside(datagram));
+    fn decrypt_control(
+        &mut self,
+        datagram: &mut [u8],
+        head: &CipherHeader,
+        sender: SocketAddr,
+        now: f64,
+    ) {
+        if self
+            .try_unknown(datagram, head, self.is_valid_cookie(sender, head.cookie), now)
+            .is_some()
+        {
+            self.reports.emit(
+                EventKind::ControlReceived,
+                sender,
+                &head.session_id.name,
+                payload_of(datagram),
+            );
         }
     }
 
@@ -521,22 +556,22 @@ impl DatagramCipher {
     fn try_unknown(
         &mut self,
         datagram: &mut [u8],
-        head: &SealHead,
-        has_pass: bool,
+        head: &CipherHeader,
+        has_cookie: bool,
         now: f64,
-    ) -> Option<Cipher> {
-        if !self.keys.knows_key(&head.who.name) {
-            self.told.drop("key");
+    ) -> Option<SessionCipher> {
+        if !self.keys.knows_key(&head.session_id.name) {
+            self.reports.drop("key");
             return None;
         }
-        let tries = &mut self.tries(now)[usize::from(has_pass)];
+        let tries = &mut self.tries(now)[usize::from(has_cookie)];
         if *tries >= TRIES_MAX {
-            self.told.drop("flood");
+            self.reports.drop("flood");
             return None;
         }
         *tries += 1;
-        let cipher = self.keys.cipher(head.direction, &head.who);
-        self.told.decrypt(&cipher, datagram).map(|()| cipher)
+        let cipher = self.keys.cipher(head.direction, &head.session_id);
+        self.reports.decrypt(&cipher, datagram).map(|()| cipher)
     }
 
     fn tries(&mut self, now: f64) -> &mut [u32; 2] {
@@ -547,54 +582,57 @@ impl DatagramCipher {
     }
 
     /// Keeps the frames that may come under this key; returns their bytes.
-    fn allowed(&mut self, plain: &mut [u8], name: &KeyName, sender: SocketAddr) -> usize {
-        let (role, is_program) = (name[4], self.keys.held.is_some());
-        retain_frames(plain, |frame| {
-            let (kind, asker) = kind_and_asker(frame);
-            let takes = self.roles[usize::from(kind)];
-            if takes == 0 || (role != SERVER && asker != *name && !planted("asked-as-another")) {
-                self.told.drop(if takes == 0 { "role" } else { "name" });
+    fn filter_frames(&mut self, plaintext: &mut [u8], name: &KeyName, sender: SocketAddr) -> usize {
+        let (role, is_client) = (name[4], self.keys.client_key.is_some());
+        retain_frames(plaintext, |frame| {
+            let (kind, requester) = kind_and_requester(frame);
+            let required_role = self.roles[usize::from(kind)];
+            if required_role == 0
+                || (role != SERVER && requester != *name && !planted("asked-as-another"))
+            {
+                self.reports.drop(if required_role == 0 { "role" } else { "name" });
                 return false;
             }
-            let may = if is_program {
+            let permitted = if is_client {
                 self.answers[usize::from(kind)] || kind >= LINK_KINDS_MIN
             } else {
-                takes <= role || planted("role-not-asked-for")
+                required_role <= role || planted("role-not-asked-for")
             };
-            if !may {
-                self.told.drop("role");
-                if !is_program {
-                    self.told.tell(What::LacksRole, sender, name, &frame[..HEADER_BYTES]);
+            if !permitted {
+                self.reports.drop("role");
+                if !is_client {
+                    self.reports.emit(EventKind::LacksRole, sender, name, &frame[..HEADER_BYTES]);
                 }
             }
-            may
+            permitted
         })
     }
 
-    fn take_plain(&mut self, data: &mut [u8], sender: SocketAddr, now: f64) -> usize {
-        let for_guard = data.len() >= HEADER_BYTES
+    fn handle_plaintext(&mut self, data: &mut [u8], sender: SocketAddr, now: f64) -> usize {
+        let for_handshaker = data.len() >= HEADER_BYTES
             && (data[3] == REFUSAL
                 || (data[3] >= LINK_KINDS_MIN && data.get(HEADER_BYTES) == Some(&QUESTION)));
-        if (self.required && !planted("plain-taken-after-require")) || for_guard {
-            self.told.drop("plain");
+        if (self.required && !planted("plain-taken-after-require")) || for_handshaker {
+            self.reports.drop("plain");
             let tries = &mut self.tries(now)[0];
             // Only from the first tenth of the tries, which leaves the rest to greetings.
-            if (HEADER_BYTES..=PLAIN_BYTES_MAX).contains(&data.len()) && *tries < TRIES_MAX / 10 {
+            if (HEADER_BYTES..=PLAINTEXT_BYTES_MAX).contains(&data.len()) && *tries < TRIES_MAX / 10
+            {
                 *tries += 1;
-                self.told.tell(What::Plain, sender, &[], data);
+                self.reports.emit(EventKind::Plaintext, sender, &[], data);
             }
             return 0;
         }
         retain_frames(data, |frame| {
-            let (kind, asker) = kind_and_asker(frame);
+            let (kind, requester) = kind_and_requester(frame);
             if self.roles[usize::from(kind)] < SERVER {
                 // Cores believe the key name in a program's request.
-                if kind < LINK_KINDS_MIN && self.keys.knows_key(&asker) {
-                    self.told.drop("name");
+                if kind < LINK_KINDS_MIN && self.keys.knows_key(&requester) {
+                    self.reports.drop("name");
                     return false;
                 }
                 if frame[20..28] != [0; 8] {
-                    self.told.hear(None, sender, now);
+                    self.reports.record_seen(None, sender, now);
                 }
             }
             true
@@ -604,80 +642,80 @@ impl DatagramCipher {
     // Passes.
 
     /// Draws the secrets that are due: both, if the process stood still for so long.
-    fn keep_time(&mut self, now: f64) {
-        if now >= self.turn_at + SECRET_S {
-            self.turn();
-            self.turn_at = now;
+    fn rotate_if_due(&mut self, now: f64) {
+        if now >= self.rotate_at + SECRET_S {
+            self.rotate_secret();
+            self.rotate_at = now;
         }
-        if now >= self.turn_at {
-            self.turn();
-            self.turn_at += SECRET_S;
+        if now >= self.rotate_at {
+            self.rotate_secret();
+            self.rotate_at += SECRET_S;
         }
     }
 
-    fn turn(&mut self) {
+    fn rotate_secret(&mut self) {
         // A session that was not heard under the newest secret has no pass that counts after this.
-        self.sessions_before = mem::take(&mut self.sessions);
+        self.previous_sessions = mem::take(&mut self.sessions);
         if planted("session-forgotten-before-its-pass") {
-            self.sessions_before.clear();
+            self.previous_sessions.clear();
         }
         self.newest ^= 1;
-        let secret = hmac::Key::new(hmac::HMAC_SHA256, &self.keys.draw::<32>());
+        let secret = hmac::Key::new(hmac::HMAC_SHA256, &self.keys.random_bytes::<32>());
         self.secrets[self.newest as usize] = Some(secret);
     }
 
     /// Its lowest bit tells which of the two secrets it is made with.
-    fn pass(&self, peer: SocketAddr, which: u32) -> u32 {
+    fn cookie(&self, peer: SocketAddr, which: u32) -> u32 {
         let secret = self.secrets[which as usize].as_ref().expect("drawn by `keep_time`");
         let digest = hmac::sign(secret, format!("{} {}", peer.ip(), peer.port()).as_bytes());
         Fields(digest.as_ref()).u32() & !1 | which
     }
 
-    fn is_pass(&self, peer: SocketAddr, pass: u32) -> bool {
-        pass == self.pass(peer, pass & 1)
+    fn is_valid_cookie(&self, peer: SocketAddr, cookie: u32) -> bool {
+        cookie == self.cookie(peer, cookie & 1)
     }
 }
 
 /// Decrypts a datagram of a known session, unless it has come before.
-fn open_once(
-    told: &mut Told,
-    session: &mut Hearing,
+fn decrypt_once(
+    reports: &mut Reports,
+    session: &mut ReceiveSession,
     datagram: &mut [u8],
-    head: &SealHead,
+    head: &CipherHeader,
     sender: SocketAddr,
     now: f64,
 ) -> Option<()> {
-    if session.window.lacks(head.counter) {
+    if session.window.is_fresh(head.counter) {
         if planted("window-moved-before-the-tag") {
             session.window.put(head.counter);
         }
-        return told.decrypt(&session.cipher, datagram);
+        return reports.decrypt(&session.cipher, datagram);
     }
-    told.drop("copy");
-    if now >= session.tell_at {
-        told.decrypt(&session.cipher, datagram)?;
-        session.tell_at = now + 1.0;
-        told.tell(What::Seen, sender, &head.who.name, &head.who.session);
+    reports.drop("copy");
+    if now >= session.report_replay_at {
+        reports.decrypt(&session.cipher, datagram)?;
+        session.report_replay_at = now + 1.0;
+        reports.emit(EventKind::Replayed, sender, &head.session_id.name, &head.session_id.session);
     }
     None
 }
 
 /// Notes a datagram that counts.
-fn note(told: &mut Told, session: &mut Hearing, head: &SealHead, now: f64) {
+fn accept(reports: &mut Reports, session: &mut ReceiveSession, head: &CipherHeader, now: f64) {
     session.window.put(head.counter);
-    if now >= session.note_at {
-        session.note_at = now + 1.0;
-        told.hear(Some(head.who.name), session.from.0, now);
+    if now >= session.record_seen_at {
+        session.record_seen_at = now + 1.0;
+        reports.record_seen(Some(head.session_id.name), session.from.0, now);
     }
 }
 
-fn inside(datagram: &mut [u8]) -> &mut [u8] {
+fn payload_of(datagram: &mut [u8]) -> &mut [u8] {
     let end = datagram.len() - TAG_BYTES;
     &mut datagram[HEAD_BYTES..end]
 }
 
 /// Returns a frame's kind, and the key name in its request id.
-fn kind_and_asker(frame: &[u8]) -> (u8, KeyName) {
+fn kind_and_requester(frame: &[u8]) -> (u8, KeyName) {
     (frame[3], Fields(&frame[28..]).array())
 }
 
@@ -687,13 +725,13 @@ fn frame_bytes(frames: &[u8]) -> usize {
 }
 
 /// Moves the frames that are kept to the beginning; returns their bytes.
-fn retain_frames(plain: &mut [u8], mut keeps: impl FnMut(&[u8]) -> bool) -> usize {
+fn retain_frames(plaintext: &mut [u8], mut keeps: impl FnMut(&[u8]) -> bool) -> usize {
     let (mut at, mut kept) = (0, 0);
-    while at + HEADER_BYTES <= plain.len() {
-        let end = at + frame_bytes(&plain[at..]);
-        if keeps(&plain[at..end]) {
+    while at + HEADER_BYTES <= plaintext.len() {
+        let end = at + frame_bytes(&plaintext[at..]);
+        if keeps(&plaintext[at..end]) {
             if kept < at {
-                plain.copy_within(at..end, kept);
+                plaintext.copy_within(at..end, kept);
             }
             kept += end - at;
         }

@@ -53,7 +53,7 @@ pub const OFFSET_MAX: u64 = (1 << 63) - 1;
 const ID_BYTES: usize = 16;
 
 /// Bytes of one entry in a Durable.
-const NOTED_BYTES: usize = 24;
+const DURABLE_ENTRY_BYTES: usize = 24;
 
 /// Most entries in one.
 pub const NOTICE_ENTRIES_MAX: usize = 40;
@@ -137,7 +137,7 @@ impl Read {
 
     /// Reads the body of a ReadFiltered; none if it is none, or has flags that are Python's.
     pub fn filtered(message: &Message<'_>) -> Option<(Self, Filter)> {
-        let (plain, rest) = message.body.split_first_chunk()?;
+        let (read, rest) = message.body.split_first_chunk()?;
         let (fixed, streams) = rest.split_at_checked(14)?;
         let mut fixed = Fields(fixed);
         let (flags, slots, count) = (fixed.u32(), fixed.u64(), usize::from(fixed.u16()));
@@ -147,7 +147,7 @@ impl Read {
         let streams = streams.chunks_exact(4).map(|stream| Fields(stream).u32()).collect();
         let (streams, whole) =
             if flags == 0 { (streams, None) } else { (Vec::new(), Some(streams)) };
-        Some((Self::of_parts(message.head, plain)?, Filter { streams, slots, whole }))
+        Some((Self::of_parts(message.head, read)?, Filter { streams, slots, whole }))
     }
 
     fn of_parts(head: &Head, body: &[u8; 16]) -> Option<Self> {
@@ -200,11 +200,11 @@ pub fn send_stored(to: SocketAddr, head: &Head, entry_id: &[u8; 16], unit: u64, 
 }
 
 /// The offset and the id of an entry that is durable at a unit and at all above it.
-pub type Noted = (u64, [u8; 16]);
+pub type DurableEntry = (u64, [u8; 16]);
 
 /// Reads the body of a Durable; none if it is none.
-pub fn read_durable(message: &Message<'_>) -> Option<Vec<Noted>> {
-    let rows = message.body.chunks_exact(NOTED_BYTES);
+pub fn read_durable(message: &Message<'_>) -> Option<Vec<DurableEntry>> {
+    let rows = message.body.chunks_exact(DURABLE_ENTRY_BYTES);
     if !rows.remainder().is_empty() || !(1..=NOTICE_ENTRIES_MAX).contains(&rows.len()) {
         return None;
     }
@@ -212,15 +212,15 @@ pub fn read_durable(message: &Message<'_>) -> Option<Vec<Noted>> {
         let mut fields = Fields(row);
         (fields.u64(), fields.array())
     };
-    let entries: Vec<Noted> = rows.map(read).collect();
+    let entries: Vec<DurableEntry> = rows.map(read).collect();
     let first = entries[0].0 == message.head.offset;
     (first && entries.iter().all(|each| each.0 <= OFFSET_MAX)).then_some(entries)
 }
 
 /// Lets a Durable leave with the request and the epoch of `head`.
-pub fn send_durable(to: SocketAddr, head: &Head, entries: &[Noted], out: &mut Outbox) {
+pub fn send_durable(to: SocketAddr, head: &Head, entries: &[DurableEntry], out: &mut Outbox) {
     debug_assert!((1..=NOTICE_ENTRIES_MAX).contains(&entries.len()));
-    let row = |(offset, entry_id): &Noted| [&offset.to_be_bytes()[..], entry_id].concat();
+    let row = |(offset, entry_id): &DurableEntry| [&offset.to_be_bytes()[..], entry_id].concat();
     let body: Vec<u8> = entries.iter().flat_map(row).collect();
     out.send(to, &Head { kind: DURABLE, offset: entries[0].0, ..*head }, &[&body]);
 }
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn forward_arrives_as_it_was_sent_and_cut_short_is_none() {
+    fn forward_round_trips_and_malformed_bodies_are_rejected() {
         for client in ["10.0.0.7:5000", "[fd00::7]:5000"] {
             let forward = Forward {
                 entry_id: [7; 16],
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn durable_arrives_as_it_was_sent_and_no_other_list_is_one() {
+    fn durable_round_trips_and_malformed_bodies_are_rejected() {
         let entries = [(5, [1; 16]), (3, [2; 16])];
         let mut sent =
             sent(|out| send_durable(peer("10.0.0.2:2"), &Head::default(), &entries, out));

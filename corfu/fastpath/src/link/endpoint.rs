@@ -13,7 +13,7 @@ use crate::link::frame::{self, Head};
 use crate::link::gaps::{self, FRAGMENT_ACK};
 use crate::link::handler::{FastPathHandler, Message};
 use crate::link::outbox::Outbox;
-use crate::link::reassembly::Joiner;
+use crate::link::reassembly::Reassembler;
 use crate::shared::Shared;
 use crate::unit::fills::FILL;
 
@@ -36,7 +36,7 @@ struct Received {
 
 /// Frames that are to be taken by Python.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Rest {
+pub struct Unhandled {
     /// One or more frames, as they came, or whatever follows a frame that is none. Of a message that
     /// was joined, its body alone.
     data: Vec<u8>,
@@ -46,7 +46,7 @@ pub struct Rest {
     pub sender: SocketAddr,
 }
 
-impl Rest {
+impl Unhandled {
     /// Returns head and body, if this is one whole message.
     pub fn message(&self) -> Option<(Head, &[u8])> {
         let start = |head: Head| if head.fragments > 1 { 0 } else { frame::HEADER_BYTES };
@@ -56,7 +56,7 @@ impl Rest {
     /// Returns the frames; a joined body as the one frame that it could have been.
     pub fn frames(&self) -> Cow<'_, [u8]> {
         match self.head.filter(|head| head.fragments > 1) {
-            Some(head) => whole(&head, &self.data).into(),
+            Some(head) => single_frame(&head, &self.data).into(),
             None => Cow::from(&self.data),
         }
     }
@@ -84,26 +84,30 @@ pub struct Endpoint {
     /// What was done so far.
     pub counters: Counters,
     /// Bodies under way.
-    pub joiner: Joiner,
+    pub reassembler: Reassembler,
     /// Sees all that arrives first; None: this process has no key.
     pub cipher: Option<Shared<DatagramCipher>>,
     inbox: VecDeque<Received>,
     /// Where the seal has found more frames in the first buffer.
-    opened: VecDeque<Range<usize>>,
+    decrypted: VecDeque<Range<usize>>,
     spare: Vec<Vec<u8>>,
 }
 
 impl Endpoint {
     /// Makes one that has received nothing.
-    pub fn new(cluster: Option<[u8; 8]>, datagram_bytes_max: usize, joiner: Joiner) -> Self {
+    pub fn new(
+        cluster: Option<[u8; 8]>,
+        datagram_bytes_max: usize,
+        reassembler: Reassembler,
+    ) -> Self {
         Self {
             cluster,
             outbox: Outbox::new(cluster.unwrap_or_default(), datagram_bytes_max),
             counters: Counters::default(),
-            joiner,
+            reassembler,
             cipher: None,
             inbox: VecDeque::new(),
-            opened: VecDeque::new(),
+            decrypted: VecDeque::new(),
             spare: Vec::new(),
         }
     }
@@ -113,7 +117,7 @@ impl Endpoint {
         let mut data = self.buffer();
         let length = datagram.len().min(data.len());
         data[..length].copy_from_slice(&datagram[..length]);
-        self.filled(data, length, sender);
+        self.receive_buffer(data, length, sender);
     }
 
     /// Returns a buffer to receive into.
@@ -122,14 +126,14 @@ impl Endpoint {
     }
 
     /// Takes a buffer with a datagram of `length` bytes in it.
-    pub fn filled(&mut self, data: Vec<u8>, length: usize, sender: SocketAddr) {
+    pub fn receive_buffer(&mut self, data: Vec<u8>, length: usize, sender: SocketAddr) {
         self.counters.datagrams += 1;
         self.counters.bytes += length as u64;
         self.inbox.push_back(Received { data, length, position: 0, is_new: true, sender });
     }
 
     /// Takes a buffer back.
-    pub fn unused(&mut self, data: Vec<u8>) {
+    pub fn recycle(&mut self, data: Vec<u8>) {
         if self.spare.len() < SPARE_MAX {
             self.spare.push(data);
         }
@@ -138,14 +142,14 @@ impl Endpoint {
     /// Forgets what has arrived.
     pub fn clear(&mut self) {
         self.inbox.clear();
-        self.opened.clear();
+        self.decrypted.clear();
     }
 
     /// Tells whether the seal has something for its guard.
     pub fn has_cipher_events(&self) -> bool {
         self.cipher
             .as_ref()
-            .is_some_and(|cipher| cipher.with(|cipher| !cipher.told.news.is_empty()))
+            .is_some_and(|cipher| cipher.with(|cipher| !cipher.reports.events.is_empty()))
     }
 
     /// Lets the role do what is plain; returns what comes next and is not, None at the end.
@@ -153,35 +157,35 @@ impl Endpoint {
         &mut self,
         mut handler: Option<&mut dyn FastPathHandler>,
         now: f64,
-    ) -> Option<Rest> {
-        self.joiner.expire(now);
+    ) -> Option<Unhandled> {
+        self.reassembler.expire(now);
         while let Some(received) = self.inbox.front_mut() {
             let sender = received.sender;
             if let Some(cipher) = self.cipher.as_ref().filter(|_| received.is_new) {
                 let data = &mut received.data[..received.length];
-                cipher.with(|cipher| cipher.decrypt(data, sender, now, &mut self.opened));
+                cipher.with(|cipher| cipher.decrypt(data, sender, now, &mut self.decrypted));
                 (received.is_new, received.position) = (false, received.length);
             }
-            let left = &received.data[received.position..received.length];
-            if left.is_empty() {
-                if let Some(frames) = self.opened.pop_front() {
+            let remaining = &received.data[received.position..received.length];
+            if remaining.is_empty() {
+                if let Some(frames) = self.decrypted.pop_front() {
                     (received.position, received.length) = (frames.start, frames.end);
                     continue;
                 }
                 let done = self.inbox.pop_front()?;
-                self.unused(done.data);
+                self.recycle(done.data);
                 continue;
             }
-            let frame = match frame::take(left) {
+            let frame = match frame::take(remaining) {
                 Ok((frame, _)) if self.cluster == Some(frame.head.cluster) => frame,
                 // Python says what is wrong with it, and counts it.
                 _ => {
                     received.position = received.length;
-                    return Some(Rest { data: left.to_vec(), head: None, sender });
+                    return Some(Unhandled { data: remaining.to_vec(), head: None, sender });
                 }
             };
             received.position += frame.bytes.len();
-            if let Some((head, payload)) = self.joiner.overtaken(&frame.head, sender) {
+            if let Some((head, payload)) = self.reassembler.superseded(&frame.head, sender) {
                 self.outbox.send(sender, &head, &[&payload]);
             }
             if frame.head.kind == FRAGMENT_ACK
@@ -196,26 +200,32 @@ impl Endpoint {
                 continue;
             }
             if frame.head.flags != 0 || frame.head.kind >= LINK_KINDS_MIN {
-                return Some(Rest { data: frame.bytes.to_vec(), head: None, sender });
+                return Some(Unhandled { data: frame.bytes.to_vec(), head: None, sender });
             }
             if frame.head.fragments > 1 {
                 self.counters.frames += 1;
-                if let Some(body) = self.joiner.add(&frame, sender, now) {
+                if let Some(body) = self.reassembler.add(&frame, sender, now) {
                     let message = Message { head: &frame.head, body: &body, sender };
-                    if !take(&mut handler, self.cipher.as_ref(), &message, now, &mut self.outbox) {
+                    if !dispatch(
+                        &mut handler,
+                        self.cipher.as_ref(),
+                        &message,
+                        now,
+                        &mut self.outbox,
+                    ) {
                         let head = Some(frame.head);
-                        return Some(Rest { data: body, head, sender });
+                        return Some(Unhandled { data: body, head, sender });
                     }
                     self.counters.messages += 1;
-                } else if let Some((head, payload)) = self.joiner.gaps(&frame, sender) {
+                } else if let Some((head, payload)) = self.reassembler.gaps(&frame, sender) {
                     self.outbox.send(sender, &head, &[&payload]);
                 }
                 continue;
             }
             let message = Message { head: &frame.head, body: frame.payload, sender };
-            if !take(&mut handler, self.cipher.as_ref(), &message, now, &mut self.outbox) {
+            if !dispatch(&mut handler, self.cipher.as_ref(), &message, now, &mut self.outbox) {
                 let head = Some(frame.head);
-                return Some(Rest { data: frame.bytes.to_vec(), head, sender });
+                return Some(Unhandled { data: frame.bytes.to_vec(), head, sender });
             }
             self.counters.frames += 1;
             self.counters.messages += 1;
@@ -224,7 +234,7 @@ impl Endpoint {
     }
 }
 
-fn take(
+fn dispatch(
     handler: &mut Option<&mut dyn FastPathHandler>,
     cipher: Option<&Shared<DatagramCipher>>,
     message: &Message<'_>,
@@ -233,11 +243,11 @@ fn take(
 ) -> bool {
     // A reader's Fill means less than it says, which the guard sees to.
     let cipher = cipher.filter(|_| message.head.kind == FILL);
-    !cipher.is_some_and(|cipher| cipher.with(|cipher| cipher.is_readers(message.head)))
-        && handler.as_mut().is_some_and(|handler| handler.take(message, now, out))
+    !cipher.is_some_and(|cipher| cipher.with(|cipher| cipher.is_from_reader(message.head)))
+        && handler.as_mut().is_some_and(|handler| handler.handle(message, now, out))
 }
 
-fn whole(head: &Head, body: &[u8]) -> Vec<u8> {
+fn single_frame(head: &Head, body: &[u8]) -> Vec<u8> {
     let mut data = Vec::new();
     frame::put(&mut data, &Head { fragment: 0, fragments: 1, ..*head }, &[body]);
     data
@@ -255,7 +265,7 @@ mod tests {
     struct Echo;
 
     impl FastPathHandler for Echo {
-        fn take(&mut self, message: &Message<'_>, _now: f64, out: &mut Outbox) -> bool {
+        fn handle(&mut self, message: &Message<'_>, _now: f64, out: &mut Outbox) -> bool {
             if message.head.kind == 1 {
                 out.send(message.sender, message.head, &[message.body]);
             }
@@ -268,7 +278,7 @@ mod tests {
     }
 
     fn endpoint() -> Endpoint {
-        Endpoint::new(Some(CLUSTER), 1000, Joiner::new(10_000, 1.0))
+        Endpoint::new(Some(CLUSTER), 1000, Reassembler::new(10_000, 1.0))
     }
 
     fn sent(kinds: &[u8], datagram_bytes_max: usize, body: &[u8]) -> Vec<Vec<u8>> {
@@ -284,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn role_is_asked_in_order_and_what_it_leaves_comes_out_whole() {
+    fn handler_sees_messages_in_order_and_declined_ones_are_returned_whole() {
         let mut endpoint = endpoint();
         for datagram in sent(&[1, 2, 1, 1], 1000, b"abc") {
             endpoint.receive(&datagram, peer());
@@ -298,16 +308,16 @@ mod tests {
     }
 
     #[test]
-    fn joined_sealed_datagrams_reach_the_role_once_but_a_readers_fill_does_not() {
+    fn coalesced_encrypted_datagrams_reach_the_handler_once_except_a_readers_fill() {
         struct All;
         impl FastPathHandler for All {
-            fn take(&mut self, _: &Message<'_>, _: f64, _: &mut Outbox) -> bool {
+            fn handle(&mut self, _: &Message<'_>, _: f64, _: &mut Outbox) -> bool {
                 true
             }
         }
-        let sealer =
+        let new_cipher =
             || DatagramCipher::new([1; 256], [false; 256], Box::new(|drawn| drawn.fill(3)));
-        let (mut reader, mut server, mut head) = (sealer(), sealer(), Head::default());
+        let (mut reader, mut server, mut head) = (new_cipher(), new_cipher(), Head::default());
         let [a, b, c, d, ..] = derive(&[9; 32], b"corfu key id", [&CLUSTER, &[]]);
         let name = [a, b, c, d, 1, 0, 0, 0, 7];
         server.set_server_keys(CLUSTER, &[[9; 32]], Vec::new(), true);
@@ -318,8 +328,8 @@ mod tests {
         for kind in [1, FILL, 1] {
             outbox.send(peer(), &Head { kind, ..head }, &[b"abc"]);
         }
-        let sealed = reader.encrypt(outbox.take(), 0.0);
-        let joined: Vec<_> = sealed.iter().flat_map(|each| each.parts().concat()).collect();
+        let encrypted = reader.encrypt(outbox.take(), 0.0);
+        let joined: Vec<_> = encrypted.iter().flat_map(|each| each.parts().concat()).collect();
         let mut endpoint = Endpoint { cipher: Some(Shared::new(server)), ..endpoint() };
         for datagram in [&joined, &joined, &sent(&[1], 1000, b"abc")[0]] {
             endpoint.receive(datagram, peer());
@@ -331,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_lost_without_a_role() {
+    fn nothing_is_lost_without_a_handler() {
         let mut endpoint = endpoint();
         let datagrams = sent(&[1, 2], 1000, b"abc");
         endpoint.receive(&datagrams[0], peer());
@@ -343,13 +353,16 @@ mod tests {
     #[test]
     fn joined_fragments_are_one_message() {
         let body = [9; 100];
-        for (kind, left) in [(1, None), (2, Some(body.to_vec()))] {
+        for (kind, remaining) in [(1, None), (2, Some(body.to_vec()))] {
             let mut endpoint = endpoint();
             for datagram in sent(&[kind], HEADER_BYTES + 30, &body) {
                 endpoint.receive(&datagram, peer());
             }
             let rest = endpoint.next(Some(&mut Echo), 0.0);
-            assert_eq!(rest.map(|rest| take(&rest.frames()).unwrap().0.payload.to_vec()), left);
+            assert_eq!(
+                rest.map(|rest| take(&rest.frames()).unwrap().0.payload.to_vec()),
+                remaining
+            );
         }
     }
 
@@ -376,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_and_foreign_frames_are_left_with_all_that_follows() {
+    fn damaged_and_foreign_frames_go_to_python_with_the_rest_of_the_datagram() {
         let datagram = sent(&[1, 1], 1000, b"abc").remove(0);
         let mut damaged = datagram.clone();
         damaged[HEADER_BYTES] ^= 1;

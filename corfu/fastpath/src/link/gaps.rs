@@ -25,7 +25,7 @@ pub struct Gaps {
 
 /// Returns the frame's header and payload that tell the sender of `about` what has arrived; `trigger`
 /// is the fragment whose arrival caused this.
-pub fn say(about: &Head, received: &[bool], trigger: u16) -> (Head, Vec<u8>) {
+pub fn encode(about: &Head, received: &[bool], trigger: u16) -> (Head, Vec<u8>) {
     let base = received.iter().position(|here| !here).unwrap_or(received.len());
     let covered = &received[base..received.len().min(base + COVERED_MAX)];
     let mut payload = vec![about.kind, PARTIAL, 0, 0, 0, 0];
@@ -57,9 +57,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_missing_is_read_as_it_was_said() {
+    fn missing_fragments_round_trip() {
         let received = [true, false, true, true, false, false, true, true, true, true, false, true];
-        let (head, payload) = say(&Head { kind: 14, ..Head::default() }, &received, 11);
+        let (head, payload) = encode(&Head { kind: 14, ..Head::default() }, &received, 11);
         assert_eq!((head.kind, payload.len()), (FRAGMENT_ACK, FIELDS_BYTES + 2));
         assert_eq!(read(&payload), Some(Gaps { kind: 14, missing: vec![1, 4, 5, 10] }));
         assert_eq!(read(&payload[..13]), None);

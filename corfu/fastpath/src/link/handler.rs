@@ -21,7 +21,7 @@ pub struct Message<'a> {
 pub trait FastPathHandler {
     /// Does what a message asks for and puts the answers into `out`, or returns false and has
     /// changed nothing: then the case is not plain, and Python does it whole.
-    fn take(&mut self, message: &Message<'_>, now: f64, out: &mut Outbox) -> bool;
+    fn handle(&mut self, message: &Message<'_>, now: f64, out: &mut Outbox) -> bool;
 
     /// Begins to make durable what was taken, if it may, and lets leave what needs no more.
     fn commit(&mut self, _now: f64, _out: &mut Outbox) -> io::Result<()> {

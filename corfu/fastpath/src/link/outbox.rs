@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use crate::link::data_messages::BURST_BYTES_MAX;
 use crate::link::frame::{self, HEADER_BYTES, Head};
 use crate::link::gaps::Gaps;
-use crate::link::proven::Proven;
+use crate::link::proven::ProvenAddresses;
 use crate::link::sessions::Envelope;
 
 /// So many datagrams are looked through for one to the same peer that has room.
@@ -14,15 +14,15 @@ const LOOK_BACK: usize = 64;
 
 /// Bursts of several fragments that are kept, the newest ones: what is lost of them is sent again when
 /// the receiver says so, and nobody has to wait until the whole message is.
-const KEPT_BYTES_MAX: usize = 4 << 20;
+const RETAINED_BYTES_MAX: usize = 4 << 20;
 
 /// A burst, and how many of its fragments may be sent again: as many as it has.
 #[derive(Debug)]
-struct Kept {
+struct RetainedBurst {
     to: SocketAddr,
     head: Head,
     body: Vec<u8>,
-    left: u16,
+    retransmits_left: u16,
 }
 
 /// What leaves as one piece.
@@ -64,17 +64,17 @@ pub struct Outbox {
     /// Counts frames since the start.
     pub frames: u64,
     /// Those of them that were sent again.
-    pub again: u64,
+    pub retransmits: u64,
     /// And the datagrams that were taken from here.
     pub datagrams: u64,
     /// And their bytes.
     pub bytes: u64,
     /// Who may get long answers.
-    pub proven: Proven,
+    pub proven: ProvenAddresses,
     datagram_bytes_max: usize,
     queued: Vec<Datagram>,
-    kept: VecDeque<Kept>,
-    kept_bytes: usize,
+    retained: VecDeque<RetainedBurst>,
+    retained_bytes: usize,
 }
 
 impl Outbox {
@@ -84,14 +84,14 @@ impl Outbox {
         Self {
             cluster,
             frames: 0,
-            again: 0,
+            retransmits: 0,
             datagrams: 0,
             bytes: 0,
-            proven: Proven::default(),
+            proven: ProvenAddresses::default(),
             datagram_bytes_max,
             queued: Vec::new(),
-            kept: VecDeque::new(),
-            kept_bytes: 0,
+            retained: VecDeque::new(),
+            retained_bytes: 0,
         }
     }
 
@@ -113,20 +113,20 @@ impl Outbox {
         }
         let chunk = self.datagram_bytes_max - HEADER_BYTES;
         head.fragments = total.div_ceil(chunk) as u16;
-        let (mut pieces, mut length) = (Vec::new(), 0);
+        let (mut slices, mut length) = (Vec::new(), 0);
         for mut part in parts.iter().copied() {
-            while let Some((piece, rest)) = part.split_at_checked(chunk - length) {
-                pieces.push(piece);
-                self.put(to, &head, &pieces, chunk);
+            while let Some((slice, rest)) = part.split_at_checked(chunk - length) {
+                slices.push(slice);
+                self.put(to, &head, &slices, chunk);
                 head.fragment += 1;
-                pieces.clear();
+                slices.clear();
                 (part, length) = (rest, 0);
             }
-            pieces.push(part);
+            slices.push(part);
             length += part.len();
         }
         if length > 0 {
-            self.put(to, &head, &pieces, length);
+            self.put(to, &head, &slices, length);
         }
         // Within one machine only a full buffer loses anything, and a long burst then becomes a
         // transfer: to keep it is not worth the copy.
@@ -134,35 +134,35 @@ impl Outbox {
             return;
         }
         let body = parts.concat();
-        self.kept_bytes += total;
-        self.kept.push_back(Kept { to, head, body, left: head.fragments });
-        while self.kept_bytes > KEPT_BYTES_MAX {
-            self.kept_bytes -= self.kept.pop_front().map_or(0, |oldest| oldest.body.len());
+        self.retained_bytes += total;
+        self.retained.push_back(RetainedBurst { to, head, body, retransmits_left: head.fragments });
+        while self.retained_bytes > RETAINED_BYTES_MAX {
+            self.retained_bytes -= self.retained.pop_front().map_or(0, |oldest| oldest.body.len());
         }
     }
 
     /// Lets leave again what the receiver of a burst lacks, whose request, epoch and offset are those of
     /// `about`; returns its bytes, None if no such burst is kept here.
     pub fn send_missing(&mut self, to: SocketAddr, about: &Head, gaps: &Gaps) -> Option<usize> {
-        let is_it = |kept: &Kept| {
-            let Head { kind, request, epoch, offset, .. } = kept.head;
+        let matches = |retained: &RetainedBurst| {
+            let Head { kind, request, epoch, offset, .. } = retained.head;
             let named = (gaps.kind, about.request, about.epoch, about.offset);
-            kept.to == to && (kind, request, epoch, offset) == named
+            retained.to == to && (kind, request, epoch, offset) == named
         };
-        let at = self.kept.iter().rposition(is_it)?;
-        let (head, left) = (self.kept[at].head, self.kept[at].left);
-        let body = std::mem::take(&mut self.kept[at].body);
+        let at = self.retained.iter().rposition(matches)?;
+        let (head, retransmits_left) = (self.retained[at].head, self.retained[at].retransmits_left);
+        let body = std::mem::take(&mut self.retained[at].body);
         let (chunk, mut size) = (self.datagram_bytes_max - HEADER_BYTES, 0);
         let missing = gaps.missing.iter().filter(|number| **number < head.fragments);
-        for number in missing.take(left.into()) {
+        for number in missing.take(retransmits_left.into()) {
             let start = usize::from(*number) * chunk;
-            let piece = &body[start..body.len().min(start + chunk)];
-            self.put(to, &Head { fragment: *number, ..head }, &[piece], piece.len());
-            self.kept[at].left -= 1;
-            self.again += 1;
-            size += HEADER_BYTES + piece.len();
+            let slice = &body[start..body.len().min(start + chunk)];
+            self.put(to, &Head { fragment: *number, ..head }, &[slice], slice.len());
+            self.retained[at].retransmits_left -= 1;
+            self.retransmits += 1;
+            size += HEADER_BYTES + slice.len();
         }
-        self.kept[at].body = body;
+        self.retained[at].body = body;
         Some(size)
     }
 
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn short_messages_to_one_peer_leave_together_and_in_order() {
+    fn short_messages_to_one_peer_share_a_datagram_in_order() {
         let mut outbox = Outbox::new([1; 8], 400);
         for (port, text) in [(1, "a"), (2, "b"), (1, "c")] {
             outbox.send(peer(port), &Head::default(), &[text.as_bytes()]);
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn long_message_leaves_in_fragments_of_equal_length() {
+    fn long_message_is_split_into_fragments_of_equal_length() {
         let mut outbox = Outbox::new([1; 8], HEADER_BYTES + 10);
         outbox.send(peer(1), &Head::default(), &[&[5; 12], &[6; 11]]);
         let datagrams = outbox.take();
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_of_a_burst_is_sent_again_but_not_for_ever() {
+    fn missing_fragments_are_retransmitted_up_to_a_limit() {
         let mut outbox = Outbox::new([1; 8], HEADER_BYTES + 10);
         let head = Head { kind: 1, offset: 5, ..Head::default() };
         outbox.send(peer(1), &head, &[&[5; 23]]);
@@ -250,9 +250,9 @@ mod tests {
         for size in sizes {
             assert_eq!(outbox.send_missing(peer(1), &head, &gaps), Some(size));
         }
-        assert_eq!(outbox.again, 3);
-        let again = outbox.take();
-        assert_eq!(again, [&first[0], &first[2], &first[0]].map(Clone::clone));
+        assert_eq!(outbox.retransmits, 3);
+        let retransmits = outbox.take();
+        assert_eq!(retransmits, [&first[0], &first[2], &first[0]].map(Clone::clone));
     }
 
     #[test]

@@ -65,9 +65,9 @@ pub struct Peer {
     shortest_at: f64,
     nearest: f64,
     spare: usize,
-    enough: usize,
+    slow_start_threshold: usize,
     window: usize,
-    flight: usize,
+    in_flight: usize,
 }
 
 impl Peer {
@@ -88,15 +88,15 @@ impl Peer {
             shortest_at: f64::NEG_INFINITY,
             nearest: f64::INFINITY,
             spare: SPARE_BYTES_MAX,
-            enough: settings.window_bytes_max,
+            slow_start_threshold: settings.window_bytes_max,
             window: settings.window_bytes_initial,
-            flight: 0,
+            in_flight: 0,
         }
     }
 
     /// Takes it for near from the first on if that address is this very machine's: one that has much
     /// to do makes its own processes look far away.
-    pub fn placed(&mut self, address: SocketAddr) {
+    pub fn set_address(&mut self, address: SocketAddr) {
         if address.ip().is_loopback() {
             self.nearest = 0.0;
         }
@@ -104,17 +104,17 @@ impl Peer {
 
     /// Tells whether nothing is in flight to it.
     pub fn is_idle(&self) -> bool {
-        self.flight == 0
+        self.in_flight == 0
     }
 
     /// Tells whether so many more bytes may be in flight; something always may.
     pub fn fits(&self, size: usize) -> bool {
-        self.flight == 0 || self.flight + size <= self.window
+        self.in_flight == 0 || self.in_flight + size <= self.window
     }
 
     /// Counts bytes as in flight; returns the how-manieth request this is.
-    pub fn took_off(&mut self, size: usize) -> u64 {
-        self.flight += size;
+    pub fn on_send(&mut self, size: usize) -> u64 {
+        self.in_flight += size;
         self.sent += 1;
         self.sent
     }
@@ -124,17 +124,17 @@ impl Peer {
         self.sample(now - sent_at, now);
         self.spare = SPARE_BYTES_MAX.min(self.spare + size / LOST_SHARE);
         // A window that is not used proves nothing and does not grow (RFC 7661).
-        if 2 * self.flight > self.window && !self.waits_in_queue() {
-            let doubles = self.is_far() && self.window < self.enough;
+        if 2 * self.in_flight > self.window && !self.is_queueing() {
+            let doubles = self.is_far() && self.window < self.slow_start_threshold;
             let step = if doubles { size } else { (WINDOW_STEP_BYTES * size / self.window).max(1) };
             self.window = (self.window + step).min(self.settings.window_bytes_max);
         }
-        self.flight -= size;
+        self.in_flight -= size;
         self.answered_at = now;
         self.answered = self.answered.max(number);
     }
 
-    fn waits_in_queue(&self) -> bool {
+    fn is_queueing(&self) -> bool {
         self.is_far() && self.mean.is_some_and(|mean| mean > self.shortest + QUEUE_S_MAX)
     }
 
@@ -144,8 +144,8 @@ impl Peer {
     }
 
     /// Counts bytes as out of flight whose request Python goes on with.
-    pub fn landed(&mut self, size: usize) {
-        self.flight -= size;
+    pub fn on_abandon(&mut self, size: usize) {
+        self.in_flight -= size;
     }
 
     /// Tells whether the peer works on what was sent before the request of that number.
@@ -178,7 +178,7 @@ impl Peer {
     }
 
     /// Notes that the peer said in time which bytes did not arrive: trips are as they were.
-    pub fn lacked(&mut self, size: usize, now: f64) {
+    pub fn on_nack(&mut self, size: usize, now: f64) {
         self.backoff = 0;
         self.lost(size, now);
     }
@@ -190,7 +190,7 @@ impl Peer {
         if many && now >= self.halved_at + self.timeout {
             self.halved_at = now;
             self.window = self.settings.window_bytes_min.max(self.window / 2);
-            self.enough = self.window;
+            self.slow_start_threshold = self.window;
         }
     }
 
@@ -232,7 +232,7 @@ pub(crate) mod tests {
 
     /// Has so many bytes sent and answered after `took` seconds, while as many more are in flight.
     fn answer(peer: &mut Peer, size: usize, took: f64, now: f64) {
-        let number = peer.took_off(size);
+        let number = peer.on_send(size);
         peer.answered(number, size, now - took, now);
     }
 
@@ -241,7 +241,7 @@ pub(crate) mod tests {
         let mut peer = Peer::new(SETTINGS);
         answer(&mut peer, 40_000, 0.01, 1.0);
         assert_eq!(peer.window, 100_000);
-        peer.took_off(40_000);
+        peer.on_send(40_000);
         answer(&mut peer, 30_000, 0.01, 1.0);
         assert_eq!(peer.window, 130_000);
         peer.lost(SPARE_BYTES_MAX, 1.0);
@@ -254,10 +254,10 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn window_does_not_grow_while_what_is_sent_waits_in_a_queue() {
+    fn window_does_not_grow_during_queueing_delay() {
         let mut peer = Peer::new(SETTINGS);
         answer(&mut peer, 10, 0.03, 1.0);
-        peer.took_off(90_000);
+        peer.on_send(90_000);
         for _ in 0..30 {
             answer(&mut peer, 10, 0.14, 2.0);
         }
@@ -270,16 +270,16 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn window_of_a_near_peer_grows_by_steps_whatever_waits() {
+    fn window_of_a_near_peer_grows_by_steps_despite_queueing() {
         let mut peer = Peer::new(SETTINGS);
         answer(&mut peer, 10, 0.001, 1.0);
-        peer.took_off(90_000);
+        peer.on_send(90_000);
         answer(&mut peer, 10_000, 0.5, 2.0);
         assert_eq!(peer.window, 100_000 + WINDOW_STEP_BYTES / 10);
     }
 
     #[test]
-    fn silence_halves_the_window_once_and_makes_more_patient_until_the_next_answer() {
+    fn timeouts_halve_the_window_once_and_back_off_until_the_next_reply() {
         let mut peer = Peer::new(SETTINGS);
         peer.timed_out(60_000, 0.5);
         assert_eq!((peer.window, peer.interval()), (100_000, 0.1));
@@ -291,7 +291,7 @@ pub(crate) mod tests {
         // Something may have been lost before; twice in a row, and trips have become longer.
         peer.timed_out(20_000, 2.5);
         assert_eq!(peer.interval(), 0.375);
-        peer.lacked(10, 2.6);
+        peer.on_nack(10, 2.6);
         assert_eq!(peer.interval(), 0.1875);
         answer(&mut peer, 10, 0.001, 3.0);
         assert!(peer.interval() < 0.25);
@@ -311,9 +311,9 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn peer_that_answers_what_was_sent_before_is_only_behind() {
+    fn peer_that_answers_earlier_requests_is_only_behind() {
         let mut peer = Peer::new(SETTINGS);
-        let numbers: Vec<_> = (0..3).map(|_| peer.took_off(10)).collect();
+        let numbers: Vec<_> = (0..3).map(|_| peer.on_send(10)).collect();
         assert!(!peer.is_behind(numbers[1], 1.0));
         peer.answered(numbers[0], 10, 0.99, 1.0);
         assert!(peer.is_behind(numbers[1], 1.01));

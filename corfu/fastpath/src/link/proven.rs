@@ -15,9 +15,9 @@ const PROVEN_MAX: usize = 16_384;
 
 /// Addresses, and until when their proofs count here.
 #[derive(Debug, Default)]
-pub struct Proven(HashMap<SocketAddr, f64>);
+pub struct ProvenAddresses(HashMap<SocketAddr, f64>);
 
-impl Proven {
+impl ProvenAddresses {
     /// Notes a proof.
     pub fn put(&mut self, address: SocketAddr, until: f64, now: f64) {
         if self.0.len() >= PROVEN_MAX && !self.0.contains_key(&address) {
@@ -31,7 +31,7 @@ impl Proven {
 
     /// Tells whether messages whose bodies have these lengths may leave as the answer to a request
     /// from that address.
-    pub fn takes(&self, to: SocketAddr, bodies: impl Iterator<Item = usize>, now: f64) -> bool {
+    pub fn allows(&self, to: SocketAddr, bodies: impl Iterator<Item = usize>, now: f64) -> bool {
         let size: usize = bodies.map(|body| HEADER_BYTES + body).sum();
         size <= ANSWER_BYTES_MAX || self.has(to, now)
     }
@@ -51,24 +51,24 @@ mod tests {
     }
 
     #[test]
-    fn long_answers_are_for_those_alone_whose_proof_counts() {
-        let mut proven = Proven::default();
+    fn long_replies_require_an_unexpired_proof() {
+        let mut proven = ProvenAddresses::default();
         proven.put(peer(1), 60.0, 0.0);
-        let takes = |port, body, now| proven.takes(peer(port), [body].into_iter(), now);
-        assert!(takes(1, 60_000, 59.9) && !takes(1, 60_000, 60.0) && !takes(2, 60_000, 0.0));
+        let allows = |port, body, now| proven.allows(peer(port), [body].into_iter(), now);
+        assert!(allows(1, 60_000, 59.9) && !allows(1, 60_000, 60.0) && !allows(2, 60_000, 0.0));
         let longest = ANSWER_BYTES_MAX - HEADER_BYTES;
-        assert!(takes(2, longest, 0.0) && !takes(2, longest + 1, 0.0));
-        assert!(!proven.takes(peer(2), [0, 0].into_iter(), 0.0));
+        assert!(allows(2, longest, 0.0) && !allows(2, longest + 1, 0.0));
+        assert!(!proven.allows(peer(2), [0, 0].into_iter(), 0.0));
     }
 
     #[test]
-    fn no_more_are_remembered_than_there_is_room_for() {
-        let mut proven = Proven::default();
+    fn table_is_bounded() {
+        let mut proven = ProvenAddresses::default();
         for port in 1..=PROVEN_MAX as u16 {
             proven.put(peer(port), if port == 7 { 9.0 } else { 1.0 }, 0.0);
         }
         proven.put(peer(60_000), 9.0, 2.0);
         assert_eq!(proven.0.len(), 2);
-        assert!(proven.takes(peer(7), [60_000].into_iter(), 2.0));
+        assert!(proven.allows(peer(7), [60_000].into_iter(), 2.0));
     }
 }

@@ -43,11 +43,11 @@ struct Partial {
     // The last fragment was not here already.
     fresh: bool,
     // Its sender was told what it lacks: what comes from now on is not in order.
-    asked: bool,
+    gaps_reported: bool,
     // It came out of order before: what it lacks may still be on its way.
-    disordered: bool,
+    reordered: bool,
     touched_at: f64,
-    turn: u64,
+    tick: u64,
 }
 
 impl Partial {
@@ -62,10 +62,10 @@ impl Partial {
             last: 0,
             highest: 0,
             fresh: false,
-            asked: false,
-            disordered: false,
+            gaps_reported: false,
+            reordered: false,
             touched_at: 0.0,
-            turn: 0,
+            tick: 0,
         }
     }
 
@@ -103,7 +103,7 @@ impl Partial {
                 self.body.extend_from_slice(frame.payload);
             }
             self.received[index] = true;
-            self.disordered |= index < self.highest && !self.asked;
+            self.reordered |= index < self.highest && !self.gaps_reported;
             self.highest = self.highest.max(index);
             self.missing -= 1;
         }
@@ -112,30 +112,41 @@ impl Partial {
 }
 
 /// Bodies under way from all senders.
-pub struct Joiner {
+pub struct Reassembler {
     /// Fragments that were no use, for they contradicted others.
-    pub wrong: u64,
+    pub inconsistent: u64,
     /// Bodies given up for want of room or time.
     pub evicted: u64,
     bytes_max: usize,
     s_max: f64,
     bytes: usize,
-    turns: u64,
+    ticks: u64,
     partials: HashMap<Key, Partial>,
     // In the order of their last fragment: the first one is the next to go.
-    row: BTreeMap<u64, Key>,
+    by_age: BTreeMap<u64, Key>,
     // The burst of each sender's last fragment, if it lacks something and nobody was told.
     newest: HashMap<SocketAddr, Key>,
     joined: VecDeque<Key>,
 }
 
-impl Joiner {
+impl Reassembler {
     /// Starts empty; holds so many bytes, and each body so many seconds after its last fragment.
     pub fn new(bytes_max: usize, s_max: f64) -> Self {
-        let (partials, row) = (HashMap::new(), BTreeMap::new());
+        let (partials, by_age) = (HashMap::new(), BTreeMap::new());
         let (newest, joined) = (HashMap::new(), VecDeque::with_capacity(JOINED_MAX));
-        let (wrong, evicted, bytes, turns) = (0, 0, 0, 0);
-        Self { wrong, evicted, bytes_max, s_max, bytes, turns, partials, row, newest, joined }
+        let (inconsistent, evicted, bytes, ticks) = (0, 0, 0, 0);
+        Self {
+            inconsistent,
+            evicted,
+            bytes_max,
+            s_max,
+            bytes,
+            ticks,
+            partials,
+            by_age,
+            newest,
+            joined,
+        }
     }
 
     /// Bytes of bodies that are not complete.
@@ -150,12 +161,12 @@ impl Joiner {
             Some(partial) => partial,
             // Nobody waits for more of it. What is sent again as a whole begins with its first fragment.
             None => Partial {
-                disordered: frame.head.fragment > 0 && self.joined.contains(&key),
+                reordered: frame.head.fragment > 0 && self.joined.contains(&key),
                 ..Partial::new(&frame.head)
             },
         };
         if !partial.take(frame) {
-            self.wrong += 1;
+            self.inconsistent += 1;
             // One that holds nothing yet is of no use; the others were here first.
             if usize::from(partial.missing) == partial.received.len() {
                 return None;
@@ -167,10 +178,10 @@ impl Joiner {
             self.joined.push_back(key);
             return Some(partial.body);
         }
-        self.turns += 1;
-        (partial.turn, partial.touched_at) = (self.turns, now);
+        self.ticks += 1;
+        (partial.tick, partial.touched_at) = (self.ticks, now);
         self.bytes += partial.cost();
-        self.row.insert(partial.turn, key);
+        self.by_age.insert(partial.tick, key);
         self.partials.insert(key, partial);
         while self.bytes > self.bytes_max && self.evict_first() {}
         None
@@ -180,7 +191,7 @@ impl Joiner {
     /// the gaps: a header and a payload for its sender.
     pub fn gaps(&mut self, frame: &Frame<'_>, sender: SocketAddr) -> Option<(Head, Vec<u8>)> {
         let key = Key::new(&frame.head, sender);
-        let partial = self.partials.get_mut(&key).filter(|partial| !partial.disordered)?;
+        let partial = self.partials.get_mut(&key).filter(|partial| !partial.reordered)?;
         let received = &partial.received;
         let rest = received.get(usize::from(frame.head.fragment)..)?;
         // What is here already comes again with all of the burst, and the others follow.
@@ -189,29 +200,29 @@ impl Joiner {
             self.newest.insert(sender, key);
             return None;
         }
-        partial.asked = true;
-        Some(gaps::say(&frame.head, received, frame.head.fragment))
+        partial.gaps_reported = true;
+        Some(gaps::encode(&frame.head, received, frame.head.fragment))
     }
 
     /// Says what the sender's last burst lacks, if this header is of another message.
     ///
     /// It was sent later: what has not arrived by now is lost, most likely.
-    pub fn overtaken(&mut self, head: &Head, sender: SocketAddr) -> Option<(Head, Vec<u8>)> {
+    pub fn superseded(&mut self, head: &Head, sender: SocketAddr) -> Option<(Head, Vec<u8>)> {
         if self.newest.is_empty() {
             return None;
         }
         let key = *self.newest.get(&sender).filter(|key| **key != Key::new(head, sender))?;
         self.newest.remove(&sender);
         let Key { kind, request, epoch, offset, .. } = key;
-        let partial = self.partials.get_mut(&key).filter(|partial| !partial.disordered)?;
-        partial.asked = true;
+        let partial = self.partials.get_mut(&key).filter(|partial| !partial.reordered)?;
+        partial.gaps_reported = true;
         // All of it was sent, so all that is not here is missing, up to the end.
-        Some(gaps::say(&Head { kind, request, epoch, offset, ..*head }, &partial.received, 0))
+        Some(gaps::encode(&Head { kind, request, epoch, offset, ..*head }, &partial.received, 0))
     }
 
     /// Gives up what has had no fragment for too long.
     pub fn expire(&mut self, now: f64) {
-        while let Some((_, key)) = self.row.first_key_value() {
+        while let Some((_, key)) = self.by_age.first_key_value() {
             if now - self.partials[key].touched_at <= self.s_max {
                 break;
             }
@@ -220,7 +231,7 @@ impl Joiner {
     }
 
     fn evict_first(&mut self) -> bool {
-        let Some((_, key)) = self.row.first_key_value().map(|(turn, key)| (*turn, *key)) else {
+        let Some((_, key)) = self.by_age.first_key_value().map(|(tick, key)| (*tick, *key)) else {
             return false;
         };
         self.evicted += 1;
@@ -232,7 +243,7 @@ impl Joiner {
         if self.newest.get(&key.sender) == Some(key) {
             self.newest.remove(&key.sender);
         }
-        self.row.remove(&partial.turn);
+        self.by_age.remove(&partial.tick);
         self.bytes -= partial.cost();
         Some(partial)
     }
@@ -255,97 +266,100 @@ mod tests {
         outbox.take().into_iter().map(|each| each.data).collect()
     }
 
-    fn add(joiner: &mut Joiner, datagram: &[u8], now: f64) -> Option<Vec<u8>> {
-        joiner.add(&take(datagram).unwrap().0, peer(2), now)
+    fn add(reassembler: &mut Reassembler, datagram: &[u8], now: f64) -> Option<Vec<u8>> {
+        reassembler.add(&take(datagram).unwrap().0, peer(2), now)
     }
 
     #[test]
     fn fragments_in_any_order_and_twice_make_the_body_once() {
         let body: Vec<u8> = (0..33).collect();
-        let pieces = fragments(&body, 1);
+        let datagrams = fragments(&body, 1);
         for order in [[0, 1, 2, 3], [3, 2, 1, 0], [2, 0, 3, 1]] {
-            let mut joiner = Joiner::new(10_000, 1.0);
+            let mut reassembler = Reassembler::new(10_000, 1.0);
             for index in &order[..3] {
-                assert_eq!(add(&mut joiner, &pieces[*index], 0.0), None);
-                assert_eq!(add(&mut joiner, &pieces[*index], 0.0), None);
+                assert_eq!(add(&mut reassembler, &datagrams[*index], 0.0), None);
+                assert_eq!(add(&mut reassembler, &datagrams[*index], 0.0), None);
             }
-            assert_eq!(add(&mut joiner, &pieces[order[3]], 0.0), Some(body.clone()));
-            assert_eq!((joiner.bytes(), joiner.row.len(), joiner.partials.len()), (0, 0, 0));
+            assert_eq!(add(&mut reassembler, &datagrams[order[3]], 0.0), Some(body.clone()));
+            assert_eq!(
+                (reassembler.bytes(), reassembler.by_age.len(), reassembler.partials.len()),
+                (0, 0, 0)
+            );
         }
     }
 
     #[test]
     fn fragment_that_contradicts_the_others_changes_nothing() {
         let (body, longer) = ([1; 25], [2; 31]);
-        let mut joiner = Joiner::new(10_000, 1.0);
-        assert_eq!(add(&mut joiner, &fragments(&body, 1)[0], 0.0), None);
-        assert_eq!(add(&mut joiner, &fragments(&longer, 1)[1], 0.0), None);
-        assert_eq!(joiner.wrong, 1);
-        assert_eq!(add(&mut joiner, &fragments(&body, 1)[1], 0.0), None);
-        assert_eq!(add(&mut joiner, &fragments(&body, 1)[2], 0.0), Some(body.to_vec()));
+        let mut reassembler = Reassembler::new(10_000, 1.0);
+        assert_eq!(add(&mut reassembler, &fragments(&body, 1)[0], 0.0), None);
+        assert_eq!(add(&mut reassembler, &fragments(&longer, 1)[1], 0.0), None);
+        assert_eq!(reassembler.inconsistent, 1);
+        assert_eq!(add(&mut reassembler, &fragments(&body, 1)[1], 0.0), None);
+        assert_eq!(add(&mut reassembler, &fragments(&body, 1)[2], 0.0), Some(body.to_vec()));
     }
 
     #[test]
-    fn what_a_burst_lacks_is_said_after_its_last_fragment_or_by_the_next_message() {
-        let mut joiner = Joiner::new(10_000, 1.0);
-        let pieces = fragments(&[7; 45], 1);
-        let frames: Vec<_> = pieces.iter().map(|piece| take(piece).unwrap().0).collect();
+    fn gaps_are_reported_after_the_last_fragment_or_the_next_message() {
+        let mut reassembler = Reassembler::new(10_000, 1.0);
+        let datagrams = fragments(&[7; 45], 1);
+        let frames: Vec<_> = datagrams.iter().map(|datagram| take(datagram).unwrap().0).collect();
         let other = Head { kind: 9, ..Head::default() };
-        let mut said = Vec::new();
+        let mut acks = Vec::new();
         for index in [0, 2, 4] {
-            assert_eq!(add(&mut joiner, &pieces[index], 0.0), None);
-            said.extend(joiner.gaps(&frames[index], peer(2)));
+            assert_eq!(add(&mut reassembler, &datagrams[index], 0.0), None);
+            acks.extend(reassembler.gaps(&frames[index], peer(2)));
         }
-        let missing = |said: &(Head, Vec<u8>)| gaps::read(&said.1).unwrap().missing;
-        assert_eq!(said.iter().map(missing).collect::<Vec<_>>(), [[1, 3]]);
-        assert_eq!(joiner.overtaken(&other, peer(2)), None);
+        let missing = |acks: &(Head, Vec<u8>)| gaps::read(&acks.1).unwrap().missing;
+        assert_eq!(acks.iter().map(missing).collect::<Vec<_>>(), [[1, 3]]);
+        assert_eq!(reassembler.superseded(&other, peer(2)), None);
         // Of what was sent again, the last one is lost.
-        assert_eq!(add(&mut joiner, &pieces[1], 0.0), None);
-        assert_eq!(joiner.gaps(&frames[1], peer(2)), None);
-        assert_eq!(joiner.overtaken(&frames[1].head, peer(2)), None);
-        assert_eq!(joiner.overtaken(&other, peer(3)), None);
-        let said = joiner.overtaken(&other, peer(2)).unwrap();
-        assert_eq!((missing(&said), said.0.request.sequence), (vec![3], 1));
-        assert_eq!(joiner.overtaken(&other, peer(2)), None);
-        assert!(add(&mut joiner, &pieces[3], 0.0).is_some());
+        assert_eq!(add(&mut reassembler, &datagrams[1], 0.0), None);
+        assert_eq!(reassembler.gaps(&frames[1], peer(2)), None);
+        assert_eq!(reassembler.superseded(&frames[1].head, peer(2)), None);
+        assert_eq!(reassembler.superseded(&other, peer(3)), None);
+        let acks = reassembler.superseded(&other, peer(2)).unwrap();
+        assert_eq!((missing(&acks), acks.0.request.sequence), (vec![3], 1));
+        assert_eq!(reassembler.superseded(&other, peer(2)), None);
+        assert!(add(&mut reassembler, &datagrams[3], 0.0).is_some());
     }
 
     #[test]
-    fn burst_that_comes_out_of_order_may_still_be_on_its_way() {
-        let mut joiner = Joiner::new(10_000, 1.0);
-        let pieces = fragments(&[7; 45], 1);
+    fn gaps_of_a_reordered_burst_are_not_reported() {
+        let mut reassembler = Reassembler::new(10_000, 1.0);
+        let datagrams = fragments(&[7; 45], 1);
         for index in [2, 0, 4] {
-            assert_eq!(add(&mut joiner, &pieces[index], 0.0), None);
-            joiner.gaps(&take(&pieces[index]).unwrap().0, peer(2));
+            assert_eq!(add(&mut reassembler, &datagrams[index], 0.0), None);
+            reassembler.gaps(&take(&datagrams[index]).unwrap().0, peer(2));
         }
-        assert_eq!(joiner.gaps(&take(&pieces[4]).unwrap().0, peer(2)), None);
-        assert_eq!(joiner.overtaken(&Head { kind: 9, ..Head::default() }, peer(2)), None);
+        assert_eq!(reassembler.gaps(&take(&datagrams[4]).unwrap().0, peer(2)), None);
+        assert_eq!(reassembler.superseded(&Head { kind: 9, ..Head::default() }, peer(2)), None);
     }
 
     #[test]
     fn rest_of_a_burst_that_was_sent_twice_is_not_asked_for() {
-        let mut joiner = Joiner::new(10_000, 1.0);
-        let pieces = fragments(&[7; 45], 1);
-        let mut said = 0;
+        let mut reassembler = Reassembler::new(10_000, 1.0);
+        let datagrams = fragments(&[7; 45], 1);
+        let mut acks = 0;
         for (number, index) in [0, 1, 3, 4, 0, 1, 3, 2, 3, 4].into_iter().enumerate() {
-            let frame = take(&pieces[index]).unwrap().0;
-            let whole = joiner.add(&frame, peer(2), 0.0);
+            let frame = take(&datagrams[index]).unwrap().0;
+            let whole = reassembler.add(&frame, peer(2), 0.0);
             assert_eq!(whole.is_some(), number == 7);
-            said += usize::from(whole.is_none() && joiner.gaps(&frame, peer(2)).is_some());
+            acks += usize::from(whole.is_none() && reassembler.gaps(&frame, peer(2)).is_some());
         }
-        assert_eq!(said, 1);
+        assert_eq!(acks, 1);
     }
 
     #[test]
-    fn oldest_body_goes_for_want_of_room_or_time() {
-        let mut joiner = Joiner::new(2 * (PARTIAL_BYTES_MIN + 40), 1.0);
+    fn oldest_body_is_evicted_by_size_or_age() {
+        let mut reassembler = Reassembler::new(2 * (PARTIAL_BYTES_MIN + 40), 1.0);
         for sequence in 0..3 {
-            assert_eq!(add(&mut joiner, &fragments(&[7; 25], sequence)[0], 0.0), None);
+            assert_eq!(add(&mut reassembler, &fragments(&[7; 25], sequence)[0], 0.0), None);
         }
-        assert_eq!((joiner.evicted, joiner.partials.len()), (1, 2));
-        joiner.expire(1.0);
-        assert_eq!(joiner.partials.len(), 2);
-        joiner.expire(1.1);
-        assert_eq!((joiner.bytes(), joiner.partials.len()), (0, 0));
+        assert_eq!((reassembler.evicted, reassembler.partials.len()), (1, 2));
+        reassembler.expire(1.0);
+        assert_eq!(reassembler.partials.len(), 2);
+        reassembler.expire(1.1);
+        assert_eq!((reassembler.bytes(), reassembler.partials.len()), (0, 0));
     }
 }

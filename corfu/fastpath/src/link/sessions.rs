@@ -17,7 +17,7 @@ pub const HEAD_BYTES: usize = 36;
 /// Bytes after them.
 pub const TAG_BYTES: usize = 16;
 /// So much longer is a sealed datagram than its frames.
-pub const SEAL_BYTES: usize = HEAD_BYTES + TAG_BYTES;
+pub const CIPHER_OVERHEAD_BYTES: usize = HEAD_BYTES + TAG_BYTES;
 
 const WINDOW: u64 = 8192;
 
@@ -40,14 +40,14 @@ pub fn derive(secret: &[u8], label: &[u8], fields: [&[u8]; 2]) -> [u8; 32] {
 
 /// Names a session.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct Who {
+pub struct SessionId {
     /// Under which key it is.
     pub name: KeyName,
     /// What its sender has drawn.
     pub session: [u8; 8],
 }
 
-impl Hash for Who {
+impl Hash for SessionId {
     /// One number takes a hasher much less time than two rows of bytes.
     fn hash<H: Hasher>(&self, state: &mut H) {
         state.write_u64(u64::from_ne_bytes(self.session));
@@ -55,28 +55,28 @@ impl Hash for Who {
 }
 
 /// What a sealed datagram says in the clear, but for the salt.
-pub struct SealHead {
+pub struct CipherHeader {
     /// The version and the direction.
     pub direction: u8,
     /// Of the whole datagram.
     pub length: usize,
     /// Its session.
-    pub who: Who,
+    pub session_id: SessionId,
     /// What the receiver gave to the sender's address.
-    pub pass: u32,
+    pub cookie: u32,
     /// Its number in the session.
     pub counter: u32,
 }
 
-impl SealHead {
+impl CipherHeader {
     /// Reads that of the first datagram; None if these bytes do not begin with a whole one.
     pub fn read(data: &[u8]) -> Option<Self> {
         let mut fields = Fields(data.get(..HEAD_BYTES)?.strip_prefix(&MAGIC)?);
         let (direction, length) = (fields.u8(), usize::from(fields.u16()));
-        let who = Who { name: fields.array(), session: fields.array() };
-        let (pass, _salt, counter) = (fields.u32(), fields.array::<6>(), fields.u32());
-        let head = Self { direction, length, who, pass, counter };
-        (SEAL_BYTES < length && length <= data.len()).then_some(head)
+        let session_id = SessionId { name: fields.array(), session: fields.array() };
+        let (cookie, _salt, counter) = (fields.u32(), fields.array::<6>(), fields.u32());
+        let head = Self { direction, length, session_id, cookie, counter };
+        (CIPHER_OVERHEAD_BYTES < length && length <= data.len()).then_some(head)
     }
 }
 
@@ -84,9 +84,9 @@ impl SealHead {
 pub type Envelope = ([u8; HEAD_BYTES], [u8; TAG_BYTES]);
 
 /// AES-256-GCM under the key of one session.
-pub struct Cipher(Box<LessSafeKey>);
+pub struct SessionCipher(Box<LessSafeKey>);
 
-impl Cipher {
+impl SessionCipher {
     /// Derives it from a key.
     pub fn new(key: &[u8], direction: u8, session: &[u8; 8]) -> Self {
         let derived = derive(key, b"corfu session", [&[direction], session]);
@@ -109,76 +109,78 @@ fn nonce(head: &[u8]) -> Nonce {
 }
 
 /// An own session.
-pub struct Sending {
+pub struct SendSession {
     /// The version and the direction.
     pub direction: u8,
     /// Its name.
-    pub who: Who,
+    pub session_id: SessionId,
     /// Its key.
-    pub cipher: Cipher,
+    pub cipher: SessionCipher,
     /// Of the next datagram.
     pub counter: u32,
 }
 
-impl Sending {
+impl SendSession {
     /// Encrypts frames in their place.
-    pub fn encrypt(&mut self, pass: u32, salt: [u8; 6], plain: &mut [u8]) -> Envelope {
-        let length = u16::try_from(plain.len() + SEAL_BYTES).expect("no more than a datagram");
+    pub fn encrypt(&mut self, cookie: u32, salt: [u8; 6], plaintext: &mut [u8]) -> Envelope {
+        let length = u16::try_from(plaintext.len() + CIPHER_OVERHEAD_BYTES)
+            .expect("no more than a datagram");
         let mut head = [0; HEAD_BYTES];
         head[..2].copy_from_slice(&MAGIC);
         head[2] = self.direction;
         head[3..5].copy_from_slice(&length.to_be_bytes());
-        head[5..14].copy_from_slice(&self.who.name);
-        head[14..22].copy_from_slice(&self.who.session);
-        head[22..26].copy_from_slice(&pass.to_be_bytes());
+        head[5..14].copy_from_slice(&self.session_id.name);
+        head[14..22].copy_from_slice(&self.session_id.session);
+        head[22..26].copy_from_slice(&cookie.to_be_bytes());
         head[26..32].copy_from_slice(&salt);
         head[32..].copy_from_slice(&self.counter.to_be_bytes());
         if !planted("nonce-used-twice") {
             self.counter += 1;
         }
-        let tag = self.cipher.0.seal_in_place_separate_tag(nonce(&head), Aad::from(&head), plain);
+        let tag =
+            self.cipher.0.seal_in_place_separate_tag(nonce(&head), Aad::from(&head), plaintext);
         (head, Fields(tag.expect("no more than a datagram").as_ref()).array())
     }
 }
 
 /// A peer's session.
-pub struct Hearing {
+pub struct ReceiveSession {
     /// Its key.
-    pub cipher: Cipher,
+    pub cipher: SessionCipher,
     /// An address and a pass that were found to fit each other.
     pub from: (SocketAddr, u32),
     /// Which counters have come.
-    pub window: Window,
+    pub window: ReplayWindow,
     /// From when on it is noted as heard again.
-    pub note_at: f64,
+    pub record_seen_at: f64,
     /// From when on a copy is news again.
-    pub tell_at: f64,
+    pub report_replay_at: f64,
 }
 
-impl Hearing {
+impl ReceiveSession {
     /// Makes one of which nothing has come.
-    pub fn new(cipher: Cipher, from: (SocketAddr, u32)) -> Self {
-        let (note_at, tell_at) = (f64::NEG_INFINITY, f64::NEG_INFINITY);
-        Self { cipher, from, window: Window::default(), note_at, tell_at }
+    pub fn new(cipher: SessionCipher, from: (SocketAddr, u32)) -> Self {
+        let (record_seen_at, report_replay_at) = (f64::NEG_INFINITY, f64::NEG_INFINITY);
+        Self { cipher, from, window: ReplayWindow::default(), record_seen_at, report_replay_at }
     }
 }
 
 /// Which of the newest counters have come: a ring of bits.
-pub struct Window {
+pub struct ReplayWindow {
     /// Above the highest one.
     end: u64,
     seen: Box<[u64; WINDOW as usize / 64]>,
 }
 
-impl Default for Window {
+impl Default for ReplayWindow {
     fn default() -> Self {
         Self { end: 0, seen: Box::new([0; WINDOW as usize / 64]) }
     }
 }
 
-impl Window {
+impl ReplayWindow {
     /// Tells whether a counter has certainly not come yet.
-    pub fn lacks(&self, counter: u32) -> bool {
+    pub fn is_fresh(&self, counter: u32) -> bool {
         let counter = u64::from(counter);
         let (word, bit) = place(counter);
         counter >= self.end || (self.end - counter <= WINDOW && self.seen[word] & bit == 0)
@@ -203,18 +205,18 @@ fn place(counter: u64) -> (usize, u64) {
 }
 
 /// A table that forgets its oldest row when it is full.
-pub struct Cached<K, V> {
+pub struct BoundedMap<K, V> {
     rows: HashMap<K, (u64, V)>,
     order: BTreeMap<u64, K>,
 }
 
-impl<K, V> Default for Cached<K, V> {
+impl<K, V> Default for BoundedMap<K, V> {
     fn default() -> Self {
         Self { rows: HashMap::new(), order: BTreeMap::new() }
     }
 }
 
-impl<K: Copy + Eq + Hash, V> Cached<K, V> {
+impl<K: Copy + Eq + Hash, V> BoundedMap<K, V> {
     /// Returns a row.
     pub fn get(&mut self, key: &K) -> Option<&mut V> {
         self.rows.get_mut(key).map(|(_, value)| value)
@@ -257,22 +259,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn window_lacks_what_has_not_come_and_is_not_too_old() {
-        let mut window = Window::default();
+    fn window_accepts_unseen_counters_that_are_not_too_old() {
+        let mut window = ReplayWindow::default();
         for counter in [0, 5, 9, 8200, 8000] {
-            assert!(window.lacks(counter));
+            assert!(window.is_fresh(counter));
             window.put(counter);
         }
-        assert!([10, 8192, 8197, 8199, 8201].iter().all(|counter| window.lacks(*counter)));
-        assert!(![0, 7, 8, 9, 8000, 8200].iter().any(|counter| window.lacks(*counter)));
+        assert!([10, 8192, 8197, 8199, 8201].iter().all(|counter| window.is_fresh(*counter)));
+        assert!(![0, 7, 8, 9, 8000, 8200].iter().any(|counter| window.is_fresh(*counter)));
         window.put(u32::MAX);
-        assert!((1..8192).all(|behind| window.lacks(u32::MAX - behind)));
-        assert!(!window.lacks(u32::MAX) && !window.lacks(u32::MAX - 8192));
+        assert!((1..8192).all(|behind| window.is_fresh(u32::MAX - behind)));
+        assert!(!window.is_fresh(u32::MAX) && !window.is_fresh(u32::MAX - 8192));
     }
 
     #[test]
-    fn full_table_forgets_the_row_that_was_put_longest_ago() {
-        let mut table = Cached::default();
+    fn full_map_evicts_the_least_recently_inserted_key() {
+        let mut table = BoundedMap::default();
         for key in (0..CACHED_MAX).chain([0, CACHED_MAX]) {
             table.put(key, ());
         }

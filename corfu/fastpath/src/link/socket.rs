@@ -21,8 +21,8 @@ const DATAGRAM_BYTES_MAX: usize = 65_507;
 
 /// Where the system has not cut a run, so many datagrams leave alone before that is tried again: a
 /// path may become wider.
-const ALONE: usize = 10_000;
-const ALONE_MAX: usize = 1024;
+const UNSEGMENTED_DATAGRAMS: usize = 10_000;
+const UNSEGMENTED_PEERS_MAX: usize = 1024;
 
 /// A turn ends after so many buffers or bytes: timers and commits must have theirs.
 const TURN_BUFFERS: usize = 64;
@@ -31,7 +31,7 @@ const CALL_BUFFERS: usize = 16;
 
 /// While datagrams come one by one, a call for one costs less than a call for many. So often one
 /// looks for more all the same.
-const TURNS_ALONE: u8 = 8;
+const SINGLE_RECEIVES: u8 = 8;
 
 /// What happened to datagrams at the socket; names as in `corfu.runtime.udp.UdpCounters`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -53,23 +53,23 @@ pub struct Socket {
     /// Whether many datagrams may leave in one system call.
     pub segments: bool,
     /// But not to these addresses, for so many datagrams.
-    alone_to: HashMap<SocketAddr, usize>,
+    unsegmented: HashMap<SocketAddr, usize>,
     descriptor: RawFd,
     /// So many turns may still take one datagram each.
-    alone: u8,
+    single_receives: u8,
 }
 
 impl Socket {
     /// Uses an open socket.
     pub fn new(descriptor: RawFd, segments: bool) -> Self {
-        let (counters, alone_to) = (Counters::default(), HashMap::new());
-        Self { counters, segments, alone_to, descriptor, alone: 0 }
+        let (counters, unsegmented) = (Counters::default(), HashMap::new());
+        Self { counters, segments, unsegmented, descriptor, single_receives: 0 }
     }
 
     /// Hands what has arrived to an endpoint, as much as a turn may take.
     pub fn receive(&mut self, endpoint: &mut Endpoint) {
-        if self.alone > 0 {
-            self.alone -= 1;
+        if self.single_receives > 0 {
+            self.single_receives -= 1;
             self.receive_one(endpoint);
             return;
         }
@@ -83,7 +83,7 @@ impl Socket {
             }
         }
         if buffers <= 1 {
-            self.alone = TURNS_ALONE;
+            self.single_receives = SINGLE_RECEIVES;
         }
     }
 
@@ -105,15 +105,15 @@ impl Socket {
         match address(&sender) {
             Some(sender) if got >= 0 => {
                 self.counters.received += 1;
-                endpoint.filled(data, got as usize, sender);
+                endpoint.receive_buffer(data, got as usize, sender);
             }
-            _ => endpoint.unused(data),
+            _ => endpoint.recycle(data),
         }
     }
 
     fn receive_some(&mut self, endpoint: &mut Endpoint) -> (usize, usize) {
         let mut data: [Vec<u8>; CALL_BUFFERS] = std::array::from_fn(|_| endpoint.buffer());
-        let mut pieces: [libc::iovec; CALL_BUFFERS] = std::array::from_fn(|index| libc::iovec {
+        let mut iovecs: [libc::iovec; CALL_BUFFERS] = std::array::from_fn(|index| libc::iovec {
             iov_base: data[index].as_mut_ptr().cast(),
             iov_len: BUFFER_BYTES,
         });
@@ -123,7 +123,7 @@ impl Socket {
         for (index, message) in messages.iter_mut().enumerate() {
             message.msg_hdr.msg_name = (&raw mut senders[index]).cast();
             message.msg_hdr.msg_namelen = size_of::<libc::sockaddr_storage>() as libc::socklen_t;
-            message.msg_hdr.msg_iov = &raw mut pieces[index];
+            message.msg_hdr.msg_iov = &raw mut iovecs[index];
             message.msg_hdr.msg_iovlen = 1;
         }
         // SAFETY: each message points to a buffer of the length it says, and to room for an address;
@@ -143,9 +143,9 @@ impl Socket {
                     let length = (messages[index].msg_len as usize).min(BUFFER_BYTES);
                     bytes += length;
                     self.counters.received += 1;
-                    endpoint.filled(data, length, sender);
+                    endpoint.receive_buffer(data, length, sender);
                 }
-                _ => endpoint.unused(data),
+                _ => endpoint.recycle(data),
             }
         }
         (count, bytes)
@@ -155,7 +155,7 @@ impl Socket {
     pub fn send(&mut self, datagrams: &[Datagram]) {
         let mut rest = datagrams;
         while !rest.is_empty() {
-            let together = self.segments && !self.leaves_alone(rest[0].to);
+            let together = self.segments && !self.must_send_singly(rest[0].to);
             let count = if together { run(rest) } else { 1 };
             let (now, later) = rest.split_at(count);
             self.send_run(now);
@@ -164,14 +164,14 @@ impl Socket {
     }
 
     /// Tells whether the next datagram to an address is to leave alone.
-    fn leaves_alone(&mut self, to: SocketAddr) -> bool {
-        if self.alone_to.is_empty() {
+    fn must_send_singly(&mut self, to: SocketAddr) -> bool {
+        if self.unsegmented.is_empty() {
             return false;
         }
-        let Some(left) = self.alone_to.get_mut(&to) else { return false };
+        let Some(left) = self.unsegmented.get_mut(&to) else { return false };
         *left -= 1;
         if *left == 0 {
-            self.alone_to.remove(&to);
+            self.unsegmented.remove(&to);
         }
         true
     }
@@ -189,11 +189,11 @@ impl Socket {
                 self.counters.calls += 1;
             }
             Err(error) if error.kind() == ErrorKind::WouldBlock => self.counters.blocked += count,
-            Err(error) if count > 1 && cannot_cut(&error) => {
-                if self.alone_to.len() >= ALONE_MAX {
-                    self.alone_to.clear();
+            Err(error) if count > 1 && cannot_segment(&error) => {
+                if self.unsegmented.len() >= UNSEGMENTED_PEERS_MAX {
+                    self.unsegmented.clear();
                 }
-                self.alone_to.insert(run[0].to, ALONE);
+                self.unsegmented.insert(run[0].to, UNSEGMENTED_DATAGRAMS);
                 run.chunks(1).for_each(|alone| self.send_run(alone));
             }
             Err(_) => self.counters.errors_out += count,
@@ -203,7 +203,7 @@ impl Socket {
 
 /// Tells whether the system takes these datagrams one by one only: mostly, for a path that is
 /// narrower than they are.
-fn cannot_cut(error: &Error) -> bool {
+fn cannot_segment(error: &Error) -> bool {
     let codes = [libc::EINVAL, libc::EIO, libc::EMSGSIZE];
     error.raw_os_error().is_some_and(|code| codes.contains(&code))
 }
@@ -235,12 +235,12 @@ fn run(datagrams: &[Datagram]) -> usize {
 struct Control([u8; 32]);
 
 fn send_message(descriptor: RawFd, run: &[Datagram]) -> Result<(), Error> {
-    let mut pieces =
+    let mut iovecs =
         [libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 0 }; 3 * RUN_DATAGRAMS_MAX];
     let mut count = 0;
     for part in run.iter().flat_map(Datagram::parts).filter(|part| !part.is_empty()) {
-        pieces[count].iov_base = part.as_ptr().cast_mut().cast();
-        pieces[count].iov_len = part.len();
+        iovecs[count].iov_base = part.as_ptr().cast_mut().cast();
+        iovecs[count].iov_len = part.len();
         count += 1;
     }
     let (mut to, length) = raw_address(run[0].to);
@@ -249,7 +249,7 @@ fn send_message(descriptor: RawFd, run: &[Datagram]) -> Result<(), Error> {
     let mut message: libc::msghdr = unsafe { mem::zeroed() };
     message.msg_name = (&raw mut to).cast();
     message.msg_namelen = length;
-    message.msg_iov = pieces.as_mut_ptr();
+    message.msg_iov = iovecs.as_mut_ptr();
     message.msg_iovlen = count as _;
     if run.len() > 1 {
         let segment = run[0].size() as u16;
@@ -319,14 +319,14 @@ mod tests {
     use std::os::fd::AsRawFd;
 
     use super::*;
-    use crate::link::reassembly::Joiner;
+    use crate::link::reassembly::Reassembler;
 
     fn datagram(to: SocketAddr, length: usize) -> Datagram {
         Datagram::new(to, vec![length as u8; length])
     }
 
     #[test]
-    fn datagrams_of_one_length_to_one_peer_leave_together() {
+    fn datagrams_of_one_length_to_one_peer_are_sent_together() {
         let (a, b) = (SocketAddr::from(([1, 1, 1, 1], 1)), SocketAddr::from(([1, 1, 1, 1], 2)));
         let row = |lengths: &[(SocketAddr, usize)]| -> usize {
             run(&lengths.iter().map(|(to, length)| datagram(*to, *length)).collect::<Vec<_>>())
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_sent_arrives_in_order_and_with_its_sender() {
+    fn datagrams_arrive_in_order_with_their_sender() {
         for host in ["127.0.0.1:0", "[::1]:0"] {
             let Ok(own) = UdpSocket::bind(host) else { continue };
             let peer = UdpSocket::bind(host).unwrap();
@@ -347,7 +347,7 @@ mod tests {
             let mut sender = Socket::new(own.as_raw_fd(), true);
             sender.send(&[20, 20, 20, 7, 500].map(|length| datagram(to, length)));
             assert_eq!(sender.counters.sent, 5);
-            let mut endpoint = Endpoint::new(None, 1200, Joiner::new(1000, 1.0));
+            let mut endpoint = Endpoint::new(None, 1200, Reassembler::new(1000, 1.0));
             Socket::new(peer.as_raw_fd(), true).receive(&mut endpoint);
             let found: Vec<_> = std::iter::from_fn(|| endpoint.next(None, 0.0)).collect();
             let lengths: Vec<_> = found.iter().map(|rest| rest.frames().len()).collect();
@@ -356,7 +356,7 @@ mod tests {
         }
     }
     #[test]
-    fn what_the_system_does_not_cut_leaves_one_by_one_to_that_address_for_a_while() {
+    fn failed_segmentation_is_suspended_for_that_address() {
         let [own, peer, other] = [(); 3].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
         let [to, elsewhere] = [&peer, &other].map(|each| each.local_addr().unwrap());
         // Without check sums the kernel refuses to cut (EINVAL).
@@ -382,6 +382,9 @@ mod tests {
         };
         assert_eq!((calls(elsewhere, 10), calls(to, 10)), (1, 10));
         // Once those are spent the kernel is tried again.
-        assert_eq!((calls(to, ALONE - 10), calls(to, 10)), (ALONE as u64 - 10, 1));
+        assert_eq!(
+            (calls(to, UNSEGMENTED_DATAGRAMS - 10), calls(to, 10)),
+            (UNSEGMENTED_DATAGRAMS as u64 - 10, 1)
+        );
     }
 }

@@ -8,7 +8,7 @@ use pyo3::types::PyBytes;
 use ring::rand::{SecureRandom, SystemRandom};
 
 use super::address;
-use super::endpoint::{Sent, sent};
+use super::endpoint::{OutgoingDatagram, sent};
 use super::panics::caught;
 use crate::link::cipher::{self, Entropy};
 use crate::link::outbox::Datagram;
@@ -16,7 +16,7 @@ use crate::link::sessions::KeyName;
 use crate::shared::Shared;
 
 type Address<'py> = Bound<'py, PyAny>;
-type News<'py> = (u8, Address<'py>, Vec<u8>, Vec<u8>);
+type Event<'py> = (u8, Address<'py>, Vec<u8>, Vec<u8>);
 
 /// See `corfu/fastpath/src/link/cipher.rs`.
 #[pyclass(frozen)]
@@ -32,7 +32,7 @@ impl DatagramCipher {
 
     #[getter]
     fn has_events(&self) -> PyResult<bool> {
-        self.with(|own| !own.told.news.is_empty())
+        self.with(|own| !own.reports.events.is_empty())
     }
 
     fn set_client_key(&self, name: KeyName, key: [u8; 32]) -> PyResult<()> {
@@ -73,56 +73,66 @@ impl DatagramCipher {
         cookie: u32,
         asked_at: f64,
     ) -> PyResult<()> {
-        self.towards(to, |own, to| own.set_route(to, name, cookie, asked_at))
+        self.with_address(to, |own, to| own.set_route(to, name, cookie, asked_at))
     }
 
     fn route(&self, to: &Address<'_>) -> PyResult<(Vec<u8>, u32)> {
-        let route = self.towards(to, cipher::DatagramCipher::route)?;
-        Ok(route.map(|(session, pass)| (session.to_vec(), pass)).unwrap_or_default())
+        let route = self.with_address(to, cipher::DatagramCipher::route)?;
+        Ok(route.map(|(session, cookie)| (session.to_vec(), cookie)).unwrap_or_default())
     }
 
     fn end_session(&self, to: &Address<'_>) -> PyResult<()> {
-        self.towards(to, cipher::DatagramCipher::end_session)
+        self.with_address(to, cipher::DatagramCipher::end_session)
     }
 
     fn forget_route(&self, to: Option<&Address<'_>>) -> PyResult<()> {
         match to {
-            Some(to) => self.towards(to, |own, to| own.forget_route(Some(to))),
+            Some(to) => self.with_address(to, |own, to| own.forget_route(Some(to))),
             None => self.with(|own| own.forget_route(None)),
         }
     }
 
-    fn take_events<'py>(&self, py: Python<'py>) -> PyResult<Vec<News<'py>>> {
-        self.with(|own| std::mem::take(&mut own.told.news))?
+    fn take_events<'py>(&self, py: Python<'py>) -> PyResult<Vec<Event<'py>>> {
+        self.with(|own| std::mem::take(&mut own.reports.events))?
             .into_iter()
-            .map(|(what, peer, name, data)| {
-                Ok((what as u8, address::to_python(py, peer)?, name, data))
+            .map(|(kind, peer, name, data)| {
+                Ok((kind as u8, address::to_python(py, peer)?, name, data))
             })
             .collect()
     }
 
     fn drops(&self) -> PyResult<BTreeMap<&'static str, u64>> {
-        self.with(|own| own.told.drops.clone())
+        self.with(|own| own.reports.drops.clone())
     }
 
     fn last_seen<'py>(&self, py: Python<'py>) -> PyResult<Vec<(Vec<u8>, Address<'py>, f64)>> {
-        self.with(|own| own.told.last_seen.iter().map(|(who, at)| (*who, *at)).collect::<Vec<_>>())?
-            .into_iter()
-            .map(|((name, sender), at)| {
-                Ok((name.map(Vec::from).unwrap_or_default(), address::to_python(py, sender)?, at))
-            })
-            .collect()
+        self.with(|own| {
+            own.reports
+                .last_seen
+                .iter()
+                .map(|(session_id, at)| (*session_id, *at))
+                .collect::<Vec<_>>()
+        })?
+        .into_iter()
+        .map(|((name, sender), at)| {
+            Ok((name.map(Vec::from).unwrap_or_default(), address::to_python(py, sender)?, at))
+        })
+        .collect()
     }
 
-    fn encrypt<'py>(&self, datagrams: &Bound<'py, PyAny>, now: f64) -> PyResult<Vec<Sent<'py>>> {
-        let mut plain = Vec::new();
+    fn encrypt<'py>(
+        &self,
+        datagrams: &Bound<'py, PyAny>,
+        now: f64,
+    ) -> PyResult<Vec<OutgoingDatagram<'py>>> {
+        let mut plaintext = Vec::new();
         for each in datagrams.try_iter()? {
-            let (data, to): Sent<'_> = each?.extract()?;
-            plain.extend(
+            let (data, to): OutgoingDatagram<'_> = each?.extract()?;
+            plaintext.extend(
                 address::from_python(&to)?.map(|to| Datagram::new(to, data.as_bytes().to_vec())),
             );
         }
-        sent(datagrams.py(), &self.with(|own| own.encrypt(plain, now))?)
+        sent(datagrams.py(), &self.with(|own| own.encrypt(plaintext, now))?)
     }
 
     fn encrypt_control(&self, name: &[u8], cookie: u32, note: &[u8]) -> PyResult<Option<Vec<u8>>> {
@@ -136,9 +146,9 @@ impl DatagramCipher {
         now: f64,
     ) -> PyResult<Vec<Bound<'py, PyBytes>>> {
         let (py, sender) = (sender.py(), address::of_message(sender)?);
-        let (mut data, mut opened) = (data.to_vec(), VecDeque::new());
-        self.with(|own| own.decrypt(&mut data, sender, now, &mut opened))?;
-        Ok(opened.into_iter().map(|frames| PyBytes::new(py, &data[frames])).collect())
+        let (mut data, mut decrypted) = (data.to_vec(), VecDeque::new());
+        self.with(|own| own.decrypt(&mut data, sender, now, &mut decrypted))?;
+        Ok(decrypted.into_iter().map(|frames| PyBytes::new(py, &data[frames])).collect())
     }
 }
 
@@ -148,7 +158,7 @@ impl DatagramCipher {
     }
 
     /// Does nothing for an address to which nothing can be sent: there is no way to it.
-    fn towards<R: Default>(
+    fn with_address<R: Default>(
         &self,
         to: &Address<'_>,
         step: impl FnOnce(&mut cipher::DatagramCipher, SocketAddr) -> R,
@@ -161,13 +171,13 @@ impl DatagramCipher {
 /// would have, too.
 fn entropy_of(entropy: Bound<'_, PyAny>) -> PyResult<Entropy> {
     if entropy.is(&entropy.py().import("os")?.getattr("urandom")?) {
-        return Ok(Box::new(|drawn| SystemRandom::new().fill(drawn).expect("random bytes")));
+        return Ok(Box::new(|random| SystemRandom::new().fill(random).expect("random bytes")));
     }
     let entropy = entropy.unbind();
-    Ok(Box::new(move |drawn| {
+    Ok(Box::new(move |random| {
         Python::attach(|py| {
-            let given = entropy.bind(py).call1((drawn.len(),)).expect("random bytes");
-            drawn.copy_from_slice(given.extract().expect("bytes"));
+            let given = entropy.bind(py).call1((random.len(),)).expect("random bytes");
+            random.copy_from_slice(given.extract().expect("bytes"));
         });
     }))
 }

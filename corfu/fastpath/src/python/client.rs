@@ -13,21 +13,21 @@ use pyo3::{PyTraverseError, PyVisit};
 
 use super::address;
 use super::endpoint::FastPathHandler;
-use super::labels::{Given, bytes_of, headers_of, pairs, time_us_of};
+use super::labels::{OptionalArg, bytes_of, headers_of, pairs, time_us_of};
 use super::panics::caught;
 use super::submitted::{Lost, Waiting, take_lost};
 use super::tuples::position;
-use crate::client::append::{self, Appended, HandedOver, Settings, View};
-use crate::client::packing::{Bulk, Call, Entry, Records};
-use crate::client::relay::Way;
-use crate::client::stats::Tally;
+use crate::client::append::{self, Appended, Handover, Settings, View};
+use crate::client::packing::{Call, Entry, EntrySize, Records};
+use crate::client::relay::RelayRoute;
+use crate::client::stats::ThroughputCounter;
 use crate::labels::{Label, Shape};
 use crate::link::handler::{self, Message};
 use crate::link::outbox::Outbox;
 use crate::link::peer::LinkSettings;
 use crate::shared::Shared;
 
-type Part = append::Client<Waiting>;
+type Appender = append::Client<Waiting>;
 
 /// Counts how often this process is a fork of another one.
 static FORKS: AtomicU32 = AtomicU32::new(0);
@@ -49,7 +49,7 @@ fn thread() -> usize {
 }
 
 /// When entries are to be made of what was submitted: nobody has asked for it yet; later; in this turn.
-const ASLEEP: u8 = 0;
+const IDLE: u8 = 0;
 const LATER: u8 = 1;
 const SOON: u8 = 2;
 
@@ -61,16 +61,16 @@ type EntryFields<'py> = (Bound<'py, PyBytes>, Bound<'py, PyBytes>, Vec<CallField
 
 /// An epoch; the number of a request under way; a token's offset and window end; where an entry that went
 /// with the request may stand at the earliest, and whether a unit has it; the entries.
-type HandedOverFields<'py> =
+type HandoverFields<'py> =
     (u64, Option<u64>, Option<(u64, u64)>, Option<(u64, bool)>, Vec<EntryFields<'py>>);
 
 /// Entries, records and bytes; then each span's number, records, bytes and times.
-type TallyFields = (u64, u64, u64, Vec<(u64, u64, u64, Vec<(u64, u64)>)>);
+type StatsFields = (u64, u64, u64, Vec<(u64, u64, u64, Vec<(u64, u64)>)>);
 
 /// See `corfu/fastpath/src/client/append.rs`.
 #[pyclass(frozen)]
 pub struct Client {
-    part: Shared<Part>,
+    appender: Shared<Appender>,
     lost: Lost,
     forks: u32,
     /// The one in which the event loop ran last.
@@ -78,10 +78,10 @@ pub struct Client {
     bytes_target: usize,
     timeout_s: f64,
     open: AtomicBool,
-    woken: AtomicU8,
+    scheduled: AtomicU8,
     /// Futures of calls that stand in the log, with their offsets and indices.
-    untold: Mutex<VecDeque<(Py<PyAny>, u64, usize)>>,
-    stats: Mutex<Tally>,
+    unresolved: Mutex<VecDeque<(Py<PyAny>, u64, usize)>>,
+    stats: Mutex<ThroughputCounter>,
     streams: Py<PyDict>,
     shapes: Py<PyDict>,
     in_loop: Py<PyAny>,
@@ -141,15 +141,15 @@ impl Client {
             window_bytes_max: link.5,
         };
         Self {
-            part: Shared::new(append::Client::new(settings, link, session)),
+            appender: Shared::new(append::Client::new(settings, link, session)),
             lost: Lost::default(),
             forks: FORKS.load(Relaxed),
             thread: AtomicUsize::new(thread()),
             bytes_target: settings.entry_bytes_target,
             timeout_s,
             open: AtomicBool::new(false),
-            woken: AtomicU8::new(ASLEEP),
-            untold: Mutex::default(),
+            scheduled: AtomicU8::new(IDLE),
+            unresolved: Mutex::default(),
             stats: Mutex::default(),
             streams,
             shapes,
@@ -174,7 +174,7 @@ impl Client {
         timeout: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Bound<'py, PyAny>> {
         let (own, py) = (slf.get(), slf.py());
-        if let Some(record) = own.plain(data)
+        if let Some(record) = own.eligible_record(data)
             && let Some(submitted) = own.collect(py, record, None, timeout)?
         {
             return Ok(submitted);
@@ -197,7 +197,8 @@ impl Client {
         data: &Bound<'py, PyAny>,
         timeout: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Option<Bound<'py, PyAny>>> {
-        self.plain(data).map_or(Ok(None), |record| self.begin_one(py, record, None, timeout))
+        self.eligible_record(data)
+            .map_or(Ok(None), |record| self.begin_one(py, record, None, timeout))
     }
 
     /// Whether `submit` may take what is plain.
@@ -213,7 +214,7 @@ impl Client {
 
     /// Returns what an endpoint may do by itself.
     fn handler(&self) -> FastPathHandler {
-        FastPathHandler::new(Plain(self.part.clone()))
+        FastPathHandler::new(ClientHandler(self.appender.clone()))
     }
 
     /// Queues the records of one call, for which somebody waits with `future`: bytes, or each a
@@ -250,13 +251,16 @@ impl Client {
     ) -> PyResult<bool> {
         let Some((_, places)) = crate::entry::records(body) else { return Ok(false) };
         let caller = self.waiting(py, future, self.now(py)?);
-        self.with(|part| part.put_entry(Entry::ready(body, &places, id, caller, deadline)))?;
+        self.with(|appender| {
+            appender.put_entry(Entry::ready(body, &places, id, caller, deadline))
+        })?;
         Ok(true)
     }
 
     /// Takes a call out that is in no entry yet, by its future.
     fn withdraw(&self, py: Python<'_>, future: &Bound<'_, PyAny>) -> PyResult<()> {
-        let call = self.with(|part| part.queue.withdraw(|waiting| waiting.has(py, future)))?;
+        let call =
+            self.with(|appender| appender.queue.withdraw(|waiting| waiting.has(py, future)))?;
         drop(call.map(|call| call.caller.released()));
         Ok(())
     }
@@ -276,41 +280,41 @@ impl Client {
         let heads = heads.filter(|heads| !heads.is_empty());
         let view = heads.map(|heads| View { epoch, leader, start, heads });
         let known = view.is_some() && leader.is_some();
-        self.with(|part| part.update_cluster(view))?;
+        self.with(|appender| appender.update_cluster(view))?;
         Ok(known)
     }
 
     /// Lets small entries go to the leader with the question for their offset, in an epoch: it sends
     /// them to the units of these chains, the farthest of which is so far away.
-    fn start_relaying(&self, epoch: u64, chains: Vec<Vec<u64>>, longest_s: f64) -> PyResult<()> {
-        self.with(|part| part.way = Some(Way::new(epoch, chains, longest_s)))
+    fn start_relaying(&self, epoch: u64, chains: Vec<Vec<u64>>, max_rtt_s: f64) -> PyResult<()> {
+        self.with(|appender| appender.relay_route = Some(RelayRoute::new(epoch, chains, max_rtt_s)))
     }
 
     /// Lets them take the chain again; one that is under way is handed over.
     fn stop_relaying(&self) -> PyResult<()> {
-        self.with(|part| part.way = None)
+        self.with(|appender| appender.relay_route = None)
     }
 
     /// Whether it lets small entries go that way now.
     #[getter]
     fn relays(&self) -> PyResult<bool> {
-        self.with(|part| part.relays())
+        self.with(|appender| appender.relays())
     }
 
     /// Tells whether the leader is known to be near.
     fn is_near(&self) -> PyResult<bool> {
-        self.with(|part| part.is_near())
+        self.with(|appender| appender.is_near())
     }
 
     /// Notes that offsets below this one were granted.
     fn observe_tail(&self, tail: u64) -> PyResult<()> {
-        self.with(|part| part.observe_tail(tail))
+        self.with(|appender| appender.observe_tail(tail))
     }
 
     /// Says what Python has in flight: entries, their bytes, and whether any has yet to get its
     /// first token.
     fn set_python_load(&self, entries: usize, size: usize, ahead: bool) -> PyResult<()> {
-        self.with(|part| (part.elsewhere, part.is_behind) = ((entries, size), ahead))
+        self.with(|appender| (appender.python_load, appender.is_behind) = ((entries, size), ahead))
     }
 
     /// Takes ids for entries, and numbers for requests from `first` on, two for each id.
@@ -318,14 +322,14 @@ impl Client {
         let ids: Vec<[u8; 16]> =
             ids.chunks_exact(16).map(|id| id.try_into().expect("16 bytes")).collect();
         let count = 2 * ids.len() as u64;
-        self.with(|part| part.refill(ids, first..first.wrapping_add(count)))
+        self.with(|appender| appender.refill(ids, first..first.wrapping_add(count)))
     }
 
     /// Drops the numbers that are left; returns the first request for tokens under way.
     fn oldest(&self) -> PyResult<Option<u64>> {
-        self.with(|part| {
-            part.drop_requests();
-            part.oldest()
+        self.with(|appender| {
+            appender.drop_requests();
+            appender.oldest()
         })
     }
 
@@ -333,32 +337,34 @@ impl Client {
     /// has requests to let leave. None: ids ran out before; take more, and call it again.
     fn pump(&self, now: f64, timestamp_us: u64, oldest: Option<u64>) -> PyResult<Option<bool>> {
         self.thread.store(thread(), Relaxed);
-        self.woken.store(ASLEEP, Relaxed);
-        self.with(|part| part.pump(now, timestamp_us, oldest).then(|| part.has_unsent()))
+        self.scheduled.store(IDLE, Relaxed);
+        self.with(|appender| {
+            appender.pump(now, timestamp_us, oldest).then(|| appender.has_unsent())
+        })
     }
 
     /// Whether a program may go on submitting: there is nothing to wait for.
     fn accepts_more(&self) -> PyResult<bool> {
-        Ok(self.is_open_here() && self.with(|part| part.accepts_more())?)
+        Ok(self.is_open_here() && self.with(|appender| appender.accepts_more())?)
     }
 
     /// The median of the newest writes, in seconds.
     #[getter]
     fn median_s(&self) -> PyResult<f64> {
-        self.with(|part| part.statistics.median_s)
+        self.with(|appender| appender.statistics.median_s)
     }
 
     /// When `tick` has something to do; None: never.
     #[getter]
     fn deadline(&self) -> PyResult<Option<f64>> {
-        self.with(|part| part.deadline())
+        self.with(|appender| appender.deadline())
     }
 
     /// Hands over what is due; returns whether the endpoint's `release` has something to let leave.
     fn tick(&self, now: f64) -> PyResult<bool> {
-        self.with(|part| {
-            part.tick(now);
-            part.has_unsent()
+        self.with(|appender| {
+            appender.tick(now);
+            appender.has_unsent()
         })
     }
 
@@ -374,17 +380,18 @@ impl Client {
 
     /// Bytes queued; entries in flight, and their bytes.
     fn load(&self) -> PyResult<(usize, usize, usize)> {
-        self.with(|part| {
-            let (entries, bytes) = part.in_flight();
-            (part.queue.packed(), entries, bytes)
+        self.with(|appender| {
+            let (entries, bytes) = appender.in_flight();
+            (appender.queue.packed(), entries, bytes)
         })
     }
 
     /// Tells who waits where their records stand. Returns the last offset, what the leader says of
     /// write times, and whether more is queued; None: nothing was appended since the last call.
     fn resolve_completed(&self, py: Python<'_>) -> PyResult<Option<(u64, u64, u64, bool)>> {
-        let (appended, times, queued) =
-            self.with(|part| (part.take_appended(), part.write_times(), !part.queue.is_empty()))?;
+        let (appended, times, queued) = self.with(|appender| {
+            (appender.take_appended(), appender.write_times(), !appender.queue.is_empty())
+        })?;
         let last = appended.iter().map(|entry| entry.offset).max();
         if !appended.is_empty() {
             self.count(&appended, self.now(py)?);
@@ -393,40 +400,42 @@ impl Client {
             let mut index = 0;
             for call in entry.calls {
                 if let Some(future) = call.caller.appended(py, entry.offset, index) {
-                    self.untold().push_back((future, entry.offset, index));
+                    self.unresolved().push_back((future, entry.offset, index));
                 }
                 index += call.count;
             }
         }
         // Kept until each was told: whatever fails meanwhile, nobody is forgotten.
         loop {
-            let first = self.untold().front().map(|each| (each.0.clone_ref(py), each.1, each.2));
+            let first =
+                self.unresolved().front().map(|each| (each.0.clone_ref(py), each.1, each.2));
             let Some((future, offset, index)) = first else { break };
             let future = future.bind(py);
             if !future.call_method0(intern!(py, "done"))?.is_truthy()? {
                 let position = position(&offset.into_pyobject(py)?.into_any(), index)?;
                 future.call_method1(intern!(py, "set_result"), (position,))?;
             }
-            let told = self.untold().pop_front();
-            drop(told);
+            let resolved = self.unresolved().pop_front();
+            drop(resolved);
         }
         Ok(last.map(|last| (last, times.0, times.1, queued)))
     }
 
-    /// What was appended here since the log was opened, for `corfu.stats.Tally.plus`.
-    fn stats(&self) -> TallyFields {
+    /// What was appended here since the log was opened, for `corfu.stats.ThroughputCounter.plus`.
+    fn stats(&self) -> StatsFields {
         let stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
-        let spans = stats.spans.iter().map(|span| {
-            let times = span.times.iter().map(|(time, count)| (*time, *count));
-            (span.number, span.records, span.bytes, times.collect())
+        let intervals = stats.intervals.iter().map(|interval| {
+            let times = interval.times.iter().map(|(time, count)| (*time, *count));
+            (interval.number, interval.records, interval.bytes, times.collect())
         });
-        (stats.entries, stats.records, stats.bytes, spans.collect())
+        (stats.entries, stats.records, stats.bytes, intervals.collect())
     }
 
     /// Whether `handed_over` has something, or something is due before a time.
     fn needs_attention(&self, before: f64) -> PyResult<bool> {
-        self.with(|part| {
-            part.has_handed_over() || part.deadline().is_some_and(|deadline| deadline < before)
+        self.with(|appender| {
+            appender.has_handed_over()
+                || appender.deadline().is_some_and(|deadline| deadline < before)
         })
     }
 
@@ -434,7 +443,7 @@ impl Client {
     fn handed_over<'py>(
         &self,
         py: Python<'py>,
-    ) -> PyResult<(Vec<HandedOverFields<'py>>, Vec<CallFields<'py>>)> {
+    ) -> PyResult<(Vec<HandoverFields<'py>>, Vec<CallFields<'py>>)> {
         let (entries, calls) = self.with(append::Client::take_handed_over)?;
         let entries = entries.into_iter().map(|each| handed_over_fields(py, each));
         Ok((entries.collect::<PyResult<_>>()?, queued_fields(py, calls)?))
@@ -443,11 +452,11 @@ impl Client {
     /// Drops everything, also after a panic; returns the futures of all calls without a verdict.
     fn abandon<'py>(&self, py: Python<'py>) -> PyResult<Vec<Bound<'py, PyAny>>> {
         self.open.store(false, Relaxed);
-        drop(self.part.replace(Part::ended));
+        drop(self.appender.replace(Appender::fresh));
         let lost = take_lost(&self.lost);
-        let untold = std::mem::take(&mut *self.untold());
-        let untold = untold.into_iter().map(|each| Ok(each.0.into_bound(py)));
-        lost.iter().map(|fate| fate.future(py).cloned()).chain(untold).collect()
+        let unresolved = std::mem::take(&mut *self.unresolved());
+        let unresolved = unresolved.into_iter().map(|each| Ok(each.0.into_bound(py)));
+        lost.iter().map(|call_state| call_state.future(py).cloned()).chain(unresolved).collect()
     }
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
@@ -469,26 +478,26 @@ impl Client {
         py: Python<'py>,
         record: &[u8],
         label: Option<&Label<'_>>,
-        timeout: Given<'_, 'py>,
+        timeout: OptionalArg<'_, 'py>,
     ) -> PyResult<Option<Bound<'py, PyAny>>> {
         let Some(timeout_s) = self.timeout_s(timeout) else { return Ok(None) };
         // Another event loop of the same thread begins with a turn of its own.
-        if self.woken.load(Relaxed) == ASLEEP && !self.in_loop.call0(py)?.is_truthy(py)? {
+        if self.scheduled.load(Relaxed) == IDLE && !self.in_loop.call0(py)?.is_truthy(py)? {
             return Ok(None);
         }
         let now = self.now(py)?;
         let deadline = now + timeout_s;
-        let (submitted, wait_s) = self.with(|part| {
-            let found = part.queue.submit(record, label, deadline, self.bytes_target);
+        let (submitted, wait_s) = self.with(|appender| {
+            let found = appender.queue.submit(record, label, deadline, self.bytes_target);
             let submitted = if let Some((waiting, number)) = found {
                 waiting.submitted(number)
             } else {
                 let caller = Waiting::new(&self.lost, self.create_future.clone_ref(py), now);
                 let submitted = caller.submitted(0);
-                part.queue.put(one(caller, deadline, true, record, label));
+                appender.queue.put(single_record_call(caller, deadline, true, record, label));
                 submitted
             };
-            (submitted, part.wait_for_company_s())
+            (submitted, appender.batch_delay_s())
         })?;
         self.wake_in(py, wait_s)?;
         submitted.into_python(py).map(Some)
@@ -500,13 +509,13 @@ impl Client {
         py: Python<'py>,
         record: &[u8],
         label: Option<&Label<'_>>,
-        timeout: Given<'_, 'py>,
+        timeout: OptionalArg<'_, 'py>,
     ) -> PyResult<Option<Bound<'py, PyAny>>> {
         let Some(timeout_s) = self.timeout_s(timeout) else { return Ok(None) };
         let now = self.now(py)?;
         let future = self.create_future.bind(py).call0()?;
         let caller = self.waiting(py, future.clone().unbind(), now);
-        self.put(py, one(caller, now + timeout_s, false, record, label))?;
+        self.put(py, single_record_call(caller, now + timeout_s, false, record, label))?;
         Ok(Some(future))
     }
 
@@ -546,7 +555,7 @@ impl Client {
     }
 
     /// Returns a record that may go this way.
-    fn plain<'a>(&self, data: &'a Bound<'_, PyAny>) -> Option<&'a [u8]> {
+    fn eligible_record<'a>(&self, data: &'a Bound<'_, PyAny>) -> Option<&'a [u8]> {
         let record = data.cast_exact::<PyBytes>().ok().map(PyBytesMethods::as_bytes)?;
         (self.is_open_here() && record.len() < self.bytes_target).then_some(record)
     }
@@ -583,37 +592,39 @@ impl Client {
     }
 
     fn put(&self, py: Python<'_>, call: Call<Waiting>) -> PyResult<()> {
-        let (wait_s, alone) = self.with(|part| {
-            part.queue.put(call);
-            (part.wait_for_company_s(), part.is_alone())
+        let (wait_s, alone) = self.with(|appender| {
+            appender.queue.put(call);
+            (appender.batch_delay_s(), appender.is_alone())
         })?;
         if alone { self.pump.call0(py).map(drop) } else { self.wake_in(py, wait_s) }
     }
 
     /// Sees to it that `pump` is called after a time: 0 is in this turn.
     fn wake_in(&self, py: Python<'_>, wait_s: f64) -> PyResult<()> {
-        let (woken, soon) = (self.woken.load(Relaxed), wait_s <= 0.0);
+        let (scheduled, soon) = (self.scheduled.load(Relaxed), wait_s <= 0.0);
         // While it is due later, only a full entry has a reason to leave earlier, and once.
-        if woken == ASLEEP || woken == LATER && soon {
+        if scheduled == IDLE || scheduled == LATER && soon {
             self.wake.call1(py, (wait_s,))?;
-            self.woken.store(if soon { SOON } else { LATER }, Relaxed);
+            self.scheduled.store(if soon { SOON } else { LATER }, Relaxed);
         }
         Ok(())
     }
 
-    fn untold(&self) -> MutexGuard<'_, VecDeque<(Py<PyAny>, u64, usize)>> {
-        self.untold.lock().unwrap_or_else(PoisonError::into_inner)
+    fn unresolved(&self) -> MutexGuard<'_, VecDeque<(Py<PyAny>, u64, usize)>> {
+        self.unresolved.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn is_forked(&self) -> bool {
         FORKS.load(Relaxed) != self.forks
     }
 
-    fn with<R>(&self, step: impl FnOnce(&mut Part) -> R) -> PyResult<R> {
+    fn with<R>(&self, step: impl FnOnce(&mut Appender) -> R) -> PyResult<R> {
         if self.is_forked() {
-            return Err(PyRuntimeError::new_err("this was made before a fork"));
+            return Err(PyRuntimeError::new_err(
+                "this client was created before a fork: open a log in each process",
+            ));
         }
-        caught(|| self.part.with(step)).inspect_err(|error| {
+        caught(|| self.appender.with(step)).inspect_err(|error| {
             // A panic: whoever called is told, and so is the log, once.
             if !self.has_failed.swap(true, Relaxed) {
                 Python::attach(|py| {
@@ -652,7 +663,7 @@ impl StreamWriter {
     ) -> PyResult<Bound<'py, PyAny>> {
         let py = data.py();
         if let Some(headers) = headers_of(headers)
-            && let Some((record, label)) = self.plain(data, key, &headers, time)
+            && let Some((record, label)) = self.eligible_record(data, key, &headers, time)
             && let Some(submitted) = self.client.get().collect(py, record, Some(&label), timeout)?
         {
             return Ok(submitted);
@@ -671,7 +682,9 @@ impl StreamWriter {
         timeout: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<Option<Bound<'py, PyAny>>> {
         let Some(headers) = headers_of(headers) else { return Ok(None) };
-        let Some((record, label)) = self.plain(data, key, &headers, time) else { return Ok(None) };
+        let Some((record, label)) = self.eligible_record(data, key, &headers, time) else {
+            return Ok(None);
+        };
         self.client.get().begin_one(data.py(), record, Some(&label), timeout)
     }
 
@@ -684,12 +697,12 @@ impl StreamWriter {
 impl StreamWriter {
     /// Returns a record that may go this way, and its label.
     #[inline(always)]
-    fn plain<'a>(
+    fn eligible_record<'a>(
         &self,
         data: &'a Bound<'_, PyAny>,
-        key: Given<'a, '_>,
+        key: OptionalArg<'a, '_>,
         headers: &'a [u8],
-        time: Given<'_, '_>,
+        time: OptionalArg<'_, '_>,
     ) -> Option<(&'a [u8], Label<'a>)> {
         let client = self.client.get();
         if self.id.load(Relaxed) == 0 {
@@ -704,29 +717,30 @@ impl StreamWriter {
             time_us: time_us_of(time)?,
             is_null: data.is_none(),
         };
-        let fits = Bulk::default().with(record, Some(&label)).entry_bytes() <= client.bytes_target;
+        let fits =
+            EntrySize::default().with(record, Some(&label)).entry_bytes() <= client.bytes_target;
         (fits && client.is_open_here()).then_some((record, label))
     }
 }
 
-struct Plain(Shared<Part>);
+struct ClientHandler(Shared<Appender>);
 
-impl handler::FastPathHandler for Plain {
-    fn take(&mut self, message: &Message<'_>, now: f64, out: &mut Outbox) -> bool {
-        self.0.with(|part| part.take(message, now, out))
+impl handler::FastPathHandler for ClientHandler {
+    fn handle(&mut self, message: &Message<'_>, now: f64, out: &mut Outbox) -> bool {
+        self.0.with(|appender| appender.handle(message, now, out))
     }
 
     fn needs_python(&self) -> bool {
-        self.0.with(|part| part.has_appended() || part.has_handed_over())
+        self.0.with(|appender| appender.has_appended() || appender.has_handed_over())
     }
 
     fn release(&mut self, now: f64, out: &mut Outbox) {
-        self.0.with(|part| part.release(now, out));
+        self.0.with(|appender| appender.release(now, out));
     }
 }
 
 /// Returns a call with one record.
-fn one(
+fn single_record_call(
     caller: Waiting,
     deadline: f64,
     collecting: bool,
@@ -753,29 +767,29 @@ fn record_fields<'py>(
 
 fn handed_over_fields<'py>(
     py: Python<'py>,
-    handed_over: HandedOver<Waiting>,
-) -> PyResult<HandedOverFields<'py>> {
+    handed_over: Handover<Waiting>,
+) -> PyResult<HandoverFields<'py>> {
     let token = handed_over.token.map(|token| (token.offset, token.window_end));
     let entries = handed_over.entries.into_iter().map(|entry| {
         let body = PyBytes::new(py, &entry.parts().concat());
         let mut records = entry.records.labelled().map(|each| record_fields(py, each));
         let calls = entry.calls.into_iter().map(|call| {
             let own = records.by_ref().take(call.count).collect::<PyResult<_>>()?;
-            let fate = call.caller.released();
-            Ok((own, call.deadline, fate.future(py)?.clone(), fate.began))
+            let call_state = call.caller.released();
+            Ok((own, call.deadline, call_state.future(py)?.clone(), call_state.began))
         });
         Ok((PyBytes::new(py, &entry.id), body, calls.collect::<PyResult<_>>()?))
     });
     let entries = entries.collect::<PyResult<_>>()?;
-    Ok((handed_over.epoch, handed_over.request, token, handed_over.carried, entries))
+    Ok((handed_over.epoch, handed_over.request, token, handed_over.relayed, entries))
 }
 
 fn queued_fields(py: Python<'_>, calls: VecDeque<Call<Waiting>>) -> PyResult<Vec<CallFields<'_>>> {
     let fields = calls.into_iter().map(|call| {
         let records = call.records.labelled().map(|each| record_fields(py, each));
         let records = records.collect::<PyResult<_>>()?;
-        let fate = call.caller.released();
-        Ok((records, call.deadline, fate.future(py)?.clone(), fate.began))
+        let call_state = call.caller.released();
+        Ok((records, call.deadline, call_state.future(py)?.clone(), call_state.began))
     });
     fields.collect()
 }

@@ -109,6 +109,6 @@ impl CommitCallback {
 fn os_error(error: io::Error) -> PyErr {
     let Some(number) = error.raw_os_error() else { return error.into() };
     let text = error.to_string();
-    let said = text.split(" (os error").next().expect("the first part").to_owned();
-    PyOSError::new_err((number, said))
+    let description = text.split(" (os error").next().expect("the first part").to_owned();
+    PyOSError::new_err((number, description))
 }

@@ -11,11 +11,11 @@ use super::cipher::DatagramCipher;
 use super::panics::caught;
 use super::{address, entries};
 use crate::link::data_messages::{BURST_BYTES_MAX, ENTRIES};
-use crate::link::endpoint::{self, Rest};
+use crate::link::endpoint::{self, Unhandled};
 use crate::link::frame::{Head, Request};
 use crate::link::handler;
 use crate::link::outbox::Datagram;
-use crate::link::reassembly::Joiner;
+use crate::link::reassembly::Reassembler;
 use crate::link::socket;
 
 /// What an endpoint may do by itself.
@@ -29,15 +29,15 @@ impl FastPathHandler {
     }
 
     fn locked(&self) -> MutexGuard<'_, Box<dyn handler::FastPathHandler + Send>> {
-        self.0.lock().expect("a role that has not failed")
+        self.0.lock().expect("the handler has not panicked")
     }
 }
 
 /// A datagram and its address.
-pub type Sent<'py> = (Bound<'py, PyBytes>, Bound<'py, PyAny>);
+pub type OutgoingDatagram<'py> = (Bound<'py, PyBytes>, Bound<'py, PyAny>);
 
 /// Returns datagrams for Python.
-pub fn sent<'py>(py: Python<'py>, datagrams: &[Datagram]) -> PyResult<Vec<Sent<'py>>> {
+pub fn sent<'py>(py: Python<'py>, datagrams: &[Datagram]) -> PyResult<Vec<OutgoingDatagram<'py>>> {
     let whole = |each: &Datagram| PyBytes::new(py, &each.parts().concat());
     datagrams.iter().map(|each| Ok((whole(each), address::to_python(py, each.to)?))).collect()
 }
@@ -65,9 +65,9 @@ impl Endpoint {
         reassembly_bytes_max: usize,
         reassembly_s_max: f64,
     ) -> Self {
-        let joiner = Joiner::new(reassembly_bytes_max, reassembly_s_max);
+        let reassembler = Reassembler::new(reassembly_bytes_max, reassembly_s_max);
         Self {
-            endpoint: endpoint::Endpoint::new(cluster, datagram_bytes_max, joiner),
+            endpoint: endpoint::Endpoint::new(cluster, datagram_bytes_max, reassembler),
             selector: None,
             on_events: None,
             clock: None,
@@ -122,19 +122,23 @@ impl Endpoint {
         let mut touched = false;
         loop {
             let handler = Self::handler(slf)?;
-            let Some(rest) = Self::rest(slf, handler.as_ref(), now)? else {
-                let is_much = slf.borrow().endpoint.outbox.size() > BURST_BYTES_MAX;
-                if let Some(socket) = socket.filter(|_| is_much) {
+            let Some(unhandled) = Self::next_unhandled(slf, handler.as_ref(), now)? else {
+                let is_large = slf.borrow().endpoint.outbox.size() > BURST_BYTES_MAX;
+                if let Some(socket) = socket.filter(|_| is_large) {
                     Socket::send(socket, slf, &PyList::empty(slf.py()))?;
                 }
-                let news = handler.map_or(Ok(false), |handler| Self::end(slf, &handler, now));
-                return Ok(Some(news? || touched || slf.borrow().endpoint.has_cipher_events()));
+                let needs_python =
+                    handler.map_or(Ok(false), |handler| Self::begin_commit(slf, &handler, now));
+                return Ok(Some(
+                    needs_python? || touched || slf.borrow().endpoint.has_cipher_events(),
+                ));
             };
             touched = true;
-            let message = Self::decoded(slf, &rest)?;
-            let what = message.unwrap_or_else(|| PyBytes::new(slf.py(), &rest.frames()).into_any());
-            let sender = address::to_python(slf.py(), rest.sender)?;
-            if !fallback.call1((what, sender, now))?.is_truthy()? {
+            let message = Self::decoded(slf, &unhandled)?;
+            let item =
+                message.unwrap_or_else(|| PyBytes::new(slf.py(), &unhandled.frames()).into_any());
+            let sender = address::to_python(slf.py(), unhandled.sender)?;
+            if !fallback.call1((item, sender, now))?.is_truthy()? {
                 return Ok(None);
             }
         }
@@ -145,11 +149,14 @@ impl Endpoint {
         slf: &Bound<'py, Self>,
         handler: Option<&Bound<'py, FastPathHandler>>,
         now: f64,
-    ) -> PyResult<Option<Sent<'py>>> {
+    ) -> PyResult<Option<OutgoingDatagram<'py>>> {
         let py = slf.py();
-        Self::rest(slf, handler, now)?
-            .map(|rest| {
-                Ok((PyBytes::new(py, &rest.frames()), address::to_python(py, rest.sender)?))
+        Self::next_unhandled(slf, handler, now)?
+            .map(|unhandled| {
+                Ok((
+                    PyBytes::new(py, &unhandled.frames()),
+                    address::to_python(py, unhandled.sender)?,
+                ))
             })
             .transpose()
     }
@@ -177,7 +184,7 @@ impl Endpoint {
         handler: &Bound<'_, FastPathHandler>,
         now: f64,
     ) -> PyResult<()> {
-        Self::end(slf, handler, now).map(drop)
+        Self::begin_commit(slf, handler, now).map(drop)
     }
 
     /// Lets leave what the role held back and need not any more.
@@ -192,7 +199,7 @@ impl Endpoint {
     }
 
     /// Returns and forgets the datagrams that are to leave, not sealed yet.
-    fn outgoing<'py>(slf: &Bound<'py, Self>) -> PyResult<Vec<Sent<'py>>> {
+    fn outgoing<'py>(slf: &Bound<'py, Self>) -> PyResult<Vec<OutgoingDatagram<'py>>> {
         let datagrams = slf.borrow_mut().endpoint.outbox.take();
         sent(slf.py(), &datagrams)
     }
@@ -217,41 +224,43 @@ impl Endpoint {
             counted.bytes,
             counted.frames,
             counted.messages,
-            self.endpoint.joiner.wrong + self.endpoint.joiner.evicted,
+            self.endpoint.reassembler.inconsistent + self.endpoint.reassembler.evicted,
             sent.datagrams,
             sent.bytes,
             sent.frames,
-            sent.again,
+            sent.retransmits,
         )
     }
 }
 
 impl Endpoint {
     /// Returns and forgets the datagrams that are to leave, sealed if this process has a key.
-    fn leaving(slf: &Bound<'_, Self>) -> PyResult<Vec<Datagram>> {
+    fn take_encrypted(slf: &Bound<'_, Self>) -> PyResult<Vec<Datagram>> {
         let (py, datagrams) = (slf.py(), slf.borrow_mut().endpoint.outbox.take());
         let own = slf.borrow();
         let Some(cipher) = own.endpoint.cipher.as_ref().filter(|_| !datagrams.is_empty()) else {
             return Ok(datagrams);
         };
         let (Some(clock), Some(on_events)) = (&own.clock, &own.on_events) else {
-            return Err(PyRuntimeError::new_err("a seal needs `clock` and `on_news`"));
+            return Err(PyRuntimeError::new_err(
+                "an endpoint with a cipher needs `clock` and `on_events`",
+            ));
         };
         let now = clock.call0(py)?.extract(py)?;
-        let sealed = caught(|| cipher.with(|cipher| cipher.encrypt(datagrams, now)))?;
+        let encrypted = caught(|| cipher.with(|cipher| cipher.encrypt(datagrams, now)))?;
         if own.endpoint.has_cipher_events() {
             let on_events = on_events.clone_ref(py);
             drop(own);
             on_events.call0(py)?;
         }
-        Ok(sealed)
+        Ok(encrypted)
     }
 
-    fn rest(
+    fn next_unhandled(
         slf: &Bound<'_, Self>,
         handler: Option<&Bound<'_, FastPathHandler>>,
         now: f64,
-    ) -> PyResult<Option<Rest>> {
+    ) -> PyResult<Option<Unhandled>> {
         caught(|| {
             let endpoint = &mut slf.borrow_mut().endpoint;
             match handler {
@@ -265,8 +274,12 @@ impl Endpoint {
     }
 
     /// Returns an answer to a Read, which is long and comes often; none: Python decodes the rest.
-    fn decoded<'py>(slf: &Bound<'py, Self>, rest: &Rest) -> PyResult<Option<Bound<'py, PyAny>>> {
-        let Some((head, body)) = rest.message().filter(|(head, _)| head.kind == ENTRIES) else {
+    fn decoded<'py>(
+        slf: &Bound<'py, Self>,
+        unhandled: &Unhandled,
+    ) -> PyResult<Option<Bound<'py, PyAny>>> {
+        let Some((head, body)) = unhandled.message().filter(|(head, _)| head.kind == ENTRIES)
+        else {
             return Ok(None);
         };
         let message = entries::decode(slf.py(), &head, body)?;
@@ -291,7 +304,7 @@ impl Endpoint {
         }
     }
 
-    fn end(
+    fn begin_commit(
         slf: &Bound<'_, Self>,
         handler: &Bound<'_, FastPathHandler>,
         now: f64,
@@ -362,7 +375,7 @@ impl Socket {
         endpoint: &Bound<'_, Endpoint>,
         datagrams: &Bound<'_, PyList>,
     ) -> PyResult<()> {
-        let mut outgoing = Endpoint::leaving(endpoint)?;
+        let mut outgoing = Endpoint::take_encrypted(endpoint)?;
         let mut no_address = 0;
         let ipv6 = slf.borrow().ipv6;
         for each in datagrams {

@@ -22,7 +22,7 @@ impl From<RequestId> for Request {
 
 /// What is read of a `GetToken`.
 #[derive(FromPyObject)]
-struct Asked {
+struct TokenRequest {
     request: RequestId,
     epoch: u64,
     count: u64,
@@ -32,16 +32,16 @@ struct Asked {
     tokens_used: u64,
 }
 
-impl From<Asked> for GetToken {
-    fn from(asked: Asked) -> Self {
+impl From<TokenRequest> for GetToken {
+    fn from(request: TokenRequest) -> Self {
         Self {
-            request: asked.request.into(),
-            epoch: asked.epoch,
-            count: asked.count,
-            oldest: asked.oldest,
-            write_p99_us: asked.write_p99_us,
-            tokens_lost: asked.tokens_lost,
-            tokens_used: asked.tokens_used,
+            request: request.request.into(),
+            epoch: request.epoch,
+            count: request.count,
+            oldest: request.oldest,
+            write_p99_us: request.write_p99_us,
+            tokens_lost: request.tokens_lost,
+            tokens_used: request.tokens_used,
         }
     }
 }
@@ -229,7 +229,7 @@ impl Grants {
         self.0.with(|grants| grants.is_forgotten(request.into()))
     }
 
-    fn record_request(&self, request: Asked, now: f64) {
+    fn record_request(&self, request: TokenRequest, now: f64) {
         self.0.with(|grants| grants.record_request(&request.into(), now));
     }
 

@@ -52,7 +52,7 @@ impl OffsetIndex {
     ) -> PyResult<()> {
         let (offsets, cells) = (column(py, offsets)?, column(py, cells)?);
         if offsets.len() != cells.len() {
-            return Err(PyValueError::new_err("not as many cells as offsets"));
+            return Err(PyValueError::new_err("offsets and cells must have the same length"));
         }
         self.0.with(|index| index.load(serial, &offsets, &cells));
         Ok(())

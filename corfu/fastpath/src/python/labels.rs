@@ -14,10 +14,10 @@ static RECORD: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 const TIME_S_MAX: f64 = 2e11;
 
 /// An argument that may be None.
-pub type Given<'a, 'py> = Option<&'a Bound<'py, PyAny>>;
+pub type OptionalArg<'a, 'py> = Option<&'a Bound<'py, PyAny>>;
 
 /// Returns bytes that may be absent; None if they are something else.
-pub fn bytes_of<'a>(given: Given<'a, '_>) -> Option<Option<&'a [u8]>> {
+pub fn bytes_of<'a>(given: OptionalArg<'a, '_>) -> Option<Option<&'a [u8]>> {
     match given.filter(|given| !given.is_none()) {
         Some(given) => Some(Some(given.cast_exact::<PyBytes>().ok()?.as_bytes())),
         None => Some(None),
@@ -25,7 +25,7 @@ pub fn bytes_of<'a>(given: Given<'a, '_>) -> Option<Option<&'a [u8]>> {
 }
 
 /// Returns seconds that may be absent, in microseconds; None if they are not plain.
-pub fn time_us_of(given: Given<'_, '_>) -> Option<Option<i64>> {
+pub fn time_us_of(given: OptionalArg<'_, '_>) -> Option<Option<i64>> {
     let Some(time) = given else { return Some(None) };
     let is_number = time.is_exact_instance_of::<PyFloat>() || time.is_exact_instance_of::<PyInt>();
     let seconds: f64 = is_number.then(|| time.extract().ok())??;
@@ -34,7 +34,7 @@ pub fn time_us_of(given: Given<'_, '_>) -> Option<Option<i64>> {
 
 /// Returns headers as they stand in an entry; None if they are not plain. No iterator is used up.
 #[inline]
-pub fn headers_of(given: Given<'_, '_>) -> Option<Vec<u8>> {
+pub fn headers_of(given: OptionalArg<'_, '_>) -> Option<Vec<u8>> {
     given.map_or(Some(Vec::new()), packed_headers)
 }
 
@@ -75,14 +75,14 @@ pub fn stream_records<'py>(
     };
     let packed = PyFloat::new(py, value.getattr("timestamp_us")?.extract::<f64>()? / 1e6);
     let class = RECORD.import(py, "corfu.streams", "StreamRecord")?;
-    let compiled = records.cast_exact::<super::records::Records>().ok();
+    let native = records.cast_exact::<super::records::Records>().ok();
     let (found, mut named) = (PyList::empty(py), (0, None));
     for (index, (slot, label)) in labels.iter().enumerate() {
         if named.0 != label.stream {
             named = (label.stream, names.get_item(label.stream)?);
         }
         let (Some(name), Some(1)) = (&named.1, slots.get(usize::from(*slot))) else { continue };
-        let data = match compiled {
+        let data = match native {
             _ if label.is_null => None,
             Some(records) => Some(records.get().record(py, index).into_any()),
             None => Some(records.get_item(index)?),

@@ -76,7 +76,7 @@ fn plant(bug: String) {
 
 #[pymodule]
 fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
-    panics::note_quietly();
+    panics::capture_messages();
     module.add_class::<client::Client>()?;
     module.add_class::<client::StreamWriter>()?;
     module.add_function(wrap_pyfunction!(labels::stream_records, module)?)?;

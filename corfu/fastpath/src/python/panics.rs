@@ -11,7 +11,7 @@ thread_local! {
 }
 
 /// Notes what a panic says instead of printing it; called once, when the module is loaded.
-pub fn note_quietly() {
+pub fn capture_messages() {
     set_hook(Box::new(|panic| {
         let text = panic.to_string().replace('\n', " ");
         LAST.with_borrow_mut(|last| *last = text);

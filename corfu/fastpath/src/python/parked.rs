@@ -28,7 +28,7 @@ impl ParkedReads {
     }
 
     fn put(&self, parked: ParkedRead) {
-        self.0.with(|book| book.put(parked));
+        self.0.with(|table| table.put(parked));
     }
 
     fn drop(&self, request: Request) {

@@ -29,9 +29,9 @@ impl Memory {
         self.0.with(|memory| memory.uncommitted_bytes)
     }
 
-    #[pyo3(signature = (offset, held, commit, *, closed))]
-    fn put(&self, offset: u64, held: StoredEntry, commit: i64, closed: bool) {
-        self.0.with(|memory| memory.put(offset, held, commit, closed));
+    #[pyo3(signature = (offset, stored, commit, *, closed))]
+    fn put(&self, offset: u64, stored: StoredEntry, commit: i64, closed: bool) {
+        self.0.with(|memory| memory.put(offset, stored, commit, closed));
     }
 
     fn committed(&self, done: i64) {
@@ -47,7 +47,7 @@ impl Memory {
     }
 
     fn length(&self, offset: u64) -> Option<u64> {
-        self.0.with(|memory| memory.entry(offset).map(|held| held.name.length))
+        self.0.with(|memory| memory.entry(offset).map(|stored| stored.name.length))
     }
 
     fn name(&self, offset: u64) -> Option<EntryName> {

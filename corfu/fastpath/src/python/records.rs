@@ -63,12 +63,12 @@ impl Records {
         let index = if index < 0 { index + length as isize } else { index };
         match usize::try_from(index) {
             Ok(index) if index < length => Ok(self.record(py, index).into_any()),
-            _ => Err(PyIndexError::new_err("there is no such record")),
+            _ => Err(PyIndexError::new_err("record index out of range")),
         }
     }
 
-    fn __iter__(slf: Bound<'_, Self>) -> Cut {
-        Cut { records: slf.unbind(), next: 0 }
+    fn __iter__(slf: Bound<'_, Self>) -> RecordIter {
+        RecordIter { records: slf.unbind(), next: 0 }
     }
 
     /// Goes through them, each as a `Record`: those of the entry at `offset` from index `first` on.
@@ -78,14 +78,14 @@ impl Records {
         offset: Bound<'_, PyAny>,
         first: usize,
         details: Bound<'_, PyDict>,
-    ) -> Placed {
-        Placed {
+    ) -> PositionedIter {
+        PositionedIter {
             records: slf.unbind(),
             offset: offset.unbind(),
             details: details.unbind(),
             first,
             next: 0,
-            given: [None, None],
+            recycled: [None, None],
         }
     }
 
@@ -104,13 +104,13 @@ impl Records {
 
 /// Goes through them.
 #[pyclass]
-pub struct Cut {
+pub struct RecordIter {
     records: Py<Records>,
     next: usize,
 }
 
 #[pymethods]
-impl Cut {
+impl RecordIter {
     fn __iter__(slf: Bound<'_, Self>) -> Bound<'_, Self> {
         slf
     }
@@ -131,17 +131,17 @@ impl Cut {
 /// taken back, and stands for the next but one: to make and to drop it would cost more than the way
 /// from the storage unit.
 #[pyclass]
-struct Placed {
+struct PositionedIter {
     records: Py<Records>,
     offset: Py<PyAny>,
     details: Py<PyDict>,
     first: usize,
     next: usize,
-    given: [Option<Py<PyAny>>; 2],
+    recycled: [Option<Py<PyAny>>; 2],
 }
 
 #[pymethods]
-impl Placed {
+impl PositionedIter {
     fn __iter__(slf: Bound<'_, Self>) -> Bound<'_, Self> {
         slf
     }
@@ -153,10 +153,10 @@ impl Placed {
         }
         let (index, data) = (self.first + self.next, records.record(py, self.next));
         self.next += 1;
-        let [before, last] = &mut self.given;
-        let given = replace(before, last.take()).map(|record| record.into_bound(py));
+        let [before, last] = &mut self.recycled;
+        let recycled = replace(before, last.take()).map(|record| record.into_bound(py));
         let (offset, details) = (self.offset.bind(py), self.details.bind(py));
-        let record = tuples::record(given, offset, index, data, details)?;
+        let record = tuples::record(recycled, offset, index, data, details)?;
         *last = Some(record.clone().unbind());
         Ok(Some(record))
     }

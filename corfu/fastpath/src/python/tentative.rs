@@ -30,49 +30,49 @@ impl Tentatives {
 
     #[getter]
     fn flushed_commit(&self) -> i64 {
-        self.0.with(|book| book.flushed_commit)
+        self.0.with(|table| table.flushed_commit)
     }
 
     #[setter]
     fn set_flushed_commit(&self, commit: i64) {
-        self.0.with(|book| book.flushed_commit = commit);
+        self.0.with(|table| table.flushed_commit = commit);
     }
 
     fn __contains__(&self, offset: u64) -> bool {
-        self.0.with(|book| book.get(offset).is_some())
+        self.0.with(|table| table.get(offset).is_some())
     }
 
     fn get(&self, offset: u64) -> Option<TentativeEntry> {
-        self.0.with(|book| book.get(offset).copied())
+        self.0.with(|table| table.get(offset).copied())
     }
 
     fn has_entries_in(&self, serial: u64) -> bool {
-        self.0.with(|book| book.has_entries_in(serial))
+        self.0.with(|table| table.has_entries_in(serial))
     }
 
     fn add(&self, offset: u64, entry: TentativeEntry) {
-        self.0.with(|book| book.add(offset, entry));
+        self.0.with(|table| table.add(offset, entry));
     }
 
     fn wait(&self, offset: u64, confirm_to: ConfirmTo) {
-        self.0.with(|book| book.wait(offset, confirm_to));
+        self.0.with(|table| table.wait(offset, confirm_to));
     }
 
     fn drop(&self, offset: u64) -> Option<TentativeEntry> {
-        self.0.with(|book| book.drop(offset))
+        self.0.with(|table| table.drop(offset))
     }
 
     fn confirm(&self, offset: u64) -> PyResult<TentativeEntry> {
-        let entry = self.0.with(|book| book.confirm(offset));
+        let entry = self.0.with(|table| table.confirm(offset));
         entry.ok_or_else(|| PyAssertionError::new_err(format!("{offset} is not tentative")))
     }
 
     fn offsets(&self) -> Vec<u64> {
-        self.0.with(|book| book.offsets().collect())
+        self.0.with(|table| table.offsets().collect())
     }
 
     fn in_range(&self, start: u64, end: u64) -> Vec<u64> {
-        self.0.with(|book| book.in_range(start, end).collect())
+        self.0.with(|table| table.in_range(start, end).collect())
     }
 
     fn end_waiting(&self) {
@@ -81,7 +81,7 @@ impl Tentatives {
 
     #[getter]
     fn unjournalled(&self) -> bool {
-        self.0.with(|book| book.unjournalled())
+        self.0.with(|table| table.unjournalled())
     }
 
     fn take_confirmed<'py>(
@@ -89,7 +89,7 @@ impl Tentatives {
         py: Python<'py>,
         runs_max: usize,
     ) -> PyResult<Vec<(Bound<'py, PyAny>, u64)>> {
-        let found = self.0.with(|book| book.take_confirmed(runs_max));
+        let found = self.0.with(|table| table.take_confirmed(runs_max));
         found
             .into_iter()
             .map(|(start, end, step)| Ok((tuples::range(py, start, end)?, step)))

@@ -17,7 +17,7 @@ use crate::unit::recent::{EntryName, StoredEntry};
 const NAMES: &str = "corfu.storage_units.index";
 
 static NAME: PyOnceLock<Py<PyType>> = PyOnceLock::new();
-static HELD: PyOnceLock<Py<PyType>> = PyOnceLock::new();
+static STORED: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 static CONFIRMATION: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 static PARKED: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 static READ: PyOnceLock<Py<PyType>> = PyOnceLock::new();
@@ -66,15 +66,15 @@ impl<'py> IntoPyObject<'py> for StoredEntry {
 
     fn into_pyobject(self, py: Python<'py>) -> PyResult<Self::Output> {
         let entry = PyBytes::new(py, &self.entry);
-        named(HELD.import(py, NAMES, "StoredEntry")?, (self.name, entry))
+        named(STORED.import(py, NAMES, "StoredEntry")?, (self.name, entry))
     }
 }
 
 impl<'py> FromPyObject<'_, 'py> for StoredEntry {
     type Error = PyErr;
 
-    fn extract(held: Borrowed<'_, 'py, PyAny>) -> PyResult<Self> {
-        let (name, entry): (EntryName, Bound<'py, PyBytes>) = held.extract()?;
+    fn extract(stored: Borrowed<'_, 'py, PyAny>) -> PyResult<Self> {
+        let (name, entry): (EntryName, Bound<'py, PyBytes>) = stored.extract()?;
         Ok(Self { name, entry: Arc::from(entry.as_bytes()) })
     }
 }
@@ -165,17 +165,17 @@ pub fn position<'py>(offset: &Bound<'py, PyAny>, index: usize) -> PyResult<Bound
     pair(POSITION.import(py, "corfu.types", "Position")?, [offset.clone(), index])
 }
 
-/// Returns a `Record`: `given`, if nobody else has that one any more, which was made with the same
+/// Returns a `Record`: `previous`, if nobody else has that one any more, which was made with the same
 /// offset and `details`: its `__dict__`.
 pub fn record<'py>(
-    given: Option<Bound<'py, PyAny>>,
+    previous: Option<Bound<'py, PyAny>>,
     offset: &Bound<'py, PyAny>,
     index: usize,
     data: Bound<'py, PyBytes>,
     details: &Bound<'py, PyDict>,
 ) -> PyResult<Bound<'py, PyAny>> {
     let py = offset.py();
-    if let Some(record) = given {
+    if let Some(record) = previous {
         // SAFETY: a record has two items, the first of which is a position, that has two as well.
         let position = unsafe { ffi::PyTuple_GetItem(record.as_ptr(), 0) };
         // SAFETY: both are there as long as `record` is.

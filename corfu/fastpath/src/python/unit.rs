@@ -21,7 +21,7 @@ use super::tentative::Tentatives;
 use crate::shared::Shared;
 use crate::unit::chain_position::ChainPosition;
 use crate::unit::disk_thread::Batch;
-use crate::unit::handler::{self, Begin, Begun, JournalFile, Settings};
+use crate::unit::handler::{self, BeginCommit, CommitProgress, JournalFile, Settings};
 use crate::unit::store::Store;
 
 /// Offsets as (least, greatest), and (journal file, block of the index) of what was stored.
@@ -146,16 +146,16 @@ impl Unit {
     fn commit_to(&self, serial: Option<u64>, descriptor: Option<i32>, thread: Option<&DiskThread>) {
         // SAFETY: who calls gives the descriptor away.
         let file = descriptor.map(|own| File::from(unsafe { OwnedFd::from_raw_fd(own) }));
-        let begin: Begin = match (file, thread) {
-            (None, _) => Box::new(|_, data| Ok(Begun::Left(data))),
+        let begin: BeginCommit = match (file, thread) {
+            (None, _) => Box::new(|_, data| Ok(CommitProgress::Delegated(data))),
             (Some(file), None) => Box::new(move |position, data| {
-                file.write_all_at(&data, position).map(|()| Begun::Done)
+                file.write_all_at(&data, position).map(|()| CommitProgress::Done)
             }),
             (Some(file), Some(thread)) => {
                 let (file, batches) = (Arc::new(file), thread.batches());
                 Box::new(move |position, data| {
                     let batch = Batch { file: Arc::clone(&file), position, data };
-                    batches.give(batch).map(|()| Begun::UnderWay)
+                    batches.submit(batch).map(|()| CommitProgress::InFlight)
                 })
             }
         };
@@ -165,8 +165,8 @@ impl Unit {
     /// Returns a batch whose commit it has begun, and that is to be carried out: the serial of the
     /// journal file, the position, the bytes.
     fn take_batch<'py>(&self, py: Python<'py>) -> Option<(u64, u64, Bound<'py, PyBytes>)> {
-        let left = self.0.with(|unit| unit.left.take());
-        left.map(|(serial, position, data)| (serial, position, PyBytes::new(py, &data)))
+        let batch = self.0.with(|unit| unit.python_batch.take());
+        batch.map(|(serial, position, data)| (serial, position, PyBytes::new(py, &data)))
     }
 
     /// Lets it take nothing any more; what waits for its commit still leaves.

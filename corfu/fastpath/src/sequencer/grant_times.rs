@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn samples_tell_the_tail_before_each_grant_and_are_forgotten_once_closed() {
+    fn samples_record_the_tail_before_each_grant_and_are_dropped_once_closed() {
         let mut times = GrantTimes::default();
         for (tail, now) in [(0, 1.0), (10, 1.001), (10, 1.5), (10, 1.6), (30, 2.0)] {
             times.record(tail, now);

@@ -32,8 +32,8 @@ const RATE_PERIOD_S: f64 = 0.1;
 struct Client {
     floor: u64,
     answers: BTreeMap<u64, Grant>,
-    /// When it asked last: its key in `Clients::turns`.
-    turn: u64,
+    /// When it asked last: its key in `Clients::by_last_use`.
+    last_used: u64,
 }
 
 impl Client {
@@ -55,29 +55,29 @@ impl Client {
 #[derive(Debug, Default)]
 struct Clients {
     known: HashMap<[u8; 16], Client>,
-    turns: BTreeMap<u64, [u8; 16]>,
-    turn: u64,
+    by_last_use: BTreeMap<u64, [u8; 16]>,
+    last_used: u64,
 }
 
 impl Clients {
     /// Returns a client, which is the last to be forgotten now; the first one is, beyond `most`.
     fn get(&mut self, incarnation: [u8; 16], most: usize) -> &mut Client {
-        let asked = self.known.get(&incarnation).map(|client| client.turn);
-        if asked != Some(self.turn) {
-            if let Some(turn) = asked {
-                self.turns.remove(&turn);
+        let last_used = self.known.get(&incarnation).map(|client| client.last_used);
+        if last_used != Some(self.last_used) {
+            if let Some(last_used) = last_used {
+                self.by_last_use.remove(&last_used);
             } else if self.known.len() >= most
                 // A client forgotten here may be granted twice for one request. The second grant
                 // has offsets of its own: it is a hole, never two owners of one offset.
-                && let Some((_, first)) = self.turns.pop_first()
+                && let Some((_, first)) = self.by_last_use.pop_first()
             {
                 self.known.remove(&first);
             }
-            self.turn += 1;
-            self.turns.insert(self.turn, incarnation);
+            self.last_used += 1;
+            self.by_last_use.insert(self.last_used, incarnation);
         }
         let client = self.known.entry(incarnation).or_default();
-        client.turn = self.turn;
+        client.last_used = self.last_used;
         client
     }
 }
@@ -174,11 +174,17 @@ impl Grants {
     }
 
     /// Takes what a new request says of its client's writes, and of the answers it still needs.
-    pub fn record_request(&mut self, asked: &GetToken, now: f64) {
+    pub fn record_request(&mut self, token_request: &GetToken, now: f64) {
         self.reports.with(|reports| {
-            reports.add(asked.write_p99_us, asked.tokens_lost, asked.tokens_used, now);
+            reports.add(
+                token_request.write_p99_us,
+                token_request.tokens_lost,
+                token_request.tokens_used,
+                now,
+            );
         });
-        self.client(asked.request).prune(asked.oldest.min(asked.request.sequence));
+        self.client(token_request.request)
+            .prune(token_request.oldest.min(token_request.request.sequence));
     }
 
     /// Tells whether the window has so many offsets left.
@@ -248,7 +254,7 @@ impl Grants {
     }
 
     /// Tells whether more has to be reserved once `count` more are granted.
-    fn is_short(&self, count: u64, now: f64) -> bool {
+    fn needs_reservation(&self, count: u64, now: f64) -> bool {
         let mut rate = self.rate;
         rate.count(count, now);
         let left = self.window_end.saturating_sub(self.next + count);
@@ -258,15 +264,16 @@ impl Grants {
 
 impl Grants {
     /// Takes an entry with the question for its offset: see `RelayHandler` in `sequencer/handlers/tokens.py`.
-    fn carry(
+    fn handle_relay(
         &mut self,
-        carry: &RelayAppend<'_>,
+        append: &RelayAppend<'_>,
         message: &Message<'_>,
         now: f64,
         out: &mut Outbox,
     ) -> bool {
-        let request = carry.asked.request;
-        let Some(relayer) = self.relayer.as_ref().filter(|_| carry.asked.epoch == self.epoch)
+        let request = append.token_request.request;
+        let Some(relayer) =
+            self.relayer.as_ref().filter(|_| append.token_request.epoch == self.epoch)
         else {
             return false;
         };
@@ -285,39 +292,43 @@ impl Grants {
         let is_new = client.is_none_or(|client| {
             request.sequence >= client.floor && !client.answers.contains_key(&request.sequence)
         });
-        let plain = is_new && self.has_room(1) && !self.is_short(1, now);
-        if !plain || !relayer.may_send(carry, self.next, now) {
+        let eligible = is_new && self.has_room(1) && !self.needs_reservation(1, now);
+        if !eligible || !relayer.may_send(append, self.next, now) {
             return false;
         }
-        self.record_request(&carry.asked, now);
+        self.record_request(&append.token_request, now);
         let granted = self.grant(request, 1, now);
         if !self.reserving {
             self.rate.count(0, now);
         }
-        let relayer = self.relayer.as_ref().expect("it was there");
-        relayer.send(carry, &granted, message, now, out);
+        let relayer = self.relayer.as_ref().expect("checked above");
+        relayer.send(append, &granted, message, now, out);
         true
     }
 }
 
 impl FastPathHandler for Grants {
     /// Answers a request for tokens, if nothing else has to be done for it. Nobody may wait.
-    fn take(&mut self, message: &Message<'_>, now: f64, out: &mut Outbox) -> bool {
-        if let Some(carry) = RelayAppend::read(message.head, message.body) {
-            return self.carry(&carry, message, now, out);
+    fn handle(&mut self, message: &Message<'_>, now: f64, out: &mut Outbox) -> bool {
+        if let Some(append) = RelayAppend::read(message.head, message.body) {
+            return self.handle_relay(&append, message, now, out);
         }
-        let Some(asked) = GetToken::read(message.head, message.body) else {
+        let Some(token_request) = GetToken::read(message.head, message.body) else {
             return false;
         };
-        if asked.epoch != self.epoch || !(1..=TOKENS_PER_REQUEST_MAX).contains(&asked.count) {
+        if token_request.epoch != self.epoch
+            || !(1..=TOKENS_PER_REQUEST_MAX).contains(&token_request.count)
+        {
             return false;
         }
-        let request = asked.request;
+        let request = token_request.request;
         let client = self.clients.known.get(&request.client);
         let known = client.and_then(|client| client.answers.get(&request.sequence)).copied();
         let is_forgotten = client.is_some_and(|client| request.sequence < client.floor);
-        let wanted = if known.is_some() { 0 } else { asked.count };
-        if (known.is_none() && is_forgotten) || !self.has_room(wanted) || self.is_short(wanted, now)
+        let wanted = if known.is_some() { 0 } else { token_request.count };
+        if (known.is_none() && is_forgotten)
+            || !self.has_room(wanted)
+            || self.needs_reservation(wanted, now)
         {
             return false;
         }
@@ -327,8 +338,8 @@ impl FastPathHandler for Grants {
                 known
             }
             None => {
-                self.record_request(&asked, now);
-                self.grant(request, asked.count, now)
+                self.record_request(&token_request, now);
+                self.grant(request, token_request.count, now)
             }
         };
         // As `TokenHandler.reserve` does after each request.
@@ -365,14 +376,14 @@ mod tests {
     }
 
     /// Has a request taken; returns the grant, None if it was not plain.
-    fn ask(at: &mut Grants, asked: GetToken, now: f64) -> Option<Grant> {
+    fn ask(at: &mut Grants, token_request: GetToken, now: f64) -> Option<Grant> {
         let (peer, mut out) = (SocketAddr::from(([127, 0, 0, 1], 1)), Outbox::new([1; 8], 1200));
-        asked.send(peer, &mut out);
+        token_request.send(peer, &mut out);
         let data = out.take().remove(0).data;
         let frame = frame::take(&data).unwrap().0;
         let message = Message { head: &frame.head, body: frame.payload, sender: peer };
         let before = format!("{at:?}");
-        if !at.take(&message, now, &mut out) {
+        if !at.handle(&message, now, &mut out) {
             assert!(out.is_empty() && format!("{at:?}") == before, "refused, and yet changed");
             return None;
         }
@@ -391,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn python_is_left_what_is_not_plain() {
+    fn unusual_requests_are_left_to_python() {
         let mut at = grants(10, 100);
         assert_eq!(ask(&mut at, GetToken { epoch: 2, ..get(1, 1, 1) }, 0.0), None);
         assert_eq!(ask(&mut at, get(1, 1, 0), 0.0), None);
@@ -401,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn python_hears_of_half_a_window_and_once_it_reserves_the_rest_is_granted() {
+    fn half_a_window_falls_back_to_python_until_it_reserves() {
         let mut at = grants(0, 8);
         assert!(ask(&mut at, get(1, 1, 3), 0.0).is_some());
         assert_eq!(ask(&mut at, get(1, 2, 1), 0.0), None);
@@ -412,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_kept_for_those_that_asked_last() {
+    fn grants_are_cached_for_the_most_recent_clients() {
         let mut at = grants(0, 1000);
         for client in [1, 2, 1, 3] {
             assert!(ask(&mut at, get(client, 1, 1), 0.0).is_some());

@@ -24,8 +24,8 @@ const CLIENTS_MAX: usize = 1 << 16;
 const BYTES_S: f64 = (8 << 20) as f64;
 const BURST_BYTES: f64 = BYTES_S / 8.0;
 
-const ASKED_BYTES: usize = 120;
-const ANSWER_BYTES: usize = 100;
+const REQUEST_BYTES: usize = 120;
+const REPLY_BYTES: usize = 100;
 
 /// Longer entries are Python's: what takes them on might not leave in one burst.
 const ENTRY_BYTES_MAX: usize = 32 << 10;
@@ -34,7 +34,7 @@ const ENTRY_BYTES_MAX: usize = 32 << 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RelayAppend<'a> {
     /// What is asked and reported beside it.
-    pub asked: GetToken,
+    pub token_request: GetToken,
     /// The first offset that it may get.
     pub first: u64,
     /// Its id.
@@ -51,7 +51,7 @@ impl<'a> RelayAppend<'a> {
             return None;
         }
         let mut fields = Fields(front);
-        let asked = GetToken {
+        let token_request = GetToken {
             request: head.request,
             epoch: head.epoch,
             count: 1,
@@ -60,20 +60,20 @@ impl<'a> RelayAppend<'a> {
             tokens_lost: fields.u64(),
             tokens_used: fields.u64(),
         };
-        Some(Self { asked, first: head.offset, entry_id: fields.array(), entry })
+        Some(Self { token_request, first: head.offset, entry_id: fields.array(), entry })
     }
 
     /// Lets one leave whose entry comes in parts.
     pub fn send(
         to: SocketAddr,
-        asked: &GetToken,
+        token_request: &GetToken,
         first: u64,
         entry_id: &[u8; 16],
         entry: [&[u8]; 3],
         out: &mut Outbox,
     ) {
         let GetToken { request, epoch, oldest, write_p99_us, tokens_lost, tokens_used, .. } =
-            *asked;
+            *token_request;
         let head = Head { kind: RELAY_APPEND, request, epoch, offset: first, ..Head::default() };
         let fields = [oldest, write_p99_us, tokens_lost, tokens_used].map(u64::to_be_bytes);
         let [one, other, last] = entry;
@@ -181,14 +181,14 @@ impl Relayer {
     }
 
     /// Tells whether an entry may be sent on to an offset that it would get.
-    pub fn may_send(&self, carry: &RelayAppend<'_>, offset: u64, now: f64) -> bool {
-        let (size, units) = (carry.entry.len(), self.chain_of(offset).len());
-        (carry.first..carry.first + RELAY_OFFSETS_MAX).contains(&offset)
+    pub fn may_send(&self, append: &RelayAppend<'_>, offset: u64, now: f64) -> bool {
+        let (size, units) = (append.entry.len(), self.chain_of(offset).len());
+        (append.first..append.first + RELAY_OFFSETS_MAX).contains(&offset)
             && size <= ENTRY_BYTES_MAX
             // Rule `three-times-at-most`.
-            && (1 + units) * ANSWER_BYTES <= 3 * (ASKED_BYTES + size)
+            && (1 + units) * REPLY_BYTES <= 3 * (REQUEST_BYTES + size)
             && self.state.with(|state| {
-                state.has_room(&carry.asked.request.client)
+                state.has_room(&append.token_request.request.client)
                     && (units * size) as f64 <= state.bytes_left(now)
             })
     }
@@ -196,14 +196,14 @@ impl Relayer {
     /// Sends an entry to all units of its chain, and then the answer to its client.
     pub fn send(
         &self,
-        carry: &RelayAppend<'_>,
+        append: &RelayAppend<'_>,
         granted: &Grant,
         message: &Message<'_>,
         now: f64,
         out: &mut Outbox,
     ) {
         let Grant { request, epoch, offset, .. } = *granted;
-        let size = self.chain_of(offset).len() * carry.entry.len();
+        let size = self.chain_of(offset).len() * append.entry.len();
         let relayed = Relayed {
             offset,
             window_end: granted.window_end,
@@ -217,7 +217,7 @@ impl Relayer {
         let head = Head { kind: DELIVER, request, epoch, offset, ..Head::default() };
         let (window_end, client) = (granted.window_end.to_be_bytes(), pack_address(message.sender));
         for unit in self.chain_of(offset) {
-            out.send(*unit, &head, &[&carry.entry_id, &window_end, &client, carry.entry]);
+            out.send(*unit, &head, &[&append.entry_id, &window_end, &client, append.entry]);
         }
         relayed.send(message.sender, request, epoch, out);
     }

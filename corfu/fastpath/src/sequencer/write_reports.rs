@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn losses_are_a_share_whatever_clients_say() {
+    fn loss_ratio_stays_in_range_for_any_report() {
         let mut reports = WriteReports::default();
         assert_eq!(reports.lost_permille(), 0);
         reports.add(0, 1, 100, 0.0);

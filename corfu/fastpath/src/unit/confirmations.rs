@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_owed_is_taken_once_its_commit_is_done() {
+    fn confirmations_are_released_once_their_commit_is_done() {
         let mut confirmations = Confirmations::default();
         let to = SocketAddr::from(([10, 0, 0, 1], 5));
         let confirmation =

@@ -56,7 +56,7 @@ pub struct Batches(Sender<Option<Batch>>);
 
 impl Batches {
     /// Lets the thread carry this out after all that it was given before.
-    pub fn give(&self, batch: Batch) -> io::Result<()> {
+    pub fn submit(&self, batch: Batch) -> io::Result<()> {
         let ended = |_| io::Error::other("the thread that works on the disk has ended");
         self.0.send(Some(batch)).map_err(ended)
     }
@@ -75,18 +75,18 @@ pub struct DiskThread {
 impl DiskThread {
     /// Starts it.
     pub fn start() -> io::Result<Self> {
-        let (given, batches) = channel();
-        let (events, told) = UnixStream::pair()?;
+        let (sender, batches) = channel();
+        let (events, notifier) = UnixStream::pair()?;
         events.set_nonblocking(true)?;
         let failure = Failure::default();
-        let noted = Arc::clone(&failure);
+        let thread_failure = Arc::clone(&failure);
         let times = Arc::new(Times::default());
-        let noted_times = Arc::clone(&times);
+        let thread_times = Arc::clone(&times);
         let thread = thread::Builder::new()
             .name("disk-0".into())
-            .spawn(move || work(&batches, told, &noted, &noted_times))?;
+            .spawn(move || work(&batches, notifier, &thread_failure, &thread_times))?;
         let thread = Mutex::new(Some(thread));
-        Ok(Self { batches: Batches(given), events, failure, times, thread })
+        Ok(Self { batches: Batches(sender), events, failure, times, thread })
     }
 
     /// Can be read when a batch has ended.
@@ -110,7 +110,8 @@ impl DiskThread {
     pub fn ended(&self) -> io::Result<bool> {
         match (&self.events).read(&mut [0]) {
             Ok(0) => {
-                let failure = self.failure.lock().expect("nobody fails in here").take();
+                let failure =
+                    self.failure.lock().expect("no thread panics while holding this lock").take();
                 Err(failure.unwrap_or_else(|| io::Error::other("the disk's thread has ended")))
             }
             Ok(_) => Ok(true),
@@ -127,7 +128,9 @@ impl DiskThread {
     pub fn close(&self) {
         // It has ended already if this is not taken.
         let _ = self.batches.0.send(None);
-        if let Some(thread) = self.thread.lock().expect("nobody fails in here").take() {
+        if let Some(thread) =
+            self.thread.lock().expect("no thread panics while holding this lock").take()
+        {
             let _ = thread.join();
         }
     }
@@ -137,7 +140,7 @@ impl DiskThread {
 /// the system may call the lost pages clean, so nothing is tried again either.
 fn work(
     batches: &Receiver<Option<Batch>>,
-    mut told: UnixStream,
+    mut notifier: UnixStream,
     failure: &Mutex<Option<io::Error>>,
     times: &Times,
 ) {
@@ -145,11 +148,11 @@ fn work(
         let began = Instant::now();
         let written = batch.file.write_all_at(&batch.data, batch.position);
         if let Err(error) = written.and_then(|()| batch.file.sync_data()) {
-            *failure.lock().expect("nobody fails in here") = Some(error);
+            *failure.lock().expect("no thread panics while holding this lock") = Some(error);
             return;
         }
         times.add(began.elapsed().as_micros() as u64);
-        if told.write_all(&[0]).is_err() {
+        if notifier.write_all(&[0]).is_err() {
             // Nobody wants to know any more.
             return;
         }
@@ -168,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn batches_are_written_in_order_and_each_one_is_told() {
+    fn batches_are_written_in_order_and_each_is_signalled() {
         let path = std::env::temp_dir().join(format!("corfu-disk-thread-{}", std::process::id()));
         let file = Arc::new(File::create(&path).unwrap());
         let thread = DiskThread::start().unwrap();
@@ -176,7 +179,7 @@ mod tests {
         assert_eq!(thread.took_us(), 0);
         for (position, data) in [(0, b"abcd"), (2, b"efgh")] {
             let batch = Batch { file: Arc::clone(&file), position, data: data.to_vec() };
-            thread.batches.give(batch).unwrap();
+            thread.batches.submit(batch).unwrap();
         }
         wait(&thread).unwrap();
         wait(&thread).unwrap();
@@ -204,10 +207,10 @@ mod tests {
         let thread = DiskThread::start().unwrap();
         let file = Arc::new(OpenOptions::new().read(true).open("/dev/null").unwrap());
         let batch = || Batch { file: Arc::clone(&file), position: 0, data: vec![1] };
-        thread.batches.give(batch()).unwrap();
+        thread.batches.submit(batch()).unwrap();
         let error = wait(&thread).unwrap_err();
         assert!(error.raw_os_error().is_some());
         thread.close();
-        assert!(thread.batches.give(batch()).is_err());
+        assert!(thread.batches.submit(batch()).is_err());
     }
 }

@@ -1,13 +1,13 @@
 //! Notices that came before their entries. The twin of `storage_units/memory.py`.
 
-use crate::unit::ordered_map::Row;
+use crate::unit::ordered_map::OrderedMap;
 
 /// So many are kept; the oldest gives way.
 const EARLY_NOTICES_MAX: usize = 4096;
 
 /// Which entries are durable above, though they have yet to arrive.
 #[derive(Debug, Default)]
-pub struct EarlyNotices(Row<[u8; 16]>);
+pub struct EarlyNotices(OrderedMap<[u8; 16]>);
 
 impl EarlyNotices {
     /// Notes that the entry of this id at an offset is durable above.
@@ -34,7 +34,7 @@ impl EarlyNotices {
 
     /// Forgets all of them.
     pub fn clear(&mut self) {
-        self.0 = Row::default();
+        self.0 = OrderedMap::default();
     }
 }
 
@@ -51,7 +51,7 @@ mod tests {
     }
 
     #[test]
-    fn oldest_notice_gives_way() {
+    fn oldest_notice_is_evicted() {
         let mut early_notices = EarlyNotices::default();
         for offset in 0..=EARLY_NOTICES_MAX as u64 {
             early_notices.put(offset, [1; 16]);

@@ -99,13 +99,13 @@ impl FillList {
     }
 
     /// Tells whether it may be passed on now: long ones not to everybody who asks.
-    pub fn may_leave(&self, next: Option<SocketAddr>, now: f64, out: &Outbox) -> bool {
-        next.is_some() || out.proven.takes(self.client, [self.list.len()].into_iter(), now)
+    pub fn may_send(&self, next: Option<SocketAddr>, now: f64, out: &Outbox) -> bool {
+        next.is_some() || out.proven.allows(self.client, [self.list.len()].into_iter(), now)
     }
 
     /// Sends it to the next unit, or to who asked, with the request, the epoch and the offset of
     /// `head`.
-    pub fn pass_on(&self, next: Option<SocketAddr>, head: &Head, out: &mut Outbox) {
+    pub fn send_downstream(&self, next: Option<SocketAddr>, head: &Head, out: &mut Outbox) {
         match next {
             None => out.send(self.client, &Head { kind: FILLED, ..*head }, &[&self.list]),
             Some(next) => {
@@ -151,7 +151,7 @@ mod tests {
     /// Returns a list as the next unit gets it.
     fn sent(list: &FillList, offset: u64) -> (Head, Vec<u8>) {
         let mut out = Outbox::new([1; 8], 60_000);
-        list.pass_on(
+        list.send_downstream(
             Some("10.0.0.2:2".parse().unwrap()),
             &Head { offset, ..Head::default() },
             &mut out,
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn list_of_what_is_held_is_the_same_at_the_next_unit() {
+    fn list_of_stored_entries_matches_at_the_next_unit() {
         let unit = unit(40);
         let list = FillList::of_held(&unit.0, &unit.1, (4, 39, 3), 100, client()).unwrap();
         let sent = sent(&list, 4);
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn list_ends_where_it_has_as_many_as_it_may() {
+    fn list_ends_at_its_size_limit() {
         let unit = unit(4000);
         let end = |offsets_max| {
             FillList::of_held(&unit.0, &unit.1, (1, 3999, 3), offsets_max, client()).unwrap().end
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn list_is_none_where_anything_else_than_an_entry_is_held() {
+    fn list_is_declined_unless_every_offset_holds_data() {
         let mut unit = unit(40);
         let list = |unit: &(OffsetIndex, Memory)| {
             FillList::of_held(&unit.0, &unit.1, (1, 40, 3), 100, client())

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 
 use crate::entry::ENTRY_BYTES_MAX;
 use crate::link::data_messages::{
-    DELIVER, DURABLE, FAN_OUT_WRITE, FORWARD, Forward, NOTICE_ENTRIES_MAX, Noted, OFFER,
+    DELIVER, DURABLE, DurableEntry, FAN_OUT_WRITE, FORWARD, Forward, NOTICE_ENTRIES_MAX, OFFER,
     OFFSET_MAX, READ, READ_FILTERED, Read, WRITE, Write, read_durable, send_durable, send_stored,
     send_written,
 };
@@ -26,7 +26,7 @@ use crate::unit::parked::{ParkedRead, ParkedReads, Woken};
 use crate::unit::reads::{Found, Replies, follows};
 use crate::unit::recent::StoredEntry;
 use crate::unit::recent_streams::Filter;
-use crate::unit::store::{Store, Unconfirmed, held};
+use crate::unit::store::{Store, Unconfirmed, stored};
 use crate::unit::tail::JournalTail;
 use crate::unit::tentative::ConfirmTo;
 
@@ -65,13 +65,13 @@ pub struct Settings {
 
 /// An entry that belongs here, and who waits for it.
 #[derive(Clone)]
-struct Arrived {
+struct IncomingEntry {
     head: Head,
     client: SocketAddr,
-    held: StoredEntry,
+    stored: StoredEntry,
 }
 
-impl Arrived {
+impl IncomingEntry {
     /// Takes an entry that may stand here. It came in one burst, and is sent on in one, however
     /// long: rule `long-burst-first`.
     fn admit(
@@ -81,9 +81,10 @@ impl Arrived {
         entry_id: [u8; 16],
         entry: &[u8],
     ) -> Option<Self> {
-        let here = chain_position.holds(head.offset) && head.offset >= chain_position.first_offset;
-        let plain = here && entry_id != JUNK_ID && entry.len() <= ENTRY_BYTES_MAX;
-        plain.then(|| Self { head: *head, client, held: held(entry_id, entry) })
+        let in_chain =
+            chain_position.holds(head.offset) && head.offset >= chain_position.first_offset;
+        let eligible = in_chain && entry_id != JUNK_ID && entry.len() <= ENTRY_BYTES_MAX;
+        eligible.then(|| Self { head: *head, client, stored: stored(entry_id, entry) })
     }
 
     fn confirm_to(&self, chain_position: &ChainPosition) -> ConfirmTo {
@@ -91,12 +92,12 @@ impl Arrived {
     }
 
     /// Sends the entry to the next unit, or the answer to the client.
-    fn pass_on(&self, next: Option<SocketAddr>, durable_above: bool, out: &mut Outbox) {
-        let (entry_id, client) = (self.held.name.entry_id, self.client);
+    fn send_downstream(&self, next: Option<SocketAddr>, durable_above: bool, out: &mut Outbox) {
+        let (entry_id, client) = (self.stored.name.entry_id, self.client);
         match next {
             None => send_written(client, &self.head, &entry_id, out),
             Some(next) => {
-                let entry = &self.held.entry;
+                let entry = &self.stored.entry;
                 Forward { entry_id, durable_above, client, entry }.send(next, &self.head, out);
             }
         }
@@ -108,55 +109,55 @@ pub struct JournalFile {
     /// The file's serial.
     pub serial: u64,
     /// Takes a batch for a position.
-    pub begin: Begin,
+    pub begin: BeginCommit,
 }
 
 /// Begins to make a batch durable.
-pub type Begin = Box<dyn FnMut(u64, Vec<u8>) -> io::Result<Begun> + Send>;
+pub type BeginCommit = Box<dyn FnMut(u64, Vec<u8>) -> io::Result<CommitProgress> + Send>;
 
 /// How far a batch is when whoever took it returns.
-pub enum Begun {
+pub enum CommitProgress {
     /// It is durable.
     Done,
     /// It will be: `committed` says when.
-    UnderWay,
+    InFlight,
     /// Python carries it out.
-    Left(Vec<u8>),
+    Delegated(Vec<u8>),
 }
 
 /// What goes down the chain, and from its end to who waits for it.
 #[derive(Clone)]
-enum Passed {
-    Entry(Arrived),
+enum Outgoing {
+    Entry(IncomingEntry),
     /// To its client: the entry is durable here, whoever else has it.
-    Stored(Arrived, u64),
+    Stored(IncomingEntry, u64),
     /// To the next unit: an entry that it has from its client is durable here and above.
-    Word(Head, Noted),
+    Notice(Head, DurableEntry),
     List(Head, FillList),
     Replies(Replies),
 }
 
-impl Passed {
+impl Outgoing {
     fn send(&self, next: Option<SocketAddr>, out: &mut Outbox) {
         match self {
-            Passed::Entry(arrived) => arrived.pass_on(next, true, out),
-            Passed::Stored(Arrived { head, client, held }, unit) => {
-                send_stored(*client, head, &held.name.entry_id, *unit, out);
+            Outgoing::Entry(incoming) => incoming.send_downstream(next, true, out),
+            Outgoing::Stored(IncomingEntry { head, client, stored }, unit) => {
+                send_stored(*client, head, &stored.name.entry_id, *unit, out);
             }
-            Passed::Word(head, entry) => {
-                send_durable(next.expect("somebody is to hear it"), head, &[*entry], out);
+            Outgoing::Notice(head, entry) => {
+                send_durable(next.expect("a notice has a next unit"), head, &[*entry], out);
             }
-            Passed::List(head, list) => list.pass_on(next, head, out),
-            Passed::Replies(replies) => replies.send(out),
+            Outgoing::List(head, list) => list.send_downstream(next, head, out),
+            Outgoing::Replies(replies) => replies.send(out),
         }
     }
 }
 
 /// What leaves once so many commits are done.
-struct Waiting {
+struct PendingSend {
     commits: u64,
     next: Option<SocketAddr>,
-    passed: Passed,
+    outgoing: Outgoing,
 }
 
 /// A unit's compiled role.
@@ -170,19 +171,19 @@ pub struct Unit {
     /// The journal file whose next batches are begun here; none: all commits are Python's.
     pub file: Option<JournalFile>,
     /// A batch begun here that Python carries out: the file's serial, the position, the bytes.
-    pub left: Option<(u64, u64, Vec<u8>)>,
+    pub python_batch: Option<(u64, u64, Vec<u8>)>,
     confirmations: Shared<Confirmations>,
     early_notices: Shared<EarlyNotices>,
     parked: Shared<ParkedReads>,
     /// Filtered Reads; `Store::streams` has their filters.
     filtered: Shared<ParkedReads>,
     settings: Settings,
-    waiting: VecDeque<Waiting>,
+    waiting: VecDeque<PendingSend>,
     sequence: u64,
 }
 
 impl FastPathHandler for Unit {
-    fn take(&mut self, message: &Message<'_>, now: f64, out: &mut Outbox) -> bool {
+    fn handle(&mut self, message: &Message<'_>, now: f64, out: &mut Outbox) -> bool {
         let Some(chain_position) = self.chain_position else { return false };
         // Rule `epoch-before-identity`.
         if message.head.epoch != chain_position.epoch || self.waiting.len() >= WAITING_MAX {
@@ -192,10 +193,10 @@ impl FastPathHandler for Unit {
             WRITE => self.write(&chain_position, message, out),
             FORWARD => self.forward(&chain_position, message, out),
             FAN_OUT_WRITE | OFFER | DELIVER if !self.settings.offers => None,
-            FAN_OUT_WRITE => self.spread(&chain_position, message, out),
+            FAN_OUT_WRITE => self.fan_out_write(&chain_position, message, out),
             OFFER => self.offer(&chain_position, message, out),
             DELIVER if chain_position.previous.is_none() => {
-                self.spread(&chain_position, message, out)
+                self.fan_out_write(&chain_position, message, out)
             }
             DELIVER => self.offer(&chain_position, message, out),
             DURABLE => self.notice(&chain_position, message, out),
@@ -220,9 +221,11 @@ impl FastPathHandler for Unit {
         });
         if let Some((position, data)) = batch {
             match (file.begin)(position, data)? {
-                Begun::Done => self.committed(now, out),
-                Begun::UnderWay => (),
-                Begun::Left(data) => self.left = Some((file.serial, position, data)),
+                CommitProgress::Done => self.committed(now, out),
+                CommitProgress::InFlight => (),
+                CommitProgress::Delegated(data) => {
+                    self.python_batch = Some((file.serial, position, data))
+                }
             }
         }
         Ok(())
@@ -237,16 +240,16 @@ impl FastPathHandler for Unit {
         // While a commit is on its way, its end is what begins the next one.
         let due =
             |tail: &mut JournalTail| tail.count > 0 && tail.commits_begun == tail.commits_done;
-        self.store.has_fresh() || self.left.is_some() || self.store.tail.with(due)
+        self.store.has_fresh() || self.python_batch.is_some() || self.store.tail.with(due)
     }
 
     fn release(&mut self, _now: f64, out: &mut Outbox) {
-        let done = self.store.note_commits();
+        let done = self.store.sync_commit_count();
         while self.waiting.front().is_some_and(|each| each.commits <= done) {
-            let waiting = self.waiting.pop_front().expect("it was looked at");
-            waiting.passed.send(waiting.next, out);
+            let waiting = self.waiting.pop_front().expect("checked above");
+            waiting.outgoing.send(waiting.next, out);
         }
-        self.durable(out);
+        self.send_confirmations(out);
     }
 }
 
@@ -266,7 +269,7 @@ impl Unit {
             window_end: 0,
             store,
             file: None,
-            left: None,
+            python_batch: None,
             confirmations,
             early_notices,
             parked,
@@ -284,13 +287,13 @@ impl Unit {
         message: &Message<'_>,
         out: &mut Outbox,
     ) -> Option<()> {
-        let (arrived, window_end) = self.admit(chain_position, message)?;
+        let (incoming, window_end) = self.admit(chain_position, message)?;
         if chain_position.previous.is_some() {
             return None;
         }
         match self.store.cell(message.head.offset) {
-            0 => self.put(chain_position, &arrived, out)?,
-            _ => self.pass_same_on(chain_position, &arrived, out)?,
+            0 => self.put(chain_position, &incoming, out)?,
+            _ => self.forward_duplicate(chain_position, &incoming, out)?,
         }
         self.window_end = window_end;
         Some(())
@@ -301,33 +304,33 @@ impl Unit {
         &self,
         chain_position: &ChainPosition,
         message: &Message<'_>,
-    ) -> Option<(Arrived, u64)> {
+    ) -> Option<(IncomingEntry, u64)> {
         let write = Write::read(message)?;
         let Write { client, entry_id, entry, .. } = write;
-        let arrived = Arrived::admit(chain_position, message.head, client, entry_id, entry)?;
-        let window_end = self.believed(write.window_end);
-        (message.head.offset < window_end).then_some((arrived, window_end))
+        let incoming = IncomingEntry::admit(chain_position, message.head, client, entry_id, entry)?;
+        let window_end = self.advanced_window_end(write.window_end);
+        (message.head.offset < window_end).then_some((incoming, window_end))
     }
 
     /// Takes a Spread: as a Write, but the later units have the entry from its client.
-    fn spread(
+    fn fan_out_write(
         &mut self,
         chain_position: &ChainPosition,
         message: &Message<'_>,
         out: &mut Outbox,
     ) -> Option<()> {
-        let (arrived, window_end) = self.admit(chain_position, message)?;
+        let (incoming, window_end) = self.admit(chain_position, message)?;
         if chain_position.previous.is_some() {
             return None;
         }
-        let Head { offset, epoch, .. } = arrived.head;
+        let Head { offset, epoch, .. } = incoming.head;
         if self.store.cell(offset) == 0 {
-            self.can_store(&arrived)?;
-            self.store.put(offset, epoch, arrived.held.clone(), None);
-        } else if !self.holds(&arrived) {
+            self.can_store(&incoming)?;
+            self.store.put(offset, epoch, incoming.stored.clone(), None);
+        } else if !self.holds(&incoming) {
             return None;
         }
-        self.pass_word_on(chain_position, arrived, out);
+        self.acknowledge_fan_out(chain_position, incoming, out);
         self.window_end = window_end;
         Some(())
     }
@@ -339,38 +342,50 @@ impl Unit {
         message: &Message<'_>,
         out: &mut Outbox,
     ) -> Option<()> {
-        let (arrived, window_end) = self.admit(chain_position, message)?;
+        let (incoming, window_end) = self.admit(chain_position, message)?;
         // At the head it is refused.
         chain_position.previous?;
-        let Head { offset, epoch, request, .. } = arrived.head;
-        let entry_id = arrived.held.name.entry_id;
+        let Head { offset, epoch, request, .. } = incoming.head;
+        let entry_id = incoming.stored.name.entry_id;
         let cell = self.store.cell(offset);
         if cell & STATE_MASK == TENTATIVE {
-            let name = self.store.tentative.with(|book| book.get(offset).map(|entry| entry.name));
-            if name != Some(arrived.held.name) {
+            let name = self.store.tentative.with(|table| table.get(offset).map(|entry| entry.name));
+            if name != Some(incoming.stored.name) {
                 return None;
             }
-            self.pass_on(chain_position, Passed::Stored(arrived, chain_position.unit), out);
+            self.send_when_durable(
+                chain_position,
+                Outgoing::Stored(incoming, chain_position.unit),
+                out,
+            );
         } else if cell != 0 {
-            if !self.holds(&arrived) {
+            if !self.holds(&incoming) {
                 return None;
             }
-            self.pass_on(chain_position, Passed::Stored(arrived, chain_position.unit), out);
+            self.send_when_durable(
+                chain_position,
+                Outgoing::Stored(incoming, chain_position.unit),
+                out,
+            );
         } else {
-            self.can_store(&arrived)?;
-            let held = arrived.held.clone();
-            let early = self.early_notices.with(|book| book.take(offset, &entry_id));
+            self.can_store(&incoming)?;
+            let stored = incoming.stored.clone();
+            let early = self.early_notices.with(|table| table.take(offset, &entry_id));
             if early || planted("offered-entry-held") {
-                self.store.put(offset, epoch, held, None);
-                self.pass_word_on(chain_position, arrived, out);
+                self.store.put(offset, epoch, stored, None);
+                self.acknowledge_fan_out(chain_position, incoming, out);
             } else {
                 // Whoever waits for the word is the next unit alone: the client is told here and now.
-                let client = arrived.client;
+                let client = incoming.client;
                 let next =
                     chain_position.next.map(|next| ConfirmTo { request, client, next: Some(next) });
                 let unconfirmed = Unconfirmed { confirm_to: next, offered: true };
-                self.store.put(offset, epoch, held, Some(unconfirmed));
-                self.pass_on(chain_position, Passed::Stored(arrived, chain_position.unit), out);
+                self.store.put(offset, epoch, stored, Some(unconfirmed));
+                self.send_when_durable(
+                    chain_position,
+                    Outgoing::Stored(incoming, chain_position.unit),
+                    out,
+                );
             }
         }
         self.window_end = window_end;
@@ -378,21 +393,30 @@ impl Unit {
     }
 
     /// Tells whether exactly this entry is held at its offset.
-    fn holds(&self, arrived: &Arrived) -> bool {
-        let offset = arrived.head.offset;
+    fn holds(&self, incoming: &IncomingEntry) -> bool {
+        let offset = incoming.head.offset;
         self.store.cell(offset) & STATE_MASK == DATA
-            && self.store.memory.with(|memory| memory.name(offset)) == Some(arrived.held.name)
+            && self.store.memory.with(|memory| memory.name(offset)) == Some(incoming.stored.name)
     }
 
     /// Says that an entry held here is durable: to its client, and to the next unit, which has the
     /// entry from its client.
-    fn pass_word_on(&mut self, chain_position: &ChainPosition, arrived: Arrived, out: &mut Outbox) {
-        let Head { offset, epoch, .. } = arrived.head;
-        let entry = (offset, arrived.held.name.entry_id);
-        self.pass_on(chain_position, Passed::Stored(arrived, chain_position.unit), out);
+    fn acknowledge_fan_out(
+        &mut self,
+        chain_position: &ChainPosition,
+        incoming: IncomingEntry,
+        out: &mut Outbox,
+    ) {
+        let Head { offset, epoch, .. } = incoming.head;
+        let entry = (offset, incoming.stored.name.entry_id);
+        self.send_when_durable(
+            chain_position,
+            Outgoing::Stored(incoming, chain_position.unit),
+            out,
+        );
         if chain_position.next.is_some() {
             let head = Head { request: self.new_request(), epoch, ..Head::default() };
-            self.pass_on(chain_position, Passed::Word(head, entry), out);
+            self.send_when_durable(chain_position, Outgoing::Notice(head, entry), out);
         }
     }
 
@@ -405,27 +429,32 @@ impl Unit {
     ) -> Option<()> {
         let forward = Forward::read(message)?;
         let (offset, client) = (message.head.offset, forward.client);
-        let arrived =
-            Arrived::admit(chain_position, message.head, client, forward.entry_id, forward.entry)?;
-        let window_end = self.believed(offset + 1);
+        let incoming = IncomingEntry::admit(
+            chain_position,
+            message.head,
+            client,
+            forward.entry_id,
+            forward.entry,
+        )?;
+        let window_end = self.advanced_window_end(offset + 1);
         // Rule `forwarded-only`.
         if chain_position.previous != Some(message.sender) || offset >= window_end {
             return None;
         }
         let early = !forward.durable_above
-            && self.early_notices.with(|book| book.has(offset, &forward.entry_id));
+            && self.early_notices.with(|table| table.has(offset, &forward.entry_id));
         let cell = self.store.cell(offset);
         if cell & STATE_MASK == TENTATIVE {
-            self.forward_again(chain_position, &arrived, forward.durable_above, out)?;
+            self.forward_again(chain_position, &incoming, forward.durable_above, out)?;
         } else if cell != 0 {
-            self.pass_same_on(chain_position, &arrived, out)?;
+            self.forward_duplicate(chain_position, &incoming, out)?;
         } else if forward.durable_above || early {
-            self.put(chain_position, &arrived, out)?;
+            self.put(chain_position, &incoming, out)?;
         } else {
-            self.put_tentative(chain_position, &arrived, out)?;
+            self.put_tentative(chain_position, &incoming, out)?;
         }
         if early {
-            self.early_notices.with(|book| book.take(offset, &forward.entry_id));
+            self.early_notices.with(|table| table.take(offset, &forward.entry_id));
         }
         self.window_end = window_end;
         Some(())
@@ -439,20 +468,20 @@ impl Unit {
         out: &mut Outbox,
     ) -> Option<()> {
         let entries = read_durable(message)?;
-        let here = entries.iter().all(|(offset, _)| chain_position.holds(*offset));
-        if chain_position.previous != Some(message.sender) || !here {
+        let in_chain = entries.iter().all(|(offset, _)| chain_position.holds(*offset));
+        if chain_position.previous != Some(message.sender) || !in_chain {
             return None;
         }
         for (offset, entry_id) in entries {
-            match self.store.tentative.with(|book| book.get(offset).map(|entry| entry.name)) {
-                None => self.early_notices.with(|book| book.put(offset, entry_id)),
+            match self.store.tentative.with(|table| table.get(offset).map(|entry| entry.name)) {
+                None => self.early_notices.with(|table| table.put(offset, entry_id)),
                 Some(name) if name.entry_id == entry_id || planted("another-id-confirmed") => {
                     self.confirm(offset);
                 }
                 Some(_) => (),
             }
         }
-        self.durable(out);
+        self.send_confirmations(out);
         Some(())
     }
 
@@ -476,10 +505,10 @@ impl Unit {
         let list = self.store.index.with(|index| {
             self.store.memory.with(|memory| FillList::of_held(index, memory, range, most, client))
         })?;
-        if !list.may_leave(chain_position.next, now, out) {
+        if !list.may_send(chain_position.next, now, out) {
             return None;
         }
-        self.pass_on(chain_position, Passed::List(*message.head, list), out);
+        self.send_when_durable(chain_position, Outgoing::List(*message.head, list), out);
         Some(())
     }
 
@@ -500,15 +529,15 @@ impl Unit {
             return None;
         }
         let list = self.store.index.with(|index| {
-            let here = |offset| chain_position.holds(offset);
-            self.store.memory.with(|memory| FillList::read_same(index, memory, message, here))
+            let in_chain = |offset| chain_position.holds(offset);
+            self.store.memory.with(|memory| FillList::read_same(index, memory, message, in_chain))
         })?;
-        let window_end = self.believed(list.end);
-        if list.end > window_end || !list.may_leave(chain_position.next, now, out) {
+        let window_end = self.advanced_window_end(list.end);
+        if list.end > window_end || !list.may_send(chain_position.next, now, out) {
             return None;
         }
         self.window_end = window_end;
-        self.pass_on(chain_position, Passed::List(*message.head, list), out);
+        self.send_when_durable(chain_position, Outgoing::List(*message.head, list), out);
         Some(())
     }
 
@@ -533,7 +562,7 @@ impl Unit {
         let mut asked = read;
         let rest = found.rest(&read, &mut asked);
         let replies = found.replies(&asked, sender, chain_position.trim_mark)?;
-        if !replies.may_leave(now, out) {
+        if !replies.may_send(now, out) {
             return None;
         }
         match rest {
@@ -592,10 +621,10 @@ impl Unit {
             return Some(());
         }
         let replies = found.replies(&read, parked.sender, chain_position.trim_mark)?;
-        if !replies.may_leave(now, out) {
+        if !replies.may_send(now, out) {
             return None;
         }
-        self.filtered.with(|book| book.drop(&read.request));
+        self.filtered.with(|table| table.drop(&read.request));
         self.store.streams.with(|streams| streams.unwatch(read.request));
         self.reply(chain_position, replies, out);
         Some(())
@@ -605,8 +634,8 @@ impl Unit {
     fn serve_woken(&mut self, chain_position: &ChainPosition, now: f64, out: &mut Outbox) {
         for request in self.store.streams.with(|streams| streams.woken()) {
             let only = self.store.streams.with(|streams| streams.filter_of(&request));
-            let parked = self.filtered.with(|book| book.get(&request));
-            let (parked, only) = parked.zip(only).expect("who is woken is parked and watched");
+            let parked = self.filtered.with(|table| table.get(&request));
+            let (parked, only) = parked.zip(only).expect("a woken read is parked and watched");
             self.serve(chain_position, parked, only, now, out);
         }
     }
@@ -616,13 +645,13 @@ impl Unit {
         if replies.durable {
             replies.send(out);
         } else {
-            self.pass_on(chain_position, Passed::Replies(replies), out);
+            self.send_when_durable(chain_position, Outgoing::Replies(replies), out);
         }
     }
 
-    /// Holds a Read, if Python will look at the book before its time is over, and there is room.
-    fn park(&self, book: &Shared<ParkedReads>, read: ParkedRead) -> Option<()> {
-        book.with(|parked| {
+    /// Holds a Read, if Python will look at the table before its time is over, and there is room.
+    fn park(&self, table: &Shared<ParkedReads>, read: ParkedRead) -> Option<()> {
+        table.with(|parked| {
             let watched = parked.deadline.is_some_and(|deadline| deadline <= read.until);
             if !watched || parked.len() >= self.settings.parked_max {
                 return None;
@@ -643,7 +672,7 @@ impl Unit {
         };
         self.store.streams.with(|streams| streams.wake(low, high + 1));
         self.serve_woken(&chain_position, now, out);
-        let mut left = false;
+        let mut needs_python = false;
         self.parked.clone().with(|parked| {
             parked.wake(low, high + 1, |parked| {
                 let (read, most) = (&parked.read, self.settings.read_offsets_max);
@@ -653,7 +682,7 @@ impl Unit {
                 }
                 let Some(mut found) = Found::find(&self.store, &chain_position, &asked, most)
                 else {
-                    left = true;
+                    needs_python = true;
                     return Woken::Waits;
                 };
                 if found.is_empty() {
@@ -662,19 +691,19 @@ impl Unit {
                 let rest = found.rest(read, &mut asked);
                 let replies = found
                     .replies(&asked, parked.sender, chain_position.trim_mark)
-                    .filter(|replies| replies.may_leave(now, out));
+                    .filter(|replies| replies.may_send(now, out));
                 let Some(replies) = replies else {
-                    left = true;
+                    needs_python = true;
                     return Woken::Waits;
                 };
                 self.reply(&chain_position, replies, out);
                 match rest {
-                    Some(read) => Woken::GoesOn(ParkedRead { read, answered: true, ..*parked }),
+                    Some(read) => Woken::Continues(ParkedRead { read, answered: true, ..*parked }),
                     None => Woken::Answered,
                 }
             });
         });
-        if !left {
+        if !needs_python {
             self.store.fresh = None;
         }
     }
@@ -683,20 +712,20 @@ impl Unit {
     fn put(
         &mut self,
         chain_position: &ChainPosition,
-        arrived: &Arrived,
+        incoming: &IncomingEntry,
         out: &mut Outbox,
     ) -> Option<()> {
-        self.can_store(arrived)?;
-        let Head { offset, epoch, .. } = arrived.head;
-        let commit = self.store.put(offset, epoch, arrived.held.clone(), None);
+        self.can_store(incoming)?;
+        let Head { offset, epoch, .. } = incoming.head;
+        let commit = self.store.put(offset, epoch, incoming.stored.clone(), None);
         if chain_position.next.is_some() && self.settings.parallel_persist {
-            let entry_id = arrived.held.name.entry_id;
+            let entry_id = incoming.stored.name.entry_id;
             let confirmation =
-                confirmation(arrived.confirm_to(chain_position), epoch, offset, entry_id);
+                confirmation(incoming.confirm_to(chain_position), epoch, offset, entry_id);
             self.confirmations.with(|confirmations| confirmations.put(commit as i64, confirmation));
-            arrived.pass_on(chain_position.next, false, out);
+            incoming.send_downstream(chain_position.next, false, out);
         } else {
-            self.pass_on(chain_position, Passed::Entry(arrived.clone()), out);
+            self.send_when_durable(chain_position, Outgoing::Entry(incoming.clone()), out);
         }
         Some(())
     }
@@ -706,16 +735,16 @@ impl Unit {
     fn put_tentative(
         &mut self,
         chain_position: &ChainPosition,
-        arrived: &Arrived,
+        incoming: &IncomingEntry,
         out: &mut Outbox,
     ) -> Option<()> {
-        self.can_store(arrived)?;
-        let Head { offset, epoch, .. } = arrived.head;
+        self.can_store(incoming)?;
+        let Head { offset, epoch, .. } = incoming.head;
         let unconfirmed =
-            Unconfirmed { confirm_to: Some(arrived.confirm_to(chain_position)), offered: false };
-        self.store.put(offset, epoch, arrived.held.clone(), Some(unconfirmed));
+            Unconfirmed { confirm_to: Some(incoming.confirm_to(chain_position)), offered: false };
+        self.store.put(offset, epoch, incoming.stored.clone(), Some(unconfirmed));
         if chain_position.next.is_some() {
-            arrived.pass_on(chain_position.next, false, out);
+            incoming.send_downstream(chain_position.next, false, out);
         }
         Some(())
     }
@@ -724,50 +753,55 @@ impl Unit {
     fn forward_again(
         &mut self,
         chain_position: &ChainPosition,
-        arrived: &Arrived,
+        incoming: &IncomingEntry,
         durable_above: bool,
         out: &mut Outbox,
     ) -> Option<()> {
-        let offset = arrived.head.offset;
-        self.store.tentative.with(|book| {
-            let same = book.get(offset)?.name == arrived.held.name;
-            same.then(|| book.wait(offset, arrived.confirm_to(chain_position)))
+        let offset = incoming.head.offset;
+        self.store.tentative.with(|table| {
+            let same = table.get(offset)?.name == incoming.stored.name;
+            same.then(|| table.wait(offset, incoming.confirm_to(chain_position)))
         })?;
         if durable_above {
             self.confirm(offset);
-            self.durable(out);
+            self.send_confirmations(out);
             // Rule `repeat-is-flagged`: further down the first Forward may be missing.
             if chain_position.next.is_some() {
-                self.pass_on(chain_position, Passed::Entry(arrived.clone()), out);
+                self.send_when_durable(chain_position, Outgoing::Entry(incoming.clone()), out);
             }
         } else if chain_position.next.is_some() {
-            arrived.pass_on(chain_position.next, false, out);
+            incoming.send_downstream(chain_position.next, false, out);
         }
         Some(())
     }
 
     /// Passes on the same entry again: rule `repeat-is-flagged`.
-    fn pass_same_on(
+    fn forward_duplicate(
         &mut self,
         chain_position: &ChainPosition,
-        arrived: &Arrived,
+        incoming: &IncomingEntry,
         out: &mut Outbox,
     ) -> Option<()> {
-        if !self.holds(arrived) {
+        if !self.holds(incoming) {
             return None;
         }
-        self.pass_on(chain_position, Passed::Entry(arrived.clone()), out);
+        self.send_when_durable(chain_position, Outgoing::Entry(incoming.clone()), out);
         Some(())
     }
 
     /// Sends this to the next unit, or the answer to the client, when all that was stored is durable
-    /// here: rule `held-above-first`.
-    fn pass_on(&mut self, chain_position: &ChainPosition, passed: Passed, out: &mut Outbox) {
+    /// here: rule `stored-above-first`.
+    fn send_when_durable(
+        &mut self,
+        chain_position: &ChainPosition,
+        outgoing: Outgoing,
+        out: &mut Outbox,
+    ) {
         let (commits, done) = self.store.tail.with(|tail| (tail.commits_needed, tail.commits_done));
         if commits <= done || planted("answered-before-the-commit") {
-            passed.send(chain_position.next, out);
+            outgoing.send(chain_position.next, out);
         } else {
-            self.waiting.push_back(Waiting { commits, next: chain_position.next, passed });
+            self.waiting.push_back(PendingSend { commits, next: chain_position.next, outgoing });
         }
     }
 
@@ -782,10 +816,10 @@ impl Unit {
 
     /// Tells the next unit and the clients what is owed for the commits that are done: rule
     /// `notice-after-fsync`.
-    fn durable(&mut self, out: &mut Outbox) {
+    fn send_confirmations(&mut self, out: &mut Outbox) {
         let ahead = u64::from(planted("told-before-the-commit"));
         let done = self.store.tail.with(|tail| tail.commits_done) + ahead;
-        let mut notices: Vec<(SocketAddr, u64, Vec<Noted>)> = Vec::new();
+        let mut notices: Vec<(SocketAddr, u64, Vec<DurableEntry>)> = Vec::new();
         let mut written = Vec::new();
         for confirmation in self.confirmations.with(|confirmations| confirmations.take(done as i64))
         {
@@ -808,7 +842,7 @@ impl Unit {
             }
         }
         for confirmation in written {
-            let request = confirmation.request.expect("a client's");
+            let request = confirmation.request.expect("a confirmation for a client has a request");
             let head = Head {
                 request,
                 epoch: confirmation.epoch,
@@ -824,15 +858,15 @@ impl Unit {
         Request { client: self.settings.session, sequence: self.sequence }
     }
 
-    fn can_store(&self, arrived: &Arrived) -> Option<()> {
-        let length = arrived.held.name.length;
+    fn can_store(&self, incoming: &IncomingEntry) -> Option<()> {
+        let length = incoming.stored.name.length;
         let backlog = self.store.memory.with(|memory| memory.uncommitted_bytes);
         let admitted = backlog == 0 || backlog + length <= self.settings.backlog_bytes_max;
         (admitted && self.store.has_room(length as usize)).then_some(())
     }
 
     /// Returns the end of the window after a token or a forward has shown this: rule `window-end`.
-    fn believed(&self, end: u64) -> u64 {
+    fn advanced_window_end(&self, end: u64) -> u64 {
         end.min(self.window_end + WINDOW_OFFSETS_MAX).max(self.window_end)
     }
 }

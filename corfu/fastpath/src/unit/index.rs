@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lies_below_a_mark_is_forgotten_in_steps() {
+    fn cells_below_a_mark_are_dropped_in_steps() {
         let mut index = OffsetIndex::default();
         let offsets: Vec<u64> = (0..4 * BLOCK_OFFSETS + 1000).step_by(16).collect();
         for part in offsets.chunk_by(|one, next| one / BLOCK_OFFSETS == next / BLOCK_OFFSETS) {

@@ -26,7 +26,7 @@ pub enum Woken {
     /// It got its answer.
     Answered,
     /// It got a part of it, and waits for the next.
-    GoesOn(ParkedRead),
+    Continues(ParkedRead),
 }
 
 impl ParkedRead {
@@ -81,7 +81,7 @@ impl ParkedReads {
         let mut rest = Vec::new();
         self.reads.retain(|parked| {
             let woken = if parked.waits_for(start, end) { answer(parked) } else { Woken::Waits };
-            if let Woken::GoesOn(next) = woken {
+            if let Woken::Continues(next) = woken {
                 rest.push(next);
                 return false;
             }
@@ -123,46 +123,47 @@ mod tests {
         ParkedRead { read, sender, until, answered: false }
     }
 
-    fn book() -> ParkedReads {
-        let mut book = ParkedReads::default();
+    fn table() -> ParkedReads {
+        let mut table = ParkedReads::default();
         for one in [parked(1, (0, 5), 2.0), parked(2, (5, 9), 1.0), parked(3, (2, 9), 3.0)] {
-            book.put(one);
+            table.put(one);
         }
-        book
+        table
     }
 
     #[test]
-    fn those_are_woken_that_wait_for_what_came() {
-        let mut book = book();
+    fn reads_that_overlap_new_values_are_woken() {
+        let mut table = table();
         let mut seen = Vec::new();
-        book.wake(4, 5, |parked| {
+        table.wake(4, 5, |parked| {
             seen.push(parked.read.request.sequence);
             if parked.until == 3.0 { Woken::Answered } else { Woken::Waits }
         });
-        assert_eq!((seen, book.len()), (vec![1, 3], 2));
-        assert_eq!(book.overlapping(0, 9).count(), 2);
+        assert_eq!((seen, table.len()), (vec![1, 3], 2));
+        assert_eq!(table.overlapping(0, 9).count(), 2);
     }
 
     #[test]
-    fn who_got_a_part_of_its_answer_waits_behind_the_others() {
-        let mut book = book();
-        book.wake(4, 5, |parked| Woken::GoesOn(ParkedRead { answered: true, ..*parked }));
-        let order = |book: &ParkedReads| -> Vec<_> {
-            book.reads
+    fn partly_answered_reads_move_to_the_back() {
+        let mut table = table();
+        table.wake(4, 5, |parked| Woken::Continues(ParkedRead { answered: true, ..*parked }));
+        let order = |table: &ParkedReads| -> Vec<_> {
+            table
+                .reads
                 .iter()
                 .map(|parked| (parked.read.request.sequence, parked.answered))
                 .collect()
         };
-        assert_eq!(order(&book), [(2, false), (1, true), (3, true)]);
+        assert_eq!(order(&table), [(2, false), (1, true), (3, true)]);
     }
 
     #[test]
-    fn those_are_taken_whose_time_is_over() {
-        let mut book = book();
-        book.drop(&parked(2, (0, 0), 0.0).read.request);
-        assert_eq!((book.take_due(0.9), book.deadline), (vec![], Some(1.0)));
-        assert_eq!((book.take_due(1.0), book.deadline), (vec![], Some(2.0)));
-        assert_eq!(book.take_due(2.5), [parked(1, (0, 5), 2.0)]);
-        assert_eq!((book.take_all().len(), book.deadline, book.is_empty()), (1, None, true));
+    fn expired_reads_are_removed() {
+        let mut table = table();
+        table.drop(&parked(2, (0, 0), 0.0).read.request);
+        assert_eq!((table.take_due(0.9), table.deadline), (vec![], Some(1.0)));
+        assert_eq!((table.take_due(1.0), table.deadline), (vec![], Some(2.0)));
+        assert_eq!(table.take_due(2.5), [parked(1, (0, 5), 2.0)]);
+        assert_eq!((table.take_all().len(), table.deadline, table.is_empty()), (1, None, true));
     }
 }

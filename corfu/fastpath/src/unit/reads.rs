@@ -38,18 +38,18 @@ pub const ROW_BYTES: usize = 37;
 #[derive(Clone, Debug)]
 struct Listed {
     offset: u64,
-    held: Option<StoredEntry>,
+    stored: Option<StoredEntry>,
 }
 
 impl Listed {
     fn size(&self) -> usize {
-        ENTRY_OVERHEAD_BYTES + self.held.as_ref().map_or(0, |held| held.entry.len())
+        ENTRY_OVERHEAD_BYTES + self.stored.as_ref().map_or(0, |stored| stored.entry.len())
     }
 }
 
-fn as_needed(held: &StoredEntry, only: Option<&Filter>) -> StoredEntry {
-    let head = only.and_then(|only| only.head_of(&held.entry));
-    head.map_or_else(|| held.clone(), |head| store::held(held.name.entry_id, &head))
+fn as_needed(stored: &StoredEntry, only: Option<&Filter>) -> StoredEntry {
+    let head = only.and_then(|only| only.head_of(&stored.entry));
+    head.map_or_else(|| stored.clone(), |head| store::stored(stored.name.entry_id, &head))
 }
 
 /// Tells whether a Read is answered part by part, as values come.
@@ -84,10 +84,10 @@ impl Found {
             // Above this nothing is held or in doubt: all is EMPTY.
             let horizon = read.end.min(index.end.max(chain_position.closed_until));
             let first = chain_position.first(read.offset);
-            let looked_at = first.saturating_add(chain_position.step.saturating_mul(offsets_max));
-            let end = if looked_at < horizon { looked_at } else { read.end };
+            let scan_end = first.saturating_add(chain_position.step.saturating_mul(offsets_max));
+            let end = if scan_end < horizon { scan_end } else { read.end };
             let mut found = Self { end, durable, listed: Vec::new() };
-            let offsets = (first..looked_at.min(horizon)).step_by(chain_position.step as usize);
+            let offsets = (first..scan_end.min(horizon)).step_by(chain_position.step as usize);
             let bytes_max = ENTRY_BYTES_MAX.min(read.bytes_max as usize);
             store.memory.with(|memory| {
                 found.list(index, memory, chain_position, offsets, bytes_max, None)
@@ -119,11 +119,11 @@ impl Found {
             store.index.with(|index| index.stored_until(start, stop, chain_position.step as usize));
         let at_empty = matches!(state(&end), 0 | TENTATIVE) && end >= chain_position.closed_until;
         let offsets = wanted(start, end);
-        let plain = (end == read.end || at_empty)
+        let eligible = (end == read.end || at_empty)
             && offsets.len() < LISTED_MAX
             && offsets.iter().all(|at| chain_position.first(*at) == *at && state(at) == DATA);
         let follower_waits = offsets.is_empty() && read.end == OFFSET_MAX;
-        if !plain || follower_waits && wanted(end, read.end).iter().any(|at| state(at) == DATA) {
+        if !eligible || follower_waits && wanted(end, read.end).iter().any(|at| state(at) == DATA) {
             return None;
         }
         let durable =
@@ -156,15 +156,15 @@ impl Found {
     ) -> Option<()> {
         let mut total = 0;
         for offset in offsets {
-            let held = match index.get(offset) & STATE_MASK {
+            let stored = match index.get(offset) & STATE_MASK {
                 // Rule `tentative-hidden`.
                 0 | TENTATIVE if offset >= chain_position.closed_until => continue,
                 DATA => Some(as_needed(memory.entry(offset)?, only)),
                 JUNK => None,
                 _ => return None,
             };
-            let pending = held.is_some() && memory.pending(offset);
-            let listed = Listed { offset, held };
+            let pending = stored.is_some() && memory.pending(offset);
+            let listed = Listed { offset, stored };
             total += listed.size();
             if !self.listed.is_empty() && (total > bytes_max || self.listed.len() == LISTED_MAX) {
                 self.end = offset;
@@ -182,8 +182,8 @@ impl Found {
         let size: usize = self.listed.iter().map(Listed::size).sum();
         let left = ENTRY_BYTES_MAX.min(read.bytes_max as usize).saturating_sub(size);
         let up_to = self.listed.last().map_or(read.end, |listed| listed.offset + 1);
-        let goes_on = follows(read) && self.end == asked.end && up_to < read.end;
-        if goes_on && left > PART_BYTES_MAX {
+        let continues = follows(read) && self.end == asked.end && up_to < read.end;
+        if continues && left > PART_BYTES_MAX {
             (self.end, asked.end) = (up_to, up_to);
             return Some(Read { bytes_max: left as u32, ..*read });
         }
@@ -245,14 +245,14 @@ struct Part {
 
 impl Part {
     fn size(&self) -> usize {
-        let entry = |listed: &Listed| listed.held.as_ref().map_or(0, |held| held.entry.len());
+        let entry = |listed: &Listed| listed.stored.as_ref().map_or(0, |stored| stored.entry.len());
         HEAD_BYTES + self.listed.iter().map(|listed| ROW_BYTES + entry(listed)).sum::<usize>()
     }
 }
 
 impl Replies {
     /// Tells whether who asked may get it now.
-    pub fn may_leave(&self, now: f64, out: &Outbox) -> bool {
+    pub fn may_send(&self, now: f64, out: &Outbox) -> bool {
         // A parked Read gets any number of answers that list something, however short each is.
         let lists_nothing = self.parts.iter().all(|part| part.listed.is_empty());
         (lists_nothing && self.parts.len() <= 1) || out.proven.has(self.client, now)
@@ -267,17 +267,17 @@ impl Replies {
             rows.extend_from_slice(&self.trim_mark.to_be_bytes());
             rows.extend_from_slice(&(part.listed.len() as u32).to_be_bytes());
             for listed in &part.listed {
-                let name = listed.held.as_ref().map(|held| held.name).unwrap_or_default();
-                let state = if listed.held.is_some() { DATA } else { JUNK };
+                let name = listed.stored.as_ref().map(|stored| stored.name).unwrap_or_default();
+                let state = if listed.stored.is_some() { DATA } else { JUNK };
                 rows.extend_from_slice(&listed.offset.to_be_bytes());
                 rows.push(state as u8);
                 rows.extend_from_slice(&name.entry_id);
                 rows.extend_from_slice(&name.digest.to_be_bytes());
                 rows.extend_from_slice(&(name.length as u32).to_be_bytes());
             }
-            let entries = part.listed.iter().filter_map(|listed| listed.held.as_ref());
+            let entries = part.listed.iter().filter_map(|listed| listed.stored.as_ref());
             let mut body: Vec<&[u8]> = vec![&rows];
-            body.extend(entries.map(|held| &held.entry[..]));
+            body.extend(entries.map(|stored| &stored.entry[..]));
             let head =
                 Head { kind: ENTRIES, request, epoch, offset: part.start, ..Head::default() };
             out.send(self.client, &head, &body);

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::unit::ordered_map::{Offsets, Row};
+use crate::unit::ordered_map::{OffsetMap, OrderedMap};
 
 /// What one entry in the cache counts beside its bytes. As in Python, where it takes so much.
 const CACHED_OVERHEAD_BYTES: u64 = 400;
@@ -37,11 +37,11 @@ pub struct StoredEntry {
 pub struct Memory {
     /// Entries that wait for their commit.
     pub uncommitted_bytes: u64,
-    names: Offsets<EntryName>,
-    loaded: Row<EntryName>,
+    names: OffsetMap<EntryName>,
+    loaded: OrderedMap<EntryName>,
     loaded_max: usize,
     /// Each with the commit that it waits for.
-    cache: Row<(i64, StoredEntry)>,
+    cache: OrderedMap<(i64, StoredEntry)>,
     cache_bytes: u64,
     cache_bytes_max: u64,
     /// How many bytes wait for each commit.
@@ -59,9 +59,9 @@ impl Memory {
         Self {
             uncommitted_bytes: 0,
             names: names.into_iter().collect(),
-            loaded: Row::default(),
+            loaded: OrderedMap::default(),
             loaded_max: names_loaded_max,
-            cache: Row::default(),
+            cache: OrderedMap::default(),
             cache_bytes: 0,
             cache_bytes_max,
             commits: VecDeque::new(),
@@ -71,20 +71,20 @@ impl Memory {
 
     /// Takes an entry that goes to disk with the commit after number `commit`. If it is `closed`, it
     /// lies below closed_until: its name need not stay.
-    pub fn put(&mut self, offset: u64, held: StoredEntry, commit: i64, closed: bool) {
-        let size = held.entry.len() as u64;
+    pub fn put(&mut self, offset: u64, stored: StoredEntry, commit: i64, closed: bool) {
+        let size = stored.entry.len() as u64;
         // In a rebuild an entry takes the place of another one, whose name must not come back.
         self.loaded.remove(offset);
         if !closed {
-            self.names.insert(offset, held.name);
+            self.names.insert(offset, stored.name);
         }
         match self.commits.back_mut() {
             Some(last) if last.0 == commit => last.1 += size,
             _ => self.commits.push_back((commit, size)),
         }
         self.uncommitted_bytes += size;
-        self.cache_bytes += cached_bytes(&held);
-        if let Some((_, before)) = self.cache.push(offset, (commit, held)) {
+        self.cache_bytes += cached_bytes(&stored);
+        if let Some((_, before)) = self.cache.push(offset, (commit, stored)) {
             self.cache_bytes -= cached_bytes(&before);
         }
         self.evict();
@@ -110,13 +110,13 @@ impl Memory {
 
     /// Returns the entry if it is here.
     pub fn entry(&self, offset: u64) -> Option<&StoredEntry> {
-        self.cache.get(offset).map(|(_, held)| held)
+        self.cache.get(offset).map(|(_, stored)| stored)
     }
 
     /// Returns the name of the entry if it is here.
     pub fn name(&self, offset: u64) -> Option<EntryName> {
         let known = self.names.get(&offset);
-        let known = known.or_else(|| self.entry(offset).map(|held| &held.name));
+        let known = known.or_else(|| self.entry(offset).map(|stored| &stored.name));
         known.or_else(|| self.loaded.get(offset)).copied()
     }
 
@@ -149,48 +149,48 @@ impl Memory {
         while self.cache_bytes > self.cache_bytes_max {
             let done = self.done;
             match self.cache.remove_first_if(|(commit, _)| *commit < done) {
-                Some((_, held)) => self.cache_bytes -= cached_bytes(&held),
+                Some((_, stored)) => self.cache_bytes -= cached_bytes(&stored),
                 None => break,
             }
         }
     }
 }
 
-fn cached_bytes(held: &StoredEntry) -> u64 {
-    held.entry.len() as u64 + CACHED_OVERHEAD_BYTES
+fn cached_bytes(stored: &StoredEntry) -> u64 {
+    stored.entry.len() as u64 + CACHED_OVERHEAD_BYTES
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn held(number: u8, length: usize) -> StoredEntry {
+    fn stored(number: u8, length: usize) -> StoredEntry {
         let name = EntryName { entry_id: [number; 16], digest: 7, length: length as u64 };
         StoredEntry { name, entry: vec![number; length].into() }
     }
 
     #[test]
-    fn entry_stays_until_it_is_committed_and_then_gives_way_to_newer_ones() {
+    fn entry_is_evicted_only_after_its_commit() {
         let mut memory = Memory::new([], 1000, 10);
         for offset in 0..3 {
-            memory.put(offset, held(offset as u8, 600), offset as i64, false);
+            memory.put(offset, stored(offset as u8, 600), offset as i64, false);
         }
         assert_eq!(memory.uncommitted_bytes, 1800);
         assert!((0..3).all(|offset| memory.pending(offset) && memory.entry(offset).is_some()));
         memory.committed(2);
         assert_eq!(memory.uncommitted_bytes, 600);
         assert!(memory.entry(1).is_none() && memory.entry(2).is_some());
-        assert_eq!(memory.name(1), Some(held(1, 600).name));
+        assert_eq!(memory.name(1), Some(stored(1, 600).name));
     }
 
     #[test]
     fn name_below_closed_until_goes_with_its_entry() {
-        let mut memory = Memory::new([(0, held(9, 5).name)], 500, 10);
-        memory.put(1, held(1, 5), 0, true);
+        let mut memory = Memory::new([(0, stored(9, 5).name)], 500, 10);
+        memory.put(1, stored(1, 5), 0, true);
         memory.closed(0, 1);
-        assert_eq!((memory.name(0), memory.name(1)), (None, Some(held(1, 5).name)));
+        assert_eq!((memory.name(0), memory.name(1)), (None, Some(stored(1, 5).name)));
         memory.committed(1);
-        memory.put(2, held(2, 100), 1, false);
+        memory.put(2, stored(2, 100), 1, false);
         assert_eq!(memory.name(1), None);
     }
 
@@ -198,7 +198,7 @@ mod tests {
     fn names_that_were_read_are_kept_up_to_a_bound() {
         let mut memory = Memory::new([], 0, 2);
         for offset in 0..3 {
-            memory.remember(offset, held(offset as u8, 1).name);
+            memory.remember(offset, stored(offset as u8, 1).name);
         }
         memory.forget_name(2);
         assert!(memory.name(0).is_none() && memory.name(1).is_some() && memory.name(2).is_none());

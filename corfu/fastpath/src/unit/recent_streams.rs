@@ -6,16 +6,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::link::frame::{Fields, Request};
 
 /// The key of entries that do not tell their streams.
-const UNTOLD: u64 = 1 << 32;
+const UNLISTED: u64 = 1 << 32;
 
 /// The key of all entries of streams.
-const EVERY: u64 = UNTOLD + 1;
+const EVERY: u64 = UNLISTED + 1;
 
 /// When there are too many, one in so many is forgotten.
 const FORGET_SHARE: usize = 64;
 
 const ENTRY_HEAD_BYTES: usize = 20;
-const PLAIN_BYTES: usize = 12;
+const SUMMARY_BYTES: usize = 12;
 const RUN_BYTES: usize = 8;
 const RUNS_MAX: usize = 64;
 
@@ -40,7 +40,7 @@ impl Filter {
     /// Returns the head of an entry, if that will do: `head_of` in `corfu/entry.py`.
     pub fn head_of(&self, entry: &[u8]) -> Option<Vec<u8>> {
         let whole = self.whole.as_ref()?;
-        let streams = Self::told_by(entry)?.streams;
+        let streams = Self::of_entry(entry)?.streams;
         let at = ENTRY_HEAD_BYTES + usize::from(Fields(&entry[4..]).u16());
         let (head, rest) = entry.split_at_checked(at)?;
         let needed = streams.is_empty() || streams.iter().any(|stream| whole.contains(stream));
@@ -52,7 +52,7 @@ impl Filter {
     }
 
     /// Returns what an entry says of its records; none if that cannot be read.
-    fn told_by(entry: &[u8]) -> Option<Self> {
+    fn of_entry(entry: &[u8]) -> Option<Self> {
         let (head, rest) = entry.split_at_checked(ENTRY_HEAD_BYTES)?;
         if head[0] != 1 || rest.is_empty() {
             return None;
@@ -61,14 +61,14 @@ impl Filter {
         if headers.is_empty() {
             return Some(Self { streams: Vec::new(), slots: 0, whole: None });
         }
-        let mut plain = Fields(headers.get(..PLAIN_BYTES)?);
-        let (form, count) = (plain.u8(), usize::from(plain.u8()));
-        let (length, slots) = (usize::from(plain.u16()), plain.u64());
-        let runs_end = PLAIN_BYTES + RUN_BYTES * count;
+        let mut summary_fields = Fields(headers.get(..SUMMARY_BYTES)?);
+        let (form, count) = (summary_fields.u8(), usize::from(summary_fields.u8()));
+        let (length, slots) = (usize::from(summary_fields.u16()), summary_fields.u64());
+        let runs_end = SUMMARY_BYTES + RUN_BYTES * count;
         if form != 1 || count > RUNS_MAX || !(runs_end..headers.len()).contains(&length) {
             return None;
         }
-        let runs = headers[PLAIN_BYTES..runs_end].chunks_exact(RUN_BYTES).map(|run| {
+        let runs = headers[SUMMARY_BYTES..runs_end].chunks_exact(RUN_BYTES).map(|run| {
             let mut run = Fields(run);
             let (stream, records) = (run.u32(), run.u32());
             (records > 0).then_some(stream)
@@ -77,12 +77,12 @@ impl Filter {
     }
 
     fn entry_keys(&self) -> impl Iterator<Item = u64> {
-        let untold = self.streams.is_empty().then_some(UNTOLD);
-        self.streams.iter().copied().map(u64::from).chain(untold).chain([EVERY])
+        let unlisted = self.streams.is_empty().then_some(UNLISTED);
+        self.streams.iter().copied().map(u64::from).chain(unlisted).chain([EVERY])
     }
 
     fn reader_keys(&self) -> impl Iterator<Item = u64> {
-        let last = if self.streams.is_empty() { EVERY } else { UNTOLD };
+        let last = if self.streams.is_empty() { EVERY } else { UNLISTED };
         self.streams.iter().copied().map(u64::from).chain([last])
     }
 }
@@ -114,14 +114,14 @@ impl RecentStreams {
     /// Notes an entry that is being stored; those at the lowest offsets give way.
     pub fn put(&mut self, offset: u64, entry: &[u8]) {
         let anything = Filter { streams: Vec::new(), slots: u64::MAX, whole: None };
-        let told = Filter::told_by(entry).unwrap_or(anything);
-        if told.slots == 0 || offset < self.start {
+        let summary = Filter::of_entry(entry).unwrap_or(anything);
+        if summary.slots == 0 || offset < self.start {
             return;
         }
         // One that takes another's place is found as both: too much does no harm.
         let (keys, slots) = self.entries.entry(offset).or_default();
-        *slots |= told.slots;
-        keys.extend(told.entry_keys().filter(|key| self.offsets.insert((*key, offset))));
+        *slots |= summary.slots;
+        keys.extend(summary.entry_keys().filter(|key| self.offsets.insert((*key, offset))));
         while self.offsets.len() > self.keys_max {
             self.forget_oldest();
         }
@@ -195,7 +195,8 @@ impl RecentStreams {
 
     fn forget_oldest(&mut self) {
         for _ in 0..=self.entries.len() / FORGET_SHARE {
-            let (offset, (keys, _)) = self.entries.pop_first().expect("there are too many");
+            let (offset, (keys, _)) =
+                self.entries.pop_first().expect("an overfull table is not empty");
             self.start = offset + 1;
             for key in keys {
                 self.offsets.remove(&(key, offset));

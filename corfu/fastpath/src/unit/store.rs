@@ -84,41 +84,41 @@ impl Store {
         &mut self,
         offset: u64,
         epoch: u64,
-        held: StoredEntry,
+        stored: StoredEntry,
         tentative: Option<Unconfirmed>,
     ) -> u64 {
         let (state, flags) =
             if tentative.is_some() { (TENTATIVE, FLAG_TENTATIVE) } else { (DATA, 0) };
-        let name = held.name;
+        let name = stored.name;
         let record = Record {
             kind: KIND_DATA,
             flags,
             offset,
             epoch,
             entry_id: name.entry_id,
-            body: &held.entry,
+            body: &stored.entry,
             body_digest: name.digest,
         };
         let (serial, position, commit) =
             self.tail.with(|tail| (tail.serial, tail.put(&record, false), tail.commits_begun));
-        let place = Place { serial, position, length: record_bytes(held.entry.len()) };
+        let place = Place { serial, position, length: record_bytes(stored.entry.len()) };
         self.index.with(|index| index.set(offset, pack_cell(state, place)));
         self.blocks.insert((serial, offset / BLOCK_OFFSETS));
-        self.streams.with(|streams| streams.put(offset, &held.entry));
-        self.memory.with(|memory| memory.put(offset, held, commit as i64, false));
+        self.streams.with(|streams| streams.put(offset, &stored.entry));
+        self.memory.with(|memory| memory.put(offset, stored, commit as i64, false));
         if let Some(Unconfirmed { confirm_to, offered }) = tentative {
             let commit = commit as i64;
             let entry = TentativeEntry { name, epoch, serial, commit, confirm_to, offered };
-            self.tentative.with(|book| book.add(offset, entry));
+            self.tentative.with(|table| table.add(offset, entry));
         } else {
-            self.note_fresh(offset);
+            self.mark_fresh(offset);
         }
         self.record_confirmed(epoch);
         commit
     }
 
     /// Notes what has become durable; returns how many commits are done.
-    pub fn note_commits(&self) -> u64 {
+    pub fn sync_commit_count(&self) -> u64 {
         let done = self.tail.with(|tail| tail.commits_done);
         self.memory.with(|memory| memory.committed(done as i64));
         done
@@ -126,25 +126,25 @@ impl Store {
 
     /// Holds what was tentative: it is durable at every unit above.
     pub fn confirm(&mut self, offset: u64) -> Option<TentativeEntry> {
-        let entry = self.tentative.with(|book| book.confirm(offset))?;
+        let entry = self.tentative.with(|table| table.confirm(offset))?;
         self.index.with(|index| {
             let cell = index.get(offset);
             index.set(offset, cell & !STATE_MASK | DATA)
         });
-        self.note_fresh(offset);
+        self.mark_fresh(offset);
         Some(entry)
     }
 
     /// Lets the journal say, once with each commit, which entries are tentative no more.
     fn record_confirmed(&self, epoch: u64) {
         self.tail.with(|tail| {
-            self.tentative.with(|book| {
+            self.tentative.with(|table| {
                 let commit = tail.commits_begun as i64;
-                if book.flushed_commit == commit || !book.unjournalled() {
+                if table.flushed_commit == commit || !table.unjournalled() {
                     return;
                 }
-                book.flushed_commit = commit;
-                for (start, end, step) in book.take_confirmed(CONFIRMED_RUNS_MAX) {
+                table.flushed_commit = commit;
+                for (start, end, step) in table.take_confirmed(CONFIRMED_RUNS_MAX) {
                     let mut run = [0; 16];
                     run[..8].copy_from_slice(&end.to_le_bytes());
                     run[8..].copy_from_slice(&step.to_le_bytes());
@@ -163,14 +163,14 @@ impl Store {
         });
     }
 
-    fn note_fresh(&mut self, offset: u64) {
+    fn mark_fresh(&mut self, offset: u64) {
         let (low, high) = self.fresh.unwrap_or((offset, offset));
         self.fresh = Some((low.min(offset), high.max(offset)));
     }
 }
 
 /// Returns an entry and what it is known by.
-pub fn held(entry_id: [u8; 16], entry: &[u8]) -> StoredEntry {
+pub fn stored(entry_id: [u8; 16], entry: &[u8]) -> StoredEntry {
     let name = EntryName { entry_id, digest: tail::body_digest(entry), length: entry.len() as u64 };
     StoredEntry { name, entry: entry.into() }
 }

@@ -118,7 +118,7 @@ impl JournalTail {
         fields.put(record.epoch.to_le_bytes());
         fields.put(record.entry_id);
         fields.put(record.body_digest.to_le_bytes());
-        self.data.extend_from_slice(&bound(header, self.seed, position));
+        self.data.extend_from_slice(&with_digest(header, self.seed, position));
         self.data.extend_from_slice(record.body);
         self.data.resize(self.data.len() + record.body.len().wrapping_neg() % 8, 0);
         self.count += 1;
@@ -140,7 +140,7 @@ impl JournalTail {
         fields.put((length as u32).to_le_bytes());
         fields.put(self.serial.to_le_bytes());
         fields.put(self.position.to_le_bytes());
-        let header = bound(header, self.seed, self.position);
+        let header = with_digest(header, self.seed, self.position);
         // The next batch will be about as long: to grow step by step would copy all of it again.
         let mut next = Vec::with_capacity(self.data.len() + SECTOR_BYTES);
         next.resize(BATCH_HEADER_BYTES, 0);
@@ -180,7 +180,7 @@ impl Fields<'_> {
 }
 
 /// Puts the digest at the end of a header: it binds all before it to the file and the position.
-fn bound<const N: usize>(mut header: [u8; N], seed: u64, position: u64) -> [u8; N] {
+fn with_digest<const N: usize>(mut header: [u8; N], seed: u64, position: u64) -> [u8; N] {
     let (fields, last) = header.split_at_mut(N - 8);
     last.copy_from_slice(
         &XxHash3_64::oneshot_with_seed(seed.wrapping_add(position), fields).to_le_bytes(),

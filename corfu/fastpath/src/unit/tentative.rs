@@ -48,16 +48,16 @@ pub struct Tentatives {
 impl Tentatives {
     /// Makes a book of those that a restart has found.
     pub fn new(recovered: impl IntoIterator<Item = (u64, TentativeEntry)>) -> Self {
-        let mut book = Self {
+        let mut table = Self {
             flushed_commit: -1,
             entries: BTreeMap::new(),
             serials: BTreeMap::new(),
             confirmed: BTreeSet::new(),
         };
         for (offset, entry) in recovered {
-            book.add(offset, entry);
+            table.add(offset, entry);
         }
-        book
+        table
     }
 
     /// Returns what is tentative at an offset.
@@ -79,7 +79,7 @@ impl Tentatives {
     /// Notes whom to tell of one that the unit above has forwarded, again or now for the first time;
     /// whoever waited before has asked again, or is gone.
     pub fn wait(&mut self, offset: u64, confirm_to: ConfirmTo) {
-        let entry = self.entries.get_mut(&offset).expect("one that is here");
+        let entry = self.entries.get_mut(&offset).expect("the offset is tentative");
         (entry.confirm_to, entry.offered) = (Some(confirm_to), false);
     }
 
@@ -152,22 +152,22 @@ mod tests {
 
     #[test]
     fn file_holds_one_until_the_last_is_dropped() {
-        let mut book = Tentatives::new([(1, entry(7)), (2, entry(7))]);
-        book.drop(1);
-        assert!(book.has_entries_in(7) && book.drop(1).is_none());
-        book.confirm(2);
-        assert!(!book.has_entries_in(7) && book.unjournalled());
+        let mut table = Tentatives::new([(1, entry(7)), (2, entry(7))]);
+        table.drop(1);
+        assert!(table.has_entries_in(7) && table.drop(1).is_none());
+        table.confirm(2);
+        assert!(!table.has_entries_in(7) && table.unjournalled());
     }
 
     #[test]
     fn confirmed_offsets_are_joined_into_runs_with_a_step() {
         let offsets = [0, 1, 2, 10, 13, 16, 40];
-        let mut book = Tentatives::new(offsets.map(|offset| (offset, entry(1))));
+        let mut table = Tentatives::new(offsets.map(|offset| (offset, entry(1))));
         for offset in offsets {
-            book.confirm(offset);
+            table.confirm(offset);
         }
-        assert_eq!(book.take_confirmed(2), [(0, 3, 1), (10, 17, 3)]);
-        assert_eq!(book.take_confirmed(2), [(40, 41, 1)]);
-        assert!(!book.unjournalled());
+        assert_eq!(table.take_confirmed(2), [(0, 3, 1), (10, 17, 3)]);
+        assert_eq!(table.take_confirmed(2), [(40, 41, 1)]);
+        assert!(!table.unjournalled());
     }
 }
