@@ -89,7 +89,9 @@ def trace_of(tracing: Tracing) -> Trace | None:
             "tracing needs the package opentelemetry-api: pip install 'corfu-log[otel]'"
         ) from error
     if tracing is not True and not isinstance(tracing, TracerProvider):
-        raise UsageError(f"tracing is True or a TracerProvider, not {type(tracing).__name__}")
+        raise UsageError(
+            f"tracing must be a bool or a TracerProvider, not {type(tracing).__name__}"
+        )
     provider = None if tracing is True else tracing
     return lambda log, name: trace_calls(log, name, provider)
 
@@ -107,7 +109,7 @@ def dictionaries_of(given: Dictionary | Sequence[Dictionary] | None) -> tuple[by
     if isinstance(given, bytes | str | os.PathLike):
         given = (given,)
     if not isinstance(given, Iterable):
-        raise UsageError(f"a dictionary is bytes or a path, not {type(given).__name__}")
+        raise UsageError(f"a dictionary must be bytes or a path, not {type(given).__name__}")
     return tuple(each if isinstance(each, bytes) else _read(Path(each)) for each in given)
 
 

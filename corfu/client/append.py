@@ -534,7 +534,7 @@ class Appender:
             self._fail(entry, self._timeout_error(entry, entry.last_error))
             raise
         except BaseException:
-            self._fail(entry, AppendUnknownError("the client broke; see the traceback"))
+            self._fail(entry, AppendUnknownError("internal client error; see the traceback"))
             raise
         else:
             self._cluster.saw(offset)
@@ -605,7 +605,8 @@ class Appender:
     def _fail_queued(self, behind: Call | None) -> None:
         """Fail the queued calls after a failed append, as ordered mode requires."""
         self._queue.fail_all(
-            lambda: NotAppendedError("an append that was called before it failed"), behind=behind
+            lambda: NotAppendedError("an earlier append failed, and the log is ordered"),
+            behind=behind,
         )
 
     def _notify_if_idle(self) -> None:
@@ -671,7 +672,7 @@ class Appender:
     def _why_queued(self) -> str:
         first = self._queue.first()
         if first is not None and first.unresolved:
-            return ": no leader has told the id of a stream"
+            return ": still waiting for a stream id from the leader"
         return "".join(f": {entry.last_error}" for entry in list(self._entries)[:1])
 
     def _timeout_error(self, entry: OutgoingEntry, why: str) -> AppendError:

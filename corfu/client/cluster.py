@@ -232,7 +232,7 @@ class Cluster:
                 if late:
                     tried = format_tried(self._seeds, self.endpoint.place)
                     raise UnavailableError(
-                        f"no sequencer replica told an active layout within {timeout_s:g} s; "
+                        f"no sequencer replica returned an active layout within {timeout_s:g} s; "
                         f"tried {tried}"
                     )
                 await self.endpoint.sleep(backoff.next_s())
@@ -250,8 +250,8 @@ class Cluster:
             foreign = self._foreign_clusters.get(self._resolved(other))
             if foreign is not None:
                 raise UsageError(
-                    f"the addresses are those of two clusters: {other} belongs to "
-                    f"{foreign.hex()}, others to {self.layout.cluster.hex()}"
+                    f"the addresses must belong to one cluster, but {other} belongs to "
+                    f"{foreign.hex()} and others to {self.layout.cluster.hex()}"
                 )
 
     async def refresh(self) -> bool:
@@ -503,8 +503,8 @@ class Cluster:
         ) > len(replicas):
             self.on_fatal_error(
                 UsageError(
-                    f"another cluster, {cluster.hex()}, is where {self.layout.cluster.hex()} "
-                    "was, to which this log belongs: open the log anew"
+                    f"another cluster, {cluster.hex()}, now answers at the addresses of "
+                    f"this log's cluster {self.layout.cluster.hex()}: open the log again"
                 )
             )
 

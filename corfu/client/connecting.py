@@ -72,7 +72,7 @@ class ClusterLogOpener(LogOpener[LogClient]):
                 self._sequencers, settings=self._link, on_fatal=fail, key=self._key
             )
         except OSError as error:
-            raise UnavailableError(f"no local socket: {error}") from error
+            raise UnavailableError(f"cannot open a local socket: {error}") from error
         driver, datagrams = endpoint
         module = native()
         # Read-ahead data waits in the receive buffer while the program works. Linux reports twice
@@ -190,7 +190,7 @@ class ThreadHeartbeatRunner(HeartbeatRunner):
                 replicas, id_, settings=self._link, on_fatal=failure.put_nowait, key=self._key
             )
         except OSError as error:
-            raise UnavailableError(f"no local socket: {error}") from error
+            raise UnavailableError(f"cannot open a local socket: {error}") from error
         rng = random.Random(os.urandom(16))  # noqa: S311 - for jitter only
         cluster = Cluster(endpoint.driver, settings, rng, replicas)
         cluster.on_fatal_error = failure.put_nowait
@@ -261,11 +261,11 @@ def connect(
     """
     if cluster is None and not (cluster := os.environ.get(CLUSTER_VARIABLE)):
         raise UsageError(
-            f'which cluster? connect("HOST:PORT,..."), or set {CLUSTER_VARIABLE} in the environment'
+            f'no cluster given: call connect("HOST:PORT,...") or set {CLUSTER_VARIABLE}'
         )
     sequencers = parse_addresses(cluster)
     if len({":" in address.host for address in sequencers if not is_name(address)}) > 1:
-        raise UsageError(f"{cluster!r} mixes IPv4 and IPv6: one socket reaches only one of them")
+        raise UsageError(f"{cluster!r} mixes IPv4 and IPv6: use addresses of one family")
     settings = settings or ClientSettings()
     if ordered:
         settings = replace(settings, ordered=True)

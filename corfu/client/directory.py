@@ -77,7 +77,7 @@ class RetentionSetError(UsageError):
 def checked_name(name: object, what: str = "stream") -> str:
     """Return `name` if it is a valid stream, group or key name, or raise UsageError."""
     if not isinstance(name, str):
-        raise UsageError(f"the name of a {what} is a str, not {type(name).__name__}")
+        raise UsageError(f"the name of a {what} must be a str, not {type(name).__name__}")
     if problem := name_problem(name, what):
         raise UsageError(problem)
     return name

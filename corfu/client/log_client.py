@@ -210,7 +210,7 @@ class ClusterBackend(Backend):
 
     async def _fill(self, offset: Offset, deadline: float) -> State:
         backoff = self.cluster.backoff()
-        last_error = "no time"
+        last_error = "the timeout had already expired"
         while (left := deadline - self._endpoint.now()) > 0:
             budget = min(left, self._settings.unit_budget_s)
             answer = await ask_fill(self.cluster, offset, budget)
@@ -224,7 +224,7 @@ class ClusterBackend(Backend):
     async def _trim(self, offset: Offset, deadline: float, *, count_freed: bool) -> TrimReached:
         backoff = self.cluster.backoff()
         message = Trim(self._endpoint.new_request(), offset, count_freed)
-        last_error = "no time"
+        last_error = "the timeout had already expired"
         while self._endpoint.now() < deadline:
             try:
                 reply = await self.cluster.ask_leader(message, deadline, "trim", _TRIM_BUDGET_S)
@@ -397,9 +397,9 @@ class LogClient(Log):
         handler.
         """
         if self._fatal_error is None:
-            self._end(UsageError(f"the log has broken: {error}"))
+            self._end(UsageError(f"the log has failed: {error}"))
             asyncio.get_running_loop().call_exception_handler(
-                {"message": "a log has broken", "exception": error}
+                {"message": "a log has failed", "exception": error}
             )
 
     def _member(self, terms: GroupOptions) -> Member:

@@ -109,12 +109,15 @@ class ClientSettings(Struct, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         if not 1024 <= self.entry_bytes_target <= ENTRY_BYTES_MAX:
-            raise ValueError(f"entry_bytes_target must be in [1024, {ENTRY_BYTES_MAX}]")
+            raise ValueError(
+                f"entry_bytes_target must be in [1024, {ENTRY_BYTES_MAX}], "
+                f"not {self.entry_bytes_target}"
+            )
         if not 1 <= self.read_bytes <= ENTRY_BYTES_MAX:
-            raise ValueError(f"read_bytes must be in [1, {ENTRY_BYTES_MAX}]")
+            raise ValueError(f"read_bytes must be in [1, {ENTRY_BYTES_MAX}], not {self.read_bytes}")
         if not 0 < self.backoff_s_min <= self.backoff_s_max:
             raise ValueError("backoff_s_min must be above 0 and at most backoff_s_max")
         if self.timeout_s <= 0 or self.entries_in_flight_max < 1 or self.ahead_bytes < 1:
-            raise ValueError("timeout_s, entries_in_flight_max and ahead_bytes: above 0")
+            raise ValueError("timeout_s, entries_in_flight_max and ahead_bytes must be above 0")
         if self.cache_bytes < 0:
-            raise ValueError("cache_bytes must be 0 or more")
+            raise ValueError(f"cache_bytes must be 0 or more, not {self.cache_bytes}")

@@ -212,7 +212,7 @@ class TokenFetcher:
                 and 1 <= reply.count <= pending.count
             ):
                 return reply
-            last_error = "the leader's answer made no sense"
+            last_error = "the leader sent an unexpected reply"
             if isinstance(reply, Rejected):
                 last_error = (
                     f"the leader refused tokens: {reply.reason.name} {reply.detail}".rstrip()

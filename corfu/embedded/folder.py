@@ -78,7 +78,9 @@ def open_store(
     if IDENTITY_NAME not in names:
         unexpected = [name for name in names if not name.endswith(".tmp")]
         if unexpected:
-            raise UsageError(f"{path} is no log's folder: it holds {unexpected[0]!r}")
+            raise UsageError(
+                f"{path} is not a log folder: it holds {unexpected[0]!r}; use an empty one"
+            )
         return _format(disk, path, settings, _new_identity(entropy))
     folder = _read_identity(disk, path)
     if folder.state == _FORMATTING:
@@ -212,7 +214,7 @@ def _read_identity(disk: Disk, path: str) -> IdentityFile:
     name = f"{path}/{IDENTITY_NAME}"
     data = disk.read(IDENTITY_NAME, 0, _IDENTITY.size + 1)
     if len(data) != _IDENTITY.size:
-        raise CorruptionError(name, f"{len(data)} bytes where {_IDENTITY.size} are wanted")
+        raise CorruptionError(name, f"expected {_IDENTITY.size} bytes, found {len(data)}")
     magic, version, state, cluster, incarnation, digest = _IDENTITY.unpack(data)
     if magic != _MAGIC or digest != xxhash.xxh3_64_intdigest(data[:-8]):
         raise CorruptionError(name, "its digest is wrong")

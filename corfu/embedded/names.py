@@ -56,7 +56,7 @@ def read_names(disk: Disk, path: str) -> dict[str, StreamId]:
         advice = "move it away and create each stream again, which brings back its records"
         raise CorruptionError(name, f"its digest is wrong: {advice}")
     if not data.startswith(_HEAD):
-        raise CorruptionError(name, "a later version has written it")
+        raise CorruptionError(name, "written by a later version: upgrade corfu-log")
     ids, at = {}, len(_HEAD)
     while at < len(data):
         id_, length = _STREAM.unpack_from(data, at)

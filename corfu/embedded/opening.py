@@ -119,9 +119,11 @@ def local(
         UnavailableError: When awaited: the folder cannot be read or written.
     """
     if not isinstance(path, str | os.PathLike):
-        raise UsageError(f"a folder is given as text or a path, not as {type(path).__name__}")
+        raise UsageError(f"the folder must be a str or a path, not {type(path).__name__}")
     if not isinstance(file_bytes, int) or file_bytes < _FILE_BYTES_MIN or file_bytes % 4096:
-        raise UsageError(f"file_bytes must be a multiple of 4096, at least {_FILE_BYTES_MIN}")
+        raise UsageError(
+            f"file_bytes must be a multiple of 4096, at least {_FILE_BYTES_MIN}, not {file_bytes!r}"
+        )
     chosen = compression_of(Compression(), compression, dictionaries_of(dictionary))
     settings = JournalSettings(min(file_bytes, FILE_BYTES_MAX), _SPARES)
     return LocalLogOpener(Path(path), settings, EntryCodec(chosen, native()), trace_of(tracing))

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from corfu.runtime.event_loop import shut_down_loop
 
 _pid = os.getpid()
+"""Cached because `os.getpid()` costs a tenth of a small append."""
 
 
 def process_id() -> int:
@@ -74,7 +75,7 @@ class UnclosedLogGuard:
     def _warn(self) -> None:
         if self._is_unclosed() and self._appending():
             print_error(
-                "corfu: a log was not closed, and records on their way to it may be lost: use"
+                "corfu: a log was not closed, and records that were still in flight may be lost: use"
                 " `async with`, or `await log.close()`"
             )
         self._open = False

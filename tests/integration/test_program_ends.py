@@ -147,4 +147,4 @@ def test_records_of_a_log_whose_loop_is_closed_are_said_to_be_lost(running: Dev,
     status, said = _program(text.format(9), running.cluster)
     (line,) = said.splitlines()
     assert status == 0
-    assert line.startswith("corfu: a log was not closed, and records on their way to it may be")
+    assert line.startswith("corfu: a log was not closed, and records that were still in flight")

@@ -76,7 +76,7 @@ def test_name_that_leads_nowhere_is_said_where_nobody_answers() -> None:
 def test_connect_without_a_cluster_takes_that_of_the_environment(monkeypatch):
     monkeypatch.delenv("CORFU_CLUSTER", raising=False)
     for connect in (corfu.connect, corfu.sync.connect):
-        with pytest.raises(UsageError, match="which cluster"):
+        with pytest.raises(UsageError, match="no cluster given"):
             connect()
         monkeypatch.setenv("CORFU_CLUSTER", "127.0.0.1:here")
         with pytest.raises(UsageError, match="here"):

@@ -236,7 +236,7 @@ def test_append_ordered_fails_those_queued_behind_a_failure() -> None:
         behind = asyncio.create_task(log.append(b"behind"))
         with pytest.raises(AppendUnknownError):
             await first
-        with pytest.raises(NotAppendedError, match="before it failed"):
+        with pytest.raises(NotAppendedError, match="an earlier append failed"):
             await behind
         assert (await log.append(b"later")).offset == 1
         assert records_written(cluster) == [(b"later",)]

@@ -95,7 +95,7 @@ def test_addresses_of_two_clusters_are_refused_when_the_log_is_opened() -> None:
         raise OtherClusterError(to, OTHER)
 
     cluster.script = script
-    with pytest.raises(UsageError, match=f"two clusters: {C} belongs to {OTHER.hex()}"):
+    with pytest.raises(UsageError, match=f"one cluster, but {C} belongs to {OTHER.hex()}"):
         run(_nothing, cluster, sequencers=(REPLICAS[0], C))
 
 
