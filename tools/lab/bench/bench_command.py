@@ -235,7 +235,7 @@ def set_option(command: Command) -> Command:
 
 
 def pop_cluster_spec(values: dict[str, Any]) -> ClusterSpec:
-    """Remove the values of `target_options` from `options` and return them as a spec.
+    """Remove the options of `target_options` from `values` and return them as a spec.
 
     Raises:
         CommandError: `--cluster` was combined with an option for a temporary cluster.

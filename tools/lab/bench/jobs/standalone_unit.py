@@ -88,7 +88,7 @@ class StandaloneUnit:
             FolderError: The folder already holds a unit.
             OSError: A disk operation failed.
         """
-        own = settings or UnitSettings()
+        settings = settings or UnitSettings()
         disk = FileDisk(folder)
         format_unit(
             disk,
@@ -96,13 +96,13 @@ class StandaloneUnit:
             unit=_UNIT,
             incarnation=Incarnation(os.urandom(16)),
             sync=SyncMode.ALWAYS,
-            settings=own,
+            settings=settings,
         )
         identity = read_identity(disk)
         alarms: list[str] = []
         session = Incarnation(os.urandom(16))
         unit = StorageUnit(
-            recover_store(disk, identity, own), own, session=session, log=alarms.append
+            recover_store(disk, identity, settings), settings, session=session, log=alarms.append
         )
         unit.free_bytes = disk.free_bytes()
         standalone = cls(disk, unit, identity, chains, alarms=alarms)
@@ -113,8 +113,8 @@ class StandaloneUnit:
 
     def probe(self, request: RequestId) -> Probe:
         """Return a Probe for this unit or a server on its folder. The reply has the session."""
-        own = self.identity
-        return Probe(request, own.unit, own.incarnation, _START, _START, _START)
+        identity = self.identity
+        return Probe(request, identity.unit, identity.incarnation, _START, _START, _START)
 
     def epoch_messages(
         self, epoch: Epoch, session: Incarnation, new_request: Callable[[], RequestId]

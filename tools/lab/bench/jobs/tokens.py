@@ -195,7 +195,7 @@ class FastPathSession(TokenSession):
     def _refill(self, now: float) -> None:
         for _ in range(self.requester.expire(int(BUDGET_S * 1e9))):
             self._fail_unanswered()
-        self.requester.aim(self.leader_info.leader, self.leader_info.epoch)
+        self.requester.set_leader(self.leader_info.leader, self.leader_info.epoch)
         self.release(self._fast_handler)
         self._deadline = now + POLL_S
 
