@@ -51,8 +51,8 @@ def count_calls(appends: int, sync: SyncMode) -> Calls:
     def count(frame: FrameType, event: str, _: object) -> None:
         group = GROUP.get()
         module = frame.f_globals.get("__name__", "")
-        own = module.startswith("corfu.") and not module.startswith("corfu.tools.")
-        if event == "call" and own and group is not None:
+        is_library = module.startswith("corfu.") and not module.startswith("corfu.tools.")
+        if event == "call" and is_library and group is not None:
             calls[group.name.partition("#")[0], frame.f_code] += 1
 
     async def append(log: LogClient) -> None:

@@ -117,12 +117,12 @@ async def write(plan: BenchmarkPlan, folder: Path, show_status: StatusCallback) 
     options: dict[str, Any] = dict(plan.settings)
     writers: list[tuple[str, JobSpec]] = []
     for number in range(options["clients"]):
-        own = folder / f"writer-{number}"
-        own.mkdir()
+        writer_folder = folder / f"writer-{number}"
+        writer_folder.mkdir()
         writer = JobSpec(
             kind=JobKind.UNIT if options["units"] else JobKind.DISK,
             trimmed=options["trimmed"],
-            folder=str(own),
+            folder=str(writer_folder),
             size=options["size"],
             batch=options["group"],
             sync=options["sync"] == SyncMode.ALWAYS.value,

@@ -64,7 +64,7 @@ class Variant:
     def ratios_to(self, other: Variant, metric: Callable[[WorkloadStats], float]) -> list[float]:
         """Return a metric's ratio to `other` for each round in which `other` has records."""
         rounds = zip(self.turns, other.turns, strict=False)
-        return [metric(own) / metric(theirs) for own, theirs in rounds if theirs.records]
+        return [metric(ours) / metric(theirs) for ours, theirs in rounds if theirs.records]
 
 
 def _rate(turn: WorkloadStats) -> float:

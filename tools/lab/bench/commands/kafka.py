@@ -169,9 +169,9 @@ def _timed(side: Brokers, spent: dict[str, float]) -> Iterator[None]:
     pids = {"client": [os.getpid()], "brokers": side.pids()}
     if side.cluster is not None:
         pids["log"] = side.cluster.pids()
-    before = {role: total_cpu_s(own) for role, own in pids.items()}
+    before = {role: total_cpu_s(group) for role, group in pids.items()}
     yield
-    spent.update({role: total_cpu_s(own) - before[role] for role, own in pids.items()})
+    spent.update({role: total_cpu_s(group) - before[role] for role, group in pids.items()})
 
 
 def _format_number(value: float) -> str:
@@ -183,14 +183,14 @@ def rows(trials: Sequence[Trial]) -> Iterator[tuple[str, ...]]:
     groups: dict[tuple[str, int, str], list[Trial]] = {}
     for trial in trials:
         groups.setdefault((trial.work, trial.size, trial.side), []).append(trial)
-    for (work, size, side), own in groups.items():
+    for (work, size, side), group in groups.items():
         theirs = groups.get((work, size, "kafka"), []) if side != "kafka" else []
-        ratios = [a.value / b.value for a, b in zip(own, theirs, strict=False) if b.value]
-        cpu = [statistics.median(each.cpu_us[role] for each in own) for role in own[0].cpu_us]
+        ratios = [a.value / b.value for a, b in zip(group, theirs, strict=False) if b.value]
+        cpu = [statistics.median(each.cpu_us[role] for each in group) for role in group[0].cpu_us]
         yield (
             work if work == "idle" else f"{work}, {size:,} B",
             side,
-            _format_number(statistics.median(each.value for each in own)),
+            _format_number(statistics.median(each.value for each in group)),
             UNITS[work],
             spread(ratios).text() if ratios else "",
             " + ".join(map(_format_number, cpu)),

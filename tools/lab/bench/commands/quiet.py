@@ -92,13 +92,13 @@ def quiet(output: str, plot: Path | None, **options: Any) -> None:
 def combine_results(result: BenchResult, whole_log: BenchResult) -> BenchResult:
     """Combine the results of the stream follower and the whole-log follower, with ratios."""
     ratios = dict(with_delay_ratio(result).ratios or {})
-    own, whole = result.stats[-1], whole_log.stats[-1]
-    if own.latency.count and whole.latency.count:
-        ratio = own.latency.percentile(50) / whole.latency.percentile(50)
+    stream_row, log_row = result.stats[-1], whole_log.stats[-1]
+    if stream_row.latency.count and log_row.latency.count:
+        ratio = stream_row.latency.percentile(50) / log_row.latency.percentile(50)
         ratios["follow p50 / follow all p50"] = ratio
-    for row, usage in ((own, result.usage), (whole, whole_log.usage)):
+    for row, usage in ((stream_row, result.usage), (log_row, whole_log.usage)):
         if row.seconds:
             cpu_s = sum(role_usage.cpu_s for role_usage in usage if role_usage.role == "follower")
             ratios[f"{row.what}, % of a processor"] = 100 * cpu_s / row.seconds
-    stats = (*result.stats, replace(whole, errors=whole_log.errors))
+    stats = (*result.stats, replace(log_row, errors=whole_log.errors))
     return replace(result, stats=stats, ratios=ratios, interrupted=whole_log.interrupted)

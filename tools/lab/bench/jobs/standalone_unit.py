@@ -128,13 +128,19 @@ class StandaloneUnit:
             session: Session of the unit or server process, from its reply to a probe.
             new_request: Returns a new request id for each message.
         """
-        unit, own = self.identity.unit, self.identity.incarnation
+        unit, incarnation = self.identity.unit, self.identity.incarnation
         marks = self.unit.store.standing.trim_mark, self.next_offset
         before, start = Epoch(epoch - 1), self.next_offset
         return (
-            Seal(new_request(), epoch, unit, own, session, before, *marks, ()),
+            Seal(new_request(), epoch, unit, incarnation, session, before, *marks, ()),
             Install(
-                new_request(), unit, own, self._layout(epoch), *marks, self.window_after(start), ()
+                new_request(),
+                unit,
+                incarnation,
+                self._layout(epoch),
+                *marks,
+                self.window_after(start),
+                (),
             ),
         )
 
@@ -220,9 +226,9 @@ class StandaloneUnit:
 
     def _layout(self, epoch: Epoch) -> Layout:
         ids = [UnitId(number) for number in range(1, self.chains + 1)]
-        own = self.identity.incarnation
+        incarnation = self.identity.incarnation
         units = [
-            Unit(id_, own if id_ == _UNIT else Incarnation(os.urandom(16)), _UNUSED_ADDRESS)
+            Unit(id_, incarnation if id_ == _UNIT else Incarnation(os.urandom(16)), _UNUSED_ADDRESS)
             for id_ in ids
         ]
         segment = Segment(Offset(0), None, tuple((id_,) for id_ in ids))

@@ -126,7 +126,7 @@ async def kafka(folder: Path, sync: SyncMode, java: list[str]) -> AsyncIterator[
 
 def _configure(folder: Path, sync: SyncMode, port: int, controllers: dict[int, int]) -> str:
     """Write a server's properties file and return its path. The node id is the port."""
-    voters = [f"{node}@{HOST}:{own}" for node, own in controllers.items()]
+    voters = [f"{node}@{HOST}:{controller_port}" for node, controller_port in controllers.items()]
     settings = {
         "process.roles": "broker,controller",
         "node.id": port,

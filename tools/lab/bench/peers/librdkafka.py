@@ -214,8 +214,8 @@ class WorkloadRunner:
 
     def _producer(self, linger_ms: int = 5, *, is_idempotent: bool = False) -> Producer:
         """Return a connected producer that has already written offset 0 of each partition."""
-        own = {"acks": "all", "enable.idempotence": is_idempotent, "linger.ms": linger_ms}
-        producer = Producer({**self._settings, **own, **self._spec.settings})
+        defaults = {"acks": "all", "enable.idempotence": is_idempotent, "linger.ms": linger_ms}
+        producer = Producer({**self._settings, **defaults, **self._spec.settings})
         for partition in range(self._spec.partitions):
             self._produce_one(producer, partition)
         self._flush(producer)
@@ -224,8 +224,12 @@ class WorkloadRunner:
     @contextmanager
     def _consumer(self) -> Iterator[Consumer]:
         # By default the consumer backs off for a second whenever its queue was full.
-        own = {"group.id": self._topic, "enable.auto.commit": False, "fetch.queue.backoff.ms": 5}
-        with closing(Consumer({**self._settings, **own})) as consumer:
+        defaults = {
+            "group.id": self._topic,
+            "enable.auto.commit": False,
+            "fetch.queue.backoff.ms": 5,
+        }
+        with closing(Consumer({**self._settings, **defaults})) as consumer:
             yield consumer
 
     def _starts(self) -> list[TopicPartition]:
