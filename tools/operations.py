@@ -10,6 +10,7 @@ from corfu.tools.lab.history.operations import (
     Mark,
     Operation,
     Outcome,
+    Place,
     Read,
     Reset,
     Scan,
@@ -18,7 +19,6 @@ from corfu.tools.lab.history.operations import (
     Tail,
     Trim,
 )
-from corfu.tools.lab.history.operations import Place as Place
 
 __all__ = [
     "Append",

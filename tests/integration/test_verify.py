@@ -108,7 +108,7 @@ def _judge_with_one_answer_altered(kept: Path, prefix: str) -> None:
     judged = corfu("check", str(kept))
     assert judged.returncode == 1
     told = judged.stdout.decode()
-    assert "VIOLATION of one-value: an offset has one value for ever" in told
+    assert "VIOLATION of one-value: an offset has one value forever" in told
     assert f"{kept}:{number + 1})" in told, "the operation is named, and its line"
 
 

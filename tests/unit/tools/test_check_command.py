@@ -75,9 +75,9 @@ def test_check_violation_is_told_with_its_rule_operations_and_lines(
     assert status == 1
     account = out.splitlines()[-4:]
     assert account == [
-        "VIOLATION of tail: tail() is above all that ended before it, at most all that begins "
-        "after it",
-        "  the tail was 2 before, 1 is too low",
+        "VIOLATION of tail: tail() is above every earlier operation's offset, and at most that of "
+        "later appends",
+        "  the tail was already 2, so 1 is too low",
         f"  #2 append of b at 1.0, c at 1.1 by c2 [2.000000, 2.500000]  ({path}:2)",
         f"  #5 tail -> 1 by c2 [5.000000, 5.500000]  ({path}:6)",
     ]
@@ -237,7 +237,7 @@ def test_history_reader_of_old_lines_reads_them() -> None:
     assert isinstance(batch, Append)
     assert reader.history[1] == replace(batch, entries=())
     bad = json.loads(next(encode_history([batch], None))) | {"entries": [1]}
-    with pytest.raises(HistoryFormatError, match="the entries"):
+    with pytest.raises(HistoryFormatError, match="entries must be positive counts"):
         reader.read(json.dumps(bad))
 
 

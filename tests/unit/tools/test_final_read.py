@@ -81,7 +81,7 @@ def test_compare_units_finds_one_that_does_not_answer() -> None:
     async def steps(world: World, log: LogClient, driver: Driver) -> None:
         final = await read_final_log(log)
         world.units[1].kill()
-        with pytest.raises(FinalLogError, match="does not say what it holds"):
+        with pytest.raises(FinalLogError, match="did not report its content"):
             await compare_units(driver, world.states()[0].active, final)
 
     _in_world(steps)

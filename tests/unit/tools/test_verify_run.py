@@ -34,7 +34,7 @@ def test_run_that_found_nothing_ends_well() -> None:
 
 
 @pytest.mark.parametrize(
-    ("violated", "unavailable", "complaints", "interrupted", "status"),
+    ("violated", "unavailable", "problems", "interrupted", "status"),
     [
         (True, None, [], False, Status.NO),
         (True, "gone", ["stalled"], True, Status.NO),

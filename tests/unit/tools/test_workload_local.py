@@ -85,7 +85,7 @@ async def test_workload_whose_follower_stalls_says_so(
         working = asyncio.create_task(workload.run())
         await _appended(history, working, 3)
         workload.end()
-        with pytest.raises(FollowerStalledError, match="c1: a follower had not come to"):
+        with pytest.raises(FollowerStalledError, match="c1: a follower had not reached"):
             await working
 
 

@@ -241,17 +241,17 @@ def generate_history(
 EPILOG = f"""\
 \b
 Examples:
-  corfu check run.jsonl                      what `corfu verify --history run.jsonl` wrote
-  corfu check c1.jsonl c2.jsonl final.jsonl  one file of each client, on one clock
-  corfu check --others-append app.jsonl      a log that also others write to
-  corfu check --speed 1000000                how long a million operations take
+  corfu check run.jsonl                      a file from `corfu verify --history run.jsonl`
+  corfu check c1.jsonl c2.jsonl final.jsonl  one file per client, all on one clock
+  corfu check --others-append app.jsonl      a log that other clients also append to
+  corfu check --speed 1000000                time the check of a million operations
 
-A file has an operation a line, as JSON: what was called, when, by whom, and the answer. Lines of
-the log as it was found in the end may follow; without them nothing is known of what nobody read.
-`corfu.tools.check` is the same for Python programs; `corfu.tools.operations` says what the fields
-mean.
+Each line of a file is one operation in JSON: the call, its times, its client and its result.
+Further lines may describe the final log. Without them, the loss of records that nobody read cannot
+be detected. Python programs can use `corfu.tools.check` instead; `corfu.tools.operations` documents
+the fields.
 
-Exit status 1: a rule was broken.
+Exit status 1 means that a rule was violated.
 
 {STATUS_HELP}"""
 
@@ -260,22 +260,22 @@ Exit status 1: a rule was broken.
 @click.argument(
     "files", nargs=-1, metavar="FILE...", type=click.Path(path_type=Path, dir_okay=False)
 )
-@click.option("--others-append", is_flag=True, help="The log also has records of others.")
-@click.option("--others-trim", is_flag=True, help="Others trim the log, too.")
-@click.option("--allow-lost", is_flag=True, help="What the final log says is lost may be lost.")
+@click.option("--others-append", is_flag=True, help="Allow records from unrecorded clients.")
+@click.option("--others-trim", is_flag=True, help="Allow trims by unrecorded clients.")
+@click.option("--allow-lost", is_flag=True, help="Allow the losses that the final log reports.")
 @click.option(
     "--each-max",
     type=click.IntRange(1),
     default=5,
     show_default=True,
     metavar="N",
-    help="Tell of at most so many violations of each rule.",
+    help="Report at most N violations of each rule.",
 )
 @click.option(
     "--speed",
     type=click.IntRange(1),
     metavar="N",
-    help="Read no file: make a sound history of N operations, check it, and say how long it took.",
+    help="Time the check of a generated history of N operations, instead of reading files.",
 )
 @output_option
 def check_command(
@@ -289,7 +289,7 @@ def check_command(
 ) -> None:
     """Check recorded histories against the log's guarantees."""
     if (speed is None) == (not files):
-        raise CommandError("give files, or --speed", Status.USAGE)
+        raise CommandError("expected either history files or --speed", Status.USAGE)
     if speed is not None:
         with without_gc():
             sys.exit(_benchmark(speed, output))
@@ -330,7 +330,10 @@ def check_files(
     with console.status("reading") as status:
         recording.read(files, lambda count: status.update(f"reading: {count:,} operations"))
         if needs_final and recording.final is None:
-            raise CommandError("no final log: it cannot be judged", Status.LOCAL)
+            raise CommandError(
+                "the history has no final log, which this check needs: use `corfu check` instead",
+                Status.LOCAL,
+            )
         status.update(f"checking {len(recording.history):,} operations")
         options = adjust_options(recording.options or CheckOptions())
         violations = check(recording.history, recording.final, options=options)
@@ -354,7 +357,7 @@ def check_files(
         for line in describe_violation(violation, recording.history, recording.where):
             click.echo(line)
     if recording.final is None:
-        click.echo("no final log: what was acknowledged and read by nobody could not be checked")
+        click.echo("no final log: acknowledged records that nobody read could not be checked")
     if not violations:
         click.echo(f"{summary.operations:,} operations: {NO_VIOLATIONS}")
     return Status.NO if violations else Status.OK
@@ -362,7 +365,7 @@ def check_files(
 
 def _benchmark(count: int, output: str) -> Status:
     """Time the check of a synthetic history of `count` operations."""
-    with Console(stderr=True).status(f"making {count:,} operations"):
+    with Console(stderr=True).status(f"generating {count:,} operations"):
         history, final = generate_history(random.Random(1), count)  # noqa: S311
     with Console(stderr=True).status(f"checking {len(history):,} operations"):
         wall, cpu = time.perf_counter(), time.process_time()
@@ -373,7 +376,7 @@ def _benchmark(count: int, output: str) -> Status:
         click.echo(json.dumps({"sound": not violations, **figures}))
     else:
         click.echo(
-            f"{len(history):,} operations checked in {wall_s:.2f} s ({cpu_s:.2f} s of processor)"
+            f"{len(history):,} operations checked in {wall_s:.2f} s ({cpu_s:.2f} s of CPU time)"
         )
     for violation in violations:
         click.echo(f"VIOLATION: {violation}", err=True)

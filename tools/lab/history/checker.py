@@ -116,30 +116,30 @@ FINAL = -1
 
 
 STREAM_RULES = {
-    "filter": "a reader of streams gets exactly their records of all that other readers get",
+    "filter": "a filtered reader gets exactly those records that belong to its streams",
     **GROUP_RULES,
 }
 
 RULES = {
     "history": "the history itself is well formed",
-    "durable": "what was acknowledged or seen is in the final log, unless trimmed",
-    "one-value": "an offset has one value for ever: data or junk",
+    "durable": "every acknowledged or observed value is in the final log, unless trimmed",
+    "one-value": "an offset has one value forever: data or junk",
     "once": "a record is in the log at most once",
     "refused": "a record reported as not appended is never in the log",
-    "invented": "every record in the log was appended by somebody",
+    "invented": "every record in the log was appended by some client",
     "real-time": "an append that begins after another ended gets a greater position",
-    "tail": "tail() is above all that ended before it, at most all that begins after it",
-    "unwritten": "no offset below a tail that was shown is called unwritten later",
+    "tail": "tail() is above every earlier operation's offset, and at most that of later appends",
+    "unwritten": "no offset below an observed tail is later reported as unwritten",
     "many-order": "the records of one append_many keep their order",
-    "batch": "the records of one entry are there together; none of a later entry after a failure",
-    "call-order": "an ordered client's records lie in the order of its calls",
-    "scan": "a scan or follow gives every record between its bounds, in order, and nothing else; "
-    "one that goes to the tail gives all that was there when it began",
-    "trim": "below a mark that trim() returned no value is shown again; marks only rise, and "
-    "reach what was asked or the tail",
-    "untrimmed": "nothing is trimmed that no trim asked for",
+    "batch": "an entry's records are appended together, and no entry follows a failed one",
+    "call-order": "an ordered client's records appear in the order of its calls",
+    "scan": "a scan or follow returns exactly the records between its bounds, in order; "
+    "a scan to the tail returns all records that existed when it began",
+    "trim": "no value is returned below a mark that trim() has returned; marks never decrease, "
+    "and reach the requested offset or the tail",
+    "untrimmed": "only offsets covered by a trim request are trimmed",
     "fill": "a filled offset is not unwritten",
-    "lost": "nothing is lost (unless allowed), and what is lost stays so",
+    "lost": "no offset is lost (unless allowed), and a lost offset stays lost",
     "final": "the final log has no hole between its trim mark and its tail",
     **STREAM_RULES,
 }
@@ -327,7 +327,9 @@ class ObservationIndex:
                 self._add_record(record, (offset, place), index)
             case Read(offset=offset, seen=seen):
                 if isinstance(seen, tuple):
-                    self._report.add("history", "one record was asked for", index)
+                    self._report.add(
+                        "history", "a read of one record did not return exactly one", index
+                    )
                 else:
                     self._add_result(offset, seen, index)
             case Scan(items=items):
@@ -413,7 +415,7 @@ def check_order(observations: ObservationIndex, report: Violations) -> None:
             begins.append((operation.invoked, high, index))
     for earlier, index, low, high in _sweep(ends, begins):
         rule = _order_rule(observations, earlier, index)
-        report.add(rule, f"the tail was {low} before, {high} is too low", earlier, index)
+        report.add(rule, f"the tail was already {low}, so {high} is too low", earlier, index)
 
 
 def _tail_bounds(operation: Operation, observations: ObservationIndex) -> tuple[int, int | None]:
@@ -485,7 +487,9 @@ def check_scans_to_tail(
         if operation.completed is not None and highest >= 0 and not lost:
             ends.append((operation.completed, highest, index))
     for earlier, index, highest, last in _sweep(ends, begins):
-        report.add("scan", f"it ended at {last}, {highest} was there before", earlier, index)
+        report.add(
+            "scan", f"the scan ended at {last}, but {highest} already existed", earlier, index
+        )
 
 
 def _highest_record(operation: Operation) -> int:
@@ -530,14 +534,14 @@ def check_trims(observations: ObservationIndex, options: CheckOptions, report: V
         if isinstance(operation, Read | Fill) and operation.seen is Mark.TRIMMED:
             trimmed.append((operation.offset, ended, index))
     for trim, index, mark, offset in _sweep(ends, begins):
-        report.add("trim", f"{offset} after the mark {mark} was reached", trim, index)
+        report.add("trim", f"{offset} was seen after a trim to {mark}", trim, index)
     _check_own_trims(observations, trimming, report)
     if not options.trims_complete:
         return
     trimmed.append((final.trimmed_below - 1, math.inf, FINAL))
     for offset, ended, index in trimmed:
         if offset >= observations.trim_bound(ended):
-            report.add("untrimmed", f"no trim had asked for {offset}", index)
+            report.add("untrimmed", f"no trim request covered {offset}", index)
 
 
 def _check_own_trims(
@@ -559,7 +563,7 @@ def _check_own_trims(
                 begins[client].append((operation.invoked, lowest, index))
     for client in sorted(trimming):
         for trim, index, mark, offset in _sweep(ends[client], begins[client]):
-            report.add("trim", f"{offset} after its own mark {mark} was reached", trim, index)
+            report.add("trim", f"{offset} was seen after its own trim to {mark}", trim, index)
 
 
 def _is_cached(operation: Operation) -> bool:
@@ -595,7 +599,7 @@ def check_call_order(observations: ObservationIndex, calls: list[int], report: V
         assert isinstance(operation, Append)
         places = observations.places(operation)
         if places and min(places) <= last:
-            report.add("call-order", "a later call lies before it", last_index, index)
+            report.add("call-order", "a later call has an earlier position", last_index, index)
         if places and max(places) > last:
             last, last_index = max(places), index
 
@@ -610,7 +614,7 @@ def check_batch(
         places = [observations.place(call, number) for number in range(at, at + count)]
         first = next((place for place in places if place is not None), None)
         if failed and first is not None:
-            report.add("batch", "an entry is there that follows one that failed", index)
+            report.add("batch", "an entry was appended after a failed one", index)
             return
         # The call stopped at the first entry that got no position.
         failed = failed or None in call.places[at : at + count]
@@ -622,7 +626,7 @@ def check_batch(
         whole = first[0] in observations.final.entries
         for number, place in enumerate(places):
             if place != (first[0], began + number) and (whole or place is not None):
-                report.add("batch", "a part of one entry is not there, or elsewhere", index)
+                report.add("batch", "part of an entry is missing or misplaced", index)
                 return
 
 
@@ -735,7 +739,7 @@ class _Checker:
                 self._add("durable", f"{record} at {offset}.{index} has vanished", source, FINAL)
         for offset, source in observations.data_at.items():
             if offset not in final.entries and not self._is_gone(offset):
-                self._add("durable", f"what was at {offset} has vanished", source, FINAL)
+                self._add("durable", f"data at {offset} has vanished", source, FINAL)
         for record, (_place, source) in observations.place_of.items():
             if record not in observations.appended_by and observations.is_own(record):
                 self._add("invented", f"nobody appended {record}", source)
@@ -755,7 +759,7 @@ class _Checker:
             elif each.outcome is Outcome.APPENDED and None in each.places:
                 self._add("history", "an appended record has no position", index)
             if len(each.records) > 1 and not _is_increasing(observations.places(each)):
-                self._add("many-order", "records of one call changed places", index)
+                self._add("many-order", "records of one call are out of order", index)
             if len(each.records) > 1 and each.entries:
                 check_batch(observations, index, each, self._report)
             if each.ordered:
@@ -775,9 +779,9 @@ class _Checker:
             if returned == expected:
                 continue
             if not _is_increasing(returned):
-                self._add("scan", "records came out of order or twice", index)
+                self._add("scan", "records are out of order or duplicated", index)
             if returned and (min(returned) < scan.start or max(returned) >= scan.end):
-                self._add("scan", "records came from outside the bounds", index)
+                self._add("scan", "records lie outside the scan's bounds", index)
             self._check_missing(index, scan, returned, expected)
 
     def _check_filter(self, index: int, scan: Scan) -> list[Place]:
@@ -786,7 +790,12 @@ class _Checker:
         within, returned = self.streamed[low:high], dict(scan.items)
         for each in within:
             if each.stream not in scan.streams and each.place in returned:
-                self._add("filter", f"{returned[each.place]} was not asked for", index, each.append)
+                self._add(
+                    "filter",
+                    f"{returned[each.place]} belongs to another stream",
+                    index,
+                    each.append,
+                )
         return [each.place for each in within if each.stream in scan.streams]
 
     def _check_missing(
@@ -829,7 +838,7 @@ class _Checker:
         cached = isinstance(operation, Read) and operation.cached
         later = ended is not None and ended < operation.invoked
         if later and not cached and is_value(operation.seen):
-            self._add("lost", f"offset {operation.offset} came back", source, index)
+            self._add("lost", f"lost offset {operation.offset} was found again", source, index)
 
     def check_final(self) -> None:
         """Check the results of fills, and that the final log has no holes."""

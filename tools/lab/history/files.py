@@ -128,7 +128,7 @@ class HistoryReader:
         except HistoryFormatError:
             raise
         except json.JSONDecodeError as error:
-            raise HistoryFormatError("no line of a recorded history") from error
+            raise HistoryFormatError("invalid JSON: expected a line of a history") from error
         except (
             *(ValueError, TypeError, KeyError, IndexError, msgspec.ValidationError),
             # Caused by an infinite offset, or by deeply nested brackets.
@@ -139,7 +139,7 @@ class HistoryReader:
 
     def _end(self, final: FinalLog) -> None:
         if self._final is not None:
-            raise HistoryFormatError("a second final log")
+            raise HistoryFormatError("found a second final log: expected at most one")
         self._final = final
 
     def final(self) -> FinalLog | None:
@@ -149,7 +149,7 @@ class HistoryReader:
             HistoryFormatError: The final log is incomplete.
         """
         if self._final is None and self._entries:
-            raise HistoryFormatError("entries of a final log that is missing")
+            raise HistoryFormatError("found 'entries' lines, but the 'final' line is missing")
         return self._final
 
 
@@ -218,7 +218,7 @@ def _decode(fields: dict[str, Any], known: dict[tuple[int, int, str], Item]) -> 
     invoked = float(fields["invoked"])
     completed = None if fields["completed"] is None else float(fields["completed"])
     if not math.isfinite(invoked) or (completed is not None and not completed >= invoked):
-        raise HistoryFormatError("times must be finite, and completed not before invoked")
+        raise HistoryFormatError("invoked must be finite, and completed must not be before it")
     client = str(fields["client"])
     match fields["op"]:
         case "append":
@@ -250,7 +250,7 @@ def _decode(fields: dict[str, Any], known: dict[tuple[int, int, str], Item]) -> 
             mark, reached = int(fields["mark"]), _number(fields["reached"])
             return Trim(invoked, completed, client, mark, reached)
         case "cursors" if not fields["runs"]:
-            raise HistoryFormatError("a group has at least one run")
+            raise HistoryFormatError("runs is empty: expected at least one slot range")
         case name if name in _GROUP_OPERATIONS:
             return msgspec.convert(fields, _GROUP_OPERATIONS[name])
         case other:
@@ -263,15 +263,17 @@ def _decode_append(
     records = tuple(map(str, fields["records"]))
     places = tuple(None if each is None else _place(each) for each in fields["places"])
     if len(places) != len(records):
-        raise HistoryFormatError("as many places as records are needed")
+        raise HistoryFormatError("places must have one element per record")
     outcome, ordered = Outcome(fields["outcome"]), bool(fields["ordered"])
     # Older histories do not have this field.
     entries = tuple(map(int, fields.get("entries", ())))
     if entries and (min(entries) < 1 or sum(entries) != len(records)):
-        raise HistoryFormatError("the entries must hold the records")
+        raise HistoryFormatError(
+            "entries must be positive counts that add up to the number of records"
+        )
     labels = tuple((str(name), _number(slot)) for name, slot in fields.get("labels", ()))
     if labels and len(labels) != len(records):
-        raise HistoryFormatError("as many labels as records are needed")
+        raise HistoryFormatError("labels must have one element per record")
     return Append(invoked, completed, client, records, places, outcome, ordered, entries, labels)
 
 

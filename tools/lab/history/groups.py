@@ -18,13 +18,13 @@ from typing import NamedTuple
 from .operations import Cursors, GroupOperation, Handling, Join, Operation, Place, Reset
 
 GROUP_RULES = {
-    "group-streams": "all members of a group name the same streams, and get records of these only, "
-    "each in its slot",
-    "skipped": "every record below a cursor is done, unless a reset or a trim has passed it",
-    "key-order": "a record is handed out only when all earlier ones of its slot are done",
-    "fence": "under one fence a slot has one member, which gets no record again that it has done",
-    "lease": "no record is handed out once another member has had its slot under a higher fence",
-    "cursor": "cursors fall only by a reset, and fences never",
+    "group-streams": "all members of a group name the same streams, and get only their records, "
+    "each in its hash slot",
+    "skipped": "every record below a cursor was processed, unless a reset or a trim skipped it",
+    "key-order": "a record is delivered only after all earlier ones of its slot were processed",
+    "fence": "a slot has one member per fence, which never gets a processed record again",
+    "lease": "no record is delivered after another member has used its slot with a higher fence",
+    "cursor": "cursors move back only by a reset, and fences never decrease",
 }
 
 Report = Callable[..., None]
@@ -87,13 +87,18 @@ class _Group:
         streams = set(self._joins[0][1].streams) if self._joins else set()
         for index, join in self._joins:
             if set(join.streams) != streams:
-                self._report("group-streams", "their streams differ", self._joins[0][0], index)
+                self._report(
+                    "group-streams",
+                    "two members joined with different streams",
+                    self._joins[0][0],
+                    index,
+                )
         by_place = {each.place: each for each in records}
         for index, handling in self._handlings:
             if (known := by_place.get(handling.place)) is None:
                 continue
             if known.stream not in streams or known.slot not in (None, handling.slot):
-                text = f"it is of stream {known.stream!r}, slot {known.slot}"
+                text = f"the record belongs to stream {known.stream!r}, slot {known.slot}"
                 self._report("group-streams", text, index, known.append)
             elif known.slot is None:
                 by_place[known.place] = known._replace(slot=handling.slot)
@@ -116,7 +121,7 @@ class _Group:
         records = self._records.get(slot, [])
         settled = bisect_right(self._settled_at(self._round_of(fence), slot), time)
         if settled < len(records) and (first := records[settled]).place < below:
-            text = f"{first.place[0]}.{first.place[1]} (slot {slot}) was not done"
+            text = f"{first.place[0]}.{first.place[1]} (slot {slot}) was not processed"
             self._report(rule, text, index, first.append)
 
     def _round_of(self, fence: int) -> int:
@@ -148,9 +153,9 @@ class _Group:
         for index, each in self._handlings:
             source, before = last.get((each.slot, each.fence), (index, None))
             if before is not None and before.client != each.client:
-                self._report("fence", "two members have one fence", source, index)
+                self._report("fence", "two members have the same fence", source, index)
             elif before is not None and (each.place, False) < (before.place, before.done):
-                self._report("fence", "it has gone back", source, index)
+                self._report("fence", "the member moved backwards in the slot", source, index)
             last[each.slot, each.fence] = index, each
 
     def check_leases(self) -> None:
@@ -162,7 +167,7 @@ class _Group:
                 rising.append((index, each))
             for source, next_owner in rising[bisect_right(rising, each.fence, key=_fence) :]:
                 if next_owner.client != each.client and next_owner.invoked < each.asked:
-                    self._report("lease", "the slot had changed hands", source, index)
+                    self._report("lease", "the slot already had a new owner", source, index)
 
     def check_cursors(self) -> None:
         """Compare each read of the cursors with the last one that completed before it."""
@@ -179,7 +184,9 @@ class _Group:
                     for each in self._resets
                 )
                 if fence < old_fence or (cursor < old and not any(resets)):
-                    self._report("cursor", f"slot {slot} has gone back", source, index)
+                    self._report(
+                        "cursor", f"the cursor or fence of slot {slot} decreased", source, index
+                    )
 
 
 def _fence(each: tuple[int, Handling]) -> int:

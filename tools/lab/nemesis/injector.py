@@ -133,7 +133,7 @@ class FaultInjector:
             status = await process.terminate()
             if status != 0:
                 raise CommandError(
-                    f"{process.program.name} was told to stop and {exit_text(status)}: "
+                    f"{process.program.name} received SIGTERM and {exit_text(status)}: "
                     f"{last_line(process.output())}",
                     Status.NO,
                 )

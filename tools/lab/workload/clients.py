@@ -413,7 +413,7 @@ async def _kill(clients: list[WorkloadProcess]) -> None:
 def _exit_problem(client: WorkloadProcess, budget_s: float) -> str | None:
     status = client.process.returncode
     if status is None:
-        return f"client {client.name}: an operation had not ended after {budget_s:.0f} s"
+        return f"client {client.name}: an operation had not finished after {budget_s:.0f} s"
     if status != 0:
         return f"client {client.name} {exit_text(status)}: {last_line(client.log.read_text())}"
     return None

@@ -49,15 +49,16 @@ Examples:
   corfu verify --seconds 600 --clients 8 --rate 500 -o json
   corfu verify --seconds 10 --history run.jsonl && corfu check run.jsonl
 
-Safe beside other users of the log: it begins at the tail, looks at nothing older, and trims nothing
-and fills no hole of others unless told to. Its records (`verify-...`) stay in the log; so choose
---rate and --seconds for a cluster in service. Records of others are read from the beginning of the
-run on, and must be one value for ever, too. Appends, reads, scans, follows, tails and fills of all
-clients are checked together; of what clients cancelled, or got no answer to, either fate is right.
+The command is safe to run beside other users of the log. It starts at the tail and reads nothing
+older. It trims, or fills other users' holes, only with --trim or --fill. Its records (`verify-...`)
+stay in the log, so choose --rate and --seconds with care on a production cluster. Records that
+others append during the run are read too, and must never change. The appends, reads, scans,
+follows, tails and fills of all clients are checked together. A cancelled or unanswered call may or
+may not take effect.
 
-Ctrl-C ends the work early and checks what there is so far; the exit status is 130 then, if no rule
-was broken. Exit status 1: a rule was broken, or a client or its follower did not end. 4: the
-cluster stopped answering, so what is in the log could not be compared.
+Ctrl-C ends the workload early and checks the history so far; the exit status is then 130 if no
+rule was violated. Status 1 means that a rule was violated, or that a client or its follower did
+not finish. Status 4 means that the cluster stopped answering, so the final log could not be read.
 
 {STATUS_HELP}"""
 
@@ -70,7 +71,7 @@ cluster stopped answering, so what is in the log could not be compared.
     default=10.0,
     show_default=True,
     metavar="N",
-    help="How long the clients work.",
+    help="Run the clients for N seconds.",
 )
 @click.option(
     "--clients",
@@ -78,7 +79,7 @@ cluster stopped answering, so what is in the log could not be compared.
     default=4,
     show_default=True,
     metavar="N",
-    help="Clients; every second one in call order.",
+    help="Run N clients; half of them use ordered appends.",
 )
 @click.option(
     "--processes",
@@ -86,7 +87,7 @@ cluster stopped answering, so what is in the log could not be compared.
     default=2,
     show_default=True,
     metavar="N",
-    help="Processes over which they are spread.",
+    help="Distribute the clients over N processes.",
 )
 @click.option(
     "--rate",
@@ -94,7 +95,7 @@ cluster stopped answering, so what is in the log could not be compared.
     default=100.0,
     show_default=True,
     metavar="N",
-    help="Appends a second, of all together, at most; about as many other calls come with them.",
+    help="Make at most N appends per second in total, plus about as many other calls.",
 )
 @click.option(
     "--record-bytes",
@@ -102,33 +103,35 @@ cluster stopped answering, so what is in the log could not be compared.
     default=300,
     show_default=True,
     metavar="N",
-    help="Longest record, but for one in a thousand.",
+    help="Limit records to N bytes, except for one large record in a thousand.",
 )
 @click.option(
     "--trim",
     is_flag=True,
-    help="Trim, too. Deletes ALL that is older than the run, of whomever it is, and a part of the "
-    "run's own records.",
+    help="Also trim. This deletes ALL records older than the run, including those of other users, "
+    "and some of the run's own.",
 )
 @click.option(
     "--fill",
     is_flag=True,
-    help="Fill any offset of the run, too: an append of others that is under way may have to move.",
+    help="Also fill other users' offsets, which may force their in-flight appends to retry.",
 )
-@click.option("--seed", type=click.IntRange(0), metavar="N", help="Draws the calls.  [random]")
+@click.option(
+    "--seed", type=click.IntRange(0), metavar="N", help="Draw the calls from this seed.  [random]"
+)
 @click.option(
     "--history",
-    "kept",
+    "history_path",
     type=click.Path(path_type=Path, dir_okay=False),
     metavar="FILE",
-    help="Where to keep what was recorded, for `corfu check`.",
+    help="Save the history to FILE, for `corfu check`.",
 )
 @click.option(
     "--compression",
     type=click.Choice(["none", *LEVELS_MAX]),
     default="none",
     show_default=True,
-    help="Compress what the clients append.",
+    help="Compress the appended entries with this codec.",
 )
 @dictionary_option
 @output_option
@@ -353,7 +356,7 @@ class VerifyRun:
         try:
             await load.start()
             await self._watch(load)
-            self._show_progress("ending what is under way")
+            self._show_progress("waiting for operations in progress")
             self.problems += await load.end(END_S_MAX)
         finally:
             await load.kill()
@@ -409,7 +412,7 @@ class VerifyRun:
 
     async def _read(self, log: corfu.Log) -> None:
         """Read all entries appended since the start of the run, including those of others."""
-        self._show_progress(f"reading the log from offset {self.start} on")
+        self._show_progress(f"reading the log from offset {self.start}")
         try:
             async with asyncio.timeout(FINAL_READ_S_MAX):
                 self.final = await read_final_log(log, self.start)

@@ -754,7 +754,7 @@ class Workload:
                     await asyncio.sleep(0.02)
         except TimeoutError:
             raise FollowerStalledError(
-                f"{self._name}: a follower had not come to {last} "
+                f"{self._name}: a follower had not reached {last} "
                 f"{self._options.catch_up_s:g} s after the last append"
             ) from None
 
@@ -877,7 +877,9 @@ async def read_final_log(log: Log, start: Offset = _BEGIN) -> FinalLog:
             await _scan(log, max(start, trim_mark), tail, entries, lost)
         except TrimmedError as error:
             if error.trim_mark <= trim_mark:
-                raise FinalLogError(f"trimmed at {error.offset}, below no mark") from error
+                raise FinalLogError(
+                    f"offset {error.offset} is trimmed, but the trim mark has not advanced"
+                ) from error
             trim_mark = error.trim_mark
             continue
         break
@@ -955,10 +957,10 @@ async def _inspect_part(driver: Driver, address: Address, start: Offset, end: Of
         try:
             reply = await driver.ask(address, request, INSPECT_BUDGET_S)
         except UnansweredError as error:
-            raise FinalLogError(f"the unit at {address} does not say what it holds") from error
+            raise FinalLogError(f"the unit at {address} did not report its content") from error
         if isinstance(reply, Inspected):
             return reply
         if not isinstance(reply, Refused) or reply.reason is not Reason.BUSY:
-            raise FinalLogError(f"the unit at {address} does not say what it holds: {reply}")
+            raise FinalLogError(f"the unit at {address} did not report its content: {reply}")
         await driver.sleep(_BUSY_S)
-    raise FinalLogError(f"the unit at {address} stays busy")
+    raise FinalLogError(f"the unit at {address} is still busy after {_BUSY_MAX} attempts")
