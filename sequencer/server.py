@@ -28,7 +28,7 @@ from corfu.runtime.disk import FileDisk, ThreadDiskWorker
 from corfu.runtime.endpoint import asking_driver
 from corfu.runtime.key_files import find_cluster_keys
 from corfu.runtime.key_manager import check_cluster
-from corfu.runtime.server_log import ServerLog, complain, run_logged
+from corfu.runtime.server_log import ServerLog, report_error, run_logged
 from corfu.runtime.serving import (
     LOCK_NAME,
     add_key_argument,
@@ -37,8 +37,8 @@ from corfu.runtime.serving import (
     link_settings,
     locked,
     new_loop,
+    print_result,
     reporting_drops,
-    say,
 )
 from corfu.runtime.standard_streams import occupy_standard_streams
 from corfu.runtime.udp import bind_udp, source_towards
@@ -338,12 +338,12 @@ def _in_use() -> CorruptionError:
 
 
 def _complain(text: str, status: int, log: ServerLog | None = None) -> int:
-    complain(f"corfu-sequencer: {text}", log)
+    report_error(f"corfu-sequencer: {text}", log)
     return status
 
 
 def _caution(text: str) -> None:
-    complain(f"corfu-sequencer: WARNING: {text}", None)
+    report_error(f"corfu-sequencer: WARNING: {text}", None)
 
 
 def _bootstrap(options: argparse.Namespace) -> int:
@@ -365,7 +365,7 @@ def _bootstrap(options: argparse.Namespace) -> int:
             "this cluster has no keys, so whoever reaches it can read and delete the log. Use "
             "--key cluster.key (see `corfu key init`), or --open if you mean that"
         )
-    say(encode_bootstrap(structs.replace(bootstrap, keys=bool(keys))))
+    print_result(encode_bootstrap(structs.replace(bootstrap, keys=bool(keys))))
     return STATUS_CLEAN
 
 
@@ -397,7 +397,7 @@ def _format(options: argparse.Namespace) -> int:
             settings=SequencerSettings(),
             required=bool(keys),
         )
-    say(f"formatted {folder}: replica {options.id} of cluster {bootstrap.cluster.hex()}")
+    print_result(f"formatted {folder}: replica {options.id} of cluster {bootstrap.cluster.hex()}")
     return STATUS_CLEAN
 
 
@@ -422,7 +422,7 @@ def _format_joining(options: argparse.Namespace, keys: tuple[ClusterKey, ...]) -
     identity = ReplicaIdentity(state.cluster, options.id, incarnation)
     with formatting(folder, _in_use()) as disk:
         format_joining(disk, identity, slot, state, directory, SequencerSettings())
-    say(
+    print_result(
         f"formatted {folder}: replica {options.id} of cluster {state.cluster.hex()}, which is to "
         "take the place of another (start it, then corfu sequencer replace)"
     )
@@ -495,7 +495,7 @@ def _locked(folder: Path) -> Iterator[None]:
 
 
 def _start(options: argparse.Namespace, log: ServerLog) -> int:
-    options.keys = find_cluster_keys(options.key, log.tell)
+    options.keys = find_cluster_keys(options.key, log.write_line)
     with _locked(options.folder), asyncio.Runner(loop_factory=new_loop) as runner:
         return runner.run(_serve(options, log))
 
@@ -525,7 +525,7 @@ async def _serve(options: argparse.Namespace, log: ServerLog) -> int:
     except ValueError as error:
         return _complain(f"--set {error}", STATUS_USAGE)
     try:
-        datagrams = await bind_udp(listen.host, listen.port, warn=log.tell, native=native())
+        datagrams = await bind_udp(listen.host, listen.port, warn=log.write_line, native=native())
     except OSError as error:
         return _complain(f"{listen}: {error.strerror or error}", STATUS_REFUSED, log)
     link = link_settings(datagrams.address, options.datagram_bytes)
@@ -545,7 +545,7 @@ async def _serve(options: argparse.Namespace, log: ServerLog) -> int:
         rng=random.SystemRandom(),
         entropy=os.urandom,
         settings=settings,
-        log=log.tell,
+        log=log.write_line,
         on_fatal=end,
         advertise=options.advertise,
         sequencers=options.sequencers,
@@ -568,7 +568,7 @@ async def _serve(options: argparse.Namespace, log: ServerLog) -> int:
         f"ready: replica {identity.replica} of cluster {identity.cluster.hex()} "
         f"since {log.now()} at {datagrams.address}"
     )
-    with reporting_drops(datagrams, log.tell):
+    with reporting_drops(datagrams, log.write_line):
         failure = await ended
     if failure is None:
         await process.drain()

@@ -21,7 +21,7 @@ from corfu.errors import CorfuError, CorruptionError, UsageError
 from corfu.fastpath import native
 from corfu.runtime.disk import FileDisk, ThreadDiskWorker
 from corfu.runtime.key_files import find_cluster_keys
-from corfu.runtime.server_log import ServerLog, complain, run_logged
+from corfu.runtime.server_log import ServerLog, report_error, run_logged
 from corfu.runtime.serving import (
     add_key_argument,
     cluster_to_make,
@@ -29,8 +29,8 @@ from corfu.runtime.serving import (
     link_settings,
     locked,
     new_loop,
+    print_result,
     reporting_drops,
-    say,
 )
 from corfu.runtime.standard_streams import occupy_standard_streams
 from corfu.runtime.udp import bind_udp, source_towards
@@ -263,13 +263,13 @@ def _read(parse: Callable[[str], Address], text: str) -> Address:
 
 
 def _complain(text: str, status: int, log: ServerLog | None = None) -> int:
-    complain(f"corfu-storage: {text}", log)
+    report_error(f"corfu-storage: {text}", log)
     return status
 
 
 def _format(options: argparse.Namespace) -> int:
     folder: Path = options.folder
-    keys = find_cluster_keys(options.key, lambda text: complain(f"corfu-storage: {text}", None))
+    keys = find_cluster_keys(options.key, lambda text: report_error(f"corfu-storage: {text}", None))
     cluster = cluster_to_make(options, keys)
     if folder.is_dir() and any(folder.iterdir()):
         if not options.force:
@@ -277,7 +277,7 @@ def _format(options: argparse.Namespace) -> int:
         aside = folder.with_name(f"{folder.name}.{time.strftime('%Y%m%d-%H%M%S')}")
         with _locked(folder):
             folder.rename(aside)
-        say(f"what was in {folder} is now in {aside}")
+        print_result(f"what was in {folder} is now in {aside}")
     incarnation = Incarnation(secrets.token_bytes(16))
     with formatting(folder, FolderError("in use by another process")) as disk:
         format_unit(
@@ -289,7 +289,7 @@ def _format(options: argparse.Namespace) -> int:
             sync=SyncMode(options.sync),
             settings=UnitSettings(journal_file_bytes=options.journal_mb << 20),
         )
-    say(f"formatted {folder}: unit {options.id}, incarnation {incarnation.hex()}")
+    print_result(f"formatted {folder}: unit {options.id}, incarnation {incarnation.hex()}")
     return STATUS_CLEAN
 
 
@@ -306,7 +306,7 @@ def _start(options: argparse.Namespace, log: ServerLog) -> int:
     folder: Path = options.folder
     if folder.is_dir() and not (folder / "identity").exists():
         raise FolderError("no storage unit was formatted in this folder")
-    options.keys = find_cluster_keys(options.key, log.tell)
+    options.keys = find_cluster_keys(options.key, log.write_line)
     boot_id = _BOOT_ID.read_text().strip() if _BOOT_ID.exists() else ""
     with _locked(folder), asyncio.Runner(loop_factory=new_loop) as runner:
         # A unit that the layout left out goes on in place, as a new incarnation.
@@ -324,7 +324,7 @@ async def _serve(options: argparse.Namespace, boot_id: str, log: ServerLog) -> i
     loop = asyncio.get_running_loop()
     try:
         datagrams = await bind_udp(
-            options.listen.host, options.listen.port, warn=log.tell, native=native()
+            options.listen.host, options.listen.port, warn=log.write_line, native=native()
         )
     except OSError as error:
         return _complain(f"{options.listen}: {error.strerror or error}", STATUS_REFUSED, log)
@@ -345,7 +345,7 @@ async def _serve(options: argparse.Namespace, boot_id: str, log: ServerLog) -> i
         entropy=os.urandom,
         settings=_settings(options, datagrams.address),
         boot_id=boot_id,
-        log=log.tell,
+        log=log.write_line,
         on_fatal=end,
         on_reborn=lambda: end(_Reborn()),
         native=native(),
@@ -369,7 +369,7 @@ async def _serve(options: argparse.Namespace, boot_id: str, log: ServerLog) -> i
         f"ready: unit {identity.unit} of cluster {identity.cluster.hex()} "
         f"since {log.now()} at {datagrams.address}{idle}"
     )
-    with reporting_drops(datagrams, log.tell):
+    with reporting_drops(datagrams, log.write_line):
         failure = await ended
     if failure is None:
         await process.drain()

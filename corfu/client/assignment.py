@@ -197,14 +197,14 @@ class Assignment:
                 self._leaving,
             )
 
-    def handle_reply(self, answer: GroupHeartbeatReply, sent: float) -> None:
+    def handle_reply(self, reply: GroupHeartbeatReply, sent: float) -> None:
         """Apply the reply to the latest heartbeat, which was first sent at time `sent`."""
         with self._lock:
             # The leader starts its timeout on receiving the heartbeat, which is after `sent`.
-            self._lease_until = sent + answer.lease_ms / 1e3
+            self._lease_until = sent + reply.lease_ms / 1e3
             before, self._slots = self._slots, {}
-            wanted = range(0) if self._leaving else range(*answer.target)
-            for run in answer.ranges:
+            wanted = range(0) if self._leaving else range(*reply.target)
+            for run in reply.ranges:
                 for number in range(run.first, min(run.end, GROUP_SLOTS)):
                     if run.fence > self._fences[number]:
                         self._fences[number] = run.fence

@@ -100,7 +100,7 @@ class HeartbeatSource(Protocol):
     def heartbeat(self) -> HeartbeatPayload:
         """Return the payload of the next heartbeat."""
 
-    def handle_reply(self, answer: GroupHeartbeatReply, sent: float) -> None:
+    def handle_reply(self, reply: GroupHeartbeatReply, sent: float) -> None:
         """Apply the reply to the latest heartbeat, which was first sent at time `sent`."""
 
 
@@ -136,19 +136,19 @@ class HeartbeatLoop:
             for number in itertools.count(1):
                 self._due.clear()
                 payload = source.heartbeat()._asdict()
-                word = GroupHeartbeat(
+                message = GroupHeartbeat(
                     endpoint.new_request(), *self._identity, number, self._label, **payload
                 )
                 sent = source.now()
-                answer = await self._send(word)
-                if isinstance(answer, GroupRefused):
-                    raise error_of(answer)
-                if isinstance(answer, GroupHeartbeatReply) and answer.number == number:
-                    source.handle_reply(answer, sent)
+                reply = await self._send(message)
+                if isinstance(reply, GroupRefused):
+                    raise error_of(reply)
+                if isinstance(reply, GroupHeartbeatReply) and reply.number == number:
+                    source.handle_reply(reply, sent)
                     admitted()
-                    if word.leaving and not answer.ranges:
+                    if message.leaving and not reply.ranges:
                         return
-                    backoff, pause_s = self._cluster.backoff(), answer.next_heartbeat_ms / 1e3
+                    backoff, pause_s = self._cluster.backoff(), reply.next_heartbeat_ms / 1e3
                 else:
                     pause_s = backoff.next_s()
                 with suppress(TimeoutError):
@@ -157,18 +157,18 @@ class HeartbeatLoop:
         finally:
             await self._stop_listening()
 
-    async def _send(self, word: GroupHeartbeat) -> Message | None:
+    async def _send(self, message: GroupHeartbeat) -> Message | None:
         deadline = self._cluster.endpoint.now() + _HEARTBEAT_BUDGET_S
         try:
             return await self._cluster.ask_leader(
-                word, deadline, f"group {word.name}", ask=self._ask
+                message, deadline, f"group {message.name}", ask=self._ask
             )
         except UnavailableError as error:
             LOG.warning("%s", error)
             await self._cluster.refresh()
             return None
 
-    async def _ask(self, to: Address, word: Message, budget_s: float) -> Message:
+    async def _ask(self, to: Address, message: Message, budget_s: float) -> Message:
         """Return the first reply, and keep listening in case the leader asks for a heartbeat."""
         await self._stop_listening()
         loop = asyncio.get_running_loop()
@@ -181,7 +181,7 @@ class HeartbeatLoop:
                 self._due.set()
             return False
 
-        asking = self._cluster.endpoint.ask_parts(to, word, budget_s, _LISTEN_S, take)
+        asking = self._cluster.endpoint.ask_parts(to, message, budget_s, _LISTEN_S, take)
         listening = self._listening = background_task(loop, asking)
         await asyncio.wait((first, listening), return_when=asyncio.FIRST_COMPLETED)
         if not first.done():

@@ -186,7 +186,7 @@ class Journal:
         return self.tail.commits_begun + 1 if self.dirty else self.tail.commits_needed
 
     @property
-    def plain(self) -> bool:
+    def allows_fast_commit(self) -> bool:
         """Whether the next cut is only the batch in `tail`, with a mark already pending.
 
         The fast path, which shares `tail`, may then write that batch without calling `cut`.

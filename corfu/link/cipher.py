@@ -169,7 +169,9 @@ class DatagramCipher:
         self._cluster_keys = {key.id: key for key in keys}
         self._revoked, self._required = frozenset(revoked), required
         self._routes = {
-            to: way for to, way in self._routes.items() if self.is_valid_key(way.session_id[:9])
+            to: outbound
+            for to, outbound in self._routes.items()
+            if self.is_valid_key(outbound.session_id[:9])
         }
         for session in self._sessions.values():
             # Force its key to be checked again with its next datagram.
@@ -196,21 +198,21 @@ class DatagramCipher:
 
     def set_route(self, to: Address, name: bytes, cookie: int, asked_at: float) -> None:
         """Set the key and cookie for sending to a server. `asked_at` dates the hello."""
-        way = self._routes.get(to)
-        if way is None or way.session_id[:9] != name:
-            way = self._new_session(TO_SERVER, name)
-        way.cookie, way.renew_at, way.until = (
+        outbound = self._routes.get(to)
+        if outbound is None or outbound.session_id[:9] != name:
+            outbound = self._new_session(TO_SERVER, name)
+        outbound.cookie, outbound.renew_at, outbound.until = (
             cookie,
             asked_at + COOKIE_RENEW_S,
             asked_at + COOKIE_USE_S,
         )
         evict_for(self._routes, to)
-        self._routes[to] = way
+        self._routes[to] = outbound
 
     def route(self, to: Address) -> tuple[bytes, int]:
         """Return the session and cookie used for a server, or (b"", 0) if there is none."""
-        way = self._routes.get(to)
-        return (b"", 0) if way is None else (way.session_id[9:], way.cookie)
+        outbound = self._routes.get(to)
+        return (b"", 0) if outbound is None else (outbound.session_id[9:], outbound.cookie)
 
     def end_session(self, to: Address) -> None:
         """Start a new session with a server, keeping the cookie."""
@@ -257,13 +259,13 @@ class DatagramCipher:
                     if self._revoked and not self.is_valid_key(name):
                         self._drop("revoked")
                         continue
-                    way = self._reply_sessions.get(name) or self._cache_session(
+                    outbound = self._reply_sessions.get(name) or self._cache_session(
                         self._reply_sessions, TO_CLIENT, name
                     )
                 elif (found := self._routes.get(to)) is not None and now < found.until:
-                    way = found
-                    if now >= way.renew_at:
-                        way.renew_at = now + 1
+                    outbound = found
+                    if now >= outbound.renew_at:
+                        outbound.renew_at = now + 1
                         self._emit(RENEW, to, b"", b"")
                 else:
                     if self._required:
@@ -271,18 +273,18 @@ class DatagramCipher:
                     else:
                         outgoing.append((plaintext, to))
                     continue
-                outgoing.append((self._encrypt(way, salt, plaintext), to))
+                outgoing.append((self._encrypt(outbound, salt, plaintext), to))
         return outgoing
 
     def encrypt_control(self, name: bytes, cookie: int, control: bytes) -> bytes | None:
         """Encrypt a control message, even with a revoked key. None if unknown or closed."""
         if self._closed or not self.knows_key(name):
             return None
-        way = self._control_sessions.get(name) or self._cache_session(
+        outbound = self._control_sessions.get(name) or self._cache_session(
             self._control_sessions, CONTROL, name
         )
-        way.cookie = cookie
-        return self._encrypt(way, self._entropy(6), control)
+        outbound.cookie = cookie
+        return self._encrypt(outbound, self._entropy(6), control)
 
     def _split_by_key(self, datagram: bytes) -> list[tuple[bytes, bytes]]:
         """Split a datagram into runs of frames, each with its client's key name or b""."""
@@ -310,14 +312,26 @@ class DatagramCipher:
         runs.append((before, datagram[start:]))
         return runs
 
-    def _encrypt(self, way: _SendSession, salt: bytes, plaintext: bytes) -> bytes:
-        if way.counter >= SESSION_DATAGRAMS:
-            fresh = self._new_session(way.direction, way.session_id[:9])
-            way.session_id, way.cipher, way.counter = fresh.session_id, fresh.cipher, 0
+    def _encrypt(self, outbound: _SendSession, salt: bytes, plaintext: bytes) -> bytes:
+        if outbound.counter >= SESSION_DATAGRAMS:
+            fresh = self._new_session(outbound.direction, outbound.session_id[:9])
+            outbound.session_id, outbound.cipher, outbound.counter = (
+                fresh.session_id,
+                fresh.cipher,
+                0,
+            )
         size = len(plaintext) + CIPHER_OVERHEAD_BYTES
-        head = HEAD.pack(MAGIC, way.direction, size, way.session_id, way.cookie, salt, way.counter)
-        way.counter += 1
-        return head + way.cipher.encrypt(head[26:] + b"\0\0", plaintext, head)
+        head = HEAD.pack(
+            MAGIC,
+            outbound.direction,
+            size,
+            outbound.session_id,
+            outbound.cookie,
+            salt,
+            outbound.counter,
+        )
+        outbound.counter += 1
+        return head + outbound.cipher.encrypt(head[26:] + b"\0\0", plaintext, head)
 
     def _new_session(self, direction: int, name: bytes) -> _SendSession:
         session_id = name + self._entropy(8)
@@ -327,8 +341,8 @@ class DatagramCipher:
         self, table: dict[bytes, _SendSession], direction: int, name: bytes
     ) -> _SendSession:
         evict_for(table, name)
-        way = table[name] = self._new_session(direction, name)
-        return way
+        outbound = table[name] = self._new_session(direction, name)
+        return outbound
 
     def _cipher(self, direction: int, session_id: bytes) -> AESGCM:
         key = self._key

@@ -166,7 +166,7 @@ class Handshaker:
         """Record the address at which other servers reach this one, if it is a specific IP."""
         self._own_digest = None if is_name(own) or is_unspecified(own) else _address_digest(own)
 
-    def heard(self) -> list[tuple[bytes, Address, float]]:
+    def last_seen(self) -> list[tuple[bytes, Address, float]]:
         """Return the last time that each key (b"" for none) was seen from each address."""
         return self.cipher.last_seen()
 

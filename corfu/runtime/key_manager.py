@@ -127,7 +127,7 @@ class KeyManager:
             if key.id not in (*rules.revoked, *self.rules.revoked)
         )
 
-    def believes(self, message: SetKeyRules | KeyRulesStored) -> bool:
+    def has_valid_signature(self, message: SetKeyRules | KeyRulesStored) -> bool:
         """Return True if a server of this cluster signed the rules (`key-rules-are-signed`)."""
         return message.rules.revision < _REVISION_MAX and any(
             hmac.compare_digest(own, other)
@@ -135,7 +135,7 @@ class KeyManager:
             for other in message.signatures
         )
 
-    def follow(self, rules: KeyRules) -> None:
+    def apply_rules(self, rules: KeyRules) -> None:
         """Apply and store `rules`, unless newer ones are known.
 
         Raises:
@@ -154,13 +154,13 @@ class KeyManager:
                 self._log("keys are not required: anybody who reaches this server is let in")
             self._save()
 
-    def take(self, message: SetKeyRules | GetKeyUses, sender: Address) -> None:
+    def handle(self, message: SetKeyRules | GetKeyUses, sender: Address) -> None:
         """Handle a replica's request to set the rules or to list key usage."""
         assert self._driver is not None
         if isinstance(message, GetKeyUses):
             self._driver.send(sender, self._uses(message, sender, self._driver))
-        elif self.believes(message):
-            self.follow(message.rules)
+        elif self.has_valid_signature(message):
+            self.apply_rules(message.rules)
             self.is_current |= message.rules == self.rules
             self._waiting = message, sender
             self._save()
@@ -199,17 +199,17 @@ class KeyManager:
     def _confirm(self, message: SetKeyRules, sender: Address) -> None:
         assert self._driver is not None
         rules = self.rules
-        taken = KeyRulesStored(
+        reply = KeyRulesStored(
             message.request, self._incarnation, self.ids, rules, self.sign(rules)
         )
-        self._driver.send(sender, taken)
+        self._driver.send(sender, reply)
 
     def _uses(self, message: GetKeyUses, replica: Address, driver: Driver) -> KeyUsesAre:
         now = driver.now()
-        heard = [] if driver.guard is None else driver.guard.heard()
+        last_seen = [] if driver.guard is None else driver.guard.last_seen()
         last = {
             name or address: KeyUse(KeyName(name) or None, address, max(0, int(now - at)))
-            for name, address, at in sorted(heard, key=lambda each: each[2])
+            for name, address, at in sorted(last_seen, key=lambda each: each[2])
             if address != replica
         }
         return KeyUsesAre(

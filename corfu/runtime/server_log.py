@@ -51,7 +51,7 @@ class ServerLog:
         self._thread = threading.Thread(target=self._work, name="log", daemon=True)
         self._thread.start()
 
-    def tell(self, text: str) -> None:
+    def write_line(self, text: str) -> None:
         """Log a text, with a timestamp on each of its lines."""
         now = self.now()
         for line in text.splitlines():
@@ -60,7 +60,7 @@ class ServerLog:
     def log_exception(self, error: BaseException) -> None:
         """Log an exception with its traceback."""
         text = "".join(traceback.format_exception(error))
-        self.tell(text)
+        self.write_line(text)
 
     def announce(self, line: str) -> None:
         """Print a line without a timestamp on standard output, for the server's launcher."""
@@ -131,10 +131,10 @@ def run_logged(work: Callable[[ServerLog], int], failed: int) -> int:
             return failed
 
 
-def complain(line: str, log: ServerLog | None) -> None:
+def report_error(line: str, log: ServerLog | None) -> None:
     """Report an error in the log, or on standard error if there is no log yet."""
     if log is not None:
-        log.tell(line)
+        log.write_line(line)
         return
     # If this write fails, the exit status still shows the failure.
     with contextlib.suppress(OSError):
@@ -155,4 +155,4 @@ class LogHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         """See `logging.Handler`."""
         text = self.format(record)
-        self._lines.tell(text)
+        self._lines.write_line(text)

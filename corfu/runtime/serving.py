@@ -64,7 +64,7 @@ def cluster_to_make(options: argparse.Namespace, keys: tuple[ClusterKey, ...]) -
     return cluster
 
 
-def say(text: str) -> None:
+def print_result(text: str) -> None:
     """Print a command's result on standard output.
 
     Raises:

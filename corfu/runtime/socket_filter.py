@@ -155,7 +155,7 @@ class SocketFilter:
         if is_new and self._handshake_share:
             self._rebuild()
 
-    def look(self, now: float) -> None:
+    def poll(self, now: float) -> None:
         """Check whether a flood has started or ended. May be called at any rate."""
         if now < self._poll_at:
             return

@@ -405,7 +405,7 @@ class KeyDistributor:
             _named(server)
         ):
             context.log(f"{_named(server)} lacks the cluster key in use: give it cluster.key")
-        if answer.rules != rules and self._keeper.believes(answer):
+        if answer.rules != rules and self._keeper.has_valid_signature(answer):
             if answer.rules.revision >= max(1, rules.revision):
                 self._forgotten = answer.rules
             elif isinstance(server, Replica):

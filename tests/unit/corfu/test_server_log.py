@@ -42,7 +42,7 @@ def _log(stream: Stream) -> ServerLog:
 def test_each_line_of_a_text_has_its_time() -> None:
     stream = Stream()
     with _log(stream) as log:
-        log.tell("one\ntwo")
+        log.write_line("one\ntwo")
         log.announce("ready: as it is")
     assert stream.taken.decode().splitlines() == [f"{NOW} one", f"{NOW} two", "ready: as it is"]
 
@@ -59,10 +59,10 @@ def test_slow_reader_holds_nobody_up_and_learns_how_much_it_missed() -> None:
     stream = Stream()
     stream.held.clear()
     log = _log(stream)
-    log.tell("first")
+    log.write_line("first")
     assert stream.entered.wait(DEADLINE_S)
     for number in range(LINES_MAX + 7):
-        log.tell(str(number))
+        log.write_line(str(number))
     stream.held.set()
     log.close(DEADLINE_S)
     lines = stream.taken.decode().splitlines()
@@ -74,10 +74,10 @@ def test_slow_reader_holds_nobody_up_and_learns_how_much_it_missed() -> None:
 def test_full_disk_loses_lines_says_so_and_cuts_none_that_follows() -> None:
     stream = Stream(room=30)
     log = _log(stream)
-    log.tell("it does not fit whole")
+    log.write_line("it does not fit whole")
     assert stream.refused.wait(DEADLINE_S)
     stream.room = 1 << 30
-    log.tell("there is room again")
+    log.write_line("there is room again")
     log.close(DEADLINE_S)
     cut, lost, last = stream.taken.decode().splitlines()
     assert cut == f"{NOW} it does not fit whole"[:30]
@@ -89,6 +89,6 @@ def test_end_does_not_wait_for_a_reader_that_never_comes() -> None:
     stream = Stream()
     stream.held.clear()
     log = _log(stream)
-    log.tell("nobody reads this")
+    log.write_line("nobody reads this")
     log.close(0.0)
     stream.held.set()

@@ -57,7 +57,7 @@ class Filtered:
 
     def second(self, junk=20 * FLOOD_PER_S):
         self.junk, self.now = self.junk + junk, self.now + 1
-        self.filter.look(self.now)
+        self.filter.poll(self.now)
 
 
 @pytest.fixture(params=[(socket.AF_INET, "127.0.0.1"), (socket.AF_INET6, "::1")], ids=["4", "6"])
@@ -100,10 +100,10 @@ def test_flood_favours_an_address_from_when_it_gets_a_pass(server):
 
 def test_strong_flood_is_noticed_at_once_and_a_short_burst_is_none(server):
     server.junk = 200
-    server.filter.look(0.01)
+    server.filter.poll(0.01)
     assert server.passed(REQUEST) == 100
     server.junk = 1000
-    server.filter.look(0.02)
+    server.filter.poll(0.02)
     assert server.passed(REQUEST) < 20
 
 
