@@ -6,8 +6,8 @@ import random
 from collections import Counter
 from dataclasses import dataclass, field
 
-from corfu.tools.lab.history.check_command import OperationWeights, generate_history
 from corfu.tools.lab.history.checker import check
+from corfu.tools.lab.history.generator import OperationWeights, generate_history
 from corfu.tools.lab.history.operations import FinalLog, Operation
 
 from .mutations import mutated

@@ -6,7 +6,7 @@ import re
 import time
 from dataclasses import dataclass
 
-from corfu.tools.lab.history.checker import RULES
+from corfu.tools.lab.history.violations import RULES
 from corfu.tools.lab.sim.kafka import RULES as KAFKA_RULES
 from corfu.tools.lab.sim.link_auditor import RULES as KEY_RULES
 from corfu.tools.lab.sim.seed import simulate

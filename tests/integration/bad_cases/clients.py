@@ -18,17 +18,15 @@ from corfu.errors import AppendUnknownError, NotAppendedError
 from corfu.tools.cli.admin_client import connect_admin
 from corfu.tools.cli.local_cluster import LocalCluster
 from corfu.tools.cli.processes import terminate_with_parent
-from corfu.tools.lab.history.checker import CheckOptions, check
+from corfu.tools.lab.history.checker import check
 from corfu.tools.lab.history.files import decode_history
 from corfu.tools.lab.history.operations import Append, FinalLog, Operation, Outcome
-from corfu.tools.lab.workload.workload import (
-    Recorder,
-    Workload,
-    WorkloadOptions,
-    compare_units,
-    make_record,
-    read_final_log,
-)
+from corfu.tools.lab.history.options import CheckOptions
+from corfu.tools.lab.workload.final_log import compare_units, read_final_log
+from corfu.tools.lab.workload.options import WorkloadOptions
+from corfu.tools.lab.workload.recorder import Recorder
+from corfu.tools.lab.workload.records import make_record
+from corfu.tools.lab.workload.workload import Workload
 from tests.integration.appending import GOES_ON_S
 from tests.integration.redundancy import status_of
 from tests.integration.running import DEADLINE_S

@@ -17,8 +17,8 @@ import pytest
 import corfu
 from corfu.tools.cli.local_cluster import LocalCluster
 from corfu.tools.cli.processes import Process
-from corfu.tools.lab.history.checker import CheckOptions
 from corfu.tools.lab.history.operations import Operation
+from corfu.tools.lab.history.options import CheckOptions
 from tests.integration.bad_cases.clients import ClientProcess, Clients, judge
 from tests.integration.bad_cases.holdings import above
 from tests.integration.bad_cases.shares import only

@@ -31,7 +31,7 @@ from corfu.messages import (
 from corfu.tools.cli.admin_client import ask_replicas
 from corfu.tools.cli.local_cluster import LocalCluster
 from corfu.tools.cli.processes import Process
-from corfu.tools.lab.history.checker import CheckOptions
+from corfu.tools.lab.history.options import CheckOptions
 from tests.integration.bad_cases.clients import ClientProcess, Clients, judge
 from tests.integration.bad_cases.network import Cut, OwnNetwork
 from tests.integration.redundancy import leader_process, units_by_place

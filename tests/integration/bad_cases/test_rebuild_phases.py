@@ -10,7 +10,7 @@ import pytest
 from corfu.messages import Entries, StatusIs
 from corfu.tools.cli.local_cluster import LocalCluster
 from corfu.tools.cli.processes import Process
-from corfu.tools.lab.history.checker import CheckOptions
+from corfu.tools.lab.history.options import CheckOptions
 from tests.integration.bad_cases.clients import ClientProcess, Clients, judge
 from tests.integration.bad_cases.network import Cut, OwnNetwork
 from tests.integration.redundancy import appended_to, leader_process, status_of, whole

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from corfu.tools.lab.history.checker import RULES, STREAM_RULES, CheckOptions, LostChain, check
+from corfu.tools.lab.history.checker import check
 from corfu.tools.lab.history.files import HistoryFormatError, decode_history, encode_history
 from corfu.tools.lab.history.operations import (
     Append,
@@ -22,6 +22,8 @@ from corfu.tools.lab.history.operations import (
     Tail,
     Trim,
 )
+from corfu.tools.lab.history.options import CheckOptions, LostChain
+from corfu.tools.lab.history.violations import RULES, STREAM_RULES
 
 FINAL = FinalLog(
     entries={4: ("e0", "e1"), 5: ("f",), 7: ("h",), 9: ("j",)},

@@ -11,14 +11,9 @@ from typing import Any
 import pytest
 
 from corfu.tools.cli.main import main
-from corfu.tools.lab.history.check_command import generate_history, summary_of
-from corfu.tools.lab.history.checker import CheckOptions, check
-from corfu.tools.lab.history.files import (
-    HistoryFormatError,
-    HistoryReader,
-    Recording,
-    encode_history,
-)
+from corfu.tools.lab.history.checker import check
+from corfu.tools.lab.history.files import HistoryFormatError, HistoryReader, encode_history
+from corfu.tools.lab.history.generator import generate_history
 from corfu.tools.lab.history.operations import (
     Append,
     FinalLog,
@@ -30,6 +25,9 @@ from corfu.tools.lab.history.operations import (
     Tail,
     Trim,
 )
+from corfu.tools.lab.history.options import CheckOptions
+from corfu.tools.lab.history.recording import Recording
+from corfu.tools.lab.history.summary import summary_of
 
 HISTORY: tuple[Operation, ...] = (
     Append(1.0, 1.5, "c1", ("a",), ((0, 0),)),

@@ -9,14 +9,14 @@ import pytest
 
 from corfu.sequencer.state.groups import OwnedRange, RangeTable
 from corfu.tools.check import CheckOptions, check
-from corfu.tools.lab.history.check_command import summary_of
-from corfu.tools.lab.history.checker import STREAM_RULES
 from corfu.tools.lab.history.files import (
     HistoryFormatError,
     decode_history,
     encode_history,
     encode_operation,
 )
+from corfu.tools.lab.history.summary import summary_of
+from corfu.tools.lab.history.violations import STREAM_RULES
 from corfu.tools.lab.sim.groups import check_range_change
 from corfu.tools.operations import Append, Cursors, FinalLog, Handling, Join, Reset, Scan, Trim
 from corfu.types import Position

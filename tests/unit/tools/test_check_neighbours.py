@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from corfu.tools.lab.history.checker import RULES, STREAM_RULES, CheckOptions, check
+from corfu.tools.lab.history.checker import check
 from corfu.tools.lab.history.operations import (
     Append,
     Fill,
@@ -24,6 +24,8 @@ from corfu.tools.lab.history.operations import (
     Tail,
     Trim,
 )
+from corfu.tools.lab.history.options import CheckOptions
+from corfu.tools.lab.history.violations import RULES, STREAM_RULES
 
 FINAL = FinalLog({0: ("a",), 1: ("b", "c"), 3: ("d",)}, 4, frozenset({2}))
 SOUND: tuple[Operation, ...] = (

@@ -13,12 +13,8 @@ from corfu.client.log_client import LogClient
 from corfu.runtime.driver import Driver
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World
-from corfu.tools.lab.workload.workload import (
-    FinalLogError,
-    compare_units,
-    make_record,
-    read_final_log,
-)
+from corfu.tools.lab.workload.final_log import FinalLogError, compare_units, read_final_log
+from corfu.tools.lab.workload.records import make_record
 from corfu.types import Offset
 
 

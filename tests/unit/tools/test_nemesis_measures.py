@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from corfu.tools.lab.history.check_command import percentile
+from corfu.tools.lab.history.summary import percentile
 from corfu.tools.lab.nemesis.delays import RESUME_S, AppendDelays, measure_delays
-from corfu.tools.lab.workload.clients import Sample
+from corfu.tools.lab.workload.load import Sample
 
 
 def _sample(invoked: float, completed: float, *, acknowledged: bool = True) -> Sample:

@@ -7,10 +7,11 @@ from pathlib import Path
 import pytest
 
 from corfu.tools.cli.failure import Status
-from corfu.tools.lab.history.checker import Violation
-from corfu.tools.lab.workload.clients import OPTIONS, Clients, Settings
-from corfu.tools.lab.workload.verify_command import VerifyRequest, VerifyRun
-from corfu.tools.lab.workload.workload import WorkloadOptions
+from corfu.tools.lab.history.violations import Violation
+from corfu.tools.lab.workload.clients import OPTIONS, Settings
+from corfu.tools.lab.workload.load import Clients
+from corfu.tools.lab.workload.options import WorkloadOptions
+from corfu.tools.lab.workload.verify_run import VerifyRequest, VerifyRun
 
 REQUEST = VerifyRequest(
     cluster="127.0.0.1:1",

@@ -15,15 +15,12 @@ import pytest
 from corfu.errors import AppendUnknownError, NotAppendedError, UsageError
 from corfu.log import Log
 from corfu.tools.lab.history.operations import Append, Fill, Operation, Outcome, Scan, Trim
-from corfu.tools.lab.workload import members, workload
-from corfu.tools.lab.workload.workload import (
-    FOLLOWED_MAX,
-    FollowRecorder,
-    RecordedLog,
-    Recorder,
-    WorkloadOptions,
-    make_record,
-)
+from corfu.tools.lab.workload import final_log, members, recorded_log, workload
+from corfu.tools.lab.workload import records as record_helpers
+from corfu.tools.lab.workload.options import WorkloadOptions
+from corfu.tools.lab.workload.recorded_log import RecordedLog
+from corfu.tools.lab.workload.recorder import FOLLOWED_MAX, FollowRecorder, Recorder
+from corfu.tools.lab.workload.records import make_record
 from corfu.types import Offset, Position, Record
 
 
@@ -79,7 +76,8 @@ def test_workload_uses_every_operation_that_a_log_has() -> None:
     """A generator that leaves out an operation leaves its bugs to the users."""
     public = {name for name, _ in inspect.getmembers(Log, callable) if not name.startswith("_")}
     used: set[str] = set()
-    for node in ast.walk(ast.parse(inspect.getsource(workload) + inspect.getsource(members))):
+    modules = (workload, recorded_log, record_helpers, final_log, members)
+    for node in ast.walk(ast.parse("".join(map(inspect.getsource, modules)))):
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute):
             owner = ast.unparse(node.func.value)
             if owner in ("self.log", "log"):

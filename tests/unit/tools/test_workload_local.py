@@ -12,16 +12,13 @@ from pathlib import Path
 import pytest
 
 import corfu
-from corfu.tools.lab.history.check_command import KINDS, kind_of
 from corfu.tools.lab.history.checker import check
 from corfu.tools.lab.history.operations import Append, Operation, Outcome
-from corfu.tools.lab.workload.workload import (
-    FollowerStalledError,
-    Recorder,
-    Workload,
-    WorkloadOptions,
-    read_final_log,
-)
+from corfu.tools.lab.history.summary import KINDS, kind_of
+from corfu.tools.lab.workload.final_log import read_final_log
+from corfu.tools.lab.workload.options import WorkloadOptions
+from corfu.tools.lab.workload.recorder import Recorder
+from corfu.tools.lab.workload.workload import FollowerStalledError, Workload
 
 BUSY = WorkloadOptions(
     append_gap_s=0.002,

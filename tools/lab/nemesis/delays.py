@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from corfu.tools.lab.workload.clients import Sample
+from corfu.tools.lab.workload.load import Sample
 
 RESUME_S = 3.0
 """Appends started within this time after a fault count towards `resumed_s`.

@@ -17,7 +17,8 @@ from collections.abc import Iterable
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.cli.local_cluster import LocalCluster
 from corfu.tools.cli.processes import Process, exit_text, last_line, terminate_with_parent
-from corfu.tools.lab.workload.clients import GROUP, Load
+from corfu.tools.lab.workload.clients import GROUP
+from corfu.tools.lab.workload.load import Load
 from corfu.tools.lab.workload.members import GroupAdminClient
 from corfu.types import UnitId
 

@@ -8,9 +8,10 @@ from dataclasses import dataclass
 from rich.table import Table
 
 from corfu.tools.cli.failure import Status
-from corfu.tools.lab.history.check_command import percentile
-from corfu.tools.lab.history.checker import CheckOptions, check
+from corfu.tools.lab.history.checker import check
 from corfu.tools.lab.history.operations import Append, FinalLog, Handling, Operation, Scan
+from corfu.tools.lab.history.options import CheckOptions
+from corfu.tools.lab.history.summary import percentile
 
 from .delays import AppendDelays
 from .plan import LEADER_KINDS, UNIT_KINDS, FaultKind

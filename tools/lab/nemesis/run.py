@@ -19,9 +19,11 @@ from corfu.tools.cli.local_cluster import (
 )
 from corfu.tools.cli.processes import exit_text, last_line
 from corfu.tools.lab.history.operations import FinalLog, Operation
-from corfu.tools.lab.workload.clients import GROUP, Clients, Load
+from corfu.tools.lab.workload.clients import GROUP
+from corfu.tools.lab.workload.final_log import FinalLogError, compare_units, read_final_log
+from corfu.tools.lab.workload.load import Clients, Load
 from corfu.tools.lab.workload.members import GroupAdminClient
-from corfu.tools.lab.workload.workload import FinalLogError, Recorder, compare_units, read_final_log
+from corfu.tools.lab.workload.recorder import Recorder
 
 from .delays import measure_delays
 from .injector import FaultInjector, describe, inject_group_fault

@@ -40,7 +40,7 @@ from corfu.sequencer.state.model import decode
 from corfu.streams import StreamRecord
 from corfu.tools.lab.history.operations import Cursors, Handling, Operation, Place
 from corfu.tools.lab.workload.members import GROUPS, GroupAdminClient, MemberWorkload, place_of
-from corfu.tools.lab.workload.workload import Recorder
+from corfu.tools.lab.workload.recorder import Recorder
 from corfu.types import Address, Slot
 
 from .invariants import RuleBroken

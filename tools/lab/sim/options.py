@@ -8,7 +8,7 @@ from corfu.client.settings import ClientSettings
 from corfu.sequencer.settings import SequencerSettings
 from corfu.storage_units.settings import UnitSettings
 from corfu.tools.lab.workload.members import MemberOptions
-from corfu.tools.lab.workload.workload import WorkloadOptions
+from corfu.tools.lab.workload.options import WorkloadOptions
 from corfu.types import SyncMode
 
 from .disk_worker import DiskLatency

@@ -14,16 +14,13 @@ from corfu.keys import Role
 from corfu.sequencer.process import ReplicaProcess
 from corfu.sequencer.state.model import ReplicaState
 from corfu.storage_units.process import UnitProcess
-from corfu.tools.lab.history.checker import CheckOptions, check
+from corfu.tools.lab.history.checker import check
 from corfu.tools.lab.history.operations import Append, FinalLog, Handling, Operation, Outcome, Trim
-from corfu.tools.lab.workload.workload import (
-    FinalLogError,
-    Recorder,
-    Workload,
-    compare_units,
-    create_streams,
-    read_final_log,
-)
+from corfu.tools.lab.history.options import CheckOptions
+from corfu.tools.lab.workload.final_log import FinalLogError, compare_units, read_final_log
+from corfu.tools.lab.workload.recorder import Recorder
+from corfu.tools.lab.workload.records import create_streams
+from corfu.tools.lab.workload.workload import Workload
 from corfu.types import Incarnation, Offset, UnitId
 
 from .bit_rot import BitRot

@@ -27,7 +27,8 @@ from corfu.streams import StreamRecord
 from corfu.tools.lab.history.operations import Cursors, Handling, Join, Place, Reset
 from corfu.types import Offset, Position
 
-from .workload import STREAMS, Recorder, create_streams, name_of
+from .recorder import Recorder
+from .records import STREAMS, create_streams, name_of
 
 GROUPS = {"first": ("busy", "quiet"), "second": ("quiet", "steady")}
 """The streams of each group."""

@@ -2,30 +2,24 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import secrets
 import shutil
-import signal
 import sys
 import tempfile
-import time
-from collections.abc import Callable
-from dataclasses import dataclass
 from pathlib import Path
 
 import click
 from rich.console import Console
 
-import corfu
-from corfu.compression import LEVELS_MAX, CodecName
-from corfu.errors import CorfuError, UnavailableError
+from corfu.compression import LEVELS_MAX
 from corfu.keys import Role
 from corfu.tools.cli.compression_options import compression_of_options, dictionary_option
-from corfu.tools.cli.failure import STATUS_HELP, CommandError, Status
+from corfu.tools.cli.failure import STATUS_HELP, Status
 from corfu.tools.cli.options import cluster_option, output_option, require_role
 from corfu.tools.cli.runner import run
-from corfu.tools.lab.history.check_command import (
+from corfu.tools.lab.history.recording import write_recording
+from corfu.tools.lab.history.summary import (
     NO_VIOLATIONS,
     TABLE_COLUMNS,
     describe_violation,
@@ -34,13 +28,8 @@ from corfu.tools.lab.history.check_command import (
     summary_table,
     violation_json,
 )
-from corfu.tools.lab.history.checker import CheckOptions, Violation, check
-from corfu.tools.lab.history.files import without_gc, write_recording
-from corfu.tools.lab.history.operations import FinalLog, Operation
-from corfu.types import Offset
 
-from .clients import Clients, Load
-from .workload import FinalLogError, WorkloadOptions, read_final_log
+from .verify_run import VerifyRequest, VerifyRun
 
 EPILOG = f"""\
 \b
@@ -224,201 +213,3 @@ def _as_json(verification: VerifyRun, request: VerifyRequest) -> dict[str, objec
         "unavailable": verification.unavailable,
         "violations": [violation_json(each) for each in verification.violations],
     }
-
-
-# One run of `corfu verify`: runs clients beside the cluster's other users, then checks them.
-
-POLL_S = 0.2
-END_S_MAX = 60.0
-"""Time limit for clients to exit: 30 s for an operation, plus `CATCH_UP_S` for the follower."""
-
-CATCH_UP_S = 20.0
-FINAL_READ_S_MAX = 600.0
-CONNECT_TIMEOUT_S = 10.0
-"""Time after which a cluster that does not answer this command counts as unavailable."""
-
-APPENDERS = 2
-LARGE_BYTES_MAX = 150_000
-"""Maximum size of the occasional large record, which is sent in fragments."""
-
-LARGE_SHARE = 0.001
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class VerifyRequest:
-    """Command-line options of one verification run."""
-
-    cluster: str
-    seconds: float
-    clients: int
-    processes: int
-    rate: float
-    """Appends per second, over all clients. About as many other calls are made in addition."""
-
-    record_bytes: int
-    trim: bool
-    fill: bool
-    seed: int
-    compression: CodecName | None = None
-    dictionaries: tuple[bytes, ...] = ()
-    """Compression dictionaries, used by this run or by other users of the log."""
-
-
-class VerifyRun:
-    """One verification run. Its attributes hold the results."""
-
-    def __init__(
-        self, request: VerifyRequest, folder: Path, show_progress: Callable[[str], None]
-    ) -> None:
-        """Prepare a run.
-
-        Args:
-            request: The command-line options.
-            folder: Folder for the clients' histories.
-            show_progress: Called with a status line for the user.
-        """
-        self.history: list[Operation] = []
-        self.final: FinalLog | None = None
-        self.violations: list[Violation] = []
-        self.problems: list[str] = []
-        """Problems other than rule violations, such as a dead client or a stalled follower."""
-
-        self.unavailable: str | None = None
-        """Reason why there is no final log, if the cluster stopped answering."""
-
-        self.start = Offset(0)
-        self.interrupted = False
-        self.prefix = f"verify-{secrets.token_hex(4)}-"
-        """Unique prefix of the keys of this run's records."""
-
-        self._request = request
-        self._folder = folder
-        self._show_progress = show_progress
-        self._stop = asyncio.Event()
-
-    @property
-    def status(self) -> Status:
-        """Exit status of the command."""
-        if self.violations:
-            return Status.NO
-        if self.unavailable is not None:
-            # Clients cannot be expected to finish while the cluster is unavailable.
-            return Status.UNKNOWN
-        if self.problems:
-            return Status.NO
-        return Status.INTERRUPTED if self.interrupted else Status.OK
-
-    @property
-    def options(self) -> CheckOptions:
-        """Checker options: other users may append and trim, but never append our records."""
-        return CheckOptions(appends_complete=False, own_prefix=self.prefix, trims_complete=False)
-
-    async def run(self) -> None:
-        """Run the workload and the check. One Ctrl-C ends the workload early, a second aborts.
-
-        Raises:
-            CorfuError: The cluster does not answer at all.
-        """
-        self._show_progress("connecting")
-        async with corfu.connect(
-            self._request.cluster, timeout=CONNECT_TIMEOUT_S, dictionary=self._request.dictionaries
-        ) as log:
-            # Older entries belong to other users and are not read.
-            self.start = await log.tail()
-            loop = asyncio.get_running_loop()
-            loop.add_signal_handler(signal.SIGINT, self._interrupt)
-            try:
-                await self._work()
-                await self._read(log)
-            finally:
-                loop.remove_signal_handler(signal.SIGINT)
-        self._show_progress(f"checking {len(self.history):,} operations")
-        with without_gc():
-            self.violations = check(self.history, self.final, options=self.options)
-
-    def _interrupt(self) -> None:
-        self.interrupted = True
-        self._stop.set()
-        asyncio.get_running_loop().remove_signal_handler(signal.SIGINT)
-
-    async def _work(self) -> None:
-        """Run the clients for the requested time, and collect their history."""
-        request = self._request
-        clients = Clients(
-            request.clients,
-            request.processes,
-            f"{self.prefix}c",
-            self._workload(),
-            request.compression,
-            self._dictionary_files(),
-        )
-        load = Load(self._folder, request.cluster, request.seed, clients, sampling=False)
-        try:
-            await load.start()
-            await self._watch(load)
-            self._show_progress("waiting for operations in progress")
-            self.problems += await load.end(END_S_MAX)
-        finally:
-            await load.kill()
-        self.history = load.history()
-
-    def _dictionary_files(self) -> tuple[str, ...]:
-        """Write the dictionaries to files for the client processes, and return the paths."""
-        paths: list[str] = []
-        for number, dictionary in enumerate(self._request.dictionaries):
-            path = self._folder / f"dictionary-{number}"
-            path.write_bytes(dictionary)
-            paths.append(str(path))
-        return tuple(paths)
-
-    def _workload(self) -> WorkloadOptions:
-        request = self._request
-        return WorkloadOptions(
-            appenders=APPENDERS,
-            append_gap_s=APPENDERS * request.clients / request.rate,
-            read_gap_s=request.clients / request.rate,
-            append_timeout_s=10.0,
-            record_bytes_max=request.record_bytes,
-            large_share=LARGE_SHARE,
-            large_bytes_max=max(request.record_bytes, LARGE_BYTES_MAX),
-            trim_clients=1.0 if request.trim else 0.0,
-            # Even a run of a few seconds should include trims.
-            trim_share=1.0,
-            trimmed_share=0.5,
-            first=self.start,
-            fill_own_only=not request.fill,
-            to_tail_share=0.3,
-            cancel_share=0.02,
-            catch_up_s=CATCH_UP_S,
-        )
-
-    async def _watch(self, load: Load) -> None:
-        began = time.monotonic()
-        while (elapsed := time.monotonic() - began) < self._request.seconds:
-            try:
-                load.require_all()
-            except CommandError as error:
-                self.problems.append(str(error))
-                return
-            self._show_progress(
-                f"{elapsed:.0f} of {self._request.seconds:.0f} s: {load.operations:,} operations"
-            )
-            try:
-                async with asyncio.timeout(min(POLL_S, self._request.seconds - elapsed)):
-                    await self._stop.wait()
-                    return
-            except TimeoutError:
-                continue
-
-    async def _read(self, log: corfu.Log) -> None:
-        """Read all entries appended since the start of the run, including those of others."""
-        self._show_progress(f"reading the log from offset {self.start}")
-        try:
-            async with asyncio.timeout(FINAL_READ_S_MAX):
-                self.final = await read_final_log(log, self.start)
-        except TimeoutError:
-            self.unavailable = f"the log was not read in {FINAL_READ_S_MAX:.0f} s"
-        except UnavailableError as error:
-            self.unavailable = str(error)
-        except (CorfuError, FinalLogError) as error:
-            self.problems.append(f"reading the log: {error}")

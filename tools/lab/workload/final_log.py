@@ -1,0 +1,138 @@
+"""Reads the whole log at the end of a run, and compares it with the content of every unit."""
+
+from __future__ import annotations
+
+from corfu.errors import (
+    LostError,
+    TrimmedError,
+)
+from corfu.layout import Layout
+from corfu.log import Log
+from corfu.messages import Inspect, Inspected, InspectedOffset, Reason, Refused
+from corfu.ports import UnansweredError
+from corfu.runtime.driver import Driver
+from corfu.tools.lab.history.operations import (
+    FinalLog,
+)
+from corfu.types import Address, Offset, State
+
+from .records import key_of
+
+_BEGIN = Offset(0)
+
+INSPECTED_OFFSETS = 1024
+INSPECT_BUDGET_S = 5.0
+_BUSY_MAX = 100
+_BUSY_S = 0.05
+
+
+class FinalLogError(Exception):
+    """The final read of the log, or the content of a unit, is inconsistent."""
+
+
+async def read_final_log(log: Log, start: Offset = _BEGIN) -> FinalLog:
+    """Scan the whole log. Every operation of the history must have ended.
+
+    Args:
+        log: The log to scan. Other users may keep appending to it.
+        start: First offset to scan.
+
+    Raises:
+        FinalLogError: The log's replies contradict each other.
+    """
+    tail = await log.tail()
+    trim_mark = _BEGIN
+    while True:
+        entries: dict[int, list[str]] = {}
+        lost: list[tuple[int, int]] = []
+        try:
+            await _scan(log, max(start, trim_mark), tail, entries, lost)
+        except TrimmedError as error:
+            if error.trim_mark <= trim_mark:
+                raise FinalLogError(
+                    f"offset {error.offset} is trimmed, but the trim mark has not advanced"
+                ) from error
+            trim_mark = error.trim_mark
+            continue
+        break
+    lost_offsets = {offset for start, end in lost for offset in range(start, end)}
+    junk = frozenset(
+        offset
+        for offset in range(max(start, trim_mark), tail)
+        if offset not in entries and offset not in lost_offsets
+    )
+    return FinalLog(
+        entries={offset: tuple(keys) for offset, keys in entries.items()},
+        tail=tail,
+        junk=junk,
+        trimmed_below=trim_mark,
+        lost=tuple(lost),
+        start=start,
+    )
+
+
+async def _scan(
+    log: Log,
+    start: Offset,
+    tail: Offset,
+    entries: dict[int, list[str]],
+    lost: list[tuple[int, int]],
+) -> None:
+    """Read `[start, tail)` into `entries`, and add lost offsets to `lost`."""
+    while start < tail:
+        try:
+            async for record in log.scan(start, tail):
+                entries.setdefault(record.position.offset, []).append(key_of(record.data))
+        except LostError as error:
+            lost.append((error.offset, error.offset + 1))
+            start = Offset(error.offset + 1)
+            continue
+        return
+
+
+async def compare_units(driver: Driver, layout: Layout, final: FinalLog) -> None:
+    """Check that each unit durably stores data or junk exactly where the final log has it.
+
+    Raises:
+        FinalLogError: A unit differs or does not answer.
+    """
+    lost = {offset for start, end in final.lost for offset in range(start, end)}
+    for unit in layout.units:
+        stored = await _inspect(driver, unit.address, final)
+        for segment in layout.segments:
+            end = final.tail if segment.end is None else min(segment.end, final.tail)
+            for offset in range(max(segment.start, final.trimmed_below), end):
+                if offset in lost or unit.id not in segment.chain_of(Offset(offset)):
+                    continue
+                state = stored[offset].state if offset in stored else State.EMPTY
+                wanted = State.JUNK if offset in final.junk else State.DATA
+                if state is not wanted:
+                    raise FinalLogError(
+                        f"unit {unit.id} has {state.name} at {offset}, not {wanted.name}"
+                    )
+
+
+async def _inspect(driver: Driver, address: Address, final: FinalLog) -> dict[int, InspectedOffset]:
+    stored: dict[int, InspectedOffset] = {}
+    at = final.trimmed_below
+    while at < final.tail:
+        end = Offset(min(at + INSPECTED_OFFSETS, final.tail))
+        reply = await _inspect_part(driver, address, Offset(at), end)
+        stored |= {each.offset: each for each in reply.offsets if not each.tentative}
+        at = reply.end
+    return stored
+
+
+async def _inspect_part(driver: Driver, address: Address, start: Offset, end: Offset) -> Inspected:
+    for _ in range(_BUSY_MAX):
+        request = Inspect(driver.new_request(), start, end)
+        try:
+            reply = await driver.ask(address, request, INSPECT_BUDGET_S)
+        except UnansweredError as error:
+            raise FinalLogError(f"the unit at {address} did not report its content") from error
+        if isinstance(reply, Inspected):
+            return reply
+        if not isinstance(reply, Refused) or reply.reason is not Reason.BUSY:
+            raise FinalLogError(f"the unit at {address} did not report its content: {reply}")
+        await driver.sleep(_BUSY_S)
+    raise FinalLogError(f"the unit at {address} is still busy after {_BUSY_MAX} attempts")

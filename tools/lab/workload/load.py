@@ -1,0 +1,298 @@
+"""Starts and stops workload client processes, and samples their appends while they run."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import signal
+import sys
+import time
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from corfu.compression import CodecName
+from corfu.tools.cli.failure import CommandError, Status
+from corfu.tools.cli.processes import (
+    POLL_S,
+    READY_S_MAX,
+    exit_text,
+    last_line,
+    terminate_with_parent,
+)
+from corfu.tools.lab.history.files import decode_history
+from corfu.tools.lab.history.operations import Operation, Outcome
+
+from .clients import OPTIONS, Settings
+from .options import WorkloadOptions
+
+WATCH_S = 0.05
+_LEAVE_S_MAX = 60.0
+APPEND_PREFIX = b'{"op":"append"'
+"""Start of an append's line in a history. Other lines are parsed only after the run."""
+
+
+@dataclass(frozen=True, slots=True)
+class Sample:
+    """Timing of one completed append. `acknowledged` means that all its records got positions."""
+
+    client: str
+    invoked: float
+    completed: float
+    acknowledged: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Clients:
+    """Number and configuration of the clients of a `Load`.
+
+    Attributes:
+        count: Number of clients. Every second one keeps log order equal to call order. Half of each
+            kind append as if the hosts were distant.
+        processes: Number of processes that share the clients, or None for one process each.
+        prefix: Prefix of the clients' names, and therefore of their records' keys.
+        options: Workload of each client.
+        compression: Codec with which the clients compress their entries.
+        dictionaries: Paths of the compression dictionaries.
+        members: Number of additional consumer group members, each in its own process. If nonzero,
+            the clients use streams.
+    """
+
+    count: int
+    processes: int | None = None
+    prefix: str = "c"
+    options: WorkloadOptions = OPTIONS
+    compression: CodecName | None = None
+    dictionaries: tuple[str, ...] = ()
+    members: int = 0
+
+    def groups(self) -> list[list[str]]:
+        """Return the names of the clients of each process."""
+        names = [f"{self.prefix}{number}" for number in range(1, self.count + 1)]
+        processes = min(self.processes or self.count, self.count)
+        return [names[first::processes] for first in range(processes)]
+
+    def settings(self) -> Settings:
+        """Return the settings to pass to each process."""
+        names = [f"{self.prefix}{number}" for number in range(1, self.count + 1)]
+        ordered = tuple(names[1::2])
+        far = tuple(name for at, name in enumerate(names) if at % 4 > 1)
+        options = replace(self.options, streams=True) if self.members else self.options
+        return Settings(options, ordered, far, self.compression, self.dictionaries)
+
+
+@dataclass(slots=True)
+class WorkloadProcess:
+    """A running client process, its history file, and the position read so far in that file."""
+
+    name: str
+    process: asyncio.subprocess.Process
+    history: Path
+    log: Path
+    position: int = 0
+    rest: bytes = b""
+    acknowledged_at: float = field(default=0.0)
+    """Invocation time of its most recent acknowledged append."""
+
+    def new_lines(self) -> list[bytes]:
+        """Return the complete lines written since the last call."""
+        if not self.history.exists():
+            return []
+        with self.history.open("rb") as file:
+            file.seek(self.position)
+            data = file.read()
+        self.position += len(data)
+        *lines, self.rest = (self.rest + data).split(b"\n")
+        return lines
+
+
+class Load:
+    """A set of client processes that append, read, follow, fill and trim until stopped."""
+
+    def __init__(
+        self, folder: Path, cluster: str, seed: int, clients: Clients, *, sampling: bool = True
+    ) -> None:
+        """Prepare the load without starting any process.
+
+        Args:
+            folder: Folder for the histories and logs of the processes.
+            cluster: Address of the cluster.
+            seed: Seed for the clients' random choices.
+            clients: Number and configuration of the clients.
+            sampling: Whether to collect the timing of each append in `samples`.
+        """
+        self.samples: list[Sample] = []
+        self.operations = 0
+        """Number of completed operations seen so far."""
+
+        self._sampling = sampling
+        self._folder = folder
+        self._cluster = cluster
+        self._seed = seed
+        self._config = clients
+        self._clients: list[WorkloadProcess] = []
+        self.members: list[WorkloadProcess] = []
+        """Member processes that should be running."""
+
+        self._ended: list[WorkloadProcess] = []
+        self._watcher: asyncio.Task[None] | None = None
+
+    async def start(self) -> None:
+        """Start all clients and wait until they are ready.
+
+        Raises:
+            CommandError: A client exited, or was not ready in time.
+        """
+        for names in self._config.groups():
+            self._clients.append(await self._spawn(names, self._config.settings()))
+        self._watcher = asyncio.create_task(self._watch())
+        await self.start_members()
+
+    async def start_members(self) -> None:
+        """Start the missing members, each with a new name. Raise as `start` does."""
+        while len(self.members) < self._config.members:
+            name = f"m{len(self.members) + len(self._ended) + 1}"
+            self.members.append(await self._spawn([name], Settings(OPTIONS, are_members=True)))
+        await self._wait_ready()
+
+    async def end_member(self, member: WorkloadProcess, number: signal.Signals) -> None:
+        """Stop a member with a signal. Raise CommandError if it exits uncleanly on SIGTERM."""
+        member.process.send_signal(number)
+        with suppress(TimeoutError):
+            await asyncio.wait_for(member.process.wait(), _LEAVE_S_MAX)
+        if number is signal.SIGTERM and (problem := _exit_problem(member, _LEAVE_S_MAX)):
+            raise CommandError(problem, Status.NO)
+        self.members.remove(member)
+        self._ended.append(member)
+
+    async def _spawn(self, names: list[str], settings: Settings) -> WorkloadProcess:
+        name = names[0]
+        history = self._folder / f"history-{name}.jsonl"
+        log_path = self._folder / f"client-{name}.log"
+        module = ("-m", "corfu.tools.lab.workload.clients")
+        with log_path.open("wb") as log:
+            process = await asyncio.create_subprocess_exec(
+                *(sys.executable, *module, self._cluster, ",".join(names), str(self._seed)),
+                *(str(history), settings.encode()),
+                stdin=asyncio.subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                # Keep Ctrl-C at the terminal from reaching the child.
+                start_new_session=True,
+                preexec_fn=terminate_with_parent(),
+            )
+        return WorkloadProcess(name, process, history, log_path)
+
+    async def _wait_ready(self) -> None:
+        deadline = time.monotonic() + READY_S_MAX
+        for client in (*self._clients, *self.members):
+            while not client.log.read_text().startswith("ready"):
+                self.require_all()
+                if time.monotonic() > deadline:
+                    raise CommandError(
+                        f"client {client.name} is not ready after {READY_S_MAX:.0f} s", Status.LOCAL
+                    )
+                await asyncio.sleep(POLL_S)  # must poll
+
+    async def resumed(self, since: float) -> None:
+        """Wait until every client has an acknowledged append that was invoked after `since`.
+
+        Raises:
+            CommandError: A client exited.
+        """
+        while any(client.acknowledged_at <= since for client in self._clients):
+            self.require_all()
+            await asyncio.sleep(WATCH_S)  # must poll
+
+    async def end(self, budget_s: float) -> list[str]:
+        """Stop the clients gracefully, and return a message for each unclean exit."""
+        found = await _end(self._clients, budget_s)
+        if self._watcher is not None:
+            self._watcher.cancel()
+        self._poll()
+        return found
+
+    async def end_members(self, budget_s: float) -> list[str]:
+        """Stop the members gracefully, and return a message for each unclean exit."""
+        return await _end(self.members, budget_s)
+
+    async def kill(self) -> None:
+        """Kill all remaining client and member processes."""
+        if self._watcher is not None:
+            self._watcher.cancel()
+        await _kill([*self._clients, *self.members])
+
+    def history(self) -> list[Operation]:
+        """Return the operations of all stopped clients, sorted by invocation time."""
+        history: list[Operation] = []
+        for client in (*self._clients, *self.members, *self._ended):
+            if client.history.exists():
+                with client.history.open() as lines:
+                    # A client that was killed may have written half a line.
+                    complete = (line for line in lines if line.endswith("\n"))
+                    history += decode_history(complete)[0]
+        history.sort(key=lambda operation: operation.invoked)
+        return history
+
+    async def _watch(self) -> None:
+        while True:
+            self._poll()
+            await asyncio.sleep(WATCH_S)
+
+    def _poll(self) -> None:
+        for client in self._clients:
+            lines = client.new_lines()
+            self.operations += len(lines)
+            for line in lines if self._sampling else ():
+                if line.startswith(APPEND_PREFIX):
+                    self._add_sample(client, line)
+
+    def _add_sample(self, client: WorkloadProcess, line: bytes) -> None:
+        fields = json.loads(line)
+        acknowledged = fields["outcome"] == Outcome.APPENDED.value
+        sample = Sample(client.name, fields["invoked"], fields["completed"], acknowledged)
+        self.samples.append(sample)
+        if acknowledged:
+            client.acknowledged_at = max(client.acknowledged_at, sample.invoked)
+
+    def require_all(self) -> None:
+        """Raise CommandError if a client or member has exited."""
+        for client in (*self._clients, *self.members):
+            status = client.process.returncode
+            if status is not None:
+                raise CommandError(
+                    f"client {client.name} {exit_text(status)}: "
+                    f"{last_line(client.log.read_text())}",
+                    Status.NO,
+                )
+
+
+async def _end(clients: list[WorkloadProcess], budget_s: float) -> list[str]:
+    for client in clients:
+        if client.process.returncode is None:
+            client.process.send_signal(signal.SIGTERM)
+    try:
+        async with asyncio.timeout(budget_s):
+            for client in clients:
+                await client.process.wait()
+    except TimeoutError:
+        pass  # the remaining clients are reported and killed below
+    found = [_exit_problem(client, budget_s) for client in clients]
+    await _kill(clients)
+    return [problem for problem in found if problem is not None]
+
+
+async def _kill(clients: list[WorkloadProcess]) -> None:
+    for client in clients:
+        if client.process.returncode is None:
+            client.process.kill()
+        await client.process.wait()
+
+
+def _exit_problem(client: WorkloadProcess, budget_s: float) -> str | None:
+    status = client.process.returncode
+    if status is None:
+        return f"client {client.name}: an operation had not finished after {budget_s:.0f} s"
+    if status != 0:
+        return f"client {client.name} {exit_text(status)}: {last_line(client.log.read_text())}"
+    return None

@@ -1,0 +1,479 @@
+"""Performs single log operations with random arguments, and records their results."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+from collections.abc import AsyncGenerator
+
+from corfu.client.packing import chunks
+from corfu.config import ENTRY_BYTES_MAX
+from corfu.errors import (
+    AppendUnknownError,
+    JunkError,
+    LostError,
+    NotAppendedError,
+    TrimmedError,
+    UnavailableError,
+    UnwrittenError,
+    UsageError,
+)
+from corfu.labels import NewRecord, slot_of
+from corfu.log import EARLIEST, LATEST, Edge, Log, OnLost
+from corfu.log import Place as LogPlace
+from corfu.streams import StreamRecord
+from corfu.tools.lab.history.operations import (
+    Append,
+    Fill,
+    Mark,
+    Outcome,
+    Place,
+    Read,
+    Scan,
+    Seen,
+    Tail,
+    Trim,
+)
+from corfu.types import Offset, Position, Record, State
+
+from .options import WorkloadOptions
+from .recorder import FollowRecorder, Recorder
+from .records import (
+    STREAMS,
+    TIMEOUT_S,
+    Labels,
+    create_streams,
+    key_of,
+    labels_of,
+    make_record,
+    name_of,
+)
+
+MARKS = {
+    State.DATA: Mark.DATA,
+    State.JUNK: Mark.JUNK,
+    State.TRIMMED: Mark.TRIMMED,
+    State.LOST: Mark.LOST,
+}
+_KNOWN_SHARE = 0.7
+
+
+class RecordedLog:
+    """Performs random operations of one client on a log, and records each with its result.
+
+    Attributes:
+        followed: Position that the unfiltered follower has reached.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        log: Log,
+        recorder: Recorder,
+        options: WorkloadOptions,
+        rng: random.Random,
+        known: list[Position],
+        *,
+        ordered: bool,
+    ) -> None:
+        """Wrap an open log.
+
+        Args:
+            name: Unique name of the client.
+            log: The log to operate on.
+            recorder: Records each operation.
+            options: Rates and limits of the workload.
+            rng: Generator for positions, sizes and timeouts.
+            known: Positions of appended records, possibly trimmed since. Appends extend it.
+            ordered: Whether the log guarantees that log order equals call order.
+        """
+        self.log = log
+        self.known = known
+        self._name = name
+        self._recorder = recorder
+        self._options = options
+        self._rng = rng
+        self._ordered = ordered
+        self._numbers = 0
+        self.followed: Place = (options.first, 0)
+
+    async def append(self, count: int) -> None:
+        """Append `count` records in one call."""
+        keys, records = zip(*(self._new_record() for _ in range(count)), strict=True)
+        labels = [labels_of(key) for key in keys] if self._options.streams else []
+        timeouts = (self._options.append_timeout_s, self._rng.uniform(0.05, 1.0), 30.0)
+        timeout = self._rng.choice(timeouts)
+        places: list[Place | None] = [None] * count
+        positions: list[Position] = []
+        outcome = Outcome.APPENDED
+        # A call that is cancelled or otherwise interrupted may still take effect later.
+        ended = False
+        invoked = self._recorder.now()
+        try:
+            if any(each.stream for each in labels):
+                positions = await self._append_labelled(records, labels, timeout)
+            elif count == 1 and self._numbers % 3 == 0:
+                # Submit before draining, or a later call could overtake this one while it waits.
+                submitted = self.log.submit(records[0], timeout=timeout)
+                await self.log.drain()
+                positions = [await submitted]
+            elif count == 1:
+                positions = [await self.log.append(records[0], timeout=timeout)]
+            else:
+                positions = list(await self.log.append_many(records, timeout=timeout))
+            ended = True
+        except NotAppendedError as error:
+            positions, outcome, ended = list(error.appended), Outcome.NOT_APPENDED, True
+        except AppendUnknownError as error:
+            positions, outcome, ended = list(error.appended), Outcome.UNKNOWN, True
+        except UsageError:
+            # The log is closed. If the call had several entries, the first may be appended.
+            outcome, ended = Outcome.UNKNOWN if count > 1 else Outcome.NOT_APPENDED, True
+        finally:
+            for index, position in enumerate(positions):
+                places[index] = (position.offset, position.index)
+            self.known += positions
+            self._recorder.save(
+                Append(
+                    invoked,
+                    self._recorder.now() if ended else None,
+                    self._name,
+                    keys,
+                    tuple(places),
+                    outcome if ended else Outcome.UNKNOWN,
+                    # An append_many with several entries completes entry by entry, and has its own
+                    # ordering rule. This flag only orders separate calls.
+                    self._ordered,
+                    tuple(map(len, chunks(records, ENTRY_BYTES_MAX))),
+                    tuple(
+                        (each.stream, slot_of(each.key) if each.key else None) for each in labels
+                    ),
+                )
+            )
+
+    async def _append_labelled(
+        self, records: tuple[bytes, ...], labels: list[Labels], timeout_s: float
+    ) -> list[Position]:
+        if len(records) == 1:
+            name, key, headers, time = labels[0]
+            stream = self.log.stream(name)
+            call = stream.append if self._numbers % 3 else stream.submit
+            return [await call(records[0], key=key, headers=headers, time=time, timeout=timeout_s)]
+        made: list[bytes | NewRecord] = [
+            self.log.stream(name).record(data, key=key, headers=headers, time=time)
+            if name
+            else data
+            for data, (name, key, headers, time) in zip(records, labels, strict=True)
+        ]
+        return await self.log.append_many(made, timeout=timeout_s)
+
+    async def read_record(self) -> None:
+        """Read one record. An index above 0 is used only where a record was appended."""
+        await self._read(self._random_position())
+
+    async def read_entry(self) -> None:
+        """Read all records of an entry."""
+        await self._read(self._random_position().offset)
+
+    async def _read(self, place: Position | Offset) -> None:
+        invoked = self._recorder.now()
+        seen: Seen | None = None
+        try:
+            if isinstance(place, Position):
+                seen = (key_of((await self.log.read(place, timeout=TIMEOUT_S)).data),)
+            else:
+                records = await self.log.read(place, timeout=TIMEOUT_S)
+                seen = tuple(key_of(record.data) for record in records)
+        except UnwrittenError:
+            seen = Mark.UNWRITTEN
+        except JunkError:
+            seen = Mark.JUNK
+        except TrimmedError:
+            seen = Mark.TRIMMED
+        except LostError:
+            seen = Mark.LOST
+        except UnavailableError:
+            seen = None
+        offset, index = (
+            (place.offset, place.index) if isinstance(place, Position) else (place, None)
+        )
+        # The client caches entries, so the result may predate a trim.
+        self._recorder.save(
+            Read(invoked, self._recorder.now(), self._name, offset, seen, index, cached=True)
+        )
+
+    async def seek(self) -> None:
+        """Seek to a random time, and read the entry found there.
+
+        A seek consists of reads and depends on clocks, about which no rule guarantees anything, so
+        it is not recorded itself. Any harm that it does (a hole filled too early, a value cached
+        too long) shows up in the following read and in the other results.
+        """
+        time = self._recorder.now() * self._rng.random()
+        with contextlib.suppress(UnavailableError):
+            offset = await self.log.seek(time, timeout=TIMEOUT_S)
+            if offset >= self._options.first:
+                await self._read(offset)
+
+    async def tail(self) -> None:
+        """Query the tail, with or without linearizability."""
+        await self._ask_tail(confirmed=self._rng.random() < 0.7)
+
+    async def _ask_tail(self, *, confirmed: bool) -> Offset | None:
+        invoked = self._recorder.now()
+        offset: Offset | None = None
+        with contextlib.suppress(UnavailableError):
+            offset = await self.log.tail(linearizable=confirmed, timeout=TIMEOUT_S)
+        self._recorder.save(Tail(invoked, self._recorder.now(), self._name, offset, confirmed))
+        return offset
+
+    def random_streams(self) -> tuple[str, ...]:
+        """Draw a random set of streams for a reader."""
+        return tuple(self._rng.sample(STREAMS, self._rng.choice((1, 1, 2, 3))))
+
+    async def scan_streams(self) -> None:
+        """Create the streams if necessary, and scan with a stream filter."""
+        try:
+            await create_streams(self.log)
+        except UnavailableError:
+            return
+        await self.scan(self.random_streams())
+
+    async def scan(self, streams: tuple[str, ...] = ()) -> None:
+        """Scan a part of the log below the tail, between offsets or positions."""
+        rng = self._rng
+        first = max(self._options.first, self._random_position().offset - rng.randint(0, 200))
+        last = first + rng.randint(1, 300)
+        invoked = self._recorder.now()
+        tail = await self._ask_tail(confirmed=True)
+        if tail is None or first >= tail:
+            return
+        stop = min(last, tail)
+        start: Position | Offset = Offset(first)
+        end: Position | Offset = Offset(stop)
+        begin: Place = (first, 0)
+        claimed: Place = (stop, 0)
+        to_tail = rng.random() < self._options.to_tail_share
+        if to_tail:
+            # The scan queries the tail itself, so it must return what existed at this time.
+            invoked = self._recorder.now()
+        elif stop - first > 1 and rng.random() < 0.3:
+            start, end = Position(Offset(first), 1), Position(Offset(stop - 1), 1)
+            begin, claimed = (first, 1), (stop - 1, 1)
+        items: list[tuple[Place, str]] = []
+        reached = begin
+        on_lost: OnLost = "skip" if rng.random() < 0.7 else "raise"
+        ended = False
+        try:
+            async for record in self._scan_records(
+                start, None if to_tail else end, on_lost, streams
+            ):
+                place = (record.position.offset, record.position.index)
+                items.append((place, name_of(record)))
+                reached = (place[0], place[1] + 1)
+            ended = True
+            reached = reached if to_tail else claimed
+            if to_tail and streams:
+                # With a filter, the last record does not show how far the scan has read.
+                reached, to_tail = max(reached, (tail, 0)), False
+        except TrimmedError as error:
+            if not items:
+                begin = reached = (error.trim_mark, 0)
+            self._record_trimmed(error, invoked)
+        except (UnavailableError, LostError):
+            pass  # the records returned so far are still recorded
+        self._record_scan(
+            invoked, begin, reached, items, to_tail=to_tail and ended, streams=streams
+        )
+
+    def _record_trimmed(self, error: TrimmedError, invoked: float) -> None:
+        """Record that a scan ended because offsets below the trim mark were trimmed."""
+        ended = self._recorder.now()
+        self._recorder.save(
+            Read(invoked, ended, self._name, error.trim_mark - 1, Mark.TRIMMED, cached=True)
+        )
+
+    async def scan_all(self) -> None:
+        """Scan from the earliest offset to the tail."""
+        invoked = self._recorder.now()
+        items: list[tuple[Place, str]] = []
+        ended = False
+        try:
+            async for record in self._scan_records(EARLIEST, None, "skip"):
+                place = (record.position.offset, record.position.index)
+                items.append((place, name_of(record)))
+            ended = True
+        except TrimmedError as error:
+            self._record_trimmed(error, invoked)
+        except UnavailableError:
+            pass  # the records returned so far are still recorded
+        if items:
+            (offset, index), _key = items[-1]
+            self._record_scan(invoked, items[0][0], (offset, index + 1), items, to_tail=ended)
+
+    async def fill(self) -> None:
+        """Fill an offset that is, or should be, already written."""
+        offset = self._offset_to_fill()
+        if offset is None:
+            return
+        invoked = self._recorder.now()
+        seen: Seen | None = None
+        ended = False
+        try:
+            # UsageError means that the offset is at or above the tail.
+            with contextlib.suppress(UnavailableError, UsageError):
+                seen = MARKS.get(await self.log.fill(offset, timeout=TIMEOUT_S), Mark.UNWRITTEN)
+            ended = True
+        finally:
+            completed = self._recorder.now() if ended else None
+            self._recorder.save(Fill(invoked, completed, self._name, offset, seen))
+        if seen is Mark.DATA:
+            await self._read(offset)
+
+    def _offset_to_fill(self) -> Offset | None:
+        if self._options.fill_own_only:
+            return self._rng.choice(self.known).offset if self.known else None
+        return Offset(
+            max(self._options.first, self._random_position().offset - self._rng.randint(0, 5))
+        )
+
+    async def trim(self) -> None:
+        """Trim a random prefix of the log, with probability `trim_share`."""
+        options = self._options
+        if self._rng.random() >= options.trim_share:
+            return
+        above = self._random_position().offset - options.first - self._rng.randint(0, 100)
+        mark = options.first + int(max(0, above) * options.trimmed_share)
+        # Stay at or below the tail, because a higher mark is refused.
+        mark = min(mark, self.known[-1].offset + 1 if self.known else options.first)
+        invoked = self._recorder.now()
+        reached: int | None = None
+        ended = False
+        try:
+            with contextlib.suppress(UnavailableError):
+                reached = await self.log.trim(Offset(mark), timeout=TIMEOUT_S)
+            ended = True
+        finally:
+            completed = self._recorder.now() if ended else None
+            self._recorder.save(Trim(invoked, completed, self._name, mark, reached))
+
+    async def follow(self, start: Offset | None, streams: tuple[str, ...] = ()) -> Offset | None:
+        """Follow from `start` (None: the tail) until an error, and return where to resume."""
+        # The start of a follow from the tail is known only from its first record.
+        followed = (
+            None
+            if start is None
+            else FollowRecorder(self._recorder, self._name, start, None, streams)
+        )
+        invoked = self._recorder.now()
+        try:
+            async for record in self._follow_records(LATEST if start is None else start, streams):
+                if followed is None:
+                    begin = record.position.offset
+                    followed = FollowRecorder(self._recorder, self._name, begin, invoked, streams)
+                followed.add(record)
+                if not streams:
+                    self.followed = max(self.followed, followed.reached)
+        except TrimmedError as error:
+            if followed is not None:
+                followed.trimmed(error)
+            # Records that were trimmed before the follower reached them are never delivered.
+            self.followed = max(self.followed, (error.trim_mark, 0))
+            return max(error.trim_mark, Offset((start or 0) + 1))
+        except UnavailableError:
+            pass  # the next follow resumes where this one stopped
+        finally:
+            if followed is not None:
+                followed.end()
+        if followed is None or not followed.reached[1]:
+            return start
+        return Offset(followed.reached[0] + 1)
+
+    def _new_record(self) -> tuple[str, bytes]:
+        rng, options = self._rng, self._options
+        self._numbers += 1
+        large = rng.random() < options.large_share
+        length = rng.randrange(options.large_bytes_max if large else options.record_bytes_max)
+        return make_record(self._name, self._numbers, length)
+
+    def _random_position(self) -> Position:
+        if self.known and self._rng.random() < _KNOWN_SHARE:
+            return self._rng.choice(self.known)
+        first = self._options.first
+        top = self.known[-1].offset if self.known else first
+        return Position(Offset(max(first, top + self._rng.randint(-50, 20))), 0)
+
+    def _record_scan(
+        self,
+        invoked: float,
+        begin: Place,
+        reached: Place,
+        items: list[tuple[Place, str]],
+        *,
+        to_tail: bool,
+        streams: tuple[str, ...] = (),
+    ) -> None:
+        self._recorder.save(
+            Scan(
+                invoked,
+                self._recorder.now(),
+                self._name,
+                begin,
+                reached,
+                tuple(items),
+                cached=True,
+                to_tail=to_tail,
+                streams=streams,
+            )
+        )
+
+    async def _scan_records(
+        self,
+        start: LogPlace | Edge,
+        end: LogPlace | None,
+        on_lost: OnLost,
+        streams: tuple[str, ...] = (),
+    ) -> AsyncGenerator[Record | StreamRecord, None]:
+        """Scan with a randomly chosen API: by records or by batches."""
+        if streams:
+            async with contextlib.aclosing(
+                self.log.scan(start, end, streams=streams, on_lost=on_lost, timeout=TIMEOUT_S)
+            ) as filtered:
+                async for each in filtered:
+                    yield each
+            return
+        if self._rng.random() < 0.5:
+            async with contextlib.aclosing(
+                self.log.scan(start, end, on_lost=on_lost, timeout=TIMEOUT_S)
+            ) as records:
+                async for record in records:
+                    yield record
+            return
+        async with contextlib.aclosing(
+            self.log.scan_batches(start, end, on_lost=on_lost, timeout=TIMEOUT_S)
+        ) as batches:
+            async for batch in batches:
+                for record in batch:
+                    yield record
+
+    async def _follow_records(
+        self, start: LogPlace | Edge, streams: tuple[str, ...]
+    ) -> AsyncGenerator[Record | StreamRecord, None]:
+        """Follow with a randomly chosen API: by records or by batches."""
+        if streams:
+            await create_streams(self.log)
+            async with contextlib.aclosing(
+                self.log.follow(start, streams=streams, on_lost="skip")
+            ) as filtered:
+                async for each in filtered:
+                    yield each
+            return
+        if self._rng.random() < 0.5:
+            async with contextlib.aclosing(self.log.follow(start, on_lost="skip")) as records:
+                async for record in records:
+                    yield record
+            return
+        async with contextlib.aclosing(self.log.follow_batches(start, on_lost="skip")) as batches:
+            async for batch in batches:
+                for record in batch:
+                    yield record
