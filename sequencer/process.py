@@ -229,7 +229,7 @@ class ReplicaProcess:
             disk=self._disk, worker=self._worker, log=self._log,
         )  # fmt: skip
         restored = restore(self._disk, identity, self._settings)
-        keeper.follow(rules_of(restored.learner.directory) or keeper.rules)
+        keeper.apply_rules(rules_of(restored.learner.directory) or keeper.rules)
         session = Incarnation(self._entropy(16))
         self._core = ReplicaCore(
             identity=identity,

@@ -526,7 +526,7 @@ class UnitProcess:
 
     def _told(self, asked: tuple[SetKeyRules | GetKeyUses, Address]) -> None:
         waited = not self.keeper.is_current
-        self.keeper.take(*asked)
+        self.keeper.handle(*asked)
         if waited and self.keeper.is_current:
             self.core.wait_for_rules(waits=False)
 

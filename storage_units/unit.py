@@ -543,7 +543,7 @@ class UnitFastPath:
         if not self._commits:
             return
         journal = self._context.store.journal
-        serial = journal.serial if journal.plain else None
+        serial = journal.serial if journal.allows_fast_commit else None
         if serial != self._file:
             own = None
             if serial is not None and self._descriptor is not None:

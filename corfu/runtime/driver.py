@@ -545,7 +545,7 @@ class Driver:
                     self._take(frames, sender, now)
             elif not self.guard.cipher.has_events:
                 if self._filter is not None:
-                    self._filter.look(now)
+                    self._filter.poll(now)
                 return
             self._wake()
         except Exception as error:  # noqa: BLE001 - reported; the process ends
@@ -774,7 +774,7 @@ class Driver:
         if self.link.denials:
             self._tell_denials()
         if self._filter is not None:
-            self._filter.look(self._loop.time())
+            self._filter.poll(self._loop.time())
         if self._dozing and min(self._dozing.values()) <= self._loop.time():
             self._rouse()
         self._arm()

@@ -75,8 +75,8 @@ class UnclosedLogGuard:
     def _warn(self) -> None:
         if self._is_unclosed() and self._appending():
             print_error(
-                "corfu: a log was not closed, and records that were still in flight may be lost: use"
-                " `async with`, or `await log.close()`"
+                "corfu: a log was not closed, and records that were still in flight may be lost:"
+                " use `async with`, or `await log.close()`"
             )
         self._open = False
 

@@ -145,13 +145,13 @@ class KeyHandler:
         """Adopt newer key rules from the directory; errors of the key manager propagate."""
         directory = self._context.core.directory
         if revision_of(directory) > self._keeper.rules.revision and (rules := rules_of(directory)):
-            self._keeper.follow(rules)
+            self._keeper.apply_rules(rules)
 
     def handle(self, message: Message, sender: Address) -> None:
         """Handle a request about keys, in the background if it takes time."""
         term = self._term
         if isinstance(message, SetKeyRules | GetKeyUses):
-            self._keeper.take(message, sender)
+            self._keeper.handle(message, sender)
         elif isinstance(message, GetKeyStatus | ListKeys):
             self._answer(message, sender, partial(self._status, message))
         elif isinstance(message, GetLogins):
@@ -411,7 +411,7 @@ class KeyDistributor:
             elif isinstance(server, Replica):
                 # Perhaps only this replica was formatted with a key, which must not make keys
                 # required everywhere.
-                self._keeper.follow(answer.rules)
+                self._keeper.apply_rules(answer.rules)
         return answer
 
     def _is_first_time(self, text: str) -> bool:

@@ -32,8 +32,8 @@ BUGS = (
         "nonce-twice-in-a-burst",
         "Answers do not move the counter, so those that leave together share a nonce.",
         "_encrypt",
-        "way.counter += 1",
-        "way.counter += not planted.when(way.direction == TO_CLIENT)",
+        "outbound.counter += 1",
+        "outbound.counter += not planted.when(outbound.direction == TO_CLIENT)",
         keys_with("tampered", record_bytes_max=3000),
     ),
     _in_seal(
@@ -48,8 +48,8 @@ BUGS = (
         "nonce-twice-when-set-back",
         "The salt is a part of the session, so a client that is set back repeats its nonces.",
         "_encrypt",
-        "way.cookie, salt,",
-        "way.cookie, planted(way.session_id[-6:]),",
+        "outbound.cookie, salt,",
+        "outbound.cookie, planted(outbound.session_id[-6:]),",
         keys_with("client_set_back"),
     ),
     _in_seal(

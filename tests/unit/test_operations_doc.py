@@ -18,7 +18,7 @@ ROOT = Path(__file__).parents[2]
 TEXT = (ROOT / "docs" / "operations.md").read_text()
 FOLDERS = ("sequencer", "storage_units", "corfu/runtime")
 
-SAYING = {"log", "_log", "_say", "_log_once", "warn", "tell"}
+SAYING = {"log", "_log", "_say", "_log_once", "warn", "tell", "write_line"}
 ALARMING = {"alarm", "SealProblem"}
 """What is handed to these is printed behind "ALARM: "."""
 

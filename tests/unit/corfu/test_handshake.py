@@ -309,7 +309,7 @@ def test_open_server_serves_both_and_tells_whom_it_heard(net):
     head, _, client = net.chain(OPEN, OPEN)
     net.append(client)
     net.append(net.open(OTHER, None))
-    assert [each[:2] for each in head.guard.heard()] == [(WRITER.name, CLIENT), (b"", OTHER)]
+    assert [each[:2] for each in head.guard.last_seen()] == [(WRITER.name, CLIENT), (b"", OTHER)]
     assert [head.link.asker(each.request) for each in net.got[::2]] == [WRITER.name, None]
 
 
