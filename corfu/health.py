@@ -149,9 +149,9 @@ def with_slow(
     """
     waited_for = {id_ for chain in health.best.layout.open_segment.chains for id_ in chain}
     found = [
-        f"storage unit {unit.unit} at {unit.address} {operation} in {took_s * 1000:.0f} ms, others in "
-        f"{usual_s * 1000:.0f} ms, and appends to its chain wait for it: see what its {busy} busy "
-        f"with, or do without it: corfu unit drain {unit.unit}"
+        f"storage unit {unit.unit} at {unit.address} {operation} in {took_s * 1000:.0f} ms, "
+        f"others in {usual_s * 1000:.0f} ms, and appends to its chain wait for it: "
+        f"see what its {busy} busy with, or do without it: corfu unit drain {unit.unit}"
         for times, operation, busy in (
             (answer_s, "answers", "machine and network are"),
             (commit_s, "writes to its disk", "disk is"),
@@ -357,8 +357,8 @@ def percent(done: int, all_: int) -> int:
 def _abandoned(best: StatusIs) -> list[str]:
     """Describe the untrimmed offsets that were lost when chains were abandoned."""
     return [
-        f"lost: {_range_text(Range(max(segment.start, best.trim_mark), segment.end))}, those of chain "
-        f"{number} of {len(segment.chains)}, which was abandoned"
+        f"lost: {_range_text(Range(max(segment.start, best.trim_mark), segment.end))}, "
+        f"those of chain {number} of {len(segment.chains)}, which was abandoned"
         for segment in best.layout.segments
         if segment.end is not None and segment.end > best.trim_mark
         for number, chain in enumerate(segment.chains)

@@ -54,7 +54,7 @@ def test_sync_member_loops_and_runs_in_threads(cluster):
 
     with corfu.sync.connect(cluster) as log:
         with log.group("sync", streams=["s"]) as member:
-            with pytest.raises(corfu.UsageError, match="plain functions"):
+            with pytest.raises(corfu.UsageError, match="cannot call an `async` function"):
                 member.run(asyncio.sleep, dead="dead")
             for record in member:
                 seen.append(int(record.data))

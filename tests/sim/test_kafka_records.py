@@ -107,7 +107,7 @@ async def test_small_entry_that_opens_to_much_comes_in_parts_that_say_how_far_th
 async def test_label_that_miscounts_is_an_error(log, world):
     offset = await log.append_entry(entry_of((log.directory.known["s"], 0, RECORDS), miscount=1))
     for reading in (scanned(log), log.read(Position(offset, 4))):
-        with pytest.raises(ConflictError, match="4 records are told of a batch that has 3"):
+        with pytest.raises(ConflictError, match="label counts 4 records, but it has 3"):
             await reading
 
 

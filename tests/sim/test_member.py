@@ -72,7 +72,7 @@ async def test_record_at_which_a_loop_is_left_comes_again_unless_done(log, world
         first = aiter(member)
         assert [(await anext(first)).data for _ in range(2)] == [b"0", b"1"]
         assert (await anext(aiter(member))).data == b"1"
-        with pytest.raises(corfu.UsageError, match="one loop at a time"):
+        with pytest.raises(corfu.UsageError, match="only one loop"):
             await anext(first)
     async with join(log) as member:
         assert (await anext(aiter(member))).data == b"1"
@@ -219,7 +219,7 @@ async def test_member_that_is_cut_off_stops_with_its_lease_and_comes_back(log, w
 @simulated
 async def test_leaving_that_nobody_confirms_is_an_error(log, world):
     log._timeout_s = 2
-    with pytest.raises(corfu.UnavailableError, match="may come again"):
+    with pytest.raises(corfu.UnavailableError, match="may be delivered again"):
         async with join(log):
             world.network.isolate(world.client_addresses[-1])
 
@@ -256,7 +256,7 @@ async def test_mistakes_are_said(log, world):
             await log.group("g", streams=["other"]).__aenter__()
         with pytest.raises(corfu.UnknownStreamError, match="other"):
             await log.group("h", streams=["othre"]).__aenter__()
-    with pytest.raises(corfu.UsageError, match="joins once"):
+    with pytest.raises(corfu.UsageError, match="join only once"):
         await member.__aenter__()
 
 

@@ -36,7 +36,7 @@ def test_servers_also_take_ipv6_without_brackets() -> None:
 @pytest.mark.parametrize("text", ["0.0.0.0:9700", "[::]:9700", ":::9700"])
 def test_address_where_nobody_finds_a_server_is_refused_for_others(text: str) -> None:
     assert is_unspecified(parse_server_address(text))
-    with pytest.raises(UsageError, match="give the address or name that others reach it at"):
+    with pytest.raises(UsageError, match="give the IP address or host name at which they reach"):
         parse_reachable(text)
 
 
@@ -45,14 +45,14 @@ def test_address_where_nobody_finds_a_server_is_refused_for_others(text: str) ->
     [
         ("", "no address"),
         ("127.0.0.1", "'127.0.0.1' is not HOST:PORT"),
-        ("127.0.0.1:x", "'x' is no port"),
-        ("127.0.0.1:0", "'0' is no port"),
-        ("127.0.0.1:70000", "'70000' is no port"),
-        ("127.0.0.1:\u0663", "is no port"),
-        ("10.0.0.256:1", "'10.0.0.256' is no host name or address"),
-        ("10.0.1:1", "'10.0.1' is no host name or address"),
-        ("a b:1", "'a b' is no host name or address"),
-        ("-a.example:1", "'-a.example' is no host name or address"),
+        ("127.0.0.1:x", "invalid port 'x'"),
+        ("127.0.0.1:0", "invalid port '0'"),
+        ("127.0.0.1:70000", "invalid port '70000'"),
+        ("127.0.0.1:\u0663", "invalid port"),
+        ("10.0.0.256:1", "'10.0.0.256' is not a host name or IP address"),
+        ("10.0.1:1", "'10.0.1' is not a host name or IP address"),
+        ("a b:1", "'a b' is not a host name or IP address"),
+        ("-a.example:1", "'-a.example' is not a host name or IP address"),
         ("::1:5", "brackets"),
         ("[127.0.0.1]:5", "brackets"),
         ("127.0.0.1:1,,127.0.0.1:2", "'' is not HOST:PORT"),

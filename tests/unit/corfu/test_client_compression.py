@@ -126,7 +126,7 @@ def test_append_withdrawn_call_leaves_the_rest_compressed_under_another_id(order
 def test_append_largest_record_is_as_large_as_without_compression() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         await log.append(bytes(RECORD_BYTES_MAX))
-        with pytest.raises(UsageError, match="the most is"):
+        with pytest.raises(UsageError, match="the limit of"):
             await log.append(bytes(RECORD_BYTES_MAX + 1))
         assert records_written(cluster) == [(bytes(RECORD_BYTES_MAX),)]
 
@@ -257,12 +257,12 @@ def test_connect_with_what_cannot_be_says_so_at_once(
 ) -> None:
     connect = corfu.connect if module is corfu else corfu.sync.connect
     there = "127.0.0.1:9"
-    with pytest.raises(UsageError, match="'zip' is none of zstd, lz4"):
+    with pytest.raises(UsageError, match="'zip' is unknown: expected one of zstd, lz4"):
         connect(there, compression="zip")  # type: ignore[arg-type]
     with pytest.raises(UsageError, match="No such file"):
         connect(there, dictionary=tmp_path / "missing")
     (tmp_path / "text").write_text("no dictionary")
-    with pytest.raises(UsageError, match="no trained zstd dictionary"):
+    with pytest.raises(UsageError, match="not a trained zstd dictionary"):
         connect(there, dictionary=str(tmp_path / "text"))
     without_libraries(monkeypatch, "zstandard", "lz4")
     for codec in ("zstd", "lz4"):

@@ -294,7 +294,7 @@ def test_dictionary_makes_small_records_smaller() -> None:
 
 @pytest.mark.parametrize("bad", [b"{}", b"x" * 5000, dictionary()[:100]])
 def test_dictionary_that_is_none_is_a_usage_error(bad: bytes) -> None:
-    with pytest.raises(UsageError, match="no trained zstd dictionary"):
+    with pytest.raises(UsageError, match="not a trained zstd dictionary"):
         EntryCodec(Compression(dictionaries=(bad,)))
 
 
@@ -327,7 +327,7 @@ def test_arguments_go_before_settings() -> None:
     lz4_ = Compression("lz4", dictionaries=(b"x",))
     assert compression_of(base, lz4_, (b"a",)) == Compression("lz4", dictionaries=(b"a",))
     assert compression_of(Compression(), "lz4", ()) == Compression("lz4")
-    with pytest.raises(UsageError, match="'zip' is none of zstd, lz4"):
+    with pytest.raises(UsageError, match="'zip' is unknown: expected one of zstd, lz4"):
         compression_of(base, "zip", ())  # type: ignore[arg-type]
 
 

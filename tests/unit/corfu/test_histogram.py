@@ -90,5 +90,5 @@ def test_json_brings_back_the_same_histogram() -> None:
     "stored", [{}, {"counts": [], "total": "x"}, {"counts": [], "total": 1, "lowest": 0}]
 )
 def test_json_of_something_else_is_refused(stored: dict[str, object]) -> None:
-    with pytest.raises(ValueError, match="no histogram"):
+    with pytest.raises(ValueError, match="bad histogram"):
         Histogram.from_json(stored)

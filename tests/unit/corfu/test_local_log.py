@@ -305,9 +305,9 @@ async def test_local_arguments_of_a_wrong_kind_are_usage_errors(tmp_path: Path) 
             opening()
     async with local(tmp_path / "log") as log:
         for records in (b"one", "one", None):
-            with pytest.raises(UsageError, match="as a list"):
+            with pytest.raises(UsageError, match="must be a list"):
                 await log.append_many(records)  # type: ignore[arg-type]
-        with pytest.raises(UsageError, match="a timeout is"):
+        with pytest.raises(UsageError, match="timeout must be a number"):
             await log.close(timeout="5")  # type: ignore[arg-type]
         await log.close(timeout=0)
 

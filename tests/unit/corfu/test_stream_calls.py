@@ -127,7 +127,7 @@ def test_largest_record_and_largest_key_are_what_the_errors_say(with_log):
             (lambda n: a.append(bytes(n), key=b"k", time=1), RECORD_BYTES_MAX),
             (lambda n: a.append(b"", key=bytes(n)), 70_000),
         ]:
-            with pytest.raises(UsageError, match="the most is") as refused:
+            with pytest.raises(UsageError, match="the limit of") as refused:
                 await make(size)
             most = int(str(refused.value).split()[-1])
             with pytest.raises(UsageError):
@@ -172,13 +172,13 @@ def test_mistakes_are_refused_and_nothing_is_appended():
             ("record must be bytes", lambda: a.submit("text")),
             ("key must be bytes", lambda: a.submit(b"", key="text")),
             ("value of a header", lambda: a.submit(b"", headers={"a": "text"})),
-            ("is a pair", lambda: a.submit(b"", headers=("ab", b"1"))),
-            ("is a pair", lambda: a.submit(b"", headers=[(b"a", b"1")])),
-            ("no Unicode", lambda: a.submit(b"", headers=[("\ud800", b"")])),
+            ("must be a pair", lambda: a.submit(b"", headers=("ab", b"1"))),
+            ("must be a pair", lambda: a.submit(b"", headers=[(b"a", b"1")])),
+            ("not valid Unicode", lambda: a.submit(b"", headers=[("\ud800", b"")])),
             ("pairs or a mapping", lambda: a.submit(b"", headers=5)),
-            ("the most is", lambda: a.submit(b"", headers={"a" * 70_000: None})),
-            ("no time", lambda: a.submit(b"", time=9e11)),
-            ("no time", lambda: a.submit(b"", time=float("nan"))),
+            ("the limit of", lambda: a.submit(b"", headers={"a" * 70_000: None})),
+            ("out of range", lambda: a.submit(b"", time=9e11)),
+            ("out of range", lambda: a.submit(b"", time=float("nan"))),
             ("timeout", lambda: a.submit(b"", timeout=0)),
         ]:
             with pytest.raises(UsageError, match=text):

@@ -245,4 +245,6 @@ def test_failure_that_nobody_asked_a_future_for_is_said_once(
         log.append(b"behind them")
         gc.collect()
     (line,) = capsys.readouterr().err.splitlines()
-    assert line.startswith("corfu: a submitted record failed, and nobody looked at its future: a r")
+    assert line.startswith(
+        "corfu: a submitted record failed, and its future was never checked: a r"
+    )

@@ -95,7 +95,7 @@ def test_sync_interrupt_ends_a_waiting_call_and_the_log_goes_on(tmp_path: Path) 
 
 def test_sync_open_failure_is_raised_and_leaves_no_thread() -> None:
     before = threading.active_count()
-    with pytest.raises(UsageError, match="no port"):
+    with pytest.raises(UsageError, match="invalid port"):
         corfu.sync.connect("127.0.0.1:none")
     # Nobody listens there.
     with pytest.raises(UnavailableError, match=r"tried 127\.0\.0\.1:9"):

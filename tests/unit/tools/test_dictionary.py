@@ -141,7 +141,7 @@ def test_train_command_without_a_file_only_tells(capsys: pytest.CaptureFixture[s
         (["train", "--cluster", "127.0.0.1:9", "--dictionary", "missing"], 5, "cannot read"),
         (["show"], 2, "FILE"),
         (["show", "missing"], 5, "cannot read"),
-        (["show", "clicks"], 5, "clicks: a dictionary of .* is no trained zstd dictionary"),
+        (["show", "clicks"], 5, "clicks: a dictionary of .* is not a trained zstd dictionary"),
     ],
 )
 def test_wrong_arguments_are_one_line(
@@ -157,12 +157,12 @@ def test_wrong_arguments_are_one_line(
     ("arguments", "status", "why"),
     [
         (["append", "--compression", "zip"], 2, "zip"),
-        (["append", "--level", "3"], 2, "no codec"),
+        (["append", "--level", "3"], 2, "needs a codec"),
         (["append", "--compression", "lz4", "--level", "13"], 2, "not in [1, 12]"),
         (["append", "--dictionary", "missing"], 5, "cannot read missing"),
-        (["append", "--dictionary", "clicks"], 2, "no trained zstd dictionary"),
+        (["append", "--dictionary", "clicks"], 2, "not a trained zstd dictionary"),
         (["read", "--dictionary", "missing"], 5, "cannot read missing"),
-        (["read", "--dictionary", "clicks"], 2, "no trained zstd dictionary"),
+        (["read", "--dictionary", "clicks"], 2, "not a trained zstd dictionary"),
         (["verify", "--compression", "zip"], 2, "zip"),
     ],
 )
