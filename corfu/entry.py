@@ -100,13 +100,13 @@ def encode_entry(records: Sequence[bytes], timestamp_us: int, headers: bytes = b
 
 
 def encode_compressed(uncompressed: bytes, codec: int, dictionary: int, data: bytes) -> bytes:
-    """Return the entry `uncompressed`, made by `encode_entry`, with `data` for its lengths and records.
+    """Encode the compressed form of an entry.
 
     Args:
-        uncompressed: The entry as it would stand without a codec.
-        codec: What made `data`.
-        dictionary: The id of the dictionary that it needed; only CODEC_ZSTD_DICTIONARY has one.
-        data: What the codec made of everything behind the head and the headers of `uncompressed`.
+        uncompressed: The entry as `encode_entry` returned it.
+        codec: The codec that produced `data`.
+        dictionary: The id of the dictionary, which only CODEC_ZSTD_DICTIONARY uses.
+        data: The compressed form of everything after the entry's head and headers.
     """
     at = records_at(uncompressed)
     sizes = encode_sizes(codec, len(uncompressed) - at, dictionary)

@@ -102,15 +102,16 @@ class GroupRefused(Message, frozen=True):
 
 @numbered(148, Role.READER)
 class GroupHeartbeat(GroupMessage, frozen=True):
-    """A member says that it lives, and all that it has to say; its first word makes it join.
+    """Heartbeat of a group member, with its full state. The first one joins the group.
 
     Attributes:
-        number: Rises with each word; one below the highest that was heard is not answered.
-        label: Who it is, for people: host and process.
-        cursors: How far it is in slots that it keeps.
-        released: Slots of which it has nothing in hand, and hands out nothing more under that fence.
-        in_progress: Its oldest records in hand, for people.
-        leaving: It wants no slots any more, for good.
+        number: Increases with each heartbeat. One below the highest received gets no reply.
+        label: The member's display name, by default its host and process.
+        cursors: Its progress in the slots that it keeps.
+        released: Slots that it gives up: it has no record of them in progress, and delivers no more
+            under that fence.
+        in_progress: Its oldest in-progress records, for display.
+        leaving: The member is leaving permanently, and wants no more slots.
     """
 
     name: str
@@ -126,13 +127,14 @@ class GroupHeartbeat(GroupMessage, frozen=True):
 
 @numbered(149, reply=True)
 class GroupHeartbeatReply(Message, frozen=True):
-    """The answer to a word, after a majority round that began after the word came.
+    """Reply to a heartbeat, sent after a quorum round that began after the heartbeat arrived.
 
     Attributes:
-        ranges: All that the member owns, ascending, as the replicas have it.
-        target: What it is meant to own: it is to let go of all outside.
-        lease_ms: How long it may hand out records of `runs`, from when it first sent the word.
-        next_heartbeat_ms: When the next word is due, from now.
+        ranges: All slots that the member owns in the replicated state, in ascending order.
+        target: The slots that it should own. It must release all others.
+        lease_ms: How long it may deliver records of `ranges`, counted from when it first sent the
+            heartbeat.
+        next_heartbeat_ms: The time from now until the next heartbeat is due.
     """
 
     number: int
