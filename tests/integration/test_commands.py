@@ -148,7 +148,7 @@ def test_append_of_a_silent_pipe_ends_at_ctrl_c_and_says_how_far_it_got(cluster:
         assert appending.wait(DEADLINE_S) == 130
         said = appending.stderr.read().decode().splitlines()
     assert len(said) == 1
-    assert said[0].startswith("interrupted; 1 records are certainly in the log")
+    assert said[0].startswith("interrupted; 1 record is certainly in the log")
 
 
 def test_append_of_an_endless_line_is_refused(cluster: str) -> None:

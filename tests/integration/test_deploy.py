@@ -177,7 +177,7 @@ def test_folders_for_machines_make_a_cluster(tmp_path: Path) -> None:
         while len(units := _wait_until_healthy(cluster, tmp_path)["units"]) != 6:
             assert time.monotonic() < give_up, units
     again = corfu("deploy", "init", str(description))
-    assert (again.returncode, b"is there already" in again.stderr) == (5, True)
+    assert (again.returncode, b"already exists" in again.stderr) == (5, True)
 
 
 def test_deploy_tells_programs_what_it_wrote_and_formatted(tmp_path: Path) -> None:

@@ -206,7 +206,7 @@ async def test_console_with_a_readers_key_serves_records_and_changes_nothing(key
         assert b"\ncorfu_keys_required 1\n" in await get(f"{url}/metrics")
         assert json.loads(await get(f"{url}/records"))["records"]
     line = "console --listen 127.0.0.1:0 --token secret --allow-admin"
-    assert "takes an admin's key" in complaint(keyed.run("reader", line))
+    assert "requires an admin's key" in complaint(keyed.run("reader", line))
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason="needs chromium")

@@ -176,7 +176,7 @@ async def test_replacements_that_make_no_sense_are_refused(tmp_path: Path) -> No
         assert "used before" in complaint(member)
         stranger = corfu("sequencer", "transfer", "9", cluster=where)
         assert stranger.returncode == 1
-        assert "no member" in complaint(stranger)
+        assert "not a member" in complaint(stranger)
         async with _joined(cluster, 4, tmp_path / "replica-4") as new:
             at = str(new.program.address)
             unknown = corfu("sequencer", "replace", "9", at, cluster=where)

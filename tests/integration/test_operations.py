@@ -164,7 +164,8 @@ def test_dev_and_a_client_told_to_stop_under_load_end_in_order(tmp_path: Path) -
             client.send_signal(signal.SIGTERM)
             assert client.wait(DEADLINE_S) == 143
             (line,) = client.stderr.read().decode().splitlines()
-        certain = re.match(r"interrupted; ([0-9,]+) records are certainly in the log", line)
+        pattern = r"interrupted; ([0-9,]+) (?:record is|records are) certainly in the log"
+        certain = re.match(pattern, line)
         assert certain is not None, line
         assert running.stop(signal.SIGTERM) == 0
     for name in ("sequencer-1.log", "storage-1.log"):

@@ -48,7 +48,7 @@ EMPTY, DATA, JUNK, TRIMMED, DAMAGED, LOST = (
 
 
 @pytest.mark.parametrize(
-    ("states", "verdict"),
+    ("states", "diagnosis"),
     [
         ((DATA, DATA, DATA), None),
         ((JUNK, JUNK, TRIMMED), None),
