@@ -108,7 +108,7 @@ def test_append_of_nothing_appends_nothing(cluster: str) -> None:
     assert (totals["records"], totals["first"], totals["last"]) == (0, None, None)
 
 
-def test_append_of_a_file_says_where(cluster: str, tmp_path: Path) -> None:
+def test_append_of_a_file_reports_the_positions(cluster: str, tmp_path: Path) -> None:
     file = tmp_path / "lines"
     file.write_bytes(b"a\nb\n")
     result = corfu("append", str(file), "--cluster", cluster)
@@ -130,7 +130,7 @@ def test_append_of_a_pipe_appends_each_line_as_it_comes(cluster: str) -> None:
         assert appending.wait(DEADLINE_S) == 0
 
 
-def test_append_of_a_silent_pipe_ends_at_ctrl_c_and_says_how_far_it_got(cluster: str) -> None:
+def test_append_of_an_idle_pipe_reports_its_progress_at_ctrl_c(cluster: str) -> None:
     before = corfu("tail", cluster=cluster).stdout.decode().strip()
     with subprocess.Popen(
         command("append"),
@@ -191,7 +191,7 @@ def test_read_from_a_time_gives_what_was_appended_since(cluster: str) -> None:
     assert b"is not a time" in refused.stderr
 
 
-def test_scan_of_large_and_small_entries_is_whole_and_the_second_asks_nobody(cluster: str) -> None:
+def test_scan_of_mixed_entries_is_complete_and_the_second_is_cached(cluster: str) -> None:
     rng = random.Random(5)
     records = [rng.randbytes(rng.choice((1, 300, 30_000, 30_000, 300_000))) for _ in range(120)]
 

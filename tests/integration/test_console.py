@@ -103,7 +103,7 @@ async def test_console_serves_records_metrics_and_layouts(tmp_path: Path) -> Non
             assert await status(url, Host="log.example") == 421
 
 
-async def test_console_with_a_token_is_for_those_who_know_it(tmp_path: Path) -> None:
+async def test_console_with_a_token_requires_it(tmp_path: Path) -> None:
     async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=1) as cluster:
         async with console(cluster.cluster, "--token", "secret") as url:
             assert [await status(f"{url}/{page}") for page in ("", "metrics", "?token=x")] == [
@@ -174,7 +174,7 @@ async def test_page_shows_a_unit_that_dies(tmp_path: Path) -> None:
         await page.until("document.querySelector('#history').textContent.includes('unit 2 left')")
 
 
-async def test_console_that_is_interrupted_at_once_ends_without_a_word() -> None:
+async def test_console_interrupted_at_startup_exits_silently() -> None:
     process = await asyncio.create_subprocess_exec(
         *command("console", "--listen", "127.0.0.1:0"),
         stdout=subprocess.PIPE,
@@ -194,7 +194,7 @@ async def test_console_that_is_interrupted_at_once_ends_without_a_word() -> None
     assert (process.returncode, said) == (130, b"")
 
 
-async def test_console_outlives_its_cluster_and_goes_on_with_the_next_one(tmp_path: Path) -> None:
+async def test_console_outlives_its_cluster_and_follows_the_next_one(tmp_path: Path) -> None:
     """Begun before there is a cluster; later another one is at the same addresses."""
     port = free_base_port(2)
 
@@ -219,7 +219,7 @@ async def test_console_outlives_its_cluster_and_goes_on_with_the_next_one(tmp_pa
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason="needs a browser: install chromium")
-async def test_page_goes_on_by_itself_when_the_console_was_started_again(tmp_path: Path) -> None:
+async def test_page_reconnects_after_a_console_restart(tmp_path: Path) -> None:
     async with (
         local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=1) as cluster,
         browser(tmp_path / "profile") as page,

@@ -180,7 +180,7 @@ def test_folders_for_machines_make_a_cluster(tmp_path: Path) -> None:
     assert (again.returncode, b"already exists" in again.stderr) == (5, True)
 
 
-def test_deploy_tells_programs_what_it_wrote_and_formatted(tmp_path: Path) -> None:
+def test_deploy_reports_its_results_as_json(tmp_path: Path) -> None:
     description = tmp_path / "clicks.toml"
     machines = [f'"{NETWORK}{number}" = {{replica = true, units = 2}}' for number in (1, 2, 3)]
     description.write_text("\n".join(["journal_mb = 4", "[machines]", *machines]))

@@ -48,7 +48,7 @@ def test_dev_with_a_command_ends_with_its_status_and_leaves_nobody(tmp_path: Pat
     assert not [p["pid"] for p in seen["processes"] if alive(p["pid"])]
 
 
-def test_dev_tells_programs_once_that_it_serves(tmp_path: Path) -> None:
+def test_dev_prints_one_json_line_when_ready(tmp_path: Path) -> None:
     folder = tmp_path / "log"
     options = shape_options(free_base_port(2), "-o", "json", *SMALL)
     popen = subprocess.Popen(
@@ -72,7 +72,7 @@ def test_dev_tells_programs_once_that_it_serves(tmp_path: Path) -> None:
     assert (popen.returncode, rest) == (0, b"")
 
 
-def test_dev_with_a_command_tells_programs_on_stderr(tmp_path: Path) -> None:
+def test_dev_with_a_command_prints_its_json_on_stderr(tmp_path: Path) -> None:
     options = shape_options(free_base_port(2), "-o", "json", *SMALL)
     result = corfu("dev", "--data", str(tmp_path / "log"), *options, "--", "corfu", "tail")
     assert (result.returncode, result.stdout) == (0, b"0\n")
@@ -111,7 +111,7 @@ def test_dev_killed_itself_takes_its_processes_along(tmp_path: Path) -> None:
         wait_until_gone(running.pids)
 
 
-def test_dev_says_when_one_of_its_processes_has_died(tmp_path: Path) -> None:
+def test_dev_reports_a_process_that_died(tmp_path: Path) -> None:
     folder = tmp_path / "log"
     kill = (
         "import json, os, sys, time; "

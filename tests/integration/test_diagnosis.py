@@ -50,7 +50,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         yield made
 
 
-def test_dead_unit_is_named_and_comes_back_as_it_says(site: Site) -> None:
+def test_dead_unit_is_reported_and_the_suggested_remedy_works(site: Site) -> None:
     count = 4
     site.until(lambda: len(site.told("status")["units"]) == count)
     dead = site.chains()[0][1]
@@ -157,7 +157,7 @@ def test_full_disk_is_named_and_space_is_all_that_it_needs(site: Site) -> None:
     assert site.corfu("append", stdin=lines).returncode == 0
 
 
-def test_slow_unit_is_named_and_can_be_done_without(site: Site) -> None:
+def test_slow_unit_is_reported_and_can_be_removed(site: Site) -> None:
     slow = site.chains()[0][1]
     machine = site.of(slow)
     pid = machine.run("cat", f"/run/corfu-storage-{slow}.pid").stdout.decode().strip()

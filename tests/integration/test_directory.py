@@ -17,7 +17,7 @@ from tests.integration.running import DEADLINE_S, complaint, corfu, local_cluste
     "words",
     ["", "--time 7", "--time 6M", "--time 0d", "--time -1d", "--bytes 1X", "--bytes 9999999T"],
 )
-def test_bound_that_may_be_meant_otherwise_is_refused(words):
+def test_ambiguous_retention_limit_is_rejected(words):
     # No cluster string: it must not come as far as that.
     said = CliRunner().invoke(retention, ["set", "--cluster", "", *words.split()])
     assert said.exit_code == 2

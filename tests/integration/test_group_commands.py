@@ -95,7 +95,7 @@ async def test_dry_runs_and_refusals_change_nothing(tmp_path):
         assert (run["fence"], run["cursor"], run["member"]) == (0, "0.0", None)
 
 
-async def test_group_without_members_is_moved_and_told_of_a_trim(tmp_path):
+async def test_group_without_members_is_reset_and_warns_of_a_trim(tmp_path):
     async with opened(tmp_path) as shop:
         await shop.make("mail")
         first, second, _ = shop.places

@@ -213,7 +213,7 @@ async def test_cluster_at_work_is_shown(tmp_path: Path) -> None:
     assert "no answer" not in text
 
 
-async def test_top_goes_on_while_keys_are_pressed(tmp_path: Path) -> None:
+async def test_top_keeps_refreshing_while_keys_are_pressed(tmp_path: Path) -> None:
     """Who holds a key down to scroll sees what is, not what was."""
     ours, its = pty.openpty()
     async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=1) as cluster:
@@ -240,7 +240,7 @@ async def test_top_goes_on_while_keys_are_pressed(tmp_path: Path) -> None:
     assert process.returncode == 0
 
 
-async def test_bundle_says_how_a_cluster_is_and_holds_no_records(tmp_path: Path) -> None:
+async def test_bundle_describes_the_cluster_and_contains_no_records(tmp_path: Path) -> None:
     log = tmp_path / "unit.log"
     log.write_text("a line of a server\n")
     secret = b"nobody else is to read this"

@@ -88,7 +88,7 @@ async def _all_below_is_trimmed(log: LogClient, mark: int) -> None:
             await log.read(offset, timeout=DEADLINE_S)
 
 
-async def test_trim_under_load_frees_journal_files_and_tells_how_many(tmp_path: Path) -> None:
+async def test_trim_under_load_frees_journal_files_and_counts_them(tmp_path: Path) -> None:
     async with _cluster(tmp_path / "log", sequencers=1, replicas=2) as cluster:
         async with corfu.connect(cluster.cluster) as log, Appending(cluster) as appending:
             await _append(log, 100)

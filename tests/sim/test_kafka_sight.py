@@ -15,9 +15,9 @@ from corfu.tools.cli.polling import GatewayPoller
 from corfu.tools.cli.top import View, screen
 from corfu.tools.console.metrics import exposition
 from tests.sim.gateways import played
-from tests.unit.tools.test_top import look_at
+from tests.unit.tools.test_top import snapshot_at
 
-LOOK = look_at(1.0, 300, {})
+LOOK = snapshot_at(1.0, 300, {})
 ODD = '[/bold]\x1b[2J"\n'
 
 

@@ -48,14 +48,14 @@ def test_changes_of_equal_layouts_are_the_same_chains() -> None:
     assert changes(LAYOUT, replace(LAYOUT, epoch=Epoch(5))) == ("the same chains",)
 
 
-def test_changes_tell_of_the_leader() -> None:
+def test_changes_report_the_leader() -> None:
     other = Leader(ReplicaId(2), Ballot(2, ReplicaId(2)))
     assert changes(LAYOUT, replace(LAYOUT, leader=other)) == ("leader 1 -> 2",)
     again = Leader(ReplicaId(1), Ballot(3, ReplicaId(1)))
     assert changes(LAYOUT, replace(LAYOUT, leader=again)) == ("leader 1 again",)
 
 
-def test_changes_tell_of_a_unit_that_left_and_one_that_joined() -> None:
+def test_changes_report_a_unit_that_left_and_one_that_joined() -> None:
     after = _layout(
         Segment(Offset(0), Offset(200), _chains((1,))),
         Segment(Offset(200), None, _chains((1, 7))),
@@ -65,7 +65,7 @@ def test_changes_tell_of_a_unit_that_left_and_one_that_joined() -> None:
     assert changes(LAYOUT, after) == ("unit 2 left", "unit 7 joined chain 0")
 
 
-def test_changes_tell_of_a_unit_that_came_back_as_another_incarnation() -> None:
+def test_changes_report_a_new_incarnation_of_a_unit() -> None:
     after = _layout(Segment(Offset(0), None, _chains((1, 2))))
     reborn = replace(after, units=(after.units[0], replace(after.units[1], incarnation=NEW)))
     assert changes(LAYOUT, reborn) == (
@@ -74,7 +74,7 @@ def test_changes_tell_of_a_unit_that_came_back_as_another_incarnation() -> None:
     )
 
 
-def test_changes_tell_of_a_finished_rebuild_and_the_merge_it_allows() -> None:
+def test_changes_report_a_finished_rebuild_and_its_merge() -> None:
     before = _layout(
         Segment(Offset(0), Offset(1000), _chains((1,))),
         Segment(Offset(1000), None, _chains((1, 7))),
@@ -88,7 +88,7 @@ def test_changes_tell_of_a_finished_rebuild_and_the_merge_it_allows() -> None:
     )
 
 
-def test_changes_tell_of_an_abandoned_chain_and_of_fewer_chains() -> None:
+def test_changes_report_an_abandoned_chain_and_fewer_chains() -> None:
     before = _layout(Segment(Offset(0), None, _chains((1,), (2,))))
     after = _layout(
         Segment(Offset(0), Offset(300), _chains((1,), ())),
@@ -103,7 +103,7 @@ def test_changes_tell_of_an_abandoned_chain_and_of_fewer_chains() -> None:
     )
 
 
-def test_changes_tell_of_a_unit_that_keeps_old_entries_only_and_of_its_return() -> None:
+def test_changes_report_a_unit_leaving_and_rejoining_the_open_segment() -> None:
     narrow = _layout(
         Segment(Offset(0), Offset(300), _chains((1, 2))),
         Segment(Offset(300), None, _chains((1,))),
@@ -114,7 +114,7 @@ def test_changes_tell_of_a_unit_that_keeps_old_entries_only_and_of_its_return() 
     assert "unit 2 takes appends again in chain 0" in changes(narrow, wide)
 
 
-def test_changes_tell_of_replicas() -> None:
+def test_changes_report_replicas() -> None:
     after = replace(LAYOUT, replicas=(*REPLICAS[:2], replace(REPLICAS[2], id=ReplicaId(4))))
     assert changes(LAYOUT, after) == ("replica 3 left", "replica 4 joined")
 
@@ -149,7 +149,7 @@ def test_spare_that_came_back_is_a_spare_and_waits_for_nothing() -> None:
     assert unit.state_of(_status(), replace(each, heard_ms=5000)) == "down"
 
 
-def test_unit_state_tells_how_far_all_its_rebuilds_are() -> None:
+def test_unit_state_shows_the_progress_over_all_rebuilds() -> None:
     rebuilds = (
         RebuildStatus(UnitId(2), Offset(0), Offset(100), Offset(100)),
         RebuildStatus(UnitId(2), Offset(100), Offset(400), Offset(150)),
@@ -198,7 +198,7 @@ def _health(*answers: StatusIs) -> Health:
     return assess(ASKED, answers)
 
 
-def test_sequencer_status_tells_roles_and_who_is_behind() -> None:
+def test_sequencer_status_shows_roles_and_lag() -> None:
     old = HEALTHY[0].incarnation
     leads = replace(HEALTHY[0], replicas=_members(old, old, old))
     late = replace(
@@ -212,10 +212,10 @@ def test_sequencer_status_tells_roles_and_who_is_behind() -> None:
     ]
 
 
-def test_sequencer_status_believes_no_folder_that_is_not_the_members() -> None:
+def test_sequencer_status_ignores_a_reply_from_another_incarnation() -> None:
     old = HEALTHY[0].incarnation
     leads = replace(HEALTHY[0], replicas=_members(old, NEW, old))
     lines = sequencer.lines_of(_health(leads, *HEALTHY[1:]))
     assert [line.role for line in lines] == ["leads", "down", "follows"]
-    told = sequencer.as_json(_health(leads, *HEALTHY[1:]))
-    assert (told["leader"], told["members"], told["majority"]) == (1, [1, 2, 3], 2)
+    result = sequencer.as_json(_health(leads, *HEALTHY[1:]))
+    assert (result["leader"], result["members"], result["majority"]) == (1, [1, 2, 3], 2)

@@ -25,7 +25,7 @@ def frame(kind, payload):
     return encode_frame(Frame(*head, payload))
 
 
-def test_greeting_and_answer_are_those_of_the_link():
+def test_handshake_and_reply_constants_match_the_link():
     probe = encode_probe(FragmentProbe(GREETING, 1))
     assert frame(FRAGMENT_PROBE, probe) == alive.HANDSHAKE
     assert frame(FRAGMENT_ACK, b"").startswith(alive.ACK_PREFIX)
@@ -33,7 +33,7 @@ def test_greeting_and_answer_are_those_of_the_link():
 
 
 @pytest.mark.parametrize("listens", [True, False])
-def test_who_does_not_answer_is_not_alive(listens):
+def test_unresponsive_server_is_not_alive(listens):
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as silent:
         silent.bind(("127.0.0.1", 0))
         port = silent.getsockname()[1]

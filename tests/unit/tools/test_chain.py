@@ -76,7 +76,7 @@ def test_all_chains_are_compared_segment_by_segment_and_silent_units_named() -> 
     assert compared(1) == ([], {UnitId(4)})
 
 
-def test_rebuild_says_how_long_it_takes_still() -> None:
+def test_rebuild_reports_the_remaining_time() -> None:
     def at(reached: int) -> RebuildStatus:
         return RebuildStatus(B, Offset(0), Offset(1000), Offset(reached))
 

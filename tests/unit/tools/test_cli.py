@@ -21,8 +21,8 @@ def _run(
 ) -> tuple[int | str | None, str, str]:
     with pytest.raises(SystemExit) as ended:
         main(arguments)
-    said = capsys.readouterr()
-    return ended.value.code, said.out, said.err
+    captured = capsys.readouterr()
+    return ended.value.code, captured.out, captured.err
 
 
 @pytest.fixture(autouse=True)
@@ -71,7 +71,7 @@ def _elsewhere(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     ],
     ids=" ".join,
 )
-def test_command_with_wrong_arguments_says_so_in_one_line(
+def test_invalid_arguments_print_one_line(
     arguments: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
     status, out, err = _run(arguments, capsys)
@@ -110,7 +110,7 @@ def test_command_with_a_wrong_cluster_string_names_it(
     assert len(err.splitlines()) == 1
 
 
-def test_command_without_a_cluster_says_what_is_missing(
+def test_missing_cluster_error_names_the_variable(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.delenv("CORFU_CLUSTER")
@@ -126,7 +126,7 @@ def test_command_alone_shows_its_help(capsys: pytest.CaptureFixture[str]) -> Non
 
 
 @pytest.mark.parametrize("command", ["fill", "trim"])
-def test_command_on_a_negative_offset_says_that_it_is_none(
+def test_negative_offset_is_reported_as_invalid(
     command: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     status, _, err = _run([command, "-1"], capsys)
@@ -227,7 +227,7 @@ def test_dev_on_a_file_or_a_foreign_folder_touches_nothing(
     assert os.listdir(tmp_path) == ["file"]
 
 
-def test_dev_on_a_newer_folder_says_which_format(
+def test_dev_on_a_newer_folder_reports_its_format(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "dev.json").write_text('{"format": 99}')

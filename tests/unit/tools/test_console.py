@@ -19,14 +19,14 @@ from corfu.tools.cli.snapshot_json import snapshot_json
 from corfu.tools.console.metrics import exposition
 from corfu.types import Offset, UnitId
 from tests.rules import ROOT
-from tests.unit.tools.test_top import look_at
+from tests.unit.tools.test_top import snapshot_at
 
 SAMPLE = re.compile(r'(corfu_[a-z0-9_]+)(\{([a-z_]+="[^"\n]*",?)+\})? [0-9.e+-]+')
 
 
-def test_state_is_plain_values_with_rates_between_two_looks() -> None:
-    before = look_at(10.0, 100, {"retransmits": 5})
-    state = snapshot_json([before, look_at(12.0, 300, {"retransmits": 25})])
+def test_state_is_json_with_rates_between_two_snapshots() -> None:
+    before = snapshot_at(10.0, 100, {"retransmits": 5})
+    state = snapshot_json([before, snapshot_at(12.0, 300, {"retransmits": 25})])
     assert json.loads(json.dumps(state)) == state
     assert (state["again_s"], state["tail"]) == (10.0, 300)
     assert state["past"] == [{"ago_s": 0.0, "entries_s": 100.0, "write_p99_ms": 1.5}]
@@ -34,9 +34,9 @@ def test_state_is_plain_values_with_rates_between_two_looks() -> None:
     assert state["problems"] == []
 
 
-def test_state_tells_of_holes_spares_and_how_far_rebuilds_are() -> None:
-    look = look_at(1.0, 300, {})
-    best = look.health.best
+def test_state_includes_holes_spares_and_rebuild_progress() -> None:
+    snapshot = snapshot_at(1.0, 300, {})
+    best = snapshot.health.best
     spare = structs.replace(best.units[0], unit=UnitId(7))
     rebuild = RebuildStatus(UnitId(2), Offset(0), Offset(100), Offset(25))
     best = structs.replace(best, units=(*best.units, spare), rebuilds=(rebuild,))
@@ -44,16 +44,18 @@ def test_state_tells_of_holes_spares_and_how_far_rebuilds_are() -> None:
     run = HoleRun(
         Offset(17), Offset(18), 1, 0, (UnitId(1), UnitId(2)), diagnosis, Age(2500, at_least=False)
     )
-    state = snapshot_json([replace(look, health=replace(look.health, best=best), holes=(run,))])
+    state = snapshot_json(
+        [replace(snapshot, health=replace(snapshot.health, best=best), holes=(run,))]
+    )
     assert state["holes"] == ["offset 17: half-written for 2.5 s, waits for unit 2"]
     assert [(each["unit"], each["state"]) for each in state["others"]] == [(7, "spare")]
     assert state["chains"][0][1]["rebuild"] == {"percent": 25, "left_s": None}
-    assert "corfu_holes 1" in exposition(replace(look, holes=(run,))).splitlines()
+    assert "corfu_holes 1" in exposition(replace(snapshot, holes=(run,))).splitlines()
 
 
-def test_metrics_are_what_prometheus_reads() -> None:
+def test_metrics_are_in_the_prometheus_text_format() -> None:
     counts = {"bytes_out": 12_345_678_901, "dropped_late": 2, "retransmits": 3}
-    text = exposition(look_at(1.0, 300, counts))
+    text = exposition(snapshot_at(1.0, 300, counts))
     lines = text.splitlines()
     samples = [line for line in lines if not line.startswith("#")]
     assert all(SAMPLE.fullmatch(line) for line in samples)
@@ -71,10 +73,10 @@ def test_metrics_are_what_prometheus_reads() -> None:
     assert {line.split("{")[0].split()[0] for line in samples} <= kinds.keys()
 
 
-def test_metrics_tell_versions_tokens_and_how_long_commits_took() -> None:
+def test_metrics_include_versions_tokens_and_commit_times() -> None:
     counts = {"version_0.1.0": 1, "compiled": 1, "tokens_issued": 70, "commit_total_us": 1_500_000}
     within = {"commit_within_us_100": 2, "commit_within_us_1000000": 3, "commit_within_us_inf": 4}
-    lines = exposition(look_at(1.0, 300, {**counts, **within})).splitlines()
+    lines = exposition(snapshot_at(1.0, 300, {**counts, **within})).splitlines()
     assert 'corfu_build_info{server="unit 1",version="0.1.0",compiled="true"} 1' in lines
     assert 'corfu_tokens_issued_total{server="unit 1"} 70' in lines
     assert lines[-6:] == [
@@ -87,14 +89,14 @@ def test_metrics_tell_versions_tokens_and_how_long_commits_took() -> None:
     ]
 
 
-def test_metrics_tell_how_much_of_a_rebuild_is_done() -> None:
-    look = look_at(1.0, 300, None)
+def test_metrics_include_rebuild_progress() -> None:
+    snapshot = snapshot_at(1.0, 300, None)
     rebuilds = tuple(
         RebuildStatus(UnitId(2), Offset(start), Offset(start + 100), Offset(start + 25))
         for start in (0, 100)
     )
-    best = structs.replace(look.health.best, rebuilds=rebuilds)
-    changed = replace(look, health=replace(look.health, best=best))
+    best = structs.replace(snapshot.health.best, rebuilds=rebuilds)
+    changed = replace(snapshot, health=replace(snapshot.health, best=best))
     assert 'corfu_rebuild_ratio{unit="2"} 0.25' in exposition(changed)
 
 
@@ -104,7 +106,7 @@ def test_alerts_and_dashboard_use_metrics_that_exist() -> None:
     panels = json.loads((folder / "grafana.json").read_text())["panels"]
     wanted = [rule["expr"] for rule in rules]
     wanted += [target["expr"] for panel in panels for target in panel["targets"]]
-    text = exposition(look_at(1.0, 300, {}), kafka=GatewaySnapshot())
+    text = exposition(snapshot_at(1.0, 300, {}), kafka=GatewaySnapshot())
     there = set(re.findall(r"^# TYPE (\S+)", text, re.MULTILINE))
     used = {name for each in wanted for name in re.findall(r"corfu_\w+", each)}
     assert {name.removesuffix("_bucket") for name in used} <= there
@@ -112,16 +114,16 @@ def test_alerts_and_dashboard_use_metrics_that_exist() -> None:
 
 
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="needs promtool: install prometheus")
-def test_prometheus_takes_metrics_and_rules() -> None:
+def test_promtool_accepts_metrics_and_rules() -> None:
     counts = {"datagrams_in": 7, "dropped_late": 2, "version_0.1.0": 1, "commit_total_us": 9}
     text = exposition(
-        look_at(1.0, 300, {**counts, "commit_within_us_inf": 1}), kafka=GatewaySnapshot()
+        snapshot_at(1.0, 300, {**counts, "commit_within_us_inf": 1}), kafka=GatewaySnapshot()
     )
     for arguments in (
         ["check", "metrics"],
         ["check", "rules", str(ROOT / "deploy" / "prometheus" / "alerts.yaml")],
     ):
-        said = subprocess.run(
+        result = subprocess.run(
             ["promtool", *arguments], input=text, capture_output=True, text=True, check=False
         )
-        assert said.returncode == 0, said.stdout + said.stderr
+        assert result.returncode == 0, result.stdout + result.stderr

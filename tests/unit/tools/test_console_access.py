@@ -63,7 +63,7 @@ def post(headers: dict[str, str], body: bytes = b"{}", **more: Any) -> int:
 
 
 @pytest.mark.parametrize("target", ["/", "/console.js", "/records", "/metrics", "/events"])
-def test_page_is_closed_to_who_does_not_know_the_token(target: str) -> None:
+def test_page_requires_the_token(target: str) -> None:
     for headers in ({}, {"authorization": "Bearer other"}, {"cookie": "corfu_token_9781=secret"}):
         assert call("GET", target, headers)[0] == 401
 
@@ -85,7 +85,7 @@ def test_token_in_the_address_becomes_a_cookie_that_other_sites_cannot_use() -> 
     assert call("GET", "/", COOKIE)[0] == 200
 
 
-def test_change_passes_all_guards_from_the_page_and_from_a_program() -> None:
+def test_change_is_accepted_from_the_page_and_from_a_program() -> None:
     # 400: it was read, and is no wish.
     assert post(TOKEN) == 400
     assert post({**COOKIE, "origin": f"http://{HOST}"}) == 400
@@ -106,7 +106,7 @@ def test_change_from_a_page_of_another_site_is_refused(origin: str) -> None:
 
 
 @pytest.mark.parametrize("told", ["cross-site", "same-site", "none"])
-def test_change_that_the_browser_says_is_of_another_site_is_refused(told: str) -> None:
+def test_change_with_a_cross_site_fetch_header_is_refused(told: str) -> None:
     assert post({**COOKIE, "sec-fetch-site": told, "origin": f"http://{HOST}"}) == 403
 
 
@@ -139,13 +139,13 @@ def test_console_without_allow_admin_has_no_way_to_change_anything() -> None:
         b'{"do": "drain", "unit": 1' + b" " * 2000 + b"}",
     ],
 )
-def test_wish_that_makes_no_sense_is_refused_in_words(wish: bytes) -> None:
-    status, _, said = call("POST", "/plan", {**TOKEN, "content-type": JSON}, wish)
+def test_invalid_action_request_is_rejected_with_a_message(wish: bytes) -> None:
+    status, _, body = call("POST", "/plan", {**TOKEN, "content-type": JSON}, wish)
     assert status == 400
-    assert said.startswith(b'{"error":"')
+    assert body.startswith(b'{"error":"')
 
 
-def test_page_is_only_for_this_machine_by_its_own_names_without_a_token() -> None:
+def test_page_without_a_token_requires_a_loopback_host_name() -> None:
     assert call("GET", "/", {}, token=None, is_admin=False)[0] == 421
     assert call("GET", "/", {"host": "localhost:9780"}, token=None, is_admin=False)[0] == 200
 

@@ -41,6 +41,6 @@ def test_unit_of_an_abandoned_chain_comes_back_only_formatted() -> None:
     assert "formatted anew" in departure_text(found[0], None)
 
 
-def test_duration_is_told_as_exactly_as_it_matters() -> None:
+def test_duration_is_formatted_with_useful_precision() -> None:
     told = [duration_text(s) for s in (2.34, 59.9, 125, 7320, 200_000)]
     assert told == ["2.3 s", "59.9 s", "2 min", "2 h 2 min", "2 d 7 h"]

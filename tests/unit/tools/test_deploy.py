@@ -140,7 +140,7 @@ def test_pods_of_a_cluster_with_keys_wait_for_a_secret_that_is_in_no_manifest(tm
     assert text.count("format, --require-keys,") == 4
 
 
-def test_manifests_are_what_kubernetes_takes(manifests):
+def test_manifests_are_valid_for_kubernetes(manifests):
     validate = pytest.importorskip("kubernetes_validate", reason="in the extra 'all'").validate
     for version in ("1.32", "1.37"):
         for manifest in manifests:
@@ -198,6 +198,6 @@ def test_pod_formats_its_folder_once(manifests, tmp_path, monkeypatch):
             format_server(bootstrap, wrong, tmp_path / "other")
 
 
-def test_cluster_needs_a_name_that_kubernetes_takes():
+def test_cluster_name_must_be_valid_for_kubernetes():
     with pytest.raises(UsageError, match="not a valid Kubernetes name"):
         pods(parse_plan(THREE), "Clicks_1")

@@ -23,8 +23,8 @@ def _run(
 ) -> tuple[int | str | None, str, str]:
     with pytest.raises(SystemExit) as ended:
         main(arguments)
-    said = capsys.readouterr()
-    return ended.value.code, said.out, said.err
+    captured = capsys.readouterr()
+    return ended.value.code, captured.out, captured.err
 
 
 @pytest.fixture(autouse=True)
@@ -34,7 +34,7 @@ def _elsewhere(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     Path("clicks").write_bytes(b"\n".join(clicks(2000)))
 
 
-def test_training_tries_what_it_has_not_seen(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_training_holds_out_the_evaluation_records(monkeypatch: pytest.MonkeyPatch) -> None:
     """Were the last fifth trained on, too, the gain would be that of records known by heart."""
     seen: list[bytes] = []
     real = zstandard.train_dictionary
@@ -100,7 +100,7 @@ def test_training_without_the_library_names_the_extra(monkeypatch: pytest.Monkey
 # The commands.
 
 
-def test_train_command_writes_a_new_file_and_says_what_it_gains(
+def test_train_command_writes_a_new_file_and_reports_the_gain(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     status, out, _ = _run(["dict", "train", "--input", "clicks", "-o", "out"], capsys)
@@ -120,7 +120,7 @@ def test_train_command_never_overwrites(capsys: pytest.CaptureFixture[str]) -> N
     assert Path("out").read_bytes() == b"precious"
 
 
-def test_train_command_without_a_file_only_tells(capsys: pytest.CaptureFixture[str]) -> None:
+def test_train_command_without_a_file_only_reports(capsys: pytest.CaptureFixture[str]) -> None:
     status, out, _ = _run(["dict", "train", "--input", "clicks", "-n", "500"], capsys)
     assert status == 0
     assert "trained on 400 records" in out
@@ -166,7 +166,7 @@ def test_wrong_arguments_are_one_line(
         (["verify", "--compression", "zip"], 2, "zip"),
     ],
 )
-def test_options_that_cannot_be_are_one_line(
+def test_invalid_options_print_one_line(
     arguments: list[str],
     status: int,
     why: str,

@@ -74,7 +74,7 @@ def test_readers_get_nothing_below_the_trim_mark_and_above_the_tail() -> None:
     assert "only readers fill it" in read_outcome_text(found(EMPTY, tail=None))
 
 
-def test_client_is_told_only_by_ids_that_name_one() -> None:
+def test_client_is_reported_only_for_entry_ids_that_contain_one() -> None:
     assert found(DATA, DATA).client is None
     id_ = EntryIds(ClientId(b"client"), bytes).new()
     unit = UnitCopy(UnitId(1), True, InspectedOffset(Offset(9), DATA, id_, Digest(7), 30))
@@ -84,14 +84,14 @@ def test_client_is_told_only_by_ids_that_name_one() -> None:
     assert found(JUNK, JUNK).client is None
 
 
-def test_durable_says_how_far_the_word_of_a_unit_goes() -> None:
+def test_durable_distinguishes_tentative_entries() -> None:
     assert [at(1, state).durable for state in (DATA, JUNK, "tentative", EMPTY, DAMAGED, None)] == [
         *("yes", "yes", "here", "", "", ""),
     ]
 
 
 @pytest.mark.parametrize("codec", [None, "zstd", "lz4"])
-def test_content_is_told_without_expanding_anything(codec: CodecName | None) -> None:
+def test_entry_info_needs_no_decompression(codec: CodecName | None) -> None:
     if codec == "lz4":
         pytest.importorskip("lz4")
     body = EntryCodec(Compression(codec), None).encode([b"abc" * 50] * 7, 1_500_000)

@@ -18,7 +18,7 @@ def _identity(folder: Path) -> UnitIdentity:
         disk.close()
 
 
-def test_format_unit_anew_keeps_who_it_is_and_nothing_else(tmp_path: Path) -> None:
+def test_reformat_unit_keeps_only_the_unit_id_and_cluster(tmp_path: Path) -> None:
     host = "127.0.0.1"
     format_folders(
         tmp_path,

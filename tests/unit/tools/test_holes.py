@@ -66,7 +66,7 @@ EMPTY, DATA, JUNK, TRIMMED, DAMAGED, LOST = (
         ((EMPTY, DATA, DATA), Diagnosis(HoleState.DAMAGED, A)),
     ],
 )
-def test_verdict_on_an_offset_names_the_unit_it_waits_for(
+def test_diagnosis_names_the_unit_that_an_offset_waits_for(
     states: tuple[State | None, ...], diagnosis: Diagnosis | None
 ) -> None:
     assert diagnose((A, B, C), states) == diagnosis
@@ -81,18 +81,18 @@ def test_age_counts_from_the_last_sample_before_the_grant() -> None:
     assert age_of((), Offset(9)) == Age(0, at_least=True)
 
 
-def test_age_is_said_as_people_say_it() -> None:
+def test_age_is_formatted_in_seconds_or_minutes() -> None:
     assert age_text(Age(1500, at_least=False)) == "1.5 s"
     assert age_text(Age(7_200_000, at_least=True)) == "at least 120 min"
 
 
 def test_span_is_what_is_asked_for_between_closed_until_and_tail() -> None:
-    told = HolesAre(RequestId(NO_INCARNATION, 1), Epoch(1), Offset(100), Offset(200), ())
-    assert wanted_span(told, None, None) == (100, 200)
-    assert wanted_span(told, Offset(5), Offset(1000)) == (100, 200)
-    assert wanted_span(told, Offset(150), Offset(160)) == (150, 160)
-    assert wanted_span(told, Offset(500), None) == (500, 500)
-    assert wanted_span(told, None, Offset(7)) == (100, 100)
+    result = HolesAre(RequestId(NO_INCARNATION, 1), Epoch(1), Offset(100), Offset(200), ())
+    assert wanted_span(result, None, None) == (100, 200)
+    assert wanted_span(result, Offset(5), Offset(1000)) == (100, 200)
+    assert wanted_span(result, Offset(150), Offset(160)) == (150, 160)
+    assert wanted_span(result, Offset(500), None) == (500, 500)
+    assert wanted_span(result, None, Offset(7)) == (100, 100)
 
 
 class Units(AdminClient):
@@ -160,7 +160,7 @@ def _brief(runs: tuple[HoleRun, ...]) -> list[tuple[int, int, int, int, HoleStat
     ]
 
 
-def test_search_finds_nothing_where_all_is_whole() -> None:
+def test_search_finds_nothing_in_a_fully_replicated_range() -> None:
     held = dict.fromkeys(range(40), DATA)
     units = Units({A: held, B: held})
     assert _search(units, ONE, 0, 40)[0] == ()
@@ -206,7 +206,7 @@ def test_search_asks_a_silent_unit_only_once_and_names_it() -> None:
     assert units.asked.count(UNITS[1].address) == 1
 
 
-def test_search_believes_no_other_incarnation() -> None:
+def test_search_ignores_replies_from_another_incarnation() -> None:
     units = Units({A: {}, B: {}})
     units.incarnation = Incarnation(bytes(15) + b"\x01")
     found, search = _search(units, ONE, 0, 1)
@@ -232,7 +232,7 @@ def test_search_leaves_out_what_is_too_young() -> None:
     assert [(run.start, run.end, run.age) for run in found] == [(0, 6, Age(5000, at_least=True))]
 
 
-def test_advice_is_to_wait_or_says_whom_a_hole_waits_for() -> None:
+def test_advice_is_to_wait_or_names_the_blocking_unit() -> None:
     def run(state: HoleState, waits_for: UnitId | None, ms: int) -> HoleRun:
         age = Age(ms, at_least=False)
         return HoleRun(Offset(5), Offset(6), 1, 0, (A, B, C), Diagnosis(state, waits_for), age)

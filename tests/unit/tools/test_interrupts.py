@@ -10,7 +10,7 @@ import pytest
 from corfu.tools.cli.processes import interrupts_deferred
 
 
-def test_interrupt_that_another_thread_takes_waits_for_the_end_of_the_block() -> None:
+def test_interrupt_delivered_to_another_thread_is_deferred() -> None:
     """A mask holds back one thread only, and a handler runs in the main one, whoever took it."""
     over, steps = threading.Event(), list[str]()
     older = threading.Thread(target=over.wait)
@@ -33,7 +33,7 @@ def test_interrupt_that_another_thread_takes_waits_for_the_end_of_the_block() ->
     assert steps == ["all is started"]
 
 
-def test_interrupt_before_and_after_the_block_is_heard_at_once() -> None:
+def test_interrupt_outside_the_block_is_raised_immediately() -> None:
     with interrupts_deferred():
         pass
     with pytest.raises(KeyboardInterrupt):

@@ -32,10 +32,10 @@ def key(tmp_path, monkeypatch, capsys):
 def test_init_writes_two_files_that_belong_together(key, tmp_path):
     assert key("init keys --dry-run")[0] == 0
     assert list(tmp_path.iterdir()) == []
-    told = json.loads(key("init keys -o json")[1])
-    (made,) = find_cluster_keys(told["cluster_key_file"], pytest.fail)
-    assert find_key(told["admin_key_file"], pytest.fail) == made.first_admin()
-    assert told["cluster_id"] == made.cluster.hex()
+    result = json.loads(key("init keys -o json")[1])
+    (made,) = find_cluster_keys(result["cluster_key_file"], pytest.fail)
+    assert find_key(result["admin_key_file"], pytest.fail) == made.first_admin()
+    assert result["cluster_id"] == made.cluster.hex()
 
 
 @pytest.mark.parametrize("name", ["cluster.key", "admin.key"])
@@ -45,15 +45,15 @@ def test_init_replaces_no_file(key, tmp_path, name):
     assert [each.read_text() for each in tmp_path.iterdir()] == ["mine"]
 
 
-def test_rotate_adds_keys_as_long_as_servers_take_the_file(key):
+def test_rotate_adds_keys_until_the_file_is_full(key):
     key("init")
     assert key("rotate admin.key")[0] == 2
     for _ in range(CLUSTER_KEYS_MAX - 1):
         before = find_cluster_keys("cluster.key")
         assert key("rotate --dry-run")[0] == 0
-        told = json.loads(key("rotate -o json")[1])
+        result = json.loads(key("rotate -o json")[1])
         *kept, added = find_cluster_keys("cluster.key")
-        assert (tuple(kept), added.first_admin()) == (before, find_key(told["admin_key_file"]))
+        assert (tuple(kept), added.first_admin()) == (before, find_key(result["admin_key_file"]))
     assert key("rotate")[0] == 1
     assert len(find_cluster_keys("cluster.key")) == CLUSTER_KEYS_MAX
 

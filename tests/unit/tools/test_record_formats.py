@@ -45,21 +45,21 @@ def test_delimiter_may_be_any_characters() -> None:
 
 
 def test_json_has_position_time_and_data_as_text_or_in_base64() -> None:
-    told = json.loads(record_format("jsonl", None, "").write(RECORD, AT))
-    assert told == {"position": "17.3", "time": "2001-09-09T01:46:40.250000Z", "data": "é\n"}
-    told = json.loads(record_format("json", None, "").write(Record(RECORD.position, b"\xff"), AT))
-    assert told["base64"] == "/w=="
-    assert "data" not in told
+    result = json.loads(record_format("jsonl", None, "").write(RECORD, AT))
+    assert result == {"position": "17.3", "time": "2001-09-09T01:46:40.250000Z", "data": "é\n"}
+    result = json.loads(record_format("json", None, "").write(Record(RECORD.position, b"\xff"), AT))
+    assert result["base64"] == "/w=="
+    assert "data" not in result
 
 
 @given(st.lists(st.binary(max_size=50)), st.integers(1, 30))
-def test_frames_are_taken_back_however_they_are_cut(records: list[bytes], size: int) -> None:
+def test_frames_round_trip_for_any_chunk_size(records: list[bytes], size: int) -> None:
     whole = b"".join(frame(Record(RECORD.position, data), AT) for data in records)
     chunks = [whole[at : at + size] for at in range(0, len(whole), size)]
     assert [each for group in split_frames(iter(chunks)) for each in group] == records
 
 
-def test_frames_that_are_none_are_refused_after_those_before() -> None:
+def test_invalid_frames_are_rejected_after_the_valid_ones() -> None:
     good = frame(Record(RECORD.position, b"a"), AT)
     for bad, text in (
         ((RECORD_BYTES_MAX + 1).to_bytes(4, "big"), "record 2 would have"),

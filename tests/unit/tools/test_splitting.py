@@ -24,7 +24,7 @@ def test_split_of_any_chunks_gives_the_lines_of_the_whole(chunks: list[bytes], e
     assert found == expected
 
 
-def test_split_of_complete_lines_hands_them_over_at_once() -> None:
+def test_split_yields_complete_lines_immediately() -> None:
     seen = split(iter([b"a\nb\nhal", b"f\n"]))
     assert next(seen) == [b"a", b"b"]
     assert next(seen) == [b"half"]
@@ -60,7 +60,7 @@ def test_groups_stay_within_their_bounds() -> None:
 
 @pytest.mark.parametrize("encoding", ["UTF-16", "UTF-32"])
 @pytest.mark.parametrize("text", ["a\n", "Ελλάδα\n日本\n"])
-def test_text_of_wide_characters_is_refused_with_what_to_do(encoding: str, text: str) -> None:
+def test_wide_text_is_rejected_with_a_remedy(encoding: str, text: str) -> None:
     with pytest.raises(CommandError, match=f"iconv -f {encoding} -t UTF-8") as refused:
         list(reject_wide_text(iter([text.encode(encoding), b"more"])))
     assert refused.value.status is Status.USAGE
@@ -76,7 +76,7 @@ def test_text_of_wide_characters_is_refused_with_what_to_do(encoding: str, text:
         [b"\xff\xfe\x00\xd8\n\x00"],
     ],
 )
-def test_other_bytes_are_cut_as_they_are(chunks: list[bytes]) -> None:
+def test_other_bytes_pass_through_unchanged(chunks: list[bytes]) -> None:
     assert b"".join(reject_wide_text(iter(chunks))) == b"".join(chunks)
 
 

@@ -30,13 +30,13 @@ def server(counts: Mapping[str, int] | None) -> ServerSample:
     return ServerSample("unit 1", HERE, counts, 0.002)
 
 
-def look_at(at: float, tail: int | None, counts: Mapping[str, int] | None) -> ClusterSnapshot:
+def snapshot_at(at: float, tail: int | None, counts: Mapping[str, int] | None) -> ClusterSnapshot:
     health = assess(ASKED, HEALTHY)
-    told = None
+    tail_reply = None
     if tail is not None:
         request = RequestId(NO_INCARNATION, 1)
-        told = TailIs(request, Epoch(4), Offset(tail), Offset(0), Offset(tail - 3), 1500, 0)
-    return ClusterSnapshot(at, health, told, (server(counts),))
+        tail_reply = TailIs(request, Epoch(4), Offset(tail), Offset(0), Offset(tail - 3), 1500, 0)
+    return ClusterSnapshot(at, health, tail_reply, (server(counts),))
 
 
 def shown(before: ClusterSnapshot, after: ClusterSnapshot, *sections: str) -> str:
@@ -46,10 +46,10 @@ def shown(before: ClusterSnapshot, after: ClusterSnapshot, *sections: str) -> st
     return captured.get()
 
 
-def test_rates_are_of_what_was_counted_between_two_looks() -> None:
-    before = look_at(10.0, 100, {"bytes_out": 0, "dropped_late": 1, "retransmits": 5})
+def test_rates_are_counter_deltas_between_two_snapshots() -> None:
+    before = snapshot_at(10.0, 100, {"bytes_out": 0, "dropped_late": 1, "retransmits": 5})
     counts = {"bytes_out": 8_000_000, "dropped_late": 5, "dropped_kind": 2, "retransmits": 25}
-    text = shown(before, look_at(12.0, 300, counts), "servers")
+    text = shown(before, snapshot_at(12.0, 300, counts), "servers")
     assert "appends: 100 entries/s, p99 1.5 ms; tail 300, 3 open" in text
     assert "4.0 MB/s" in text
     assert "10 retransmits/s, 3 drops/s" in text
@@ -57,29 +57,29 @@ def test_rates_are_of_what_was_counted_between_two_looks() -> None:
 
 
 @pytest.mark.parametrize("counts", [None, {"commits": 1}])
-def test_server_that_is_silent_or_was_started_again_has_no_rate(
+def test_unresponsive_or_restarted_server_has_no_rate(
     counts: Mapping[str, int] | None,
 ) -> None:
     assert rate(server({"commits": 7}), server(counts), "commits", 1.0) is None
     assert rate(None, server({"commits": 7}), "commits", 1.0) is None
 
 
-def test_median_of_writes_is_what_the_leader_has_heard() -> None:
-    look = look_at(2.0, 300, {"write_p50_us": 800})
-    assert "p99 1.5 ms" in shown(look, look)
+def test_median_write_latency_comes_from_the_leader() -> None:
+    snapshot = snapshot_at(2.0, 300, {"write_p50_us": 800})
+    assert "p99 1.5 ms" in shown(snapshot, snapshot)
     leader = assess(ASKED, HEALTHY).leader_address
     assert leader is not None
-    look = replace(look, servers=(replace(look.servers[0], address=leader),))
-    assert "p50 0.8, p99 1.5 ms" in shown(look, look)
+    snapshot = replace(snapshot, servers=(replace(snapshot.servers[0], address=leader),))
+    assert "p50 0.8, p99 1.5 ms" in shown(snapshot, snapshot)
 
 
-def test_log_without_a_leader_says_that_nothing_can_be_appended() -> None:
-    assert "appends: unavailable" in shown(look_at(1, 5, {}), look_at(2, None, {}))
+def test_appends_are_shown_as_unavailable_without_a_leader() -> None:
+    assert "appends: unavailable" in shown(snapshot_at(1, 5, {}), snapshot_at(2, None, {}))
 
 
 def test_rate_across_a_new_epoch_is_unknown() -> None:
     # It begins behind all that the old one could have granted, so the tail leaps.
-    before, after = look_at(10.0, 100, {}), look_at(11.0, 2048, {})
+    before, after = snapshot_at(10.0, 100, {}), snapshot_at(11.0, 2048, {})
     assert after.tail is not None
     after = replace(after, tail=structs.replace(after.tail, epoch=Epoch(5)))
     assert entries_rate(before, after) is None
@@ -88,27 +88,27 @@ def test_rate_across_a_new_epoch_is_unknown() -> None:
 
 def test_server_that_answers_has_a_median_and_a_p99() -> None:
     snapshots = [
-        replace(look_at(at, 5, {}), servers=(replace(server({}), answer_s=at / 1000),))
+        replace(snapshot_at(at, 5, {}), servers=(replace(server({}), answer_s=at / 1000),))
         for at in range(1, 101)
     ]
     assert response_latency(snapshots, HERE) == Latency(0.051, 0.1)
     assert response_latency(snapshots, Address("127.0.0.1", 1)) is None
-    silent = replace(look_at(1, 5, {}), servers=(server(None),))
+    silent = replace(snapshot_at(1, 5, {}), servers=(server(None),))
     assert response_latency([silent], HERE) is None
 
 
 def test_problems_are_a_line_each_and_the_keys_p_j_k_show_the_rest() -> None:
-    look = look_at(1.0, 300, {})
+    snapshot = snapshot_at(1.0, 300, {})
     problem = "unit 9 " + "is silent " * 20
-    look = replace(look, health=replace(look.health, problems=(problem,) * 40))
-    assert len(shown(look, look).splitlines()) == 3 + 40
-    assert len(shown(look, look, "problems").splitlines()) == 3 + 3 * 40
+    snapshot = replace(snapshot, health=replace(snapshot.health, problems=(problem,) * 40))
+    assert len(shown(snapshot, snapshot).splitlines()) == 3 + 40
+    assert len(shown(snapshot, snapshot, "problems").splitlines()) == 3 + 3 * 40
 
     view, console = View(), Console(width=80, height=20)
 
     def first_line() -> str:
         with console.capture() as captured:
-            console.print(Viewport(screen([look], view), view), height=20)
+            console.print(Viewport(screen([snapshot], view), view), height=20)
         lines = captured.get().splitlines()
         assert len(lines) == 20
         return lines[0]
@@ -126,11 +126,11 @@ def test_problems_are_a_line_each_and_the_keys_p_j_k_show_the_rest() -> None:
 @pytest.mark.parametrize(
     ("typed", "keys"), [("sj", "sj"), ("\x1b", "\x1b"), ("\x1b[A", "k"), ("\x1b[C", "")]
 )
-def test_arrows_are_no_escape(typed: str, keys: str) -> None:
+def test_arrow_keys_are_not_mistaken_for_escape(typed: str, keys: str) -> None:
     assert keys_of(typed) == keys
 
 
-def test_keys_show_halt_and_end() -> None:
+def test_keys_toggle_sections_pause_and_quit() -> None:
     view = View()
     for key in "gcs x":
         view.press(key)

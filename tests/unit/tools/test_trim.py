@@ -35,7 +35,7 @@ REACHED = TrimReached(
 )
 
 
-def test_sentence_tells_files_bytes_and_units() -> None:
+def test_result_reports_files_bytes_and_units() -> None:
     assert reached_sentence(REACHED) == (
         "trimmed below 1,000: freed 3 journal files (96.0 MiB) on 6 units"
     )
@@ -69,7 +69,7 @@ def test_plan_needs_a_leader() -> None:
 PREFIX = Prefix(Offset(0), Offset(4741), (1_700_000_000_000_000, 1_700_003_600_900_000), 6)
 
 
-def test_question_tells_how_many_entries_of_which_time_on_how_many_units(
+def test_prompt_shows_entry_count_time_range_and_unit_count(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("TZ", "UTC")
@@ -85,7 +85,7 @@ def test_question_tells_how_many_entries_of_which_time_on_how_many_units(
 @pytest.mark.parametrize(
     ("typed", "goes_on"), [("y", True), ("Yes", True), ("", False), ("n", False)]
 )
-def test_trim_goes_on_only_after_a_yes(
+def test_trim_proceeds_only_after_a_yes(
     typed: str, goes_on: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO(f"{typed}\n"))
@@ -94,9 +94,9 @@ def test_trim_goes_on_only_after_a_yes(
     else:
         with pytest.raises(CommandError, match="nothing was trimmed"):
             confirm(PREFIX)
-    said = capsys.readouterr()
-    assert said.out == ""
-    assert "up to 4,741 entries" in said.err
+    captured = capsys.readouterr()
+    assert captured.out == ""
+    assert "up to 4,741 entries" in captured.err
 
 
 def test_trim_that_deletes_nothing_asks_nothing(capsys: pytest.CaptureFixture[str]) -> None:
