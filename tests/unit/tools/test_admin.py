@@ -1,4 +1,4 @@
-"""What `corfu unit`, `corfu layout` and `corfu sequencer` say of what the replicas answered."""
+"""Output of `corfu unit`, `corfu layout` and `corfu sequencer` for given replica replies."""
 
 from __future__ import annotations
 

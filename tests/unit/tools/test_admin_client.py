@@ -1,4 +1,4 @@
-"""Asking replicas: whose addresses they are."""
+"""The admin client rejects addresses that belong to different clusters."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`corfu alive`: its greeting is the one that every client sends."""
+"""`corfu alive`: its handshake constant matches the one that clients send."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`corfu chain`: what is said of units that differ, lag, or are being rebuilt."""
+"""`corfu chain`: reports on units that differ, lag, or are being rebuilt."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The `corfu` command as far as it goes without a cluster: what it refuses, and how it says so."""
+"""The `corfu` command without a cluster: argument checks, error messages and help."""
 
 from __future__ import annotations
 

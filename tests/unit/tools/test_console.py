@@ -1,4 +1,4 @@
-"""What the console says of a cluster: to its page, and to Prometheus."""
+"""The console's JSON state and Prometheus metrics."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who may look through the console and change something: asked of the application itself."""
+"""Access control of the console, tested directly against the ASGI application."""
 
 from __future__ import annotations
 
@@ -54,8 +54,8 @@ def call(
         sent.append(message)
 
     asyncio.run(application(monitor, token, actions)(scope, receive, send))
-    told = {name.decode().lower(): value.decode() for name, value in sent[0]["headers"]}
-    return sent[0]["status"], told, b"".join(each.get("body", b"") for each in sent[1:])
+    reply_headers = {name.decode().lower(): value.decode() for name, value in sent[0]["headers"]}
+    return sent[0]["status"], reply_headers, b"".join(each.get("body", b"") for each in sent[1:])
 
 
 def post(headers: dict[str, str], body: bytes = b"{}", **more: Any) -> int:
@@ -86,7 +86,7 @@ def test_token_in_the_address_becomes_a_cookie_that_other_sites_cannot_use() -> 
 
 
 def test_change_is_accepted_from_the_page_and_from_a_program() -> None:
-    # 400: it was read, and is no wish.
+    # 400: the request passed the access checks, and its body is invalid.
     assert post(TOKEN) == 400
     assert post({**COOKIE, "origin": f"http://{HOST}"}) == 400
     assert post({**COOKIE, "sec-fetch-site": "same-origin", "origin": "https://proxy"}) == 400
@@ -105,9 +105,9 @@ def test_change_from_a_page_of_another_site_is_refused(origin: str) -> None:
     assert post({**COOKIE, "origin": origin}) == 403
 
 
-@pytest.mark.parametrize("told", ["cross-site", "same-site", "none"])
-def test_change_with_a_cross_site_fetch_header_is_refused(told: str) -> None:
-    assert post({**COOKIE, "sec-fetch-site": told, "origin": f"http://{HOST}"}) == 403
+@pytest.mark.parametrize("fetch_site", ["cross-site", "same-site", "none"])
+def test_change_with_a_cross_site_fetch_header_is_refused(fetch_site: str) -> None:
+    assert post({**COOKIE, "sec-fetch-site": fetch_site, "origin": f"http://{HOST}"}) == 403
 
 
 @pytest.mark.parametrize(
@@ -126,7 +126,7 @@ def test_console_without_allow_admin_has_no_way_to_change_anything() -> None:
 
 
 @pytest.mark.parametrize(
-    "wish",
+    "request_body",
     [
         b"",
         b"[]",
@@ -139,8 +139,8 @@ def test_console_without_allow_admin_has_no_way_to_change_anything() -> None:
         b'{"do": "drain", "unit": 1' + b" " * 2000 + b"}",
     ],
 )
-def test_invalid_action_request_is_rejected_with_a_message(wish: bytes) -> None:
-    status, _, body = call("POST", "/plan", {**TOKEN, "content-type": JSON}, wish)
+def test_invalid_action_request_is_rejected_with_a_message(request_body: bytes) -> None:
+    status, _, body = call("POST", "/plan", {**TOKEN, "content-type": JSON}, request_body)
     assert status == 400
     assert body.startswith(b'{"error":"')
 

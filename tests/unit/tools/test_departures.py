@@ -1,4 +1,4 @@
-"""What `corfu status` says of units that left."""
+"""How `corfu status` reports units that left the layout."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`corfu deploy`: what is read from its file, where processes are placed, and what is written."""
+"""`corfu deploy`: parsing the description, placing servers, and the generated files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What `corfu dev` gives the command that it runs."""
+"""The environment that `corfu dev` passes to its command."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Training dictionaries: what is trained on, what is tried, and what is refused."""
+"""Dictionary training: the training and evaluation samples, and invalid input."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def _elsewhere(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 
 
 def test_training_holds_out_the_evaluation_records(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Were the last fifth trained on, too, the gain would be that of records known by heart."""
+    """Training on the evaluation records would overstate the gain."""
     seen: list[bytes] = []
     real = zstandard.train_dictionary
 
@@ -59,7 +59,7 @@ def test_gains_are_those_of_real_entries() -> None:
     single, middle, large = trained.gains
     assert single.plain == 24 + sum(map(len, others)) / len(others)
     assert single.plain >= single.compressed > 1.4 * single.with_dictionary
-    # Where records have company, they say themselves what they have in common.
+    # Large entries contain enough repetition to compress well without a dictionary.
     assert large.plain > 3 * large.compressed
     assert large.with_dictionary < 1.1 * large.compressed
     assert single.compressed > middle.compressed > large.compressed
@@ -68,7 +68,7 @@ def test_gains_are_those_of_real_entries() -> None:
 def test_gain_of_random_records_is_none() -> None:
     trained = train([os.urandom(100) for _ in range(1000)], 4096, 3)
     single = trained.gains[0]
-    # What does not shrink stands plain.
+    # Entries that do not shrink are stored uncompressed.
     assert single.plain == single.compressed == single.with_dictionary
 
 

@@ -1,4 +1,4 @@
-"""`corfu entry`: what readers get at an offset, by what its units say."""
+"""`corfu entry`: what readers get at an offset, given the replies of its units."""
 
 from __future__ import annotations
 

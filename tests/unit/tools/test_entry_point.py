@@ -1,4 +1,4 @@
-"""Ctrl-C while the `corfu` command still loads: it ends with 130 and says nothing."""
+"""Ctrl-C while the `corfu` command is loading exits silently with status 130."""
 
 import subprocess
 import sys

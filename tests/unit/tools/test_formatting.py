@@ -1,4 +1,4 @@
-"""Data folders that the tools make."""
+"""Data folders that the tools format."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Finding what is not whole, from what units say that are played by tables."""
+"""The hole search, against fake units that reply from tables."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def test_span_is_what_is_asked_for_between_closed_until_and_tail() -> None:
 
 
 class Units(AdminClient):
-    """Units that say what a table says; one without a table is silent."""
+    """Fake units that reply from a table. A unit without a table does not respond."""
 
     def __init__(self, held: dict[UnitId, dict[int, State]], trim_mark: int = 0) -> None:
         self.held = held

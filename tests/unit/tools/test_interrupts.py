@@ -11,7 +11,7 @@ from corfu.tools.cli.processes import interrupts_deferred
 
 
 def test_interrupt_delivered_to_another_thread_is_deferred() -> None:
-    """A mask holds back one thread only, and a handler runs in the main one, whoever took it."""
+    """A signal mask covers one thread, but the handler always runs in the main thread."""
     over, steps = threading.Event(), list[str]()
     older = threading.Thread(target=over.wait)
     older.start()

@@ -1,4 +1,4 @@
-"""`corfu key` where it needs no cluster, and what is said of a cluster's keys."""
+"""`corfu key` subcommands that need no cluster, and the key status lines."""
 
 import json
 

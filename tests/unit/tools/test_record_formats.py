@@ -1,4 +1,4 @@
-"""The forms of `corfu read`, and that `corfu append` takes frames back."""
+"""Output formats of `corfu read`, and the round trip of frames through `corfu append`."""
 
 from __future__ import annotations
 

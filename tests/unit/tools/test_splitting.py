@@ -1,4 +1,4 @@
-"""Cutting a stream of bytes into groups of lines."""
+"""Splitting a stream of bytes into batches of lines."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`corfu top`: rates of two looks, and keys."""
+"""`corfu top`: rates between two snapshots, and key handling."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def test_appends_are_shown_as_unavailable_without_a_leader() -> None:
 
 
 def test_rate_across_a_new_epoch_is_unknown() -> None:
-    # It begins behind all that the old one could have granted, so the tail leaps.
+    # A new epoch starts after the old reserved window, so the tail jumps.
     before, after = snapshot_at(10.0, 100, {}), snapshot_at(11.0, 2048, {})
     assert after.tail is not None
     after = replace(after, tail=structs.replace(after.tail, epoch=Epoch(5)))
@@ -117,7 +117,7 @@ def test_problems_are_a_line_each_and_the_keys_p_j_k_show_the_rest() -> None:
     for _ in range(100):
         view.press("j")
     assert first_line().startswith("unit 9")
-    # The end stays in sight, and the way back is not longer than the way there.
+    # Scrolling stops at the last line, so a few presses return to the top.
     for _ in range(10):
         view.press("k")
     assert first_line().startswith("epoch 4")

@@ -1,4 +1,4 @@
-"""What `corfu trim` says."""
+"""Messages and confirmation prompt of `corfu trim`."""
 
 from __future__ import annotations
 
@@ -83,13 +83,13 @@ def test_prompt_shows_entry_count_time_range_and_unit_count(
 
 
 @pytest.mark.parametrize(
-    ("typed", "goes_on"), [("y", True), ("Yes", True), ("", False), ("n", False)]
+    ("typed", "proceeds"), [("y", True), ("Yes", True), ("", False), ("n", False)]
 )
 def test_trim_proceeds_only_after_a_yes(
-    typed: str, goes_on: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    typed: str, proceeds: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO(f"{typed}\n"))
-    if goes_on:
+    if proceeds:
         confirm(PREFIX)
     else:
         with pytest.raises(CommandError, match="nothing was trimmed"):
