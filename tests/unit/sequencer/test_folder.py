@@ -190,7 +190,7 @@ def test_command_with_wrong_arguments_exits_2(capfd: pytest.CaptureFixture[str])
     ("text", "said"),
     [
         ("unit_dead=3", "unit_dead=3: expected NAME=VALUE, where NAME is one of heartbeat_s, "),
-        ("unit_dead_s=soon", "unit_dead_s=soon: float is wanted"),
+        ("unit_dead_s=soon", "unit_dead_s=soon: expected a JSON value of type float"),
         ("election_s_min=0.01", "0 < heartbeat_s < election_s_min"),
     ],
 )
