@@ -43,7 +43,7 @@ ENTRIES = st.one_of(
 
 @functools.cache
 def register() -> None:
-    """Tell hypothesis what the types of fields cannot say."""
+    """Register the constraints that field types cannot express with Hypothesis."""
     st.register_type_strategy(int, st.integers(0, 2**32 - 1))
     st.register_type_strategy(bytes, st.binary(max_size=200))
     st.register_type_strategy(str, st.text(max_size=30))

@@ -1,4 +1,4 @@
-"""Kafka's batches for tests, sound and forged."""
+"""Valid and forged Kafka batches for tests."""
 
 import cramjam
 from crc32c import crc32c
@@ -14,7 +14,7 @@ RECORDS = [
 
 
 def signed(batch):
-    """Return it with the right length and checksum."""
+    """Return the batch with its length and checksum corrected."""
     length = max(len(batch) - 12, 0).to_bytes(4)
     return batch[:8] + length + batch[12:17] + crc32c(batch[21:]).to_bytes(4) + batch[21:]
 

@@ -1,4 +1,4 @@
-"""Records that compress, dictionaries trained on such, and libraries that are not installed."""
+"""Test helpers: compressible records, trained dictionaries, and missing libraries."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ CLICKS_SEED = 11
 
 
 def clicks(count: int, seed: int = CLICKS_SEED) -> list[bytes]:
-    """Return records as a web site's click stream has them, some 150 bytes each."""
+    """Return click-stream records of about 150 bytes each."""
     rng = random.Random(seed)
     return [
         json.dumps(
@@ -43,7 +43,7 @@ def dictionary(seed: int = CLICKS_SEED) -> bytes:
 
 
 def every_compression() -> dict[str, Compression]:
-    """Return every way to compress, entries of all lengths included."""
+    """Return all compression settings, set to compress entries of any length."""
     return {
         "zstd": Compression("zstd", bytes_min=0),
         "zstd-19": Compression("zstd", level=19, bytes_min=0),

@@ -1,4 +1,4 @@
-"""Kafka's batches: as a client library makes and reads them, forged, and by both twins."""
+"""Kafka batches: against a client library, with forged input, and on both implementations."""
 
 import random
 import struct
@@ -190,7 +190,7 @@ def test_as_many_batches_as_are_said_to_fit_an_entry_do_and_keep_their_labels():
     labels = [BatchLabel(n + 1, n, 9, 2**63, n, 2**63, 3, size, -1) for n in range(count)]
     entry = encode_batches([bytes(size)] * count, labels, 5)
     assert batch_labels(headers_of(entry)) == labels
-    # As a version sees it that knows no column 7.
+    # As seen by a version that does not know column 7.
     assert list(EntryCodec(Compression()).decode_labels(entry)) == [
         Label(each.stream, each.slot) for each in labels
     ]

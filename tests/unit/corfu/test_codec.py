@@ -1,4 +1,4 @@
-"""Frames and bodies: every message survives the trip, and no bytes do harm."""
+"""Frames and bodies: every message round-trips, and malformed bytes are rejected safely."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ ENDLESS = (
     "Accept",
     "StateIs",
 )
-"""Whose last field is bytes up to the end: the frame says how many."""
+"""Messages whose last field extends to the end of the body."""
 
 
 def framed(wire: Encoded, cluster: ClusterId = CLUSTER) -> bytes:
@@ -81,7 +81,7 @@ def test_message_of_every_kind_survives_the_trip(kind: type[Message]) -> None:
     def check(message: Message) -> None:
         wire = encode(message)
         assert decoded(framed(wire)) == [message]
-        # One message, one encoding: nothing may follow it, nothing may be missing.
+        # Each message has one encoding, so trailing and missing bytes are both rejected.
         for body in (wire.body + b"\0", wire.body[:-1]):
             if body != wire.body and kind.__name__ not in ENDLESS:
                 with pytest.raises(WireError):
@@ -103,7 +103,7 @@ def test_several_frames_in_one_datagram_come_out_in_order(messages: list[Message
 
 @pytest.mark.rule("any-bytes")
 def test_mutated_frames_give_a_message_or_wire_error_only() -> None:
-    """Bits flipped, bytes cut, copied and replaced; then the same below a digest that fits."""
+    """Flip, cut, copy and replace bytes, first with a stale digest and then with a valid one."""
     rng = random.Random(1)
     samples = sample_wires(rng)
     datagrams = [framed(wire) for wire in samples]
@@ -295,10 +295,10 @@ def test_header_field_of_message_without_it_must_be_zero() -> None:
         cbor2.dumps([cbor2.CBORTag(36, "x")]),
         b"\x81\xc2\x41\x01",  # a big number
         b"\x9f\x01\xff",  # indefinite length
-        b"\xa2\x00\x01\x00\x01",  # a key twice
+        b"\xa2\x00\x01\x00\x01",  # a duplicate key
         b"\x81\x18\x01",  # 1, not in its shortest form
         b"\x81\x20",  # -1
-        b"\x81\xf5",  # true where a number is wanted
+        b"\x81\xf5",  # true in place of a number
         b"\x81" * 5000 + b"\x01",
         b"\x9b\xff\xff\xff\xff\xff\xff\xff\xff",
         b"\x5b\x00\x00\x00\xff\xff\xff\xff\xff",

@@ -1,4 +1,4 @@
-"""Compressed entries: round trips, what is refused, and what an entry may cost whoever reads it."""
+"""Compressed entries: round trips, invalid input, and the bounds on a reader's cost."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def test_compressed_entry_says_its_codec_and_is_smaller(way: str) -> None:
     data = CODECS[way].encode(records, 7)
     assert data[1] == NUMBERS[way]
     assert len(data) < len(encode_entry(records, 7)) / 2
-    # Compressed once means the same bytes each time: an entry has one digest.
+    # Compression must be deterministic, because an entry has one digest.
     assert CODECS[way].encode(records, 7) == data
 
 
@@ -117,7 +117,7 @@ def test_entry_below_the_least_size_stands_plain() -> None:
 
 
 def test_codec_without_compression_packs_by_the_plain_function_itself() -> None:
-    """What does not compress pays nothing for those that do."""
+    """An incompressible entry is stored without any overhead."""
     assert EntryCodec(Compression()).encode is encode_entry
 
 
@@ -128,7 +128,7 @@ def test_headers_of_later_versions_are_skipped() -> None:
         assert _decoded(longer) == _decoded(data)
 
 
-# What is refused.
+# Invalid input.
 
 
 @pytest.mark.parametrize("way", WAYS)
@@ -170,11 +170,11 @@ def test_plain_decoder_refuses_compressed_entries() -> None:
         decode_entry(CODECS["zstd"].encode(clicks(5), 3))
 
 
-# What an entry may cost.
+# Bounds on a reader's cost.
 
 
 def _forged(codec: int, count: int, expanded: int, data: bytes) -> bytes:
-    """Return an entry that says it has `expanded` bytes, whatever `data` expands to."""
+    """Return an entry that declares `expanded` bytes, whatever `data` expands to."""
     plain = encode_entry([b""], 0)
     head = plain[:8] + struct.pack(">I", count) + plain[12:]
     id_ = dictionary_id(dictionary()) if codec == CODEC_ZSTD_DICTIONARY else 0
@@ -189,7 +189,7 @@ def _zstd(data: bytes, *, write_content_size: bool = True) -> bytes:
 
 _ZEROS = bytes(64 << 20)
 _BOMBS = {
-    # 64 MiB of zeros, and the truth, or a lie, about them.
+    # 64 MiB of zeros, with a true or a false declared size.
     "zstd, true size": (CODEC_ZSTD, 64 << 20, _zstd(_ZEROS)),
     "zstd, small size": (CODEC_ZSTD, 1000, _zstd(_ZEROS)),
     "zstd, frame without size": (CODEC_ZSTD, 1000, _zstd(_ZEROS, write_content_size=False)),
@@ -222,12 +222,12 @@ def test_bomb_is_refused_in_bounded_memory(name: str) -> None:
 
 
 def test_wide_window_is_refused() -> None:
-    """A frame that wants 128 MiB of window costs nobody 128 MiB, though its content is small."""
+    """A small frame that declares a 128 MiB window must not allocate that window."""
     parameters = zstandard.ZstdCompressionParameters(window_log=27, write_content_size=1)
     compressor = zstandard.ZstdCompressor(compression_params=parameters).compressobj(size=5000)
     frame = compressor.compress(bytes(4000)) + compressor.flush(zstandard.COMPRESSOBJ_FLUSH_BLOCK)
     frame += compressor.compress(bytes(1000)) + compressor.flush()
-    # Not a single segment any more: the window is said apart, in the byte behind the descriptor.
+    # Clear the single-segment flag, so that the byte after the descriptor holds the window size.
     assert frame[4] & 0x20
     head = bytearray(frame)
     size = head[5:7]
@@ -273,7 +273,7 @@ def test_entry_of_a_dictionary_that_was_not_given_names_it() -> None:
 
 
 def test_entry_with_another_dictionarys_id_gives_no_wrong_records() -> None:
-    """Only a forger can make one: its records are refused, or are those that the bytes say."""
+    """An entry with a forged dictionary id is rejected, or decodes to the records it holds."""
     data = bytearray(CODECS["dictionary"].encode(clicks(200), 0))
     data[24:32] = dictionary_id(dictionary(seed=2)).to_bytes(8, "big")
     codec = EntryCodec(Compression(dictionaries=(dictionary(seed=2),)))

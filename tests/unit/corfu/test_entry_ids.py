@@ -1,4 +1,4 @@
-"""Entry ids: never twice the same, and who made them."""
+"""Entry ids are unique, and identify the client that created them."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ def test_ids_of_a_client_are_all_different_and_name_it() -> None:
     made = [ids.new(), *cut(ids.several(64)), ids.new()]
     assert len(set(made)) == len(made) == 66
     assert {client_of(id_) for id_ in made} == {client}
-    # Also where the system's random numbers are always the same.
+    # Even if the system's random numbers are constant.
     poor = EntryIds(client, bytes)
     assert len({poor.new() for _ in range(300)}) == 300
 
 
 def test_ids_of_a_client_that_is_there_twice_are_different() -> None:
-    # As after a fork, or in two copies of a machine that was saved while it ran.
+    # As after a fork, or in two copies of a running machine's snapshot.
     one = EntryIds(new_client_id(os.urandom), os.urandom)
     one.several(5)
     other = copy.copy(one)
@@ -49,7 +49,7 @@ def test_id_that_names_no_client_is_not_taken_for_one_that_does() -> None:
 @pytest.mark.usefixtures("each_way")
 def test_entries_of_a_log_carry_its_client_id_whatever_becomes_of_them() -> None:
     async def lossy(_: Address, message: Message) -> Drop | None:
-        # Every second Write is lost: those entries go on in Python.
+        # Every second Write is lost, so those entries continue on the Python path.
         return DROP if isinstance(message, Write) and message.offset % 2 else None
 
     async def test(cluster: FakeCluster, log: LogClient) -> None:

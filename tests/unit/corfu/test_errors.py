@@ -1,4 +1,4 @@
-"""Every exception class that the package has is copied and pickled without a change."""
+"""Every exception class of the package survives copying and pickling unchanged."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ SAMPLES: dict[object, object] = {
     Code: Code.INVALID_RECORD,
     list[int]: [1, 2],
 }
-"""A value for each type that an exception's `__init__` takes; a new type is to be added."""
+"""A sample value for each parameter type of an exception's `__init__`. Add new types here."""
 
 
 def _below(kind: type[BaseException]) -> Iterator[type[BaseException]]:
@@ -57,7 +57,7 @@ def exception_classes() -> list[type[BaseException]]:
 
 
 def made(kind: type[BaseException]) -> BaseException:
-    """Return an exception of that class, with a value for all that it takes."""
+    """Return an instance of the class, with a sample value for each parameter."""
     own = inspect.getattr_static(kind, "__init__")
     if not inspect.isfunction(own):
         return kind("words")
@@ -71,7 +71,7 @@ def made(kind: type[BaseException]) -> BaseException:
 
 
 def differences(error: BaseException) -> list[str]:
-    """Say which ways of copying change the error."""
+    """Return the ways of copying that change the error."""
     ways = {
         "copy": copy.copy,
         "deepcopy": copy.deepcopy,

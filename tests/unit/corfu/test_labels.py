@@ -1,4 +1,4 @@
-"""Labels of records: round trips by every codec, records without them, and what is refused."""
+"""Record labels: round trips with every codec, unlabelled records, and invalid input."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ def test_every_cut_of_the_columns_is_refused():
     summary, columns = summary_of(headers), bytes(columns_of(headers).data)
     assert decode_labels(summary, columns, 3) == tuple(labels)
     for end in range(len(columns)):
-        # Without a whole column it may say less, never something else.
+        # With a whole column missing, labels may lack values but are never wrong.
         try:
             found = decode_labels(summary, columns[:end], 3)
         except WireError:

@@ -1,4 +1,4 @@
-"""Names of hosts: where they lead, and when they are looked up again."""
+"""The DNS cache: what host names resolve to, and when they are looked up again."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ ONE, TWO = Address("10.0.0.1", 9710), Address("10.0.0.2", 9710)
 
 
 def found(names: NameCache, now: float, *addresses: Address) -> Address | None:
-    """Look the name up at `now`, which must be due."""
+    """Complete a lookup of the name at `now`, which must be due."""
     assert names.resolve(NAME) is None or now > 0
     assert names.claim_lookup(NAME, now)
     assert not names.claim_lookup(NAME, now), "one look-up at a time"
@@ -45,7 +45,7 @@ def test_name_is_looked_up_again_only_when_nobody_answers_there() -> None:
         assert not names.claim_lookup(NAME, at)
     assert not names.claim_lookup(NAME, at + SILENT_S / 2)
     assert found(names, at + SILENT_S, TWO) == TWO
-    # Nobody there either: not at once again, for the machine may be on its way.
+    # That address is silent too. Do not retry at once, because the host may be starting.
     assert not names.claim_lookup(NAME, at + 2 * SILENT_S)
     assert names.claim_lookup(NAME, at + SILENT_S + TTL_S)
 
@@ -65,7 +65,7 @@ def test_name_of_several_machines_leads_to_the_next_one_when_one_is_silent() -> 
 
 
 class Named:
-    """A driver that sends to a name; a test says where that leads."""
+    """A driver that sends to a host name, which the test resolves."""
 
     def __init__(self) -> None:
         self.loop = VirtualLoop()

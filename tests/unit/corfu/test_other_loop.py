@@ -1,4 +1,4 @@
-"""A log that is used from another event loop than its own says so at once."""
+"""Using a log from another event loop fails immediately."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_local_log_in_a_second_loop_refuses_every_call(tmp_path: Path) -> None:
             assert other.run(_refused(log)) == list(CALLS)
             with pytest.raises(corfu.UsageError, match="another event loop"):
                 other.run(log.close())
-        # In its own loop it goes on, also after a pause.
+        # In its own loop the log keeps working, even after a pause.
         assert own.run(log.append(b"y")).offset == 1
         own.run(log.close())
 
@@ -107,7 +107,7 @@ def test_own_loop_is_told_from_others_in_its_thread_and_elsewhere() -> None:
     assert loop.run_until_complete(asked(own))
     assert not asyncio.run(asked(own))
     assert not elsewhere(lambda: asked(own), asyncio.run)
-    # A loop may go on in another thread.
+    # A loop may be resumed in another thread.
     assert elsewhere(lambda: asked(own), loop.run_until_complete)
     assert loop.run_until_complete(asked(own))
     loop.close()

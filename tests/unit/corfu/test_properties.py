@@ -63,7 +63,7 @@ def test_layout_well_formed_gives_each_offset_one_segment_and_one_chain(
     assert holding == [placed.segment_of(Offset(offset))]
     ids = tuple(unit.id for unit in placed.chain_of(Offset(offset)))
     assert ids == holding[0].chains[offset % len(holding[0].chains)]
-    # The units see it in the same way: those of the chain, and nobody else, have a seat there.
+    # The units agree: exactly those in the chain have a chain position for the offset.
     seated = {
         unit.id
         for unit in placed.units
@@ -143,7 +143,7 @@ def test_reassembly_of_fragments_in_any_order_gives_each_body_once_and_stays_in_
         body, _ = reassembly.add(frame, SENDER, 1.0)
         if body is not None:
             whole.append((frame.request.sequence, bytes(body)))
-        # One body may stand alone above the bound; it goes when another one comes.
+        # A single body may exceed the bound. It is evicted when another one arrives.
         assert reassembly.bytes_held <= max(room, 200 + 512)
     assert set(whole) <= set(enumerate(bodies))
     if room > 1500:

@@ -1,4 +1,4 @@
-"""The public package: its names are there, and importing it costs next to nothing."""
+"""The public package exports all its names, and importing it is cheap."""
 
 import ast
 import importlib

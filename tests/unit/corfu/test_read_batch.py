@@ -1,4 +1,4 @@
-"""Records as programs have them: a pair that also knows its time."""
+"""`Record` and `Batch`: (position, data) pairs that also have a timestamp."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_record_keeps_its_time_however_it_is_copied(either: ModuleType | None) -
 
 
 def test_record_pickled_before_it_had_a_time_is_still_read() -> None:
-    # What `pickle.dumps(Record(Position(3, 1), b"x"), 2)` gave then.
+    # The result of `pickle.dumps(Record(Position(3, 1), b"x"), 2)` in that version.
     old = (
         b"\x80\x02ccorfu.types\nRecord\nq\x00ccorfu.types\nPosition\nq\x01K\x03K\x01\x86q\x02\x81q"
         b"\x03c_codecs\nencode\nq\x04X\x01\x00\x00\x00xq\x05X\x06\x00\x00\x00latin1q\x06\x86q\x07R"
@@ -88,7 +88,7 @@ def test_each_record_of_a_batch_has_the_time_of_its_entry(either: ModuleType | N
     times = [1.0, 3.0, 3.0, 3.0, 2.0, 2.0]
     assert [record.time for record in found] == list(found.times()) == times
     assert [found[index].time for index in range(6)] == times
-    # Kept or not: those that a loop let go are used again.
+    # Test with and without keeping the records, because discarded ones are reused.
     assert [record.time for record in list(found)] == times
 
 

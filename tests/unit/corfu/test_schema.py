@@ -1,4 +1,4 @@
-"""Strict CBOR: one value, one encoding; what is decoded is the shape asked for, or WireError."""
+"""Strict CBOR: each value has one encoding, and decoding validates the exact type."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def test_wrong_number_of_fields_is_refused(count: int) -> None:
     [
         schema.pack(VALUE) + b"\0",
         schema.pack(VALUE)[:-1],
-        b"\xd9\xd9\xf7" + schema.pack(VALUE),  # the tag that says: this is CBOR
+        b"\xd9\xd9\xf7" + schema.pack(VALUE),  # the self-described CBOR tag
         b"\x87\x18\x07" + schema.pack(VALUE)[2:],  # 7, but longer than needed
         b"\x9f" + schema.pack(VALUE)[1:] + b"\xff",  # indefinite length
         b"",

@@ -1,4 +1,4 @@
-"""Seeking a time, against looking at every entry."""
+"""The search by timestamp, compared with a linear scan."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ NOT_DATA = (State.JUNK, State.LOST, State.TRIMMED)
 
 
 class Numbered:
-    """A log as a list of times; None: an offset without an entry. Counts what is read."""
+    """A log modelled as a list of timestamps, with None for no entry. It counts the reads."""
 
     def __init__(self, times: Sequence[int | None], start: int = 0) -> None:
         self.times = times
@@ -110,7 +110,7 @@ def test_seek_takes_logarithmically_many_reads(length: int, junk_share: float) -
     for wanted in (-1, 0, length // 3, length // 2 + 1, length - 1, length):
         log = Numbered(times)
         assert log.seek(wanted) == log.naive(wanted)
-        # Each step halves what is left, and looks at a few neighbours.
+        # Each step halves the range, and reads a few neighbours.
         assert log.asked <= (1 + 2 * bool(junk_share)) * math.log2(length) + 2
         assert log.listed <= (1 + 64 * bool(junk_share)) * math.log2(length) + 8
 
@@ -118,7 +118,7 @@ def test_seek_takes_logarithmically_many_reads(length: int, junk_share: float) -
 @pytest.mark.rule("seek-never-too-late")
 @pytest.mark.parametrize("wanted", [4, 5, 6, 9])
 def test_seek_over_a_long_run_of_junk_stays_bounded_and_never_skips(wanted: int) -> None:
-    # One entry, which no neighbour of a middle hits, in many offsets without any.
+    # A single entry in a long gap, placed so that no probe finds it.
     times: list[int | None] = [None] * 300_000
     times[:10] = [0, 1, 2, 3, 4, *[None] * 5]
     times[222_222] = 5

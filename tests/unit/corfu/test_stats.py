@@ -1,4 +1,4 @@
-"""`log.stats`: what a log has done, how fast, and what went wrong."""
+"""`log.stats`: totals, rates, latencies and failure counts."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_stats_count_what_was_appended_and_read() -> None:
         assert [record.data async for record in log.scan()] == [*RECORDS, b"four", *[b"12"] * 5]
         stats = log.stats
         assert (stats.entries_read, stats.records_read, stats.bytes_read) == (5, 13, 34)
-        # Only what the program was given counts.
+        # Only records that were delivered to the program count.
         start, end = Position(Offset(0), 1), Position(Offset(2), 2)
         assert len([record async for record in log.scan(start, end)]) == 5
         assert log.stats.records_read - stats.records_read == 5
@@ -65,7 +65,7 @@ def test_stats_tell_what_is_under_way_and_how_long_appends_took() -> None:
         stats = log.stats
         assert 0 < stats.append_p50_s <= stats.append_p99_s <= quick_s * 1.01
         assert stats.append_max_s == pytest.approx(0.02 + quick_s, rel=0.1)
-        # A minute later nobody speaks of it any more.
+        # A minute later, the slow append is no longer reported.
         await asyncio.sleep(60)
         assert (log.stats.append_max_s, log.stats.records_appended) == (0, 100)
 
@@ -93,7 +93,7 @@ def test_stats_count_what_went_wrong() -> None:
 
     async def test(_: FakeCluster, log: LogClient) -> None:
         nonlocal silent_until
-        # Somebody has filled the offset that the next entry gets.
+        # Another client has filled the offset that the next entry gets.
         cluster.head[Offset(cluster.tail)] = cluster.held[Offset(cluster.tail)] = junk_at(0)
         await log.append(b"x")
         assert (log.stats.retries, log.stats.failovers) == (1, 0)
@@ -133,7 +133,7 @@ def test_stats_may_be_read_on_any_thread_and_after_a_fork(tmp_path: Path) -> Non
         assert log.stats.records_appended == 3000
         child = os.fork()
         if not child:
-            # No pytest in here: the child ends at once, and says by its status what it saw.
+            # The child must not run pytest: it exits at once, and reports through its exit status.
             os._exit(0 if log.stats.records_appended == 0 else 1)
         assert os.waitpid(child, 0)[1] == 0
 
@@ -152,5 +152,5 @@ def test_tallies_put_together_are_one_of_all() -> None:
     assert (both.entries, both.records, both.bytes) == (500, whole.records, whole.bytes)
     assert both.rates(now, 0) == whole.rates(now, 0)
     assert both.times(now) == whole.times(now)
-    # The one that goes on counting is left alone.
+    # The original counter is unchanged.
     assert one.entries + other.entries == 500

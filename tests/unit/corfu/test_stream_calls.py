@@ -1,4 +1,4 @@
-"""Streams as programs use them: of a cluster, in Python and compiled, and of an embedded log."""
+"""The stream API: on a cluster with and without the fast path, and on an embedded log."""
 
 import asyncio
 import random

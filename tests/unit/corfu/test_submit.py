@@ -26,7 +26,7 @@ def test_submitted_records_go_together_and_each_has_its_position() -> None:
         positions = [await each for each in submitted]
         assert positions == [Position(positions[0].offset, index) for index in range(5)]
         assert submitted[0].done()
-        # Awaited again, it answers again.
+        # A second await returns the same result.
         assert await submitted[3] == positions[3]
         assert records_written(cluster) == [(b"0", b"1", b"2", b"3", b"4")]
 
@@ -108,7 +108,7 @@ def test_error_after_a_cancelled_wait_is_not_reported_as_overlooked() -> None:
         await asyncio.sleep(2)
         gc.collect()
         assert reported == []
-        # One that nobody ever waited for is.
+        # The failure of a record that was never awaited is reported.
         log.submit(b"2", timeout=1)
         await asyncio.sleep(2)
         gc.collect()
@@ -135,7 +135,7 @@ def test_timeout_of_a_later_record_is_its_own() -> None:
             ends[name] = cluster.now()
 
         async with asyncio.TaskGroup() as group:
-            # The first two entries are made at once, what comes then waits in the queue.
+            # The first two entries are packed at once, and later records wait in the queue.
             group.create_task(end("short", 1.0))
             group.create_task(end("long", 3.0))
             await asyncio.sleep(0.5)
@@ -173,7 +173,7 @@ def test_drain_lets_full_entries_leave_while_the_program_goes_on_submitting() ->
         for _ in range(100):
             submitted.append(log.submit(bytes(400)))
             await log.drain()
-        # It has waited for none of them, and yet tokens were asked for.
+        # Tokens were requested although the program has awaited none of the records.
         counts = [asked.count for _, asked in cluster.asked if isinstance(asked, GetToken)]
         assert sum(counts) > 20
         assert [await each for each in submitted] == sorted([await each for each in submitted])

@@ -1,4 +1,4 @@
-"""Spans of what a program asks of a log."""
+"""OpenTelemetry spans of the calls on a log."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.unit.corfu.client_world import DROP, Drop, FakeCluster, run
 
 
 class Spans:
-    """What was exported, by the names of the calls."""
+    """The exported spans, by call name."""
 
     def __init__(self) -> None:
         self.provider = TracerProvider(shutdown_on_exit=False)
@@ -44,7 +44,7 @@ def spans() -> Spans:
 
 
 def own(span: ReadableSpan) -> dict[str, object]:
-    """What a span says beside what all of its log do."""
+    """Return a span's attributes, without those that all spans of its log share."""
     general = {"system", "operation.name", "operation.type", "destination.name", "client.id"}
     found = {name.removeprefix("messaging."): value for name, value in span.attributes.items()}
     return {name: value for name, value in found.items() if name not in general}
@@ -150,7 +150,7 @@ def test_log_without_an_event_loop_has_the_callers_span_for_parent(
 
 async def test_tracing_goes_to_the_programs_provider_if_none_is_given(tmp_path: Path) -> None:
     async with corfu.local(tmp_path, tracing=True) as log:
-        # None is set up: nothing is recorded, and all works.
+        # Without a provider, nothing is recorded and all calls work.
         assert await log.append(b"x") == (0, 0)
         assert not trace.get_current_span().is_recording()
 
