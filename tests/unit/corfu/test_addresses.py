@@ -34,7 +34,7 @@ def test_servers_also_take_ipv6_without_brackets() -> None:
 
 
 @pytest.mark.parametrize("text", ["0.0.0.0:9700", "[::]:9700", ":::9700"])
-def test_address_where_nobody_finds_a_server_is_refused_for_others(text: str) -> None:
+def test_wildcard_address_cannot_be_advertised(text: str) -> None:
     assert is_unspecified(parse_server_address(text))
     with pytest.raises(UsageError, match="give the IP address or host name at which they reach"):
         parse_reachable(text)
@@ -59,13 +59,13 @@ def test_address_where_nobody_finds_a_server_is_refused_for_others(text: str) ->
         ("127.0.0.1:1,127.0.0.1:1", "twice"),
     ],
 )
-def test_address_wrong_names_its_bad_part(text: str, bad: str) -> None:
+def test_invalid_address_error_names_the_bad_part(text: str, bad: str) -> None:
     with pytest.raises(UsageError) as caught:
         parse_addresses(text)
     assert bad in str(caught.value)
 
 
-def test_name_that_leads_nowhere_is_said_where_nobody_answers() -> None:
+def test_unresolved_name_is_marked_among_tried_addresses() -> None:
     known, unknown = Address("db-1", 9700), Address("db-one", 9700)
     places = {known: Address("10.0.0.1", 9700)}
     assert format_tried([known, unknown], places.get) == (

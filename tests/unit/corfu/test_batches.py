@@ -37,7 +37,7 @@ PLAIN = SOUND[BATCH_HEAD_BYTES:]
 
 
 @pytest.fixture(params=["python", "compiled"])
-def twin(request, monkeypatch):
+def implementation(request, monkeypatch):
     if request.param == "python":
         monkeypatch.setattr(batches, "native", lambda: None)
     elif native() is None:
@@ -53,14 +53,14 @@ def counted(count):
     return changed(57, "i", count, batch=changed(23, "i", count - 1))
 
 
-def flaw_of(batch):
+def error_code_of(batch):
     with pytest.raises(BadBatchError) as caught:
         check_batch(batch)
     return caught.value.error_code
 
 
 @pytest.mark.parametrize("codec", Codec)
-def test_batch_of_a_client_library_is_checked_and_opened(twin, codec):
+def test_batch_of_a_client_library_is_checked_and_opened(implementation, codec):
     records = [*RECORDS, (b"long", random.Random(1).randbytes(1000) * 600, (), 1_700_000_000_000)]
     builder = DefaultRecordBatchBuilder(2, codec, 1, 77, 3, 40, 1 << 20)
     for number, (key, data, headers, time_ms) in enumerate(records):
@@ -73,7 +73,7 @@ def test_batch_of_a_client_library_is_checked_and_opened(twin, codec):
 
 
 @pytest.mark.parametrize("codec", Codec)
-def test_batch_made_here_is_read_by_a_client_library_at_its_offset(twin, codec):
+def test_batch_made_here_is_read_by_a_client_library_at_its_offset(implementation, codec):
     batch = DefaultRecordBatch(b"".join(at_offset(make_batch(RECORDS, codec=codec), 2**40)))
     assert batch.validate_crc()
     assert batch.max_timestamp == RECORDS[1][3]
@@ -87,7 +87,7 @@ def test_marker_is_a_control_batch_that_no_producer_may_send(commits):
     batch = DefaultRecordBatch(marker)
     assert (batch.is_control_batch, batch.is_transactional, batch.producer_id) == (True, True, 77)
     assert [record.key for record in batch] == [int(commits).to_bytes(4)]
-    assert flaw_of(marker) is BatchErrorCode.INVALID_RECORD
+    assert error_code_of(marker) is BatchErrorCode.INVALID_RECORD
 
 
 FORGED = {
@@ -115,9 +115,9 @@ FORGED = {
 
 
 @pytest.mark.parametrize("name", FORGED)
-def test_forged_batch_is_refused(twin, name):
+def test_forged_batch_is_refused(implementation, name):
     batch, error_code = FORGED[name]
-    assert flaw_of(batch) is error_code
+    assert error_code_of(batch) is error_code
 
 
 def test_newest_time_is_that_of_the_records_whatever_the_head_says():
@@ -128,8 +128,8 @@ def test_compressed_bytes_cut_anywhere_or_followed_by_more_are_refused():
     for batch in (xerial(RECORDS), *(make_batch(RECORDS, codec=codec) for codec in Codec)):
         assert open_batch(batch) == RECORDS
         for end in range(BATCH_HEAD_BYTES, len(batch)):
-            assert flaw_of(signed(batch[:end])) is BatchErrorCode.INVALID_RECORD
-        assert flaw_of(signed(batch + b"\0")) is BatchErrorCode.INVALID_RECORD
+            assert error_code_of(signed(batch[:end])) is BatchErrorCode.INVALID_RECORD
+        assert error_code_of(signed(batch + b"\0")) is BatchErrorCode.INVALID_RECORD
 
 
 def test_zstd_may_come_in_several_frames():
@@ -140,7 +140,7 @@ def test_zstd_may_come_in_several_frames():
 def test_lz4_that_would_stop_java_consumers_is_refused():
     records = [(None, bytes(200_000), (), 0)]
     body = lz4.frame.compress(make_batch(records)[BATCH_HEAD_BYTES:], block_linked=True)
-    assert flaw_of(with_body(Codec.LZ4, body, records)) is BatchErrorCode.INVALID_RECORD
+    assert error_code_of(with_body(Codec.LZ4, body, records)) is BatchErrorCode.INVALID_RECORD
 
 
 @pytest.mark.parametrize("kind", ["GZIP", "SNAPPY", "xerial", "LZ4", "ZSTD"])
@@ -153,14 +153,14 @@ def test_bomb_is_refused_before_it_is_expanded(kind, monkeypatch):
         bomb = make_batch([(None, bytes(8 << 20), (), 0)], codec=Codec[kind])
     tracemalloc.start()
     try:
-        assert flaw_of(bomb) is BatchErrorCode.MESSAGE_TOO_LARGE
+        assert error_code_of(bomb) is BatchErrorCode.MESSAGE_TOO_LARGE
         assert tracemalloc.get_traced_memory()[1] < 2 << 20
     finally:
         tracemalloc.stop()
 
 
 @pytest.mark.skipif(native() is None, reason="the compiled module is not there")
-def test_twins_make_the_same_bytes_and_refuse_the_same_damage():
+def test_fast_path_and_fallback_encode_alike_and_reject_the_same_damage():
     rng, fast_path, refused = random.Random(1), native(), 0
     values = [None, b"", b"v", b"value"]
     for _ in range(200):
@@ -183,7 +183,7 @@ def test_twins_make_the_same_bytes_and_refuse_the_same_damage():
     assert 1000 < refused < 4000
 
 
-def test_as_many_batches_as_are_said_to_fit_an_entry_do_and_keep_their_labels():
+def test_batches_that_pass_fit_entry_fit_and_keep_their_labels():
     assert fit_entry(1, BATCH_BYTES_MAX)
     count = max(n for n in range(2000) if fit_entry(n, 0))
     size = max(n for n in range(2000) if fit_entry(count, count * n))

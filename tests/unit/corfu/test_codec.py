@@ -75,7 +75,7 @@ def decoded(datagram: bytes) -> list[Message]:
 
 
 @pytest.mark.parametrize("kind", KINDS.values(), ids=lambda kind: kind.__name__)
-def test_message_of_every_kind_survives_the_trip(kind: type[Message]) -> None:
+def test_message_of_every_kind_round_trips(kind: type[Message]) -> None:
     @settings(max_examples=some(25), deadline=None, suppress_health_check=list(HealthCheck))
     @given(messages_of(kind))
     def check(message: Message) -> None:
@@ -199,7 +199,7 @@ def test_bad_frame_drops_all_that_follows_and_nothing_before() -> None:
         (random.Random(1).randbytes(500), "foreign"),
     ],
 )
-def test_datagram_that_is_none_of_ours_is_named(datagram: bytes, fault: str) -> None:
+def test_invalid_datagram_reports_its_fault(datagram: bytes, fault: str) -> None:
     assert decode_untrusted(datagram) == ([], fault)
 
 
@@ -236,7 +236,7 @@ def test_larger_body_is_refused_on_both_sides() -> None:
 @given(ADDRESSES)
 @example(Address("::1", 0))
 @example(Address("255.255.255.255", 65535))
-def test_address_survives_the_trip(address: Address) -> None:
+def test_address_round_trips(address: Address) -> None:
     packed = pack_address(address)
     assert unpack_address(memoryview(b"ab" + packed + b"c"), 2) == (address, 2 + len(packed))
 

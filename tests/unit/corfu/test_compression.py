@@ -89,7 +89,7 @@ def test_compressed_entry_says_its_codec_and_is_smaller(way: str) -> None:
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_entry_that_does_not_shrink_stands_plain(way: str) -> None:
+def test_entry_that_does_not_shrink_stays_uncompressed(way: str) -> None:
     records = [random.Random(3).randbytes(5000)]
     assert CODECS[way].encode(records, 7) == encode_entry(records, 7)
 
@@ -102,7 +102,7 @@ def test_largest_entry_compressed_is_read(way: str) -> None:
     assert _decoded(data).records == (record,)
 
 
-def test_entry_below_the_least_size_stands_plain() -> None:
+def test_entry_below_the_minimum_size_stays_uncompressed() -> None:
     record = b"a" * 100
     for way, compressed in [
         (Compression("zstd"), False),
@@ -116,7 +116,7 @@ def test_entry_below_the_least_size_stands_plain() -> None:
         assert (data[1] != CODEC_NONE) is compressed, way
 
 
-def test_codec_without_compression_packs_by_the_plain_function_itself() -> None:
+def test_codec_without_compression_uses_encode_entry_directly() -> None:
     """An incompressible entry is stored without any overhead."""
     assert EntryCodec(Compression()).encode is encode_entry
 
@@ -165,7 +165,7 @@ def test_unknown_codec_is_refused_and_never_guessed(codec: int) -> None:
         READER.decode(bytes(data))
 
 
-def test_plain_decoder_refuses_compressed_entries() -> None:
+def test_decode_entry_refuses_compressed_entries() -> None:
     with pytest.raises(WireError, match="codec 1"):
         decode_entry(CODECS["zstd"].encode(clicks(5), 3))
 
@@ -293,7 +293,7 @@ def test_dictionary_makes_small_records_smaller() -> None:
 
 
 @pytest.mark.parametrize("bad", [b"{}", b"x" * 5000, dictionary()[:100]])
-def test_dictionary_that_is_none_is_a_usage_error(bad: bytes) -> None:
+def test_invalid_dictionary_is_a_usage_error(bad: bytes) -> None:
     with pytest.raises(UsageError, match="not a trained zstd dictionary"):
         EntryCodec(Compression(dictionaries=(bad,)))
 
@@ -314,12 +314,12 @@ def test_dictionary_that_is_none_is_a_usage_error(bad: bytes) -> None:
         {"dictionaries": (bytes(DICTIONARY_BYTES_MAX + 1),)},
     ],
 )
-def test_compression_that_cannot_be_is_refused(settings: dict[str, object]) -> None:
+def test_invalid_compression_settings_are_refused(settings: dict[str, object]) -> None:
     with pytest.raises(ValueError, match=r"is|level|dictionary"):
         Compression(**settings)  # type: ignore[arg-type]
 
 
-def test_arguments_go_before_settings() -> None:
+def test_arguments_override_settings() -> None:
     base = Compression("zstd", level=7, dictionaries=(b"base",))
     assert compression_of(base, None, ()) == base
     assert compression_of(base, None, (b"a", b"b")).dictionaries == (b"a", b"b")

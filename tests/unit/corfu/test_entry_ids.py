@@ -31,7 +31,7 @@ def test_ids_of_a_client_are_all_different_and_name_it() -> None:
     assert len({poor.new() for _ in range(300)}) == 300
 
 
-def test_ids_of_a_client_that_is_there_twice_are_different() -> None:
+def test_ids_of_a_duplicated_client_are_different() -> None:
     # As after a fork, or in two copies of a running machine's snapshot.
     one = EntryIds(new_client_id(os.urandom), os.urandom)
     one.several(5)
@@ -39,7 +39,7 @@ def test_ids_of_a_client_that_is_there_twice_are_different() -> None:
     assert not {*cut(one.several(64))} & {*cut(other.several(64))}
 
 
-def test_id_that_names_no_client_is_not_taken_for_one_that_does() -> None:
+def test_random_id_is_not_attributed_to_a_client() -> None:
     rng = random.Random(1)
     random_ids = [EntryId(rng.randbytes(16)) for _ in range(10_000)]
     assert sum(client_of(id_) is not None for id_ in random_ids) <= 2

@@ -49,7 +49,7 @@ def entry(codec: EntryCodec, labels: list[Label]) -> bytes:
 @pytest.mark.parametrize("name", CODECS)
 @settings(max_examples=some(200))
 @given(labels=st.lists(LABELS, min_size=1, max_size=80), times=st.data())
-def test_labels_survive_the_trip_and_the_records_stand_as_without(name, labels, times):
+def test_labels_round_trip_and_leave_the_records_unchanged(name, labels, times):
     if times.draw(st.booleans()):
         at = st.integers(-(2**63), 2**63 - 1)
         labels = [Label(*each.__reduce__()[1][:4], times.draw(at), each.is_null) for each in labels]
@@ -60,15 +60,15 @@ def test_labels_survive_the_trip_and_the_records_stand_as_without(name, labels, 
     assert contents_of(data) == (len(labels), sum(map(len, body.records)))
 
 
-def test_entry_without_headers_has_labels_that_say_nothing():
+def test_entry_without_headers_has_default_labels():
     assert READER.decode_labels(encode_entry((b"a", b"b"), 5)) == (Label(), Label())
 
 
-def test_slot_of_a_key_is_the_same_for_ever():
+def test_slot_of_a_key_never_changes():
     assert (slot_of(b""), slot_of(b"user-9")) == (194, 496)
 
 
-def test_many_runs_stand_in_a_column():
+def test_many_runs_are_stored_in_a_column():
     labels = [Label(StreamId(1 + number % 2)) for number in range(RUNS_MAX + 1)]
     few, many = (summary_of(encode_headers(labels[start:])) for start in (1, 0))
     assert few.runs == ((StreamId(2), 1), (StreamId(1), 1)) * (RUNS_MAX // 2)

@@ -28,7 +28,7 @@ def found(names: NameCache, now: float, *addresses: Address) -> Address | None:
     return names.resolve(NAME)
 
 
-def test_number_is_its_own_place_and_never_looked_up() -> None:
+def test_numeric_address_is_never_looked_up() -> None:
     names = NameCache()
     for _ in range(2):
         assert names.resolve(ONE) is ONE
@@ -50,14 +50,14 @@ def test_name_is_looked_up_again_only_when_nobody_answers_there() -> None:
     assert names.claim_lookup(NAME, at + SILENT_S + TTL_S)
 
 
-def test_name_that_is_unknown_is_soon_asked_for_again_and_a_known_place_stays() -> None:
+def test_failed_lookup_is_retried_soon_and_keeps_the_previous_address() -> None:
     names = NameCache()
     assert found(names, 0.0) is None
     assert found(names, NEGATIVE_TTL_S, ONE) == ONE
     assert found(names, NEGATIVE_TTL_S + TTL_S) == ONE
 
 
-def test_name_of_several_machines_leads_to_the_next_one_when_one_is_silent() -> None:
+def test_name_of_several_hosts_rotates_when_one_is_silent() -> None:
     names = NameCache()
     assert found(names, 0.0, ONE, TWO) == ONE
     assert found(names, TTL_S, ONE, TWO) == TWO
@@ -94,7 +94,9 @@ def named() -> Iterator[Named]:
     made.loop.finish()
 
 
-def test_request_to_a_name_waits_for_it_and_its_answer_comes_from_a_number(named: Named) -> None:
+def test_request_to_a_name_waits_for_the_lookup_and_accepts_the_numeric_sender(
+    named: Named,
+) -> None:
     named.places = (PEER,)
     ping = Ping(named.driver.new_request(), UnitId(7))
 

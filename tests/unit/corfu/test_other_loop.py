@@ -87,7 +87,7 @@ def test_client_that_is_not_in_its_loop_refuses_every_call_and_sends_nothing() -
     run(test, here=lambda: here)
 
 
-def test_own_loop_is_told_from_others_in_its_thread_and_elsewhere() -> None:
+def test_own_loop_is_distinguished_from_others_in_any_thread() -> None:
     async def made() -> EventLoopCheck:
         return EventLoopCheck()
 
@@ -138,7 +138,7 @@ def test_local_log_left_open_frees_its_folder_with_its_loop(tmp_path: Path) -> N
     assert asyncio.run(_refused(log)) == list(CALLS)
 
 
-def test_end_of_the_loop_is_told_once() -> None:
+def test_end_of_the_loop_is_reported_once() -> None:
     ends: list[str] = []
 
     async def note() -> None:

@@ -26,7 +26,7 @@ def batch(either: ModuleType | None, *records: bytes) -> Batch:
     return Batch([EntrySlice(Offset(7), 2, body.records, body.timestamp_us)])
 
 
-def test_record_is_a_pair_for_whoever_takes_it_for_one(either: ModuleType | None) -> None:
+def test_record_behaves_as_a_pair(either: ModuleType | None) -> None:
     record, other = batch(either, b"a", b"b")
     position, content = record
     assert (position, content, len(record)) == ((7, 2), b"a", 2)
@@ -93,7 +93,7 @@ def test_each_record_of_a_batch_has_the_time_of_its_entry(either: ModuleType | N
 
 
 @pytest.mark.usefixtures("each_way")
-def test_records_of_a_log_have_their_time_whoever_gives_them() -> None:
+def test_records_have_their_time_from_every_read_call() -> None:
     async def test(_: FakeCluster, log: LogClient) -> None:
         position = await log.append(b"own")
         at = (await log.read(position)).time

@@ -47,7 +47,7 @@ def test_stats_count_what_was_appended_and_read() -> None:
     run(test)
 
 
-def test_stats_tell_what_is_under_way_and_how_long_appends_took() -> None:
+def test_stats_report_in_flight_appends_and_latencies() -> None:
     async def slow(_: Address, message: Message) -> None:
         if isinstance(message, Write):
             await asyncio.sleep(0.02)
@@ -138,7 +138,7 @@ def test_stats_may_be_read_on_any_thread_and_after_a_fork(tmp_path: Path) -> Non
         assert os.waitpid(child, 0)[1] == 0
 
 
-def test_tallies_put_together_are_one_of_all() -> None:
+def test_merged_counters_equal_one_counter_of_everything() -> None:
     rng = random.Random(4)
     one, other, whole = ThroughputCounter(), ThroughputCounter(), ThroughputCounter()
     now = 3.0

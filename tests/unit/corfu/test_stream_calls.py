@@ -47,7 +47,7 @@ async def created(log, names):
     return [log.stream(name) for name in names]
 
 
-def test_record_comes_back_with_all_that_was_said_of_it(with_log):
+def test_record_is_read_back_with_all_its_metadata(with_log):
     async def test(log):
         clicks, noon = log.stream("clicks"), datetime(2001, 2, 3, 12, tzinfo=UTC)
         pairs = (("a", b"1"), ("a", None), ("é", b""))
@@ -324,7 +324,7 @@ def test_only_calls_of_single_streams_change_places_and_only_when_much_waits(ord
 # Reading.
 
 
-def test_reader_of_some_slots_gets_those_and_how_far_it_has_come():
+def test_reader_of_some_slots_gets_their_records_and_its_progress():
     async def test(cluster, log):
         a, keys = log.stream("a"), [b"%d" % n for n in range(200)]
         await a.append_many([a.record(b"", key=key) for key in keys])
@@ -366,7 +366,7 @@ def test_records_before_a_bad_offset_come_before_its_error(bad, error):
     run(test)
 
 
-def test_keys_are_compressed_and_only_who_wants_them_needs_the_codec(monkeypatch):
+def test_keys_are_compressed_and_only_their_readers_need_the_codec(monkeypatch):
     async def test(cluster, log):
         a, b = await created(log, "ab")
         await a.append(b"", key=bytes(5000))

@@ -86,7 +86,7 @@ def test_cancelled_wait_leaves_the_record_and_the_others_alone() -> None:
     run(test)
 
 
-def test_error_after_a_cancelled_wait_is_not_reported_as_overlooked() -> None:
+def test_error_after_a_cancelled_wait_is_not_reported_as_unobserved() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         async def no_chains(to: Address, message: Message) -> Message | Drop | None:
             if isinstance(message, GetToken):
@@ -147,7 +147,7 @@ def test_timeout_of_a_later_record_is_its_own() -> None:
     run(test, entries_in_flight_max=1)
 
 
-def test_drain_waits_until_bytes_have_their_verdict() -> None:
+def test_drain_waits_until_appends_have_their_outcome() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         await log.drain()
         silent = True
@@ -228,7 +228,7 @@ def test_blocking_log_gives_futures(tmp_path: Path) -> None:
         assert positions == sorted(positions)
 
 
-def test_failure_that_nobody_asked_a_future_for_is_said_once(
+def test_unretrieved_failure_of_a_future_is_printed_once(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     text: Any = "text"

@@ -155,7 +155,7 @@ async def test_tracing_goes_to_the_programs_provider_if_none_is_given(tmp_path: 
         assert not trace.get_current_span().is_recording()
 
 
-def test_tracing_that_cannot_be_is_refused(tmp_path: Path) -> None:
+def test_invalid_tracing_argument_is_refused(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="TracerProvider"):
         corfu.local(tmp_path, tracing="yes")
     script = """
