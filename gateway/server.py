@@ -1,4 +1,4 @@
-"""A gateway as a process: its socket, clock, randomness, signals and log."""
+"""The gateway process: its listening socket, TLS, clock, randomness, signals and logging."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from corfu.runtime.serving import new_loop
 from corfu.types import Address
 
 STOP_S_MAX = 5.0
-"""Longest wait to hand over. By then the others take over anyway."""
+"""Longest wait for a graceful handover. By then the other gateways take over anyway."""
 
 _BACKLOG = 1024
 _KEEPALIVE_S = 300
@@ -41,16 +41,16 @@ class ListenError(CorfuError):
 
 
 class TlsContext:
-    """The certificate of a gateway, from PEM files that may be renewed while it runs."""
+    """The gateway's TLS context, loaded from PEM files that may be renewed while it runs."""
 
     def __init__(self, certificate: str, key: str | None, client_ca: str | None) -> None:
-        """Read the files; raises UsageError."""
+        """Load the files. Raise UsageError if they are unusable."""
         self._files = certificate, key, client_ca
         self.context = self._newest = self._read()
         self.context.sni_callback = self._choose
 
     def reload(self) -> None:
-        """Read the files again, for connections to come; if they are no good, change nothing."""
+        """Reload the files for new connections. If they are unusable, keep the old context."""
         try:
             self._newest = self._read()
         except UsageError as error:
@@ -66,7 +66,7 @@ class TlsContext:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         wanted = f"a certificate in {certificate} and its key, unencrypted, in {key or certificate}"
         try:
-            # With no password at all, OpenSSL would ask the terminal for one.
+            # Without a password argument, OpenSSL would prompt for one on the terminal.
             context.load_cert_chain(certificate, key, password="")
             if client_ca is not None:
                 wanted = f"certificates in {client_ca}"
@@ -80,7 +80,7 @@ class TlsContext:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GatewayOptions:
-    """What `corfu gateway kafka` was told."""
+    """The options of `corfu gateway kafka`."""
 
     cluster: str
     connect_timeout_s: float
@@ -90,7 +90,7 @@ class GatewayOptions:
     defaults: TopicDefaults
     dictionaries: tuple[bytes, ...]
     anonymous: Role | None
-    """The role of a client that has not logged in."""
+    """The role of clients that have not logged in, or None if they must log in."""
     mechanisms: tuple[str, ...]
     tls: TlsContext | None
 
@@ -118,7 +118,7 @@ def serve(options: GatewayOptions) -> None:
 
 
 def _bind(address: Address) -> socket.socket:
-    """Take the port without listening yet: until we are ready, clients should try another."""
+    """Bind the port without listening, so that clients try another gateway until we are ready."""
     bound = socket.socket(socket.AF_INET6 if ":" in address.host else socket.AF_INET)
     try:
         bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -126,7 +126,7 @@ def _bind(address: Address) -> socket.socket:
     except OSError as error:
         bound.close()
         raise ListenError(f"cannot listen at {address}: {error.strerror}") from error
-    # Connections inherit these. They find clients whose machine is gone.
+    # Accepted connections inherit these options. Keepalive detects clients whose host is gone.
     bound.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     bound.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_S)
     bound.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -152,7 +152,7 @@ class _Server:
             work.result()
 
     def _stop(self, work: asyncio.Task[None]) -> None:
-        """Hand over; at a second signal, or with nothing to hand over, end at once."""
+        """Hand over gracefully. Exit immediately on a second signal, or if not yet serving."""
         broker, self._serving = self._serving, None
         if broker is None:
             work.cancel()
@@ -181,7 +181,7 @@ class _Server:
             )
             await run_until_first(gateway.run(), self._listen(gateway))
         finally:
-            # Nobody waits for what is still on its way.
+            # No client waits for the appends that are still in flight.
             await log.close(timeout=0.1)
 
     async def _listen(self, gateway: RequestRouter) -> None:

@@ -1,7 +1,7 @@
-"""What the desks of one gateway share: the ledger, the slots that it leads, and the way to write.
+"""The broker: one gateway's state, the hash slots that it leads, and its write path.
 
-Async over a log client. There is one rule: append, meet the entry in the ledger, and answer with
-the ledger's verdict.
+All request handlers share one `Broker`. Every write follows the same rule: append an entry, wait
+until replay has applied it to the state, and respond with the result of applying it.
 """
 
 from __future__ import annotations
@@ -64,31 +64,34 @@ from .topics import discover_topics, repair_shapes, stale_shapes
 V = TypeVar("V")
 
 _COMMANDS_PER_ENTRY_MAX = 4096
-"""Of one entry: each takes room in its headers."""
+"""Limits the size of an entry's headers, in which every command has a label."""
 
 _SHAPE_REQUESTS_MAX = 8
-"""A thousand new topics at once would keep the sequencer from granting tokens and leases."""
+"""Limit on concurrent stream shape requests.
+
+A thousand new topics at once would keep the sequencer from granting tokens and leases.
+"""
 
 _STOP_TIMEOUT_S = 3.0
-"""A hand-over is given up after so long: by then the slots are free anyway."""
+"""A graceful handover is abandoned after this long. By then the lease has expired anyway."""
 
 _LEASE_POLL_S = 0.02
 
 _NO_THROTTLE_S = 5.0
-"""After somebody else wrote to an own partition, the log is followed without rest for so long."""
+"""Replay is not throttled for this long after another writer appends to a partition led here."""
 
 _THROTTLE_LAG_MS = 100
-"""Nor is there a rest after an entry that is older than this."""
+"""Replay is not throttled while the last applied entry is older than this."""
 
 _DISCONNECTED_AFTER_S = 1.0
-"""So long after the lease, the others take a gateway for dead."""
+"""This long after a gateway's lease has expired, the others consider it dead."""
 
 _ALIVE_AFTER_S = 2.0
-"""A gateway that is heard so long after another one began to watch it lives."""
+"""A node id's previous holder is alive if it sends a heartbeat this long after we began to wait."""
 
 
 class FencedError(UnavailableError):
-    """A note did not count, because this gateway does not lead its slot."""
+    """A command was ignored because this gateway does not lead its slot."""
 
     def __init__(self) -> None:
         super().__init__("another gateway has taken over")
@@ -101,7 +104,7 @@ class _QueuedCommand(NamedTuple):
 
 
 class _InFlightEntry(Struct):
-    """An own entry on its way. Its time and headers tell it from all others."""
+    """An entry that this gateway is appending. Its timestamp and headers identify it in the log."""
 
     value: Value
     entry: bytes
@@ -110,14 +113,15 @@ class _InFlightEntry(Struct):
 
 
 class Broker:
-    """See the module.
+    """Replays the log, claims hash slots, and appends batches and commands for the handlers.
 
     Attributes:
-        node: Its node id, once it is `ready`.
-        ready: Set when it has caught up and leads its first slots.
-        shape_requests: Held while the directory is asked about a topic.
-        on_slots: Each is called with the slots gained and lost; one of the two is empty.
-        on_applied: Each is called after every entry of a stream.
+        node: This gateway's node id, valid once `ready` is set.
+        member: A random id of this process, used as its member id in the gateways' group.
+        ready: Set when the gateway has caught up and leads its first slots.
+        shape_requests: Limits concurrent directory requests about topics.
+        on_slots: Callbacks that receive the gained and the lost slots. One of the sets is empty.
+        on_applied: Callbacks that run after each entry that belongs to a stream.
     """
 
     def __init__(
@@ -132,17 +136,18 @@ class Broker:
         label: str = "",
         settings: BrokerSettings | None = None,
     ) -> None:
-        """Take an open log; nothing is sent before `run`.
+        """Create a broker on an open log. Nothing is sent before `run`.
 
         Args:
-            log: Has at least a writer's key.
-            host: Where clients reach this gateway.
-            port: The same.
-            rng: Seeded differently in every process.
-            wall_ms: Milliseconds since 1970.
-            node: None: the id that this address had before, else the lowest free one.
-            label: What `live_gateways` tells of it; by default its address.
-            settings: For tests.
+            log: A client with at least a writer key.
+            host: The host at which clients reach this gateway.
+            port: The port at which clients reach this gateway.
+            rng: A generator that is seeded differently in every process.
+            wall_ms: Returns Unix time in milliseconds.
+            node: The node id. By default, the id that this address had before, or else the lowest
+                free one.
+            label: The name that `live_gateways` reports. By default, the address.
+            settings: Overrides for tests.
         """
         self.log, self.host, self.port, self.rng, self.wall_ms = log, host, port, rng, wall_ms
         self.now = log.endpoint.now
@@ -177,50 +182,54 @@ class Broker:
 
     @property
     def state(self) -> GatewayState:
-        """Never keep it across an await: a recount replaces it, after all slots were lost."""
+        """The current state. Do not keep it across an await.
+
+        A rebuild replaces the object, after the gateway has given up all its slots.
+        """
         return self._replayer.state
 
     @property
     def trim_mark(self) -> Offset:
-        """Where the log begins; fresh after `catch_up`."""
+        """The lowest untrimmed log offset. It is up to date after `catch_up`."""
         return self._replayer.trim_mark
 
     @property
     def is_disconnected(self) -> bool:
-        """Whether the cluster has been silent for so long that others may lead its slots."""
+        """Whether the lease expired so long ago that other gateways may lead these slots."""
         return self.now() > self._membership.lease_until + _DISCONNECTED_AFTER_S
 
     @property
     def should_redirect_clients(self) -> bool:
-        """Whether it is cut off, and knows other gateways: clients are better off with those."""
+        """Whether this gateway is disconnected and knows others that clients should use."""
         return self.is_disconnected and any(
             node.id != self.node for node in self.state.live_nodes()
         )
 
     def fence(self, slot: int) -> int | None:
-        """Return the fence under which this gateway leads a slot; None if it does not."""
+        """Return the fencing token of a slot that this gateway leads, or else None."""
         return self._leading.get(slot)
 
     def leads(self, key: PartitionKey) -> bool:
-        """Tell whether a partition exists, and this gateway leads it."""
+        """Return True if the partition exists and this gateway leads it."""
         topic = self.state.topics.get(key[0])
         return topic is not None and self.fence(topic.slot(key[1])) is not None
 
     async def catch_up(self) -> None:
-        """See `Follower.catch_up`."""
+        """Wait until the state is current. See `StateReplayer.catch_up`."""
         await self._replayer.catch_up()
 
     async def run(self) -> None:
-        """Keep the books until `stop`.
+        """Replay the log, hold slots and write commands until `stop` is called.
 
         Raises:
-            UsageError: Its node id is another's, or it lacks the version, codec or key to go on.
-            UnavailableError: The cluster did not answer at the start, or is too old.
+            UsageError: Another gateway has this node id, or this process lacks the version, codec
+                or key that it needs.
+            UnavailableError: The cluster did not respond at startup, or its version is too old.
         """
         await run_until_first(self._run_tasks(), self._stop_timeout())
 
     def stop(self) -> None:
-        """Hand all slots over, and let `run` return."""
+        """Hand over all slots, after which `run` returns."""
         self._stopping.set()
         self._membership.leave()
 
@@ -237,12 +246,13 @@ class Broker:
     # Writing.
 
     async def write(self, command: GatewayCommand[V], slot: int | None = None) -> V:
-        """Append a note, and return its verdict. Notes count once, in the order of the calls.
+        """Append a command and return its result. Commands are applied once, in call order.
 
         Raises:
-            FencedError: This gateway does not lead `slot` where the note stands.
-            UnavailableError: The note did not count. Or, with the outcome `unknown`, a recount came
-                between; then all slots were lost, and come back only after this.
+            FencedError: This gateway does not lead `slot` at the command's log position.
+            UnavailableError: The command was not applied. If the outcome is `unknown`, a state
+                rebuild intervened; the gateway then lost all slots, and regains them only after
+                this error is raised.
         """
         fence = 0 if slot is None else self.fence(slot)
         if fence is None:
@@ -264,10 +274,10 @@ class Broker:
     async def append(
         self, batches: Sequence[tuple[BatchLabel, bytes]], slot: int | None = None
     ) -> list[int | Code]:
-        """Append batches as one entry; return for each its first offset, or why it was refused.
+        """Append batches as one entry; return each one's first offset or error code.
 
-        A label's stream and slot are set here. Its fence is that of its partition's slot, or of
-        `slot` if one is given.
+        This method sets the stream and slot of each label. A label's fence must be that of its
+        partition's slot, or of `slot` if one is given.
         """
         deadline = self.now() + self.log.settings.timeout_s
         while self.now() < deadline:
@@ -298,7 +308,10 @@ class Broker:
     async def _append_in_lease(
         self, records: Sequence[bytes], labels: Sequence[BatchLabel]
     ) -> list[object] | None:
-        """Try once. Native readers know no fences, so no batch gets an offset after the lease."""
+        """Attempt one append, and return None if the entry did not reach the log.
+
+        Native readers do not check fences, so no batch may get an offset after the lease expires.
+        """
         left_s = self._membership.lease_until - self.now()
         sent = self._track(records, encode_batch_headers(labels))
         try:
@@ -336,7 +349,8 @@ class Broker:
         sent = self._track(records, encode_headers(labels))
         try:
             await self._send(sent, REQUEST_TIMEOUT_S)
-            # It may still come, late. Only a repeat that is met makes sure that it will not count.
+            # The entry may still land late. Only once a repeat has been applied is it certain that
+            # the late copy will be ignored.
             while sent.results is None:
                 await retry_until_available(self.log, lambda: self._send(sent, REQUEST_TIMEOUT_S))
         except NotAppendedError as error:
@@ -354,9 +368,10 @@ class Broker:
         return sent
 
     async def _send(self, sent: _InFlightEntry, timeout_s: float) -> None:
-        """Append an entry, and wait until the ledger is past wherever it may stand.
+        """Append an entry, and wait until replay has passed every offset where it may be.
 
-        Its verdicts stay None if it is not there, and are empty if a checkpoint has passed over it.
+        Afterwards `sent.results` is None if the entry is not in the log, and empty if the state was
+        replaced by a checkpoint, which hides the outcome.
         """
         state = self.state
         try:
@@ -375,7 +390,7 @@ class Broker:
             sent.done.set_result(None)
 
     async def _drain(self) -> None:
-        """Wait for the entries that are on their way now."""
+        """Wait for the entries that are currently in flight."""
         for time_us in list(self._in_flight):
             if (sent := self._in_flight.get(time_us)) is not None:
                 sent.done = sent.done or asyncio.get_running_loop().create_future()
@@ -401,10 +416,10 @@ class Broker:
         is_behind = abs(self.wall_ms() - self._applied_us // 1000) > _THROTTLE_LAG_MS
         return not is_behind and self.now() >= self._unthrottled_until
 
-    # Leading.
+    # Slot leadership.
 
     async def _lead(self, tail: Offset) -> None:
-        # This may take long, and `catch_up` would read it all a second time.
+        # The initial replay may take long, and `catch_up` would read it all a second time.
         await self._replayer.wait_until(tail)
         await retry_until_available(self.log, self._join)
         await run_until_first(
@@ -414,7 +429,8 @@ class Broker:
         )
         try:
             await self.write(ReleaseSlots(self.node, self.member))
-            # So that the next start is quick, and a trim before it has less to take away.
+            # A final checkpoint speeds up the next start, and limits the damage of a trim before
+            # it.
             await self._replayer.checkpoint()
         except (UnavailableError, AppendError) as error:
             LOG.warning("stopping without a checkpoint: %s", error)
@@ -442,7 +458,7 @@ class Broker:
         return own[-1] if own else next(id_ for id_ in count(1) if id_ not in nodes)
 
     async def _wait_for_previous_holder(self, old: GatewayNode) -> None:
-        """Wait until the process that had this node id is taken for dead; raise if it lives."""
+        """Wait until the node id's previous holder is considered dead; raise if it is alive."""
         began = self.now()
         while True:
             watched_s = self.now() - began
@@ -458,7 +474,7 @@ class Broker:
             await self.log.endpoint.sleep(POLL_INTERVAL_S)
 
     async def _claim(self) -> None:
-        """Claim the seat's slots, and tell the desks of them once the ledger agrees."""
+        """Claim the slots assigned to this gateway; notify handlers once the claim is applied."""
         drained: GatewayState | None = None
         while True:
             self._changed.clear()
@@ -466,7 +482,7 @@ class Broker:
             state = self.state
             node = state.nodes.get(self.node)
             if state is not drained:
-                # Slots come back under their old fences: nothing from before may land after that.
+                # Slots return under their old fences, so no earlier append may land after that.
                 await self._drain()
                 drained = state
             elif node is None or node.member != self.member:
@@ -500,7 +516,7 @@ class Broker:
         )
 
     def _slots_changed(self) -> None:
-        """Give up at once what is no longer this gateway's; `_claim` sees to the rest."""
+        """Drop lost slots immediately, and wake `_claim` to handle gained ones."""
         self._set_leading(dict(self._leading.items() & self._claimed().items()))
         self._changed.set()
 
@@ -520,7 +536,7 @@ class Broker:
         self.ready.set()
 
     async def _run_maintenance(self) -> None:
-        """What one gateway does for all: the leader of slot 0."""
+        """Write checkpoints and reconcile topics. Only the leader of slot 0 does this."""
         replayer, settings = self._replayer, self.settings
         due, stale = self.now() + settings.maintenance_s, frozenset[str]()
         while True:
@@ -532,7 +548,8 @@ class Broker:
             if self.now() >= due:
                 due = self.now() + settings.maintenance_s
                 await discover_topics(self)
-                # Only what was wrong last time, too: else its note may be on its way.
+                # Repair only shapes that were stale last time too: a command may still be in
+                # flight.
                 before, stale = stale, stale_shapes(self)
                 await repair_shapes(self, sorted(before & stale))
                 if await replayer.checkpoint_is_due():

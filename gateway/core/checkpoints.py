@@ -1,7 +1,8 @@
-"""Checkpoints: the whole ledger in the log, and the anchor in the directory that names the newest.
+"""Checkpoints of the gateway state, and the pointer to the newest one.
 
-A checkpoint counts only once the anchor names it, so one that a crash tore is never read. The bytes
-are in docs/formats.md.
+Checkpoints are stored in the log, and the pointer in the sequencer's directory. A checkpoint takes
+effect only once the pointer refers to it, so a checkpoint torn by a crash is never read. The byte
+format is in formats.md.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from corfu.types import Offset, State, StreamId
 CHECKPOINTS_STREAM = "kafka:checkpoints"
 
 REQUEST_TIMEOUT_S = 10.0
-"""How long one request to the cluster may take."""
+"""Timeout of one request to the cluster."""
 
 _CELL = "ledger"
 _VERSION = 1
@@ -35,15 +36,16 @@ _NO_PART = -1
 
 
 class CheckpointPointer(NamedTuple):
-    """What gateways keep outside the log, where no trim reaches it.
+    """The location of the newest checkpoint. It is kept outside the log, safe from trims.
 
     Attributes:
-        era: Rises with each recount; 0 before the first gateway. All ledgers of one era are equal
-            at equal offsets.
-        floor: No gateway has counted any partition beyond it.
-        at: The newest checkpoint holds all below this offset.
-        last_part: Where that checkpoint's last part stands.
-        work: Its `GatewayState.work`.
+        era: Incremented by each state rebuild; 0 before the first gateway starts. Within an era,
+            all gateways have the same state at the same log offset.
+        floor: No gateway has assigned a Kafka offset beyond this in any partition. After entries
+            are lost, partitions can therefore continue here without reusing an offset.
+        at: The checkpoint includes all entries below this log offset.
+        last_part: The log offset of the checkpoint's last part.
+        work: The checkpoint's `GatewayState.work`.
     """
 
     era: int = 0
@@ -54,23 +56,23 @@ class CheckpointPointer(NamedTuple):
 
 
 class CheckpointStore:
-    """Reads and writes both. Every call may raise UnavailableError."""
+    """Reads and writes checkpoints and their pointer. Every call may raise UnavailableError."""
 
     def __init__(self, log: LogClient) -> None:
         self._log = log
         self._number = 0
         self.pointer = CheckpointPointer()
-        """As it was seen last."""
+        """The most recently seen pointer."""
 
     async def refresh(self) -> CheckpointPointer:
-        """Return the anchor as it is now."""
+        """Fetch and return the current pointer."""
         cells = await self._log.directory.cells(request_deadline(self._log))
         if _CELL in cells:
             self._update_from(cells[_CELL])
         return self.pointer
 
     async def update(self, transform: Callable[[CheckpointPointer], CheckpointPointer]) -> None:
-        """Compare and set, until `transform` leaves the anchor as it is."""
+        """Update the pointer by compare-and-set, until `transform` leaves it unchanged."""
         while (new := transform(self.pointer)) != self.pointer:
             cell = Cell(_CELL, self._number + 1, _POINTER.pack(_VERSION, *new))
             self._update_from(
@@ -88,7 +90,7 @@ class CheckpointStore:
             )
 
     async def write(self, packed: bytes, stream: StreamId, part_bytes: int, time_us: int) -> int:
-        """Append a packed ledger, and return where its last part stands; may raise AppendError."""
+        """Append a serialized state; return its last part's offset. May raise AppendError."""
         previous, headers = _NO_PART, encode_headers([Label(stream)])
         for start in range(0, len(packed), part_bytes):
             part = _PREVIOUS.pack(previous) + zlib.compress(packed[start : start + part_bytes], 1)
@@ -97,10 +99,11 @@ class CheckpointStore:
         return previous
 
     async def read(self, last_part: int) -> GatewayState | None:
-        """Return the ledger of a checkpoint; None if any of it was trimmed or lost.
+        """Return the state in a checkpoint, or None if any part was trimmed or lost.
 
         Raises:
-            ConflictError: It is malformed. A recount would hide that, and forget what it held.
+            ConflictError: The checkpoint is malformed. A rebuild would hide the problem and lose
+                the checkpoint's contents.
         """
         parts: list[bytes] = []
         offset = last_part
@@ -121,5 +124,5 @@ class CheckpointStore:
 
 
 def request_deadline(log: LogClient) -> float:
-    """Return when a request that begins now is given up."""
+    """Return the deadline for a cluster request that starts now."""
     return log.endpoint.now() + REQUEST_TIMEOUT_S

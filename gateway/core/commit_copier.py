@@ -1,7 +1,8 @@
-"""The desk that copies committed batches into their topics' streams, for native readers.
+"""Copies the batches of committed transactions into their topics' streams, for native readers.
 
-Those know nothing of transactions, and so must meet only what is committed. A partition's leader
-copies; the ledger strikes off each copy that it meets, and so the next leader knows what is left.
+Native readers know nothing about transactions, so they must see only committed batches. Each
+partition's leader does the copying. Applying a copy removes it from the state's list of uncopied
+batches, so the next leader knows what remains.
 """
 
 from __future__ import annotations
@@ -24,18 +25,18 @@ from .broker import Broker
 from .replay import LOG, retry_until_available
 
 _READS_MAX = 64
-"""Entries that are read for one entry of copies. Each may have a megabyte."""
+"""Limit on the entries read to build one entry of copies. Each may be up to a megabyte."""
 
 
 def next_copies(
     state: GatewayState, fence: Callable[[int], int | None]
 ) -> list[tuple[PartitionKey, int, PendingBatch]]:
-    """Return what a gateway copies with its next entry: partition, fence and batch."""
+    """Select the batches for the next entry of copies, as (partition, fence, batch)."""
     selected: list[tuple[PartitionKey, int, PendingBatch]] = []
     entries: set[int] = set()
     size = 0
     uncopied = state.transactions.uncopied
-    # The oldest first, so that a busy partition starves no other.
+    # Oldest first, so that a busy partition does not starve the others.
     for key in sorted(uncopied, key=lambda key: next(iter(uncopied[key].values())).at):
         current_fence = fence(state.topics[key[0]].slot(key[1]))
         if current_fence is None:
@@ -50,7 +51,7 @@ def next_copies(
 
 
 class CommitCopier:
-    """See the module."""
+    """Background task that copies the committed batches of the partitions led by this gateway."""
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
@@ -59,7 +60,7 @@ class CommitCopier:
         broker.on_slots.append(lambda *_: self._changed.set())
 
     async def run(self) -> None:
-        """Copy, one entry at a time: what the last one did is known before the next is made."""
+        """Copy one entry at a time, so that each outcome is known before the next is built."""
         while True:
             await self._changed.wait()
             self._changed.clear()
@@ -88,7 +89,7 @@ class CommitCopier:
                 copies.append((label, records[index]))
             else:
                 unreadable.append((key, batch.offset))
-        # Under the fences from before the reads: if another leader came between, nothing leaves.
+        # Use the fences from before the reads, so that nothing is sent after a leader change.
         await broker.append(copies)
         if unreadable:
             await broker.write(SkipCopies(tuple(unreadable)))
@@ -97,7 +98,7 @@ class CommitCopier:
             )
 
     async def _read(self, offset: Offset) -> tuple[Sequence[BatchLabel], Sequence[bytes]]:
-        """Return an entry's labels and batches; none if it is gone, or only its head is sound."""
+        """Return an entry's labels and batches; both are empty if its records are unreadable."""
         try:
             value = await self._broker.log.entry_at(offset)
         except ConflictError:

@@ -1,7 +1,7 @@
-"""A gateway's place in the group `kafka:gateways`: which slots it leads, under which fences.
+"""A gateway's membership of the group `kafka:gateways`, which assigns it hash slots and fences.
 
-It says a member's words, and reads nothing. They leave from the gateway's own loop: one that is
-too stuck to say them serves no client either.
+The gateway sends group heartbeats but consumes no records. The heartbeats are sent from its main
+event loop on purpose: a gateway that is too stalled to send them cannot serve clients either.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ from corfu.runtime.loggers import LOG
 from corfu.types import Offset, Position
 
 _DRAIN_S = 2.5
-"""Longer than a lease, within which an append gives up."""
+"""Longest wait for in-flight appends. It exceeds the lease, within which an append gives up."""
 
 _REQUEST_TIMEOUT_S = 5.0
 _NO_CURSOR = Position(Offset(0), 0)
 
 
 class GatewayMembership:
-    """One gateway's membership. A slot keeps its fence for as long as it is held."""
+    """Tracks one gateway's lease and slots. A slot keeps its fencing token while it is held."""
 
     def __init__(
         self,
@@ -48,16 +48,16 @@ class GatewayMembership:
         changed: Callable[[dict[int, int], frozenset[int]], None],
         drain: Callable[[frozenset[int]], Awaitable[None]] | None = None,
     ) -> None:
-        """Begin without slots.
+        """Start with no slots.
 
         Args:
-            log: Its directory is open to gateways.
-            member: 64 random bits, not 0.
-            label: What `live_gateways` tells others about this gateway.
-            changed: Is told the slots that came, with their fences, and those that went. A slot
-                with a new fence is among both.
-            drain: Waits for the appends of slots that went; then, or after `_DRAIN_S`, the next
-                gateway gets them.
+            log: A client whose directory has been opened for gateways.
+            member: A random, nonzero 64-bit id.
+            label: The name that `live_gateways` reports for this gateway.
+            changed: Called with the gained slots and their fences, and with the lost slots. A slot
+                whose fence changed appears in both.
+            drain: Waits for the in-flight appends of lost slots. The slots are released to the next
+                gateway when it returns, or after `_DRAIN_S`.
         """
         self.now = log.endpoint.now
         self.wake_heartbeat: Callable[[], None] = lambda: None
@@ -70,17 +70,17 @@ class GatewayMembership:
         self._drain = drain
         self._last_reply: GroupHeartbeatReply | None = None
         self._owned: dict[int, int] = {}
-        """As the leader has them: `fences`, and the slots that are being given up."""
+        """The slots that the sequencer has on record: `fences`, plus those being released."""
         self._highest: dict[int, int] = {}
         self._draining: dict[asyncio.Task[None], frozenset[int]] = {}
         self._leaving = False
 
     def fence(self, slot: int) -> int | None:
-        """Return a slot's fence; None if it is another's, or may be because the lease is over."""
+        """Return a slot's fencing token, or None if it is not held or the lease has expired."""
         return self.fences.get(slot) if self.now() < self.lease_until else None
 
     async def run(self) -> None:
-        """Stay a member, whoever answers or not, until `leave` has handed all slots over."""
+        """Send heartbeats, even without replies, until `leave` has handed over all slots."""
         identity = GATEWAYS_GROUP, await self._group_id(), self._member
         try:
             await HeartbeatLoop(
@@ -91,13 +91,13 @@ class GatewayMembership:
                 task.cancel()
 
     def leave(self) -> None:
-        """Give up all slots, for good."""
+        """Release all slots permanently."""
         self._leaving = True
         self._set_fences({})
         self.wake_heartbeat()
 
     def heartbeat(self) -> HeartbeatPayload:
-        """See `HeartbeatSource`."""
+        """Return the next heartbeat's payload, which releases the slots that have drained."""
         for task in [each for each in self._draining if each.done()]:
             del self._draining[task]
             task.result()
@@ -107,7 +107,7 @@ class GatewayMembership:
         )
 
     def handle_reply(self, reply: GroupHeartbeatReply, sent: float) -> None:
-        """See `HeartbeatSource`."""
+        """Renew the lease, and update the held slots from a heartbeat reply."""
         self.lease_until = sent + reply.lease_ms / 1e3
         last, self._last_reply = self._last_reply, reply
         if last is not None and (last.ranges, last.target) == (reply.ranges, reply.target):
@@ -116,7 +116,7 @@ class GatewayMembership:
             slot: run.fence for run in reply.ranges for slot in range(run.first, run.end)
         }
         wanted = range(0) if self._leaving else range(*reply.target)
-        # Never again under a fence that was given up: the word that says so may be on its way.
+        # Never resume a slot under a released fence: the release may already be in flight.
         held = {
             slot: fence
             for slot, fence in self._owned.items()
@@ -140,13 +140,13 @@ class GatewayMembership:
 
     async def _wait_for_drain(self, slots: frozenset[int]) -> None:
         if self._drain is not None:
-            # What lands later stands behind the next leader's claim, and counts for nothing.
+            # An append that lands later follows the next leader's claim, and is ignored.
             with suppress(TimeoutError):
                 async with asyncio.timeout(_DRAIN_S):
                     await self._drain(slots)
 
     def _releasable(self) -> Iterator[RangeCursor]:
-        """Yield the runs that another gateway may have now."""
+        """Yield the slot ranges that have drained and can be handed to another gateway."""
         free = sorted(set(self._owned).difference(self.fences, *self._draining.values()))
         ranges = groupby(enumerate(free), lambda at: (at[1] - at[0], self._owned[at[1]]))
         for (_, fence), adjacent in ranges:
@@ -162,7 +162,7 @@ class GatewayMembership:
 
 
 async def live_gateways(log: LogClient, deadline: float) -> tuple[MemberStatus, ...]:
-    """Return the gateways that live. One that a new leader has yet to hear has no label."""
+    """Return the live gateways. One that a new sequencer leader has not heard from has no label."""
     return (await _get_group(log, deadline)).members
 
 

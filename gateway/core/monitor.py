@@ -1,7 +1,7 @@
-"""Gateways, topics and groups as operators see them: for `corfu top`, the console and its metrics.
+"""Read-only monitoring of gateways, topics and groups, for `corfu top` and the console.
 
-It follows the ledger as a gateway does, with a reader's key and without the extra `kafka`. So no
-gateway is asked, and lag is still told when all of them are down.
+The monitor replays the log as a gateway does, but needs only a reader key and not the `kafka`
+extra. It contacts no gateway, so it still reports consumer lag when all gateways are down.
 """
 
 from __future__ import annotations
@@ -27,16 +27,16 @@ from .membership import live_gateways
 from .replay import StateReplayer, run_until_first
 
 IDLE_TIMEOUT_S = 150.0
-"""Following costs the units something; it ends when nobody has looked for so long."""
+"""Replay puts load on the storage units, so it stops after this long without a poll."""
 
 _REQUEST_TIMEOUT_S = 5.0
 _LISTED_MAX = 200
 _DETAILS_MAX = 4096
-"""Most partitions in `GatewaySnapshot.as_json`, of topics and of groups each: a page gets it every second."""
+"""Limit on topic partitions, and on group partitions, in the JSON that pages fetch every second."""
 
 
 class KafkaGroupStatus(Struct, frozen=True):
-    """A group, as operators are shown it."""
+    """A Kafka group's state, members and lag, as shown to operators."""
 
     name: str
     kind: str
@@ -44,11 +44,11 @@ class KafkaGroupStatus(Struct, frozen=True):
     state: str
     members: tuple[KafkaMember, ...]
     lag: dict[tuple[str, int], int]
-    """By topic and partition, where there is a commit: the offsets from there to the end."""
+    """Offsets from the committed one to the partition's end, by topic name and partition."""
 
 
 def group_statuses(state: GatewayState) -> list[KafkaGroupStatus]:
-    """Return all groups, by name."""
+    """Return the status of every group, sorted by name."""
     found = []
     for name, group in sorted(state.groups.named.items()):
         lag = {}
@@ -67,7 +67,7 @@ def group_statuses(state: GatewayState) -> list[KafkaGroupStatus]:
 
 @dataclass(frozen=True, slots=True)
 class GatewayStatus:
-    """A gateway that lives, or is dead and has not been replaced; and how much it leads."""
+    """A gateway that is alive, or dead but not yet replaced, and how much it leads."""
 
     id: int
     address: str
@@ -78,7 +78,7 @@ class GatewayStatus:
 
 @dataclass(frozen=True, slots=True)
 class TopicStatus:
-    """A topic. By partition: the next offset, and the living gateway that leads it."""
+    """A topic's status. `ends` and `leaders` give each partition's next offset and live leader."""
 
     name: str
     generation: int
@@ -90,7 +90,7 @@ class TopicStatus:
 
 @dataclass(frozen=True, slots=True)
 class GatewaySnapshot:
-    """All at one moment; or nothing, and the `problem`."""
+    """The gateways, topics and groups at one moment. Empty if `problem` is set."""
 
     at: float = 0.0
     era: int = 0
@@ -101,21 +101,21 @@ class GatewaySnapshot:
 
     @property
     def leaderless(self) -> int:
-        """How many partitions no living gateway leads."""
+        """The number of partitions without a live leader."""
         return sum(each.leaders.count(None) for each in self.topics)
 
     def busiest(self, limit: int) -> list[TopicStatus]:
-        """Return the topics that grow fastest, by name."""
+        """Return up to `limit` of the fastest-growing topics, sorted by name."""
         first = sorted(self.topics, key=lambda each: (-(each.records_s or 0), -sum(each.ends)))
         return sorted(first[:limit], key=lambda each: each.name)
 
     def furthest_behind(self, limit: int) -> list[KafkaGroupStatus]:
-        """Return the groups with the most lag, by name."""
+        """Return up to `limit` of the groups with the most lag, sorted by name."""
         first = sorted(self.groups, key=lambda each: (-sum(each.lag.values()), -len(each.members)))
         return sorted(first[:limit], key=lambda each: each.name)
 
     def as_json(self) -> dict[str, Any]:
-        """Return plain values: of very many topics, groups and partitions, only some."""
+        """Return a JSON-serializable summary. Long lists are truncated."""
         topics, groups = self.busiest(_LISTED_MAX), self.furthest_behind(_LISTED_MAX)
         return {
             "problem": self.problem or None,
@@ -162,10 +162,10 @@ def _group_json(group: KafkaGroupStatus, limit: int) -> dict[str, Any]:
 def take_snapshot(
     state: GatewayState, members: Container[int], at: float, before: GatewaySnapshot
 ) -> GatewaySnapshot:
-    """Return what a ledger holds; `members` are the gateways that live."""
+    """Build a snapshot of the state. `members` has the member ids of the live gateways."""
     up = {node.id for node in state.nodes.values() if node.member in members}
     leaders = [id_ if id_ in up else None for id_ in state.leaders]
-    # Between eras offsets jump.
+    # Offsets may jump between eras, so rates are computed only within one.
     comparable = before.topics if before.era == state.era and before.at < at else ()
     previous_ends = {each.generation: sum(each.ends) for each in comparable}
 
@@ -197,7 +197,7 @@ def take_snapshot(
 
 
 class GatewayMonitor:
-    """Follows the ledger for as long as somebody looks."""
+    """Produces snapshots on demand, and replays the log for as long as it is being polled."""
 
     def __init__(self, log: LogClient) -> None:
         self._log = log
@@ -207,7 +207,7 @@ class GatewayMonitor:
         self._last = GatewaySnapshot()
 
     async def poll(self, timeout_s: float) -> GatewaySnapshot:
-        """Return how things are now, or why that cannot be told. One call at a time."""
+        """Return a current snapshot, or one with a `problem`. Calls must not overlap."""
         self._polled_at = self._log.endpoint.now()
         try:
             self._raise_if_failed()
@@ -224,13 +224,13 @@ class GatewayMonitor:
         return self._last
 
     async def close(self) -> None:
-        """Stop following."""
+        """Stop replaying."""
         if self._replay_task is not None:
             self._replay_task.cancel()
             await asyncio.gather(self._replay_task, return_exceptions=True)
 
     def _raise_if_failed(self) -> None:
-        """Raise what has ended the following; the next look begins anew."""
+        """Raise the error that ended the replay task, if any. The next poll restarts it."""
         if self._replay_task is not None and self._replay_task.done():
             ended, self._replay_task = self._replay_task, None
             ended.result()

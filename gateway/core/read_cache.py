@@ -1,7 +1,7 @@
-"""Where a gateway gets the batches for its consumers: from memory, else from the log.
+"""The read cache, which supplies consumers with batches from memory or from the log.
 
-Async over the books. It keeps the entries and pages that were used last, and makes the batches that
-stand nowhere: those of native records, and markers.
+It keeps the most recently used entries and index pages. It also builds the batches that are not
+stored in Kafka's format: those of native records, and transaction markers.
 """
 
 from __future__ import annotations
@@ -50,21 +50,21 @@ from .broker import Broker
 from .replay import LOG, run_until_first
 
 CACHE_BYTES = 128 << 20
-"""Far more than a request reads ahead: else that would drive out what it waits for."""
+"""Cache size. It far exceeds a request's read-ahead, which would otherwise evict its own data."""
 
 _LOAD_BYTES_MAX = 8 << 20
-"""One call of `load` begins no further read once it has brought so much."""
+"""One call of `load` starts no further read once it has fetched this many bytes."""
 
 _READS_IN_FLIGHT_MAX = 8
-"""So many are under way at most."""
+"""Limit on concurrent reads from the log."""
 
 _READ_TIMEOUT_S = 5.0
 
 _SMALL_BYTES, _NEAR_OFFSETS = 16 << 10, 16
-"""Pieces that are so small and so near to each other are read in one scan."""
+"""Extents smaller than this, and this close together in the log, are read in a single scan."""
 
 _EXTENT_BYTES, _LABEL_BYTES = 250, 150
-"""What a piece takes in memory, and the decoded label of a native record."""
+"""Estimated memory use of an extent, and of a native record's decoded label."""
 
 _RECONSTRUCTED_MAX = 1 << 17
 
@@ -72,7 +72,7 @@ _END, _AT = attrgetter("end"), attrgetter("at")
 
 
 class LedPartition(NamedTuple):
-    """A partition that this gateway led when a request named it."""
+    """A partition that this gateway led when the request arrived, with its topic and fence."""
 
     key: PartitionKey
     topic: Topic
@@ -81,7 +81,7 @@ class LedPartition(NamedTuple):
 
 
 def find_led_partition(broker: Broker, name: str, number: int) -> LedPartition | Code:
-    """Return a partition, or why this gateway does not answer for it."""
+    """Return a partition that this gateway leads, or the error code for the client."""
     topic = broker.state.topic(name)
     if topic is None or not 0 <= number < len(topic.partitions):
         return Code.UNKNOWN_TOPIC_OR_PARTITION
@@ -92,7 +92,7 @@ def find_led_partition(broker: Broker, name: str, number: int) -> LedPartition |
 
 
 CacheMiss = tuple[LedPartition, Extent]
-"""A piece whose batch is not in memory, or a page whose pieces are not."""
+"""An extent whose batch is not cached, or an index page whose extents are not cached."""
 
 _CacheKey = Offset | tuple[PartitionKey, int, int, Offset]
 
@@ -104,7 +104,7 @@ def _cache_key(key: PartitionKey, extent: Extent) -> _CacheKey:
 
 
 class _CachedEntry(Struct):
-    """A kept entry. Of a native one also its labels, shares by topic, and batches by partition."""
+    """A cached entry. Native entries add labels, slices by topic, and batches by partition."""
 
     cost: int
     value: Value
@@ -119,18 +119,18 @@ class _CachedPage(Struct):
 
 
 class _LoadJob(Struct):
-    """The reads of one call of `load` that have not begun, and the bytes it may still bring."""
+    """The reads of one `load` call that have not started, and its remaining byte budget."""
 
     reads: Iterator[list[CacheMiss]]
     bytes_left: int
 
 
 PendingRead = asyncio.Future[bool]
-"""Ends when a read does, with False if that failed. It is shared: never cancel it."""
+"""Resolves when a read ends, to False if it failed. It is shared, so never cancel it."""
 
 
 class ReadCache:
-    """The batches and pages of all partitions."""
+    """An LRU cache of the log entries and index pages of all partitions."""
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
@@ -143,26 +143,28 @@ class ReadCache:
         broker.on_applied.append(self._on_applied)
 
     async def run(self) -> None:
-        """Do what `load` asks for, until cancelled."""
+        """Execute the reads that `load` queues, until cancelled."""
         await run_until_first(*[self._read_loop() for _ in range(_READS_IN_FLIGHT_MAX)])
 
     def walk(self, led: LedPartition, offset: int) -> Iterator[Extent]:
-        """Yield the pieces from the one around `offset` on; a page only if it is not in memory."""
+        """Yield extents from the one that contains `offset` on. Cached pages are expanded."""
         for level in reversed(led.partition.levels):
             if level and level[-1].end > offset:
                 yield from self._walk(led, level, offset)
 
     def has(self, extent: Extent) -> bool:
-        """Tell whether the batch of a piece can be had without a read."""
+        """Return True if an extent's batch is available without reading the log."""
         if isinstance(extent, STORED_EXTENTS):
             return extent.at in self._items
         return not isinstance(extent, IndexPage)
 
     def batch(self, led: LedPartition, extent: LeafExtent) -> bytes | None:
-        """Return the batch of a piece that it `has`, with any offset; None if its records are gone.
+        """Return the batch of an extent for which `has` is true, or None if it is lost.
+
+        The batch's base offset is arbitrary; the caller must set it.
 
         Raises:
-            RefusedError: This process cannot expand the entry.
+            RefusedError: This process cannot decompress the entry.
         """
         if isinstance(extent, MarkerExtent):
             identity = extent.producer, extent.epoch
@@ -182,7 +184,7 @@ class ReadCache:
                 return entry.packed.get(led.key) or self._pack(led, entry)
         elif records:
             if not isinstance(records, list | tuple):
-                # An entry as it was read copies a record each time it is asked: all share one copy.
+                # A freshly read entry copies a record on each access. Copy once, and share it.
                 entry.value = entry.value._replace(records=tuple(records))
             if len(batch := entry.value.records[extent.index]) >= BATCH_HEAD_BYTES:
                 return batch
@@ -190,23 +192,23 @@ class ReadCache:
         return None
 
     async def read_batch(self, led: LedPartition, extent: LeafExtent) -> bytes | None:
-        """Return what `batch` does, from the log if need be; raises RefusedError."""
+        """Like `batch`, but read from the log if necessary. May raise RefusedError."""
         while not self.has(extent):
             await self._load_one(led, extent)
         return self.batch(led, extent)
 
     async def read_page(self, led: LedPartition, page: IndexPage) -> Sequence[Extent]:
-        """Return the pieces of a page, with a gap for those that are gone; raises RefusedError."""
+        """Return a page's extents, with gaps for lost ones. May raise RefusedError."""
         while (extents := self._cached_extents(led, page)) is None:
             await self._load_one(led, page)
         return extents
 
     def start(self, led: LedPartition) -> int:
-        """Return where a partition starts; too low if it would take a read to know."""
+        """Return a partition's start offset, or a lower bound if that would need a read."""
         return self._find_start(led)[0]
 
     async def read_start(self, led: LedPartition) -> int:
-        """Return the first offset that is neither deleted nor trimmed; raises RefusedError."""
+        """Return the first offset that is neither deleted nor trimmed. May raise RefusedError."""
         while True:
             start, page = self._find_start(led)
             if page is None:
@@ -214,7 +216,7 @@ class ReadCache:
             await self.read_page(led, page)
 
     def load(self, misses: Sequence[CacheMiss]) -> None:
-        """Begin to bring pieces into memory: the first for certain, the others up to a bound."""
+        """Start loading extents: always the first, and the others within a byte budget."""
         new: dict[_CacheKey, CacheMiss] = {}
         for miss in misses:
             name = _cache_key(miss[0].key, miss[1])
@@ -231,20 +233,20 @@ class ReadCache:
             self._jobs.put_nowait(job)
 
     def put_page(self, key: PartitionKey, page: IndexPage, extents: Sequence[Extent]) -> None:
-        """Keep the pieces of a page in memory, for a while."""
+        """Add a page's extents to the cache."""
         self._put(_cache_key(key, page), _CachedPage(_EXTENT_BYTES * len(extents), extents))
 
     def pending_read(self, led: LedPartition, extent: Extent) -> PendingRead | None:
-        """Return the read that is to bring a piece."""
+        """Return the queued or running read that will load an extent, if there is one."""
         return self._pending_reads.get(_cache_key(led.key, extent))
 
     def storage_error(self, led: LedPartition, reason: object) -> RefusedError:
-        """Log why a partition cannot be read; return what makes its clients try again."""
+        """Log why a partition cannot be read, and return an error that makes clients retry."""
         text = f"cannot read partition {led.key[1]} of {led.topic.name}: {reason}"
         self._warn(text)
         return RefusedError(Code.KAFKA_STORAGE_ERROR, text)
 
-    # In memory.
+    # Cached data.
 
     def _walk(self, led: LedPartition, extents: Sequence[Extent], offset: int) -> Iterator[Extent]:
         for extent in islice(extents, bisect_right(extents, offset, key=_END), None):
@@ -257,7 +259,7 @@ class ReadCache:
                 yield extent
 
     def _find_start(self, led: LedPartition) -> tuple[int, IndexPage | None]:
-        """Return the start as far as it is known, and the page that would tell more."""
+        """Return a lower bound on the start offset, and the uncached page that refines it."""
         mark, partition = self._broker.trim_mark, led.partition
         for level in reversed(partition.levels):
             if level and level[-1].at >= mark:
@@ -342,7 +344,7 @@ class ReadCache:
             self._warned = text
             LOG.warning("%s", text)
 
-    # From the log.
+    # Reading from the log.
 
     async def _load_one(self, led: LedPartition, extent: Extent) -> None:
         self.load([(led, extent)])
@@ -407,7 +409,7 @@ class ReadCache:
         return extents
 
     async def _scan(self, led: LedPartition, page: IndexPage) -> list[LeafExtent]:
-        """Return what the log has for a partition where a page was counted; see `reconstruct_page`."""
+        """Scan a page's log range for the partition's extents. See `reconstruct_page`."""
         found: list[LeafExtent] = []
         scan = self._broker.log.heads(page.first_at, Offset(page.at + 1), timeout=_READ_TIMEOUT_S)
         async with aclosing(scan):
@@ -440,7 +442,7 @@ def _slices(led: LedPartition, value: Value, columns: Columns) -> dict[int, Nati
 
 
 def _group_into_reads(misses: list[CacheMiss]) -> list[list[CacheMiss]]:
-    """Group what one read can bring; the order of `misses` is kept in and among the groups."""
+    """Group the misses that one read can serve, keeping their order within and among groups."""
     small = [p.at for _, p in misses if isinstance(p, STORED_EXTENTS) and p.size < _SMALL_BYTES]
     firsts: dict[_CacheKey, _CacheKey] = {}
     before = None

@@ -1,10 +1,13 @@
-"""A gateway's follower. It also keeps the floor ahead, writes checkpoints, and recounts.
+"""The replayer of a running gateway: raises the floor, writes checkpoints and rebuilds the state.
 
-Async over a log client. An entry may be trimmed or lost after one gateway counted it and before
-another did. The other then appends `RequestRebuild`, which no ledger of its era passes. Each gateway
-offers its ledger for the next era, and the anchor takes the first offer. One that has counted
-everything offers at once, so nothing changes. One that has not waits for the others, and then
-offers a ledger in which every partition has jumped to the floor.
+An entry may be trimmed or lost after one gateway applied it and before another did. The second
+gateway then appends `RequestRebuild`, which ends the current era: no state of that era is replayed
+past it. Each gateway proposes its state for the next era, and the first proposal to update the
+checkpoint pointer wins.
+
+A gateway that has applied every entry proposes immediately, so nothing changes for clients. A
+gateway that missed entries first waits for the others. It then proposes a state in which every
+partition has skipped to the floor, an offset that no client has seen.
 """
 
 from __future__ import annotations
@@ -36,26 +39,27 @@ from .replay import LOG, POLL_INTERVAL_S, StateReplayer, retry_until_available, 
 PENDING_STREAM = "kafka:pending"
 
 _REBUILD_WAIT_S = 30.0
-"""How long a recount waits for a living gateway that may know more."""
+"""How long a rebuild waits for a live gateway that may have replayed further."""
 
 _SMALL_BYTES, _BYTES_PER_WORK = 16 << 10, 64
-"""A larger ledger is written less often, so that checkpoints stay a small part of the log."""
+"""A larger state is checkpointed less often, so that checkpoints stay a small part of the log."""
 
 _CHECKPOINT_OFFSETS = 1 << 20
-"""So many offsets without any stream's entry are worth a checkpoint, too: a start reads them."""
+"""A checkpoint is also due after this many offsets outside streams, since startup reads them."""
 
 
 @dataclass(frozen=True, slots=True)
 class BrokerSettings:
-    """Sizes and times; tests make them small.
+    """The broker's sizes and intervals. Tests reduce them.
 
     Attributes:
-        floor_step: How far the floor is set above the highest offset.
-        part_bytes: Notes and checkpoints are cut into entries of this size.
-        checkpoint_work: After so much `GatewayState.work` a checkpoint is written at once.
-        maintenance_s: After any work, within this time. Retention is looked at as often.
-        checkpoint_poll_s: How often it is looked whether a checkpoint is due.
-        page_extents: So many pieces of a partition are worth an index note; at least 2.
+        floor_step: How far above the highest Kafka offset the floor is set.
+        part_bytes: Commands and checkpoints are split into entries of this size.
+        checkpoint_work: A checkpoint is written immediately after this much `GatewayState.work`.
+        maintenance_s: A checkpoint is written within this time after any work. Retention is checked
+            at the same interval.
+        checkpoint_poll_s: The interval at which the broker checks whether a checkpoint is due.
+        page_extents: The number of extents at which an index page is created; at least 2.
     """
 
     floor_step: int = 1 << 22
@@ -67,7 +71,7 @@ class BrokerSettings:
 
 
 class RecoveringReplayer(StateReplayer):
-    """The follower of one gateway; `open` it first."""
+    """A replayer that also writes checkpoints and rebuilds the state. Call `open` first."""
 
     def __init__(
         self, log: LogClient, member: int, wall_ms: Callable[[], int], settings: BrokerSettings
@@ -81,7 +85,7 @@ class RecoveringReplayer(StateReplayer):
         self._checkpoint_bytes = 0
 
     async def open(self) -> None:
-        """Make the gateways' streams and group, unless they are there."""
+        """Create the gateways' internal streams and their group, unless they exist."""
         log, names = self.log, (COMMANDS_STREAM, CHECKPOINTS_STREAM, PENDING_STREAM)
         await log.directory.open_gateways(request_deadline(log))
         ids = await log.directory.stream_ids(names, request_deadline(log), create=True)
@@ -92,20 +96,20 @@ class RecoveringReplayer(StateReplayer):
         )
 
     async def run(self) -> None:
-        """See `StateReplayer`."""
+        """Replay the log and keep the floor ahead of all partitions, until cancelled."""
         await run_until_first(super().run(), self._keep_floor_ahead())
 
     def apply_if_next(self, value: Value) -> None:
-        """Apply an entry that this gateway has just appended, if it is the ledger's next."""
+        """Apply an entry that this gateway just appended, if it is next in log order."""
         if self.is_replaying and value.offset == self.state.at:
             self._apply(self.state.parse_entry(value, self._codec))
 
-    # The floor.
+    # The offset floor.
 
     def _apply(self, parsed: ParsedEntry) -> bool:
         pointer = self.checkpoints.pointer
         headroom = pointer.floor - self.state.highest - parsed.offsets
-        # A later era has jumped to the floor that this one had, not to the one it has now.
+        # A later era skipped to the floor of this era, so its current floor gives no headroom here.
         if headroom < 0 or pointer.era != self.state.era:
             return False
         if headroom < self._settings.floor_step // 2:
@@ -135,17 +139,17 @@ class RecoveringReplayer(StateReplayer):
     # Checkpoints.
 
     def needs_checkpoint(self) -> bool:
-        """Tell whether the newest checkpoint was trimmed, or is far behind."""
+        """Return True if the newest checkpoint was trimmed or is far behind."""
         is_trimmed = self.trim_mark > self.checkpoints.pointer.at
         return is_trimmed or self._excess_work() >= self._settings.checkpoint_work
 
     def _excess_work(self) -> int:
-        """Return the work since the newest checkpoint, less what pays for the next one's size."""
+        """Return the work since the newest checkpoint, minus an allowance for its size."""
         size_cost = max(0, self._checkpoint_bytes - _SMALL_BYTES) // _BYTES_PER_WORK
         return self.state.work - self.checkpoints.pointer.work - size_cost
 
     async def checkpoint_is_due(self) -> bool:
-        """Tell whether enough has changed, or retention is halfway to the newest checkpoint."""
+        """Return True if enough has changed, or retention is halfway to the newest checkpoint."""
         pointer, directory = await self.checkpoints.refresh(), self.log.directory
         if self._excess_work() > 0 or self.state.at - pointer.at > _CHECKPOINT_OFFSETS:
             return True
@@ -156,7 +160,7 @@ class RecoveringReplayer(StateReplayer):
         return (await directory.retention(request_deadline(self.log), half)).mark > pointer.at
 
     async def checkpoint(self) -> None:
-        """Write the ledger as it is now; may raise UnavailableError and AppendError."""
+        """Checkpoint the current state. May raise UnavailableError or AppendError."""
         await self.catch_up()
         if not self.is_replaying:
             return
@@ -179,7 +183,7 @@ class RecoveringReplayer(StateReplayer):
         )
         return new._replace(last_part=last_part)
 
-    # A new era.
+    # Starting a new era.
 
     async def _load_state(self) -> None:
         while not await self._load():
@@ -201,7 +205,7 @@ class RecoveringReplayer(StateReplayer):
         draft.is_closed = False
         new = await self._write(draft)
         new = new._replace(floor=max(new.floor, pointer.floor))
-        # Not if the floor has moved: somebody may have told offsets beyond the jump.
+        # Fail if the floor has moved: another gateway may have exposed offsets beyond our skip.
         await self.checkpoints.update(lambda found: new if found == pointer else found)
         if pointer.era and not is_exact and self.checkpoints.pointer == new:
             LOG.warning(
@@ -211,7 +215,7 @@ class RecoveringReplayer(StateReplayer):
             )
 
     async def _rebuild(self, draft: GatewayState, pointer: CheckpointPointer) -> None:
-        """End the era, and count what is left of the log until nobody else can do better."""
+        """End the era, and replay what is left of the log until no gateway can do better."""
         log, own = self.log, RequestRebuild(pointer.era, self._member, draft.at)
         LOG.info("counting the log from offset %d", max(draft.at, self.trim_mark))
         headers = encode_headers([Label(draft.streams.notes)])
@@ -232,13 +236,13 @@ class RecoveringReplayer(StateReplayer):
 
 
 class _StateRebuild:
-    """Counts past entries that cannot be read. What they said of topics is guessed from shapes."""
+    """Replays past unreadable entries, and infers lost topics from the directory's shapes."""
 
     def __init__(
         self, replayer: RecoveringReplayer, draft: GatewayState, pointer: CheckpointPointer
     ) -> None:
         self.reached: dict[int, int] = {}
-        """How far each gateway that asks for this recount has counted."""
+        """How far each gateway that requested this rebuild has replayed, by member id."""
         self._replayer = replayer
         self._directory = replayer.log.directory
         self._draft = draft
@@ -271,7 +275,8 @@ class _StateRebuild:
             self._skip_if_missed()
         for generation in parsed.generations():
             self._infer_topic(generation)
-        # A guessed topic may have begun with fewer partitions, and so under other slots' fences.
+        # An inferred topic may have started with fewer partitions, and thus under the fences of
+        # other slots. Its batches are therefore never fenced.
         batches = [
             replace(label, fence=2**64 - 1) if label.generation in self._inferred else label
             for label in parsed.batches

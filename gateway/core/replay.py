@@ -1,7 +1,7 @@
-"""Keeps a ledger up to date: loads the newest checkpoint, then applies the log as it grows.
+"""Keeps a gateway state up to date by loading the newest checkpoint and replaying the log.
 
-Async over a log client. It only reads, so tools can use it, too; `replayer.py` adds what a gateway
-writes for it.
+The replayer only reads, so monitoring tools can use it too. `recovery.py` adds the writes that a
+gateway needs.
 """
 
 from __future__ import annotations
@@ -29,20 +29,20 @@ T = TypeVar("T")
 LOG = GATEWAY_LOG
 
 POLL_INTERVAL_S = 0.25
-"""The pause before the cluster is asked the same again."""
+"""The pause before a request to the cluster is repeated."""
 
 _YIELD_EVERY_ENTRIES = 256
-"""After applying so many in a row, clients and the seat get a turn."""
+"""Replay yields to clients and heartbeats after applying this many entries in a row."""
 
 _THROTTLE_S = 0.01
-"""Between two reads that nobody waits for: a read costs many times as much as an entry in it."""
+"""The pause between reads that nobody waits for. A read costs far more than an entry in it."""
 
 _EAGER_S = 0.05
-"""Who has waited for an entry will soon wait again: for so long there is no rest."""
+"""Throttling is suspended for this long after a wait, because another wait usually follows."""
 
 
 async def run_until_first(*coroutines: Coroutine[object, object, object]) -> None:
-    """Run all until one ends, cancel the others, and raise what any of them raised."""
+    """Run coroutines until one ends, cancel the rest, and re-raise any exception from them."""
     tasks = [asyncio.get_running_loop().create_task(work) for work in coroutines]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -56,7 +56,7 @@ async def run_until_first(*coroutines: Coroutine[object, object, object]) -> Non
 
 
 async def retry_until_available(log: LogClient, work: Callable[[], Awaitable[T]]) -> T:
-    """Repeat `work` for as long as the cluster is out of reach."""
+    """Retry `work` for as long as the cluster is unavailable."""
     while True:
         try:
             return await work()
@@ -66,14 +66,14 @@ async def retry_until_available(log: LogClient, work: Callable[[], Awaitable[T]]
 
 
 class StateReplayer:
-    """One ledger, and the reading for it.
+    """Reads the log and applies its entries to a `GatewayState`.
 
     Attributes:
-        state: Replaced by a checkpoint's wherever entries cannot be read.
-        is_replaying: False while it waits for such a checkpoint.
-        on_replaying_changed: Called when that has changed.
-        on_applied: Each is called after every entry of a stream.
-        may_throttle: Tells whether following may pause for a moment, unless somebody waits for it.
+        state: The current state. It is replaced by a checkpoint when entries cannot be read.
+        is_replaying: False while waiting for such a checkpoint.
+        on_replaying_changed: Called when `is_replaying` changes.
+        on_applied: Callbacks that run after each entry that belongs to a stream.
+        may_throttle: Returns True if replay may pause briefly while nobody waits for it.
     """
 
     def __init__(self, log: LogClient) -> None:
@@ -95,14 +95,14 @@ class StateReplayer:
 
     @property
     def trim_mark(self) -> Offset:
-        """Where the log begins; fresh after `catch_up`."""
+        """The lowest untrimmed log offset. It is up to date after `catch_up`."""
         return self.log._backend.known.trim_mark
 
     async def run(self) -> None:
-        """Follow until cancelled.
+        """Replay the log until cancelled.
 
         Raises:
-            UsageError: This process lacks the version, codec or key to go on.
+            UsageError: This process lacks the version, codec or key that it needs to continue.
         """
         while True:
             await retry_until_available(self.log, self._load_state)
@@ -114,10 +114,10 @@ class StateReplayer:
             self._set_replaying(False)
 
     async def catch_up(self) -> None:
-        """Return once the ledger holds every append that was over before this call.
+        """Wait until the state includes every append that completed before this call.
 
         Raises:
-            UnavailableError: That took too long.
+            UnavailableError: The wait timed out.
         """
         tail = await self.log.tail(timeout=REQUEST_TIMEOUT_S)
         if self.is_replaying and self.state.at >= tail:
@@ -133,7 +133,7 @@ class StateReplayer:
             ) from None
 
     async def wait_until(self, end: int) -> None:
-        """Return once the ledger holds all below `end`."""
+        """Wait until all entries below the log offset `end` have been applied."""
         if not self.is_replaying or self.state.at < end:
             future = asyncio.get_running_loop().create_future()
             heapq.heappush(self._waiting, (end, next(self._numbers), future))
@@ -146,7 +146,7 @@ class StateReplayer:
             await self.log.endpoint.sleep(POLL_INTERVAL_S)
 
     async def _load(self) -> bool:
-        """Take the newest checkpoint, if it is ahead of the ledger and can be read."""
+        """Load the newest checkpoint, and return True, if it is readable and ahead of us."""
         pointer = await self.checkpoints.refresh()
         if (pointer.era, pointer.at) <= (self.state.era, self.state.at):
             return False
@@ -155,7 +155,10 @@ class StateReplayer:
         return loaded is not None
 
     async def _replay_to_target(self) -> None:
-        """Read up to a tail that somebody waits for: following wakes only for streams' entries."""
+        """Replay up to a tail that a caller waits for.
+
+        This is needed because the open-ended read wakes only for entries that belong to a stream.
+        """
         while self.is_replaying:
             if self.state.at < self._target:
                 await self._replay(self._target)
@@ -164,7 +167,7 @@ class StateReplayer:
                 await self._has_target.wait()
 
     async def _replay(self, end: Offset | None) -> None:
-        """Apply all below `end`, or until counting ends. Several calls may run at once."""
+        """Apply all entries below `end`, or until replay stops. Calls may run concurrently."""
         state = self.state
         while self.is_replaying and (end is None or state.at < end):
             heads = self.log.heads(state.at, end, whole=[state.streams.notes])
@@ -192,11 +195,12 @@ class StateReplayer:
             self._throttled.set_result(None)
 
     async def _apply_all(self, values: list[Value]) -> bool:
-        """Apply what is new; tell whether the reading that brought it can go on."""
+        """Apply the entries that are new. Return False if the current read must be restarted."""
         state = self.state
         for number, value in enumerate(values, 1):
             if value.state is not State.DATA:
-                # One value stands for a whole trimmed stretch: if it is old, ask again from here.
+                # One value represents a whole trimmed range. If it starts below the state's offset,
+                # read again from that offset.
                 if value.offset >= state.at:
                     LOG.warning("cannot count offset %d: it is %s", value.offset, value.state.name)
                     self._set_replaying(False)
@@ -210,7 +214,7 @@ class StateReplayer:
         return self.is_replaying
 
     def _apply(self, parsed: ParsedEntry) -> bool:
-        """Apply the next entry; False if `_prepare_apply` has to come first."""
+        """Apply the next entry, or return False if `_prepare_apply` must run first."""
         applied = apply_entry(self.state, parsed)
         self._log_problem(applied)
         if applied.value.headers:
@@ -223,7 +227,7 @@ class StateReplayer:
         return True
 
     async def _prepare_apply(self, parsed: ParsedEntry) -> None:
-        """A ledger whose offsets no client is told needs none."""
+        """Do nothing: a read-only replayer exposes no offsets, so it need not raise the floor."""
 
     def _log_problem(self, applied: AppliedEntry) -> None:
         if applied.problem and applied.problem != self._problem:

@@ -1,8 +1,8 @@
-"""Making, changing and deleting topics.
+"""Operations that create, change and delete topics.
 
-The ledger decides. The directory has a copy, the stream's shape, for native writers and for
-`corfu retention set`: it is set before the note, and mended after it. Every call may raise
-UnavailableError.
+The gateway state is authoritative. The sequencer's directory holds a copy of each topic's settings,
+the stream's *shape*, for native writers and `corfu retention set`. The shape is set before the
+command is written, and repaired afterwards. Every call may raise UnavailableError.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class StateWriter(Protocol):
 
 
 async def discover_topics(broker: StateWriter) -> None:
-    """Catch up, and make a topic of each native stream that is none yet."""
+    """Catch up, and create a topic for each native stream that does not have one yet."""
     directory = broker.log.directory
     streams, _ = await asyncio.gather(
         directory.streams(request_deadline(broker.log)), broker.catch_up()
@@ -64,7 +64,7 @@ async def discover_topics(broker: StateWriter) -> None:
     commands = [
         CreateTopic(name, stream, NATIVE_PARTITIONS)
         for name, stream in streams.items()
-        # An empty stream with a shape waits for the note of the gateway that made it.
+        # Skip an empty stream that has a shape: the gateway that created it will write its command.
         if stream not in state.generations
         and (name not in directory.shapes or stream in state.unnamed)
     ]
@@ -78,7 +78,7 @@ async def create_topic(
     configs: Mapping[str, str],
     hash: KeyHash = KeyHash.MURMUR2,  # noqa: A002
 ) -> Topic:
-    """Make a topic whose name and configs were checked; raises RefusedError."""
+    """Create a topic whose name and configs are already validated. May raise RefusedError."""
     if not 0 < partitions <= SLOTS:
         raise RefusedError(Code.INVALID_PARTITIONS, f"A topic has 1 to {SLOTS} partitions.")
     exists = RefusedError(Code.TOPIC_ALREADY_EXISTS, f"Topic '{name}' already exists.")
@@ -102,14 +102,14 @@ async def create_topic(
 
 
 async def delete_topic(broker: StateWriter, topic: Topic) -> None:
-    """Delete a topic for Kafka's clients; raises RefusedError if it is gone already."""
+    """Delete a topic for Kafka clients. Raise RefusedError if it is already deleted."""
     if not await broker.write(DeleteTopic(topic.generation)):
         raise _deleted_error(topic.name)
     await repair_shapes(broker, [topic.name])
 
 
 async def add_partitions(broker: StateWriter, topic: Topic, partitions: int) -> None:
-    """Give a topic more partitions; raises RefusedError."""
+    """Increase a topic's partition count. May raise RefusedError."""
     if not await broker.write(CreatePartitions(topic.generation, partitions)):
         if topic.generation not in broker.state.topics:
             raise _deleted_error(topic.name)
@@ -121,7 +121,7 @@ async def add_partitions(broker: StateWriter, topic: Topic, partitions: int) -> 
 async def configure_topic(
     broker: StateWriter, topic: Topic, changes: Mapping[str, str | None], *, replace: bool = False
 ) -> None:
-    """Do what `ConfigureTopic` says; raises RefusedError."""
+    """Change a topic's configs; see `ConfigureTopic`. May raise RefusedError."""
     command = ConfigureTopic(topic.generation, dict(changes), replace)
     if _is_compacted(command.apply_to(topic.configs)):
         shape = Shape(len(topic.partitions), topic.hash, True, broker.state.at)
@@ -133,12 +133,12 @@ async def configure_topic(
 
 
 def stale_shapes(broker: StateWriter) -> frozenset[str]:
-    """Return the streams whose shapes differ from the ledger: a gateway died between the two."""
+    """Return the streams whose shapes differ from the state, as after a crash between updates."""
     return frozenset(name for name in broker.log.directory.shapes if _corrected_shape(broker, name))
 
 
 async def repair_shapes(broker: StateWriter, names: Sequence[str]) -> None:
-    """Give streams the shapes of their topics. With no names, only learn all shapes anew."""
+    """Make the streams' shapes match their topics. With no names, only refresh all shapes."""
     async with broker.shape_requests:
         await broker.log.directory.refresh_shapes(request_deadline(broker.log), names)
     for name in names:
@@ -150,9 +150,9 @@ async def repair_shapes(broker: StateWriter, names: Sequence[str]) -> None:
 
 
 def _corrected_shape(broker: StateWriter, name: str) -> Shape | None:
-    """Return the shape that a stream should have; None if it has it."""
+    """Return the shape that a stream should have, or None if it already has it."""
     topic, found = broker.state.topic(name), broker.log.directory.shapes.get(name, _NATIVE_SHAPE)
-    # Native writers go on using a deleted topic's stream, and their keys stay in their slots.
+    # Native writers keep using a deleted topic's stream, so their keys must keep their slots.
     shape = replace(found, compacted=False)
     if topic is not None:
         is_compacted = _is_compacted(topic.configs)
@@ -177,7 +177,7 @@ def _check_partition_limit(broker: StateWriter, more: int) -> None:
 
 
 def _is_compacted(configs: Mapping[str, str]) -> bool:
-    """Tell whether a topic has to keep everything: "compact,delete" lets old records go."""
+    """Return True if a topic must keep all records. "compact,delete" allows old ones to expire."""
     return {each.strip() for each in configs.get("cleanup.policy", "").split(",")} == {"compact"}
 
 

@@ -1,7 +1,7 @@
-"""Notes: the records of the stream `kafka:commands`, in which gateways keep all but the batches.
+"""The commands that change the gateway state, their encoding, and how entries are applied.
 
-Pure. Each kind of note stands beside the part of the ledger that it changes. The bytes are in
-docs/formats.md.
+Gateways write every change other than record batches as a command to the stream `kafka:notes`. The
+byte format is in formats.md. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -55,10 +55,10 @@ V_co = TypeVar("V_co", covariant=True)
 C = TypeVar("C", bound="GatewayCommand[object]")
 
 FENCED = object()
-"""The verdict of a note that stands behind a newer claim."""
+"""The result of a command that was ignored because its slot has a newer claim."""
 
 SERIAL = struct.Struct(">QQ")
-"""The key of an entry's first note: its writer's member id, and the entry's number."""
+"""The record key of an entry's first command: the writer's member id and the entry's serial."""
 
 COMMAND_BYTES_MAX = 64 << 20
 
@@ -67,24 +67,28 @@ _MAGIC = b"\xc0\xfa"
 _NO_SLOT = 0xFFFF
 _NODE_MAX = 2**31 - 1
 _HISTORY_MAX = 256
-"""Most writers, and most nodes without slots: the oldest are forgotten."""
+"""Limit on tracked writers, and on nodes without slots. The oldest are forgotten first."""
 
 _WORK_BYTES = 32 << 10
 
 _EXTENT_BYTES_MAX = 90
-"""Of one piece in an index note, and of all else in it."""
+"""Upper bound on one encoded extent in a `CreateIndexPage`, and on the command's other fields."""
 
 
 class GatewayCommand(Struct, Generic[V_co], frozen=True, array_like=True):
-    """A change of the ledger. Its writer is told the verdict, a `V_co`."""
+    """A change to the gateway state. Its writer receives a result of type `V_co`."""
 
     def apply(self, state: GatewayState, at: ApplyContext) -> V_co:
-        """Make the change. Never raises, whatever the fields say: any writer can append a note."""
+        """Apply the change. Must not raise for any field values: any writer can append one."""
         raise NotImplementedError
 
 
 class DecodedCommand(NamedTuple):
-    """A note that counts unless `slot` was claimed with a fence above `fence`; None: always."""
+    """A command with its fencing condition.
+
+    The command is ignored if `slot` has been claimed with a token above `fence`. If `slot` is None,
+    it is always applied.
+    """
 
     note: GatewayCommand[object]
     slot: int | None
@@ -96,7 +100,10 @@ _TYPE_NUMBERS: dict[type[GatewayCommand[object]], int] = {}
 
 
 def register_command(number: int) -> Callable[[type[C]], type[C]]:
-    """Give a kind of note its number. Its fields never change: a new field needs a new kind."""
+    """Register a command class under its stored type number.
+
+    The fields of a registered command never change; a new field needs a new type number.
+    """
 
     def register(command_type: type[C]) -> type[C]:
         assert number not in COMMAND_TYPES
@@ -109,7 +116,7 @@ def register_command(number: int) -> Callable[[type[C]], type[C]]:
 def encode_command(
     command: GatewayCommand[object], slot: int | None = None, fence: int = 0
 ) -> bytes:
-    """Return the record of a note."""
+    """Encode a command as a log record."""
     head = _HEADER.pack(
         _MAGIC, _TYPE_NUMBERS[type(command)], _NO_SLOT if slot is None else slot, fence
     )
@@ -117,11 +124,11 @@ def encode_command(
 
 
 def decode_command(record: bytes) -> DecodedCommand:
-    """Return what a record of the notes says.
+    """Decode a record of the command stream.
 
     Raises:
-        WireError: It is no note.
-        NewerFormatError: Its kind is unknown.
+        WireError: The record is not a well-formed command.
+        NewerFormatError: The command's type number is unknown.
     """
     if len(record) <= _HEADER.size or not record.startswith(_MAGIC):
         raise WireError("a record that is no note")
@@ -143,13 +150,13 @@ def _decoder(number: int) -> msgpack.Decoder[GatewayCommand[object]]:
 
 
 class AppliedEntry(Struct):
-    """What one entry did.
+    """The outcome of applying one log entry.
 
     Attributes:
-        results: One for each batch or note; none if it repeats an entry of notes.
-        grown: Generation and number of each partition that grew.
-        commands: Those that counted.
-        problem: Why some of it could not be read.
+        results: One result per batch or command; empty for a duplicate entry of commands.
+        grown: The keys of the partitions that changed.
+        commands: The commands that were applied, excluding fenced and malformed ones.
+        problem: Why part of the entry could not be read, or "".
     """
 
     value: Value
@@ -160,7 +167,7 @@ class AppliedEntry(Struct):
 
 
 def apply_entry(state: GatewayState, parsed: ParsedEntry) -> AppliedEntry:
-    """Apply the next entry; raises NewerFormatError."""
+    """Apply the next log entry to the state. May raise NewerFormatError."""
     value, columns = parsed.value, parsed.columns
     applied = AppliedEntry(value, problem=parsed.problem)
     time_ms = value.timestamp_us // 1000
@@ -188,7 +195,7 @@ def _apply_commands(state: GatewayState, applied: AppliedEntry, key: bytes, time
         writer = state.writers[member] = state.writers.pop(member, writer)
         if len(state.writers) > _HISTORY_MAX:
             del state.writers[next(iter(state.writers))]
-        # An entry of unknown fate is appended again: only the first one counts.
+        # A writer repeats an append whose outcome is unknown. Only the first copy is applied.
         if serial <= writer.serial:
             return
         writer.serial = serial
@@ -211,7 +218,7 @@ def _apply_commands(state: GatewayState, applied: AppliedEntry, key: bytes, time
 
 @register_command(1)
 class RegisterNode(GatewayCommand[bool], frozen=True):
-    """A process takes a node id, unless another one has done so since the offset `seen`."""
+    """Assigns a node id to a process, unless it was registered again since the offset `seen`."""
 
     node: int
     host: str
@@ -221,7 +228,7 @@ class RegisterNode(GatewayCommand[bool], frozen=True):
     dictionaries: tuple[int, ...]
 
     def apply(self, state: GatewayState, at: ApplyContext) -> bool:
-        """See `GatewayCommand`."""
+        """Register the node, and return True on success."""
         old = state.nodes.get(self.node)
         is_valid = 0 <= self.node <= _NODE_MAX and 0 < self.port < 2**16 and len(self.host) < 256
         if not is_valid or (old is not None and old.since >= self.seen):
@@ -239,14 +246,17 @@ class RegisterNode(GatewayCommand[bool], frozen=True):
 
 @register_command(2)
 class ClaimSlots(GatewayCommand[None], frozen=True):
-    """A gateway leads the slots of `runs` (first, end, fence), except those with a newer fence."""
+    """Makes a gateway the leader of slot ranges, except for slots with a newer fencing token.
+
+    Each item of `runs` is (first slot, end slot, fencing token).
+    """
 
     node: int
     member: int
     runs: tuple[tuple[int, int, int], ...]
 
     def apply(self, state: GatewayState, at: ApplyContext) -> None:
-        """See `GatewayCommand`."""
+        """Take over the slots, if the node id still belongs to this process."""
         node = state.nodes.get(self.node)
         if node is None or node.member != self.member:
             return
@@ -258,13 +268,13 @@ class ClaimSlots(GatewayCommand[None], frozen=True):
 
 @register_command(3)
 class ReleaseSlots(GatewayCommand[None], frozen=True):
-    """A gateway has stopped: clients are no longer sent to it."""
+    """Releases the slots of a stopping gateway, so that clients are no longer sent to it."""
 
     node: int
     member: int
 
     def apply(self, state: GatewayState, at: ApplyContext) -> None:
-        """See `GatewayCommand`."""
+        """Release the slots, if the node id still belongs to this process."""
         node = state.nodes.get(self.node)
         if node is not None and node.member == self.member:
             state.release_slots(self.node)
@@ -272,30 +282,33 @@ class ReleaseSlots(GatewayCommand[None], frozen=True):
 
 @register_command(4)
 class RequestRebuild(GatewayCommand[None], frozen=True):
-    """A gateway could count only up to `reached`. This ends the era; see `replayer.py`."""
+    """Ends an era, because a gateway could replay only up to `reached`. See `core/recovery.py`."""
 
     era: int
     member: int
     reached: int
 
     def apply(self, state: GatewayState, at: ApplyContext) -> None:
-        """See `GatewayCommand`."""
+        """Close the state if it belongs to this era."""
         state.is_closed |= self.era == state.era
 
 
 @register_command(5)
 class CommandChunk(GatewayCommand[None], frozen=True):
-    """One of the `count` chunks of a note that is longer than an entry; it counts at the last."""
+    """One of the `count` chunks of a command that is too large for one entry.
+
+    The command is applied at the position of its last chunk.
+    """
 
     number: int
     count: int
     data: bytes
 
     def reassemble(self, writer: CommandWriter) -> bytes:
-        """Add it to its writer's chunks, and return the note if it is whole now.
+        """Add this chunk to its writer's; return the encoded command if complete, or else b"".
 
         Raises:
-            WireError: The chunk before it is missing.
+            WireError: The preceding chunk is missing.
         """
         chunks, writer.chunks = writer.chunks if self.number else [], []
         if self.number != len(chunks) or sum(map(len, chunks)) > COMMAND_BYTES_MAX:
@@ -307,12 +320,12 @@ class CommandChunk(GatewayCommand[None], frozen=True):
         return b""
 
     def apply(self, state: GatewayState, at: ApplyContext) -> None:
-        """A chunk does nothing by itself."""
+        """Do nothing: only the reassembled command has an effect."""
 
 
 @register_command(6)
 class CreateTopic(GatewayCommand[bool], frozen=True):
-    """A topic begins, unless another gateway has made it or named it first."""
+    """Creates a topic or names a native stream, unless another gateway did so first."""
 
     name: str
     generation: int
@@ -321,12 +334,12 @@ class CreateTopic(GatewayCommand[bool], frozen=True):
     configs: dict[str, str] = field(default_factory=dict)
 
     def apply(self, state: GatewayState, at: ApplyContext) -> bool:
-        """See `GatewayCommand`."""
+        """Add the topic, and return True on success."""
         is_valid = 0 < self.partitions <= SLOTS and name_problem(self.name) is None
         is_native = stream_of(self.generation) in state.topics
         if not is_valid or is_native or not state.is_new(self.generation):
             return False
-        # A native stream is counted in any case.
+        # The limit does not apply to native streams, whose partitions are tracked anyway.
         if self.generation >= GENERATION_STEP and not state.has_room(self.partitions):
             return False
         state.add_topic(
@@ -337,29 +350,29 @@ class CreateTopic(GatewayCommand[bool], frozen=True):
 
 @register_command(7)
 class DeleteTopic(GatewayCommand[bool], frozen=True):
-    """A topic is gone for Kafka's clients, with its commits. Its stream stays."""
+    """Deletes a topic and its committed offsets for Kafka clients. The stream remains."""
 
     generation: int
 
     def apply(self, state: GatewayState, at: ApplyContext) -> bool:
-        """See `GatewayCommand`."""
+        """Remove the topic, and return True if it existed."""
         return state.remove_topic(self.generation)
 
 
 @register_command(8)
 class ConfigureTopic(GatewayCommand[bool], frozen=True):
-    """Configs are set, or removed by None; if it `replaces`, so are all that it does not name."""
+    """Sets a topic's configs. None removes a config; `replaces` removes all unlisted ones."""
 
     generation: int
     changes: dict[str, str | None]
     replaces: bool
 
     def apply_to(self, configs: dict[str, str]) -> dict[str, str]:
-        """Return what becomes of these configs."""
+        """Return the configs that result from applying these changes."""
         return _merge_configs(configs, self)
 
     def apply(self, state: GatewayState, at: ApplyContext) -> bool:
-        """See `GatewayCommand`."""
+        """Update the configs, and return True if the topic exists."""
         topic = state.topics.get(self.generation)
         if topic is not None:
             topic.configs = self.apply_to(topic.configs)
@@ -368,27 +381,27 @@ class ConfigureTopic(GatewayCommand[bool], frozen=True):
 
 @register_command(9)
 class CreatePartitions(GatewayCommand[bool], frozen=True):
-    """A topic gets more partitions, `partitions` in all. Its records stay where they are."""
+    """Increases a topic's partition count to `partitions`. Existing records do not move."""
 
     generation: int
     partitions: int
 
     def apply(self, state: GatewayState, at: ApplyContext) -> bool:
-        """See `GatewayCommand`."""
+        """Add the partitions, and return True on success."""
         topic = state.topics.get(self.generation)
         return topic is not None and state.widen_topic(topic, self.partitions, at.position.offset)
 
 
 @register_command(10)
 class ConfigureBroker(GatewayCommand[None], frozen=True):
-    """As `ConfigureTopic`, for `GatewayState.broker_configs`."""
+    """Sets a broker's configs, in the same way as `ConfigureTopic`."""
 
     broker: str
     changes: dict[str, str | None]
     replaces: bool
 
     def apply(self, state: GatewayState, at: ApplyContext) -> None:
-        """See `GatewayCommand`."""
+        """Update `GatewayState.broker_configs`."""
         if configs := _merge_configs(state.broker_configs.pop(self.broker, {}), self):
             state.broker_configs[self.broker] = configs
 
@@ -402,7 +415,10 @@ def _merge_configs(
 
 @register_command(20)
 class CreateIndexPage(GatewayCommand[IndexPage | None], frozen=True):
-    """Lists the oldest pieces of a level. It needs no fence: it counts only if it is true."""
+    """Lists the oldest extents of an index level, so that a page can replace them in the state.
+
+    It needs no fencing token, because it is applied only if the list matches the state.
+    """
 
     generation: int
     partition: int
@@ -411,25 +427,25 @@ class CreateIndexPage(GatewayCommand[IndexPage | None], frozen=True):
 
     @property
     def key(self) -> PartitionKey:
-        """Its partition."""
+        """The key of the indexed partition."""
         return self.generation, self.partition
 
     def apply(self, state: GatewayState, at: ApplyContext) -> IndexPage | None:
-        """See `GatewayCommand`."""
+        """Replace the extents with a page and return it, or None if they do not match."""
         partition = find_partition(state, self.generation, self.partition)
         return replace_with_page(partition, self, at.position) if partition else None
 
 
 @register_command(21)
 class DeleteRecords(GatewayCommand[Code], frozen=True):
-    """Deletes a partition's records below `start`, for Kafka's clients; -1: all of them."""
+    """Hides a partition's records below `start` from Kafka clients. -1 hides all records."""
 
     generation: int
     partition: int
     start: int
 
     def apply(self, state: GatewayState, at: ApplyContext) -> Code:
-        """See `GatewayCommand`."""
+        """Advance the partition's start offset; return NONE or an error code."""
         partition = find_partition(state, self.generation, self.partition)
         if partition is None:
             return Code.UNKNOWN_TOPIC_OR_PARTITION
@@ -443,7 +459,7 @@ class DeleteRecords(GatewayCommand[Code], frozen=True):
 def next_index_command(
     partition: Partition, key: PartitionKey, extents_min: int, bytes_max: int
 ) -> CreateIndexPage | None:
-    """Return the index note that the partition's leader should write now, if any."""
+    """Return the index command that the partition's leader should write now, if any."""
     count = max(2, min(PAGE_EXTENTS_MAX, bytes_max // _EXTENT_BYTES_MAX - 1))
     for level, extents in reversed(list(enumerate(partition.levels))):
         if len(extents) >= extents_min:
@@ -454,7 +470,7 @@ def next_index_command(
 def replace_with_page(
     partition: Partition, command: CreateIndexPage, at: Position
 ) -> IndexPage | None:
-    """Put a page in the place of the pieces that a note lists, if they are still here."""
+    """Replace the extents that a command lists with a page, if they are still in the state."""
     level, count = command.level, len(command.pieces)
     if count < 2 or not 0 <= level < len(partition.levels):
         return None
@@ -470,13 +486,13 @@ def replace_with_page(
 
 @register_command(40)
 class UpdateGroup(GatewayCommand[None], frozen=True):
-    """What a coordinator has decided about one group, in order."""
+    """Records a coordinator's changes to one group, in order."""
 
     group: str
     changes: tuple[GroupChange, ...]
 
     def apply(self, state: GatewayState, at: ApplyContext) -> None:
-        """Make all changes."""
+        """Apply all changes."""
         named = state.groups.named
         for change in self.changes:
             match change:
@@ -497,13 +513,13 @@ class UpdateGroup(GatewayCommand[None], frozen=True):
 
 @register_command(41)
 class ConfigureGroup(GatewayCommand[None], frozen=True):
-    """Configs of a group were set, or deleted (None)."""
+    """Sets a group's configs. A value of None removes the config."""
 
     group: str
     changes: dict[str, int | None]
 
     def apply(self, state: GatewayState, at: ApplyContext) -> None:
-        """Keep those that are set."""
+        """Merge the changes into the group's configs."""
         merged = state.groups.configs.pop(self.group, {}) | self.changes
         if configs := {name: value for name, value in merged.items() if value is not None}:
             state.groups.configs[self.group] = configs
@@ -511,19 +527,19 @@ class ConfigureGroup(GatewayCommand[None], frozen=True):
 
 @register_command(60)
 class AllocateProducerId(GatewayCommand[ProducerIdentity], frozen=True):
-    """Hands out an id to an idempotent producer."""
+    """Allocates a producer id for an idempotent producer."""
 
     def apply(self, state: GatewayState, at: ApplyContext) -> ProducerIdentity:
-        """See `GatewayCommand`."""
+        """Return the new producer id, with epoch 0."""
         return new_producer(at)
 
 
 @register_command(61)
 class InitTransactionalId(GatewayCommand[ProducerIdentity | Code], frozen=True):
-    """Gives a transactional id a new epoch, and aborts what is open.
+    """Gives a transactional id a new producer epoch, and aborts its open transaction.
 
-    A producer that starts takes the id from whoever holds it. One that wants to go on after an
-    error says what it `had`, and takes it from nobody.
+    A starting producer takes the id over from its current holder. A producer that recovers from an
+    error passes its identity in `had`, and is rejected if another producer has taken over.
     """
 
     name: str
@@ -531,7 +547,7 @@ class InitTransactionalId(GatewayCommand[ProducerIdentity | Code], frozen=True):
     had: ProducerIdentity | None = None
 
     def apply(self, state: GatewayState, at: ApplyContext) -> ProducerIdentity | Code:
-        """See `GatewayCommand`."""
+        """Return the producer's new identity, or an error code."""
         if not 0 < self.timeout_ms <= TIMEOUT_MS_MAX:
             return Code.INVALID_TRANSACTION_TIMEOUT
         transactions = state.transactions
@@ -550,7 +566,7 @@ class InitTransactionalId(GatewayCommand[ProducerIdentity | Code], frozen=True):
 
 @register_command(62)
 class AddToTransaction(GatewayCommand[Code], frozen=True):
-    """Says which partitions a transaction will write to, and which groups' offsets it will hold."""
+    """Adds partitions and groups to a transaction (AddPartitionsToTxn, AddOffsetsToTxn)."""
 
     name: str
     by: ProducerIdentity
@@ -558,7 +574,7 @@ class AddToTransaction(GatewayCommand[Code], frozen=True):
     groups: tuple[str, ...] = ()
 
     def apply(self, state: GatewayState, at: ApplyContext) -> Code:
-        """See `GatewayCommand`."""
+        """Add them, starting a transaction if needed; return NONE or an error code."""
         if error := state.transactions.validate(self.name, self.by):
             return error
         transaction = state.transactions.begin(self.name, at)
@@ -571,7 +587,7 @@ class AddToTransaction(GatewayCommand[Code], frozen=True):
 
 @register_command(63)
 class AddTransactionOffsets(GatewayCommand[Code], frozen=True):
-    """Gives a transaction the offsets of a group's member, to be committed with it."""
+    """Adds a group member's offsets to a transaction, to be committed with it."""
 
     name: str
     by: ProducerIdentity
@@ -583,15 +599,15 @@ class AddTransactionOffsets(GatewayCommand[Code], frozen=True):
     generation: int = -1
 
     def apply(self, state: GatewayState, at: ApplyContext) -> Code:
-        """See `GatewayCommand`."""
+        """Store the offsets in the transaction; return NONE or an error code."""
         transactions = state.transactions
         if error := transactions.validate(self.name, self.by):
             return error
         transaction = transactions.open.get(self.name)
         if not self.joins and (transaction is None or self.group not in transaction.groups):
             return Code.INVALID_TXN_STATE
-        # Judged here, in the order of the log: whoever gets these partitions in a later
-        # generation finds the offsets held, and waits for the end.
+        # The member is validated here, in log order. A member that gets these partitions in a later
+        # generation therefore sees the pending offsets, and waits for the transaction to end.
         if error := state.groups.validate(self.group, self.member, self.instance, self.generation):
             return error
         pending_offsets = transactions.begin(self.name, at).groups.setdefault(self.group, {})
@@ -601,7 +617,7 @@ class AddTransactionOffsets(GatewayCommand[Code], frozen=True):
 
 @register_command(64)
 class EndTransaction(GatewayCommand[ProducerIdentity | Code], frozen=True):
-    """Commits or aborts. The verdict is what the producer signs its next transaction with."""
+    """Commits or aborts a transaction."""
 
     name: str
     by: ProducerIdentity
@@ -609,7 +625,7 @@ class EndTransaction(GatewayCommand[ProducerIdentity | Code], frozen=True):
     bumps: bool
 
     def apply(self, state: GatewayState, at: ApplyContext) -> ProducerIdentity | Code:
-        """See `GatewayCommand`."""
+        """Return the identity for the producer's next transaction, or an error code."""
         transactions = state.transactions
         txn_producer = transactions.transactors.get(self.name)
         if txn_producer is None:
@@ -619,13 +635,13 @@ class EndTransaction(GatewayCommand[ProducerIdentity | Code], frozen=True):
         if self.by == txn_producer.before and txn_producer.phase is not TransactionPhase.EMPTY:
             if self.bumps:
                 return txn_producer.identity if is_done else Code.INVALID_TXN_STATE
-            # Flink repeats a commit from another process, which may speak the first version. Not
-            # so an abort: its client would go on, and that version cannot tell it the new epoch.
+            # Flink repeats a commit from another process, which may use version 1. A repeated abort
+            # is not accepted: its client would continue, and version 1 cannot return the new epoch.
             if is_done and self.commits:
                 return txn_producer.identity
         if error := transactions.validate(self.name, self.by):
             return error
-        # An abort bumps even if nothing has come yet: a batch may still be on its way.
+        # An abort bumps the epoch even if nothing was written: a batch may still be in flight.
         if txn_producer.phase is TransactionPhase.OPEN or (self.bumps and not self.commits):
             transactions.end(state, self.name, at, phase, bumps=self.bumps)
         elif self.bumps or not is_done:
@@ -635,18 +651,21 @@ class EndTransaction(GatewayCommand[ProducerIdentity | Code], frozen=True):
 
 @register_command(65)
 class ExpireTransaction(GatewayCommand[bool], frozen=True):
-    """Aborts an id's transaction, or forgets an idle id, if it is overdue at the entry's time."""
+    """Aborts a timed-out transaction, or removes an idle transactional id.
+
+    Expiry is checked against the timestamp of the command's entry.
+    """
 
     name: str
 
     def apply(self, state: GatewayState, at: ApplyContext) -> bool:
-        """See `GatewayCommand`. The verdict is whether a transaction was aborted."""
+        """Expire the id if it is due, and return True if a transaction was aborted."""
         transactions = state.transactions
         txn_producer = transactions.transactors.get(self.name)
         if txn_producer is None or not txn_producer.is_expired(at.time_ms):
             return False
         if txn_producer.phase is TransactionPhase.OPEN:
-            # Without the bump its producer would go on, and commit the rest as if it were all.
+            # Without the bump, the producer would continue and commit a partial transaction.
             transactions.end(state, self.name, at, TransactionPhase.ABORTED, bumps=True)
             return True
         del transactions.transactors[self.name], transactions.names[txn_producer.identity.producer]
@@ -655,11 +674,11 @@ class ExpireTransaction(GatewayCommand[bool], frozen=True):
 
 @register_command(66)
 class SkipCopies(GatewayCommand[None], frozen=True):
-    """Gives up committed batches, by partition and offset, that cannot be read for their copy."""
+    """Abandons the copying of committed batches, by partition and offset, that are unreadable."""
 
     batches: tuple[tuple[PartitionKey, int], ...]
 
     def apply(self, state: GatewayState, at: ApplyContext) -> None:
-        """See `GatewayCommand`."""
+        """Remove the batches from the list of pending copies."""
         for key, offset in self.batches:
             state.transactions.mark_copied(key, offset)

@@ -11,7 +11,7 @@ from corfu.errors import PortableError, UsageError
 
 
 class Code(enum.IntEnum):
-    """Kafka's error codes, as far as a gateway gives them."""
+    """The subset of Kafka's error codes that a gateway returns."""
 
     NONE = 0
     OFFSET_OUT_OF_RANGE = 1
@@ -81,7 +81,7 @@ class Code(enum.IntEnum):
 
 
 class RefusedError(PortableError):
-    """A request, or a part of one, is answered with an error code."""
+    """A request, or a part of one, is rejected with a Kafka error code."""
 
     def __init__(self, code: Code, text: str = "") -> None:
         super().__init__(text or code.name)
@@ -90,7 +90,10 @@ class RefusedError(PortableError):
 
 
 class NewerFormatError(UsageError):
-    """A later version has written what this one cannot read. To skip it would be to miscount."""
+    """A newer gateway version wrote data that this version cannot read.
+
+    This error is fatal: skipping the data would make this gateway's state diverge from the others'.
+    """
 
     def __init__(self, what: str) -> None:
         super().__init__(f"a newer Kafka gateway has written {what}: upgrade corfu-log here")

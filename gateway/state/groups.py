@@ -1,6 +1,7 @@
-"""What the ledger keeps of Kafka's groups: who is in them, who has what, and their commits.
+"""The state of Kafka groups: members, partition assignments and committed offsets.
 
-Pure. The coordinator decides (`classic.py`, `consumers.py`); its notes only say what came of it.
+The group coordinator makes the decisions (see `kafka/rebalance/`); its commands only record the
+outcome. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -15,10 +16,10 @@ from msgspec.structs import replace
 from .errors import Code, RefusedError
 
 METADATA_MAX = 4096
-"""Characters that a client may keep with an offset."""
+"""Maximum length, in characters, of the metadata that a client commits with an offset."""
 
 CONSUMER = "consumer"
-"""The protocol type of programs that share partitions; Connect, say, has another."""
+"""The protocol type of consumers. Other clients, such as Kafka Connect, use other types."""
 
 SESSION_CONFIG, INTERVAL_CONFIG = "consumer.session.timeout.ms", "consumer.heartbeat.interval.ms"
 SESSION_TIMEOUT_RANGE_MS = range(6000, 1_800_001)
@@ -26,66 +27,66 @@ CONFIGS = {
     SESSION_CONFIG: (45_000, SESSION_TIMEOUT_RANGE_MS),
     INTERVAL_CONFIG: (5000, range(100, 15_001)),
 }
-"""What can be set for a group whose coordinator assigns: the default, and what is allowed."""
+"""The configs of a group that uses the consumer protocol: default value and allowed range."""
 
 _Int32 = Annotated[int, Meta(ge=-(2**31), lt=2**31)]
-"""A note with more is malformed: no client could be told the number."""
+"""A command with a larger value is malformed, because it could not be sent to a client."""
 
 PartitionAssignment = dict[bytes, tuple[_Int32, ...]]
-"""Partitions by the id of their topic: sorted, and no topic without any."""
+"""Sorted partition numbers by topic id. Topics without assigned partitions are omitted."""
 
 
 class GroupPhase(enum.IntEnum):
-    """What a group is doing."""
+    """The stage of a group's rebalance."""
 
     EMPTY = 0
     JOINING = 1
     SYNCING = 2
     STABLE = 3
-    # The groups of `group.protocol=consumer`: the targets are out of date, or they are not.
+    # For `group.protocol=consumer`: the target assignment is outdated, or up to date.
     ASSIGNING = 4
     ASSIGNED = 5
 
 
 class KafkaMember(Struct, frozen=True, array_like=True):
-    """One program in a group."""
+    """One member of a Kafka group."""
 
     id: str
     instance: str | None = None
-    """A static member's name, which outlasts its restarts."""
+    """The `group.instance.id` of a static member, which survives its restarts."""
     client: str = ""
     host: str = ""
     rebalance_ms: int = 0
     session_ms: int = 0
-    # If it speaks the classic protocol:
+    # Fields of the classic protocol:
     protocols: tuple[tuple[str, bytes], ...] = ()
-    """Name and metadata, the favourite first."""
+    """Name and metadata of each supported protocol, in order of preference."""
     assignment: bytes = b""
-    # If the coordinator assigns:
+    # Fields of the consumer protocol:
     epoch: _Int32 = 0
     previous_epoch: _Int32 = 0
-    """The one it still has if it missed the answer that gave it `epoch`."""
+    """The epoch that the member still has if it missed the response that carried `epoch`."""
     rack: str | None = None
     topics: tuple[str, ...] = ()
     regex: str = ""
     assignor: str = ""
     target: PartitionAssignment = field(default_factory=dict)
-    """What it is to have in the end."""
+    """The target assignment. `given` is the current assignment, which converges to it."""
     given: PartitionAssignment = field(default_factory=dict)
     revoking: PartitionAssignment = field(default_factory=dict)
-    """What it must let go of, and nobody else gets until it has."""
+    """Partitions that the member must release before another member can get them."""
 
     def metadata(self, protocol: str) -> bytes:
-        """Return what it says under one of its protocols."""
+        """Return the member's metadata for one of its protocols."""
         return dict(self.protocols).get(protocol, b"")
 
 
 class Roster(Struct, frozen=True, array_like=True):
-    """All of a group but its commits and timers. Never changed in place, nor are its members."""
+    """A group's members, assignments, epoch and phase. Immutable, including its members."""
 
     phase: GroupPhase = GroupPhase.EMPTY
     epoch: _Int32 = 0
-    """The classic protocol calls it generation."""
+    """The group epoch, which the classic protocol calls the generation."""
     protocol_type: str = ""
     protocol: str = ""
     leader: str = ""
@@ -93,36 +94,36 @@ class Roster(Struct, frozen=True, array_like=True):
 
     @property
     def classic(self) -> bool:
-        """Whether a member assigns, not the coordinator."""
+        """Whether the group uses the classic protocol, in which a member assigns partitions."""
         return self.phase < GroupPhase.ASSIGNING
 
     @property
     def kind(self) -> str:
-        """The group's type, in Kafka's words."""
+        """The group type, as Kafka names it."""
         return "classic" if self.classic else "consumer"
 
     @property
     def is_stable(self) -> bool:
-        """Whether every member has the target that the coordinator gave it."""
+        """Whether every member has reached the target assignment from the coordinator."""
         return self.phase is GroupPhase.ASSIGNED and all(
             each.epoch == self.epoch and each.given == each.target for each in self.members.values()
         )
 
     @property
     def state(self) -> str:
-        """The group's state, in Kafka's words."""
+        """The group state, as Kafka names it."""
         if not self.members:
             return "Empty"
         return "Stable" if self.is_stable else _STATES[self.phase]
 
     def static_member(self, instance: str | None) -> KafkaMember | None:
-        """Return the member that has this instance id."""
+        """Return the static member with this instance id, if there is one."""
         if instance is None:
             return None
         return next((each for each in self.members.values() if each.instance == instance), None)
 
     def member(self, member_id: str, instance: str | None) -> KafkaMember:
-        """Return the member that a request names, or raise RefusedError."""
+        """Return the member that a request identifies, or raise RefusedError."""
         member = self.members.get(member_id)
         if member is not None and instance in (None, member.instance):
             return member
@@ -131,7 +132,7 @@ class Roster(Struct, frozen=True, array_like=True):
         raise RefusedError(Code.UNKNOWN_MEMBER_ID, f"{member_id} is not in the group")
 
     def current_member(self, member_id: str, instance: str | None, epoch: int) -> KafkaMember:
-        """Return the member that a request names if `epoch` is its own, or raise RefusedError."""
+        """Return the member that a request identifies; raise RefusedError if `epoch` is stale."""
         member = self.member(member_id, instance)
         if epoch != (self.epoch if self.classic else member.epoch):
             raise RefusedError(
@@ -151,10 +152,10 @@ _STATES = {
 
 
 class CommittedOffset(Struct, frozen=True, array_like=True):
-    """Where a group goes on in a partition."""
+    """A group's committed offset in one partition."""
 
     topic: int
-    """Its generation: a topic that is made again has no commits."""
+    """The topic's generation, so that a recreated topic starts without committed offsets."""
     partition: _Int32
     offset: int
     leader_epoch: _Int32 = -1
@@ -162,26 +163,26 @@ class CommittedOffset(Struct, frozen=True, array_like=True):
 
 
 class KafkaGroup(Struct, array_like=True):
-    """A group that has, or once had, members or commits."""
+    """A group that has, or once had, members or committed offsets."""
 
     roster: Roster = field(default_factory=Roster)
     commits: dict[int, dict[int, CommittedOffset]] = field(default_factory=dict)
-    """By topic and partition."""
+    """Committed offsets by topic generation and partition number."""
 
 
 class KafkaGroups(Struct):
-    """The ledger's part."""
+    """All Kafka groups by name, and their configs."""
 
     named: dict[str, KafkaGroup] = field(default_factory=dict)
     configs: dict[str, dict[str, int]] = field(default_factory=dict)
-    """By group, which need not exist."""
+    """Configs by group name. The group need not exist."""
 
     def roster(self, group: str) -> Roster:
-        """Return a group's roster; an empty one if there is no such group."""
+        """Return a group's roster, or an empty roster if the group does not exist."""
         return self.named[group].roster if group in self.named else Roster()
 
     def config(self, group: str, name: str) -> int:
-        """Return the value of one of `CONFIGS` for a group."""
+        """Return a group's effective value of one of the `CONFIGS`."""
         default, allowed = CONFIGS[name]
         value = self.configs.get(group, {}).get(name, default)
         return value if value in allowed else default
@@ -189,16 +190,17 @@ class KafkaGroups(Struct):
     def commit(
         self, group: str, commits: Iterable[CommittedOffset], topics: Container[int]
     ) -> None:
-        """Keep the commits whose topic is among `topics`."""
+        """Store committed offsets, ignoring those whose topic is not in `topics`."""
         for commit in commits:
             if commit.topic in topics:
                 offsets = self.named.setdefault(group, KafkaGroup()).commits
                 offsets.setdefault(commit.topic, {})[commit.partition] = commit
 
     def validate(self, group: str, member: str, instance: str | None, generation: int) -> Code:
-        """Tell if a transaction may commit offsets for this member.
+        """Return NONE if a transaction may commit offsets for this member, or else an error.
 
-        Exact at every place in the log, since no member hears of a change before its note.
+        The check is exact at every log position, because no member learns of a roster change before
+        its command is in the log.
         """
         roster = self.roster(group)
         if generation < 0 and not (roster.members and (member or instance)):
@@ -212,32 +214,32 @@ class KafkaGroups(Struct):
         return Code.NONE
 
     def remove_topic(self, generation: int, /) -> None:
-        """Drop all commits of a topic."""
+        """Drop all committed offsets of a deleted topic."""
         for group in self.named.values():
             group.commits.pop(generation, None)
 
     def reset_after_rebuild(self) -> None:
-        """Make everybody join again: who has which partition may have changed unseen."""
+        """Force all members to rejoin, since the skipped entries may have changed assignments."""
         for group in self.named.values():
             phase = GroupPhase.EMPTY if group.roster.classic else GroupPhase.ASSIGNING
             group.roster = replace(group.roster, phase=phase, protocol="", leader="", members={})
 
 
 class RosterChange(Struct, frozen=True, array_like=True, tag=1):
-    """A new roster, with only those members that have changed."""
+    """A change of a group's roster. It lists only the members that changed or left."""
 
     roster: Roster
     left: tuple[str, ...]
 
     @classmethod
     def between(cls, old: Roster, new: Roster) -> RosterChange:
-        """Return what makes `new` of `old`."""
+        """Return the change that turns `old` into `new`."""
         changed = {key: each for key, each in new.members.items() if old.members.get(key) != each}
         left = tuple(key for key in old.members if key not in new.members)
         return cls(replace(new, members=changed), left)
 
     def apply_to(self, old: Roster) -> Roster:
-        """Return what becomes of `old`."""
+        """Return the roster that results from applying this change to `old`."""
         members = old.members | {each.id: each for each in self.roster.members.values()}
         for key in self.left:
             members.pop(key, None)
@@ -245,19 +247,19 @@ class RosterChange(Struct, frozen=True, array_like=True, tag=1):
 
 
 class OffsetsCommitted(Struct, frozen=True, array_like=True, tag=2):
-    """Offsets were committed."""
+    """A group change that commits offsets."""
 
     commits: tuple[CommittedOffset, ...]
 
 
 class OffsetsDeleted(Struct, frozen=True, array_like=True, tag=3):
-    """The commits of some partitions, each (topic, number), were deleted."""
+    """A group change that deletes the committed offsets of (generation, partition) pairs."""
 
     partitions: tuple[tuple[int, int], ...]
 
 
 class GroupDeleted(Struct, frozen=True, array_like=True, tag=4):
-    """The group was deleted, with its commits."""
+    """A group change that deletes the group and its committed offsets."""
 
 
 GroupChange = RosterChange | OffsetsCommitted | OffsetsDeleted | GroupDeleted

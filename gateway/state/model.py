@@ -1,8 +1,11 @@
-"""The ledger: all that gateways know, worked out from the log's entries in their order.
+"""The gateway state: a state machine that is computed by replaying the log in order.
 
-Pure and deterministic: no clock, no directory, no setting of one gateway. So all gateways agree at
-each offset, and a new leader has nothing to load. Field names are a stored format: a checkpoint is
-the whole ledger as MessagePack.
+It is deterministic: it depends on no clock, directory or local setting. All gateways therefore have
+the same state at each log offset, and a new leader has nothing to load. `commands.py` applies
+entries to it.
+
+Field names are a stored format, because a checkpoint is the whole state encoded as MessagePack. Do
+not rename them.
 """
 
 from __future__ import annotations
@@ -47,12 +50,15 @@ NO_NODE = -1
 
 
 def slot_of_name(name: str) -> int:
-    """Return the slot whose leader coordinates a group or a transactional id."""
+    """Return the hash slot whose leader coordinates a group or a transactional id."""
     return slot_of(name.encode())
 
 
 class GatewayNode(Struct, frozen=True):
-    """A gateway as clients know it; `member` is the process that took the id at offset `since`."""
+    """A gateway as Kafka clients see it: a broker id and an address.
+
+    `member` identifies the process that registered the id, at the log offset `since`.
+    """
 
     id: int
     host: str
@@ -62,7 +68,7 @@ class GatewayNode(Struct, frozen=True):
 
 
 class InternalStreams(NamedTuple):
-    """The gateways' streams, which are no topics."""
+    """The ids of the gateways' internal streams, which are not topics. `notes` holds commands."""
 
     notes: StreamId = NO_STREAM
     checkpoints: StreamId = NO_STREAM
@@ -70,14 +76,14 @@ class InternalStreams(NamedTuple):
 
 
 class CommandWriter(Struct):
-    """A process's last entry of notes, and what has come of a long note."""
+    """Per-process state for commands: the last entry serial, and chunks awaiting reassembly."""
 
     serial: int = 0
     chunks: list[bytes] = []
 
 
 class ParsedEntry(NamedTuple):
-    """What an entry's head says. No partition grows by more than `offsets` through it."""
+    """A log entry with decoded headers. It adds at most `offsets` offsets to any partition."""
 
     value: Value
     offsets: int = 0
@@ -86,32 +92,33 @@ class ParsedEntry(NamedTuple):
     problem: str = ""
 
     def generations(self) -> list[int]:
-        """Return the topics that it has records for; for native records, their first lives."""
+        """Return the topic generations that the entry has records for; stream ids if native."""
         runs = () if self.columns is None else self.columns.runs
         return [label.generation for label in self.batches] + [stream for stream, _ in runs]
 
 
 class GatewayState(Struct, kw_only=True):
-    """See the module.
+    """The topics, partitions, producers, groups, transactions and leaders of all gateways.
 
     Attributes:
-        at: All entries below this offset are applied.
-        era: See `Anchor`.
-        is_closed: A `Recount` has ended its era.
-        work: Rises with each entry, by about what it costs to read it again.
-        highest: The highest end that any partition has had.
-        first_offset: Where new topics begin: 0, but the floor during a recount.
-        dictionaries: The zstd dictionaries that any gateway was started with. Entries that need
-            another one are skipped, by all alike.
-        fences: By slot, that of its newest claim.
-        leaders: By slot, the id of the node that made it.
-        topics: By generation.
-        names: The generation of each topic.
-        unnamed: Native streams that are being counted, until a `TopicMade` tells their names.
-        generations: By stream, its newest, also if that was deleted.
-        topics_revision: Rises when a topic comes, goes or gets more partitions.
-        broker_configs: What admins have set, by node id or "" for all. It has no effect.
-        grown: `Applied.grown` of the entry in hand.
+        at: All entries below this log offset have been applied.
+        era: The number of state rebuilds so far; see `CheckpointPointer`.
+        is_closed: Whether a `RequestRebuild` command has ended this era.
+        work: Grows with each entry by roughly the cost of replaying it.
+        highest: The highest end offset that any partition has had.
+        first_offset: The first offset of new topics: 0, or the floor during a rebuild.
+        dictionaries: The ids of the zstd dictionaries that any gateway was started with. All
+            gateways skip entries that need another dictionary.
+        fences: The fencing token of the newest claim, by hash slot.
+        leaders: The id of the node that made that claim, by hash slot.
+        topics: Topics by generation.
+        names: Generations by topic name.
+        unnamed: Native streams whose records already get offsets, but which no `CreateTopic`
+            command has named yet.
+        generations: The newest generation of each stream, even if that topic was deleted.
+        topics_revision: Incremented when a topic is created, deleted or given more partitions.
+        broker_configs: Configs set by admins, by node id, or "" for all nodes. They have no effect.
+        grown: Collects `AppliedEntry.grown` while an entry is being applied.
     """
 
     cluster: bytes = bytes(8)
@@ -138,59 +145,59 @@ class GatewayState(Struct, kw_only=True):
     grown: list[tuple[int, int]] = []
 
     def pack(self) -> bytes:
-        """Return the bytes of a checkpoint."""
+        """Serialize the state for a checkpoint."""
         return msgpack.encode(self)
 
     @staticmethod
     def unpack(packed: bytes) -> GatewayState:
-        """Return the ledger that was packed."""
+        """Deserialize the state from the bytes of a checkpoint."""
         return msgpack.decode(packed, type=GatewayState)
 
-    # Questions.
+    # Queries.
 
     def topic(self, name: str) -> Topic | None:
-        """Return the topic of this name."""
+        """Return the topic with this name, if it exists."""
         return self.topics.get(self.names.get(name, 0))
 
     def topic_by_id(self, id_: bytes) -> Topic | None:
-        """Return the topic of this id."""
+        """Return the topic with this Kafka topic id, if it exists."""
         topic = self.topics.get(int.from_bytes(id_[8:]))
         return topic if topic is not None and topic.id == id_ else None
 
     def topic_of(self, stream: StreamId) -> Topic | None:
-        """Return the topic of this stream."""
+        """Return the topic that is stored in this stream, if it exists."""
         return self.topics.get(self.generations.get(stream, 0))
 
     def next_generation(self, stream: StreamId) -> int:
-        """Return the generation that a stream's topic gets if it is made now."""
+        """Return the generation that a topic on this stream would get if created now."""
         return self.generations.get(stream, stream) + GENERATION_STEP
 
     def is_new(self, generation: int) -> bool:
-        """Tell whether a topic of this generation can still come."""
+        """Return True if a topic with this generation can still be created."""
         stream = stream_of(generation)
         is_later = self.generations.get(stream, 0) < generation < 2**63
         return is_later and stream not in (NO_STREAM, *self.streams)
 
     def has_room(self, partitions: int) -> bool:
-        """Tell whether clients may add so many partitions."""
+        """Return True if adding this many partitions stays within `PARTITIONS_MAX`."""
         old_count = sum([len(each.partitions) for each in self.topics.values()])
         return old_count + partitions <= PARTITIONS_MAX
 
     def leader(self, slot: int) -> GatewayNode | None:
-        """Return who claimed a slot last, unless it has left since. It may have died."""
+        """Return the node that last claimed a slot, unless it has left. It may have crashed."""
         return self.nodes.get(self.leaders[slot])
 
     def live_nodes(self) -> list[GatewayNode]:
-        """Return the gateways that lead any slot, by id."""
+        """Return the gateways that lead at least one slot, sorted by id."""
         return [self.nodes[id_] for id_ in sorted({*self.leaders} - {NO_NODE})]
 
     def is_fenced(self, slot: int, fence: int) -> bool:
-        """Tell whether what is written under this fence counts for nothing."""
-        # Not "another fence": the claim itself may have been lost.
+        """Return True if writes under this fencing token are ignored because of a newer claim."""
+        # A higher token is accepted, because the claim that introduced it may have been lost.
         return fence < self.fences[slot]
 
     def validate(self, label: BatchLabel) -> int | Code | None:
-        """Return None if a batch would be counted now, its offset if it is a repeat, or why not."""
+        """Return None for an acceptable batch, the offset of a duplicate, or an error code."""
         topic = self.topics.get(label.generation)
         if topic is None or label.partition >= len(topic.partitions):
             return Code.UNKNOWN_TOPIC_OR_PARTITION
@@ -201,10 +208,10 @@ class GatewayState(Struct, kw_only=True):
     # Entries.
 
     def parse_entry(self, value: Value, codec: EntryCodec) -> ParsedEntry:
-        """Read the head of the next entry; changes nothing.
+        """Decode the headers of the next entry, without changing the state.
 
         Raises:
-            MissingCodecError: Other gateways can read it, and this one cannot.
+            MissingCodecError: This gateway lacks a codec or dictionary that other gateways have.
         """
         headers, count = value.headers, value.record_count
         if not headers:
@@ -230,7 +237,7 @@ class GatewayState(Struct, kw_only=True):
     def apply_batch(self, label: BatchLabel, at: ApplyContext) -> int | Code:
         """Apply a Kafka batch; return its first offset, or the error code that rejects it."""
         if label.flags & BATCH_COPY:
-            # Whatever its fence: native readers get it.
+            # A copy counts regardless of its fence, because native readers will receive it.
             self.transactions.mark_copied((label.generation, label.partition), label.origin)
             return Code.NONE
         if (result := self.validate(label)) is not None:
@@ -238,7 +245,8 @@ class GatewayState(Struct, kw_only=True):
         topic = self.topics[label.generation]
         partition = topic.partitions[label.partition]
         if label.flags & BATCH_TRANSACTIONAL:
-            # Not in `validate`: before it appends, a leader may not have met the coordinator's note.
+            # This check is not in `validate`: before it appends, a partition leader may not yet
+            # have applied the coordinator's command.
             if error := self.transactions.validate_batch(topic.name, label):
                 return error
             self.transactions.add_batch(topic.name, label, partition.end, at)
@@ -258,12 +266,12 @@ class GatewayState(Struct, kw_only=True):
                         self.grown.append((topic.generation, number))
 
     def record_growth(self, generation: int, partition: int) -> None:
-        """Note that the entry in hand has made a partition longer."""
+        """Record that the entry being applied has changed a partition."""
         self.highest = max(self.highest, self.topics[generation].partitions[partition].end)
         self.grown.append((generation, partition))
 
     def skip_to_floor(self, floor: int, at: ApplyContext) -> None:
-        """Go on after entries that could not be counted, at an offset that nobody was told."""
+        """Continue after unreadable entries at `floor`, an offset that no client has seen."""
         if not floor:
             return
         self.first_offset, self.highest = floor, max(self.highest, floor)
@@ -277,14 +285,17 @@ class GatewayState(Struct, kw_only=True):
     # Topics.
 
     def native_topic(self, stream: StreamId) -> Topic | None:
-        """Return what counts a stream's native records, from its first one on; None: deleted."""
+        """Return the topic for a stream's native records, or None if it was deleted.
+
+        The first record of an unknown stream creates an unnamed topic.
+        """
         is_first = stream not in self.unnamed and self.is_new(stream)
         if is_first and len(self.unnamed) < STREAMS_MAX:
             self.unnamed[stream] = self._new_topic(TopicSpec("", stream, NATIVE_PARTITIONS))
         return self.topic_of(stream) or self.unnamed.get(stream)
 
     def add_topic(self, spec: TopicSpec) -> None:
-        """Add a topic that `is_new`. It replaces one whose deletion was lost."""
+        """Add a topic whose generation `is_new`, replacing any topic whose deletion was lost."""
         stream = stream_of(spec.generation)
         for old in (self.generations.get(stream, 0), self.names.get(spec.name, 0)):
             self.remove_topic(old)
@@ -298,7 +309,7 @@ class GatewayState(Struct, kw_only=True):
         self.grown += [(spec.generation, n) for n, each in enumerate(topic.partitions) if each.end]
 
     def remove_topic(self, generation: int) -> bool:
-        """Forget a topic, and all that is kept about it; tell whether it was there."""
+        """Remove a topic and all state that refers to it. Return True if it existed."""
         topic = self.topics.pop(generation, None)
         if topic is not None:
             del self.names[topic.name]
@@ -309,7 +320,11 @@ class GatewayState(Struct, kw_only=True):
         return topic is not None
 
     def widen_topic(self, topic: Topic, partitions: int, at: Offset) -> bool:
-        """Give a topic more partitions from an entry on; False if it has that many."""
+        """Increase a topic's partition count from the log offset `at` on.
+
+        Returns:
+            False if the topic already has that many partitions, or a limit would be exceeded.
+        """
         old_count = len(topic.partitions)
         if not (old_count < partitions <= SLOTS and self.has_room(partitions - old_count)):
             return False
@@ -332,12 +347,12 @@ class GatewayState(Struct, kw_only=True):
     def _new_topic(self, spec: TopicSpec) -> Topic:
         is_recreated = stream_of(spec.generation) in self.generations
         partitions = self._new_partitions(spec.partitions, is_recreated=is_recreated)
-        # Tools show ids in base64, and take one that begins with a dash for a flag.
+        # Kafka's tools show ids in base64, and mistake an id with a leading dash for a flag.
         id_ = b"k" + self.cluster[:7] + spec.generation.to_bytes(8)
         return Topic(spec.name, spec.generation, id_, partitions, spec.hash, dict(spec.configs))
 
     def release_slots(self, node: int) -> None:
-        """Leave a node's slots without a leader."""
+        """Mark all slots that a node leads as leaderless."""
         self.leaders = [NO_NODE if each == node else each for each in self.leaders]
 
 

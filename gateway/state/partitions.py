@@ -1,9 +1,12 @@
-"""The ledger's account of one partition: its offsets, its producers, and where its records stand.
+"""The state of one partition: its offsets, its producers, and the index of its records.
 
-Pure. The offsets of a partition are cut into *pieces*, without gaps. The ledger holds only the
-newest: an index note takes older ones over and leaves one `IndexPage` in their place, and pages are
-taken over in the same way. A note stands behind all that it lists, so no trim removes one that is
-still needed.
+A partition's offsets are divided into contiguous *extents*, each of which maps a range of Kafka
+offsets to a log entry. Only the newest extents stay in the state. A `CreateIndexPage` command lists
+older ones in the log and replaces them with one `IndexPage`; pages are collapsed in the same way.
+The command follows everything that it lists in the log, so a trim never removes an index page that
+is still needed.
+
+This module does no I/O.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ from corfu.types import Offset, Position, StreamId
 from .errors import Code
 
 PartitionKey = tuple[int, int]
-"""Names a partition: its topic's generation, and its number."""
+"""Identifies a partition: the topic's generation and the partition number."""
 
 ALL_PRODUCERS = NEVER = 2**63 - 1
 NO_TIME = -1
@@ -35,23 +38,23 @@ PRODUCER_IDLE_MS = 24 * 3600 * 1000
 """Kafka's `producer.id.expiration.ms`."""
 
 PRODUCERS_MAX = 4096
-"""Of one partition. Beyond that, who has been silent for longest is forgotten."""
+"""Limit on the producers tracked per partition. Beyond it, the longest idle one is forgotten."""
 
 _RECENT_BATCHES_MAX = 5
-"""Batches of a producer: clients have no more in flight."""
+"""Batches kept per producer to detect duplicates. Clients have no more than this in flight."""
 
 _SEQUENCES = 2**31
 
 
 class ApplyContext(NamedTuple):
-    """Where a note stands, and the time that its writer gave the entry."""
+    """The log position of the command or batch being applied, and its entry's timestamp."""
 
     position: Position
     time_ms: int
 
 
 class _Extent(Struct, frozen=True, array_like=True, gc=False):
-    """The offsets `[offset, end)`, of which the last was counted `at` this offset of the log."""
+    """The Kafka offsets `[offset, end)`. The last one was assigned by the log entry `at`."""
 
     offset: int
     end: int
@@ -60,20 +63,20 @@ class _Extent(Struct, frozen=True, array_like=True, gc=False):
 
 
 class BatchExtent(_Extent, frozen=True, tag=1):
-    """A client's batch of `size` bytes: the record `index` of its entry."""
+    """A producer's batch of `size` bytes, stored as record number `index` of its entry."""
 
     index: int
     size: int
 
 
 class NativeExtent(_Extent, frozen=True, tag=2):
-    """All the records that a native entry has for the partition; about `size` bytes."""
+    """All records of one native entry that belong to the partition; about `size` bytes."""
 
     size: int
 
 
 class MarkerExtent(_Extent, frozen=True, tag=3):
-    """The end of a transaction. `aborted_from` is the first offset that it aborts, or NEVER."""
+    """A transaction marker. `aborted_from` is the first offset that it aborts, or `NEVER`."""
 
     producer: int
     epoch: int
@@ -82,17 +85,19 @@ class MarkerExtent(_Extent, frozen=True, tag=3):
 
 
 class GapExtent(_Extent, frozen=True, tag=4):
-    """Offsets without records."""
+    """A range of offsets that has no records."""
 
 
 class IndexPage(_Extent, frozen=True, tag=5):
-    """Many pieces, which the ledger no longer holds.
+    """A summary of consecutive extents that were moved out of the state.
 
     Attributes:
-        first_at: Where the first of them was counted.
-        size: The sum of their sizes.
-        aborted_from: The lowest of their markers'.
-        command: Where they are listed. None: nowhere; all are native, and can be counted again.
+        first_at: The log offset of the first extent.
+        size: The total size of the extents, in bytes.
+        aborted_from: The lowest `aborted_from` of the markers among them.
+        note: The position of the `CreateIndexPage` command that lists the extents. None if they are
+            not listed anywhere: they are then all native, and can be reconstructed by scanning the
+            log.
     """
 
     first_at: Offset
@@ -109,7 +114,7 @@ SIZED_EXTENTS = BatchExtent, NativeExtent, IndexPage
 
 
 def make_page(extents: Sequence[Extent], location: Position | None) -> IndexPage:
-    """Return what stands for neighbouring pieces."""
+    """Return the page that summarizes consecutive extents, which are listed at `location`."""
     first, last = extents[0], extents[-1]
     aborted = [each.aborted_from for each in extents if isinstance(each, MarkerExtent | IndexPage)]
     return IndexPage(
@@ -125,10 +130,14 @@ def make_page(extents: Sequence[Extent], location: Position | None) -> IndexPage
 
 
 def reconstruct_page(page: IndexPage, found: Sequence[LeafExtent]) -> list[LeafExtent]:
-    """Return the pieces of a page without its note; a gap where their offsets are not certain.
+    """Reconstruct the extents of a page whose listing is lost or was never written.
 
-    `found` is what the log has for the partition from `first_at` to `at`, each piece at offset 0,
-    with a gap for every entry that is gone.
+    Offsets that cannot be assigned with certainty become a gap.
+
+    Args:
+        page: The page to reconstruct.
+        found: The partition's extents found in the log from `page.first_at` to `page.at`. Each
+            starts at offset 0, and a gap stands for each unreadable entry.
     """
     single_gap: list[LeafExtent] = [GapExtent(page.offset, page.end, page.at, NO_TIME)]
     if page.note is None:
@@ -138,8 +147,8 @@ def reconstruct_page(page: IndexPage, found: Sequence[LeafExtent]) -> list[LeafE
         [each for each in found if not isinstance(each, GapExtent)], page.offset
     )
     if page.note is not None or not missing:
-        # A batch may have been refused, and markers stand nowhere: then the sums differ. With an
-        # entry gone as well they could agree by chance.
+        # The log may contain rejected batches, and contains no markers; either makes the sums
+        # differ. If an entry is missing too, the sums could agree by chance.
         return (
             present
             if present and not missing and make_page(present, page.note) == page
@@ -163,21 +172,21 @@ def _assign_offsets(extents: Sequence[LeafExtent], offset: int) -> list[LeafExte
 
 
 class NativeSlice(NamedTuple):
-    """Which records of a native entry belong to one partition, their newest time and their size."""
+    """The records of a native entry that belong to one partition: indexes, newest time, size."""
 
     indexes: list[int]
     newest_ms: int
     size: int
 
     def extent(self, offset: int, at: Offset) -> NativeExtent:
-        """Return what they are in the partition, from `offset` on."""
+        """Return the extent of these records, starting at the Kafka offset `offset`."""
         return NativeExtent(offset, offset + len(self.indexes), at, self.newest_ms, self.size)
 
 
 def native_slices(
     value: Value, columns: Columns, stream: StreamId, partitions: int
 ) -> dict[int, NativeSlice]:
-    """Return what a native entry has for the partitions of a stream; its head is enough."""
+    """Split a native entry's records of one stream by partition. Needs only the entry's headers."""
     found: defaultdict[int, list[int]] = defaultdict(list)
     end = 0
     for each, count in columns.runs:
@@ -205,23 +214,24 @@ def _partitions_by_slot(partitions: int) -> list[int]:
 
 
 def time_ms_of(time_us: int) -> int:
-    """Return a native record's time for Kafka's clients, which know none before 1970."""
+    """Convert a native timestamp for Kafka clients, which do not support times before 1970."""
     return max(NO_TIME, time_us // 1000)
 
 
 def sequence_after(sequence: int, count: int) -> int:
-    """Return a producer's number for the record so many later; the numbers wrap to 0."""
+    """Return the producer sequence number `count` records later. Sequences wrap around to 0."""
     return (sequence + count) % _SEQUENCES
 
 
 class ProducerState(Struct, array_like=True):
-    """What a partition remembers of an idempotent producer.
+    """The state that a partition keeps for one idempotent producer.
 
     Attributes:
-        epoch: The newest.
-        seen_ms: When it was last heard of.
-        expected: The sequence of its next batch. None: any, for some may have been missed.
-        batches: Sequence, count, offset and newest time of its last ones.
+        epoch: The producer's newest epoch.
+        seen_ms: The time of its last batch or marker.
+        expected: The sequence number expected in its next batch. None accepts any number, because
+            batches may have been missed.
+        batches: Sequence, record count, first offset and newest timestamp of its recent batches.
     """
 
     epoch: int
@@ -231,7 +241,7 @@ class ProducerState(Struct, array_like=True):
 
     @property
     def last_sequence(self) -> int:
-        """Its number for its last record in this epoch; -1 if there is none."""
+        """The sequence number of the last record in this epoch, or -1 if there is none."""
         if not self.batches:
             return -1
         sequence, count, *_ = self.batches[-1]
@@ -239,15 +249,16 @@ class ProducerState(Struct, array_like=True):
 
 
 class Partition(Struct, array_like=True):
-    """One partition of one topic.
+    """One partition of a topic.
 
     Attributes:
-        start: What lies below was deleted by DeleteRecords. A trim may have taken more.
-        end: The next offset.
-        producers: By id; who has been silent for longest comes first.
-        forgotten: Unknown producers up to this id may have written here before.
-        open: The first offset of each open transaction, by its producer.
-        levels: The newest pieces, then pages of older ones, then pages of pages, and so on.
+        start: Offsets below this were deleted by DeleteRecords. A trim may have removed more.
+        end: The next offset to assign.
+        producers: Producer states by producer id, the longest idle first.
+        forgotten: An unknown producer with an id up to this one may have written here before.
+        open: The first offset of each open transaction, by producer id.
+        levels: The index: the newest extents, then pages of older extents, then pages of pages, and
+            so on.
     """
 
     start: int = 0
@@ -259,20 +270,21 @@ class Partition(Struct, array_like=True):
 
     @property
     def last_stable_offset(self) -> int:
-        """The last stable offset: no transaction below it is open."""
+        """The offset below which no transaction is open."""
         return max(self.start, min(self.open.values())) if self.open else self.end
 
     def extents(self) -> list[Extent]:
-        """Return the pieces of all offsets, in their order."""
+        """Return the extents and pages that cover all offsets, in offset order."""
         return [extent for level in reversed(self.levels) for extent in level]
 
     def validate(self, label: BatchLabel) -> int | Code | None:
-        """Return None for a new batch, the first offset of a repeated one, or why it is refused."""
+        """Return None for a new batch, the first offset of a duplicate, or an error code."""
         if label.producer < 0:
             return None
         producer = self.producers.get(label.producer)
         if producer is None:
-            # Else a first batch that met no leader would be overtaken by the second.
+            # A new producer must start at sequence 0. Otherwise its second batch could overtake a
+            # first one that found no leader.
             expected = None if label.producer <= self.forgotten else 0
         elif label.epoch < producer.epoch:
             return Code.INVALID_PRODUCER_EPOCH
@@ -290,7 +302,7 @@ class Partition(Struct, array_like=True):
         return None
 
     def append_batch(self, label: BatchLabel, at: Position, now_ms: int) -> int | Code:
-        """Give a batch its offsets if it is new; return the first one, or why it is refused."""
+        """Assign offsets to a batch unless it is a duplicate; return the first, or an error."""
         if (result := self.validate(label)) is not None:
             return result
         offset = self.end
@@ -306,9 +318,10 @@ class Partition(Struct, array_like=True):
         return offset
 
     def append_native(self, slice_: NativeSlice, at: Offset) -> None:
-        """Give offsets to the records that a native entry has for this partition."""
+        """Assign offsets to a native entry's records for this partition."""
         self._add(slice_.extent(self.end, at))
-        # No index notes were written while no gateway ran, however long that was.
+        # No index pages are written while no gateway runs, which can be arbitrarily long. Collapse
+        # native extents here to bound memory.
         newest = self.levels[0]
         if len(newest) >= PAGE_EXTENTS_MAX and type(newest[-PAGE_EXTENTS_MAX]) is NativeExtent:
             last = newest[-PAGE_EXTENTS_MAX:]
@@ -318,7 +331,7 @@ class Partition(Struct, array_like=True):
     def append_marker(
         self, producer: int, epoch: int, commit: bool, at: Offset, now_ms: int
     ) -> None:
-        """End a producer's transaction with a marker. A higher epoch shuts out the older ones."""
+        """End a producer's transaction with a marker. A higher epoch fences the older ones."""
         first = self.open.pop(producer, NEVER)
         aborted_from = NEVER if commit else first
         self._add(
@@ -327,9 +340,9 @@ class Partition(Struct, array_like=True):
         self._touch_producer(producer, epoch, now_ms)
 
     def skip_to_floor(self, floor: int) -> None:
-        """Go on at `floor`, after entries that could not be counted."""
+        """Continue at the offset `floor`, after log entries that could not be replayed."""
         if floor > self.end:
-            # It is trimmed together with the records before it.
+            # Reuse the previous extent's log offset, so that the gap is trimmed together with it.
             at = next((level[-1].at for level in self.levels if level), Offset(0))
             self._add(GapExtent(self.end, floor, at, NO_TIME))
         self.forgotten = ALL_PRODUCERS

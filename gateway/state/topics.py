@@ -14,21 +14,25 @@ from corfu.types import Offset, StreamId
 from .partitions import Partition
 
 NATIVE_PARTITIONS = 4
-"""Of a stream that no gateway made."""
+"""Number of partitions of a stream that was created natively, not through a gateway."""
 
 PARTITIONS_MAX = 100_000
-"""Of all topics together: every gateway has each of them in memory."""
+"""Limit on the partitions of all topics together, since every gateway keeps them in memory."""
 
 GENERATION_STEP = 1 << 32
 
 
 def stream_of(generation: int) -> StreamId:
-    """Return the stream of a topic."""
+    """Return the id of the stream that stores the topic with this generation."""
     return StreamId(generation % GENERATION_STEP)
 
 
 class Topic(Struct):
-    """One life of a topic. `generation` is its stream's id, plus 2^32 for each time it was made."""
+    """One incarnation of a topic, from its creation to its deletion.
+
+    `generation` identifies the incarnation. It is the stream id, plus 2^32 for each time that a
+    gateway has created the topic.
+    """
 
     name: str
     generation: int
@@ -37,23 +41,23 @@ class Topic(Struct):
     hash: KeyHash
     configs: dict[str, str]
     earlier: list[tuple[Offset, int]] = []
-    """For each time it got more partitions: where in the log, and how many it had until then."""
+    """One item per partition increase: its log offset, and the partition count before it."""
 
     @property
     def stream(self) -> StreamId:
-        """Where its records stand."""
+        """The stream that stores the topic's records."""
         return stream_of(self.generation)
 
     def slot(self, partition: int) -> int:
-        """Return the slot whose leader leads a partition."""
-        # 633 / 1024 is the golden ratio: topics made one after the other lie far apart.
+        """Return the hash slot of a partition. The slot's leader is the partition's leader."""
+        # 633 / 1024 approximates the golden ratio, which spreads consecutive topics far apart.
         first = self.earlier[0][1] if self.earlier else len(self.partitions)
-        # Fences are by slot, so a partition keeps its slot when the topic gets more.
+        # Fences are per slot, so a partition must keep its slot when partitions are added.
         apart = first_slot(partition, first) if partition < first else 633 * partition
         return (633 * self.generation + apart) % SLOTS
 
     def partitions_at(self, offset: Offset) -> int:
-        """Return over how many partitions the native records of an entry were shared."""
+        """Return the number of partitions that the topic had at a log offset."""
         return next((count for end, count in self.earlier if offset < end), len(self.partitions))
 
 

@@ -1,12 +1,15 @@
-"""The ledger's account of transactions and their producers.
+"""The state of Kafka transactions and their producers.
 
-Pure. A transaction's batches get their offsets at once, but stand in a stream of their own. One
-note ends it: markers, the groups' offsets and what is to be copied for native readers all follow
-from that note, so there is no state between open and ended.
+A transaction's batches get their offsets immediately, but are stored in the stream `kafka:pending`.
+A single command ends the transaction. The markers, the groups' committed offsets and the list of
+batches to copy for native readers are all derived from that command, so there is no prepare phase.
 
-Clients speak one of two versions (KIP-890). In the first they announce each partition and group.
-In the second, what they write *joins* the transaction by itself, and each end *bumps* the epoch, so
-that no request can reach a later transaction than its own.
+Clients use one of two protocol versions (KIP-890). In version 1 they add each partition and group
+to the transaction explicitly. In version 2 each write *joins* the transaction implicitly, and each
+commit or abort *bumps* the producer epoch, so that a delayed request cannot reach a later
+transaction.
+
+This module does no I/O.
 """
 
 from __future__ import annotations
@@ -25,32 +28,32 @@ from .partitions import NO_TIME, ApplyContext, PartitionKey
 from .topics import Topic
 
 TIMEOUT_MS_MAX = 3600 * 1000
-"""Flink asks for an hour unless it is told otherwise."""
+"""Maximum transaction timeout. Flink requests one hour by default."""
 
 IDLE_MS = 7 * 24 * 3600 * 1000
 """Kafka's `transactional.id.expiration.ms`."""
 
 EPOCH_MAX = 2**15 - 2
-"""The highest that a client gets; the one above is left for the markers that shut it out."""
+"""The highest epoch given to a client. The next one is reserved for the markers that fence it."""
 
 _PRODUCERS_PER_ENTRY = 2**18
-"""No entry has more records."""
+"""Upper bound on the number of records in an entry."""
 
 
 class ProducerIdentity(NamedTuple):
-    """What a producer signs with."""
+    """A producer id and epoch."""
 
     producer: int
     epoch: int
 
 
 def new_producer(at: ApplyContext) -> ProducerIdentity:
-    """Return the id that a note may hand out: its position, so no recount gives one out twice."""
+    """Derive a new producer id from a command's log position, so that no rebuild can reuse it."""
     return ProducerIdentity(at.position.offset * _PRODUCERS_PER_ENTRY + at.position.index, 0)
 
 
 class TransactionPhase(enum.Enum):
-    """Of an id's newest transaction, by Kafka's names."""
+    """The state of a transactional id's newest transaction. The values are Kafka's names."""
 
     EMPTY = "Empty"
     OPEN = "Ongoing"
@@ -59,7 +62,7 @@ class TransactionPhase(enum.Enum):
 
 
 class PendingBatch(Struct, frozen=True, array_like=True, gc=False):
-    """A batch of `size` bytes that stands `at` a position where no native reader looks."""
+    """A transactional batch of `size` bytes, stored `at` a position in `kafka:pending`."""
 
     generation: int
     offset: int
@@ -68,15 +71,16 @@ class PendingBatch(Struct, frozen=True, array_like=True, gc=False):
 
 
 class TransactionalProducer(Struct, array_like=True):
-    """The producer that holds a transactional id.
+    """The producer that currently holds a transactional id.
 
     Attributes:
-        identity: The only one that may write.
-        timeout_ms: After so long an open transaction is aborted.
-        changed_ms: When `phase` was entered.
-        before: What the producer had before the last bump, while it may not have heard of that.
-        phase: Of its newest transaction.
-        began_ms: When that began.
+        identity: The only producer id and epoch that may write.
+        timeout_ms: An open transaction is aborted after this long.
+        changed_ms: The time at which `phase` was entered.
+        before: The identity before the last epoch bump, kept while the producer may not have
+            received the new one.
+        phase: The state of the newest transaction.
+        began_ms: The start time of the newest transaction.
     """
 
     identity: ProducerIdentity
@@ -87,18 +91,18 @@ class TransactionalProducer(Struct, array_like=True):
     began_ms: int = NO_TIME
 
     def is_expired(self, now_ms: int) -> bool:
-        """Tell if its transaction has been open for too long, or it has had none for too long."""
+        """Return True if the open transaction has timed out, or the id has been idle too long."""
         limit_ms = self.timeout_ms if self.phase is TransactionPhase.OPEN else IDLE_MS
         return now_ms - self.changed_ms >= limit_ms
 
 
 class Transaction(Struct, array_like=True):
-    """What an open transaction holds.
+    """The contents of an open transaction.
 
     Attributes:
-        topics: Batches by topic and partition. By name, as its client sees it: that announces no
-            partition twice, not even of a topic that was made again.
-        groups: The offsets that it will commit, by group.
+        topics: Batches by topic name and partition. The key is the name, not the generation,
+            because a client adds each partition only once, even if the topic is recreated.
+        groups: The offsets to commit with the transaction, by group.
     """
 
     topics: dict[str, dict[int, list[PendingBatch]]] = field(default_factory=dict)
@@ -119,14 +123,14 @@ class TransactionTarget(Protocol):
 
 
 class Transactions(Struct):
-    """All transactions.
+    """All transactional producers and their transactions.
 
     Attributes:
-        transactors: By transactional id.
-        names: The transactional id of each producer that holds one.
-        open: By transactional id.
-        uncopied: Committed batches that their topic's stream lacks, by partition and offset, in
-            the order of their commits.
+        transactors: Producers by transactional id.
+        names: Transactional ids by producer id.
+        open: Open transactions by transactional id.
+        uncopied: Committed batches that are not yet copied to their topic's stream, by partition
+            and offset, in commit order.
     """
 
     transactors: dict[str, TransactionalProducer] = field(default_factory=dict)
@@ -139,7 +143,7 @@ class Transactions(Struct):
         return {key for each in self.open.values() for key in each.groups.get(group, ())}
 
     def validate(self, name: str, identity: ProducerIdentity) -> Code:
-        """Return why a producer may not speak for a transactional id; NONE if it may."""
+        """Return NONE if a producer may use a transactional id, or else an error code."""
         txn_producer = self.transactors.get(name)
         if txn_producer is None:
             return Code.INVALID_PRODUCER_ID_MAPPING
@@ -151,7 +155,7 @@ class Transactions(Struct):
         return Code.INVALID_PRODUCER_ID_MAPPING
 
     def validate_batch(self, topic: str, label: BatchLabel) -> Code:
-        """Return why a transactional batch is refused; NONE if it is not."""
+        """Return NONE if a transactional batch is accepted, or else an error code."""
         name = self.names.get(label.producer)
         if name is None:
             return Code.INVALID_PRODUCER_ID_MAPPING
@@ -163,19 +167,19 @@ class Transactions(Struct):
         return Code.INVALID_TXN_STATE
 
     def add_batch(self, topic: str, label: BatchLabel, offset: int, at: ApplyContext) -> None:
-        """Add a batch, which was judged and has got its offset, to its producer's transaction."""
+        """Add a validated batch, with its assigned offset, to its producer's transaction."""
         partitions = self.begin(self.names[label.producer], at).topics.setdefault(topic, {})
         pending = PendingBatch(label.generation, offset, at.position, label.size)
         partitions.setdefault(label.partition, []).append(pending)
 
     def mark_copied(self, key: PartitionKey, offset: int) -> None:
-        """Note that a batch needs no copy any more."""
+        """Record that a committed batch no longer needs to be copied."""
         batches = self.uncopied.get(key, {})
         if batches.pop(offset, None) and not batches:
             del self.uncopied[key]
 
     def begin(self, name: str, at: ApplyContext) -> Transaction:
-        """Return the open transaction of an id, which begins now if there is none."""
+        """Return the open transaction of a transactional id, starting one if there is none."""
         if name not in self.open:
             self.open[name] = Transaction()
             txn_producer = self.transactors[name]
@@ -192,7 +196,11 @@ class Transactions(Struct):
         *,
         bumps: bool,
     ) -> None:
-        """Bring an id into `phase`. Its open transaction is aborted, unless that is COMMITTED."""
+        """Move a transactional id to `phase`, and end its open transaction if it has one.
+
+        The transaction is committed if `phase` is COMMITTED, and aborted otherwise. If `bumps` is
+        true, the producer epoch is incremented.
+        """
         txn_producer = self.transactors[name]
         producer, epoch = txn_producer.identity
         after = ProducerIdentity(producer, min(epoch + bumps, EPOCH_MAX + 1))
@@ -212,14 +220,14 @@ class Transactions(Struct):
                 self.names[txn_producer.identity.producer] = self.names.pop(producer)
 
     def remove_topic(self, generation: int, /) -> None:
-        """Transactions that wrote to it go on without it."""
+        """Drop a deleted topic's uncopied batches. Open transactions continue without it."""
         self.uncopied = {key: each for key, each in self.uncopied.items() if key[0] != generation}
 
     def reset_after_rebuild(self, state: TransactionTarget, at: ApplyContext, /) -> None:
-        """Any producer may be in a transaction that lacks a part: all are fenced."""
+        """Abort all transactions and fence all producers: any of them may have lost a batch."""
         for name, txn_producer in self.transactors.items():
             self.end(state, name, at, TransactionPhase.EMPTY, bumps=False)
-            # No bump would do: nobody knows which epochs were handed out meanwhile.
+            # A bump is not enough, because the skipped entries may have issued any epoch.
             txn_producer.identity = ProducerIdentity(txn_producer.identity.producer, EPOCH_MAX + 1)
             txn_producer.before = None
 
