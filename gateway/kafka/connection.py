@@ -1,7 +1,8 @@
-"""Clients' connections: requests out of bytes, answers in their order, and bounded memory.
+"""Client connections: request framing, response ordering and memory limits.
 
-A request starts when all before it are answered, as in Kafka. Only a Produce also starts behind
-other Produces, so that they share entries.
+As in Kafka, a request starts only when all earlier requests on its connection have been answered.
+The exception is Produce, which may start behind other Produce requests so that their batches can
+share a log entry.
 """
 
 from __future__ import annotations
@@ -35,31 +36,31 @@ from .messages import (
 
 REQUEST_BYTES_MAX = 16 << 20
 SMALL_BYTES_MAX = 64 << 10
-"""A connection may always have one request this large, so heartbeats never wait for memory."""
+"""Each connection may always have one request of this size, so heartbeats never wait for memory."""
 RESERVED_BYTES_MAX = 128 << 20
-"""All other requests of all connections together, from their first byte to their answer."""
+"""Memory limit for all other requests of all connections, from first byte to response."""
 PIPELINED_BYTES_MAX = 16 << 20
-"""A connection that holds this much starts no further Produce."""
+"""A connection that has reserved this much memory starts no further Produce request."""
 UNSENT_BYTES_MAX = 256 << 20
-"""As answers that clients have not read approach this, Fetches get less, down to one batch."""
+"""As unread responses approach this total, Fetch responses shrink, down to a single batch."""
 CONNECTIONS_MAX = 10_000
 CLIENT_TIMEOUT_S = 30.0
-"""For a client to log in, and to send the rest of a large request."""
+"""Time that a client has to log in, or to send the rest of a large request."""
 
 _SIZE_BYTES = 4
 _OVERHEAD_BYTES = 4096
-"""About what a request takes beside its bytes."""
+"""Estimated memory use of a request in addition to its bytes."""
 _TLS_HELLO = b"\x16\x03"
 _WARNING_INTERVAL_S = 1.0
 _BARE_SASL = wire.RequestHeader(SaslAuthenticateRequest.api_key, 0, 0, "", 0)
 
 
 class CloseConnectionError(Exception):
-    """A client did something for which its connection is closed."""
+    """A client's behavior requires its connection to be closed."""
 
 
 class ConnectionManager:
-    """All connections of a gateway, and the memory they share."""
+    """Tracks all connections of a gateway, and the memory budget that they share."""
 
     def __init__(
         self,
@@ -73,14 +74,15 @@ class ConnectionManager:
         self.reserved_bytes = 0
         self.unsent_bytes = 0
         self.scratch = memoryview(bytearray(SMALL_BYTES_MAX))
-        """Small requests of all connections are received here, and copied out at once."""
+        """A shared receive buffer for small requests. Data is copied out immediately."""
         self._waiting: dict[ClientConnection, None] = {}
         self._quiet_until = 0.0
 
     def reserve(self, connection: ClientConnection, size: int) -> bool:
-        """Take memory, or queue for it: the first in the queue is advanced when there may be some.
+        """Reserve memory and return True, or queue the connection and return False.
 
-        A request takes all it needs at once, so half-read ones never wait for each other.
+        The first queued connection is resumed whenever memory may be available. A request reserves
+        all its memory at once, so partly received requests cannot deadlock.
         """
         is_next = next(iter(self._waiting), connection) is connection
         if is_next and self.reserved_bytes + size <= RESERVED_BYTES_MAX:
@@ -91,19 +93,19 @@ class ConnectionManager:
         return False
 
     def leave_queue(self, connection: ClientConnection) -> None:
-        """Give up a connection's place, if it has one."""
+        """Remove a connection from the memory queue, if it is queued."""
         if connection in self._waiting:
             del self._waiting[connection]
             self.release(0)
 
     def release(self, size: int) -> None:
-        """Return memory that was taken."""
+        """Release reserved memory, and resume the first queued connection."""
         self.reserved_bytes -= size
         if self._waiting:
             asyncio.get_running_loop().call_soon(next(iter(self._waiting)).advance)
 
     def log_close(self, host: str, error: BaseException) -> None:
-        """Log why a connection is closed: every bug, and of the rest a line a second at most."""
+        """Log why a connection was closed: always for bugs, otherwise at most once a second."""
         loop = asyncio.get_running_loop()
         if not isinstance(error, CloseConnectionError | wire.MalformedError | CorfuError):
             text = f"a bug closed a connection from {host}; please report it"
@@ -121,20 +123,20 @@ class _InFlightRequest(Struct):
 
 
 class ClientConnection(asyncio.BufferedProtocol):
-    """One client's connection, over any transport."""
+    """The asyncio protocol of one client connection, over any transport."""
 
     def __init__(self, manager: ConnectionManager, role: Role | None) -> None:
-        """Begin with `role`; None if the client must log in."""
+        """Start with `role`, or with None if the client must log in."""
         self._manager = manager
         self._loop = asyncio.get_running_loop()
         manager.accepted += 1
         self.session = ClientSession(role, self.close, connection_number=manager.accepted)
         self._host = ""
         self._transport: asyncio.Transport | None = None
-        """None once nothing can be sent any more."""
+        """None once nothing more can be sent."""
         self._unread = memoryview(b"")
         self._large: memoryview | None = None
-        """A large request, which is received right into its own buffer."""
+        """The dedicated buffer into which a large request is being received."""
         self._missing_bytes = 0
         self._in_flight: deque[_InFlightRequest] = deque()
         self._reserved_bytes = 0
@@ -144,7 +146,7 @@ class ClientConnection(asyncio.BufferedProtocol):
         self._deadline: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """See `asyncio.BaseProtocol`."""
+        """Register the connection, enforce the connection limit, and start the login timer."""
         self._transport = cast("asyncio.Transport", transport)
         self._host = (transport.get_extra_info("peername") or ("",))[0]
         self._manager.open[self] = None
@@ -156,7 +158,7 @@ class ClientConnection(asyncio.BufferedProtocol):
             self._set_deadline()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Send nothing more. Produces that came whole still count: with acks=0 nobody waits."""
+        """Stop sending, but still process complete Produce requests: acks=0 clients do not wait."""
         self._transport = None
         self._manager.open.pop(self, None)
         self._clear_deadline()
@@ -167,26 +169,26 @@ class ClientConnection(asyncio.BufferedProtocol):
         self.resume_writing()
 
     def pause_writing(self) -> None:
-        """Start no request until the client has read its answers."""
+        """Start no new request until the client has read its responses."""
         if self._transport is not None:
             self._unsent_bytes = self._transport.get_write_buffer_size()
             self._manager.unsent_bytes += self._unsent_bytes
             self._manager.leave_queue(self)
 
     def resume_writing(self) -> None:
-        """See `asyncio.BaseProtocol`."""
+        """Resume starting requests."""
         self._manager.unsent_bytes -= self._unsent_bytes
         self._unsent_bytes = 0
         self._loop.call_soon(self.advance)
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        """See `asyncio.BufferedProtocol`."""
+        """Return the rest of a large request's buffer, or else the shared buffer."""
         if self._large is not None and self._missing_bytes:
             return self._large[-self._missing_bytes :]
         return self._manager.scratch
 
     def buffer_updated(self, nbytes: int) -> None:
-        """See `asyncio.BufferedProtocol`."""
+        """Account for received bytes, and start the requests that are complete."""
         if self._missing_bytes:
             self._missing_bytes -= nbytes
         elif not self._closing:
@@ -194,7 +196,7 @@ class ClientConnection(asyncio.BufferedProtocol):
         self.advance()
 
     def close(self) -> None:
-        """End the connection once the requests that have started are answered."""
+        """Close the connection once the requests in progress have been answered."""
         self._closing = True
         self._manager.leave_queue(self)
         if self._large is not None:
@@ -203,7 +205,7 @@ class ClientConnection(asyncio.BufferedProtocol):
         self._loop.call_soon(self.advance)
 
     def advance(self, _done: object = None) -> None:
-        """Send the answers whose turn it is, and start the requests that may start."""
+        """Send the responses that are ready, in order, and start the requests that may start."""
         self._send_responses()
         try:
             while not self._closing and self._start_next():
@@ -224,7 +226,7 @@ class ClientConnection(asyncio.BufferedProtocol):
     # Requests
 
     def _start_next(self) -> bool:
-        """Take a step with the next request; False if it has to wait."""
+        """Make progress on the next request. Return False if it has to wait."""
         if self._large is not None:
             if self._missing_bytes:
                 return False
@@ -254,7 +256,7 @@ class ClientConnection(asyncio.BufferedProtocol):
         return True
 
     def _next_size(self) -> int | None:
-        """Return the size of the next request, if it is its turn and enough of it is here."""
+        """Return the next request's size, if it may start and enough of it has arrived."""
         unread = self._unread
         if len(unread) < _SIZE_BYTES or self._unsent_bytes:
             return None
@@ -272,7 +274,7 @@ class ClientConnection(asyncio.BufferedProtocol):
                 if unread[:2] == _TLS_HELLO
                 else f"it announced a request of {size} bytes, and the limit is {limit}"
             )
-        # Who only announces a large request gets no memory for it.
+        # A client that only announces a large request gets no memory for it.
         enough = size if self._transport is None else min(size, SMALL_BYTES_MAX // 2)
         return (
             size
@@ -307,7 +309,7 @@ class ClientConnection(asyncio.BufferedProtocol):
             room = (UNSENT_BYTES_MAX - self._manager.unsent_bytes) // 8
             request.max_bytes = min(request.max_bytes, max(room, SMALL_BYTES_MAX))
             if self._transport is None:
-                # Nobody would get the records.
+                # The client is gone, so do not read any records.
                 request.topics = ()
         context = RequestContext(header.version, header.client_id, self._host, self.session)
         try:
@@ -317,7 +319,7 @@ class ClientConnection(asyncio.BufferedProtocol):
             failed.set_exception(error)
             return failed
 
-    # Answers
+    # Responses
 
     def _send_responses(self) -> None:
         buffers: list[Buffer] = []
@@ -333,7 +335,7 @@ class ClientConnection(asyncio.BufferedProtocol):
                 self._manager.log_close(self._host, error)
                 failed = True
             else:
-                # No answer may take the place of a missing one.
+                # After a failure, drop later responses: they would be taken for the missing one.
                 buffers += () if failed else written
         if buffers and self._transport is not None and not self._transport.is_closing():
             self._transport.writelines(buffers)
@@ -349,7 +351,7 @@ class ClientConnection(asyncio.BufferedProtocol):
             response = wire.error_response(request, error)
         if in_flight.header is _BARE_SASL:
             assert isinstance(response, SaslAuthenticateResponse)
-            # There is no way to tell an error: the connection just ends.
+            # Raw SASL has no way to report an error, so the connection is just closed.
             payload = response.auth_bytes
             return [] if response.error_code else [len(payload).to_bytes(_SIZE_BYTES) + payload]
         if not isinstance(request, ProduceRequest) or request.acks != 0:
@@ -358,13 +360,13 @@ class ClientConnection(asyncio.BufferedProtocol):
         for topic in response.responses:
             for partition in topic.partition_responses:
                 if partition.error_code:
-                    # The only way to make this client ask for the leaders again.
+                    # Closing is the only way to make an acks=0 client refresh its metadata.
                     raise CloseConnectionError(
                         f"a Produce with acks=0 met {partition.error_code.name}"
                     )
         return []
 
-    # The end
+    # Cleanup and timeouts
 
     def _release(self, size: int) -> None:
         if size:
@@ -394,7 +396,7 @@ class ClientConnection(asyncio.BufferedProtocol):
     def _close_transport(self) -> None:
         transport, self._transport = self._transport, None
         if transport is not None:
-            # Closing waits for the client to read what is left, which it may never do.
+            # `close` waits for the client to read the remaining data, which it may never do.
             self._clear_deadline()
             self._deadline = self._loop.call_later(CLIENT_TIMEOUT_S, transport.abort)
             transport.close()

@@ -1,8 +1,8 @@
-"""Kafka's requests and responses as handlers see them: one class each, whatever the version.
+"""Kafka's requests and responses as the handlers see them: one class for all versions of each.
 
-Fields have Kafka's names, and mean what its protocol guide says. `wire` matches them by name with
-the schema of each version: what a version lacks keeps its default, and what a class lacks is
-skipped when read and written as the schema's default.
+Fields have the names and meanings of Kafka's protocol guide. `wire` matches them by name against
+the schema of each version. A field that a version lacks keeps its default. A schema field that the
+class lacks is skipped when reading, and written with the schema's default.
 """
 
 from __future__ import annotations
@@ -18,29 +18,29 @@ from corfu.keys import Role
 Buffer = bytes | bytearray | memoryview
 
 NO_ID = bytes(16)
-"""In place of a topic's id."""
+"""The null topic id."""
 OPERATIONS_OMITTED = -(2**31)
-"""In place of the operations that a client is allowed."""
+"""The value of an `authorized_operations` field that the client did not request."""
 FEATURES = {"group.version": 1, "transaction.version": 2}
-"""Told with ApiVersions. Clients choose the version of their transactions by it."""
+"""Feature levels reported by ApiVersions. Clients choose their transaction version from them."""
 
 
 class ClientSession(Struct, eq=False, weakref=True):
-    """What lasts as long as a client's connection."""
+    """The state that lasts as long as a client's connection."""
 
     role: Role | None
-    """None until the client has logged in, where it must."""
+    """The client's role. None until it has logged in, if a login is required."""
     close: Callable[[], None]
-    """Ends the connection once the requests that have started are answered."""
+    """Closes the connection once the requests in progress have been answered."""
     user: str = ""
     connection_number: int = 0
-    """Higher for a connection that this gateway accepted later."""
+    """Increases with each connection that this gateway accepts."""
     sends_bare_sasl: bool = False
-    """After SaslHandshake 0, until the login: frames are SASL's messages, without a header."""
+    """True from SaslHandshake v0 until the login: frames are then raw SASL messages."""
 
 
 class RequestContext(Struct, frozen=True):
-    """Who sent a request, and in which version."""
+    """The API version and the sender of a request."""
 
     version: int
     client_id: str
@@ -49,15 +49,15 @@ class RequestContext(Struct, frozen=True):
 
 
 class Request(Struct):
-    """What a client asks. `XRequest` is answered with `XResponse`."""
+    """Base class of requests. The response to `XRequest` is `XResponse`."""
 
     api_key: ClassVar[int]
     versions: ClassVar[tuple[int, int]]
-    """The oldest and the newest that are offered."""
+    """The oldest and newest supported API versions."""
 
 
 class Response(Struct):
-    """What a gateway answers."""
+    """Base class of responses."""
 
 
 class ProduceRequest(Request):
@@ -269,7 +269,7 @@ class OffsetFetchRequest(Request):
 
     group_id: str | None = None
     topics: Sequence[OffsetFetchRequest.Topic] | None = None
-    """Before version 8; handlers find it in `groups`."""
+    """Used before version 8. Handlers read `groups` instead."""
 
     def __post_init__(self) -> None:
         if self.group_id is not None:
@@ -303,7 +303,7 @@ class FindCoordinatorRequest(Request):
     coordinator_keys: Sequence[str] = ()
 
     key: str | None = None
-    """Before version 4; handlers find it in `coordinator_keys`."""
+    """Used before version 4. Handlers read `coordinator_keys` instead."""
 
     def __post_init__(self) -> None:
         if self.key is not None:
@@ -380,7 +380,7 @@ class LeaveGroupRequest(Request):
     members: Sequence[LeaveGroupRequest.Member] = ()
 
     member_id: str | None = None
-    """Before version 3; handlers find it in `members`."""
+    """Used before version 3. Handlers read `members` instead."""
 
     def __post_init__(self) -> None:
         if self.member_id is not None:
@@ -545,7 +545,7 @@ class DeleteTopicsRequest(Request):
     timeout_ms: int = 0
 
     topic_names: Sequence[str] | None = None
-    """Before version 6; handlers find it in `topics`."""
+    """Used before version 6. Handlers read `topics` instead."""
 
     def __post_init__(self) -> None:
         if self.topic_names is not None:

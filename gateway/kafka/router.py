@@ -1,4 +1,7 @@
-"""A whole gateway without its sockets: the desks, and which of them answers which request."""
+"""Routes each Kafka request to its handler, after checking the client's role.
+
+Together with a `Broker`, this is a complete gateway except for the sockets.
+"""
 
 from __future__ import annotations
 
@@ -26,20 +29,20 @@ from .connection import ClientConnection, CloseConnectionError, ConnectionManage
 from .messages import Request, RequestContext, Response
 
 Handler = Callable[[Any, RequestContext], Awaitable[Response]]
-"""Is called in the order in which requests came; may return a future, which saves a task."""
+"""Called in the order in which requests arrive. It may return a future, which saves a task."""
 
 
 class RequestRouter:
-    """Answers Kafka's clients from the books."""
+    """Creates the request handlers, runs their background tasks, and dispatches requests."""
 
     def __init__(self, broker: Broker, defaults: TopicDefaults, sasl: SaslSettings) -> None:
         self.broker = broker
         self._background_tasks: list[Callable[[], Awaitable[None]]] = []
-        """The `run` of each desk that has one."""
+        """The `run` methods of the handlers and other components that have one."""
         self._routes: dict[type[Request], tuple[Handler, Role | None]] = {
             m.ApiVersionsRequest: (self._api_versions, None)
         }
-        """Who answers each request, and the least role that may ask; None: before a login too."""
+        """The handler and minimum role for each request. A role of None needs no login."""
         cache = ReadCache(broker)
         self._add_records(cache)
         self._add_groups(cache)
@@ -130,10 +133,10 @@ class RequestRouter:
         return ClientConnection(self.connections, role)
 
     async def run(self) -> None:
-        """Work until `broker.stop()` has handed everything over.
+        """Serve until `broker.stop()` has handed over all slots.
 
         Raises:
-            CorfuError: The gateway cannot go on.
+            CorfuError: The gateway cannot continue.
         """
         try:
             await run_until_first(self.broker.run(), *map(self._when_ready, self._background_tasks))
@@ -167,8 +170,8 @@ class RequestRouter:
             return m.ApiVersionsResponse(Code.UNSUPPORTED_VERSION, [own])
         return m.ApiVersionsResponse(
             api_keys=[
-                # Older librdkafka compresses only if Produce 0 is listed. Kafka lists it too, and
-                # does not take it either.
+                # Older librdkafka compresses only if Produce v0 is listed. Kafka lists it too, and
+                # also rejects it.
                 m.ApiVersionsResponse.Api(
                     key, 0 if kind is m.ProduceRequest else kind.versions[0], kind.versions[1]
                 )
@@ -178,7 +181,7 @@ class RequestRouter:
 
 
 def _authorization_error(request: Request) -> Code:
-    """Return the code by which a client understands that its role is too low for a request."""
+    """Return the error code that tells a client that its role is too low for a request."""
     match request:
         case m.DeleteGroupsRequest() | m.OffsetDeleteRequest():
             return Code.GROUP_AUTHORIZATION_FAILED

@@ -1,9 +1,9 @@
-"""The bytes of Kafka's messages.
+"""Encoding and decoding of Kafka's messages.
 
-kio has Kafka's own schemas. From the one of a version, and the class in `messages`, this module
-writes a function that reads it and one that writes it, when that version is first met. kio's own
-readers and writers would give each version classes of its own, copy the records, and take longer
-than an append; the tests compare with them.
+The `kio` package provides Kafka's schemas. When a message version is first used, this module
+generates a reader and a writer function from its schema and the class in `messages`. It does not
+use kio's own readers and writers, because they need separate classes for each version, copy the
+records, and take longer than an append. The tests compare the two implementations.
 """
 
 from __future__ import annotations
@@ -42,14 +42,14 @@ from .messages import (
 )
 
 ITEMS_MAX = 200_000
-"""In all lists of a message together: a byte on the wire may become an object of a hundred."""
+"""Limit on all list items in one message. One byte on the wire can become a 100-byte object."""
 
 _SIZE = struct.Struct(">i")
 _REQUEST_HEADER = struct.Struct(">hhih")
 _RESPONSE_START = struct.Struct(">ii")
 _STRING_BYTES_MAX = 2**15 - 1
 _COPIED_BYTES_MAX = 4096
-"""Fewer records than this are cheaper to copy than to send as a buffer of their own."""
+"""Record buffers up to this size are cheaper to copy than to send separately."""
 _FORMATS = {
     "bool": "?",
     "int8": "b",
@@ -65,22 +65,22 @@ _FORMATS = {
 
 
 class MalformedError(Exception):
-    """Bytes that are not the message they claim to be."""
+    """The bytes are not a valid encoding of the message that they claim to be."""
 
 
 class RequestHeader(Struct, frozen=True):
-    """How every request begins."""
+    """The header of a Kafka request."""
 
     api_key: int
     version: int
     correlation_id: int
     client_id: str
     end: int
-    """Where the part ends that all versions have in common."""
+    """The frame offset at which the header fields common to all versions end."""
 
 
 def read_header(frame: memoryview) -> RequestHeader:
-    """Return the header of a request, given without its size; or raise MalformedError."""
+    """Decode the header of a frame without its size prefix, or raise MalformedError."""
     if len(frame) < _REQUEST_HEADER.size:
         raise MalformedError("a request is shorter than its header")
     api_key, version, correlation_id, length = _REQUEST_HEADER.unpack_from(frame)
@@ -90,10 +90,10 @@ def read_header(frame: memoryview) -> RequestHeader:
 
 
 def read_request(kind: type[Request], header: RequestHeader, frame: memoryview) -> Request:
-    """Return a request of an offered version, whose records are views of `frame`.
+    """Decode a request of a supported version. Its records are views into `frame`.
 
     Raises:
-        MalformedError: It is none.
+        MalformedError: The frame is not a valid request.
     """
     try:
         request: Request = _reader(kind, header.version, False)(frame, header.end)
@@ -103,8 +103,8 @@ def read_request(kind: type[Request], header: RequestHeader, frame: memoryview) 
 
 
 def write_response(kind: type[Request], header: RequestHeader, response: Response) -> list[Buffer]:
-    """Return the buffers to send, one after the other, with the size in front."""
-    # ApiVersions is answered whatever its version: an unknown one in version 0, which all can read.
+    """Encode a response, with its size prefix, as buffers to send in order."""
+    # An unknown version of ApiVersions is answered in version 0, which every client can read.
     version = header.version if 0 <= header.version <= kind.versions[1] else 0
     message = _for_version(response, version)
     start = bytearray(_RESPONSE_START.size)
@@ -117,7 +117,7 @@ def write_response(kind: type[Request], header: RequestHeader, response: Respons
 
 @functools.cache
 def _feature_tags() -> bytes:
-    """Return how the answer to ApiVersions ends: with the only tagged fields that are written."""
+    """Return the tagged fields that end an ApiVersions response. No others are ever written."""
     untagged = api_versions.ApiVersionsResponse(
         error_code=ErrorCode.none,
         api_keys=(),
@@ -146,7 +146,7 @@ def _feature_tags() -> bytes:
 
 
 def write_request(request: Request, version: int, correlation_id: int, client_id: str) -> bytes:
-    """Return what a client sends, with the size in front."""
+    """Encode a request, with its size prefix, as a client sends it."""
     name = client_id.encode()
     start = _REQUEST_HEADER.pack(request.api_key, version, correlation_id, len(name)) + name
     frame = b"".join(_writer(type(request), version, type(request))(request, bytearray(start)))
@@ -154,13 +154,13 @@ def write_request(request: Request, version: int, correlation_id: int, client_id
 
 
 def read_response(kind: type[Request], version: int, frame: memoryview) -> Response:
-    """Return what a client is told, given without its size."""
+    """Decode a response frame without its size prefix, as a client does."""
     response: Response = _reader(kind, version, True)(frame, _SIZE.size)
     return response
 
 
 def _for_version(response: Response, version: int) -> Struct:
-    """Return what to write for a version that has one result where newer ones have a list."""
+    """Return the struct to encode. Old versions have one result where newer ones have a list."""
     match response:
         case FindCoordinatorResponse() if version < 4:
             return response.coordinators[0]
@@ -171,19 +171,19 @@ def _for_version(response: Response, version: int) -> Struct:
     return response
 
 
-# Refusals
+# Error responses
 
 _KEY_FIELDS = {
     *("name", "topic", "topic_id", "group_id", "key", "transactional_id"),
     *("index", "partition", "partition_index", "resource_type", "resource_name"),
 }
-"""The fields by which a part of a response says what it answers."""
+"""The fields that identify which part of the request a part of a response belongs to."""
 
 
 def error_response(request: Request, error: RefusedError) -> Response:
-    """Return the response that refuses all of a request.
+    """Return the response that rejects a whole request.
 
-    Where a response has no code of its own, each topic, partition or group asked for gets one.
+    If the response has no top-level error code, each requested topic, partition or group gets one.
     """
     response: Response = _error_struct(RESPONSES[type(request)], request, error)
     return response
@@ -191,7 +191,7 @@ def error_response(request: Request, error: RefusedError) -> Response:
 
 def _error_struct(kind: type[Struct], requested: Any, error: RefusedError) -> Any:
     names = kind.__struct_fields__
-    # The code of a whole Fetch is about its session only.
+    # The top-level error code of Fetch is only for fetch session errors.
     codes = [name for name in names if name.endswith("error_code") and kind is not FetchResponse]
     fields: dict[str, Any] = dict.fromkeys(codes, error.code)
     if "error_message" in names:
@@ -201,7 +201,7 @@ def _error_struct(kind: type[Struct], requested: Any, error: RefusedError) -> An
             fields[name] = requested
         elif hasattr(requested, source := "partition" if kind is FetchResponse.Partition else name):
             fields[name] = getattr(requested, source)
-    # The first version of OffsetFetch has no code for the group.
+    # The first version of OffsetFetch has no group-level error code.
     if not codes or kind is OffsetFetchResponse.Group:
         name, part = list(_nested_structs(kind).items())[-1]
         values = (getattr(requested, field) for field in requested.__struct_fields__)
@@ -214,20 +214,20 @@ def _error_struct(kind: type[Struct], requested: Any, error: RefusedError) -> An
 
 
 class _Field(Struct, frozen=True):
-    """A field of one version."""
+    """A field in the schema of one message version."""
 
     name: str
     form: str
-    """Kafka's name of its type, or of its items'; empty for a part."""
+    """Kafka's name for the type of the field or its items; empty for a nested struct."""
     schema: Any
-    """Of a part."""
+    """The schema of a nested struct, or None."""
     many: bool
     nullable: bool
     default: object
 
 
 def _fields(schema: Any) -> Iterator[_Field]:
-    """Yield the fields in their order on the wire, without the tagged ones: those are optional."""
+    """Yield a schema's fields in wire order, omitting tagged fields, which are optional."""
     for field in dataclasses.fields(schema):
         if "tag" in field.metadata:
             continue
@@ -241,7 +241,7 @@ def _fields(schema: Any) -> Iterator[_Field]:
             absent = {"uuid": NO_ID, "datetime_i64": -1}.get(form, 0)
             default = absent if form in _FORMATS and not many else None
         yield _Field(
-            # kio drops the unit from the names of times.
+            # kio drops the unit suffix from the names of time fields.
             name=field.name + ("_ms" if form.startswith(("timedelta", "datetime")) else ""),
             form=form,
             schema=next(filter(dataclasses.is_dataclass, within), None),
@@ -259,7 +259,7 @@ def _walk_annotation(annotation: Any) -> Iterator[Any]:
 
 @functools.cache
 def _nested_structs(kind: type[Struct]) -> dict[str, type[Struct]]:
-    """Return the class of each field that holds a part, or a list of parts."""
+    """Return the class of each field that holds a nested struct or a list of them."""
     return {
         name: each
         for name, annotation in typing.get_type_hints(kind).items()
@@ -269,21 +269,21 @@ def _nested_structs(kind: type[Struct]) -> dict[str, type[Struct]]:
 
 
 class _CodeGenerator:
-    """A function for one version of a message, as it is being written."""
+    """Builds and compiles the source code of a function for one message version."""
 
     def __init__(self, kind: type[Request], version: int, *, response: bool) -> None:
         load = load_response_schema if response else load_request_schema
         self.schema = load(kind.api_key, version)
         self.response = response
         self.flexible = self.schema.__flexible__
-        # A client must be able to read this answer before it knows any version.
+        # A client must be able to read ApiVersions before it knows which versions are supported.
         self.header_has_tags = self.flexible and not (response and kind is ApiVersionsRequest)
         self._lines: list[str] = []
         self._depth = 0
         self._values: dict[str, Any] = {}
 
     def name(self, value: object = None) -> str:
-        """Return a new name: for a variable, or for this value."""
+        """Return a fresh identifier for a variable, or one that is bound to `value`."""
         name = f"v{len(self._values)}"
         self._values[name] = value
         return name
@@ -321,7 +321,11 @@ def _reader(kind: type[Request], version: int, response: bool) -> Callable[[memo
 
 
 class _ReaderGenerator(_CodeGenerator):
-    """Each method adds lines that read from `data` and move `at`; most return a variable's name."""
+    """Generates a decoder.
+
+    Each method emits lines that read from `data` and advance `at`. Most return the name of the
+    variable that holds the value.
+    """
 
     def fail_if(self, condition: str, reason: str) -> None:
         self.add(f"if {condition}: raise ValueError({reason!r})")
@@ -444,9 +448,10 @@ def _writer(
 
 
 class _WriterGenerator(_CodeGenerator):
-    """Each method adds lines that write to `out`, the last of `buffers`.
+    """Generates an encoder.
 
-    None, where a version has no null, is written as empty.
+    Each method emits lines that write to `out`, the last of `buffers`. None is written as an empty
+    value if the field is not nullable in this version.
     """
 
     def fixed(self, layout: str, *values: str) -> None:
@@ -506,7 +511,7 @@ class _WriterGenerator(_CodeGenerator):
             with self.block(f"if {value} is None:"):
                 self.length(layout, str(-field.nullable))
             with self.block("else:"):
-                # The text of an error may quote a name that is as long as a string can be.
+                # Truncate, because an error message may quote a name of the maximum string length.
                 encode = f".encode()[:{_STRING_BYTES_MAX}]" if field.form == "string" else ""
                 self.add(f"data = {value}{encode}")
                 self.length(layout, "len(data)")

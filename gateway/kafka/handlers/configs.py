@@ -1,8 +1,4 @@
-"""The configs of topics, groups and gateways, and the desk that describes and alters them.
-
-A topic takes every config that Kafka knows, because programs set them unasked. Most are about a
-broker's files and do nothing here; each says so in its documentation.
-"""
+"""The handler that describes and alters the configs of topics, groups and brokers."""
 
 from __future__ import annotations
 
@@ -43,9 +39,9 @@ Config = DescribeConfigsResponse.Config
 Change = IncrementalAlterConfigsRequest.Config
 
 REPLICAS_MAX = 3
-"""So many gateways are named as a partition's replicas."""
+"""The maximum number of gateways that are listed as a partition's replicas."""
 KEY_HASH = "corfu.key.hash"
-"""Our own config of a new topic: how native writers find a key's partition."""
+"""A corfu-specific config of new topics: the hash that native writers use to partition keys."""
 
 _REQUEST_TIMEOUT_S = 10.0
 _VALUE_CHARACTERS_MAX = 4096
@@ -55,7 +51,7 @@ _NAME = re.compile(r"[A-Za-z0-9._-]{1,249}")
 
 
 class TopicDefaults(Struct, frozen=True):
-    """What a new topic gets if its maker does not say, and whether first use makes one."""
+    """The default settings of new topics, and whether topics are created on first use."""
 
     partitions: int = 4
     hash: KeyHash = KeyHash.MURMUR2
@@ -63,7 +59,7 @@ class TopicDefaults(Struct, frozen=True):
 
 
 class ResourceType(enum.IntEnum):
-    """What has configs; these and the numbers below are Kafka's."""
+    """The kinds of resource that have configs. This enum and those below use Kafka's numbers."""
 
     TOPIC = 2
     BROKER = 4
@@ -107,10 +103,10 @@ class _ConfigDef(Struct, frozen=True):
     minimum: int = 0
     choices: tuple[str, ...] = ()
     broker_name: str = ""
-    """The name of its default among a broker's configs, where programs look for that."""
+    """The name of the broker config that holds the default, if clients look for one."""
     effect: str = _NO_EFFECT
     maximum: int | None = None
-    """None: what its type holds."""
+    """None means the maximum of the type."""
 
 
 _GROUP_DEFS = {
@@ -191,7 +187,7 @@ _TOPIC_DEFS = {
     "unclean.leader.election.enable": _BOOLEAN_OFF,
 }
 TOPIC_CONFIGS = {name: str(key.default) for name, key in _TOPIC_DEFS.items()}
-"""What a topic has unless it says otherwise."""
+"""The default value of each topic config."""
 
 
 class _Result(Protocol):
@@ -201,9 +197,9 @@ class _Result(Protocol):
 
 @contextlib.contextmanager
 def report_errors(result: _Result | None = None) -> Iterator[None]:
-    """Write a refusal, or that the log does not answer, into a part of an admin's response.
+    """Record a rejection or an unavailable log as the error of one result of an admin response.
 
-    Without a part, the whole request is refused.
+    Without a `result`, the whole request is rejected.
     """
     try:
         yield
@@ -215,28 +211,28 @@ def report_errors(result: _Result | None = None) -> Iterator[None]:
 
 
 def check_topic_name(name: str) -> None:
-    """Refuse what Kafka does not allow as a topic's name."""
+    """Raise RefusedError unless `name` is a valid Kafka topic name."""
     if not _NAME.fullmatch(name) or name in (".", ".."):
         text = "a topic's name has 1 to 249 letters, digits, '.', '_' or '-', and is not . or .."
         raise RefusedError(Code.INVALID_TOPIC_EXCEPTION, text)
 
 
 def require_topic(broker: Broker, name: str) -> Topic:
-    """Return a topic, or refuse."""
+    """Return the topic with this name, or raise RefusedError."""
     if (topic := broker.state.topic(name)) is None:
         raise RefusedError(Code.UNKNOWN_TOPIC_OR_PARTITION, f"there is no topic {name}")
     return topic
 
 
 async def get_retention(broker: Broker) -> Retention:
-    """Ask for the log's retention; raises UnavailableError."""
+    """Fetch the log's retention policy. May raise UnavailableError."""
     return (await broker.log.directory.retention(broker.now() + _REQUEST_TIMEOUT_S)).retention
 
 
 def new_topic_configs(
     given: Mapping[str, str | None], defaults: TopicDefaults
 ) -> tuple[dict[str, str], KeyHash]:
-    """Return the configs and the hash of a new topic, or refuse them."""
+    """Validate and return the configs and the key hash of a new topic, or raise RefusedError."""
     configs = {
         name: _validate(_TOPIC_DEFS, name, value)
         for name, value in given.items()
@@ -251,7 +247,10 @@ def new_topic_configs(
 def describe_topic_configs(
     configs: Mapping[str, str], hash_: KeyHash, retention: Retention
 ) -> list[Config]:
-    """Return all configs of a topic. Where the log overrules one, the wish is its first synonym."""
+    """Return all configs of a topic.
+
+    If the log overrides a config, the value that was set appears as its first synonym.
+    """
     effective = {
         "retention.ms": retention.time_s * 1000 or -1,
         "retention.bytes": retention.size_bytes or -1,
@@ -259,7 +258,7 @@ def describe_topic_configs(
     }
     if int(configs.get("max.message.bytes", 0)) > BATCH_BYTES_MAX:
         effective["max.message.bytes"] = BATCH_BYTES_MAX
-    # Read-only, so MirrorMaker does not try to set it in Kafka.
+    # Read-only, so that MirrorMaker does not try to set it in Kafka.
     described = [Config(KEY_HASH, hash_.name.lower(), True, _Source.DEFAULT, (), _Type.STRING)]
     synonym = DescribeConfigsResponse.Synonym
     for name, key in _TOPIC_DEFS.items():
@@ -290,7 +289,7 @@ def _broker_config_def(name: str) -> _ConfigDef:
 
 
 def _validate(keys: Mapping[str, _ConfigDef], name: str, value: str | None) -> str:
-    """Return a value as it is stored, or refuse it."""
+    """Return a config value in its normalized, stored form, or raise RefusedError."""
     key = _config_def(keys, name)
     if value is None or len(value) > _VALUE_CHARACTERS_MAX:
         text = f"{name} needs a value, of at most {_VALUE_CHARACTERS_MAX} characters"
@@ -320,7 +319,7 @@ def _items(value: str) -> list[str]:
 def _apply_change(
     keys: Mapping[str, _ConfigDef], configs: Mapping[str, str], change: Change
 ) -> str | None:
-    """Return a config's value after a change; None for its default."""
+    """Return a config's value after a change, or None if it reverts to its default."""
     name, value, operation = change.name, change.value, change.config_operation
     if operation == _Operation.DELETE:
         return None
@@ -337,7 +336,7 @@ def _apply_change(
 
 
 class ConfigHandler:
-    """Describes and alters configs. Any gateway answers."""
+    """Handles the requests that describe and alter configs. Any gateway can serve them."""
 
     def __init__(self, broker: Broker, defaults: TopicDefaults) -> None:
         self._broker = broker
@@ -346,7 +345,7 @@ class ConfigHandler:
     async def describe(
         self, request: DescribeConfigsRequest, context: RequestContext
     ) -> DescribeConfigsResponse:
-        """Tell the configs that are in force."""
+        """Handle DescribeConfigs: return the effective configs."""
         with report_errors():
             await discover_topics(self._broker)
             retention = await get_retention(self._broker)
@@ -364,7 +363,7 @@ class ConfigHandler:
                 each.synonyms = each.synonyms if request.include_synonyms else ()
                 each.documentation = each.documentation if request.include_documentation else None
             results.append(result)
-            # Consoles ask for all topics at once, which must not hold up the others.
+            # Web consoles request all topics at once, which must not block other clients.
             await asyncio.sleep(0)
         return DescribeConfigsResponse(results)
 
@@ -393,7 +392,7 @@ class ConfigHandler:
         return described
 
     def _configured(self, broker: str) -> dict[str, str]:
-        """Return what admins have set for a gateway, or with "" for all."""
+        """Return the configs that admins have set for one gateway, or for all if the id is ""."""
         state = self._broker.state
         if broker and broker not in map(str, state.nodes):
             raise RefusedError(Code.INVALID_REQUEST, f"there is no gateway {broker}")
@@ -437,7 +436,7 @@ class ConfigHandler:
     async def list_resources(
         self, request: ListConfigResourcesRequest, context: RequestContext
     ) -> ListConfigResourcesResponse:
-        """List what has configs. Version 0 asks only for metrics of clients, and there are none."""
+        """Handle ListConfigResources. Version 0 lists only client metrics; there are none."""
         kinds = set(request.resource_types or (ResourceType if context.version else ()))
         if not kinds <= set(ResourceType):
             raise RefusedError(Code.UNSUPPORTED_VERSION)
@@ -456,7 +455,7 @@ class ConfigHandler:
     async def alter(
         self, request: AlterConfigsRequest, context: RequestContext
     ) -> AlterConfigsResponse:
-        """Replace all configs of each resource."""
+        """Handle AlterConfigs: replace all configs of each resource."""
         resources = [
             IncrementalAlterConfigsRequest.Resource(
                 each.resource_type,
@@ -472,7 +471,7 @@ class ConfigHandler:
     async def alter_incrementally(
         self, request: IncrementalAlterConfigsRequest, context: RequestContext
     ) -> IncrementalAlterConfigsResponse:
-        """Change some configs of each resource."""
+        """Handle IncrementalAlterConfigs: change the listed configs of each resource."""
         return IncrementalAlterConfigsResponse(
             await self._alter_all(
                 request.resources, validate_only=request.validate_only, replace=False

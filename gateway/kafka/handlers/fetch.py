@@ -1,6 +1,6 @@
-"""The desk for Fetch: hands out batches, waits for new ones, and reads ahead of old ones.
+"""The Fetch handler: returns batches, waits for new ones, and reads ahead for lagging consumers.
 
-Async over the books. It offers no fetch sessions, so each request names all its partitions.
+Fetch sessions are not supported, so each request lists all its partitions.
 """
 
 from __future__ import annotations
@@ -38,27 +38,27 @@ from corfu.gateway.state.partitions import (
 from .offsets import READ_COMMITTED
 
 _RESPONSE_BYTES_MAX = 16 << 20
-"""Most in one answer, whatever the client allows."""
+"""Size limit of one response, even if the client allows more."""
 
 _AHEAD_BYTES, _AHEAD_EXTENTS, _AHEAD_PAGES = 8 << 20, 2048, 8
-"""How far one request looks ahead, for all its partitions together."""
+"""Read-ahead limits of one request, for all its partitions together."""
 
 _AHEAD_REQUESTS = 4
-"""And in each partition no further than so many requests like it would get."""
+"""Read-ahead in each partition is also limited to this many times the requested size."""
 
 _LINGER_S = 0.01
-"""An answer that has enough waits so long for partitions of which nothing has been read yet."""
+"""A response that has enough data waits this long for partitions whose first read is pending."""
 
 
 class _PartitionFetch(Struct, eq=False):
-    """One partition of a request.
+    """The progress of one partition in a Fetch request.
 
     Attributes:
-        first: The offset that was asked for.
-        offset: The first that `records` do not hold.
-        bytes_left: Bytes that they may still grow by.
-        is_full: The next batch did not fit.
-        pending_read: The read that it waits for.
+        first: The requested offset.
+        offset: The first offset that is not yet in `records`.
+        bytes_left: The number of bytes that may still be added to `records`.
+        is_full: Whether the next batch did not fit.
+        pending_read: The read that this partition is waiting for.
     """
 
     led: LedPartition
@@ -73,13 +73,13 @@ class _PartitionFetch(Struct, eq=False):
 
 
 class _Fetch(Struct, eq=False):
-    """One request while its answer is put together.
+    """A Fetch request whose response is being assembled.
 
     Attributes:
-        bytes_left: Bytes that the answer may still grow by.
-        bytes_needed: Bytes that it needs before it leaves early.
-        notified: The parts to look at again.
-        watched: The reads that stir it, and how.
+        bytes_left: The number of bytes that may still be added to the response.
+        bytes_needed: The number of bytes still needed to respond before the wait time is over.
+        notified: The partitions to check again.
+        watched: The pending reads that will notify this request, with their callbacks.
     """
 
     read_committed: bool
@@ -109,7 +109,7 @@ class _Fetch(Struct, eq=False):
 
 
 class FetchHandler:
-    """Answers Fetch."""
+    """Handles Fetch requests from the read cache."""
 
     def __init__(self, broker: Broker, cache: ReadCache) -> None:
         self._broker = broker
@@ -120,13 +120,16 @@ class FetchHandler:
         broker.on_slots.append(lambda _gained, _lost: self._check_leadership())
 
     async def fetch(self, request: FetchRequest, _context: RequestContext) -> FetchResponse:
-        """Give whole batches from the one around each offset on; the first even above a limit."""
+        """Return whole batches, starting with the one that contains each requested offset.
+
+        The first batch of a response is returned even if it exceeds a size limit.
+        """
         if request.session_epoch > 0:
             return FetchResponse(Code.FETCH_SESSION_ID_NOT_FOUND)
         fetch = self._begin(request, Code.NOT_LEADER_OR_FOLLOWER)
         if fetch.has_error:
-            # Another gateway may have told the client more than this ledger holds. While that
-            # cannot be found out, no consumer is made to give up its offset.
+            # Another gateway may have shown the client a newer state than ours. Unless we can catch
+            # up, do not return an error that makes the consumer reset its offset.
             with suppress(UnavailableError):
                 await self._broker.catch_up()
                 fetch = self._begin(request, Code.OFFSET_OUT_OF_RANGE)
@@ -135,12 +138,12 @@ class FetchHandler:
             if fetch.parts and (fetch.bytes_needed > 0 or _is_reading(fetch)):
                 await self._wait(fetch, self._broker.now() + request.max_wait_ms / 1000)
         finally:
-            # A slow read must not keep the answers of all who did not wait for it.
+            # A slow read must not keep the responses of finished requests in memory.
             while fetch.watched:
                 pending_read, notify = fetch.watched.pop()
                 pending_read.remove_done_callback(notify)
         if fetch.is_empty and self._broker.should_redirect_clients:
-            # Else its consumers would wait here for ever, while another leader has new records.
+            # Otherwise consumers would wait here forever while the new leader has records.
             for part in fetch.parts:
                 fetch.fail(part, Code.NOT_LEADER_OR_FOLLOWER)
         for part in fetch.parts:
@@ -151,7 +154,7 @@ class FetchHandler:
         return FetchResponse(responses=fetch.topics)
 
     def _begin(self, request: FetchRequest, beyond: Code) -> _Fetch:
-        """Find the partitions; `beyond` is the answer to an offset behind the end."""
+        """Resolve the requested partitions. `beyond` is the error for an offset past the end."""
         bytes_left = min(request.max_bytes, _RESPONSE_BYTES_MAX)
         fetch = _Fetch(
             request.isolation_level == READ_COMMITTED,
@@ -183,7 +186,7 @@ class FetchHandler:
         return fetch
 
     def _advance(self, fetch: _Fetch, parts: Iterable[_PartitionFetch]) -> None:
-        """Take what is in memory, and have the rest read: for this request, or for the next."""
+        """Add cached batches, and start reading the rest for this request or the next one."""
         behind: list[tuple[_PartitionFetch, Extent]] = []
         for part in parts:
             if part.offset == part.led.partition.end or part.is_full or part.response.error_code:
@@ -197,7 +200,7 @@ class FetchHandler:
                 fetch.fail(part, error.code)
         if not behind:
             return
-        # In turns, so that each partition gets its first piece before any gets a second.
+        # Interleave, so that each partition gets its first extent before any gets a second.
         misses = [self._read_ahead_misses(part, len(behind)) for part, _ in behind]
         self._cache.load(list(filter(None, chain.from_iterable(zip_longest(*misses)))))
         for part, extent in behind:
@@ -207,7 +210,7 @@ class FetchHandler:
                 pending_read.add_done_callback(notify)
 
     def _add_cached_batches(self, fetch: _Fetch, part: _PartitionFetch) -> Extent | None:
-        """Add batches to the answer; return the piece that does not fit, or is not in memory."""
+        """Add batches to the response; return the first extent that is uncached or too large."""
         led, cache, trim_mark = part.led, self._cache, self._broker.trim_mark
         loaded, part.pending_read = part.pending_read, None
         if loaded is not None and not loaded.result():
@@ -224,7 +227,8 @@ class FetchHandler:
                 return extent
             batch, offset = cache.batch(led, extent), extent.offset
             if batch is None:
-                # As after compaction: consumers go on behind it, and their lag comes to 0.
+                # Send an empty batch, as after compaction: consumers skip it, and their lag reaches
+                # 0.
                 batch, offset = make_empty(), extent.end - 1
             size, bytes_left = len(batch), min(part.bytes_left, fetch.bytes_left)
             if size > bytes_left and not fetch.is_empty:
@@ -241,7 +245,7 @@ class FetchHandler:
         return None
 
     def _read_ahead_misses(self, part: _PartitionFetch, partition_count: int) -> list[CacheMiss]:
-        """Return what is not in memory of the pieces that come next."""
+        """Return the uncached extents within a partition's read-ahead window."""
         misses: list[CacheMiss] = []
         requested_bytes = max(part.bytes_left, 0) + sum(map(len, part.records))
         bytes_left = min(_AHEAD_BYTES // partition_count, _AHEAD_REQUESTS * requested_bytes)
@@ -266,7 +270,8 @@ class FetchHandler:
                 now, is_reading = self._broker.now(), _is_reading(fetch)
                 if fetch.bytes_needed <= 0 or fetch.has_error:
                     deadline = min(deadline, now + _LINGER_S * is_reading)
-                # Records that are there are given, however short the client's wait is.
+                # Existing records are returned even if reading them outlasts the client's wait
+                # time.
                 if now >= deadline and not (is_reading and fetch.is_empty):
                     return
                 fetch.woken = loop.create_future()
@@ -305,7 +310,7 @@ class FetchHandler:
         ]
 
     async def _aborts(self, part: _PartitionFetch, extents: Sequence[Extent]) -> list[MarkerExtent]:
-        """Return the markers of the aborted transactions that reach into a part's records."""
+        """Return the markers of the aborted transactions that overlap the fetched records."""
         found = []
         for extent in extents:
             if extent.end <= part.first or not isinstance(extent, MarkerExtent | IndexPage):
@@ -342,7 +347,7 @@ class FetchHandler:
 
 
 def _is_reading(fetch: _Fetch) -> bool:
-    """Tell whether a part without records waits for some that are being read."""
+    """Return True if a partition has no records yet and is waiting for a read."""
     return any(
         part.pending_read and not (part.records or part.response.error_code) for part in fetch.parts
     )

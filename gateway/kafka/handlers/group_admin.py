@@ -1,4 +1,4 @@
-"""The desk for those who look after Kafka's groups: list, describe, delete."""
+"""The handler for group administration: listing, describing and deleting groups and offsets."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ from corfu.keys import Role
 from .groups import CoordinatedGroup, GroupHandler, require_group_id
 
 SWEEP_INTERVAL_S = 600.0
-"""How often groups are looked for that have neither a member nor a commit of any use."""
+"""Interval of the sweep for groups that have no members and no usable committed offsets."""
 
 _READ, _DELETE, _DESCRIBE, _DESCRIBE_CONFIGS, _ALTER_CONFIGS = (1 << n for n in (3, 6, 8, 10, 11))
 
 
 class GroupAdminHandler:
-    """See the module. As in Kafka, each gateway answers for the groups that it coordinates."""
+    """Handles group admin requests. As in Kafka, a gateway serves the groups it coordinates."""
 
     def __init__(self, broker: Broker, coordinator: GroupHandler, cache: ReadCache) -> None:
         self._broker, self._coordinator, self._cache = broker, coordinator, cache
@@ -57,7 +57,7 @@ class GroupAdminHandler:
         }
 
     async def run(self) -> None:
-        """Forget the groups that two sweeps in a row find useless."""
+        """Delete the groups that two consecutive sweeps find obsolete."""
         candidates: set[str] = set()
         while True:
             await self._broker.log.endpoint.sleep(SWEEP_INTERVAL_S)
@@ -65,7 +65,7 @@ class GroupAdminHandler:
             for name in filter(self._is_obsolete, self._own_groups()):
                 candidates.add(name)
                 if name in before:
-                    # If another gateway has taken it over, that one's sweeps will find it.
+                    # If another gateway has taken over the group, its sweeps will delete it.
                     with suppress(RefusedError):
                         async with self._coordinator.use_group(name) as group:
                             if group.rebalancer.protocol.is_empty and not group.busy:
@@ -83,7 +83,7 @@ class GroupAdminHandler:
         )
 
     def _is_before_start(self, commit: CommittedOffset) -> bool:
-        """Tell if the record at which a group would go on is known to be trimmed or deleted."""
+        """Return True if the record at a committed offset is known to be trimmed or deleted."""
         topic, number = self._broker.state.topics[commit.topic], commit.partition
         if not 0 <= number < len(topic.partitions):
             return True
@@ -93,7 +93,7 @@ class GroupAdminHandler:
     async def list_groups(
         self, request: ListGroupsRequest, context: RequestContext
     ) -> ListGroupsResponse:
-        """Answer ListGroups."""
+        """Handle ListGroups."""
         states = {each.strip().lower() for each in request.states_filter}
         kinds = {each.lower() for each in request.types_filter}
         listed = []
@@ -108,7 +108,7 @@ class GroupAdminHandler:
     async def describe(
         self, request: DescribeGroupsRequest, context: RequestContext
     ) -> DescribeGroupsResponse:
-        """Answer DescribeGroups, which is for classic groups."""
+        """Handle DescribeGroups, which covers groups that use the classic protocol."""
         responses = [DescribeGroupsResponse.Group(group_id=name) for name in request.groups]
         for response in responses:
             try:
@@ -133,7 +133,7 @@ class GroupAdminHandler:
     async def describe_consumers(
         self, request: ConsumerGroupDescribeRequest, context: RequestContext
     ) -> ConsumerGroupDescribeResponse:
-        """Answer ConsumerGroupDescribe, which is for groups whose coordinator assigns."""
+        """Handle ConsumerGroupDescribe, which covers groups that use the consumer protocol."""
         responses = [
             ConsumerGroupDescribeResponse.Group(group_id=name) for name in request.group_ids
         ]
@@ -184,7 +184,7 @@ class GroupAdminHandler:
     async def delete(
         self, request: DeleteGroupsRequest, context: RequestContext
     ) -> DeleteGroupsResponse:
-        """Answer DeleteGroups."""
+        """Handle DeleteGroups."""
         results = [
             DeleteGroupsResponse.Result(name) for name in dict.fromkeys(request.groups_names)
         ]
@@ -200,7 +200,7 @@ class GroupAdminHandler:
     async def delete_offsets(
         self, request: OffsetDeleteRequest, context: RequestContext
     ) -> OffsetDeleteResponse:
-        """Answer OffsetDelete."""
+        """Handle OffsetDelete."""
         await self._coordinator.catch_up()
         deleted, topics = [], []
         async with self._coordinator.use_group(require_group_id(request.group_id)) as group:
@@ -230,7 +230,7 @@ def _check_exists(group: CoordinatedGroup) -> None:
 
 
 def _subscribed(group: CoordinatedGroup) -> set[str]:
-    """Return the topics that a group's members read; refuse if that cannot be known."""
+    """Return the topics that a group subscribes to, or raise RefusedError if that is unknown."""
     roster = group.roster
     members = roster.members.values()
     if not roster.classic:
@@ -256,6 +256,6 @@ def _classic_member(roster: Roster, member: KafkaMember) -> DescribeGroupsRespon
 
 
 def _operations(context: RequestContext) -> int:
-    """Return what a caller may do with groups, as Kafka's bits."""
+    """Return the group operations that a client may perform, as Kafka's ACL bit field."""
     admin = (context.session.role or Role.READER) >= Role.ADMIN
     return _READ | _DESCRIBE | _DESCRIBE_CONFIGS | (_DELETE | _ALTER_CONFIGS if admin else 0)

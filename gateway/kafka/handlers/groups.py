@@ -1,8 +1,9 @@
-"""The desk for the members of Kafka's groups: joining, heartbeats and commits.
+"""The group coordinator: handles joins, heartbeats and offset commits of Kafka group members.
 
-A group is decided in memory, ahead of the ledger. Its changes follow in order, one note at a time,
-and every answer waits until all that was decided before it is in the ledger. If a note fails, the
-memory is thrown away; the ledger has all that anybody was told.
+The coordinator changes a group in memory first, ahead of the gateway state. It then writes the
+changes in order, one command at a time, and delays each response until all earlier changes have
+been applied. If a command fails, the in-memory group is discarded. This is safe, because the state
+contains everything that any client has been told.
 """
 
 from __future__ import annotations
@@ -66,13 +67,13 @@ _ID_PREFIX_MAX = 255
 
 
 class CoordinatedGroup:
-    """A group that has members or requests at this coordinator, and its way into the ledger."""
+    """The coordinator's in-memory copy of an active group, and its queue of unwritten changes."""
 
     def __init__(self, broker: Broker, name: str) -> None:
         self.name, self.slot = name, slot_of_name(name)
         self.requests = 0
         self.regexes: list[str] = []
-        """Of the requests under way."""
+        """The subscription regexes of the requests in progress."""
         self.closed = False
         self._broker = broker
         self._queued_roster = broker.state.groups.roster(name)
@@ -84,30 +85,30 @@ class CoordinatedGroup:
 
     @property
     def roster(self) -> Roster:
-        """As decided so far."""
+        """The newest roster, including changes that have not been written yet."""
         return self.rebalancer.protocol.roster
 
     @property
     def busy(self) -> bool:
-        """Whether something is decided that the ledger does not have yet."""
+        """Whether there are changes that have not been applied to the gateway state yet."""
         return self._flushed < self._enqueued or self.roster is not self._queued_roster
 
     @property
     def exists(self) -> bool:
-        """Whether clients are to hear of it."""
+        """Whether the group exists from the clients' point of view."""
         return bool(self.roster.members) or self.name in self._broker.state.groups.named
 
     def now(self) -> float:
-        """Return the time by which its members' sessions end."""
+        """Return the time on the group's clock, which does not advance while it is stalled."""
         return self._broker.now() - self._paused_s
 
     @property
     def stalled(self) -> bool:
-        """Whether its clock stands, because members cannot be heard while the log is away."""
+        """Whether the log is unavailable, so that members cannot be served and must not expire."""
         return self._broker.is_disconnected or self._broker.now() - self._writing_since > _STALLED_S
 
     def tick(self) -> bool:
-        """Let `_TICK_S` pass; returns whether that has changed the roster."""
+        """Advance the timers by `_TICK_S`. Return True if that changed the roster."""
         before = self.roster
         if self.stalled:
             self._paused_s += _TICK_S
@@ -116,7 +117,7 @@ class CoordinatedGroup:
         return self.roster is not before
 
     def enqueue(self, *changes: GroupChange) -> None:
-        """Queue changes for the next note, behind what has become of the roster."""
+        """Queue changes for the next command, after any pending change of the roster."""
         if self.roster is not self._queued_roster:
             changes = (RosterChange.between(self._queued_roster, self.roster), *changes)
             self._queued_roster = self.roster
@@ -124,7 +125,7 @@ class CoordinatedGroup:
         self._enqueued += len(changes)
 
     def delete(self) -> None:
-        """Delete the group; raises RefusedError if it has members."""
+        """Delete the group. Raise RefusedError if it has members."""
         if self.roster.members:
             raise RefusedError(Code.NON_EMPTY_GROUP)
         self.enqueue(GroupDeleted())
@@ -132,7 +133,7 @@ class CoordinatedGroup:
         self.rebalancer = GroupRebalancer(self._queued_roster, self.now())
 
     async def flush(self) -> None:
-        """Wait until the ledger has all that is decided now, or raise RefusedError."""
+        """Wait until all changes made so far have been applied, or raise RefusedError."""
         self.enqueue()
         wanted = self._enqueued
         if self._flushed < wanted:
@@ -154,13 +155,13 @@ class CoordinatedGroup:
         self._flushed += len(changes)
 
     def close(self) -> None:
-        """Write no more, and send away all that wait."""
+        """Stop writing, and fail all pending requests."""
         self.closed = True
         self.rebalancer.close()
 
 
 class GroupHandler:
-    """See the module."""
+    """Handles the requests of group members, for the groups whose slots this gateway leads."""
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
@@ -171,7 +172,7 @@ class GroupHandler:
         broker.on_slots.append(self._slots_changed)
 
     async def run(self) -> None:
-        """End sessions and rebalances when their time is up."""
+        """Enforce session and rebalance timeouts, until cancelled."""
         flush_tasks: list[asyncio.Task[None]] = []
         try:
             while True:
@@ -194,7 +195,7 @@ class GroupHandler:
                 task.cancel()
 
     async def _flush_in_background(self, group: CoordinatedGroup) -> None:
-        # Whoever opens the group next finds the same members silent.
+        # If the write fails, the next coordinator expires the same members.
         with suppress(RefusedError):
             await group.flush()
 
@@ -217,12 +218,12 @@ class GroupHandler:
 
     @asynccontextmanager
     async def use_group(self, name: str) -> AsyncIterator[CoordinatedGroup]:
-        """Give a group to a request. What is returned or refused inside waits for the ledger.
+        """Provide a group to a request, and flush its changes before any response or rejection.
 
         Raises:
-            RefusedError: This gateway is not its coordinator, or no longer.
+            RefusedError: This gateway is not, or is no longer, the group's coordinator.
         """
-        # Heartbeats need no log. Answered, they would keep members from the next coordinator.
+        # Heartbeats need no log, but answering them would keep members from the new coordinator.
         if self._broker.is_disconnected:
             raise RefusedError(Code.NOT_COORDINATOR)
         group = self._group(name)
@@ -240,7 +241,7 @@ class GroupHandler:
             group.requests -= 1
 
     async def refresh_catalog(self, group: CoordinatedGroup, regex: str = "") -> None:
-        """Bring a group's catalog up to date; it is so until the caller's next await."""
+        """Update a group's topic catalog. It stays current until the caller's next await."""
         group.regexes.append(regex)
         try:
             while not group.closed:
@@ -263,16 +264,16 @@ class GroupHandler:
         return self._topics
 
     async def catch_up(self) -> None:
-        """Learn what other gateways have answered for, or raise RefusedError."""
+        """Apply everything that other gateways have acknowledged, or raise RefusedError."""
         try:
             await self._broker.catch_up()
         except UnavailableError as error:
             raise RefusedError(Code.COORDINATOR_NOT_AVAILABLE, str(error)) from error
 
-    # Members.
+    # Membership.
 
     async def join(self, request: JoinGroupRequest, context: RequestContext) -> JoinGroupResponse:
-        """Answer JoinGroup, once all members have joined."""
+        """Handle JoinGroup. The response waits until all members have joined."""
         instance, session_ms = request.group_instance_id, request.session_timeout_ms
         member = KafkaMember(
             id=request.member_id or self._new_id(instance or context.client_id),
@@ -299,11 +300,11 @@ class GroupHandler:
                 await group.flush()
                 return await response.get()
         except RefusedError as error:
-            # Some clients go on with whatever id an answer has.
+            # Echo the member id, because some clients adopt the id even from an error response.
             return JoinGroupResponse(error_code=error.code, member_id=request.member_id)
 
     async def sync(self, request: SyncGroupRequest, context: RequestContext) -> SyncGroupResponse:
-        """Answer SyncGroup, once the leader has assigned."""
+        """Handle SyncGroup. The response waits until the leader has sent the assignments."""
         response: asyncio.Queue[SyncGroupResponse] = asyncio.Queue()
         async with self.use_group(require_group_id(request.group_id)) as group:
             group.rebalancer.protocol.sync(request, response.put_nowait, group.now())
@@ -312,7 +313,7 @@ class GroupHandler:
     async def heartbeat(
         self, request: HeartbeatRequest, context: RequestContext
     ) -> HeartbeatResponse:
-        """Answer Heartbeat."""
+        """Handle Heartbeat."""
         async with self.use_group(require_group_id(request.group_id)) as group:
             sender = request.member_id, request.group_instance_id, request.generation_id
             return HeartbeatResponse(error_code=group.rebalancer.heartbeat(*sender, group.now()))
@@ -320,7 +321,7 @@ class GroupHandler:
     async def leave(
         self, request: LeaveGroupRequest, context: RequestContext
     ) -> LeaveGroupResponse:
-        """Answer LeaveGroup."""
+        """Handle LeaveGroup."""
         members = [
             LeaveGroupResponse.Member(m.member_id, m.group_instance_id) for m in request.members
         ]
@@ -337,7 +338,7 @@ class GroupHandler:
     async def consumer_heartbeat(
         self, request: ConsumerGroupHeartbeatRequest, context: RequestContext
     ) -> ConsumerGroupHeartbeatResponse:
-        """Answer ConsumerGroupHeartbeat."""
+        """Handle ConsumerGroupHeartbeat."""
         if context.version == 0 and request.member_epoch == JOIN_EPOCH and not request.member_id:
             request.member_id = self._new_id(context.client_id)
         check_heartbeat(request)
@@ -352,20 +353,20 @@ class GroupHandler:
             response = group.rebalancer.consumer_heartbeat(consumer_heartbeat, group.now())
         subscribes = request.subscribed_topic_names or request.subscribed_topic_regex
         if subscribes and request.member_epoch > JOIN_EPOCH and response.assignment is not None:
-            # Changes of a subscription come in bursts, and librdkafka hangs if it unsubscribes
-            # while it lets partitions go. Kafka, which is slower, answers after the burst.
+            # Subscription changes arrive in bursts, and librdkafka hangs if it unsubscribes while
+            # revoking partitions. Kafka is slow enough to respond after the burst.
             await self._broker.log.endpoint.sleep(_BURST_S)
         return response
 
     def _new_id(self, prefix: str) -> str:
         return f"{prefix[:_ID_PREFIX_MAX]}-{uuid.UUID(int=self._broker.rng.getrandbits(128))}"
 
-    # Commits.
+    # Committed offsets.
 
     async def commit(
         self, request: OffsetCommitRequest, context: RequestContext
     ) -> OffsetCommitResponse:
-        """Answer OffsetCommit."""
+        """Handle OffsetCommit."""
         commits, response = _validate_commits(self._broker.state, request)
         if len(commits) < sum(len(topic.partitions) for topic in request.topics):
             await self.catch_up()
@@ -384,7 +385,7 @@ class GroupHandler:
     async def fetch_offsets(
         self, request: OffsetFetchRequest, context: RequestContext
     ) -> OffsetFetchResponse:
-        """Answer OffsetFetch."""
+        """Handle OffsetFetch."""
         await self.catch_up()
         responses = []
         for requested in request.groups:
@@ -408,7 +409,7 @@ class GroupHandler:
 
 
 def require_group_id(group_id: str) -> str:
-    """Return a group's id, or refuse the empty one, which is good for commits alone."""
+    """Return a group id, or reject the empty id, which is valid only for offset commits."""
     if not group_id:
         raise RefusedError(Code.INVALID_GROUP_ID)
     return group_id
@@ -417,7 +418,7 @@ def require_group_id(group_id: str) -> str:
 def _validate_commits(
     state: GatewayState, request: OffsetCommitRequest
 ) -> tuple[tuple[CommittedOffset, ...], OffsetCommitResponse]:
-    """Return the commits that can be kept, and the response if they are."""
+    """Return the valid offsets of a request, and the response to send if they are stored."""
     commits, topics = [], []
     for requested in request.topics:
         topic, partitions = state.topic(requested.name), []
@@ -436,7 +437,7 @@ def _validate_commits(
 
 
 def _check_committer(group: CoordinatedGroup, request: OffsetCommitRequest, version: int) -> None:
-    """Let the members of today commit, and anybody if there are none."""
+    """Allow commits from current members, or from any client if the group has no members."""
     roster, epoch = group.roster, request.generation_id_or_member_epoch
     if epoch < 0 and not roster.members:
         return

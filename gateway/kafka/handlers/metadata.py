@@ -1,4 +1,4 @@
-"""The desk for what there is: gateways, coordinators and topics. Any gateway answers."""
+"""The handler for cluster metadata and topic administration. Any gateway can serve these."""
 
 from __future__ import annotations
 
@@ -56,10 +56,10 @@ from .configs import (
 )
 
 NEW_PARTITIONS_MAX = 10_000
-"""In one request, as in Kafka."""
+"""Limit on the partitions created by one request, as in Kafka."""
 
 _CHANGES_MAX = 16
-"""Topics being made or deleted at a time. The sequencer must stay free to hear that we live."""
+"""Limit on concurrent topic changes, so that the sequencer still has time for our heartbeats."""
 
 _GROUP_KEY, _TRANSACTION_KEY = 0, 1
 _BROKER_ENDPOINT, _CONTROLLER_ENDPOINT = 1, 2
@@ -70,7 +70,7 @@ _TOPIC_OPERATIONS = {
     Role.WRITER: _WRITE | _CREATE,
     Role.ADMIN: _DELETE | _ALTER | _ALTER_CONFIGS,
 }
-"""The operations, as Kafka numbers them, that each role adds to those of the lower ones."""
+"""The ACL operations, in Kafka's numbering, that each role adds to those of the lower roles."""
 _CLUSTER_OPERATIONS = {
     Role.READER: _DESCRIBE | _DESCRIBE_CONFIGS,
     Role.WRITER: _CREATE | _IDEMPOTENT_WRITE,
@@ -79,7 +79,7 @@ _CLUSTER_OPERATIONS = {
 
 
 class MetadataHandler:
-    """Says who leads what, and makes and deletes topics."""
+    """Reports brokers, leaders and coordinators, and creates and deletes topics."""
 
     def __init__(self, broker: Broker, defaults: TopicDefaults) -> None:
         self._broker = broker
@@ -87,9 +87,9 @@ class MetadataHandler:
         self._topic_changes = asyncio.Semaphore(_CHANGES_MAX)
 
     async def metadata(self, request: MetadataRequest, context: RequestContext) -> MetadataResponse:
-        """Describe gateways and topics; make the topics that are used for the first time."""
+        """Handle Metadata: describe brokers and topics, and auto-create missing topics."""
         if request.topics is None or (not request.topics and context.version == 0):
-            # While the log does not answer, clients are better off with what was known last.
+            # While the log is unavailable, stale metadata is more useful to clients than an error.
             with contextlib.suppress(UnavailableError):
                 await discover_topics(self._broker)
             topics = [self._describe(topic) for topic in self._broker.state.topics.values()]
@@ -131,7 +131,7 @@ class MetadataHandler:
                     for key in keys
                     if auto_create and isinstance(key, str) and not self._find(key)
                 ]
-                # The others are made when the client asks again.
+                # The remaining topics are created when the client retries.
                 del new[NEW_PARTITIONS_MAX // self._defaults.partitions :]
                 errors = dict(
                     zip(new, await asyncio.gather(*map(self._auto_create, new)), strict=True)
@@ -142,7 +142,7 @@ class MetadataHandler:
         ]
 
     async def _auto_create(self, name: str) -> Code:
-        """Make a topic; return what to say if it is not there afterwards."""
+        """Create a topic. Return the error code to report if it still does not exist afterwards."""
         try:
             check_topic_name(name)
             await self._create(name, self._defaults.partitions, {}, self._defaults.hash)
@@ -172,7 +172,8 @@ class MetadataHandler:
             if (leader := state.leader(topic.slot(index))) is None or leader.id not in ids:
                 reply.error_code = Code.LEADER_NOT_AVAILABLE
             else:
-                # The copies are on the units. What clients can use is who could take over.
+                # The real replicas are on the storage units. List the gateways that could take
+                # over.
                 first = ids.index(leader.id)
                 reply.leader_id = leader.id
                 reply.replica_nodes = reply.isr_nodes = (ids[first:] + ids[:first])[:REPLICAS_MAX]
@@ -180,7 +181,7 @@ class MetadataHandler:
         return MetadataResponse.Topic(name=topic.name, topic_id=topic.id, partitions=partitions)
 
     def _brokers(self) -> list[GatewayNode]:
-        """Return the gateways that clients are to use; they stop asking one that is left out."""
+        """Return the gateways to advertise. Clients stop using a gateway that is omitted."""
         broker = self._broker
         nodes = broker.state.live_nodes()
         return (
@@ -190,19 +191,19 @@ class MetadataHandler:
         )
 
     def _cluster_id(self) -> str:
-        """Return the log's id in the form of Kafka's: 16 bytes in base64."""
+        """Return the cluster id in Kafka's format: 16 bytes in base64."""
         raw = b"corfulog" + bytes.fromhex(self._broker.log.cluster)
         return base64.urlsafe_b64encode(raw).decode().rstrip("=")
 
     def _controller(self) -> int:
-        """Return where admin requests are to go. Any gateway does, and this one is surely alive."""
+        """Return the node for admin requests. Any will do, and this one is known to be alive."""
         ids = [node.id for node in self._brokers()]
         return self._broker.node if self._broker.node in ids else min(ids, default=-1)
 
     async def describe_cluster(
         self, request: DescribeClusterRequest, context: RequestContext
     ) -> DescribeClusterResponse:
-        """List the gateways."""
+        """Handle DescribeCluster: list the gateways."""
         if request.endpoint_type == _CONTROLLER_ENDPOINT:
             raise RefusedError(Code.MISMATCHED_ENDPOINT_TYPE, "a gateway is no KRaft controller")
         if request.endpoint_type != _BROKER_ENDPOINT:
@@ -222,7 +223,7 @@ class MetadataHandler:
     async def find_coordinator(
         self, request: FindCoordinatorRequest, context: RequestContext
     ) -> FindCoordinatorResponse:
-        """Name the leader of each group's or transactional id's slot."""
+        """Handle FindCoordinator: return the leader of each group's or transactional id's slot."""
         if request.key_type not in (_GROUP_KEY, _TRANSACTION_KEY):
             raise RefusedError(Code.INVALID_REQUEST, "only groups and transactions are coordinated")
         if self._broker.is_disconnected:
@@ -240,7 +241,7 @@ class MetadataHandler:
     async def create_topics(
         self, request: CreateTopicsRequest, context: RequestContext
     ) -> CreateTopicsResponse:
-        """Make topics, or only say whether they could be made."""
+        """Handle CreateTopics: create the topics, or only validate the request."""
         sizes = (min(max(self._partitions(each), 1), SLOTS) for each in request.topics)
         if sum(sizes) > NEW_PARTITIONS_MAX:
             text = f"one request can make at most {NEW_PARTITIONS_MAX} partitions"
@@ -302,7 +303,7 @@ class MetadataHandler:
     async def delete_topics(
         self, request: DeleteTopicsRequest, context: RequestContext
     ) -> DeleteTopicsResponse:
-        """Delete topics, by name or by id."""
+        """Handle DeleteTopics, by name or by id."""
         with report_errors():
             await discover_topics(self._broker)
         named = Counter((each.name, each.topic_id) for each in request.topics)
@@ -329,7 +330,7 @@ class MetadataHandler:
     async def create_partitions(
         self, request: CreatePartitionsRequest, context: RequestContext
     ) -> CreatePartitionsResponse:
-        """Give topics more partitions. As in Kafka, keys then fall into other ones than before."""
+        """Handle CreatePartitions. As in Kafka, keys may map to other partitions afterwards."""
         with report_errors():
             await discover_topics(self._broker)
         named = Counter(each.name for each in request.topics)
@@ -356,7 +357,7 @@ class MetadataHandler:
     async def elect_leaders(
         self, request: ElectLeadersRequest, context: RequestContext
     ) -> ElectLeadersResponse:
-        """Say that no election is needed: gateways share the partitions out by themselves."""
+        """Handle ElectLeaders. No election is ever needed: gateways balance slots themselves."""
         with report_errors():
             await discover_topics(self._broker)
         results = []
@@ -376,7 +377,7 @@ class MetadataHandler:
     async def describe_log_dirs(
         self, request: DescribeLogDirsRequest, context: RequestContext
     ) -> DescribeLogDirsResponse:
-        """Tell the sizes of the partitions that this gateway leads, of one copy each."""
+        """Handle DescribeLogDirs: report the size of one copy of each partition led here."""
         broker, reply = self._broker, DescribeLogDirsResponse
         with report_errors():
             await broker.catch_up()
@@ -398,13 +399,13 @@ class MetadataHandler:
     async def list_reassignments(
         self, request: ListPartitionReassignmentsRequest, context: RequestContext
     ) -> ListPartitionReassignmentsResponse:
-        """List none: no records move when a partition gets another leader."""
+        """Handle ListPartitionReassignments. There are none: leader changes move no data."""
         return ListPartitionReassignmentsResponse()
 
     async def describe_acls(
         self, request: DescribeAclsRequest, context: RequestContext
     ) -> DescribeAclsResponse:
-        """Answer as a Kafka without an authorizer does, which MirrorMaker understands."""
+        """Handle DescribeAcls like a Kafka without an authorizer, which MirrorMaker accepts."""
         raise RefusedError(Code.SECURITY_DISABLED, "there are no ACLs: keys have roles (corfu key)")
 
 
@@ -427,7 +428,7 @@ def _missing(key: str | bytes, errors: Code | None) -> MetadataResponse.Topic:
 
 
 def _size(partition: Partition, trim_mark: int) -> int:
-    """Return its bytes in the log; a page of the index counts whole until all of it is trimmed."""
+    """Return a partition's size in bytes. An index page counts in full until it is all trimmed."""
     extents = partition.extents()
     return sum(
         each.size for each in extents if isinstance(each, SIZED_EXTENTS) and each.at >= trim_mark

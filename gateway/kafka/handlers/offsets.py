@@ -1,6 +1,6 @@
-"""The desk for questions about a partition's offsets: where it starts and ends, and by time.
+"""The handler for queries about partition offsets: start, end and lookup by timestamp.
 
-Async over the books. Every answer counts all appends and trims that were over when it was asked.
+Every response reflects all appends and trims that completed before the request arrived.
 """
 
 from __future__ import annotations
@@ -31,18 +31,18 @@ from corfu.gateway.state.partitions import NO_TIME, Extent, IndexPage, LeafExten
 READ_COMMITTED = 1
 
 LATEST, EARLIEST, MAX_TIMESTAMP, EARLIEST_LOCAL, LATEST_TIERED = -1, -2, -3, -4, -5
-"""What ListOffsets takes in place of a time."""
+"""The special timestamp values of ListOffsets."""
 
 _SINCE_VERSION = {LATEST: 1, EARLIEST: 1, MAX_TIMESTAMP: 7, EARLIEST_LOCAL: 8, LATEST_TIERED: 9}
 
 _TimestampAndOffset = tuple[int, int]
-"""A record's time and offset."""
+"""A record's timestamp and offset."""
 
 _NOT_FOUND = NO_TIME, -1
 
 
 class OffsetHandler:
-    """Answers ListOffsets, DeleteRecords, DescribeProducers and OffsetForLeaderEpoch."""
+    """Handles ListOffsets, DeleteRecords, DescribeProducers and OffsetForLeaderEpoch."""
 
     def __init__(self, broker: Broker, cache: ReadCache) -> None:
         self._broker = broker
@@ -51,7 +51,7 @@ class OffsetHandler:
     async def list_offsets(
         self, request: ListOffsetsRequest, context: RequestContext
     ) -> ListOffsetsResponse:
-        """Tell the start, the end, the first record from a time on, or that of the newest time."""
+        """Handle ListOffsets: find the start, the end, a timestamp, or the maximum timestamp."""
         await self._catch_up()
         named = Counter((t.name, p.partition_index) for t in request.topics for p in t.partitions)
 
@@ -77,7 +77,7 @@ class OffsetHandler:
     async def delete_records(
         self, request: DeleteRecordsRequest, _context: RequestContext
     ) -> DeleteRecordsResponse:
-        """Hide the records below an offset from Kafka's clients. Only a trim frees their room."""
+        """Handle DeleteRecords: hide records from Kafka clients. Only a trim frees their space."""
         await self._catch_up()
         topics = []
         for topic in request.topics:
@@ -88,7 +88,7 @@ class OffsetHandler:
     async def describe_producers(
         self, request: DescribeProducersRequest, _context: RequestContext
     ) -> DescribeProducersResponse:
-        """Tell what partitions remember of idempotent producers."""
+        """Handle DescribeProducers: report each partition's idempotent producers."""
         await self._catch_up()
         topics = []
         for topic in request.topics:
@@ -99,7 +99,7 @@ class OffsetHandler:
     async def end_of_epoch(
         self, request: OffsetForLeaderEpochRequest, _context: RequestContext
     ) -> OffsetForLeaderEpochResponse:
-        """Tell that nothing was truncated, whichever leader epoch a client has brought along."""
+        """Handle OffsetForLeaderEpoch: report that nothing was truncated, for any epoch."""
         await self._catch_up()
         response, topics = OffsetForLeaderEpochResponse.Partition, []
         for topic in request.topics:
@@ -167,7 +167,7 @@ class OffsetHandler:
         return None
 
     async def _newest_ms(self, led: LedPartition, extents: Sequence[Extent], start: int) -> int:
-        # What a piece says is only a bound: its newest record may be deleted, or lost.
+        # An extent's timestamp is only an upper bound: its newest record may be deleted or lost.
         newest_ms = NO_TIME
         for extent in sorted(extents, key=lambda each: -each.newest_ms):
             if extent.end <= start or extent.newest_ms <= newest_ms:

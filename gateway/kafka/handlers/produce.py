@@ -1,8 +1,8 @@
-"""The desk for Produce: checks batches, puts them into entries in their order, writes index notes.
+"""The Produce handler: validates batches, appends them in order, and writes index pages.
 
-Async over the books. A partition has at most one entry in flight, and all that came for it
-meanwhile shares the next. So its batches stand in the log in the order in which they came, and each
-is judged against all before it: native readers never see a repeated one.
+Each partition has at most one entry in flight, and the batches that arrive meanwhile share the next
+entry. A partition's batches therefore reach the log in arrival order, and each is validated against
+all earlier ones, so native readers never see a duplicate.
 """
 
 from __future__ import annotations
@@ -43,19 +43,19 @@ from corfu.labels import BATCH_JOINS, BATCH_TRANSACTIONAL, BatchLabel, first_slo
 from .configs import TOPIC_CONFIGS
 
 _ENTRIES_IN_FLIGHT_MAX = 8
-"""Entries under way at most."""
+"""Limit on concurrent appends."""
 
 _SHARED_BYTES = 256 << 10
-"""An entry of this size takes no further partition: a consumer of one must read it whole."""
+"""An entry of this size gets no further partitions, since a consumer of one must read it all."""
 
 _RECORD_ERRORS_MAX = 10_000
 
 _ZSTD_SINCE, _JOINS_SINCE = 7, 12
-"""Versions of Produce."""
+"""The Produce versions that introduced zstd, and implicit joining of transactions."""
 
 
 class _BatchLimits(NamedTuple):
-    """What a topic's configs ask of its batches."""
+    """The constraints that a topic's configs place on its batches."""
 
     bytes_max: int
     needs_keys: bool
@@ -65,7 +65,7 @@ class _BatchLimits(NamedTuple):
 
 
 class _BadRecordsError(RefusedError):
-    """A batch is refused for some of its records, by their places in it."""
+    """A batch is rejected because of the records at `indexes`."""
 
     def __init__(self, code: Code, text: str, indexes: list[int]) -> None:
         super().__init__(code, text)
@@ -73,7 +73,7 @@ class _BadRecordsError(RefusedError):
 
 
 class _PendingRequest(Struct):
-    """A request, and how many of its batches have no verdict yet."""
+    """A Produce request in progress. `left` counts its batches that have no result yet."""
 
     done: asyncio.Future[ProduceResponse]
     response: ProduceResponse
@@ -81,7 +81,7 @@ class _PendingRequest(Struct):
 
 
 class _QueuedBatch(Struct):
-    """A batch without a verdict. `is_caught_up`: the ledger has caught up since it came."""
+    """A batch awaiting its result. `is_caught_up`: the state has caught up since it arrived."""
 
     label: BatchLabel
     batch: bytes
@@ -100,25 +100,25 @@ class _QueuedBatch(Struct):
 
 
 class ProduceHandler:
-    """Answers Produce."""
+    """Handles Produce requests with one queue of batches per partition."""
 
     def __init__(self, broker: Broker, cache: ReadCache) -> None:
         self._broker = broker
         self._cache = cache
         self._queues: dict[PartitionKey, deque[_QueuedBatch]] = {}
-        """Of the partitions that are ready, or have an entry in flight."""
+        """The queues of the partitions that are ready or have an entry in flight."""
         self._ready: deque[PartitionKey] = deque()
         self._idle: list[asyncio.Future[None]] = []
         self._is_waking = False
         self._delayed: dict[ClientSession, asyncio.Event] = {}
-        """Set once the connection's last request has queued its batches."""
+        """Per connection, an event that is set once its last delayed request has been queued."""
         self._due: dict[PartitionKey, None] = {}
         self._is_due = asyncio.Event()
         broker.on_applied.append(self._on_applied)
         broker.on_slots.append(self._on_slots_changed)
 
     async def run(self) -> None:
-        """Append what is queued, until cancelled."""
+        """Append queued batches and write index pages, until cancelled."""
         await run_until_first(
             self._index_loop(), *[self._append_loop() for _ in range(_ENTRIES_IN_FLIGHT_MAX)]
         )
@@ -126,7 +126,7 @@ class ProduceHandler:
     def produce(
         self, request: ProduceRequest, context: RequestContext
     ) -> asyncio.Future[ProduceResponse]:
-        """Answer once every batch is durable or refused, whichever `acks` was asked for."""
+        """Handle Produce. Respond once every batch is durable or rejected, whatever `acks` is."""
         found, before = self._find(request), self._delayed.get(context.session)
         if before is None and Code not in map(type, found):
             return self._begin(request, context, found)
@@ -155,7 +155,7 @@ class ProduceHandler:
         """First learn what another gateway may have told the client; no later request overtakes."""
         try:
             if Code in map(type, self._find(request)):
-                # Else the ledger is taken as it is, and the client tries again.
+                # If the log is unavailable, use the current state; the client will retry.
                 with suppress(UnavailableError):
                     await self._broker.catch_up()
             if before is not None:
@@ -193,7 +193,7 @@ class ProduceHandler:
         context: RequestContext,
         pending: _PendingRequest,
     ) -> ProduceResponse.Partition:
-        """Return a partition's answer; that of a sound batch is completed by its verdict."""
+        """Validate and queue a batch. Return its response, which its result completes later."""
         if isinstance(led, Code):
             return ProduceResponse.Partition(requested.index, led)
         response = ProduceResponse.Partition(
@@ -249,7 +249,7 @@ class ProduceHandler:
                     del self._queues[key]
 
     def _build_entry(self) -> tuple[list[PartitionKey], list[_QueuedBatch]]:
-        """Take the batches of the next entry, and the partitions that have to wait for it."""
+        """Dequeue the next entry's batches. Also return the partitions that must wait for it."""
         keys: list[PartitionKey] = []
         entry: list[_QueuedBatch] = []
         size = 0
@@ -260,7 +260,7 @@ class ProduceHandler:
             keys.append(self._ready.popleft())
             size = self._drain_partition(key, entry, size)
             if not entry and self._queues[key]:
-                # Its first batch waits for `_catch_up_for`, which is to hold up no other partition.
+                # The first batch waits for `_catch_up_for`, which must not delay other partitions.
                 break
         return keys, entry
 
@@ -271,7 +271,7 @@ class ProduceHandler:
         )
 
     def _drain_partition(self, key: PartitionKey, entry: list[_QueuedBatch], size: int) -> int:
-        """Move a partition's new batches to `entry`, and answer the others; return its size."""
+        """Move a partition's new batches to `entry` and answer the rest; return the new size."""
         queue, is_led = self._queues[key], self._broker.leads(key)
         last: dict[int, BatchLabel] = {}
         while queue and fit_entry(len(entry) + 1, size + queue[0].label.size):
@@ -306,7 +306,7 @@ class ProduceHandler:
         waiting.complete(result)
 
     async def _catch_up_for(self, keys: list[PartitionKey]) -> None:
-        """Catch up before a refusal: one from an outdated ledger could end a sound producer."""
+        """Catch up before rejecting: an error from a stale state could kill a correct producer."""
         waiting = [each for key in keys for each in self._queues[key]]
         try:
             await self._broker.catch_up()
@@ -317,7 +317,7 @@ class ProduceHandler:
         for each in waiting:
             each.is_caught_up = True
 
-    # Index notes.
+    # Index pages.
 
     def _on_applied(self, applied: AppliedEntry) -> None:
         enough = self._broker.settings.page_extents
@@ -350,7 +350,8 @@ class ProduceHandler:
         return next_index_command(partition, key, settings.page_extents, settings.part_bytes)
 
     async def _write(self, command: CreateIndexPage) -> None:
-        # After a failure the pieces stay in the ledger, and the next batch makes them due again.
+        # After a failure the extents stay in the state, and the next batch triggers another
+        # attempt.
         with suppress(UnavailableError):
             if page := await self._broker.write(command):
                 self._cache.put_page(command.key, page, command.pieces)
@@ -359,7 +360,7 @@ class ProduceHandler:
 
 
 def _follows(label: BatchLabel, before: BatchLabel) -> bool:
-    """Tell whether a producer's batch is sure to be judged as the one before it."""
+    """Return True if a batch directly continues `before`, and so will validate in the same way."""
     if (label.epoch, label.flags, label.fence) != (before.epoch, before.flags, before.fence):
         return False
     return label.sequence == sequence_after(before.sequence, before.count)
@@ -380,7 +381,7 @@ _DEFAULT_LIMITS = _limits_from({})
 
 
 def _validate_batch(batch: bytes, limits: _BatchLimits, version: int, now_ms: int) -> BatchInfo:
-    """Return what a batch holds; raises RefusedError if its topic does not take it."""
+    """Validate a batch and return its summary. Raise RefusedError if the topic rejects it."""
     if len(batch) > limits.bytes_max:
         text = f"a batch of {len(batch):,} bytes; max.message.bytes is {limits.bytes_max:,}"
         raise RefusedError(Code.MESSAGE_TOO_LARGE, text)

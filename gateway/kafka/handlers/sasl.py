@@ -1,8 +1,11 @@
-"""Logins by SASL: the user is a key's name, the password its text, and the client gets its role.
+"""SASL authentication with access keys.
 
-A gateway holds no key but its own. For each login it asks the sequencer's leader what checks that
-user's password. SCRAM is written out here because libraries know one password for a user (while
-the cluster key is replaced there are two), and refuse the nonce that older librdkafka sends.
+The user name is a key's name and the password is the key's text. The client gets the key's role. A
+gateway holds only its own key, so for each login it asks the sequencer leader for that user's
+password verifiers.
+
+SCRAM is implemented here because libraries support only one password per user (there are two while
+the cluster key is being replaced), and reject the nonce that older librdkafka sends.
 """
 
 from __future__ import annotations
@@ -33,14 +36,14 @@ from corfu.keys import SCRAM_ITERATIONS, TEXT_PREFIX, KeyName, ScramHash, parse_
 from corfu.messages import GetLogins, Login, LoginsAre, name_problem
 
 CHECK_EVERY_S = 1.0
-"""While clients are logged in, the leader is asked so often whether keys were revoked."""
+"""Interval at which the sequencer is asked about revoked keys while clients are logged in."""
 
 _FAILURE_DELAY_S = 0.1
-"""A refusal waits so long, as Kafka's does: some clients try again without a pause."""
+"""Delay of a failed login's response, as in Kafka, because some clients retry without a pause."""
 
 _LOOKUP_TIMEOUT_S = 5.0
 _LOOKUPS_MAX = 4
-"""Strangers can start logins; the leader gets only so many at a time."""
+"""Limit on concurrent lookups at the sequencer, since untrusted clients can start logins."""
 
 _HASHES = {"SCRAM-SHA-256": ScramHash.SHA256, "SCRAM-SHA-512": ScramHash.SHA512}
 _MESSAGE_BYTES_MAX = 2048
@@ -59,18 +62,18 @@ _MALFORMED = "the message does not fit the SASL mechanism"
 
 
 class SaslSettings(Struct, frozen=True):
-    """The mechanisms that are offered, and a source of bytes that nobody can guess."""
+    """The enabled SASL mechanisms, and a source of cryptographically secure random bytes."""
 
     mechanisms: tuple[str, ...]
     entropy: Callable[[int], bytes]
 
 
 class _LoginError(Exception):
-    """Why a login failed. It quotes nothing of the client's: that might be a password."""
+    """A login failed. The message never quotes client input, which might be a password."""
 
 
 class _Challenge(Struct, frozen=True):
-    """SCRAM after its first two messages, which are `auth_message`."""
+    """The SCRAM state after the first two messages, which are kept in `auth_message`."""
 
     header: bytes
     nonce: bytes
@@ -78,19 +81,19 @@ class _Challenge(Struct, frozen=True):
 
 
 class _Exchange(Struct):
-    """How far a connection is. It is logged in once it has a `key`."""
+    """The login progress of one connection. The login has succeeded once `key` is set."""
 
     mechanism: str
     host: str
     user: str = ""
     revision: int = 0
-    """Of the key rules, when the leader was asked about the user."""
+    """The revision of the key rules when the user was last looked up."""
     challenge: _Challenge | None = None
     key: KeyName | None = None
 
 
 class SaslHandler:
-    """Lets clients in, and shuts them out again when their key is revoked."""
+    """Authenticates clients, and disconnects them when their key is revoked."""
 
     def __init__(
         self,
@@ -99,7 +102,7 @@ class SaslHandler:
         sessions: Callable[[], Iterable[ClientSession]],
         log_close: Callable[[str, str], None],
     ) -> None:
-        """`sessions` are those of open connections; `log_close` logs a host, and why it is out."""
+        """`sessions` lists the open connections; `log_close` logs a host and a reason."""
         self._log = log
         self._settings = settings
         self._sessions = sessions
@@ -111,7 +114,7 @@ class SaslHandler:
     async def handshake(
         self, request: SaslHandshakeRequest, context: RequestContext
     ) -> SaslHandshakeResponse:
-        """Agree on a mechanism, once for a connection."""
+        """Handle SaslHandshake: select a mechanism, once per connection."""
         session, offered = context.session, self._settings.mechanisms
         if session in self._exchanges:
             return SaslHandshakeResponse(Code.ILLEGAL_SASL_STATE)
@@ -128,10 +131,11 @@ class SaslHandler:
     async def authenticate(
         self, request: SaslAuthenticateRequest, context: RequestContext
     ) -> SaslAuthenticateResponse:
-        """Take the client's next message.
+        """Handle SaslAuthenticate: process the client's next SASL message.
 
         Raises:
-            UnavailableError: No leader answers. Clients try again then, but not after a refusal.
+            UnavailableError: The sequencer did not respond. The connection is then closed, so that
+                the client retries; it would treat an authentication error as final.
         """
         session, message = context.session, bytes(request.auth_bytes)
         exchange = self._exchanges.get(session)
@@ -143,7 +147,7 @@ class SaslHandler:
             elif exchange.challenge is None:
                 response = await self._challenge(exchange, message)
             else:
-                # Asked anew: a client may take its time, and its key be revoked meanwhile.
+                # Look the user up again: the key may have been revoked since the first message.
                 reply = await self._look_up(exchange)
                 response = _check_proof(exchange, exchange.challenge, reply.logins, message)
         except _LoginError as error:
@@ -159,11 +163,11 @@ class SaslHandler:
         return SaslAuthenticateResponse(auth_bytes=response)
 
     async def run(self) -> None:
-        """Close the connections of revoked keys."""
+        """Close the connections whose keys are revoked, until cancelled."""
         while True:
             await self._has_logins.wait()
             await self._log.endpoint.sleep(CHECK_EVERY_S)
-            # The seat logs that no leader answers, and the next round asks again.
+            # The membership already logs that the sequencer is unavailable. The next round retries.
             with suppress(UnavailableError):
                 await self._check_keys()
 
@@ -189,7 +193,7 @@ class SaslHandler:
     async def _check_plain(self, exchange: _Exchange, message: bytes) -> bytes:
         found = _parse(_PLAIN, message)
         try:
-            # Spares the leader, and the hash below, all that is no key.
+            # Reject a password that is not a key before it costs a lookup and a hash.
             parse_key(found["password"].decode("latin-1"))
         except UsageError:
             raise _LoginError(_BAD_CREDENTIALS) from None
@@ -203,7 +207,7 @@ class SaslHandler:
         raise _LoginError(_BAD_CREDENTIALS)
 
     async def _challenge(self, exchange: _Exchange, message: bytes) -> bytes:
-        """Answer SCRAM's first message; for an unknown user just as for a known one."""
+        """Respond to SCRAM's first message, without revealing whether the user exists."""
         found = _parse(_FIRST, message)
         exchange.user = _user(found)
         reply = await self._look_up(exchange)
@@ -250,9 +254,9 @@ def _user(found: re.Match[bytes]) -> str:
 def _check_proof(
     exchange: _Exchange, challenge: _Challenge, logins: Iterable[Login], message: bytes
 ) -> bytes:
-    """Answer SCRAM's last message (RFC 5802 section 3)."""
+    """Verify SCRAM's final message, and return the server signature (RFC 5802 section 3)."""
     found, hash_ = _parse(_FINAL, message), _HASHES[exchange.mechanism]
-    # Older librdkafka puts its own part before the nonce once more, and Kafka takes that.
+    # Older librdkafka repeats its own nonce before the combined one, and Kafka accepts that.
     if found["header"] != challenge.header or not found["nonce"].endswith(challenge.nonce):
         raise _LoginError(_MALFORMED)
     try:

@@ -1,4 +1,4 @@
-"""The desk for producer ids and transactions: each request becomes a note, and gets its verdict."""
+"""The handler for producer ids and transactions. Each change is written as one command."""
 
 from __future__ import annotations
 
@@ -48,16 +48,16 @@ from corfu.gateway.state.transactions import ProducerIdentity, Transaction, Tran
 V = TypeVar("V")
 
 _TRANSACTION_V2_SINCE = 5
-"""From this version of EndTxn and TxnOffsetCommit on, transactions are of the second version."""
+"""The version of EndTxn and TxnOffsetCommit from which transaction version 2 applies."""
 
 _EXPIRY_CHECK_S = 1.0
-"""Between two looks for transactions whose time is over."""
+"""Interval between checks for timed-out transactions."""
 
 _CHECKS_PER_SWEEP = 600
-"""Idle ids are looked for less often: Flink leaves one behind at each checkpoint."""
+"""Idle ids are checked less often, because there are many: Flink leaves one per checkpoint."""
 
 _OFFSETS_TIMEOUT_S = 4.0
-"""Announced offsets are expected within so long: a little more than a failover takes."""
+"""Offsets are expected within this time after AddOffsetsToTxn: slightly more than a failover."""
 
 _STATES = {each.value for each in TransactionPhase} | {
     "PrepareCommit",
@@ -65,16 +65,17 @@ _STATES = {each.value for each in TransactionPhase} | {
     "PrepareEpochFence",
     "Dead",
 }
-"""All that Kafka has."""
+"""The names of all transaction states in Kafka."""
 
 
 class StaleRequestDetector:
-    """Tells the requests that a client has given up on, by the age of their connections.
+    """Detects requests that a client has abandoned, from the age of their connections.
 
-    In the first version nothing in a request says which transaction it means: a commit that was
-    held up, and repeated, would end the next one halfway. But a client repeats a request over a new
-    connection. So once a producer was heard on a connection, older ones no longer speak for it. Nor
-    do those from before this gateway led the slot: the repeat may have gone to another gateway.
+    In transaction version 1, a request does not identify its transaction. A commit that was delayed
+    and then retried could therefore end the next transaction halfway. However, a client always
+    retries on a new connection. Once a producer has used a connection, its requests on older
+    connections are thus stale. So are those on connections opened before this gateway led the slot,
+    because the retry may have gone to another gateway.
     """
 
     def __init__(self) -> None:
@@ -82,19 +83,19 @@ class StaleRequestDetector:
         self._newest: dict[tuple[str, str | None], tuple[ProducerIdentity, int]] = {}
 
     def on_slots_gained(self, slots: Iterable[int], accepted: int) -> None:
-        """Note that this gateway leads these slots, after it has `accepted` so many connections."""
+        """Record that this gateway gained these slots after accepting `accepted` connections."""
         self._leader_since.update(dict.fromkeys(slots, accepted))
 
     def is_stale(
         self, name: str, by: ProducerIdentity, connection_number: int, group: str | None = None
     ) -> bool:
-        """Note a request, and tell if it may be a straggler.
+        """Record a request, and return True if it may be stale.
 
         Args:
-            name: Its transactional id.
-            by: Who signed it.
-            connection_number: The number of its connection.
-            group: Whose offsets it has; these have a connection of their own.
+            name: The transactional id.
+            by: The producer id and epoch in the request.
+            connection_number: The number of the request's connection.
+            group: The group, for an offset commit. These requests use a separate connection.
         """
         newest = max(
             self._newest.get((name, group), (by, connection_number)), (by, connection_number)
@@ -104,19 +105,19 @@ class StaleRequestDetector:
         return connection_number <= led_since or (by == newest[0] and connection_number < newest[1])
 
     def retain(self, names: Container[str]) -> None:
-        """Forget all other transactional ids."""
+        """Forget all transactional ids except `names`."""
         self._newest = {key: each for key, each in self._newest.items() if key[0] in names}
 
 
 class TransactionHandler:
-    """Answers for the transactional ids whose slots this gateway leads."""
+    """The transaction coordinator for the transactional ids whose slots this gateway leads."""
 
     def __init__(self, broker: Broker, accepted: Callable[[], int]) -> None:
         """`accepted` returns the number of the newest connection."""
         self._broker = broker
         self._stale_requests = StaleRequestDetector()
         self._expected: dict[str, tuple[float, ClientSession]] = {}
-        """By transactional id: until when offsets should come, and where they were announced."""
+        """By transactional id: the deadline for offsets, and the connection that announced them."""
         broker.on_applied.append(self._on_applied)
         broker.on_slots.append(
             lambda gained, _: self._stale_requests.on_slots_gained(gained, accepted())
@@ -125,7 +126,7 @@ class TransactionHandler:
     async def init_producer_id(
         self, request: InitProducerIdRequest, context: RequestContext
     ) -> InitProducerIdResponse:
-        """Give a producer its id and epoch."""
+        """Handle InitProducerId: assign a producer id and epoch."""
         name, had = (
             request.transactional_id,
             ProducerIdentity(request.producer_id, request.producer_epoch),
@@ -149,7 +150,7 @@ class TransactionHandler:
     async def add_partitions(
         self, request: AddPartitionsToTxnRequest, context: RequestContext
     ) -> AddPartitionsToTxnResponse:
-        """Announce partitions: all of them, or none."""
+        """Handle AddPartitionsToTxn: add either all partitions or none."""
         name, topics = request.v3_and_below_transactional_id, request.v3_and_below_topics
         by = ProducerIdentity(request.v3_and_below_producer_id, request.v3_and_below_producer_epoch)
         wanted = tuple((each.name, number) for each in topics for number in each.partitions)
@@ -170,7 +171,7 @@ class TransactionHandler:
     async def add_offsets(
         self, request: AddOffsetsToTxnRequest, context: RequestContext
     ) -> AddOffsetsToTxnResponse:
-        """Announce a group."""
+        """Handle AddOffsetsToTxn: add a group to the transaction."""
         by = ProducerIdentity(request.producer_id, request.producer_epoch)
         command = AddToTransaction(request.transactional_id, by, groups=(request.group_id,))
         code = await self._add_to_transaction(command, context)
@@ -181,7 +182,7 @@ class TransactionHandler:
     async def commit_offsets(
         self, request: TxnOffsetCommitRequest, context: RequestContext
     ) -> TxnOffsetCommitResponse:
-        """Give a transaction a group's offsets. Clients ask the group's coordinator for this."""
+        """Handle TxnOffsetCommit, which clients send to the group's coordinator."""
         wanted = {(t.name, p.partition_index): p for t in request.topics for p in t.partitions}
         known = await self._generations(wanted)
         commits: list[CommittedOffset] = []
@@ -209,7 +210,7 @@ class TransactionHandler:
         return response([response.Topic(*each) for each in topics.items()])
 
     async def end(self, request: EndTxnRequest, context: RequestContext) -> EndTxnResponse:
-        """Commit or abort."""
+        """Handle EndTxn: commit or abort the transaction."""
         name, by = (
             request.transactional_id,
             ProducerIdentity(request.producer_id, request.producer_epoch),
@@ -225,14 +226,14 @@ class TransactionHandler:
     async def describe(
         self, request: DescribeTransactionsRequest, _: RequestContext
     ) -> DescribeTransactionsResponse:
-        """Describe transactional ids, whoever coordinates them."""
+        """Handle DescribeTransactions, even for ids that another gateway coordinates."""
         await self._catch_up()
         return DescribeTransactionsResponse([*map(self._describe_one, request.transactional_ids)])
 
     async def list_all(
         self, request: ListTransactionsRequest, _: RequestContext
     ) -> ListTransactionsResponse:
-        """List the ids that this gateway coordinates: clients ask each one, and add up."""
+        """Handle ListTransactions for the ids coordinated here. Clients query every gateway."""
         pattern = request.transactional_id_pattern
         regex = compile_regex(pattern, "TransactionalIdPattern") if pattern else None
         await self._catch_up()
@@ -251,12 +252,12 @@ class TransactionHandler:
             for candidate in candidates:
                 if regex.fullmatch(candidate.transactional_id):
                     found.append(candidate)
-                # A costly regex and many ids must not hold up the gateway.
+                # Yield, so that a costly regex and many ids do not block the gateway.
                 await self._broker.log.endpoint.sleep(0)
         return ListTransactionsResponse(Code.NONE, sorted(states - _STATES), found)
 
     async def run(self) -> None:
-        """Abort the transactions whose time is over, and forget the ids that are idle."""
+        """Abort timed-out transactions and remove idle transactional ids, until cancelled."""
         for check in count():
             await self._broker.log.endpoint.sleep(_EXPIRY_CHECK_S)
             self._wake_producers()
@@ -269,10 +270,10 @@ class TransactionHandler:
             await asyncio.gather(*map(self._expire, filter(self._coordinates, expired)))
 
     def _wake_producers(self) -> None:
-        """Close the connection of each producer that has announced offsets, and sends none.
+        """Close the connection of each producer that announced offsets but did not send them.
 
-        librdkafka (2.16) waits for a group's coordinator that has left the cluster, whatever its
-        timeout, until any of its connections changes. Other clients just connect again.
+        librdkafka 2.16 waits for a group coordinator that has left the cluster, regardless of its
+        timeout, until one of its connections changes state. Other clients simply reconnect.
         """
         for name, (due, session) in list(self._expected.items()):
             if self._broker.now() >= due:
@@ -285,7 +286,7 @@ class TransactionHandler:
                 self._expected.pop(command.name, None)
 
     async def _expire(self, name: str) -> None:
-        # If the note does not count, the next look finds the id again, here or elsewhere.
+        # If the command fails, the next check finds the id again, here or on another gateway.
         with suppress(UnavailableError):
             if await self._broker.write(ExpireTransaction(name), slot_of_name(name)):
                 LOG.warning("aborted the transaction of %r: its time is over", name)
@@ -337,9 +338,12 @@ class TransactionHandler:
     def _reject_if_stale(
         self, name: str, by: ProducerIdentity, session: ClientSession, group: str | None = None
     ) -> None:
-        """Nothing may be awaited between this and the note: the repeat could overtake it."""
+        """Reject a stale request.
+
+        Do not await between this check and writing the command, or the retry could overtake it.
+        """
         if self._stale_requests.is_stale(name, by, session.connection_number, group):
-            # A client that is still there asks again, over a new connection.
+            # A client that is still waiting retries on a new connection.
             session.close()
             raise RefusedError(Code.NOT_COORDINATOR)
 
@@ -354,7 +358,7 @@ class TransactionHandler:
         return slot_of_name(name)
 
     async def _generations(self, wanted: Collection[tuple[str, int]]) -> dict[tuple[str, int], int]:
-        """Return the topic's generation for each of these partitions that exists."""
+        """Return the topic generation for each of these partitions that exists."""
 
         def known() -> dict[tuple[str, int], int]:
             return {
@@ -379,11 +383,12 @@ class TransactionHandler:
         except FencedError as error:
             raise RefusedError(Code.NOT_COORDINATOR, str(error)) from error
         except UnavailableError as error:
-            # Not COORDINATOR_NOT_AVAILABLE: a producer without transactions has none to look for.
+            # Not COORDINATOR_NOT_AVAILABLE: a non-transactional producer has no coordinator to
+            # find.
             raise RefusedError(Code.COORDINATOR_LOAD_IN_PROGRESS, str(error)) from error
 
 
 def _code_for_version(code: Code, *, knows_fenced: bool) -> Code:
-    """Return a verdict as the request's version says it."""
+    """Replace PRODUCER_FENCED with the older error code for versions that do not know it."""
     is_unknown = code is Code.PRODUCER_FENCED and not knows_fenced
     return Code.INVALID_PRODUCER_EPOCH if is_unknown else code

@@ -1,7 +1,7 @@
-"""How a coordinator shares partitions out: Kafka's `uniform` and `range`.
+"""The server-side partition assignors: Kafka's `uniform` and `range`.
 
-Pure. Given its own result as the members' targets, an assignor returns it again. So a coordinator
-can always ask, and starts a rebalance only if the answer differs.
+Assignors are idempotent: given their own result as the members' targets, they return it again. A
+coordinator can therefore run one at any time, and start a rebalance only if the result differs.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from corfu.gateway.state.groups import KafkaMember, PartitionAssignment
 from .subscriptions import TopicCatalog, TopicInfo, TopicPartition, assignment_of
 
 _Subscribers = tuple[int, ...]
-"""The members that subscribe to a topic, by their place in the list of members."""
+"""The members that subscribe to a topic, as indexes into the list of members."""
 
 
 def assign(
     members: Collection[KafkaMember], catalog: TopicCatalog
 ) -> dict[str, PartitionAssignment]:
-    """Return each member's target: every partition that any of them wants goes to one."""
-    # Static members first, by name: a restart, which changes the id, then moves nothing.
+    """Return each member's target assignment. Every subscribed partition goes to one member."""
+    # Sort static members by instance id, so that a restart, which changes the id, moves nothing.
     order = sorted(members, key=lambda each: (each.instance is None, each.instance or each.id))
     subscribers: dict[TopicInfo, list[int]] = {}
     for index, member in enumerate(order):
@@ -33,7 +33,7 @@ def assign(
 
 
 def preferred_assignor(members: Collection[KafkaMember]) -> str:
-    """Return the name of the assignor that most members ask for."""
+    """Return the name of the assignor that most members request."""
     votes = Counter(member.assignor for member in members)
     return max(ASSIGNORS, key=votes.__getitem__)
 
@@ -41,7 +41,7 @@ def preferred_assignor(members: Collection[KafkaMember]) -> str:
 def _range(
     members: list[KafkaMember], topics: Mapping[TopicInfo, _Subscribers]
 ) -> list[list[TopicPartition]]:
-    """Give neighbouring partitions to each; of topics of equal size, the same numbers."""
+    """Assign contiguous ranges. A member gets the same numbers in topics of equal size."""
     targets: list[list[TopicPartition]] = [[] for _ in members]
     for topic, subscribers in topics.items():
         each, extra = divmod(topic.partitions, len(subscribers))
@@ -56,14 +56,14 @@ def _range(
 def _uniform(
     members: list[KafkaMember], topics: Mapping[TopicInfo, _Subscribers]
 ) -> list[list[TopicPartition]]:
-    """Give each as many as the others, as far as subscriptions allow, and move few."""
+    """Balance partition counts as far as subscriptions allow, while moving few partitions."""
     before = {
         (topic, number): index
         for index, member in enumerate(members)
         for topic, numbers in member.target.items()
         for number in numbers
     }
-    # Partitions with the same readers are interchangeable, and form a pool.
+    # Partitions with the same subscribers are interchangeable, and form a pool.
     pools: dict[_Subscribers, list[TopicPartition]] = {}
     for topic, subscribers in topics.items():
         pools.setdefault(subscribers, []).extend((topic.id, n) for n in range(topic.partitions))
@@ -79,7 +79,7 @@ def _uniform(
                 loads[before[partition]] += 1
             else:
                 free.append((pool, partition))
-        # What is given away comes off the end: some of each topic, not one topic whole.
+        # Partitions are given away from the end, so take some of each topic, not a whole topic.
         for owned in pool.values():
             owned.sort(key=lambda partition: partition[1])
     for pool, partition in free:
@@ -95,7 +95,7 @@ def _uniform(
 
 
 def _move_one(pool: dict[int, list[TopicPartition]], loads: list[int]) -> bool:
-    """Move one partition of a pool from its busiest holder to its idlest reader, if that helps."""
+    """Move one partition from a pool's most loaded to its least loaded member, if that helps."""
     donor = max(filter(pool.__getitem__, pool), key=loads.__getitem__)
     receiver = min(pool, key=loads.__getitem__)
     if loads[donor] - loads[receiver] < 2:
@@ -112,4 +112,4 @@ ASSIGNORS: dict[
     "uniform": _uniform,
     "range": _range,
 }
-"""The first is the default."""
+"""Assignors by name. The first is the default."""

@@ -1,7 +1,7 @@
-"""The classic group protocol: all members join, one of them assigns, all fetch their part.
+"""The classic group protocol: all members join, the leader assigns, and all members sync.
 
-Pure. What the members share is opaque here, so consumers, Connect and Streams are served alike.
-A method that refuses a request raises RefusedError.
+Assignments are opaque here, so the same code serves consumers, Connect and Streams. Methods reject
+a request by raising RefusedError.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ SyncCallback = Callable[[SyncGroupResponse], None]
 
 
 class JoinAttempt(Struct, frozen=True):
-    """A request to join."""
+    """A JoinGroup request, as the rebalance protocols see it."""
 
     member: KafkaMember
     protocol_type: str
     new: bool
-    """It came without an id, and the coordinator has made one up."""
+    """Whether the request had no member id, so that the coordinator generated one."""
     version: int
     initial_delay_s: float = 0.0
-    """How long a group's first member waits, so that those who start with it share a rebalance."""
+    """How long the first member waits, so that members that start together share a rebalance."""
 
     @property
     def needs_member_id(self) -> bool:
@@ -42,44 +42,45 @@ class JoinAttempt(Struct, frozen=True):
 
 
 class GroupProtocol(abc.ABC):
-    """What both protocols share: a roster, and the times at which its members are dropped.
+    """Base class of both rebalance protocols: a roster, and its members' deadlines.
 
-    No answer may leave before the roster that it was given under is in the ledger.
+    No response may be sent before the roster that it is based on has been applied to the gateway
+    state.
     """
 
     def __init__(self, roster: Roster, now: float) -> None:
         self.roster = roster
         self._session_deadlines: dict[str, float] = {}
-        """Until when each member must be heard."""
+        """The time at which each member's session expires."""
         self._rebalance_deadlines: dict[str, float] = {}
-        """Until when a member must have done its part of a rebalance."""
+        """The time by which a member must complete its step of a rebalance."""
         for member in roster.members.values():
             self.renew_session(member, now)
 
     def renew_session(self, member: KafkaMember, now: float) -> None:
-        """Begin a member's session anew."""
+        """Restart a member's session timeout."""
         self._session_deadlines[member.id] = now + member.session_ms / 1000
 
     @property
     def is_empty(self) -> bool:
-        """Whether nobody is in the group, or expected."""
+        """Whether the group has no members and expects none."""
         return not self.roster.members and not self._session_deadlines
 
     def tick(self, now: float) -> None:
-        """Drop the members whose time is up."""
+        """Remove the members whose deadlines have passed."""
         times = (*self._session_deadlines.items(), *self._rebalance_deadlines.items())
         if expired := [member_id for member_id, until in times if until <= now]:
             self._remove_members(expired, now)
 
     def leave(self, member_id: str, instance: str | None, now: float) -> None:
-        """Let a member go. An operator names a static one by its instance id alone."""
+        """Remove a member. An operator may identify a static member by its instance id alone."""
         if not member_id and (static_member := self.roster.static_member(instance)) is not None:
             member_id = static_member.id
         self._remove_members([self.roster.member(member_id, instance).id], now)
 
     @abc.abstractmethod
     def _remove_members(self, member_ids: list[str], now: float) -> None:
-        """Drop members, and see to it that the others take over."""
+        """Remove members, and start the rebalance that reassigns their partitions."""
 
     def _put_members(self, *members: KafkaMember) -> None:
         known = self.roster.members
@@ -95,7 +96,7 @@ class GroupProtocol(abc.ABC):
             self.roster = replace(self.roster, members=members)
 
     def _common_protocols(self, member: KafkaMember) -> list[str]:
-        """Return those of a member's protocols that all classic members speak."""
+        """Return those of a member's protocols that all classic members support."""
         names = [name for name, _ in member.protocols]
         for other in self.roster.members.values():
             if supported := dict(other.protocols):
@@ -121,7 +122,7 @@ class ClassicProtocol(GroupProtocol):
         self._joining: dict[str, JoinCallback] = {}
         self._syncing: dict[str, SyncCallback] = {}
         self._pending_members: set[str] = set()
-        """Those who were told an id to join with."""
+        """Members that were given an id, and have yet to rejoin with it."""
         self._join_deadline = math.inf
         self._initial_delay_until = -math.inf
         super().__init__(roster, now)
@@ -131,7 +132,7 @@ class ClassicProtocol(GroupProtocol):
             self._rebalance_deadlines = dict.fromkeys(roster.members, now + self._rebalance_s())
 
     def join(self, join: JoinAttempt, respond: JoinCallback, now: float) -> None:
-        """Take a JoinGroup; `respond` is called once, maybe much later."""
+        """Handle JoinGroup. `respond` is called once, possibly much later."""
         self._check_protocols(join)
         member = join.member
         before = self.roster.static_member(member.instance)
@@ -151,7 +152,7 @@ class ClassicProtocol(GroupProtocol):
             self._await_join(member, respond, now)
         else:
             known, phase = self.roster.member(member.id, member.instance), self.roster.phase
-            # A leader joins again to assign anew; others, unchanged, have missed an answer.
+            # A leader rejoins to reassign. Any other unchanged member has just missed a response.
             assigns = phase is GroupPhase.STABLE and member.id == self.roster.leader
             if phase is GroupPhase.JOINING or assigns or member.protocols != known.protocols:
                 member = replace(member, instance=known.instance, assignment=known.assignment)
@@ -161,7 +162,7 @@ class ClassicProtocol(GroupProtocol):
                 respond(self._join_response(member.id))
 
     def sync(self, request: SyncGroupRequest, respond: SyncCallback, now: float) -> None:
-        """Take a SyncGroup; `respond` is called once, maybe much later."""
+        """Handle SyncGroup. `respond` is called once, possibly much later."""
         roster = self.roster
         member = roster.current_member(
             request.member_id, request.group_instance_id, request.generation_id
@@ -189,29 +190,29 @@ class ClassicProtocol(GroupProtocol):
             self.renew_session(waiting, now)
 
     def heartbeat(self, member: KafkaMember, now: float) -> Code:
-        """Take a Heartbeat, and tell the member if it must join again."""
+        """Handle Heartbeat. Return REBALANCE_IN_PROGRESS if the member must rejoin."""
         self.renew_session(member, now)
         return Code.REBALANCE_IN_PROGRESS if self.roster.phase is GroupPhase.JOINING else Code.NONE
 
     def renew_session(self, member: KafkaMember, now: float) -> None:
-        """Begin a member's session anew. It has none while it waits for an answer."""
+        """Restart a member's session timeout, unless it is waiting for a response."""
         if member.id not in self._joining and member.id not in self._syncing:
             super().renew_session(member, now)
 
     def leave(self, member_id: str, instance: str | None, now: float) -> None:
-        """Let a member go, also one that has only been told its id."""
+        """Remove a member, including one that has only been given its id."""
         if member_id in self._pending_members:
             self._remove_members([member_id], now)
         else:
             super().leave(member_id, instance, now)
 
     def tick(self, now: float) -> None:
-        """Drop the members whose time is up, and wait no longer for those who do not join."""
+        """Remove expired members, and complete the join phase if its deadline has passed."""
         super().tick(now)
         if self.roster.phase is GroupPhase.JOINING:
             self._rebalance(now)
         if self._join_deadline <= now:
-            # A static member keeps its place until its session ends.
+            # A static member stays in the group until its session expires.
             for member in self.roster.members.values():
                 if member.id not in self._joining and member.instance is None:
                     self._drop(member.id)
@@ -221,14 +222,14 @@ class ClassicProtocol(GroupProtocol):
                 self._next_generation(now)
 
     def close(self, code: Code) -> None:
-        """Answer all that wait."""
+        """Fail all pending JoinGroup and SyncGroup requests with `code`."""
         for member_id in [*self._joining, *self._syncing]:
             self._fail_pending(member_id, code)
 
     def _replace_static_member(
         self, before: KafkaMember, join: JoinAttempt, respond: JoinCallback, now: float
     ) -> None:
-        """Give a static member's place to its new process: if possible, unnoticed by the others."""
+        """Replace a static member with its restarted process, if possible without a rebalance."""
         member, leader = replace(join.member, assignment=before.assignment), self.roster.leader
         self._fail_pending(before.id, Code.FENCED_INSTANCE_ID)
         self._drop(before.id)
@@ -245,7 +246,7 @@ class ClassicProtocol(GroupProtocol):
         if join.version >= 9:
             respond(replace(self._join_response(member.id), skip_assignment=leader == before.id))
         else:
-            # It cannot be told to skip the assigning, so it must not learn that it leads (KIP-814).
+            # This version cannot be told to skip assignment, so hide that it leads (KIP-814).
             respond(replace(self._join_response(member.id), leader=leader, members=()))
 
     def _await_join(self, member: KafkaMember, respond: JoinCallback, now: float) -> None:
@@ -274,7 +275,7 @@ class ClassicProtocol(GroupProtocol):
             self._syncing.pop(member_id)(SyncGroupResponse(error_code=code))
 
     def _rebalance(self, now: float) -> None:
-        """Have everybody join, and go on if they have."""
+        """Start the join phase if necessary, and complete it once all members have joined."""
         if self.roster.phase is not GroupPhase.JOINING:
             self.roster = replace(self.roster, phase=GroupPhase.JOINING)
             self._join_deadline = now + self._rebalance_s()
@@ -303,7 +304,7 @@ class ClassicProtocol(GroupProtocol):
             respond(self._join_response(member_id))
 
     def _select_protocol(self) -> str:
-        """Return the protocol that most members like best, of those that all speak."""
+        """Return the protocol that most members prefer, among those that all support."""
         members = self.roster.members.values()
         shared = set(self._common_protocols(next(iter(members))))
         votes = Counter(
@@ -330,14 +331,14 @@ class ClassicProtocol(GroupProtocol):
 
 
 def check_sync(request: SyncGroupRequest, protocol_type: str, protocol: str) -> None:
-    """Refuse a SyncGroup that names another protocol than its sender was told."""
+    """Reject a SyncGroup whose protocol differs from the one in the JoinGroup response."""
     named = (request.protocol_type or protocol_type, request.protocol_name or protocol)
     if named != (protocol_type, protocol):
         raise RefusedError(Code.INCONSISTENT_GROUP_PROTOCOL)
 
 
 def sync_response(protocol_type: str, protocol: str, member: KafkaMember) -> SyncGroupResponse:
-    """Return the answer that gives a member its assignment."""
+    """Return the SyncGroup response that carries a member's assignment."""
     return SyncGroupResponse(
         protocol_type=protocol_type, protocol_name=protocol, assignment=member.assignment
     )

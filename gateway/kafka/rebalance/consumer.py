@@ -1,8 +1,9 @@
-"""`group.protocol=consumer` (KIP-848), and how a running group moves between the two protocols.
+"""The consumer group protocol (`group.protocol=consumer`, KIP-848).
 
-Pure. The coordinator gives each member a target, and leads it there heartbeat by heartbeat: first
-it lets go of what it must, then it gets what nobody else holds. Nobody waits for the whole group.
-A method that refuses a request raises RefusedError.
+The coordinator computes a target assignment for each member, and moves the member towards it with
+each heartbeat. The member first revokes the partitions that it must give up, and then receives
+those that no other member holds. No member waits for the whole group. Methods reject a request by
+raising RefusedError.
 """
 
 from __future__ import annotations
@@ -49,14 +50,14 @@ from .subscriptions import (
 )
 
 JOIN_EPOCH, LEAVE_EPOCH, STATIC_LEAVE_EPOCH = 0, -1, -2
-"""Epochs with a meaning. A static member that restarts keeps its partitions for a session."""
+"""Special member epochs. A static member that leaves keeps its partitions for one session."""
 
 WAITING_HEARTBEAT_MS = 500
-"""How soon a member asks again while another still holds a partition of its target."""
+"""The heartbeat interval while another member still holds a partition of the member's target."""
 
 
 class ConsumerHeartbeat(Struct, frozen=True):
-    """A heartbeat, who sent it, and the group's configs."""
+    """A ConsumerGroupHeartbeat request, with its sender and the group's timeouts."""
 
     request: ConsumerGroupHeartbeatRequest
     client: str
@@ -66,7 +67,7 @@ class ConsumerHeartbeat(Struct, frozen=True):
 
 
 class ConsumerProtocol(GroupProtocol):
-    """A group whose coordinator assigns. Some members may still speak the classic protocol."""
+    """A group whose coordinator assigns partitions. Some members may use the classic protocol."""
 
     def __init__(self, roster: Roster, catalog: TopicCatalog, now: float) -> None:
         super().__init__(roster, now)
@@ -79,7 +80,7 @@ class ConsumerProtocol(GroupProtocol):
     def consumer_heartbeat(
         self, consumer_heartbeat: ConsumerHeartbeat, now: float
     ) -> ConsumerGroupHeartbeatResponse:
-        """Take a ConsumerGroupHeartbeat."""
+        """Handle ConsumerGroupHeartbeat."""
         request = consumer_heartbeat.request
         epoch = request.member_epoch
         if epoch < JOIN_EPOCH:
@@ -111,7 +112,7 @@ class ConsumerProtocol(GroupProtocol):
             response.heartbeat_interval_ms = min(
                 consumer_heartbeat.interval_ms, WAITING_HEARTBEAT_MS
             )
-        # A client that has missed an answer says everything again, its timeout too.
+        # A client that missed a response resends all fields, including its rebalance timeout.
         if request.rebalance_timeout_ms >= 0 or member.given != before.given:
             response.assignment = response.Assignment(
                 [response.Topic(*t) for t in member.given.items()]
@@ -147,7 +148,7 @@ class ConsumerProtocol(GroupProtocol):
         return member
 
     def _admit(self, member_id: str, instance: str | None) -> KafkaMember:
-        """Return the member that joins: as it is known, as its last process left it, or new."""
+        """Return the joining member: an existing one, a restarted static one, or a new one."""
         if member_id in self.roster.members:
             return self.roster.member(member_id, instance)
         if (before := self.roster.static_member(instance)) is not None:
@@ -162,7 +163,7 @@ class ConsumerProtocol(GroupProtocol):
     def _advance_member(
         self, member: KafkaMember, epoch: int, owned: set[TopicPartition] | None, now: float
     ) -> KafkaMember:
-        """Take in what a member says, and bring it one step nearer to its target."""
+        """Record a member's subscription, and move it one step towards its target assignment."""
         if _assignment_inputs(member) != _assignment_inputs(self.roster.members[member.id]):
             self._invalidate_assignment()
         self._put_members(member)
@@ -181,13 +182,13 @@ class ConsumerProtocol(GroupProtocol):
         if member.given != member.target:
             given, target = partitions_of(member.given), partitions_of(member.target)
             if _may_own(owned, given - target):
-                # It keeps its epoch, with which it commits what it lets go of.
+                # The member keeps its epoch, which it needs to commit offsets while revoking.
                 self._start_rebalance_timer(member, now)
                 revoking = assignment_of(given - target)
                 return replace(member, given=assignment_of(given & target), revoking=revoking)
             free = self._available_partitions(member)
             if epoch == JOIN_EPOCH and member.topics and member.regex:
-                # As in Kafka, the topics that it names come first, the regex's a heartbeat later.
+                # As in Kafka, named topics are assigned first, and regex matches a heartbeat later.
                 topics = self._catalog.topics
                 named = {topics[name].id for name in member.topics if name in topics}
                 free = {place for place in free if place[0] in named}
@@ -197,7 +198,7 @@ class ConsumerProtocol(GroupProtocol):
         return replace(member, revoking={})
 
     def _available_partitions(self, member: KafkaMember) -> set[TopicPartition]:
-        """Return what a member lacks of its target and no other member holds."""
+        """Return the partitions that a member lacks from its target and no other member holds."""
         lacking = partitions_of(member.target) - partitions_of(member.given)
         for other in self.roster.members.values():
             if lacking and other.id != member.id:
@@ -205,7 +206,7 @@ class ConsumerProtocol(GroupProtocol):
         return lacking
 
     def _assign(self) -> None:
-        """Bring the targets up to date with the members and the topics."""
+        """Recompute the target assignments if the members or the topics have changed."""
         if self.roster.phase is GroupPhase.ASSIGNED and self._assigned_from is self._catalog.topics:
             return
         self._assigned_from = self._catalog.topics
@@ -231,10 +232,10 @@ class ConsumerProtocol(GroupProtocol):
             self._drop(member_id)
         self._invalidate_assignment()
 
-    # Members that speak the classic protocol take each step in a rebalance of their own.
+    # A member that uses the classic protocol takes each step through its own join and sync.
 
     def join(self, join: JoinAttempt, respond: JoinCallback, now: float) -> None:
-        """Take a JoinGroup. Nobody is told that it leads."""
+        """Handle JoinGroup. No member is ever named as the leader."""
         self._check_protocols(join)
         joining = join.member
         if join.needs_member_id:
@@ -243,7 +244,7 @@ class ConsumerProtocol(GroupProtocol):
         protocol, metadata = joining.protocols[0]
         subscription = read_subscription(metadata)
         owned = self._catalog.by_id(subscription.owned)
-        # One that was dropped must hear of it, or it would keep partitions that others have now.
+        # A removed member must get an error, or it would keep partitions that others now own.
         if not join.new and (joining.instance is not None or owned):
             self.roster.member(joining.id, joining.instance)
         known = self._admit(joining.id, joining.instance)
@@ -271,7 +272,7 @@ class ConsumerProtocol(GroupProtocol):
         )
 
     def sync(self, request: SyncGroupRequest, respond: SyncCallback, now: float) -> None:
-        """Take a SyncGroup."""
+        """Handle SyncGroup."""
         member = self.roster.current_member(
             request.member_id, request.group_instance_id, request.generation_id
         )
@@ -287,7 +288,7 @@ class ConsumerProtocol(GroupProtocol):
         respond(sync_response(CONSUMER, protocol, member))
 
     def heartbeat(self, member: KafkaMember, now: float) -> Code:
-        """Take a Heartbeat, and tell the member to join if there is a step for it to take."""
+        """Handle Heartbeat. Ask the member to rejoin if its assignment can make progress."""
         self.renew_session(member, now)
         if member.epoch == self.roster.epoch and not self._available_partitions(member):
             return Code.NONE
@@ -296,7 +297,7 @@ class ConsumerProtocol(GroupProtocol):
 
 
 def _may_own(owned: set[TopicPartition] | None, partitions: set[TopicPartition]) -> bool:
-    """Tell if a member may have any of these. None: it has not said what it owns."""
+    """Return True if a member may own any of `partitions`. `owned` is None if not reported."""
     return bool(partitions if owned is None else partitions & owned)
 
 
@@ -305,7 +306,7 @@ def _assignment_inputs(member: KafkaMember) -> object:
 
 
 def _updated(member: KafkaMember, consumer_heartbeat: ConsumerHeartbeat) -> KafkaMember:
-    """Return a member with what its heartbeat says. What that leaves out stays as it is."""
+    """Return a member updated from its heartbeat. Fields that the heartbeat omits are kept."""
     request = consumer_heartbeat.request
     if request.member_epoch == JOIN_EPOCH:
         member = replace(member, topics=(), regex="", assignor="", protocols=(), assignment=b"")
@@ -325,7 +326,7 @@ def _updated(member: KafkaMember, consumer_heartbeat: ConsumerHeartbeat) -> Kafk
 
 
 def check_heartbeat(request: ConsumerGroupHeartbeatRequest) -> None:
-    """Refuse a heartbeat that no group could take."""
+    """Reject a heartbeat that is invalid regardless of the group's state."""
     epoch = request.member_epoch
     has_no_subscription = (
         request.subscribed_topic_names is None and request.subscribed_topic_regex is None
@@ -358,7 +359,7 @@ def check_heartbeat(request: ConsumerGroupHeartbeatRequest) -> None:
 
 
 class GroupRebalancer:
-    """A group at its coordinator, under the rules of the protocol that its members need."""
+    """Runs a group under the classic or the consumer protocol, and switches between them."""
 
     def __init__(self, roster: Roster, now: float) -> None:
         self.catalog = TopicCatalog()
@@ -370,7 +371,7 @@ class GroupRebalancer:
         )
 
     def join(self, join: JoinAttempt, respond: JoinCallback, now: float) -> None:
-        """Take a JoinGroup; `respond` is called once, maybe much later."""
+        """Handle JoinGroup. `respond` is called once, possibly much later."""
         if join.member.session_ms not in SESSION_TIMEOUT_RANGE_MS:
             raise RefusedError(Code.INVALID_SESSION_TIMEOUT)
         roster = self.protocol.roster
@@ -379,12 +380,12 @@ class GroupRebalancer:
         self.protocol.join(join, respond, now)
 
     def heartbeat(self, member_id: str, instance: str | None, epoch: int, now: float) -> Code:
-        """Take a Heartbeat. A group that has only classic members left becomes classic again."""
+        """Handle Heartbeat. A group with only classic members left reverts to that protocol."""
         roster = self.protocol.roster
         if not roster.member(member_id, instance).protocols:
             raise RefusedError(Code.UNKNOWN_MEMBER_ID)
         member = roster.current_member(member_id, instance, epoch)
-        # Only once all have the same epoch: then none loses its partitions or a commit over it.
+        # Wait until all have the same epoch, so that none loses its partitions or a commit.
         if roster.is_stable and all(each.protocols for each in roster.members.values()):
             self.protocol = ClassicProtocol(replace(roster, phase=GroupPhase.JOINING), now)
         return self.protocol.heartbeat(member, now)
@@ -392,7 +393,7 @@ class GroupRebalancer:
     def consumer_heartbeat(
         self, consumer_heartbeat: ConsumerHeartbeat, now: float
     ) -> ConsumerGroupHeartbeatResponse:
-        """Take a ConsumerGroupHeartbeat that `check_heartbeat` has passed."""
+        """Handle a ConsumerGroupHeartbeat that has passed `check_heartbeat`."""
         old = self.protocol
         if isinstance(old, ConsumerProtocol):
             return old.consumer_heartbeat(consumer_heartbeat, now)
@@ -405,12 +406,12 @@ class GroupRebalancer:
         return response
 
     def close(self) -> None:
-        """Send all that wait to the next coordinator."""
+        """Fail all pending requests with NOT_COORDINATOR."""
         if isinstance(self.protocol, ClassicProtocol):
             self.protocol.close(Code.NOT_COORDINATOR)
 
     def _converted(self, roster: Roster) -> Roster:
-        """Return a classic roster as one whose coordinator assigns."""
+        """Convert a classic roster to the consumer protocol, or raise RefusedError."""
         incompatible = RefusedError(
             Code.GROUP_ID_NOT_FOUND,
             "the group's members use the classic protocol with an assignor of their own: "
@@ -435,7 +436,8 @@ class GroupRebalancer:
                 topics=subscription.topics,
                 target=assignment_of(given),
                 given=assignment_of(given),
-                # A cooperative member holds what it joined with until it joins without.
+                # A cooperative member owns the partitions it joined with until it rejoins without
+                # them.
                 revoking=assignment_of(self.catalog.by_id(subscription.owned) - given),
             )
         return Roster(GroupPhase.ASSIGNING, roster.epoch + 1, CONSUMER, members=members)

@@ -1,7 +1,4 @@
-"""What consumers ask for: topics by name or by regex, and the bytes in which classic ones say it.
-
-Pure.
-"""
+"""Subscriptions to topics by name or regex, and their encoding in the classic protocol."""
 
 from __future__ import annotations
 
@@ -15,22 +12,22 @@ from corfu.gateway.state.errors import Code, RefusedError
 from corfu.gateway.state.groups import KafkaMember, PartitionAssignment
 
 REGEX_BYTES_MAX = 256 << 10
-"""Of a compiled regex. RE2 takes time in proportion to this and to the length of the name."""
+"""Size limit of a compiled regex. RE2's time is proportional to this and to the name's length."""
 _STEPS_PER_BATCH = 500_000
-"""Instructions times characters: some milliseconds at worst."""
+"""Matching budget per call, in instructions times characters: a few milliseconds at worst."""
 _STEPS_PER_MATCH = 1000
 
 TopicPartition = tuple[bytes, int]
-"""A partition: the id of its topic, and its number."""
+"""A topic id and a partition number."""
 
 
 def partitions_of(assignment: PartitionAssignment) -> set[TopicPartition]:
-    """Return the partitions of a share, one by one."""
+    """Return the set of partitions in an assignment."""
     return {(topic, number) for topic, numbers in assignment.items() for number in numbers}
 
 
 def assignment_of(partitions: Iterable[TopicPartition]) -> PartitionAssignment:
-    """Return the share that has these partitions."""
+    """Return the assignment that consists of these partitions."""
     numbers: dict[bytes, list[int]] = {}
     for topic, number in sorted(partitions):
         numbers.setdefault(topic, []).append(number)
@@ -38,14 +35,14 @@ def assignment_of(partitions: Iterable[TopicPartition]) -> PartitionAssignment:
 
 
 class TopicInfo(NamedTuple):
-    """What assigning needs to know of a topic."""
+    """A topic's id and partition count, which is all that an assignor needs."""
 
     id: bytes
     partitions: int
 
 
 def compile_regex(text: str, field: str) -> re2._Regexp:
-    """Compile the regex in a field of a request, or raise RefusedError."""
+    """Compile the regex from the request field named `field`, or raise RefusedError."""
     options = re2.Options()
     options.max_mem, options.log_errors, options.never_capture = REGEX_BYTES_MAX, False, True
     try:
@@ -59,7 +56,7 @@ def compile_regex(text: str, field: str) -> re2._Regexp:
 
 
 class _RegexMatcher:
-    """A client's regex, and what is known of the names that it matches."""
+    """A client's regex, and the topic names that it is known to match."""
 
     def __init__(self, text: str) -> None:
         self._compiled = compile_regex(text, "SubscribedTopicRegex")
@@ -68,7 +65,7 @@ class _RegexMatcher:
         self._untried: list[str] = []
 
     def refresh(self, topics: Mapping[str, TopicInfo]) -> bool:
-        """Try some of the names that are new; returns whether there were any."""
+        """Match a bounded number of new topic names. Return True if there were any."""
         if topics is not self._topics:
             self._untried += [name for name in topics if name not in self._topics]
             self.matching &= topics.keys()
@@ -83,15 +80,15 @@ class _RegexMatcher:
 
 
 class TopicCatalog:
-    """The topics as one group sees them."""
+    """One group's view of the topics, with the cached matches of its members' regexes."""
 
     def __init__(self) -> None:
         self.topics: Mapping[str, TopicInfo] = {}
-        """By name. Another object whenever a topic has come or gone."""
+        """Topics by name. The mapping is replaced, not mutated, when topics change."""
         self._regexes: dict[str, _RegexMatcher] = {}
 
     def refresh(self, topics: Mapping[str, TopicInfo], regexes: Iterable[str]) -> bool:
-        """Match a few more names. Call it until it returns False, and let others work between.
+        """Match a few more topic names. Call until it returns False, yielding between calls.
 
         Raises:
             RefusedError: A regex is malformed or too large.
@@ -105,11 +102,11 @@ class TopicCatalog:
         return False
 
     def retain(self, regexes: Iterable[str]) -> None:
-        """Forget all other regexes."""
+        """Drop the cached matches of all regexes except these."""
         self._regexes = {text: self._regexes[text] for text in regexes if text in self._regexes}
 
     def names(self, member: KafkaMember) -> list[str]:
-        """Return the topics that a member subscribes to. Its regex must have been studied."""
+        """Return the topics that a member subscribes to. Its regex must have been refreshed."""
         names = {*member.topics, *(self._regexes[member.regex].matching if member.regex else ())}
         return sorted(name for name in names if name in self.topics)
 
@@ -123,25 +120,25 @@ class TopicCatalog:
         }
 
     def by_name(self, assignment: PartitionAssignment) -> dict[str, tuple[int, ...]]:
-        """Return a share as a classic member is told it."""
+        """Convert an assignment from topic ids to names, for a classic member."""
         return {
             name: assignment[each.id] for name, each in self.topics.items() if each.id in assignment
         }
 
 
-# Kafka's ConsumerProtocolSubscription and ConsumerProtocolAssignment. Newer versions only add
-# fields at the end.
+# Kafka's ConsumerProtocolSubscription and ConsumerProtocolAssignment. Newer versions only append
+# fields.
 
 
 class Subscription(NamedTuple):
-    """What a classic consumer joins with."""
+    """The subscribed topics and owned partitions in a classic consumer's JoinGroup metadata."""
 
     topics: tuple[str, ...]
     owned: dict[str, list[int]]
 
 
 def read_subscription(data: bytes) -> Subscription:
-    """Return what a classic consumer's metadata says, or raise RefusedError."""
+    """Decode a classic consumer's JoinGroup metadata, or raise RefusedError."""
     reader = _Reader(data)
     version = reader.number(2)
     topics = {reader.name() for _ in reader.items()}
@@ -150,7 +147,7 @@ def read_subscription(data: bytes) -> Subscription:
 
 
 def read_assignment(data: bytes) -> tuple[dict[str, list[int]], bytes]:
-    """Return partitions and user data of a classic consumer's assignment, or raise RefusedError."""
+    """Decode a classic assignment into partitions and user data, or raise RefusedError."""
     if not data:
         return {}, b""
     reader = _Reader(data)
@@ -159,7 +156,7 @@ def read_assignment(data: bytes) -> tuple[dict[str, list[int]], bytes]:
 
 
 def write_assignment(named: Mapping[str, Sequence[int]]) -> bytes:
-    """Return the assignment of these partitions for a classic consumer."""
+    """Encode an assignment for a classic consumer."""
     topics = [
         struct.pack(f">h{len(name)}si{len(each)}i", len(name), name.encode(), len(each), *each)
         for name, each in named.items()
