@@ -219,8 +219,8 @@ class AdminClient:
             for to in _live_replicas(health)
         )
         answers = await asyncio.gather(*requests)
-        report = [each.reasons for each in answers if isinstance(each, ReasonsAre)]
-        return {reason.epoch: reason.text for reasons in report for reason in reasons}
+        reason_lists = [each.reasons for each in answers if isinstance(each, ReasonsAre)]
+        return {reason.epoch: reason.text for reasons in reason_lists for reason in reasons}
 
     async def health(self, cluster: str, budget_s: float) -> Health:
         """Query the replicas of a cluster string and assess the cluster's health.

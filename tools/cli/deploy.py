@@ -141,7 +141,7 @@ def init(file: Path, how: str, output: Path | None, dry_run: bool, as_json: bool
 
 
 def _print_next(plan: ClusterPlan, placement: Placement, how: str, folder: Path) -> None:
-    click.echo(f"written to {folder}: {_NEXT[how].format(folder)}")
+    click.echo(f"written to {folder}: {_NEXT_STEPS[how].format(folder)}")
     if plan.keys and how == "kubernetes":
         click.echo(
             f"its pods wait for: kubectl -n {plan.kubernetes.namespace} create secret generic "
@@ -158,7 +158,7 @@ _WRITERS = {
     "kubernetes": write_for_kubernetes,
 }
 
-_NEXT = {
+_NEXT_STEPS = {
     "systemd": "copy each folder to its machine, and run sh install.sh there",
     "compose": "copy each folder to its machine, and run docker compose up --detach there",
     "kubernetes": "kubectl apply -f {}/kubernetes.yaml",

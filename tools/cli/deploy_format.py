@@ -21,7 +21,7 @@ from .failure import CommandError, Status
 from .runner import run
 
 _SERVER = re.compile(r"(sequencer|storage)-([1-9][0-9]{0,8})")
-_ASK_S = 2.0
+_STATUS_TIMEOUT_S = 2.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +105,9 @@ def _first_incarnation(bootstrap: Bootstrap, id_: UnitId) -> Incarnation | None:
 def _cluster_has_started(bootstrap: Bootstrap) -> bool:
     """Return True if a replica reports an epoch. Every bootstrap unit had a folder by then."""
     replicas = tuple(each.address for each in bootstrap.replicas)
-    answers = run(with_any_key(replicas, lambda client: client.statuses(replicas, _ASK_S)))
+    answers = run(
+        with_any_key(replicas, lambda client: client.statuses(replicas, _STATUS_TIMEOUT_S))
+    )
     return any(
         answer.layout.epoch > 0 for answer in answers if answer.layout.cluster == bootstrap.cluster
     )

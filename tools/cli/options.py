@@ -36,7 +36,7 @@ def cluster_option(command: Command) -> Command:
 def key_option(command: Command) -> Command:
     """Add `--key`. Its value goes to `use_key`, not to the command function."""
 
-    def take(_context: object, _parameter: object, file: str | None) -> None:
+    def callback(_context: object, _parameter: object, file: str | None) -> None:
         if file is not None:
             use_key(file)
 
@@ -44,7 +44,7 @@ def key_option(command: Command) -> Command:
         "--key",
         metavar="FILE",
         expose_value=False,
-        callback=take,
+        callback=callback,
         help=f"Use this access key (see corfu key).  [env var: {KEY_VARIABLE}]",
     )(command)
 
@@ -59,12 +59,12 @@ def own_key() -> AccessKey | None:
     return find_key(warn=warn)
 
 
-def require_role(role: Role, doing: str) -> None:
+def require_role(role: Role, operation: str) -> None:
     """Fail early if the access key's role is too low, instead of later or silently."""
     key = own_key()
     if key is not None and key.role < role:
         required = f"{'an' if role is Role.ADMIN else 'a'} {role}'s"
-        raise CommandError(f"{doing} requires {required} key, not a {key.role}'s", Status.USAGE)
+        raise CommandError(f"{operation} requires {required} key, not a {key.role}'s", Status.USAGE)
 
 
 @functools.cache

@@ -241,20 +241,22 @@ async def _take_snapshot(
 
     up = [each.address for each in health.replicas if each.answer is not None]
     up += [each.address for each in best.units if is_up(each)]
-    report, found, refused = await asyncio.gather(
+    tail_reply, found, refused = await asyncio.gather(
         tail(), asyncio.gather(*(sample(*each) for each in servers)), client.refused(up)
     )
-    holes = await _holes(client, health, report)
+    holes = await _holes(client, health, tail_reply)
     left = await _departed_units(client, health, before, budget_s)
     health = with_refused(health, refused)
     health = with_disk_usage(health, {each.address: each.counts or {} for each in found})
-    return ClusterSnapshot(time.monotonic(), health, report, tuple(found), holes, left)
+    return ClusterSnapshot(time.monotonic(), health, tail_reply, tuple(found), holes, left)
 
 
-async def _holes(client: AdminClient, health: Health, report: TailIs | None) -> tuple[HoleRun, ...]:
+async def _holes(
+    client: AdminClient, health: Health, tail_reply: TailIs | None
+) -> tuple[HoleRun, ...]:
     """Return the holes that block `closed_until`, if it has stopped advancing."""
     best, leader = health.best, health.leader_address
-    if report is None or leader is None or report.closed_until >= report.tail:
+    if tail_reply is None or leader is None or tail_reply.closed_until >= tail_reply.tail:
         return ()
     answer = await client.ask(leader, GetHoles(client.new_request()), SERVER_TIMEOUT_S)
     # In another epoch, offsets may map to different units than in this layout.

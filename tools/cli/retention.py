@@ -199,14 +199,14 @@ def _print(plan: RetentionIs, output: str, *, dry_run: bool) -> None:
         }
         click.echo(json.dumps(report))
         return
-    keeps, goes = ("would keep", "would delete now") if dry_run else ("keeps", "deletes now")
+    keeps, deletes = ("would keep", "would delete now") if dry_run else ("keeps", "deletes now")
     click.echo(f"the log {keeps} {retention_text(time_s, size_bytes)}")
     holds = f"at least {size_text(plan.held_bytes)} from offset {plan.trim_mark:,} on"
     if plan.oldest_s:
         holds += f"; the oldest entry counts as {duration_text(plan.oldest_s)} old"
     click.echo(f"it holds {holds if plan.held_bytes or plan.unmeasured else 'no entries'}")
     if time_s or size_bytes:
-        click.echo(f"{goes}: {_expiring_text(plan)}")
+        click.echo(f"{deletes}: {_expiring_text(plan)}")
     if time_s and plan.held_bytes and not plan.oldest_s:
         click.echo("note: the age of these entries counts from now; corfu trim deletes them sooner")
     if plan.unmeasured:

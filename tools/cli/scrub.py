@@ -27,7 +27,7 @@ from .runner import run
 from .tables import offset_range_text
 
 _POLL_S = 0.25
-_ASK_S = 2.0
+_REQUEST_TIMEOUT_S = 2.0
 _TEXT_LINE_S = 5.0
 """Interval between progress lines when stderr is not a terminal."""
 
@@ -68,7 +68,9 @@ class ScrubProgress:
         reply = self.reply
         start = reply is None or (not reply.running and reply.passes <= self.passes_before)
         request = Scrub(client.new_request(), self.unit.unit, self.unit.incarnation, start)
-        answer = await client.ask(self.unit.address, request, min(_ASK_S, self.timeout_s))
+        answer = await client.ask(
+            self.unit.address, request, min(_REQUEST_TIMEOUT_S, self.timeout_s)
+        )
         now = time.monotonic()
         if not isinstance(answer, ScrubIs):
             # The unit is down, or has a new incarnation.
@@ -151,7 +153,7 @@ async def start_scrub(
 
 
 async def _best_status(client: AdminClient, replicas: tuple[Address, ...]) -> StatusIs:
-    answers = await client.statuses(replicas, _ASK_S)
+    answers = await client.statuses(replicas, _REQUEST_TIMEOUT_S)
     if not answers:
         raise CommandError(
             f"no replica answers at {', '.join(map(str, replicas))}", Status.UNAVAILABLE

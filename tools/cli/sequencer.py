@@ -64,7 +64,7 @@ def sequencer() -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class ReplicaLine:
+class ReplicaRow:
     """One row of the replica table. `answer` is the replica's status, or None if it is down."""
 
     member: ReplicaStatus
@@ -74,7 +74,7 @@ class ReplicaLine:
     """Number of chosen Paxos slots that the replica has not applied yet."""
 
 
-def lines_of(health: Health) -> tuple[ReplicaLine, ...]:
+def replica_rows(health: Health) -> tuple[ReplicaRow, ...]:
     """Return a row for each replica, based on its own status reply.
 
     Replies are matched by id and incarnation, because a process with the same id but another data
@@ -86,12 +86,12 @@ def lines_of(health: Health) -> tuple[ReplicaLine, ...]:
         if replica.answer is not None
     }
     chosen = max((answer.chosen_until for answer in answers.values()), default=Slot(0))
-    lines: list[ReplicaLine] = []
+    lines: list[ReplicaRow] = []
     for member in health.best.replicas:
         answer = answers.get((member.replica, member.incarnation))
         behind = None if answer is None else chosen - answer.applied
         role = "down" if answer is None else _ROLES[answer.role]
-        lines.append(ReplicaLine(member, answer, role, behind))
+        lines.append(ReplicaRow(member, answer, role, behind))
     return tuple(lines)
 
 
@@ -128,11 +128,11 @@ def as_json(health: Health) -> dict[str, object]:
         "epoch": health.best.layout.epoch,
         "members": [member.replica for member in health.best.replicas],
         "majority": len(health.best.replicas) // 2 + 1,
-        "replicas": [_line_json(line) for line in lines_of(health)],
+        "replicas": [_line_json(line) for line in replica_rows(health)],
     }
 
 
-def _line_json(line: ReplicaLine) -> dict[str, object]:
+def _line_json(line: ReplicaRow) -> dict[str, object]:
     member, answer = line.member, line.answer
     row: dict[str, object] = {
         "id": member.replica,
@@ -157,7 +157,7 @@ def _line_json(line: ReplicaLine) -> dict[str, object]:
 
 def _print(health: Health) -> None:
     console = table_console()
-    lines = lines_of(health)
+    lines = replica_rows(health)
     up = sum(line.answer is not None for line in lines)
     leader = "none" if health.leader is None else f"replica {health.leader.replica}"
     console.print(
@@ -302,7 +302,7 @@ async def transfer_leadership(
         before = leader.replica
         if before == to:
             return before, leader.layout.epoch
-        line = next((each for each in lines_of(health) if each.member.replica == to), None)
+        line = next((each for each in replica_rows(health) if each.member.replica == to), None)
         if line is None:
             raise CommandError(
                 f"replica {to} is not a member: see corfu sequencer status", Status.NO

@@ -15,8 +15,8 @@ from .chain import Rebuilds, chain_units, rebuilds_of
 from .goal_text import progress
 from .holes import hole_text
 from .polling import DROPPED, ClusterSnapshot, entries_rate, rate, response_latency
-from .sequencer import lines_of
-from .unit import places_of
+from .sequencer import replica_rows
+from .unit import chain_places
 from .unit import state_of as unit_state
 
 State = dict[str, Any]
@@ -53,7 +53,7 @@ def snapshot_json(snapshots: Sequence[ClusterSnapshot]) -> State:
                 "role": each.role,
                 "behind": each.behind,
             }
-            for each in lines_of(health)
+            for each in replica_rows(health)
         ],
         **_units_json(after, rebuilds),
         "left": [
@@ -110,7 +110,7 @@ def _units_json(snapshot: ClusterSnapshot, rebuilds: Rebuilds) -> State:
             unit(each, "old entries" if is_old and state == "up" else state, 0)
             for each in sorted(best.units, key=lambda each: each.unit)
             if each.unit not in in_chains
-            for state, is_old in [(unit_state(best, each), bool(places_of(best, each.unit)))]
+            for state, is_old in [(unit_state(best, each), bool(chain_places(best, each.unit)))]
         ],
         "drained": list(best.drained),
         "segments": [

@@ -45,7 +45,7 @@ class ChainPlace:
     chain: tuple[UnitId, ...]
 
 
-def places_of(status: StatusIs, id_: UnitId) -> tuple[ChainPlace, ...]:
+def chain_places(status: StatusIs, id_: UnitId) -> tuple[ChainPlace, ...]:
     """Return a unit's chain positions, in offset order."""
     return tuple(
         ChainPlace(segment.start, segment.end, number, chain.index(id_), chain)
@@ -124,7 +124,7 @@ def as_json(status: StatusIs) -> list[dict[str, object]]:
                     "index": place.index,
                     "units": list(place.chain),
                 }
-                for place in places_of(status, each.unit)
+                for place in chain_places(status, each.unit)
             ],
             "holds_up_to": each.local_tail,
             "free_bytes": each.free_bytes,
@@ -149,7 +149,7 @@ def _print(status: StatusIs) -> None:
             short(each.incarnation),
             str(each.address),
             state_of(status, each),
-            _places_text(places_of(status, each.unit)),
+            _places_text(chain_places(status, each.unit)),
             f"{each.local_tail:,}" if heard else "",
             gigabytes(each.free_bytes) if heard else "",
             str(each.epoch) if heard else "",

@@ -181,7 +181,7 @@ def test_unit_list_has_places_spares_and_those_that_left() -> None:
         (0, 300, 0, 1),
         (300, None, 0, 0),
     ]
-    assert unit._places_text(unit.places_of(status, UnitId(2))) == "0 head, tail +1 old"
+    assert unit._places_text(unit.chain_places(status, UnitId(2))) == "0 head, tail +1 old"
 
 
 # Replicas.
@@ -204,7 +204,7 @@ def test_sequencer_status_shows_roles_and_lag() -> None:
     late = replace(
         HEALTHY[1], applied=Slot(4), chosen_until=Slot(8), role=ReplicaRole.IN_DOUBT, votes=False
     )
-    lines = sequencer.lines_of(_health(leads, late))
+    lines = sequencer.replica_rows(_health(leads, late))
     assert [(line.role, line.behind) for line in lines] == [
         ("leads", 0),
         ("in doubt", 5),
@@ -215,7 +215,7 @@ def test_sequencer_status_shows_roles_and_lag() -> None:
 def test_sequencer_status_ignores_a_reply_from_another_incarnation() -> None:
     old = HEALTHY[0].incarnation
     leads = replace(HEALTHY[0], replicas=_members(old, NEW, old))
-    lines = sequencer.lines_of(_health(leads, *HEALTHY[1:]))
+    lines = sequencer.replica_rows(_health(leads, *HEALTHY[1:]))
     assert [line.role for line in lines] == ["leads", "down", "follows"]
     result = sequencer.as_json(_health(leads, *HEALTHY[1:]))
     assert (result["leader"], result["members"], result["majority"]) == (1, [1, 2, 3], 2)
