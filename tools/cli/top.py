@@ -56,7 +56,9 @@ _SCROLL_LINES = 5
 _KAFKA_ROWS = 20
 
 _KEYS = "c chains  u units  s servers  p full problems  j k scroll  space pause  q quit"
-_KEYS_WITH_KAFKA = _KEYS.replace("p full problems", "g Kafka  p problems")
+_KEYS_WITH_KAFKA = (
+    "c chains  u units  s servers  g Kafka  p problems  j k scroll  spc pause  q quit"
+)
 
 
 @dataclass(slots=True)

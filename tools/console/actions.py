@@ -20,9 +20,7 @@ from corfu.addresses import parse_addresses
 from corfu.display import timestamp_text
 from corfu.errors import CorfuError
 from corfu.goals import Goal, GoalKind, GoalStatus
-from corfu.messages import (
-    StatusIs,
-)
+from corfu.messages import StatusIs
 from corfu.tools.cli.admin_client import connect_admin
 from corfu.tools.cli.failure import CommandError, Status
 from corfu.tools.cli.goal_client import set_goal, watch

@@ -183,7 +183,7 @@ def test_pod_formats_its_folder_once(manifests, tmp_path, monkeypatch):
     text = of_kind(manifests, "ConfigMap")["clicks-bootstrap"]["data"]["bootstrap.json"]
     bootstrap = decode_bootstrap(text)
     # Names of pods lead nowhere here.
-    monkeypatch.setattr("corfu.tools.cli.deploy_format._ASK_S", 0.01)
+    monkeypatch.setattr("corfu.tools.cli.deploy_format._STATUS_TIMEOUT_S", 0.01)
     for server in ("sequencer-2", "storage-3", "storage-7"):
         folder = tmp_path / server
         (folder / "begun").mkdir(parents=True)
