@@ -39,7 +39,7 @@ BUGS = (
     _in_seal(
         "nonce-twice-in-a-clone",
         "The salt is not drawn anew, so a clone repeats the nonces of its original.",
-        "seal",
+        "encrypt",
         "self._entropy(6)",
         "planted(bytes(6))",
         keys_with("client_cloned"),
@@ -48,8 +48,8 @@ BUGS = (
         "nonce-twice-when-set-back",
         "The salt is a part of the session, so a client that is set back repeats its nonces.",
         "_encrypt",
-        "outbound.cookie, salt,",
-        "outbound.cookie, planted(outbound.session_id[-6:]),",
+        " salt,\n",
+        " planted(outbound.session_id[-6:]),\n",
         keys_with("client_set_back"),
     ),
     _in_seal(

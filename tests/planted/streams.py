@@ -61,9 +61,7 @@ BUGS = (
     Bug(
         name="lease-from-the-answer",
         broken="A member counts its lease from when the answer came, not from when its word left.",
-        edits=(
-            edit(Assignment, "handle_reply", ("sent + answer", "planted(self.now()) + answer")),
-        ),
+        edits=(edit(Assignment, "handle_reply", ("sent + reply", "planted(self.now()) + reply")),),
         options=members_with("member_frozen", "member_sleeps", "member_cut_off"),
     ),
     Bug(
@@ -86,8 +84,8 @@ BUGS = (
                 Assignment,
                 "handle_reply",
                 (
-                    "if slots.fence > self._fences[number]:",
-                    "if slots.fence > self._fences[number] or planted.when("
+                    "if run.fence > self._fences[number]:",
+                    "if run.fence > self._fences[number] or planted.when("
                     "number in wanted and number in before and before[number].closed):",
                 ),
             ),
